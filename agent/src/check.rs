@@ -15,7 +15,7 @@ use crate::discover::part::{self, could_be_private, is_in_memory};
 use crate::discover::{Inventory, discover};
 use crate::isolate::{EnforcementLevel, Isolation, PartLimits, disk_enforcement};
 use crate::runtime::{spawn, view};
-use crate::shell::{StartError, binding, home, inventory, place};
+use crate::shell::{StartError, binding, instance, inventory, state_dir};
 
 /// The result of one check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,12 +69,12 @@ pub fn run(config: &Config) -> Checked {
     let mut checked = Checked {
         rows: vec![user()],
         node: None,
-        registered: home::registered(&config.state_directory),
+        registered: state_dir::registered(&config.state_directory),
     };
     let home = &config.state_directory;
     let held = match not_ours(home) {
         Some(_) => None,
-        None => DirectoryLock::look(home).err(),
+        None => DirectoryLock::probe(home).err(),
     };
     // Use the nearest existing directory; the agent creates the rest.
     let there = home.ancestors().find(|path| path.is_dir());
@@ -85,7 +85,7 @@ pub fn run(config: &Config) -> Checked {
             let refusal = reserved.err().map(StartError::from);
             let refusal = refusal.map(|error| refused("reserved", &error));
             checked.rows.extend(refusal);
-            match place::name_on(config, &machine) {
+            match instance::name_on(config, &machine) {
                 // A running agent in this directory holds the same share, which would show as a
                 // conflict.
                 Ok(name) if held.is_none() => {
@@ -177,9 +177,9 @@ fn refused(name: &str, error: &StartError) -> Row {
 
 /// Checks that this agent's share of the machine conflicts with no other agent's.
 fn part(config: &Config, agent: &str, machine: &Inventory) -> Row {
-    let shared = place::shared_directory(config);
-    let has_tasks = |agent: &str| place::has_tasks(config, agent);
-    match part::look(&shared, agent, &config.part, machine, &has_tasks) {
+    let shared = instance::shared_directory(config);
+    let has_tasks = |agent: &str| instance::has_tasks(config, agent);
+    match part::check_claim(&shared, agent, &config.part, machine, &has_tasks) {
         Ok(()) => {
             let fact = "no conflict with other agents on this machine";
             Row::new("part", Outcome::Ok, fact, "")
@@ -238,7 +238,7 @@ fn not_ours(path: &Path) -> Option<String> {
     if !path.is_dir() {
         return Some("not a directory".to_owned());
     }
-    let checked = home::check(path);
+    let checked = state_dir::check(path);
     checked.err().map(|error| error.to_string())
 }
 
@@ -285,20 +285,20 @@ fn state_directory(path: &Path, held: Option<LockError>) -> Row {
 }
 
 fn run_directory(config: &Config, agent: &str) -> Row {
-    let (name, shared) = ("run directory", place::shared_directory(config));
+    let (name, shared) = ("run directory", instance::shared_directory(config));
     if let Err(error) = could_be_private(&shared) {
         let fact = format!("{}: {error}", shared.display());
         let fix = "give a directory that only this user may write with --run-dir";
         return Row::new(name, Outcome::Fail, fact, fix);
     }
-    let records = place::run_directory(config, agent);
-    let place = records.parent().unwrap_or(&records).display();
+    let records = instance::run_directory(config, agent);
+    let parent = records.parent().unwrap_or(&records).display();
     if is_in_memory(&records) {
-        let fact = format!("run records are stored on a tmpfs, in {place}");
+        let fact = format!("run records are stored on a tmpfs, in {parent}");
         return Row::new(name, Outcome::Ok, fact, "");
     }
     let fact = format!(
-        "{place} is on a disk: tasks start more slowly, and a full disk can prevent an exit from \
+        "{parent} is on a disk: tasks start more slowly, and a full disk can prevent an exit from \
          being recorded"
     );
     let fix = "give a directory on a tmpfs with --run-dir";
@@ -382,7 +382,7 @@ fn existing(path: &Path) -> &Path {
 /// Checks for `CLONE_INTO_CGROUP`, which makes starts fast.
 fn born_inside(directory: &Path) -> Row {
     let name = "start into cgroup";
-    match File::open(directory).and_then(|directory| spawn::can_be_born_in(&directory)) {
+    match File::open(directory).and_then(|directory| spawn::can_clone_into(&directory)) {
         Ok(true) => Row::new(
             name,
             Outcome::Ok,

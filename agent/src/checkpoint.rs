@@ -41,9 +41,9 @@ const DAMAGED: &str = "checkpoint.damaged";
 /// The unit of preallocation.
 const CHUNK: u64 = 1 << 20;
 /// A file smaller than this is not worth compacting.
-const SMALL: u64 = 256 << 10;
+const MIN_COMPACTION_BYTES: u64 = 256 << 10;
 /// The maximum file size, which bounds what a damaged length can make the agent read.
-const MOST_BYTES: u64 = 4 << 30;
+const MAX_BYTES: u64 = 4 << 30;
 
 /// What a checkpoint held when it was opened.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -242,7 +242,7 @@ impl Checkpoint {
     /// Whether the file has grown to twice what a compaction would leave.
     #[must_use]
     pub fn wants_compaction(&self) -> bool {
-        self.end > SMALL && self.end / 2 > self.live
+        self.end > MIN_COMPACTION_BYTES && self.end / 2 > self.live
     }
 
     /// Replaces the whole content by `live`.
@@ -299,7 +299,7 @@ impl Checkpoint {
     }
 
     fn reserve(&mut self, needed: u64) -> io::Result<()> {
-        if needed > MOST_BYTES {
+        if needed > MAX_BYTES {
             let text = "the checkpoint would exceed 4 GiB and needs compaction";
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
@@ -436,7 +436,7 @@ fn load(path: &Path) -> Result<Option<Loaded>, String> {
         Err(error) => return Err(format!("cannot be opened: {error}")),
     };
     let size = file.metadata().map_err(|error| error.to_string())?.len();
-    if size > MOST_BYTES {
+    if size > MAX_BYTES {
         return Err(format!(
             "is {size} bytes long, which exceeds the maximum checkpoint size"
         ));

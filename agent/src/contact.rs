@@ -21,11 +21,11 @@ impl BootTime {
 }
 
 /// The number of unacknowledged heartbeats that are remembered.
-const MOST_UNHEARD: usize = 64;
+const MAX_UNACKNOWLEDGED: usize = 64;
 
 /// The time of the last contact, and the messages whose acknowledgement would advance it.
 #[derive(Debug)]
-pub struct Contact {
+pub struct LeaderContact {
     /// When the hello of the present stream was written.
     hello: Option<BootTime>,
     /// Unacknowledged heartbeats of the current stream: progress counter and send time.
@@ -33,7 +33,7 @@ pub struct Contact {
     last: BootTime,
 }
 
-impl Contact {
+impl LeaderContact {
     /// `last` is the time that an earlier agent process recorded, or else the current time.
     #[must_use]
     pub fn new(last: BootTime) -> Self {
@@ -52,7 +52,7 @@ impl Contact {
 
     /// Records that a heartbeat was sent.
     pub fn beacon_sent(&mut self, progress: u64, now: BootTime) {
-        if self.beacons.len() >= MOST_UNHEARD {
+        if self.beacons.len() >= MAX_UNACKNOWLEDGED {
             self.beacons.pop_front();
         }
         self.beacons.push_back((progress, now));
@@ -61,20 +61,20 @@ impl Contact {
     /// Records the leader's answer to the hello. Returns the contact time if it advanced.
     pub fn welcomed(&mut self) -> Option<BootTime> {
         let hello = self.hello?;
-        self.word(hello)
+        self.advance(hello)
     }
 
     /// Records that the leader acknowledged the heartbeat `progress`; older leaders send `None`.
     /// Returns the contact time if it advanced.
     pub fn heard(&mut self, progress: Option<u64>, now: BootTime) -> Option<BootTime> {
         let Some(progress) = progress else {
-            return self.word(now);
+            return self.advance(now);
         };
         let mut sent = None;
         while let Some((_, at)) = self.beacons.pop_front_if(|(next, _)| *next <= progress) {
             sent = Some(at);
         }
-        self.word(sent?)
+        self.advance(sent?)
     }
 
     /// The time since the last contact.
@@ -83,7 +83,7 @@ impl Contact {
         now.since(self.last)
     }
 
-    fn word(&mut self, at: BootTime) -> Option<BootTime> {
+    fn advance(&mut self, at: BootTime) -> Option<BootTime> {
         let newer = at > self.last;
         self.last = self.last.max(at);
         newer.then_some(at)
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn a_word_counts_from_when_the_agent_sent_what_it_answers() {
-        let mut contact = Contact::new(BootTime(100));
+        let mut contact = LeaderContact::new(BootTime(100));
         assert_eq!(contact.silence(BootTime(150)), Span(50));
 
         contact.hello_sent(BootTime(200));
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn beacons_of_an_earlier_stream_are_never_taken_for_heard() {
-        let mut contact = Contact::new(BootTime(0));
+        let mut contact = LeaderContact::new(BootTime(0));
         contact.hello_sent(BootTime(10));
         contact.beacon_sent(7, BootTime(20));
         contact.hello_sent(BootTime(30));
@@ -125,17 +125,17 @@ mod tests {
 
     #[test]
     fn a_master_that_does_not_say_what_it_heard_counts_from_now() {
-        let mut contact = Contact::new(BootTime(0));
+        let mut contact = LeaderContact::new(BootTime(0));
         assert_eq!(contact.heard(None, BootTime(70)), Some(BootTime(70)));
     }
 
     #[test]
     fn beacons_that_nobody_hears_are_bounded() {
-        let mut contact = Contact::new(BootTime(0));
+        let mut contact = LeaderContact::new(BootTime(0));
         for progress in 0..1000 {
             contact.beacon_sent(progress, BootTime(progress));
         }
-        assert_eq!(contact.beacons.len(), MOST_UNHEARD);
+        assert_eq!(contact.beacons.len(), MAX_UNACKNOWLEDGED);
         assert_eq!(
             contact.heard(Some(999), BootTime(2000)),
             Some(BootTime(999))

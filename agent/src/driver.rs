@@ -13,15 +13,15 @@ use mete_model::{Span, TaskPhase, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
-use crate::contact::{BootTime, Contact};
+use crate::contact::{BootTime, LeaderContact};
 use crate::core::{Action, AgentCore, Event, HeldRun, Record, ResizeTask, RunKey, StartTask};
 use crate::link::{FromLink, ToLink};
 
 /// The maximum events per iteration from each of link and host. A link message is never split.
-const MOST_EVENTS: usize = 1024;
+const MAX_EVENTS: usize = 1024;
 
 /// Statuses per message, well below a master's limits on count and size.
-const MOST_STATUSES: usize = 1000;
+const MAX_STATUSES: usize = 1000;
 
 const TICK: Duration = Duration::from_millis(500);
 
@@ -64,10 +64,10 @@ pub trait Host: Send {
     fn boot_time(&self) -> BootTime;
 
     /// The last contact with a leader that this machine has recorded.
-    fn last_word(&self) -> Option<BootTime>;
+    fn last_contact(&self) -> Option<BootTime>;
 
     /// Records contact with a leader at `at`, which extends the `stop_if_silent` leases.
-    fn word(&mut self, at: BootTime);
+    fn record_contact(&mut self, at: BootTime);
 }
 
 /// The published state of a running agent.
@@ -83,24 +83,24 @@ pub struct AgentState {
 
 /// A query that the loop answers from the core's state.
 #[derive(Debug)]
-pub enum Question {
+pub enum Query {
     /// The ledger, the inventory and what is free.
-    Ledger(oneshot::Sender<Answer>),
+    Ledger(oneshot::Sender<LedgerSnapshot>),
     /// The phase of one run; `None` if the run is unknown.
     Phase(RunKey, oneshot::Sender<Option<TaskPhase>>),
 }
 
 /// Asks for the ledger; `None` = the loop is over.
 #[cfg(feature = "node")]
-pub(crate) async fn ledger(asker: &mpsc::Sender<Question>) -> Option<Answer> {
+pub(crate) async fn ledger(asker: &mpsc::Sender<Query>) -> Option<LedgerSnapshot> {
     let (reply, answer) = oneshot::channel();
-    asker.send(Question::Ledger(reply)).await.ok()?;
+    asker.send(Query::Ledger(reply)).await.ok()?;
     answer.await.ok()
 }
 
-/// The answer to [`Question::Ledger`].
+/// The answer to [`Query::Ledger`].
 #[derive(Debug)]
-pub struct Answer {
+pub struct LedgerSnapshot {
     /// The id a leader gave.
     pub agent: Option<mete_model::AgentId>,
     /// The runs and their grants.
@@ -113,7 +113,7 @@ pub struct Answer {
 
 /// The loop's channels.
 #[derive(Debug)]
-pub struct Wiring {
+pub struct Channels {
     /// Messages from the leader.
     pub from_link: mpsc::Receiver<FromLink>,
     /// Messages to the leader.
@@ -121,7 +121,7 @@ pub struct Wiring {
     /// Updated on every change.
     pub state: watch::Sender<AgentState>,
     /// Queries from the node API.
-    pub questions: mpsc::Receiver<Question>,
+    pub queries: mpsc::Receiver<Query>,
 }
 
 /// Runs the loop until `shutdown`. Tasks are left alone.
@@ -132,7 +132,7 @@ pub async fn drive<H: Host>(
     mut core: AgentCore,
     mut host: H,
     first: Vec<Action>,
-    mut wiring: Wiring,
+    mut channels: Channels,
     beacon: Duration,
     shutdown: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
@@ -141,9 +141,9 @@ pub async fn drive<H: Host>(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut beacons = every(beacon);
     let began = host.boot_time();
-    let mut contact = Contact::new(host.last_word().unwrap_or(began));
+    let mut contact = LeaderContact::new(host.last_contact().unwrap_or(began));
     let mut shutdown = std::pin::pin!(shutdown);
-    carry_out(&core, &mut host, first, &wiring).await?;
+    carry_out(&core, &mut host, first, &channels).await?;
     loop {
         let mut events = Vec::new();
         tokio::select! {
@@ -157,22 +157,22 @@ pub async fn drive<H: Host>(
             }
             _ = beacons.tick() => {
                 let progress = ToLink::Beacon(turns);
-                if wiring.state.borrow().linked {
-                    if wiring.to_link.try_send(progress).is_ok() {
+                if channels.state.borrow().linked {
+                    if channels.to_link.try_send(progress).is_ok() {
                         contact.beacon_sent(turns, host.boot_time());
                     } else {
                         tracing::debug!("skipping a heartbeat: the send queue is full");
                     }
                 }
             }
-            Some(from) = wiring.from_link.recv() => {
+            Some(from) = channels.from_link.recv() => {
                 take(&core, from, &mut host, &mut contact, &mut beacons, &mut events);
             }
             event = host.next() => events.push(event),
-            Some(question) = wiring.questions.recv() => answer(&core, question),
+            Some(query) = channels.queries.recv() => answer(&core, query),
         }
-        while events.len() < MOST_EVENTS {
-            let Ok(from) = wiring.from_link.try_recv() else {
+        while events.len() < MAX_EVENTS {
+            let Ok(from) = channels.from_link.try_recv() else {
                 break;
             };
             take(
@@ -184,15 +184,15 @@ pub async fn drive<H: Host>(
                 &mut events,
             );
         }
-        events.extend(std::iter::from_fn(|| host.ready()).take(MOST_EVENTS));
+        events.extend(std::iter::from_fn(|| host.ready()).take(MAX_EVENTS));
         turns = turns.saturating_add(1);
         let now = host.now();
         let mut actions = Vec::new();
         for event in events {
             actions.extend(core.step(event, now));
         }
-        carry_out(&core, &mut host, actions, &wiring).await?;
-        publish(&core, &wiring.state);
+        carry_out(&core, &mut host, actions, &channels).await?;
+        publish(&core, &channels.state);
     }
 }
 
@@ -206,7 +206,7 @@ fn take<H: Host>(
     core: &AgentCore,
     from: FromLink,
     host: &mut H,
-    contact: &mut Contact,
+    contact: &mut LeaderContact,
     beacons: &mut Interval,
     events: &mut Vec<Event>,
 ) {
@@ -222,12 +222,12 @@ fn take<H: Host>(
         }
         FromLink::Heard(progress) => {
             if let Some(at) = contact.heard(progress, host.boot_time()) {
-                host.word(at);
+                host.record_contact(at);
             }
         }
         FromLink::Welcomed(list, beacon) => {
             if let Some(at) = contact.welcomed() {
-                host.word(at);
+                host.record_contact(at);
             }
             // The masters set the interval, since they know the heartbeat timeout.
             if !beacon.is_zero() && beacon != beacons.period() {
@@ -248,15 +248,15 @@ pub struct Hello {
     pub held: Vec<HeldRun>,
 }
 
-fn answer(core: &AgentCore, question: Question) {
-    let reply = match question {
-        Question::Ledger(reply) => reply,
-        Question::Phase(key, reply) => {
+fn answer(core: &AgentCore, query: Query) {
+    let reply = match query {
+        Query::Ledger(reply) => reply,
+        Query::Phase(key, reply) => {
             let _asker_gone = reply.send(core.phase(&key));
             return;
         }
     };
-    let answer = Answer {
+    let answer = LedgerSnapshot {
         agent: core.agent(),
         rows: core.ledger(),
         inventory: core.inventory().clone(),
@@ -284,7 +284,7 @@ async fn carry_out<H: Host>(
     core: &AgentCore,
     host: &mut H,
     actions: Vec<Action>,
-    wiring: &Wiring,
+    channels: &Channels,
 ) -> io::Result<()> {
     let mut records = Vec::new();
     let mut rest = Vec::new();
@@ -315,22 +315,22 @@ async fn carry_out<H: Host>(
             Action::Release(key) => host.release(&key),
             Action::Send(list) => statuses.extend(list),
             Action::SendInventory(inventory) => {
-                send(core, wiring, ToLink::Inventory(inventory)).await;
+                send(core, channels, ToLink::Inventory(inventory)).await;
             }
             Action::Record(_) => {}
         }
     }
     while !statuses.is_empty() {
-        let rest = statuses.split_off(statuses.len().min(MOST_STATUSES));
+        let rest = statuses.split_off(statuses.len().min(MAX_STATUSES));
         let part = std::mem::replace(&mut statuses, rest);
-        send(core, wiring, ToLink::Statuses(part)).await;
+        send(core, channels, ToLink::Statuses(part)).await;
     }
     Ok(())
 }
 
 /// Waits for space in the queue. The link drains it even while disconnected.
-async fn send(core: &AgentCore, wiring: &Wiring, message: ToLink) {
-    if core.is_linked() && wiring.to_link.send(message).await.is_err() {
+async fn send(core: &AgentCore, channels: &Channels, message: ToLink) {
+    if core.is_linked() && channels.to_link.send(message).await.is_err() {
         tracing::debug!("the link is closed; dropping a message to the leader");
     }
 }
@@ -398,11 +398,11 @@ mod tests {
             BootTime(1)
         }
 
-        fn last_word(&self) -> Option<BootTime> {
+        fn last_contact(&self) -> Option<BootTime> {
             None
         }
 
-        fn word(&mut self, _at: BootTime) {}
+        fn record_contact(&mut self, _at: BootTime) {}
     }
 
     fn start(number: u32) -> Event {
@@ -434,12 +434,12 @@ mod tests {
         };
         let (to_driver, from_link) = mpsc::channel(1);
         let (to_link, _from_driver) = mpsc::channel(1);
-        let (_asker, questions) = mpsc::channel(1);
-        let wiring = Wiring {
+        let (_asker, queries) = mpsc::channel(1);
+        let channels = Channels {
             from_link,
             to_link,
             state: watch::channel(AgentState::default()).0,
-            questions,
+            queries,
         };
         let events = (0..RUNS).map(start).collect();
         to_driver
@@ -456,7 +456,7 @@ mod tests {
             core,
             host,
             Vec::new(),
-            wiring,
+            channels,
             Duration::from_secs(60),
             all_told,
         );
@@ -477,12 +477,12 @@ mod tests {
         };
         let (to_driver, from_link) = mpsc::channel(1);
         let (to_link, mut from_driver) = mpsc::channel(1);
-        let (_asker, questions) = mpsc::channel(1);
-        let wiring = Wiring {
+        let (_asker, queries) = mpsc::channel(1);
+        let channels = Channels {
             from_link,
             to_link,
             state: watch::channel(AgentState::default()).0,
-            questions,
+            queries,
         };
         let welcome = Event::Welcome {
             agent: AgentId(Uuid::from_u128(3)),
@@ -502,7 +502,7 @@ mod tests {
         };
         let hour = Duration::from_secs(3600);
         let core = AgentCore::new(Inventory::default());
-        let driving = drive(core, host, Vec::new(), wiring, hour, heard);
+        let driving = drive(core, host, Vec::new(), channels, hour, heard);
         let driven = tokio::time::timeout(Duration::from_secs(20), driving).await;
         driven.expect("within the time").expect("nothing fails");
     }

@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 
 use crate::contact::BootTime;
 use crate::core::{AgentCore, Ending, Event, Record, ResizeTask, RunEnd, RunKey, StartTask};
-use crate::driver::{AgentState, Host, Wiring, drive};
+use crate::driver::{AgentState, Channels, Host, drive};
 use crate::link::{Identity, LinkSettings, link};
 
 /// The configuration of a simulated agent.
@@ -54,37 +54,38 @@ impl FakeAgent {
         self.run_playing(FakeTask::default(), state, shutdown).await;
     }
 
-    /// Like [`FakeAgent::run`], but tasks without a `fake` field behave like `unsaid`, so that the
+    /// Like [`FakeAgent::run`], but tasks without a `fake` field behave like `default_task`, so that the
     /// tasks of ordinary frameworks end too. `sleep 30` takes 30 s.
     pub async fn run_playing(
         self,
-        unsaid: FakeTask,
+        default_task: FakeTask,
         state: watch::Sender<AgentState>,
         shutdown: impl Future<Output = ()> + Send,
     ) {
-        self.run_boxed(unsaid, state, Box::pin(shutdown)).await;
+        self.run_boxed(default_task, state, Box::pin(shutdown))
+            .await;
     }
 
     /// Not generic, not async and not inlined, so it is compiled once, in this crate.
     #[inline(never)]
     fn run_boxed<'a>(
         self,
-        unsaid: FakeTask,
+        default_task: FakeTask,
         state: watch::Sender<AgentState>,
         shutdown: Pin<Box<dyn Future<Output = ()> + Send + 'a>>,
     ) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
-        Box::pin(self.run_until(unsaid, state, shutdown))
+        Box::pin(self.run_until(default_task, state, shutdown))
     }
 
     async fn run_until(
         self,
-        unsaid: FakeTask,
+        default_task: FakeTask,
         state: watch::Sender<AgentState>,
         shutdown: impl Future<Output = ()> + Send,
     ) {
         let (to_link, from_driver) = mpsc::channel(64);
         let (to_driver, from_link) = mpsc::channel(64);
-        let (_asker, questions) = mpsc::channel(1);
+        let (_asker, queries) = mpsc::channel(1);
         let identity = Identity {
             node_key: self.node_key,
             node_name: self.node_name,
@@ -95,16 +96,16 @@ impl FakeAgent {
         let linking = link(identity, settings, to_driver, from_driver);
         let core = AgentCore::new(self.inventory);
         let mut host = FakeHost::new(self.start_delay, self.clock);
-        host.unsaid = unsaid;
-        let wiring = Wiring {
+        host.default_task = default_task;
+        let channels = Channels {
             from_link,
             to_link,
             state,
-            questions,
+            queries,
         };
         tokio::select! {
             _ended = linking => {}
-            result = drive(core, host, Vec::new(), wiring, self.beacon, shutdown) => {
+            result = drive(core, host, Vec::new(), channels, self.beacon, shutdown) => {
                 debug_assert!(result.is_ok(), "recording on a fake host cannot fail");
             }
         }
@@ -137,7 +138,7 @@ struct FakeHost {
     start_delay: Duration,
     clock: fn() -> Timestamp,
     /// The behaviour of tasks whose spec has no `fake` field.
-    unsaid: FakeTask,
+    default_task: FakeTask,
     steps: BTreeMap<(Instant, u64), Step>,
     counter: u64,
     /// Runs that are not over, with the moment they began.
@@ -148,7 +149,7 @@ struct FakeHost {
     stopped: BTreeSet<RunKey>,
     began: Instant,
     /// When a leader was last heard.
-    word: BootTime,
+    contact: BootTime,
 }
 
 impl FakeHost {
@@ -156,14 +157,14 @@ impl FakeHost {
         Self {
             start_delay,
             clock,
-            unsaid: FakeTask::default(),
+            default_task: FakeTask::default(),
             steps: BTreeMap::new(),
             counter: 0,
             live: BTreeMap::new(),
             held: BTreeMap::new(),
             stopped: BTreeSet::new(),
             began: Instant::now(),
-            word: BootTime(0),
+            contact: BootTime(0),
         }
     }
 
@@ -190,7 +191,7 @@ impl FakeHost {
                 }
                 let at = (self.clock)();
                 self.live.insert(start.key.clone(), at);
-                if let Some((delay, end)) = own_end(&start.spec, self.unsaid) {
+                if let Some((delay, end)) = own_end(&start.spec, self.default_task) {
                     self.after(delay, Step::End(start.key.clone(), end));
                 }
                 Some(Event::Started { key: start.key, at })
@@ -199,7 +200,9 @@ impl FakeHost {
                 if !self.live.contains_key(&key) || self.stopped.contains(&key) {
                     return None;
                 }
-                let left = limit.0.saturating_sub(self.boot_time().since(self.word).0);
+                let left = limit
+                    .0
+                    .saturating_sub(self.boot_time().since(self.contact).0);
                 if left > 0 {
                     self.after(Duration::from_millis(left), Step::Silence(key, limit));
                     return None;
@@ -243,13 +246,13 @@ fn slept(command: &[String]) -> Option<FakeTask> {
 }
 
 /// When and how the task ends unless it is stopped: at its simulated duration or its time limit.
-fn own_end(spec: &TaskSpec, unsaid: FakeTask) -> Option<(Duration, RunEnd)> {
+fn own_end(spec: &TaskSpec, default_task: FakeTask) -> Option<(Duration, RunEnd)> {
     let is_said = spec.fake != FakeTask::default();
-    let is_played = unsaid != FakeTask::default();
+    let is_played = default_task != FakeTask::default();
     let fake = match slept(&spec.command).filter(|_| is_played) {
         _ if is_said => spec.fake,
         Some(sleep) => sleep,
-        None => unsaid,
+        None => default_task,
     };
     let run = fake.run;
     let limit = spec
@@ -336,17 +339,17 @@ impl Host for FakeHost {
         BootTime(u64::try_from(since).unwrap_or(u64::MAX))
     }
 
-    fn last_word(&self) -> Option<BootTime> {
+    fn last_contact(&self) -> Option<BootTime> {
         None
     }
 
-    fn word(&mut self, at: BootTime) {
-        self.word = at;
+    fn record_contact(&mut self, at: BootTime) {
+        self.contact = at;
     }
 }
 
 /// Streams of fake agents on one connection.
-const STREAMS: u32 = 250;
+const STREAMS_PER_CONNECTION: u32 = 250;
 
 /// A connection pool for many fake agents: a few connections per address, with many streams each.
 ///
@@ -370,7 +373,7 @@ impl PooledDial {
     /// Shares what `inner` opens among so many agents.
     #[must_use]
     pub fn for_agents(inner: SharedDial, agents: u32) -> Self {
-        let connections = agents.div_ceil(STREAMS).max(1);
+        let connections = agents.div_ceil(STREAMS_PER_CONNECTION).max(1);
         Self {
             inner,
             connections: usize::try_from(connections).unwrap_or(usize::MAX),

@@ -11,6 +11,8 @@ pub mod fake;
 pub mod link;
 
 #[cfg(feature = "node")]
+mod boot_file;
+#[cfg(feature = "node")]
 pub mod check;
 #[cfg(feature = "node")]
 pub mod checkpoint;
@@ -26,8 +28,6 @@ pub mod discover;
 pub mod isolate;
 #[cfg(feature = "node")]
 pub mod kubelet;
-#[cfg(feature = "node")]
-mod note;
 #[cfg(feature = "node")]
 pub mod records;
 #[cfg(feature = "node")]

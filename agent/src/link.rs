@@ -8,7 +8,7 @@
 mod refusals;
 pub mod wire;
 
-pub use self::refusals::TurnedAway;
+pub use self::refusals::Rejection;
 
 #[cfg(feature = "node")]
 pub(crate) use self::wire::read_key;
@@ -28,29 +28,29 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::Streaming;
 use tonic_types::StatusExt;
 
-use self::refusals::Refusals;
+use self::refusals::RejectionPolicy;
 use crate::core::Event;
 use crate::driver::Hello;
 
-const MOST_UNSENT: usize = 64;
+const MAX_UNSENT: usize = 64;
 
 /// Shortest and longest wait between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
 
 /// The lower bound on a retry delay that a master requests.
-const SHORTEST: Duration = Duration::from_millis(10);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// A stream without a message for this long is dead. The leader sends a heartbeat every 3 s.
-const SILENCE: Duration = Duration::from_secs(10);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The stream is closed if the master accepts no message for this long.
-const ROOM: Duration = Duration::from_secs(2);
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout for the answer to the hello, which a master may delay by up to 2 s.
-const WELCOME: Duration = Duration::from_secs(10);
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Largest message in either direction.
-const MOST_BYTES: usize = 4 << 20;
+const MAX_BYTES: usize = 4 << 20;
 
 /// Who this agent is.
 #[derive(Clone, Debug)]
@@ -109,19 +109,19 @@ enum End {
     /// Try again, not before this.
     Later(Option<Duration>),
     /// The master rejected this agent.
-    Refused(TurnedAway),
+    Refused(Rejection),
     /// The loop is gone.
     Closed,
 }
 
 /// The outcome of one stream.
-struct Went {
+struct StreamOutcome {
     end: End,
     /// A master took this agent on it.
     welcomed: bool,
 }
 
-impl Went {
+impl StreamOutcome {
     fn nowhere(end: End) -> Self {
         Self {
             end,
@@ -133,30 +133,30 @@ impl Went {
 /// Keeps a stream open until the loop closes its channels.
 ///
 /// # Errors
-/// [`TurnedAway`] if this agent is a clone, or has never registered and cannot.
+/// [`Rejection`] if this agent is a clone, or has never registered and cannot.
 pub async fn link(
     identity: Identity,
     settings: LinkSettings,
     to_driver: mpsc::Sender<FromLink>,
     mut from_driver: mpsc::Receiver<ToLink>,
-) -> Result<(), TurnedAway> {
-    let mut pace = Pace::default();
-    let mut refusals = Refusals::new(identity.registered);
+) -> Result<(), Rejection> {
+    let mut backoff = Backoff::default();
+    let mut refusals = RejectionPolicy::new(identity.registered);
     let mut masters = Masters::new(settings.masters.clone());
     let mut redirects: u32 = 0;
     loop {
         let Some(address) = masters.next_address() else {
             return Ok(());
         };
-        let place = Place {
+        let target = Target {
             settings: &settings,
             address: &address,
             masters: &mut masters,
         };
-        let stream = stream(&identity, place, &to_driver, &mut from_driver);
-        let Went { end, welcomed } = stream.await;
+        let stream = stream(&identity, target, &to_driver, &mut from_driver);
+        let StreamOutcome { end, welcomed } = stream.await;
         if welcomed {
-            pace = Pace::default();
+            backoff = Backoff::default();
             redirects = 0;
             refusals.welcomed();
             let lost = FromLink::Events(vec![Event::LinkLost]);
@@ -187,7 +187,7 @@ pub async fn link(
                 None
             }
         };
-        let (wait, same) = pace.after(wait);
+        let (wait, same) = backoff.after(wait);
         if same {
             masters.prefer(address);
         }
@@ -202,13 +202,13 @@ pub async fn link(
 
 /// The reconnect backoff.
 #[derive(Debug, Default)]
-struct Pace {
+struct Backoff {
     failures: u32,
     /// Consecutive attempts at a master that sent a retry delay.
     returns: u32,
 }
 
-impl Pace {
+impl Backoff {
     /// Returns the delay before the next attempt, and whether to try the same master. `told` is the
     /// retry delay that the master sent.
     ///
@@ -221,7 +221,7 @@ impl Pace {
             return (jittered(self.failures), false);
         };
         self.returns = (self.returns + 1) % 4;
-        (told.clamp(SHORTEST, BACKOFF.1), self.returns != 0)
+        (told.clamp(MIN_RETRY_DELAY, BACKOFF.1), self.returns != 0)
     }
 }
 
@@ -249,7 +249,7 @@ async fn discarding<T>(
 }
 
 /// The master to connect to, and the list that its welcome may update.
-struct Place<'a> {
+struct Target<'a> {
     settings: &'a LinkSettings,
     address: &'a str,
     masters: &'a mut Masters,
@@ -258,28 +258,29 @@ struct Place<'a> {
 /// One stream, from dialling to its end.
 async fn stream(
     identity: &Identity,
-    place: Place<'_>,
+    target: Target<'_>,
     to_driver: &mpsc::Sender<FromLink>,
     from_driver: &mut mpsc::Receiver<ToLink>,
-) -> Went {
-    let address = place.address;
+) -> StreamOutcome {
+    let address = target.address;
     let failed = |what: &str, error: &dyn std::fmt::Display| {
         tracing::debug!(address, %error, "{what}");
-        Went::nowhere(End::Later(None))
+        StreamOutcome::nowhere(End::Later(None))
     };
-    let opening = open(identity, place.settings, address, to_driver);
-    let (opened, alive) = discarding(from_driver, tokio::time::timeout(WELCOME, opening)).await;
+    let opening = open(identity, target.settings, address, to_driver);
+    let (opened, alive) =
+        discarding(from_driver, tokio::time::timeout(WELCOME_TIMEOUT, opening)).await;
     if !alive {
-        return Went::nowhere(End::Closed);
+        return StreamOutcome::nowhere(End::Closed);
     }
     match opened {
-        Some(Ok(Ok(opened))) => exchange(identity, place, opened, to_driver, from_driver).await,
+        Some(Ok(Ok(opened))) => exchange(identity, target, opened, to_driver, from_driver).await,
         Some(Ok(Err(OpenError::Status(status)))) => {
-            Went::nowhere(end_of(&status, identity, address))
+            StreamOutcome::nowhere(end_of(&status, identity, address))
         }
         Some(Ok(Err(OpenError::Dial(error)))) => failed("cannot connect to the master", &error),
         Some(Err(late)) => failed("connecting to the master timed out", &late),
-        Some(Ok(Err(OpenError::DriverGone))) | None => Went::nowhere(End::Closed),
+        Some(Ok(Err(OpenError::DriverGone))) | None => StreamOutcome::nowhere(End::Closed),
     }
 }
 
@@ -291,17 +292,17 @@ impl<S: Stream<Item = Result<MasterMessage, tonic::Status>> + Unpin> Incoming fo
 /// Carries messages both ways until the stream ends, or the master is silent for too long.
 async fn exchange(
     identity: &Identity,
-    place: Place<'_>,
+    target: Target<'_>,
     (sender, mut incoming): (mpsc::Sender<AgentMessage>, impl Incoming),
     to_driver: &mpsc::Sender<FromLink>,
     from_driver: &mut mpsc::Receiver<ToLink>,
-) -> Went {
-    let Place {
+) -> StreamOutcome {
+    let Target {
         address, masters, ..
-    } = place;
+    } = target;
     let mut welcomed = false;
     // Only received messages extend the deadline.
-    let mut silent_at = Instant::now() + WELCOME;
+    let mut silent_at = Instant::now() + WELCOME_TIMEOUT;
     let end = loop {
         tokio::select! {
             message = tokio::time::timeout_at(silent_at, incoming.next()) => {
@@ -325,19 +326,19 @@ async fn exchange(
                     }
                     Received::End(end) => break end,
                 }
-                silent_at = Instant::now() + if welcomed { SILENCE } else { WELCOME };
+                silent_at = Instant::now() + if welcomed { HEARTBEAT_TIMEOUT } else { WELCOME_TIMEOUT };
             }
             message = from_driver.recv() => {
                 let Some(message) = message else { break End::Closed };
                 // The loop blocks while this waits, hence the timeout.
-                let sending = sender.send_timeout(wire::outgoing(message), ROOM);
+                let sending = sender.send_timeout(wire::outgoing(message), SEND_TIMEOUT);
                 if sending.await.is_err() {
                     break End::Later(None);
                 }
             }
         }
     };
-    Went { end, welcomed }
+    StreamOutcome { end, welcomed }
 }
 
 /// What a call's refusal means for the stream.
@@ -410,14 +411,14 @@ async fn open(
         .map_err(|_closed| OpenError::DriverGone)?;
     let hello = hello.await.map_err(|_closed| OpenError::DriverGone)?;
     let opening = wire::opening(identity, &hello);
-    let (sender, outgoing) = mpsc::channel(MOST_UNSENT.saturating_add(opening.len()));
+    let (sender, outgoing) = mpsc::channel(MAX_UNSENT.saturating_add(opening.len()));
     for message in opening {
         // The channel is new and empty: it has room.
         let _ = sender.try_send(message);
     }
     let mut client = AgentServiceClient::new(channel)
-        .max_decoding_message_size(MOST_BYTES)
-        .max_encoding_message_size(MOST_BYTES);
+        .max_decoding_message_size(MAX_BYTES)
+        .max_encoding_message_size(MAX_BYTES);
     let response = client
         .link(ReceiverStream::new(outgoing))
         .await
@@ -512,7 +513,7 @@ mod tests {
             registered: true,
         };
         let settings = LinkSettings::new(vec!["a:1".to_owned()], Arc::new(TcpDial::default()));
-        let place = Place {
+        let target = Target {
             settings: &settings,
             address: "a:1",
             masters: &mut Masters::new(settings.masters.clone()),
@@ -550,7 +551,7 @@ mod tests {
         };
         let stream = (sender, ReceiverStream::new(incoming));
         let went = tokio::select! {
-            went = exchange(&identity, place, stream, &to_driver, &mut from_driver) => went,
+            went = exchange(&identity, target, stream, &to_driver, &mut from_driver) => went,
             () = master => unreachable!("it goes on for ever"),
             () = reading => unreachable!("it goes on for ever"),
             () = driver => unreachable!("it goes on for ever"),
@@ -561,15 +562,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_master_that_is_silent_is_given_up_however_much_is_sent_to_it() {
-        assert_eq!(exchanged_for(0, true).await, WELCOME);
+        assert_eq!(exchanged_for(0, true).await, WELCOME_TIMEOUT);
         let spoke = Duration::from_secs(4 * 3);
-        assert_eq!(exchanged_for(4, true).await, spoke + WELCOME);
+        assert_eq!(exchanged_for(4, true).await, spoke + WELCOME_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_master_that_takes_nothing_does_not_hold_up_the_loop() {
         let took = exchanged_for(100, false).await;
-        assert!(took <= ROOM + Duration::from_secs(1), "{took:?}");
+        assert!(took <= SEND_TIMEOUT + Duration::from_secs(1), "{took:?}");
     }
 
     #[test]
@@ -594,16 +595,16 @@ mod tests {
 
     #[test]
     fn a_place_that_a_master_has_given_is_kept_whatever_failed_before() {
-        let mut pace = Pace::default();
+        let mut backoff = Backoff::default();
         for _ in 0..20 {
-            pace.after(None);
+            backoff.after(None);
         }
         let told = Duration::from_millis(300);
 
-        let four: Vec<_> = (0..4).map(|_| pace.after(Some(told))).collect();
+        let four: Vec<_> = (0..4).map(|_| backoff.after(Some(told))).collect();
 
         let same = [true, true, true, false];
         assert_eq!(four, same.map(|same| (told, same)));
-        assert_eq!(pace.after(Some(Duration::ZERO)).0, SHORTEST);
+        assert_eq!(backoff.after(Some(Duration::ZERO)).0, MIN_RETRY_DELAY);
     }
 }

@@ -14,7 +14,7 @@ use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, chmodat, openat, renameat, unl
 use rustix::io::Errno;
 
 /// Bounds the passes over a directory that another process keeps filling.
-const MOST_PASSES: u32 = 100_000_000;
+const MAX_PASSES: u32 = 100_000_000;
 
 /// Removes `path` and everything below it.
 ///
@@ -56,7 +56,7 @@ fn for_each_entry(
     directory: BorrowedFd<'_>,
     mut step: impl FnMut(&CStr) -> io::Result<()>,
 ) -> io::Result<()> {
-    for _ in 0..MOST_PASSES {
+    for _ in 0..MAX_PASSES {
         let mut is_empty = true;
         for entry in Dir::read_from(directory)? {
             let entry = entry?;

@@ -4,20 +4,20 @@
 //! watches free disk space, hardware changes and grants that cannot be enforced.
 
 pub(crate) mod binding;
+mod cgroups;
 mod ending;
-mod equipment;
-mod groups;
+mod foreign_pages;
 mod hardware;
-pub(crate) mod home;
+pub(crate) mod instance;
 pub(crate) mod inventory;
 mod launch;
-mod layout;
-mod memory;
-pub(crate) mod place;
+mod run_devices;
 mod runtimes;
 mod start;
-mod strangers;
+pub(crate) mod state_dir;
+mod store;
 mod sweep;
+mod topology;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -44,18 +44,18 @@ use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::now_ms;
 use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop};
 
-pub use self::groups::remove_groups;
+pub use self::cgroups::remove_groups;
 pub use self::inventory::{ReserveError, offered};
 pub use self::launch::{log_directory, run_name, task_directory};
 pub use self::start::{StartError, run};
 
-use self::equipment::{Equipment, Word};
 use self::hardware::Hardware;
-use self::memory::{Memory, SharedMemory};
+use self::run_devices::{DeviceEvent, RunDevices};
 use self::runtimes::Runtimes;
+use self::store::{SharedStore, Store};
 
 /// Below this, and below a tenth of the disk, new launches are refused.
-const LEAST_FREE: u64 = 64 << 20;
+const MIN_FREE: u64 = 64 << 20;
 
 /// How often the disk is looked at.
 const DISK_CHECK: Duration = Duration::from_secs(2);
@@ -70,9 +70,9 @@ pub(crate) const END_FILE: &str = "end";
 
 #[derive(Debug)]
 struct NodeHost {
-    memory: SharedMemory,
+    store: SharedStore,
     /// Devices of runs.
-    equipment: Equipment,
+    run_devices: RunDevices,
     runtime: Runtimes,
     /// The container runtime's name and version, once it has answered.
     answering: watch::Receiver<Option<Answering>>,
@@ -88,24 +88,24 @@ struct NodeHost {
     /// The last [`Event::BindingsWidened`].
     widened: BTreeMap<RunKey, String>,
     /// The node's launch defaults.
-    usual: launch::Usual,
+    defaults: launch::LaunchDefaults,
     /// Tells the shims when a leader was last heard.
     contact: ContactFile,
 }
 
 impl NodeHost {
     fn new(
-        equipment: Equipment,
+        run_devices: RunDevices,
         (runtimes, events): (Runtimes, Events),
         (hardware, isolation): (Hardware, Arc<Isolation>),
-        (state_directory, usual): (PathBuf, launch::Usual),
+        (state_directory, defaults): (PathBuf, launch::LaunchDefaults),
         contact: ContactFile,
     ) -> Self {
         let mut disk_checks = tokio::time::interval(DISK_CHECK);
         disk_checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Self {
-            memory: equipment.memory(),
-            equipment,
+            store: run_devices.store(),
+            run_devices,
             answering: runtimes.containers.answering(),
             runtime: runtimes,
             events,
@@ -117,7 +117,7 @@ impl NodeHost {
             hardware,
             isolation,
             widened: BTreeMap::new(),
-            usual,
+            defaults,
             contact,
         }
     }
@@ -150,7 +150,7 @@ impl NodeHost {
             RuntimeEvent::Ended { run, ended } => {
                 let end = ending::run_end(ended);
                 self.write_end(run, &end, ended.log_bytes_dropped);
-                self.equipment.ended(key, end)
+                self.run_devices.ended(key, end)
             }
         }
     }
@@ -192,7 +192,7 @@ impl NodeHost {
     }
 
     fn launch(&mut self, start: StartTask, edits: Edits) {
-        match launch::launch(&self.state_directory, &start, &self.usual, edits) {
+        match launch::launch(&self.state_directory, &start, &self.defaults, edits) {
             Ok(launch) => {
                 // Remove the end file of an earlier run with this name.
                 let end = task_directory(&self.state_directory, &launch.run).join(END_FILE);
@@ -202,24 +202,24 @@ impl NodeHost {
             Err(why) => {
                 let end = RunEnd::bare(crate::core::Ending::ExecFailed(why));
                 self.write_end(&run_name(&start.key), &end, 0);
-                let ended = self.equipment.ended(start.key, end);
+                let ended = self.run_devices.ended(start.key, end);
                 self.own_events.extend(ended);
             }
         }
     }
 
     /// Handles an event from device allocation.
-    fn read_word(&mut self, word: Word) {
-        match word {
-            Word::Equipped(start, Ok(edits)) => self.launch(*start, edits),
-            Word::Equipped(start, Err(ending)) => {
-                let ended = self.equipment.ended(start.key, RunEnd::bare(ending));
+    fn handle_device_event(&mut self, update: DeviceEvent) {
+        match update {
+            DeviceEvent::Allocated(start, Ok(edits)) => self.launch(*start, edits),
+            DeviceEvent::Allocated(start, Err(ending)) => {
+                let ended = self.run_devices.ended(start.key, RunEnd::bare(ending));
                 self.own_events.extend(ended);
             }
-            Word::Happened(event) => self.own_events.push_back(event),
-            Word::Listed(devices) => {
-                self.hardware.equip(devices);
-                self.own_events.extend(self.equipment.failed());
+            DeviceEvent::Happened(event) => self.own_events.push_back(event),
+            DeviceEvent::Listed(devices) => {
+                self.hardware.set_devices(devices);
+                self.own_events.extend(self.run_devices.failed());
             }
         }
     }
@@ -247,11 +247,15 @@ impl NodeHost {
     /// Ends the runs that have no CPU left, and reports changes of NUMA bindings.
     fn check_isolation(&mut self) {
         let faults = self.isolation.faults();
-        let key_of = |leaf: &str| {
-            let run = RunName::parse(leaf.split('/').next()?)?;
+        let key_of = |cgroup: &str| {
+            let run = RunName::parse(cgroup.split('/').next()?)?;
             self.keys.get(&run).cloned()
         };
-        for key in faults.without_cpu.iter().filter_map(|leaf| key_of(leaf)) {
+        for key in faults
+            .without_cpu
+            .iter()
+            .filter_map(|cgroup| key_of(cgroup))
+        {
             // No grace period: it would spend it on the cores of other tasks.
             self.own_events.push_back(Event::Kill(KillTask {
                 key,
@@ -260,7 +264,8 @@ impl NodeHost {
             }));
         }
         let widened = faults.widened.iter();
-        let widened = widened.filter_map(|(leaf, nodes)| Some((key_of(leaf)?, format_list(nodes))));
+        let widened =
+            widened.filter_map(|(cgroup, nodes)| Some((key_of(cgroup)?, format_list(nodes))));
         let widened: BTreeMap<RunKey, String> = widened.collect();
         if widened != self.widened {
             self.widened.clone_from(&widened);
@@ -276,7 +281,7 @@ impl NodeHost {
                 return None;
             }
         };
-        let least = LEAST_FREE.min(disk.total_bytes / 10);
+        let least = MIN_FREE.min(disk.total_bytes / 10);
         let pressed = disk.available_bytes < least;
         if pressed == self.pressed {
             return None;
@@ -298,7 +303,7 @@ impl Host for NodeHost {
             .iter()
             .map(|record| to_entry(record).to_record())
             .collect();
-        let mut written = self.memory.with(move |memory| memory.keep(&stored)).await?;
+        let mut written = self.store.with(move |store| store.keep(&stored)).await?;
         let mut waited = 0;
         while let Err(error) = &written
             && error.kind() == io::ErrorKind::StorageFull
@@ -310,14 +315,14 @@ impl Host for NodeHost {
             }
             waited += 1;
             tokio::time::sleep(FULL_DISK_PAUSE).await;
-            written = self.memory.with(Memory::keep_again).await?;
+            written = self.store.with(Store::compact).await?;
         }
         written
     }
 
     fn prepare(&mut self, start: StartTask) {
         self.know(&start.key);
-        if let Some(start) = self.equipment.equip(start) {
+        if let Some(start) = self.run_devices.allocate(start) {
             self.launch(start, Edits::default());
         }
     }
@@ -328,7 +333,7 @@ impl Host for NodeHost {
     }
 
     fn stop(&mut self, key: &RunKey, grace: Span) {
-        if self.equipment.give_up(key) {
+        if self.run_devices.give_up(key) {
             let end = RunEnd::bare(crate::core::Ending::NeverStarted);
             let key = key.clone();
             self.own_events.push_back(Event::Ended { key, end });
@@ -345,7 +350,12 @@ impl Host for NodeHost {
     }
 
     fn resize(&mut self, resize: ResizeTask, start: &StartTask) {
-        match launch::launch(&self.state_directory, start, &self.usual, Edits::default()) {
+        match launch::launch(
+            &self.state_directory,
+            start,
+            &self.defaults,
+            Edits::default(),
+        ) {
             Ok(launch) => self.runtime.containers.resize(Resize {
                 number: resize.number,
                 restart: resize.size.restart,
@@ -361,7 +371,7 @@ impl Host for NodeHost {
     }
 
     fn release(&mut self, key: &RunKey) {
-        self.equipment.forget(key);
+        self.run_devices.forget(key);
         let run = run_name(key);
         self.keys.remove(&run);
         self.runtime.forget(&run);
@@ -369,10 +379,11 @@ impl Host for NodeHost {
 
     async fn next(&mut self) -> Event {
         loop {
-            if self.hardware.has_news() {
+            if self.hardware.is_stale() {
                 // Without the checkpoint the agent ends at its next record.
-                let granted = self.memory.with(|memory| memory.pages()).await;
-                if let Some(inventory) = self.hardware.tell(&granted.unwrap_or_default()) {
+                let granted = self.store.with(|store| store.pages()).await;
+                if let Some(inventory) = self.hardware.next_inventory(&granted.unwrap_or_default())
+                {
                     self.hardware.configure(&self.isolation);
                     // Tasks may have lost or regained CPUs. The periodic pass logs what fails.
                     let isolation = Arc::clone(&self.isolation);
@@ -394,7 +405,7 @@ impl Host for NodeHost {
                     }
                 }
                 machine = self.hardware.changed() => self.hardware.see(machine),
-                word = self.equipment.next() => self.read_word(word),
+                update = self.run_devices.next() => self.handle_device_event(update),
                 // Without a container runtime nobody ever answers.
                 Ok(()) = self.answering.changed() => self.label_containers(),
                 _ = self.disk_checks.tick() => {
@@ -427,11 +438,11 @@ impl Host for NodeHost {
         contact::now()
     }
 
-    fn last_word(&self) -> Option<BootTime> {
+    fn last_contact(&self) -> Option<BootTime> {
         self.contact.read()
     }
 
-    fn word(&mut self, at: BootTime) {
+    fn record_contact(&mut self, at: BootTime) {
         if let Err(error) = self.contact.write(at) {
             let path = self.contact.path();
             tracing::warn!(

@@ -21,7 +21,7 @@ const VERSION: u32 = 1;
 const HEADER: usize = 68;
 /// Bytes before a record's payload.
 pub(super) const RECORD_HEAD: usize = 12;
-const MOST_PAYLOAD: usize = 16 << 20;
+const MAX_PAYLOAD: usize = 16 << 20;
 /// Flag of the last record in a batch.
 const LAST: u16 = 1;
 
@@ -113,11 +113,11 @@ pub(super) fn encode_batch(records: &[Record], mut chain: u32) -> io::Result<(Ve
     let mut bytes = Vec::new();
     for (index, record) in records.iter().enumerate() {
         let size = record.payload.len();
-        if size > MOST_PAYLOAD || record.kind == 0 {
+        if size > MAX_PAYLOAD || record.kind == 0 {
             let kind = record.kind;
             return Err(invalid(format!(
                 "cannot store a record of kind {kind} with {size} bytes: the kind must not be 0, \
-                 and the maximum size is {MOST_PAYLOAD} bytes"
+                 and the maximum size is {MAX_PAYLOAD} bytes"
             )));
         }
         let flags = if index + 1 == records.len() { LAST } else { 0 };
@@ -176,7 +176,7 @@ fn decode_record(bytes: &[u8], at: usize, chain: u32) -> Option<(Record, u16, us
     let kind = u16::from_le_bytes(reader.take()?);
     let flags = u16::from_le_bytes(reader.take()?);
     let stored = reader.u32()?;
-    if kind == 0 || size > MOST_PAYLOAD {
+    if kind == 0 || size > MAX_PAYLOAD {
         return None;
     }
     let payload = bytes.get(reader.at..reader.at.checked_add(size)?)?;

@@ -96,7 +96,7 @@ impl RunEnd {
 }
 
 /// Phase, reason, exit and message of the last status.
-pub(super) struct Verdict {
+pub(super) struct FinalStatus {
     pub(super) phase: TaskPhase,
     pub(super) reason: Option<Code>,
     pub(super) exit: Option<Exit>,
@@ -104,7 +104,7 @@ pub(super) struct Verdict {
 }
 
 /// Computes the final status. `killed` is the reason code of a requested kill.
-pub(super) fn judge(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> Verdict {
+pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> FinalStatus {
     let exit = match end.ending {
         Ending::Code(code) => Some(Exit::Code(code)),
         Ending::Signal(signal) => Some(Exit::Signal(signal)),
@@ -145,14 +145,14 @@ pub(super) fn judge(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> Ve
             (TaskPhase::Killed, Some(reason), "ended as asked".to_owned())
         }
     } else {
-        by_itself(end, start.resources.memory)
+        unrequested_end(end, start.resources.memory)
     };
     let message = match (message.is_empty(), end.note.is_empty()) {
         (_, true) => message,
         (true, false) => end.note.clone(),
         (false, false) => format!("{message}; {}", end.note),
     };
-    Verdict {
+    FinalStatus {
         phase,
         reason,
         exit,
@@ -176,7 +176,7 @@ fn ended_by_the_kill(end: &RunEnd) -> bool {
     }
 }
 
-fn by_itself(end: &RunEnd, memory: Bytes) -> (TaskPhase, Option<Code>, String) {
+fn unrequested_end(end: &RunEnd, memory: Bytes) -> (TaskPhase, Option<Code>, String) {
     let failed = |reason, message: String| (TaskPhase::Failed, Some(reason), message);
     if let Some(own_limit) = end.out_of_memory {
         return if own_limit {

@@ -63,8 +63,8 @@ impl AgentCore {
         update(&mut task.health);
         // Earlier phases report it when they start running; later ones leave nothing to decide.
         if task.health != before && task.phase == TaskPhase::Running && !task.discarded {
-            let saying = task.how_it_runs(recovered, now);
-            self.say(key, saying, actions);
+            let draft = task.running_status(recovered, now);
+            self.send_status(key, draft, actions);
         }
     }
 

@@ -68,7 +68,7 @@ impl AgentCore {
     }
 
     /// The first run that holds a core or device which `wanted` names; it must end first.
-    pub(super) fn holder_of_names(&self, wanted: &Resources) -> Option<&RunKey> {
+    pub(super) fn exclusive_holder(&self, wanted: &Resources) -> Option<&RunKey> {
         if wanted.cores.is_empty() && wanted.devices.is_empty() {
             return None;
         }
@@ -83,7 +83,7 @@ impl AgentCore {
         if !a.cores.intersection(&b.cores).is_empty() {
             return true;
         }
-        if self.have_too_much_in_common(a, b) {
+        if self.counters_conflict(a, b) {
             return true;
         }
         a.devices.iter().any(|share| {
@@ -110,7 +110,7 @@ impl AgentCore {
 
     /// Whether the devices of `a` need a shared counter that runs, including `b`, have used up. A
     /// whole device and its partitions conflict this way.
-    fn have_too_much_in_common(&self, a: &Resources, b: &Resources) -> bool {
+    fn counters_conflict(&self, a: &Resources, b: &Resources) -> bool {
         let total = &self.inventory.total;
         if total.counters.is_empty() || a.devices.is_empty() || b.counters.is_empty() {
             return false;

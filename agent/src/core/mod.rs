@@ -52,7 +52,7 @@ const SLOW_START: Span = Span::seconds(1);
 
 /// An unacknowledged status is resent after this long, because a full outbox may have dropped its
 /// acknowledgement.
-const SEND_AGAIN: Span = Span::seconds(30);
+const RESEND_INTERVAL: Span = Span::seconds(30);
 
 /// The state of one agent.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ pub struct AgentCore {
     linked: bool,
     /// The inventory changed while the agent was disconnected, so the next stream's hello may carry
     /// an older one.
-    inventory_untold: bool,
+    inventory_unsent: bool,
     /// When unconfirmed statuses were last sent again.
     sent_again: Timestamp,
 }
@@ -82,7 +82,7 @@ impl AgentCore {
             tasks: BTreeMap::new(),
             disk_pressure: None,
             linked: false,
-            inventory_untold: false,
+            inventory_unsent: false,
             sent_again: Timestamp(0),
         }
     }
@@ -184,7 +184,7 @@ impl AgentCore {
         for key in discard {
             self.discard(key, now, actions);
         }
-        if std::mem::take(&mut self.inventory_untold) {
+        if std::mem::take(&mut self.inventory_unsent) {
             actions.push(Action::SendInventory(Box::new(self.inventory.clone())));
         }
         // Whatever the last stream lost on its way is sent again; the broker counts it once.
@@ -219,7 +219,7 @@ impl AgentCore {
                 actions.push(Action::Record(Record::Epoch(inventory.topology_epoch)));
             }
             self.inventory = inventory.clone();
-            self.inventory_untold = !self.linked;
+            self.inventory_unsent = !self.linked;
             actions.push(Action::SendInventory(Box::new(inventory)));
         }
     }
@@ -232,11 +232,15 @@ impl AgentCore {
             .map(|(key, _)| key.clone())
             .collect();
         for key in slow {
-            self.tell_starting(&key, now, actions);
+            self.report_starting(&key, now, actions);
         }
         self.expire_waiting(now, actions);
-        if self.linked && now.since(self.sent_again) >= SEND_AGAIN {
-            self.send_again(|status| now.since(status.at) >= SEND_AGAIN, now, actions);
+        if self.linked && now.since(self.sent_again) >= RESEND_INTERVAL {
+            self.send_again(
+                |status| now.since(status.at) >= RESEND_INTERVAL,
+                now,
+                actions,
+            );
         }
     }
 }

@@ -31,7 +31,7 @@ impl AgentCore {
         };
         let growth = resize.size.growth(&task.start.resources);
         task.start.resources.add(&growth);
-        record_anew(task, actions);
+        rewrite_records(task, actions);
         let start = Box::new(sized(&task.start, &resize.size));
         task.resize = Some(resize.clone());
         actions.push(Action::Resize { resize, start });
@@ -55,10 +55,10 @@ impl AgentCore {
         task.start = sized(&task.start, &resize.size);
         let lost = &mut task.health.lost_cores;
         *lost = lost.intersection(&task.start.resources.cores);
-        record_anew(task, actions);
-        let mut saying = task.how_it_runs("the task was resized", now);
-        saying.resized = number;
-        self.say(key, saying, actions);
+        rewrite_records(task, actions);
+        let mut draft = task.running_status("the task was resized", now);
+        draft.resized = number;
+        self.send_status(key, draft, actions);
         self.retry_waiting(now, actions);
     }
 }
@@ -75,7 +75,7 @@ fn sized(start: &StartTask, size: &Size) -> StartTask {
 
 /// A run record replaces all earlier records of the run, so its unacknowledged statuses are written
 /// again after it.
-fn record_anew(task: &Task, actions: &mut Vec<Action>) {
+fn rewrite_records(task: &Task, actions: &mut Vec<Action>) {
     actions.push(Action::Record(Record::Run {
         start: Box::new(task.start.clone()),
         phase: task.phase,

@@ -4,7 +4,7 @@ use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
 use mete_model::{Code, Span, Status, StatusSource, TaskPhase, Timestamp, Usage};
 
 use super::action::{Action, Record};
-use super::ending::{RunEnd, judge};
+use super::ending::{RunEnd, final_status};
 use super::event::{KillTask, StartTask};
 use super::health::Health;
 use super::updates::Updates;
@@ -20,7 +20,7 @@ pub(super) struct Kill {
 /// A start that waits for a discarded run with the same key to end. The masters have forgotten the
 /// discarded run, so they may reuse its key while it is still stopping.
 #[derive(Debug)]
-pub(super) struct Again {
+pub(super) struct QueuedStart {
     start: StartTask,
     kill: Option<KillTask>,
 }
@@ -35,7 +35,7 @@ pub(super) struct Task {
     /// To be forgotten without a status once it ends.
     pub(super) discarded: bool,
     /// The run with the same key that starts when this discarded one is gone.
-    pub(super) again: Option<Box<Again>>,
+    pub(super) again: Option<Box<QueuedStart>>,
     /// Not passed to the runtime yet, because a stopping run still holds its cores or devices.
     pub(super) waiting: bool,
     /// The runtime has no records of it.
@@ -86,13 +86,13 @@ impl Task {
     }
 
     /// Another `Running` status. Its message describes the task's faults, or else is `news`.
-    pub(super) fn how_it_runs(&self, news: &str, now: Timestamp) -> Saying {
-        let mut saying = Saying::plain(TaskPhase::Running, now);
-        (saying.reason, saying.message) = match self.health.fault() {
+    pub(super) fn running_status(&self, news: &str, now: Timestamp) -> StatusDraft {
+        let mut draft = StatusDraft::plain(TaskPhase::Running, now);
+        (draft.reason, draft.message) = match self.health.fault() {
             Some((reason, message)) => (Some(reason), message),
             None => (None, news.to_owned()),
         };
-        saying
+        draft
     }
 
     fn spec_grace(&self) -> Span {
@@ -101,7 +101,7 @@ impl Task {
 }
 
 /// A status without a sequence number.
-pub(super) struct Saying {
+pub(super) struct StatusDraft {
     phase: TaskPhase,
     reason: Option<Code>,
     message: String,
@@ -111,7 +111,7 @@ pub(super) struct Saying {
     pub(super) resized: u64,
 }
 
-impl Saying {
+impl StatusDraft {
     fn plain(phase: TaskPhase, at: Timestamp) -> Self {
         Self {
             phase,
@@ -129,13 +129,13 @@ impl AgentCore {
     pub(super) fn start(&mut self, start: StartTask, now: Timestamp, actions: &mut Vec<Action>) {
         if let Some(task) = self.tasks.get_mut(&start.key) {
             if task.discarded && task.again.is_none() {
-                task.again = Some(Box::new(Again { start, kill: None }));
+                task.again = Some(Box::new(QueuedStart { start, kill: None }));
             }
             return;
         }
         let key = start.key.clone();
         let refusal = self.refusal(&start);
-        let waits = self.holder_of_names(&start.resources).is_some();
+        let waits = self.exclusive_holder(&start.resources).is_some();
         let mut task = Task::new(start, now);
         task.waiting = waits && refusal.is_none();
         actions.push(Action::Record(Record::Run {
@@ -149,10 +149,10 @@ impl AgentCore {
         task.released = refusal.is_some();
         self.tasks.insert(key.clone(), task);
         if let Some((reason, message)) = refusal {
-            let mut saying = Saying::plain(TaskPhase::Refused, now);
-            saying.reason = Some(reason);
-            saying.message = message;
-            self.tell(&key, saying, actions);
+            let mut draft = StatusDraft::plain(TaskPhase::Refused, now);
+            draft.reason = Some(reason);
+            draft.message = message;
+            self.advance_phase(&key, draft, actions);
         }
     }
 
@@ -203,7 +203,7 @@ impl AgentCore {
             return;
         }
         if already.is_none() {
-            self.tell(&key, Saying::plain(TaskPhase::Finishing, now), actions);
+            self.advance_phase(&key, StatusDraft::plain(TaskPhase::Finishing, now), actions);
         }
         actions.push(Action::Stop { key, grace });
     }
@@ -230,10 +230,10 @@ impl AgentCore {
             next_sequence: 1,
         }));
         self.tasks.insert(kill.key.clone(), task);
-        let mut saying = Saying::plain(TaskPhase::Killed, now);
-        saying.reason = Some(kill.reason);
-        saying.message = "killed before it started".to_owned();
-        self.tell(&kill.key, saying, actions);
+        let mut draft = StatusDraft::plain(TaskPhase::Killed, now);
+        draft.reason = Some(kill.reason);
+        draft.message = "killed before it started".to_owned();
+        self.advance_phase(&kill.key, draft, actions);
     }
 
     pub(super) fn discard(&mut self, key: &RunKey, now: Timestamp, actions: &mut Vec<Action>) {
@@ -302,9 +302,9 @@ impl AgentCore {
             if task.opened {
                 actions.push(Action::Open(key.clone()));
             }
-            let mut saying = Saying::plain(TaskPhase::Starting, now);
-            "prepared; waiting for the rest of its gang".clone_into(&mut saying.message);
-            self.tell(key, saying, actions);
+            let mut draft = StatusDraft::plain(TaskPhase::Starting, now);
+            "prepared; waiting for the rest of its gang".clone_into(&mut draft.message);
+            self.advance_phase(key, draft, actions);
         }
     }
 
@@ -332,27 +332,27 @@ impl AgentCore {
         };
         if task.phase.may_become(TaskPhase::Running) && !task.discarded {
             let at = if at.0 == 0 { now } else { at };
-            let fault = task.health.fault().map(|_| task.how_it_runs("", now));
-            self.tell(key, Saying::plain(TaskPhase::Running, at), actions);
+            let fault = task.health.fault().map(|_| task.running_status("", now));
+            self.advance_phase(key, StatusDraft::plain(TaskPhase::Running, at), actions);
             if let Some(fault) = fault {
-                self.say(key, fault, actions);
+                self.send_status(key, fault, actions);
             }
         }
     }
 
-    pub(super) fn tell_starting(
+    pub(super) fn report_starting(
         &mut self,
         key: &RunKey,
         now: Timestamp,
         actions: &mut Vec<Action>,
     ) {
         let waits = self.tasks.get(key).is_some_and(|task| task.waiting);
-        let mut saying = Saying::plain(TaskPhase::Starting, now);
+        let mut draft = StatusDraft::plain(TaskPhase::Starting, now);
         if waits {
             "waiting for a stopping task to release its cores or devices"
-                .clone_into(&mut saying.message);
+                .clone_into(&mut draft.message);
         }
-        self.tell(key, saying, actions);
+        self.advance_phase(key, draft, actions);
     }
 
     pub(super) fn stuck(
@@ -369,9 +369,9 @@ impl AgentCore {
         // A phase is never repeated, so a run already in `Finishing` sends no further status before
         // its end. Its ledger row shows what is stuck.
         if task.phase.may_become(TaskPhase::Finishing) && !task.discarded {
-            let mut saying = Saying::plain(TaskPhase::Finishing, now);
-            saying.message = message;
-            self.tell(key, saying, actions);
+            let mut draft = StatusDraft::plain(TaskPhase::Finishing, now);
+            draft.message = message;
+            self.advance_phase(key, draft, actions);
         }
     }
 
@@ -394,7 +394,7 @@ impl AgentCore {
             let again = task.again.take();
             self.drop_task(key, actions);
             self.retry_waiting(now, actions);
-            if let Some(Again { start, kill }) = again.map(|again| *again) {
+            if let Some(QueuedStart { start, kill }) = again.map(|again| *again) {
                 self.start(start, now, actions);
                 if let Some(kill) = kill {
                     self.kill(kill, now, actions);
@@ -402,13 +402,13 @@ impl AgentCore {
             }
             return;
         }
-        let mut verdict = judge(end, task.kill.map(|kill| kill.reason), &task.start);
+        let mut verdict = final_status(end, task.kill.map(|kill| kill.reason), &task.start);
         let lost = &task.health.lost_cores;
         let has_no_core = !lost.is_empty() && *lost == task.start.resources.cores;
         if has_no_core && verdict.reason == Some(Code::DeviceGone) {
             verdict.message = format!("exclusive CPU {lost} went offline, and no CPU is shared");
         }
-        let saying = Saying {
+        let draft = StatusDraft {
             phase: verdict.phase,
             reason: verdict.reason,
             message: verdict.message,
@@ -417,7 +417,7 @@ impl AgentCore {
             at: end.at.unwrap_or(now),
             resized: 0,
         };
-        self.tell(key, saying, actions);
+        self.advance_phase(key, draft, actions);
         // This iteration checkpoints the end, so the runtime's own record can go.
         actions.push(Action::Release(key.clone()));
         if let Some(task) = self.tasks.get_mut(key) {
@@ -427,31 +427,36 @@ impl AgentCore {
     }
 
     /// Sends a status if it advances the run's phase.
-    fn tell(&mut self, key: &RunKey, saying: Saying, actions: &mut Vec<Action>) {
+    fn advance_phase(&mut self, key: &RunKey, draft: StatusDraft, actions: &mut Vec<Action>) {
         let task = self.tasks.get(key);
-        if task.is_some_and(|task| task.phase.may_become(saying.phase)) {
-            self.say(key, saying, actions);
+        if task.is_some_and(|task| task.phase.may_become(draft.phase)) {
+            self.send_status(key, draft, actions);
         }
     }
 
     /// Numbers a status, records it, sends it.
-    pub(super) fn say(&mut self, key: &RunKey, saying: Saying, actions: &mut Vec<Action>) {
+    pub(super) fn send_status(
+        &mut self,
+        key: &RunKey,
+        draft: StatusDraft,
+        actions: &mut Vec<Action>,
+    ) {
         let Some(task) = self.tasks.get_mut(key) else {
             return;
         };
-        task.phase = saying.phase;
+        task.phase = draft.phase;
         let status = task.updates.number(Status {
             run: key.run.clone(),
             sequence: 0,
-            phase: saying.phase,
-            reason: saying.reason,
-            message: saying.message,
+            phase: draft.phase,
+            reason: draft.reason,
+            message: draft.message,
             source: StatusSource::Agent,
-            at: saying.at,
-            exit: saying.exit,
-            usage: saying.usage,
+            at: draft.at,
+            exit: draft.exit,
+            usage: draft.usage,
             coalesced: false,
-            resized: saying.resized,
+            resized: draft.resized,
         });
         actions.push(Action::Record(Record::Update {
             framework: key.framework,
@@ -483,7 +488,7 @@ impl AgentCore {
             let Some(task) = self.tasks.get(&key) else {
                 continue;
             };
-            if self.holder_of_names(&task.start.resources).is_some() {
+            if self.exclusive_holder(&task.start.resources).is_some() {
                 continue;
             }
             if let Some(task) = self.tasks.get_mut(&key) {

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::edits::{Edits, MountEdit, NodeEdit};
 use super::names::of_plugin;
-use super::plugin::Line;
-use super::registry::Standing;
+use super::plugin::PluginConnection;
+use super::registry::Availability;
 use super::{Devices, cdi, classes};
 use crate::kubelet::deviceplugin::{
     AllocateRequest, ContainerAllocateRequest, ContainerAllocateResponse, PreStartContainerRequest,
@@ -54,14 +54,14 @@ impl Devices {
                 all.push(before.clone());
                 continue;
             }
-            let mut line = self.usable(resource, &ids, until).await?;
+            let mut connection = self.usable(resource, &ids, until).await?;
             let ids: Vec<String> = ids.into_iter().map(str::to_owned).collect();
             let request = AllocateRequest {
                 container_requests: vec![ContainerAllocateRequest {
                     devices_ids: ids.clone(),
                 }],
             };
-            let asked = line.client.allocate(request);
+            let asked = connection.client.allocate(request);
             let what = format!(
                 "the plugin of {resource}, when asked to allocate {}",
                 ids.join(", ")
@@ -93,7 +93,7 @@ impl Devices {
         let mut edits = Edits::default();
         let mut named = Vec::new();
         for allocation in allocations {
-            self.tell_of_start(allocation, until).await?;
+            self.pre_start(allocation, until).await?;
             let reply = ContainerAllocateResponse::decode(allocation.reply.as_ref());
             let reply = reply.map_err(|error| {
                 let resource = &allocation.resource;
@@ -176,12 +176,12 @@ impl Devices {
         resource: &str,
         ids: &BTreeSet<&str>,
         until: Instant,
-    ) -> Result<Line, NotReady> {
+    ) -> Result<PluginConnection, NotReady> {
         let mut changes = self.changes();
         loop {
-            let (line, lacking) = self.look(resource, ids);
-            if let (Some(line), None) = (line, &lacking) {
-                return Ok(line);
+            let (connection, lacking) = self.check_devices(resource, ids);
+            if let (Some(connection), None) = (connection, &lacking) {
+                return Ok(connection);
             }
             let changed = tokio::time::timeout_at(until, changes.changed()).await;
             if !matches!(changed, Ok(Ok(()))) {
@@ -192,44 +192,48 @@ impl Devices {
     }
 
     /// The plugin's connection, and the problem with the first device that is unusable.
-    fn look(&self, resource: &str, ids: &BTreeSet<&str>) -> (Option<Line>, Option<String>) {
+    fn check_devices(
+        &self,
+        resource: &str,
+        ids: &BTreeSet<&str>,
+    ) -> (Option<PluginConnection>, Option<String>) {
         let registry = self.registry();
-        let mut line = None;
+        let mut connection = None;
         for id in ids {
             let name = super::names::device_id(resource, id);
-            let standing = name.map_or(Standing::Gone, |name| registry.standing(&name));
-            let lacking = match standing {
-                Standing::Usable(found) => {
-                    line = Some(found);
+            let availability = name.map_or(Availability::Gone, |name| registry.availability(&name));
+            let lacking = match availability {
+                Availability::Usable(found) => {
+                    connection = Some(found);
                     continue;
                 }
-                Standing::Failed => "is not healthy",
-                Standing::Gone => "is gone",
-                Standing::Away => "waits for its plugin",
+                Availability::Failed => "is not healthy",
+                Availability::Gone => "is gone",
+                Availability::Away => "waits for its plugin",
             };
             return (
                 None,
                 Some(format!("awaiting devices: {resource}/{id} {lacking}")),
             );
         }
-        (line, None)
+        (connection, None)
     }
 
-    async fn tell_of_start(
+    async fn pre_start(
         &self,
         allocation: &DeviceAllocation,
         until: Instant,
     ) -> Result<(), NotReady> {
         let (resource, ids) = (&allocation.resource, &allocation.ids);
         let names = ids.iter().map(String::as_str).collect();
-        let mut line = self.usable(resource, &names, until).await?;
-        if !line.options.pre_start_required {
+        let mut connection = self.usable(resource, &names, until).await?;
+        if !connection.options.pre_start_required {
             return Ok(());
         }
         let request = PreStartContainerRequest {
             devices_ids: ids.clone(),
         };
-        let asked = line.client.pre_start_container(request);
+        let asked = connection.client.pre_start_container(request);
         let what = format!(
             "the plugin of {resource}, in PreStartContainer for {}",
             ids.join(", ")

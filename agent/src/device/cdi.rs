@@ -13,8 +13,8 @@ use serde::Deserialize;
 use super::edits::{Edits, MountEdit, NodeEdit};
 
 /// Limits on the size of a spec and on the number of specs per directory.
-const MOST_BYTES: u64 = 4 << 20;
-const MOST_FILES: usize = 1_000;
+const MAX_BYTES: u64 = 4 << 20;
+const MAX_FILES: usize = 1_000;
 
 /// The parts of a spec that a task without a container runtime can have.
 #[derive(Debug, Deserialize)]
@@ -26,7 +26,7 @@ struct Spec {
     devices: Vec<Device>,
     /// With any device of the spec.
     #[serde(default)]
-    container_edits: Given,
+    container_edits: ContainerEdits,
 }
 
 #[derive(Debug, Deserialize)]
@@ -34,12 +34,12 @@ struct Spec {
 struct Device {
     name: String,
     #[serde(default)]
-    container_edits: Given,
+    container_edits: ContainerEdits,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Given {
+struct ContainerEdits {
     env: Vec<String>,
     device_nodes: Vec<Node>,
     mounts: Vec<Mount>,
@@ -148,7 +148,7 @@ fn files(directory: &Path) -> Vec<PathBuf> {
         let extension = path.extension().and_then(|it| it.to_str());
         matches!(extension, Some("json" | "yaml" | "yml"))
     };
-    let mut files: Vec<PathBuf> = paths.filter(is_spec).take(MOST_FILES).collect();
+    let mut files: Vec<PathBuf> = paths.filter(is_spec).take(MAX_FILES).collect();
     files.sort();
     files
 }
@@ -156,7 +156,7 @@ fn files(directory: &Path) -> Vec<PathBuf> {
 fn read(file: &Path) -> Result<Spec, String> {
     let open = std::fs::File::open(file).map_err(|error| error.to_string())?;
     let mut text = String::new();
-    let read = open.take(MOST_BYTES).read_to_string(&mut text);
+    let read = open.take(MAX_BYTES).read_to_string(&mut text);
     read.map_err(|error| error.to_string())?;
     let spec: Spec = if file.extension().is_some_and(|it| it == "json") {
         serde_json::from_str(&text).map_err(|error| error.to_string())?
@@ -166,14 +166,14 @@ fn read(file: &Path) -> Result<Spec, String> {
     Ok(spec)
 }
 
-fn take(spec: Spec, known: &mut BTreeMap<String, (Given, Given)>) {
+fn take(spec: Spec, known: &mut BTreeMap<String, (ContainerEdits, ContainerEdits)>) {
     for device in spec.devices {
         let name = format!("{}={}", spec.kind, device.name);
         known.insert(name, (spec.container_edits.clone(), device.container_edits));
     }
 }
 
-fn add(edits: &mut Edits, name: &str, given: &Given) -> Result<(), String> {
+fn add(edits: &mut Edits, name: &str, given: &ContainerEdits) -> Result<(), String> {
     let variables = given.env.iter().filter_map(|text| text.split_once('='));
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let mut more = Edits {

@@ -16,9 +16,9 @@ use crate::serve::authority;
 const SOCKET: &str = "kubelet.sock";
 const VERSION: &str = "v1beta1";
 /// How often to check that the socket has not been replaced.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay between attempts to bind the socket.
-const PAUSE: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Serves plugin registrations in `directory` and never returns. Yields the directory to a kubelet,
 /// whether that starts earlier or later.
@@ -30,7 +30,7 @@ pub(super) async fn serve(devices: &Devices, directory: &Path) {
                 tracing::info!(directory = %directory.display(), "serving device plugins");
                 devices.0.is_served.send_replace(true);
                 told = false;
-                let desk = Desk {
+                let desk = RegistrationService {
                     devices: devices.clone(),
                     directory: directory.to_owned(),
                 };
@@ -57,7 +57,7 @@ pub(super) async fn serve(devices: &Devices, directory: &Path) {
             }
             Err(_) => {}
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -83,17 +83,17 @@ async fn claim(directory: &Path) -> io::Result<(UnixListener, u64)> {
 
 async fn replaced(socket: PathBuf, inode: u64) {
     while std::fs::metadata(&socket).is_ok_and(|found| found.ino() == inode) {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-struct Desk {
+struct RegistrationService {
     devices: Devices,
     directory: PathBuf,
 }
 
 #[tonic::async_trait]
-impl Registration for Desk {
+impl Registration for RegistrationService {
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<Empty>, Status> {
         let request = request.into_inner();
         let refused = |why: String| {
@@ -113,7 +113,7 @@ impl Registration for Desk {
             return Err(refused(why));
         }
         let socket = self.directory.join(endpoint);
-        let taken = self.devices.take_in(&request.resource_name, socket);
+        let taken = self.devices.register_plugin(&request.resource_name, socket);
         taken.map_err(refused)?;
         Ok(Response::new(Empty {}))
     }

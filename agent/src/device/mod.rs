@@ -42,14 +42,14 @@ pub(crate) use self::registry::{LINK, RESOURCE};
 pub use self::rules::{Attribute, ClassRule};
 pub use self::slice::Slice;
 
-use self::plugin::Line;
-use self::registry::{Registry, Standing};
+use self::plugin::PluginConnection;
+use self::registry::{Availability, Registry};
 
 /// The directory in which a kubelet serves its plugins.
 pub const USUAL_DIRECTORY: &str = "/var/lib/kubelet/device-plugins";
 
 /// The maximum number of devices that a master accepts from one agent.
-const MOST_DEVICES: usize = 4_096;
+const MAX_DEVICES: usize = 4_096;
 
 /// Whether plugins are served, and where.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -129,7 +129,7 @@ struct Shared {
     fixed: Vec<Listed>,
     /// The missing path of each unhealthy configured device.
     lacking: watch::Sender<BTreeMap<DeviceId, PathBuf>>,
-    registry: Mutex<Registry<Line>>,
+    registry: Mutex<Registry<PluginConnection>>,
     /// The task that watches each resource's plugin.
     followers: Mutex<BTreeMap<String, AbortHandle>>,
     /// Counts changes of the list.
@@ -201,12 +201,12 @@ impl Devices {
             .into_iter()
             .flat_map(|list| list.into_iter().enumerate());
         let mut all: Vec<(usize, Listed)> = all.collect();
-        if all.len() > MOST_DEVICES {
+        if all.len() > MAX_DEVICES {
             let total = all.len();
-            tracing::warn!(total, "too many devices; reporting only {MOST_DEVICES}");
+            tracing::warn!(total, "too many devices; reporting only {MAX_DEVICES}");
             // The longest lists lose most, so that none hides the others.
             all.sort_by_key(|(place, _)| *place);
-            all.truncate(MOST_DEVICES);
+            all.truncate(MAX_DEVICES);
         }
         let mut all: Vec<Listed> = all.into_iter().map(|(_, listed)| listed).collect();
         for listed in &mut all {
@@ -235,9 +235,9 @@ impl Devices {
         let has_failed = |id: &&DeviceId| {
             self.0.lacking.borrow().contains_key(id)
                 || of_plugin(id).is_some()
-                    && match registry.standing(id) {
-                        Standing::Failed | Standing::Gone => true,
-                        Standing::Usable(_) | Standing::Away => false,
+                    && match registry.availability(id) {
+                        Availability::Failed | Availability::Gone => true,
+                        Availability::Usable(_) | Availability::Away => false,
                     }
         };
         devices.filter(has_failed).cloned().collect()
@@ -253,14 +253,14 @@ impl Devices {
             .any(|listed| class.is_within(listed))
     }
 
-    fn registry(&self) -> MutexGuard<'_, Registry<Line>> {
+    fn registry(&self) -> MutexGuard<'_, Registry<PluginConnection>> {
         // Each change of it is whole before anything can panic.
         let locked = self.0.registry.lock();
         locked.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Updates the registry, and notifies watchers if the device list changed.
-    fn change<T>(&self, change: impl FnOnce(&mut Registry<Line>) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut Registry<PluginConnection>) -> T) -> T {
         let mut registry = self.registry();
         let before = registry.revision();
         let result = change(&mut registry);

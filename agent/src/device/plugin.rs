@@ -11,7 +11,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::Devices;
 use super::names::device_id;
-use super::registry::Told;
+use super::registry::PluginDevice;
 use crate::kubelet::deviceplugin::device_plugin_client::DevicePluginClient;
 use crate::kubelet::deviceplugin::{
     ContainerPreferredAllocationRequest, Device, DevicePluginOptions, Empty, ListAndWatchResponse,
@@ -19,16 +19,16 @@ use crate::kubelet::deviceplugin::{
 };
 
 /// The timeout for connecting to a plugin and for its metadata calls.
-const CONNECT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum and maximum reconnect backoff.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
-const MOST_RESOURCES: usize = 256;
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+const MAX_RESOURCES: usize = 256;
 /// Link groups are not queried for a plugin with more devices than this.
-const MOST_LINKED: usize = 64;
+const MAX_LINKED: usize = 64;
 
 /// A connected plugin.
 #[derive(Clone, Debug)]
-pub(super) struct Line {
+pub(super) struct PluginConnection {
     pub(super) client: DevicePluginClient<Channel>,
     pub(super) options: DevicePluginOptions,
 }
@@ -40,7 +40,7 @@ pub(super) async fn dial(socket: &Path) -> Result<Channel, tonic::transport::Err
     let origin = tonic::codegen::http::Uri::from_static("http://localhost");
     endpoint
         .origin(origin)
-        .connect_timeout(CONNECT)
+        .connect_timeout(CONNECT_TIMEOUT)
         .connect()
         .await
 }
@@ -50,16 +50,16 @@ impl Devices {
     ///
     /// # Errors
     /// A message for the plugin that says why it is rejected.
-    pub(super) fn take_in(&self, resource: &str, socket: PathBuf) -> Result<(), String> {
+    pub(super) fn register_plugin(&self, resource: &str, socket: PathBuf) -> Result<(), String> {
         let class = self.0.settings.classes.of(resource);
         let class = class.map_err(|bad| bad.to_string())?;
         let session = self.change(|registry| {
-            let room = registry.resources() < MOST_RESOURCES;
-            room.then(|| registry.arrive(resource, Instant::now()))
+            let room = registry.resources() < MAX_RESOURCES;
+            room.then(|| registry.register(resource, Instant::now()))
         });
         let Some(session) = session else {
             return Err(format!(
-                "the agent already serves the maximum of {MOST_RESOURCES} plugin resources; \
+                "the agent already serves the maximum of {MAX_RESOURCES} plugin resources; \
                  remove unused plugins"
             ));
         };
@@ -86,7 +86,7 @@ struct Follower {
 impl Follower {
     /// Returns when the plugin's socket is gone or has not answered for the grace period.
     async fn run(self) {
-        let (mut pause, mut heard) = (PAUSE.0, Instant::now());
+        let (mut pause, mut heard) = (BACKOFF.0, Instant::now());
         loop {
             let mut told = false;
             let end = self.listen(&mut told).await;
@@ -98,14 +98,14 @@ impl Follower {
                 .unwrap_or_else(|| "the plugin closed its ListAndWatch stream".to_owned());
             tracing::warn!(resource = self.resource, why, "device plugin disconnected");
             if told {
-                (pause, heard) = (PAUSE.0, now);
+                (pause, heard) = (BACKOFF.0, now);
             }
             let gone = !self.socket.exists();
             if gone || heard.elapsed() > self.devices.0.settings.grace {
                 return;
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE.1);
+            pause = (pause * 2).min(BACKOFF.1);
         }
     }
 
@@ -113,7 +113,8 @@ impl Follower {
         let channel = dial(&self.socket).await;
         let channel = channel.map_err(|error| format!("cannot connect: {}", chain(&error)))?;
         let mut client = DevicePluginClient::new(channel);
-        let asked = tokio::time::timeout(CONNECT, client.get_device_plugin_options(Empty {})).await;
+        let asked =
+            tokio::time::timeout(CONNECT_TIMEOUT, client.get_device_plugin_options(Empty {})).await;
         let options = match asked {
             Ok(Ok(options)) => options.into_inner(),
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
@@ -127,8 +128,8 @@ impl Follower {
             }
             Err(_) => return Err("GetDevicePluginOptions timed out".to_owned()),
         };
-        let mut line = Line { client, options };
-        let list = line.client.list_and_watch(Empty {}).await;
+        let mut connection = PluginConnection { client, options };
+        let list = connection.client.list_and_watch(Empty {}).await;
         let mut list = list
             .map_err(|status| format!("ListAndWatch failed: {}", status.message()))?
             .into_inner();
@@ -141,12 +142,12 @@ impl Follower {
                 return Ok(());
             };
             let mut devices = self.read(message);
-            if line.options.get_preferred_allocation_available {
-                self.link(&mut line, &mut devices).await;
+            if connection.options.get_preferred_allocation_available {
+                self.link(&mut connection, &mut devices).await;
             }
-            let is_ours = self
-                .devices
-                .change(|registry| registry.tell(&self.resource, self.session, &line, devices));
+            let is_ours = self.devices.change(|registry| {
+                registry.update(&self.resource, self.session, &connection, devices)
+            });
             if !is_ours {
                 return Err("another plugin registered for the same resource".to_owned());
             }
@@ -154,10 +155,10 @@ impl Follower {
         }
     }
 
-    fn read(&self, message: ListAndWatchResponse) -> BTreeMap<String, Told> {
+    fn read(&self, message: ListAndWatchResponse) -> BTreeMap<String, PluginDevice> {
         let total = message.devices.len();
-        if total > super::MOST_DEVICES {
-            let most = super::MOST_DEVICES;
+        if total > super::MAX_DEVICES {
+            let most = super::MAX_DEVICES;
             tracing::warn!(
                 resource = self.resource,
                 total,
@@ -171,12 +172,12 @@ impl Follower {
                 false
             }
         };
-        let devices = message.devices.into_iter().take(super::MOST_DEVICES);
+        let devices = message.devices.into_iter().take(super::MAX_DEVICES);
         devices
             .filter(nameable)
             .map(|device| {
                 let nodes = device.topology.into_iter().flat_map(|it| it.nodes);
-                let told = Told {
+                let told = PluginDevice {
                     healthy: device.health == "Healthy",
                     nodes: nodes
                         .filter_map(|node| u32::try_from(node.id).ok())
@@ -189,10 +190,14 @@ impl Follower {
     }
 
     /// Pairs up devices with `GetPreferredAllocation`. The result is only a placement hint.
-    async fn link(&self, line: &mut Line, devices: &mut BTreeMap<String, Told>) {
+    async fn link(
+        &self,
+        connection: &mut PluginConnection,
+        devices: &mut BTreeMap<String, PluginDevice>,
+    ) {
         let healthy = devices.iter().filter(|(_, told)| told.healthy);
         let mut left: Vec<String> = healthy.map(|(id, _)| id.clone()).collect();
-        if left.len() > MOST_LINKED {
+        if left.len() > MAX_LINKED {
             return;
         }
         while let [first, _, ..] = left.as_slice() {
@@ -204,8 +209,8 @@ impl Follower {
                     allocation_size: 2,
                 }],
             };
-            let asked = line.client.get_preferred_allocation(request);
-            let Ok(Ok(answer)) = tokio::time::timeout(CONNECT, asked).await else {
+            let asked = connection.client.get_preferred_allocation(request);
+            let Ok(Ok(answer)) = tokio::time::timeout(CONNECT_TIMEOUT, asked).await else {
                 tracing::debug!(
                     resource = self.resource,
                     "GetPreferredAllocation failed; devices have no link groups"

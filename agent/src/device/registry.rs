@@ -22,7 +22,7 @@ pub(crate) const LINK: &str = "link_group";
 
 /// A device as its plugin describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Told {
+pub(super) struct PluginDevice {
     pub(super) healthy: bool,
     /// NUMA nodes that it is close to.
     pub(super) nodes: Vec<u32>,
@@ -32,7 +32,7 @@ pub(super) struct Told {
 
 /// Whether a device can be allocated.
 #[derive(Clone, Debug)]
-pub(super) enum Standing<L> {
+pub(super) enum Availability<L> {
     /// It is healthy; this is its plugin's connection.
     Usable(L),
     /// Its plugin says that it is not healthy.
@@ -48,9 +48,9 @@ struct Plugin<L> {
     /// Of several connections for one resource the last counts.
     session: u64,
     /// `None` = away.
-    line: Option<L>,
+    connection: Option<L>,
     away_since: Instant,
-    devices: BTreeMap<String, Told>,
+    devices: BTreeMap<String, PluginDevice>,
 }
 
 /// The devices of all plugins. `L` is a plugin connection.
@@ -83,7 +83,7 @@ impl<L: Clone> Registry<L> {
     pub(super) fn remember(&mut self, known: &[KnownDevice], now: Instant) {
         for device in known {
             let plugin = self.plugin(&device.resource, now);
-            let told = Told {
+            let told = PluginDevice {
                 healthy: true,
                 nodes: device.nodes.clone(),
                 link: None,
@@ -95,7 +95,7 @@ impl<L: Clone> Registry<L> {
     fn plugin(&mut self, resource: &str, now: Instant) -> &mut Plugin<L> {
         let absent = || Plugin {
             session: 0,
-            line: None,
+            connection: None,
             away_since: now,
             devices: BTreeMap::new(),
         };
@@ -110,7 +110,7 @@ impl<L: Clone> Registry<L> {
 
     /// Registers a plugin, replacing any earlier one for the resource, and returns its session
     /// number. Its devices become usable with its first list.
-    pub(super) fn arrive(&mut self, resource: &str, now: Instant) -> u64 {
+    pub(super) fn register(&mut self, resource: &str, now: Instant) -> u64 {
         self.sessions = self.sessions.saturating_add(1);
         let session = self.sessions;
         self.leave_any(resource, now);
@@ -121,21 +121,21 @@ impl<L: Clone> Registry<L> {
     }
 
     /// Replaces a plugin's device list. Returns `false` if a newer plugin has registered.
-    pub(super) fn tell(
+    pub(super) fn update(
         &mut self,
         resource: &str,
         session: u64,
-        line: &L,
-        devices: BTreeMap<String, Told>,
+        connection: &L,
+        devices: BTreeMap<String, PluginDevice>,
     ) -> bool {
         let plugin = self.plugins.get_mut(resource);
         let Some(plugin) = plugin.filter(|plugin| plugin.session == session) else {
             return false;
         };
-        if plugin.line.is_none() || plugin.devices != devices {
+        if plugin.connection.is_none() || plugin.devices != devices {
             self.revision = self.revision.saturating_add(1);
         }
-        plugin.line = Some(line.clone());
+        plugin.connection = Some(connection.clone());
         plugin.devices = devices;
         true
     }
@@ -160,7 +160,7 @@ impl<L: Clone> Registry<L> {
         let Some(plugin) = self.plugins.get_mut(resource) else {
             return;
         };
-        if plugin.line.take().is_some() {
+        if plugin.connection.take().is_some() {
             plugin.away_since = now;
             self.revision = self.revision.saturating_add(1);
         }
@@ -171,11 +171,14 @@ impl<L: Clone> Registry<L> {
         let grace = self.grace;
         let before = self.plugins.len();
         self.plugins
-            .retain(|_, plugin| plugin.line.is_some() || plugin.away_since + grace > now);
+            .retain(|_, plugin| plugin.connection.is_some() || plugin.away_since + grace > now);
         if self.plugins.len() != before {
             self.revision = self.revision.saturating_add(1);
         }
-        let away = self.plugins.values().filter(|plugin| plugin.line.is_none());
+        let away = self
+            .plugins
+            .values()
+            .filter(|plugin| plugin.connection.is_none());
         away.map(|plugin| plugin.away_since + grace).min()
     }
 
@@ -183,7 +186,7 @@ impl<L: Clone> Registry<L> {
     pub(super) fn list(&self) -> Vec<Vec<Listed>> {
         let of_one = |(resource, plugin): (&String, &Plugin<L>)| {
             let class = self.classes.of(resource).ok()?;
-            let away = plugin.line.is_none();
+            let away = plugin.connection.is_none();
             let listed = plugin.devices.iter().filter_map(move |(id, told)| {
                 let fault = match (away, told.healthy) {
                     (true, _) => Some("its plugin is disconnected"),
@@ -223,18 +226,18 @@ impl<L: Clone> Registry<L> {
         self.plugins.iter().flat_map(of_one).collect()
     }
 
-    pub(super) fn standing(&self, device: &DeviceId) -> Standing<L> {
+    pub(super) fn availability(&self, device: &DeviceId) -> Availability<L> {
         let Some((resource, id)) = of_plugin(device) else {
-            return Standing::Gone;
+            return Availability::Gone;
         };
         let Some(plugin) = self.plugins.get(resource) else {
-            return Standing::Away;
+            return Availability::Away;
         };
-        match (&plugin.line, plugin.devices.get(id)) {
-            (None, _) => Standing::Away,
-            (Some(_), None) => Standing::Gone,
-            (Some(_), Some(told)) if !told.healthy => Standing::Failed,
-            (Some(line), Some(_)) => Standing::Usable(line.clone()),
+        match (&plugin.connection, plugin.devices.get(id)) {
+            (None, _) => Availability::Away,
+            (Some(_), None) => Availability::Gone,
+            (Some(_), Some(told)) if !told.healthy => Availability::Failed,
+            (Some(connection), Some(_)) => Availability::Usable(connection.clone()),
         }
     }
 }

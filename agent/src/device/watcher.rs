@@ -13,16 +13,16 @@ use super::plugin::dial;
 use crate::kubelet::pluginregistration::registration_client::RegistrationClient;
 use crate::kubelet::pluginregistration::{InfoRequest, PluginInfo, RegistrationStatus};
 
-const KIND: &str = "DevicePlugin";
-const DRIVER: &str = "DRAPlugin";
+const DEVICE_PLUGIN: &str = "DevicePlugin";
+const DRA_PLUGIN: &str = "DRAPlugin";
 const VERSION: &str = "v1beta1";
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of the registration handshake.
-const ANSWER: Duration = Duration::from_secs(10);
-const MOST: usize = 256;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_SOCKETS: usize = 256;
 /// The retry interval after the quick attempts have failed.
-const SELDOM: Duration = Duration::from_secs(30);
-const TRIES: u32 = 10;
+const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const QUICK_ATTEMPTS: u32 = 10;
 
 /// Distinguishes sockets at the same path by inode and modification time, since inodes are reused.
 type Identity = (u64, Option<SystemTime>);
@@ -32,12 +32,12 @@ pub(super) async fn watch(devices: &Devices, directory: Option<PathBuf>) {
     let Some(directory) = directory else { return };
     let mut served = devices.0.is_served.subscribe();
     let mut seen: BTreeMap<PathBuf, Identity> = BTreeMap::new();
-    let mut meetings = JoinSet::new();
+    let mut handshakes = JoinSet::new();
     loop {
         if !*served.borrow_and_update() {
             // A kubelet owns the plugins, and a rejection from this agent would make them exit.
             seen.clear();
-            meetings.abort_all();
+            handshakes.abort_all();
             devices.drivers().keep_only(|_| false);
             if served.changed().await.is_err() {
                 return;
@@ -47,32 +47,33 @@ pub(super) async fn watch(devices: &Devices, directory: Option<PathBuf>) {
         let found = sockets(&directory);
         for (path, identity) in &found {
             if seen.get(path) != Some(identity) {
-                meetings.spawn(meet_in_time(devices.clone(), path.clone(), *identity));
+                handshakes.spawn(retry_handshake(devices.clone(), path.clone(), *identity));
             }
         }
         devices.drivers().keep_only(|path| found.contains_key(path));
         seen = found;
-        while meetings.try_join_next().is_some() {}
-        tokio::time::sleep(LOOK).await;
+        while handshakes.try_join_next().is_some() {}
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Retries the handshake while the socket exists. Each plugin has its own task, so a slow one
 /// delays no other.
-async fn meet_in_time(devices: Devices, socket: PathBuf, identity: Identity) {
-    let mut quick = 0..TRIES;
+async fn retry_handshake(devices: Devices, socket: PathBuf, identity: Identity) {
+    let mut quick = 0..QUICK_ATTEMPTS;
     while identity_of(&socket) == Some(identity) {
-        let why = match tokio::time::timeout(ANSWER, meet(&devices, &socket)).await {
+        let why = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(&devices, &socket)).await
+        {
             Ok(Ok(())) => return,
             Ok(Err(why)) => why,
             Err(_) => "the handshake timed out".to_owned(),
         };
         if quick.next().is_none() {
-            tokio::time::sleep(SELDOM).await;
+            tokio::time::sleep(SLOW_RETRY_INTERVAL).await;
             continue;
         }
         tracing::warn!(socket = %socket.display(), why, "plugin registration handshake failed");
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -80,7 +81,7 @@ fn sockets(directory: &Path) -> BTreeMap<PathBuf, Identity> {
     // Absent on most machines.
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let sockets = entries.filter_map(|entry| Some((entry.path(), identity_of(&entry.path())?)));
-    sockets.take(MOST).collect()
+    sockets.take(MAX_SOCKETS).collect()
 }
 
 fn identity_of(socket: &Path) -> Option<Identity> {
@@ -92,14 +93,14 @@ fn identity_of(socket: &Path) -> Option<Identity> {
 }
 
 /// Calls `GetInfo`, registers the plugin and sends it the result.
-async fn meet(devices: &Devices, socket: &Path) -> Result<(), String> {
+async fn handshake(devices: &Devices, socket: &Path) -> Result<(), String> {
     let channel = dial(socket).await.map_err(|error| error.to_string())?;
     let mut client = RegistrationClient::new(channel);
     let info = client.get_info(InfoRequest {}).await;
     let info = info
         .map_err(|status| status.message().to_owned())?
         .into_inner();
-    if info.r#type != KIND && info.r#type != DRIVER {
+    if info.r#type != DEVICE_PLUGIN && info.r#type != DRA_PLUGIN {
         // Other plugin types exit when rejected, so they get no answer.
         tracing::debug!(
             plugin = info.name,
@@ -108,7 +109,7 @@ async fn meet(devices: &Devices, socket: &Path) -> Result<(), String> {
         );
         return Ok(());
     }
-    let taken = take_in(devices, socket, &info);
+    let taken = register_plugin(devices, socket, &info);
     if let Err(why) = &taken {
         tracing::warn!(plugin = info.name, why, "rejected a plugin");
     }
@@ -120,9 +121,9 @@ async fn meet(devices: &Devices, socket: &Path) -> Result<(), String> {
     told.map(drop).map_err(|status| status.message().to_owned())
 }
 
-fn take_in(devices: &Devices, socket: &Path, info: &PluginInfo) -> Result<(), String> {
-    if info.r#type == DRIVER {
-        return devices.drivers().take_in(socket, info);
+fn register_plugin(devices: &Devices, socket: &Path, info: &PluginInfo) -> Result<(), String> {
+    if info.r#type == DRA_PLUGIN {
+        return devices.drivers().register_plugin(socket, info);
     }
     if !info
         .supported_versions
@@ -139,5 +140,5 @@ fn take_in(devices: &Devices, socket: &Path, info: &PluginInfo) -> Result<(), St
     } else {
         PathBuf::from(&info.endpoint)
     };
-    devices.take_in(&info.name, own)
+    devices.register_plugin(&info.name, own)
 }

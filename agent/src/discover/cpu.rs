@@ -18,7 +18,7 @@ pub(super) const ONLINE: &str = "sys/devices/system/cpu/online";
 pub(super) const NODES: &str = "sys/devices/system/node/online";
 
 /// Bounds the memory that a damaged file can make the parser allocate.
-const MOST_CPUS: u32 = 65_536;
+const MAX_CPUS: u32 = 65_536;
 
 /// Parses a kernel CPU list such as `0-3,8`. Empty text is the empty list.
 ///
@@ -36,7 +36,7 @@ pub fn parse_list(text: &str) -> Result<BTreeSet<u32>, String> {
         let (Ok(first), Ok(last)) = (first.parse::<u32>(), last.parse::<u32>()) else {
             return Err(piece.to_owned());
         };
-        if first > last || last >= MOST_CPUS {
+        if first > last || last >= MAX_CPUS {
             return Err(piece.to_owned());
         }
         numbers.extend(first..=last);
@@ -104,7 +104,7 @@ pub fn read(files: &Files, allowed: Option<&BTreeSet<u32>>) -> Result<Cpus, Disc
     let usable = |cpu: &&u32| allowed.is_none_or(|allowed| allowed.contains(cpu));
     let usable = known.online.iter().filter(usable);
     let mut cores: Vec<Core> = usable.map(|cpu| core(files, *cpu, &known)).collect();
-    mend_caches(&mut cores);
+    fill_caches(&mut cores);
     if cores.is_empty() {
         return Err(DiscoverError::NoCpu {
             online: format_list(&known.online),
@@ -176,7 +176,7 @@ fn last_cache(files: &Files, folder: &str) -> Option<u32> {
 
 /// Fills gaps in the cache data: the threads of a core share a cache, and where sysfs lists no
 /// cache, a die shares one.
-fn mend_caches(cores: &mut [Core]) {
+fn fill_caches(cores: &mut [Core]) {
     let mut by_core: BTreeMap<Vec<u32>, u32> = BTreeMap::new();
     let mut by_die: BTreeMap<(u32, u32), u32> = BTreeMap::new();
     for core in cores.iter() {

@@ -9,9 +9,9 @@ use super::files::Files;
 use super::{DiscoverError, Disk};
 
 /// Name prefixes of virtual devices and removable-media drives.
-const NO_DISKS: [&str; 8] = ["loop", "ram", "zram", "dm-", "md", "nbd", "sr", "fd"];
+const IGNORED_PREFIXES: [&str; 8] = ["loop", "ram", "zram", "dm-", "md", "nbd", "sr", "fd"];
 
-const MOST: usize = 1_024;
+const MAX_DISKS: usize = 1_024;
 
 /// The unit of sizes in sysfs, regardless of the disk's real sector size.
 const SECTOR: u64 = 512;
@@ -30,8 +30,8 @@ pub(super) fn all(files: &Files) -> Vec<BlockDevice> {
         })
     };
     let mut names = files.names("sys/block");
-    names.retain(|name| !NO_DISKS.iter().any(|other| name.starts_with(other)));
-    names.into_iter().filter_map(disk).take(MOST).collect()
+    names.retain(|name| !IGNORED_PREFIXES.iter().any(|other| name.starts_with(other)));
+    names.into_iter().filter_map(disk).take(MAX_DISKS).collect()
 }
 
 /// Size and free space of the file system that holds `directory`.

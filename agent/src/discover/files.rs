@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use super::{DiscoverError, Roots};
 
 /// No hardware description file is larger.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 1 << 20;
 
 /// Files by their name in a capture, such as `sys/devices/system/cpu/online`.
 pub type Captured = BTreeMap<String, String>;
@@ -80,7 +80,7 @@ impl Files {
                 file.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?
             }
         };
-        if text.len() > MOST_BYTES {
+        if text.len() > MAX_BYTES {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
         if let Some(seen) = &self.seen {

@@ -10,8 +10,8 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 /// The retry interval and count while another process only probes the lock.
-const LOOK: Duration = Duration::from_millis(2);
-const MOST_LOOKS: u32 = 50;
+const RETRY_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_ATTEMPTS: u32 = 50;
 
 /// Held for as long as the agent lives.
 #[derive(Debug)]
@@ -66,17 +66,17 @@ impl DirectoryLock {
             .mode(0o644)
             .open(&path)
             .map_err(failed)?;
-        let mut looks: u32 = 0;
+        let mut attempts: u32 = 0;
         while let Err(errno) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
             if errno != Errno::WOULDBLOCK {
                 return Err(failed(errno.into()));
             }
             // A probe releases its shared lock at once; an agent keeps its exclusive one.
-            looks = looks.saturating_add(1);
-            if looks > MOST_LOOKS || is_held(&file).map_err(failed)? {
+            attempts = attempts.saturating_add(1);
+            if attempts > MAX_ATTEMPTS || is_held(&file).map_err(failed)? {
                 return Err(held(directory, &file));
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(RETRY_INTERVAL);
         }
         // Only for the message above: a full disk must not keep an agent from starting.
         let told = file
@@ -93,7 +93,7 @@ impl DirectoryLock {
     ///
     /// # Errors
     /// Another process holds it, or the lock file cannot be read.
-    pub fn look(directory: &Path) -> Result<(), LockError> {
+    pub fn probe(directory: &Path) -> Result<(), LockError> {
         let path = directory.join("lock");
         let looked = match File::open(&path) {
             Ok(file) => is_held(&file).map(|is_held| is_held.then_some(file)),
@@ -162,13 +162,13 @@ mod tests {
     #[test]
     fn who_only_looks_is_told_the_same_and_keeps_no_agent_from_starting() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        DirectoryLock::look(directory.path()).expect("nobody has it");
+        DirectoryLock::probe(directory.path()).expect("nobody has it");
         assert!(
             !directory.path().join("lock").exists(),
             "a look makes nothing"
         );
         let first = DirectoryLock::take(directory.path(), "mete agent").expect("nobody has it");
-        let looked = DirectoryLock::look(directory.path()).expect_err("held by the first");
+        let looked = DirectoryLock::probe(directory.path()).expect_err("held by the first");
         let taken = DirectoryLock::take(directory.path(), "mete agent").expect_err("held");
         assert_eq!(looked.to_string(), taken.to_string());
         drop(first);
@@ -177,7 +177,7 @@ mod tests {
         let refused = std::thread::scope(|threads| {
             threads.spawn(|| {
                 while !over.load(Ordering::Relaxed) {
-                    let _held_or_not = DirectoryLock::look(directory.path());
+                    let _held_or_not = DirectoryLock::probe(directory.path());
                 }
             });
             let starts = (0..200).map(|_| DirectoryLock::take(directory.path(), "mete agent"));

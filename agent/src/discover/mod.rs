@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 pub mod cpu;
 pub mod disk;
 pub mod files;
-mod glance;
+mod fingerprint;
 mod kubelet;
 pub mod lock;
 pub mod memory;
@@ -22,7 +22,7 @@ pub mod separate;
 use mete_model::topology::{BlockDevice, CoreKind};
 
 use self::files::Files;
-pub use self::glance::Glance;
+pub use self::fingerprint::Fingerprint;
 use self::pci::PciDevice;
 
 /// The mount points of sysfs and procfs.

@@ -17,12 +17,12 @@ use super::cpu::{format_list, parse_list};
 use super::lock::is_held;
 
 /// The smallest part of a machine: milli-CPUs.
-pub const LEAST_CPU_MILLI: u64 = 10;
+pub const MIN_CPU_MILLI: u64 = 10;
 /// The smallest part of a machine: bytes.
-pub const LEAST_MEMORY_BYTES: u64 = 64 << 20;
+pub const MIN_MEMORY_BYTES: u64 = 64 << 20;
 
 /// The lock file that serializes access to the shares.
-const ORDER: &str = "parts.lock";
+const LOCK_FILE: &str = "parts.lock";
 
 /// An agent's share of its machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -326,7 +326,7 @@ pub fn claim(
     let parts = directory.join("parts");
     private_directory(directory).map_err(io("use", directory))?;
     private_directory(&parts).map_err(io("use", &parts))?;
-    let order = directory.join(ORDER);
+    let order = directory.join(LOCK_FILE);
     let gate = open(&order).map_err(io("open", &order))?;
     let left_over = fits(&gate, directory, (agent, part), machine, has_tasks)?;
     for path in &left_over {
@@ -347,7 +347,7 @@ pub fn claim(
 ///
 /// # Errors
 /// The same as for [`claim`].
-pub fn look(
+pub fn check_claim(
     directory: &Path,
     agent: &str,
     part: &Part,
@@ -356,7 +356,7 @@ pub fn look(
 ) -> Result<(), PartError> {
     check(agent, part, machine)?;
     could_be_private(directory).map_err(io("use", directory))?;
-    let order = directory.join(ORDER);
+    let order = directory.join(LOCK_FILE);
     match File::open(&order) {
         Ok(gate) => fits(&gate, directory, (agent, part), machine, has_tasks).map(drop),
         // No agent was ever here.
@@ -374,7 +374,7 @@ fn fits(
     machine: &Inventory,
     has_tasks: HasTasks<'_>,
 ) -> Result<Vec<PathBuf>, PartError> {
-    let (order, parts) = (directory.join(ORDER), directory.join("parts"));
+    let (order, parts) = (directory.join(LOCK_FILE), directory.join("parts"));
     flock(gate, FlockOperation::LockExclusive).map_err(|errno| io("lock", &order)(errno.into()))?;
     let (mut others, mut left_over) = (Vec::new(), Vec::new());
     for entry in std::fs::read_dir(&parts).map_err(io("read", &parts))? {
@@ -429,7 +429,7 @@ fn check(agent: &str, part: &Part, machine: &Inventory) -> Result<(), PartError>
     match part {
         Part::Whole => return Ok(()),
         Part::Share { cpu_milli, .. } => {
-            if *cpu_milli < LEAST_CPU_MILLI {
+            if *cpu_milli < MIN_CPU_MILLI {
                 return Err(invalid(format!("a share of {cpu_milli}m CPU is too small")));
             }
         }
@@ -447,7 +447,7 @@ fn check(agent: &str, part: &Part, machine: &Inventory) -> Result<(), PartError>
         }
     }
     let memory = part.memory_bytes(0);
-    if memory < LEAST_MEMORY_BYTES {
+    if memory < MIN_MEMORY_BYTES {
         return Err(invalid(format!(
             "a share of {memory} bytes of memory is too small"
         )));

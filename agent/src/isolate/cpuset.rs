@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::files::CgroupFiles;
 use super::limits::{self, Setting};
-use super::{Controller, Difference, IsolateError, Leaf};
+use super::{Controller, Difference, IsolateError, TaskCgroup};
 use crate::discover::cpu::{format_list, parse_list};
 
 pub(super) const CPUS: &str = "cpuset.cpus";
@@ -15,9 +15,9 @@ pub(super) const MEMS: &str = "cpuset.mems";
 const MAX_ATTEMPTS: u32 = 10;
 
 /// The directory of a task cgroup's cpuset. On v1, several task cgroups may share it.
-pub(super) fn directory(leaf: &Leaf) -> Option<&PathBuf> {
-    let v1 = leaf.v1.get(&Controller::Cpuset);
-    v1.map(|own| &own.directory).or(leaf.v2.as_ref())
+pub(super) fn directory(cgroup: &TaskCgroup) -> Option<&PathBuf> {
+    let v1 = cgroup.v1.get(&Controller::Cpuset);
+    v1.map(|own| &own.directory).or(cgroup.v2.as_ref())
 }
 
 /// Reads a list; it is empty if the cpuset inherits it or is gone.

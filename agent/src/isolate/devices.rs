@@ -86,7 +86,7 @@ impl fmt::Display for DeviceRule {
 }
 
 /// The devices that every task may use: null, zero, full, random, urandom, tty, ptmx and pts.
-const EVERYBODYS: [DeviceRule; 8] = [
+const DEFAULT_RULES: [DeviceRule; 8] = [
     DeviceRule::plain(1, Some(3)),
     DeviceRule::plain(1, Some(5)),
     DeviceRule::plain(1, Some(7)),
@@ -99,7 +99,7 @@ const EVERYBODYS: [DeviceRule; 8] = [
 
 /// The default rules merged with the granted ones.
 pub(super) fn rules(granted: &[DeviceRule]) -> Vec<DeviceRule> {
-    let mut rules: Vec<DeviceRule> = EVERYBODYS.to_vec();
+    let mut rules: Vec<DeviceRule> = DEFAULT_RULES.to_vec();
     for granted in granted {
         let same = |rule: &&mut DeviceRule| {
             (rule.block, rule.major, rule.minor) == (granted.block, granted.major, granted.minor)

@@ -14,11 +14,11 @@ use rustix::ioctl::{Getter, Setter, ioctl, opcode};
 use super::{Enforcement, EnforcementLevel};
 
 /// The range of project ids. Administrators usually choose small ones.
-const FIRST: u32 = 0x4000_0000;
-const COUNT: u32 = 0x4000_0000;
+const FIRST_PROJECT: u32 = 0x4000_0000;
+const PROJECT_COUNT: u32 = 0x4000_0000;
 
 /// Numbers that are tried for one directory.
-const TRIES: u32 = 64;
+const MAX_ATTEMPTS: u32 = 64;
 
 /// The kernel's limits of space are in blocks of this size.
 const BLOCK: u64 = 1024;
@@ -69,7 +69,9 @@ pub(crate) fn limit_disk(limit: &DiskLimit) -> io::Result<()> {
     std::fs::create_dir_all(&limit.directory)?;
     let directory = File::open(&limit.directory)?;
     let first = hash(&limit.directory);
-    for number in (0..TRIES).map(|next| FIRST | (first.wrapping_add(next) % COUNT)) {
+    for number in
+        (0..MAX_ATTEMPTS).map(|next| FIRST_PROJECT | (first.wrapping_add(next) % PROJECT_COUNT))
+    {
         if usage(&directory, number)? > 0 {
             continue;
         }

@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use super::bpf;
 use super::devices::Instruction;
-use super::programs;
 use super::{IsolateError, group_above, name_of};
 
 /// The operations on cgroupfs.
@@ -108,7 +108,7 @@ impl CgroupFiles for KernelFiles {
     }
 
     fn device_program(&self, group: &Path) -> io::Result<Option<String>> {
-        programs::name_on(group)
+        bpf::name_on(group)
     }
 
     fn set_device_program(
@@ -117,7 +117,7 @@ impl CgroupFiles for KernelFiles {
         name: &str,
         program: &[Instruction],
     ) -> io::Result<()> {
-        programs::set(group, name, program)
+        bpf::set(group, name, program)
     }
 }
 
@@ -153,11 +153,11 @@ pub(super) fn make(files: &dyn CgroupFiles, path: &Path) -> Result<bool, Isolate
 }
 
 /// The maximum depth of child cgroups that are removed with a task's cgroup.
-const MOST_LEVELS: u32 = 32;
+const MAX_LEVELS: u32 = 32;
 
 /// Removes a directory unless it is gone already, with the empty groups that its task made in it.
 pub(super) fn remove(files: &dyn CgroupFiles, path: &Path) -> Result<(), IsolateError> {
-    remove_below(files, path, MOST_LEVELS)
+    remove_below(files, path, MAX_LEVELS)
 }
 
 fn remove_below(files: &dyn CgroupFiles, path: &Path, levels: u32) -> Result<(), IsolateError> {
@@ -193,8 +193,8 @@ pub(super) fn prove(files: &dyn CgroupFiles, directory: &Path) -> Result<(), Iso
 }
 
 /// Removes the group directory above a task cgroup when no other task cgroup is in it.
-pub(super) fn remove_group(files: &dyn CgroupFiles, leaf: &Path) {
-    if let Some(group) = group_above(leaf) {
+pub(super) fn remove_group(files: &dyn CgroupFiles, cgroup: &Path) {
+    if let Some(group) = group_above(cgroup) {
         // Another task cgroup in it makes this fail, and then it must.
         let _kept = files.remove_directory(group);
     }
@@ -202,7 +202,7 @@ pub(super) fn remove_group(files: &dyn CgroupFiles, leaf: &Path) {
 
 /// The task cgroups below `top`, named `GROUP/RUN`, whoever created them. Skips the directories in
 /// `others`.
-pub(super) fn leaves(
+pub(super) fn cgroups(
     files: &dyn CgroupFiles,
     top: &Path,
     others: &[&str],
@@ -219,7 +219,7 @@ pub(super) fn leaves(
                 None => vec![at],
             }
         })
-        .filter_map(|leaf| Some((name_of(&leaf)?, leaf)))
+        .filter_map(|cgroup| Some((name_of(&cgroup)?, cgroup)))
         .collect()
 }
 

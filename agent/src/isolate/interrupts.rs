@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use crate::boot_file::BootFile;
 use crate::discover::cpu::{format_list, parse_list};
-use crate::note::Note;
 
 const NAME: &str = "interrupts";
 const FILE: &str = "smp_affinity_list";
@@ -32,14 +32,14 @@ pub struct Interrupts {
     /// Interrupts that the kernel refused to move off the current `cores`.
     bound: BTreeSet<u32>,
     cores: Cpus,
-    note: Note,
+    saved: BootFile,
 }
 
 impl Interrupts {
     /// Loads the changes that an earlier agent process made in this boot. Moves nothing yet.
     #[must_use]
     pub fn of(procfs: &Path, runs: &Path, boot_id: &str, are_kept_off: bool) -> Self {
-        let note = Note::read(runs, NAME, boot_id);
+        let saved = BootFile::read(runs, NAME, boot_id);
         let moved = |line: &String| {
             let mut words = line.split(' ');
             let number = words.next()?.parse().ok()?;
@@ -50,10 +50,10 @@ impl Interrupts {
         Self {
             folder: procfs.join("irq"),
             are_kept_off,
-            moved: note.lines().iter().filter_map(moved).collect(),
+            moved: saved.lines().iter().filter_map(moved).collect(),
             bound: BTreeSet::new(),
             cores: Cpus::new(),
-            note,
+            saved,
         }
     }
 
@@ -80,7 +80,7 @@ impl Interrupts {
         let lines = self.moved.iter().map(|(number, Moved { before, now })| {
             format!("{number} {} {}", format_list(before), format_list(now))
         });
-        self.note.say(lines.collect());
+        self.saved.set(lines.collect());
         if is_news && !self.bound.is_empty() {
             tracing::info!(
                 cores = %format_list(&self.cores),

@@ -4,19 +4,20 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use super::book::Book;
-use super::nest::NestPlace;
+use super::pod::PodRoot;
+use super::registry::Registry;
 use super::{
-    CgroupFiles, Cgroups, Controller, Difference, Facts, Hierarchies, Interrupts, IsolateError,
-    KernelFiles, Leaf, LeafName, LeafV1, Limits, OwnThreads, PartLimits, V1, V2, check_name, numa,
+    CgroupFiles, CgroupName, CgroupStats, CgroupV1, Cgroups, Controller, Difference, Hierarchies,
+    Interrupts, IsolateError, KernelFiles, Limits, OwnThreads, PartLimits, TaskCgroup, V1, V2,
+    check_name, numa,
 };
 
-const TRIES: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 
 /// Retries while a path is missing. Another agent that exits can remove the empty `mete` directory
 /// between its creation and that of this agent's directory in it.
 fn while_missing<T>(mut step: impl FnMut() -> Result<T, IsolateError>) -> Result<T, IsolateError> {
-    for _ in 1..TRIES {
+    for _ in 1..MAX_ATTEMPTS {
         match step() {
             Err(error) if error.is_missing() => {}
             other => return other,
@@ -35,8 +36,8 @@ pub struct Isolation {
     /// Why hierarchies or controllers are unusable.
     pub(super) refused: Vec<String>,
     /// Where pod cgroups are created; `None` if they cannot be.
-    pub(super) nests: Option<NestPlace>,
-    book: Mutex<Book>,
+    pub(super) pods: Option<PodRoot>,
+    registry: Mutex<Registry>,
     /// Locked before the registry.
     pub(super) numa_cache: Mutex<numa::Cache>,
     interrupts: Mutex<Option<Interrupts>>,
@@ -85,7 +86,7 @@ impl Isolation {
             isolation.refused.push(error.to_string());
             return isolation;
         }
-        let nests = NestPlace::find(&found, agent);
+        let pods = PodRoot::find(&found, agent);
         if let Some(home) = found.v2 {
             let opened = while_missing(|| {
                 let v2 = V2::open(Arc::clone(&files), home.clone(), agent)?;
@@ -117,7 +118,7 @@ impl Isolation {
         {
             isolation.refused.push(error.to_string());
         }
-        isolation.nests = nests.filter(|_| isolation.is_some());
+        isolation.pods = pods.filter(|_| isolation.is_some());
         isolation
     }
 
@@ -130,8 +131,8 @@ impl Isolation {
             v2: None,
             part,
             refused: vec![why],
-            nests: None,
-            book: Mutex::default(),
+            pods: None,
+            registry: Mutex::default(),
             numa_cache: Mutex::default(),
             interrupts: Mutex::default(),
             own_threads: OnceLock::new(),
@@ -148,8 +149,8 @@ impl Isolation {
             files,
             part: PartLimits::default(),
             refused: Vec::new(),
-            nests: None,
-            book: Mutex::default(),
+            pods: None,
+            registry: Mutex::default(),
             numa_cache: Mutex::default(),
             interrupts: Mutex::default(),
             own_threads: OnceLock::new(),
@@ -170,10 +171,10 @@ impl Isolation {
 
     /// The v1 directories that a shim enters, so that it keeps off the cores of tasks.
     #[must_use]
-    pub fn shims_v1(&self) -> Option<LeafV1> {
+    pub fn shims_v1(&self) -> Option<CgroupV1> {
         let directory = self.v1.as_ref()?.shims()?;
         let owned = false;
-        Some(LeafV1 { directory, owned })
+        Some(CgroupV1 { directory, owned })
     }
 
     /// Why hierarchies or controllers are unusable.
@@ -203,22 +204,22 @@ impl Isolation {
         }
     }
 
-    pub(super) fn book(&self) -> MutexGuard<'_, Book> {
+    pub(super) fn registry(&self) -> MutexGuard<'_, Registry> {
         // Entries are whole or not there, whatever panics.
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the CPUs that shared tasks may use, which are neither reserved nor isolated. Takes
     /// effect at the next grant or reconciliation.
     pub fn share_only(&self, cpus: BTreeSet<u32>) {
-        let mut book = self.book();
-        book.may_share = Some(cpus);
-        book.is_settled = false;
+        let mut registry = self.registry();
+        registry.may_share = Some(cpus);
+        registry.is_settled = false;
     }
 
     /// Sets the CPUs that are kept for the host. Tasks use them only if their own go offline.
     pub fn set_reserved_cpus(&self, cpus: BTreeSet<u32>) {
-        self.book().reserved = cpus;
+        self.registry().reserved = cpus;
     }
 
     /// Keeps interrupts off exclusive cores, from the next grant or reconciliation on.
@@ -244,29 +245,29 @@ impl Isolation {
     /// Removes all known exclusive cores from the shared sets immediately.
     pub fn settle(&self) {
         // The next reconciliation retries a failure.
-        let _later = self.share(&mut self.book());
+        let _later = self.share(&mut self.registry());
     }
 
     /// Writes the shared CPU sets, and moves interrupts and the agent's threads to match.
-    pub(super) fn share(&self, book: &mut Book) -> Result<Vec<Difference>, IsolateError> {
+    pub(super) fn share(&self, registry: &mut Registry) -> Result<Vec<Difference>, IsolateError> {
         let Some(all) = self.cpus() else {
             return Ok(Vec::new());
         };
-        let common = book.common(&all);
-        let sharing: Vec<&Leaf> = book.sharing().collect();
+        let common = registry.common(&all);
+        let sharing: Vec<&TaskCgroup> = registry.sharing().collect();
         let mut found = Vec::new();
         for version in self.versions() {
             found.extend(version.share(&common, &sharing)?);
         }
-        for name in book.pinned_followers(&common) {
-            found.extend(self.pin(book, name, &common)?);
+        for name in registry.pinned_followers(&common) {
+            found.extend(self.pin(registry, name, &common)?);
         }
-        book.is_settled = true;
+        registry.is_settled = true;
         if let Some(own_threads) = self.own_threads.get() {
-            own_threads.keep_off(book.own(""));
+            own_threads.keep_off(registry.own(""));
         }
         if let Some(interrupts) = self.interrupts().as_mut() {
-            interrupts.keep_off(book.own(""), &all);
+            interrupts.keep_off(registry.own(""), &all);
         }
         Ok(found)
     }
@@ -277,22 +278,26 @@ impl Isolation {
     ///
     /// # Errors
     /// The kernel refused a write, or some task would be left without a CPU.
-    pub fn create(&self, name: LeafName<'_>, limits: &Limits) -> Result<Leaf, IsolateError> {
+    pub fn create(
+        &self,
+        name: CgroupName<'_>,
+        limits: &Limits,
+    ) -> Result<TaskCgroup, IsolateError> {
         self.make(name, limits, |limits| self.create_once(name, limits))
     }
 
     /// Like [`Isolation::create`], with `once` to create the directories.
     pub(super) fn make(
         &self,
-        name: LeafName<'_>,
+        name: CgroupName<'_>,
         limits: &Limits,
-        once: impl Fn(&Limits) -> Result<Leaf, IsolateError>,
-    ) -> Result<Leaf, IsolateError> {
+        once: impl Fn(&Limits) -> Result<TaskCgroup, IsolateError>,
+    ) -> Result<TaskCgroup, IsolateError> {
         let limits = self.applicable(limits);
         self.check_pages(&limits)?;
         let label = format!("{}/{}", name.group, name.run);
         let all = self.cpus();
-        self.book().enter(&label, &limits, all.as_ref())?;
+        self.registry().enter(&label, &limits, all.as_ref())?;
         let initial = Limits {
             mems: self.initial_nodes(&limits),
             ..limits.clone()
@@ -302,42 +307,42 @@ impl Isolation {
                 .versions()
                 .try_for_each(|version| version.prepare_top(&self.part))
                 .and_then(|()| {
-                    self.book().is_settled = false;
+                    self.registry().is_settled = false;
                     once(&initial)
                 }),
             other => other,
         };
-        let leaf = match made {
-            Ok(leaf) => leaf,
+        let cgroup = match made {
+            Ok(cgroup) => cgroup,
             Err(error) => {
-                self.book().leave(&label);
+                self.registry().leave(&label);
                 return Err(error);
             }
         };
         // The cgroup is still empty, so other tasks leave its cores before its first process
         // starts.
-        let mut book = self.book();
+        let mut registry = self.registry();
         let takes = !limits.cores.is_empty();
-        let follows = !initial.mems.is_empty() || leaf.is_nest;
-        book.note(label.clone(), Some(leaf.clone()), limits.clone());
+        let follows = !initial.mems.is_empty() || cgroup.is_pod;
+        registry.note(label.clone(), Some(cgroup.clone()), limits.clone());
         let shared = if let Some(all) = all.as_ref().filter(|_| takes) {
-            let pinned = self.pin(&book, &label, &book.common(all));
-            pinned.and_then(|_| self.share(&mut book)).map(drop)
-        } else if takes || !book.is_settled {
-            self.share(&mut book).map(drop)
+            let pinned = self.pin(&registry, &label, &registry.common(all));
+            pinned.and_then(|_| self.share(&mut registry)).map(drop)
+        } else if takes || !registry.is_settled {
+            self.share(&mut registry).map(drop)
         } else if let Some(all) = all.filter(|_| follows) {
             // Nothing changes for the others, however many they are.
-            let common = book.common(&all);
+            let common = registry.common(&all);
             self.versions()
-                .try_for_each(|version| version.share(&common, &[&leaf]).map(drop))
+                .try_for_each(|version| version.share(&common, &[&cgroup]).map(drop))
         } else {
             Ok(())
         };
-        drop(book);
-        match shared.and_then(|()| self.make_room(&leaf, &limits)) {
-            Ok(()) => Ok(leaf),
+        drop(registry);
+        match shared.and_then(|()| self.make_room(&cgroup, &limits)) {
+            Ok(()) => Ok(cgroup),
             Err(error) => {
-                let _told = self.remove(&leaf);
+                let _told = self.remove(&cgroup);
                 Err(error)
             }
         }
@@ -358,21 +363,21 @@ impl Isolation {
     }
 
     /// Registers a task cgroup of an earlier agent process, without changing it.
-    pub fn know(&self, leaf: &Leaf, limits: &Limits) {
-        if let Some(name) = leaf.name() {
+    pub fn know(&self, cgroup: &TaskCgroup, limits: &Limits) {
+        if let Some(name) = cgroup.name() {
             let limits = self.applicable(limits);
-            self.book().note(name, Some(leaf.clone()), limits);
+            self.registry().note(name, Some(cgroup.clone()), limits);
         }
     }
 
     /// Like [`Isolation::know`], for a cgroup of which only the cores were recorded.
-    pub fn know_cores(&self, leaf: &Leaf, cores: &[u32]) {
-        if let Some(name) = leaf.name() {
+    pub fn know_cores(&self, cgroup: &TaskCgroup, cores: &[u32]) {
+        if let Some(name) = cgroup.name() {
             let limits = Limits {
                 cores: cores.to_vec(),
                 ..Limits::default()
             };
-            self.book().note(name, None, limits);
+            self.registry().note(name, None, limits);
         }
     }
 
@@ -382,40 +387,44 @@ impl Isolation {
     /// # Errors
     /// As for [`Isolation::create`]. [`Isolation::reconcile`] retries the new limits, unless they
     /// were rejected before any write.
-    pub fn change(&self, leaf: &Leaf, limits: &Limits) -> Result<(), IsolateError> {
+    pub fn change(&self, cgroup: &TaskCgroup, limits: &Limits) -> Result<(), IsolateError> {
         let limits = self.applicable(limits);
         self.check_pages(&limits)?;
-        let name = leaf.name().unwrap_or_default();
+        let name = cgroup.name().unwrap_or_default();
         let all = self.cpus();
-        let mut book = self.book();
-        book.enter(&name, &limits, all.as_ref())?;
-        book.note(name.clone(), Some(leaf.clone()), limits.clone());
+        let mut registry = self.registry();
+        registry.enter(&name, &limits, all.as_ref())?;
+        registry.note(name.clone(), Some(cgroup.clone()), limits.clone());
         if let Some(all) = all.filter(|_| !limits.cores.is_empty()) {
-            self.pin(&book, &name, &book.common(&all))?;
+            self.pin(&registry, &name, &registry.common(&all))?;
         }
         self.versions()
-            .try_for_each(|version| version.hold(leaf, &limits.without_cpuset()).map(drop))?;
-        self.share(&mut book)?;
-        drop(book);
-        self.make_room(leaf, &limits)
+            .try_for_each(|version| version.hold(cgroup, &limits.without_cpuset()).map(drop))?;
+        self.share(&mut registry)?;
+        drop(registry);
+        self.make_room(cgroup, &limits)
     }
 
-    fn create_once(&self, name: LeafName<'_>, limits: &Limits) -> Result<Leaf, IsolateError> {
-        let mut leaf = Leaf::default();
+    fn create_once(
+        &self,
+        name: CgroupName<'_>,
+        limits: &Limits,
+    ) -> Result<TaskCgroup, IsolateError> {
+        let mut cgroup = TaskCgroup::default();
         for version in self.versions() {
-            if let Err(error) = version.create(name, limits, &mut leaf) {
+            if let Err(error) = version.create(name, limits, &mut cgroup) {
                 // Report the first error. Removing an empty cgroup succeeds.
-                let _told = self.remove(&leaf);
+                let _told = self.remove(&cgroup);
                 return Err(error);
             }
         }
-        Ok(leaf)
+        Ok(cgroup)
     }
 
     /// The limits as this agent can apply them.
     fn applicable(&self, limits: &Limits) -> Limits {
         let mut limits = limits.clone();
-        if self.book().numa.is_uniform {
+        if self.registry().numa.is_uniform {
             limits.mems.clear();
         }
         // v1 refuses a child whose quota is above its parent's.
@@ -429,25 +438,25 @@ impl Isolation {
     ///
     /// # Errors
     /// The hierarchy that refused.
-    pub fn enter_v1(&self, leaf: &Leaf) -> Result<(), IsolateError> {
+    pub fn enter_v1(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
         self.v1
             .as_ref()
-            .map_or(Ok(()), |version| version.enter(leaf))
+            .map_or(Ok(()), |version| version.enter(cgroup))
     }
 
     /// Moves the calling process into the v2 cgroup, for kernels without `CLONE_INTO_CGROUP`.
     ///
     /// # Errors
     /// The kernel refused.
-    pub fn enter_v2(&self, leaf: &Leaf) -> Result<(), IsolateError> {
+    pub fn enter_v2(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
         self.v2
             .as_ref()
-            .map_or(Ok(()), |version| version.enter(leaf))
+            .map_or(Ok(()), |version| version.enter(cgroup))
     }
 
-    /// The version that tracks the processes of `leaf`: v2 wherever it is there.
-    fn tracker(&self, leaf: &Leaf) -> Option<&dyn Cgroups> {
-        if leaf.v2.is_some() {
+    /// The version that tracks the processes of `cgroup`: v2 wherever it is there.
+    fn tracker(&self, cgroup: &TaskCgroup) -> Option<&dyn Cgroups> {
+        if cgroup.v2.is_some() {
             self.v2.as_ref().map(|version| version as &dyn Cgroups)
         } else {
             self.v1.as_ref().map(|version| version as &dyn Cgroups)
@@ -458,35 +467,35 @@ impl Isolation {
     ///
     /// # Errors
     /// A control file that should be there cannot be used.
-    pub fn kill(&self, leaf: &Leaf) -> Result<(), IsolateError> {
-        self.tracker(leaf)
-            .map_or(Ok(()), |version| version.kill(leaf))
+    pub fn kill(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
+        self.tracker(cgroup)
+            .map_or(Ok(()), |version| version.kill(cgroup))
     }
 
     /// Whether any process is in the task cgroup; `None` when cgroups do not track it.
     ///
     /// # Errors
     /// A control file that should be there cannot be read.
-    pub fn populated(&self, leaf: &Leaf) -> Result<Option<bool>, IsolateError> {
-        self.tracker(leaf)
-            .map_or(Ok(None), |version| version.populated(leaf))
+    pub fn populated(&self, cgroup: &TaskCgroup) -> Result<Option<bool>, IsolateError> {
+        self.tracker(cgroup)
+            .map_or(Ok(None), |version| version.populated(cgroup))
     }
 
     /// The processes in the task cgroup; `None` when cgroups do not track it.
     ///
     /// # Errors
     /// A control file that should be there cannot be read.
-    pub fn processes(&self, leaf: &Leaf) -> Result<Option<Vec<u32>>, IsolateError> {
-        self.tracker(leaf)
-            .map_or(Ok(None), |version| version.processes(leaf))
+    pub fn processes(&self, cgroup: &TaskCgroup) -> Result<Option<Vec<u32>>, IsolateError> {
+        self.tracker(cgroup)
+            .map_or(Ok(None), |version| version.processes(cgroup))
     }
 
     /// Reads the cgroup's counters.
     #[must_use]
-    pub fn facts(&self, leaf: &Leaf) -> Facts {
-        let mut facts = Facts::default();
+    pub fn facts(&self, cgroup: &TaskCgroup) -> CgroupStats {
+        let mut facts = CgroupStats::default();
         self.versions()
-            .for_each(|version| version.read_facts(leaf, &mut facts));
+            .for_each(|version| version.read_stats(cgroup, &mut facts));
         facts
     }
 
@@ -494,24 +503,24 @@ impl Isolation {
     ///
     /// # Errors
     /// Busy: some process is still in it, or the kernel is not done with it. Try again.
-    pub fn remove(&self, leaf: &Leaf) -> Result<(), IsolateError> {
+    pub fn remove(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
         // Try every hierarchy before returning the first error.
         let results: Vec<_> = self
             .versions()
-            .map(|version| version.remove(leaf))
+            .map(|version| version.remove(cgroup))
             .collect();
         let removed: Result<(), IsolateError> = results.into_iter().collect();
         removed?;
-        self.give_up(leaf);
+        self.give_up(cgroup);
         Ok(())
     }
 
     /// Releases a task cgroup's cores. Call it for a cgroup that still exists only if it is empty.
-    pub(crate) fn give_up(&self, leaf: &Leaf) {
-        let mut book = self.book();
-        if leaf.name().is_some_and(|name| book.leave(&name)) {
+    pub(crate) fn give_up(&self, cgroup: &TaskCgroup) {
+        let mut registry = self.registry();
+        if cgroup.name().is_some_and(|name| registry.leave(&name)) {
             // The next reconciliation retries a failure.
-            let _later = self.share(&mut book);
+            let _later = self.share(&mut registry);
         }
     }
 
@@ -521,7 +530,7 @@ impl Isolation {
         // Both, whatever becomes of the first.
         let v1 = self.v1.as_ref().is_none_or(V1::remove_top);
         let v2 = self.v2.as_ref().is_none_or(V2::remove_top);
-        self.remove_nest_tops();
+        self.remove_pod_tops();
         v1 && v2
     }
 }

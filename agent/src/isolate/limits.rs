@@ -16,14 +16,14 @@ pub(super) const PAGES_V2: [&str; 2] = ["max", "rsvd.max"];
 /// The period of CPU quota, microseconds.
 const PERIOD_US: u64 = 100_000;
 /// The kernel refuses a quota below 1 ms, which is 10 mCPU of the period.
-const LEAST_QUOTA_MILLI: u64 = 10;
+const MIN_QUOTA_MILLI: u64 = 10;
 
 /// More than any machine has, and less than the kernel refuses.
-const MOST_QUOTA_MILLI: u64 = 1_000_000_000;
+const MAX_QUOTA_MILLI: u64 = 1_000_000_000;
 
 /// The smallest memory limit under which a process can start, in bytes. On x86-64 the smallest libc
 /// program fails at 384 KiB.
-pub const LEAST_MEMORY: u64 = 512 << 10;
+pub const MIN_MEMORY: u64 = 512 << 10;
 
 /// What the kernel is to enforce for one run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -154,7 +154,7 @@ pub(super) fn weight(cpu_milli: u64) -> u64 {
 /// CPU time per period, microseconds.
 pub(super) fn quota_us(cpu_milli: u64) -> u64 {
     cpu_milli
-        .clamp(LEAST_QUOTA_MILLI, MOST_QUOTA_MILLI)
+        .clamp(MIN_QUOTA_MILLI, MAX_QUOTA_MILLI)
         .saturating_mul(PERIOD_US / 1000)
 }
 
@@ -170,7 +170,7 @@ fn whole_pages(bytes: u64) -> u64 {
 }
 
 /// The settings of a v1 task cgroup. The weight is set on its parent.
-pub(super) fn leaf_v1(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
+pub(super) fn task_v1(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
     let mut settings = Vec::new();
     if let Some(limit) = limits.cpu_limit_milli.filter(|_| limits.cores.is_empty()) {
         settings.push(Setting::new(
@@ -189,7 +189,7 @@ pub(super) fn leaf_v1(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
 }
 
 /// The settings of a v2 task cgroup. The weight is set on its parent.
-pub(super) fn leaf_v2(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
+pub(super) fn task_v2(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
     let mut settings = Vec::new();
     if let Some(limit) = limits.cpu_limit_milli.filter(|_| limits.cores.is_empty()) {
         let value = format!("{} {PERIOD_US}", quota_us(limit));
@@ -428,12 +428,12 @@ mod tests {
             ..Limits::default()
         };
 
-        let files: Vec<_> = leaf_v1(&limits, &[])
+        let files: Vec<_> = task_v1(&limits, &[])
             .into_iter()
             .map(|setting| setting.file)
             .collect();
         assert_eq!(files, ["cpuset.cpus"]);
-        let files: Vec<_> = leaf_v2(&limits, &[])
+        let files: Vec<_> = task_v2(&limits, &[])
             .into_iter()
             .map(|setting| setting.file)
             .collect();

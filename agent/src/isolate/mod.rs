@@ -1,6 +1,6 @@
 //! Enforces grants with Linux cgroups, v1 and v2.
 //!
-//! A runtime asks [`Isolation`] for a [`Leaf`] with [`Limits`]; the shim enters it, kills it and
+//! A runtime asks [`Isolation`] for a [`TaskCgroup`] with [`Limits`]; the shim enters it, kills it and
 //! reads its counters. Each controller's hierarchy comes from `mountinfo`, so on a hybrid host one
 //! task uses both versions. [`Isolation::enforcement`] reports what the host cannot enforce.
 //!
@@ -18,7 +18,7 @@
 //!     <group>/<run>/              one run: CPU weight on <group>, other limits on <run>
 //! ```
 //!
-//! A run of containers gets a [`Nest`], in which the container runtime creates one cgroup per
+//! A run of containers gets a [`PodCgroup`], in which the container runtime creates one cgroup per
 //! container.
 //!
 //! No other task of this agent runs on a task's exclusive cores: the shared CPU set is updated at
@@ -31,45 +31,45 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-mod book;
+mod bpf;
 mod cpuset;
 mod devices;
 mod disk;
 mod enforcement;
-mod facts;
 mod files;
 mod interrupts;
 mod isolation;
 mod limits;
 mod mounts;
-mod nest;
 mod numa;
 pub(crate) mod own_threads;
 mod pages;
 mod pinning;
-mod programs;
+mod pod;
 mod reconcile;
+mod registry;
 pub(crate) mod resctrl;
+mod stats;
 #[cfg(test)]
 mod tests;
 mod v1;
 mod v2;
 
-pub use self::book::CommonCpus;
 pub use self::devices::{DeviceRule, Instruction};
 pub(crate) use self::disk::limit_disk;
 pub use self::disk::{DiskLimit, disk_enforcement};
 pub use self::enforcement::{Enforcement, EnforcementLevel};
-pub use self::facts::{Facts, OutOfMemory};
 pub use self::files::{CgroupFiles, KernelFiles, Names};
 pub use self::interrupts::Interrupts;
 pub use self::isolation::Isolation;
-pub use self::limits::{Difference, LEAST_MEMORY, Limits, PartLimits};
+pub use self::limits::{Difference, Limits, MIN_MEMORY, PartLimits};
 pub(crate) use self::mounts::mounted_below;
 pub use self::mounts::{Hierarchies, Home};
-pub use self::nest::{Nest, NoNests, Seat};
 pub use self::own_threads::OwnThreads;
+pub use self::pod::{ContainerCpus, NoPodCgroups, PodCgroup};
 pub use self::reconcile::{Faults, Reconciled};
+pub use self::registry::CommonCpus;
+pub use self::stats::{CgroupStats, OutOfMemory};
 pub use self::v1::V1;
 pub use self::v2::V2;
 
@@ -133,7 +133,7 @@ impl Controller {
 
 /// A task cgroup's directory in one v1 hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LeafV1 {
+pub struct CgroupV1 {
     /// The path.
     pub directory: PathBuf,
     /// False: shared with other tasks; entered, never killed, read or removed.
@@ -142,16 +142,16 @@ pub struct LeafV1 {
 
 /// The paths of one run's cgroups. Empty on a host without usable cgroups.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Leaf {
+pub struct TaskCgroup {
     /// In the v2 tree.
     pub v2: Option<PathBuf>,
     /// In each v1 hierarchy.
-    pub v1: BTreeMap<Controller, LeafV1>,
-    /// A container runtime creates child cgroups in it and controls their devices; see [`Nest`].
-    pub is_nest: bool,
+    pub v1: BTreeMap<Controller, CgroupV1>,
+    /// A container runtime creates child cgroups in it and controls their devices; see [`PodCgroup`].
+    pub is_pod: bool,
 }
 
-impl Leaf {
+impl TaskCgroup {
     /// Whether the run has no cgroup at all.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -161,13 +161,13 @@ impl Leaf {
     /// Whether processes can be found, counted and killed through it.
     #[must_use]
     pub fn tracks(&self) -> bool {
-        self.v2.is_some() || self.v1.values().any(|leaf| leaf.owned)
+        self.v2.is_some() || self.v1.values().any(|cgroup| cgroup.owned)
     }
 
     /// The distinct v1 directories of its own: two controllers of one mount share theirs.
     #[must_use]
     pub fn owned_v1(&self) -> Vec<&Path> {
-        self.distinct(|leaf| leaf.owned)
+        self.distinct(|cgroup| cgroup.owned)
     }
 
     /// The distinct v1 directories to enter.
@@ -182,12 +182,12 @@ impl Leaf {
         name_of(self.v2.as_deref().or(own.first().copied())?)
     }
 
-    fn distinct(&self, wanted: impl Fn(&LeafV1) -> bool) -> Vec<&Path> {
+    fn distinct(&self, wanted: impl Fn(&CgroupV1) -> bool) -> Vec<&Path> {
         let mut directories: Vec<&Path> = self
             .v1
             .values()
-            .filter(|leaf| wanted(leaf))
-            .map(|leaf| leaf.directory.as_path())
+            .filter(|cgroup| wanted(cgroup))
+            .map(|cgroup| cgroup.directory.as_path())
             .collect();
         directories.sort_unstable();
         directories.dedup();
@@ -197,14 +197,14 @@ impl Leaf {
 
 /// The path components of a task cgroup below the agent's top cgroup.
 #[derive(Debug, Clone, Copy)]
-pub struct LeafName<'a> {
+pub struct CgroupName<'a> {
     /// The task group. A run with exclusive cores must be the only one in it.
     pub group: &'a str,
     /// The run in it.
     pub run: &'a str,
 }
 
-impl LeafName<'_> {
+impl CgroupName<'_> {
     /// The run name for a group with a single run. Both share one directory, `GROUP.main`, because
     /// creating and removing cgroups is much of a short task's cost.
     pub const ALONE: &'static str = "main";
@@ -219,16 +219,18 @@ impl LeafName<'_> {
 }
 
 /// The group's directory, unless group and run share one.
-fn group_above(leaf: &Path) -> Option<&Path> {
-    let is_alone = leaf.extension().is_some_and(|run| run == LeafName::ALONE);
-    leaf.parent().filter(|_| !is_alone)
+fn group_above(cgroup: &Path) -> Option<&Path> {
+    let is_alone = cgroup
+        .extension()
+        .is_some_and(|run| run == CgroupName::ALONE);
+    cgroup.parent().filter(|_| !is_alone)
 }
 
 /// `GROUP/RUN` of a task cgroup's directory.
-fn name_of(leaf: &Path) -> Option<String> {
-    let (group, run) = match group_above(leaf) {
-        Some(group) => (group.file_name()?, leaf.file_name()?),
-        None => (leaf.file_stem()?, leaf.extension()?),
+fn name_of(cgroup: &Path) -> Option<String> {
+    let (group, run) = match group_above(cgroup) {
+        Some(group) => (group.file_name()?, cgroup.file_name()?),
+        None => (cgroup.file_stem()?, cgroup.extension()?),
     };
     Some(format!("{}/{}", group.to_str()?, run.to_str()?))
 }
@@ -245,71 +247,74 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
     fn prepare_top(&self, part: &PartLimits) -> Result<(), IsolateError>;
 
     /// Makes the group and task cgroup directories, writes `limits`, reads them back, and adds the
-    /// directories to `leaf`.
+    /// directories to `cgroup`.
     ///
     /// # Errors
     /// The first write refused, or the first value that reads back different.
     fn create(
         &self,
-        name: LeafName<'_>,
+        name: CgroupName<'_>,
         limits: &Limits,
-        leaf: &mut Leaf,
+        cgroup: &mut TaskCgroup,
     ) -> Result<(), IsolateError>;
 
     /// Applies `limits`, writing only what differs. Returns the differences.
     ///
     /// # Errors
     /// The first write refused, or the first value that reads back different.
-    fn hold(&self, leaf: &Leaf, limits: &Limits) -> Result<Vec<Difference>, IsolateError>;
+    fn hold(&self, cgroup: &TaskCgroup, limits: &Limits) -> Result<Vec<Difference>, IsolateError>;
 
     /// The CPUs that this agent's tasks may use at all; `None` if it does not serve them.
     fn cpus(&self) -> Option<BTreeSet<u32>>;
 
-    /// Writes the shared CPU sets to the common cgroups, and to those of `leaves`, which have their
+    /// Writes the shared CPU sets to the common cgroups, and to those of `cgroups`, which have their
     /// own cpuset but no exclusive cores.
     ///
     /// # Errors
     /// As for [`Cgroups::hold`].
-    fn share(&self, common: &CommonCpus, leaves: &[&Leaf])
-    -> Result<Vec<Difference>, IsolateError>;
+    fn share(
+        &self,
+        common: &CommonCpus,
+        cgroups: &[&TaskCgroup],
+    ) -> Result<Vec<Difference>, IsolateError>;
 
     /// Adds the directories of all task cgroups below the agent's top, whoever made them, by name.
-    fn find_leaves(&self, found: &mut BTreeMap<String, Leaf>);
+    fn find_cgroups(&self, found: &mut BTreeMap<String, TaskCgroup>);
 
     /// Moves the calling, single-threaded process in.
     ///
     /// # Errors
     /// The hierarchy that refused.
-    fn enter(&self, leaf: &Leaf) -> Result<(), IsolateError>;
+    fn enter(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError>;
 
     /// Sends SIGKILL to every process in the task cgroup. One pass: repeat until
     /// [`Cgroups::populated`] says no.
     ///
     /// # Errors
     /// A control file that should be there cannot be used.
-    fn kill(&self, leaf: &Leaf) -> Result<(), IsolateError>;
+    fn kill(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError>;
 
     /// Whether any process is in the task cgroup; `None` if this version does not track it.
     ///
     /// # Errors
     /// A control file that should be there cannot be read.
-    fn populated(&self, leaf: &Leaf) -> Result<Option<bool>, IsolateError>;
+    fn populated(&self, cgroup: &TaskCgroup) -> Result<Option<bool>, IsolateError>;
 
     /// The processes in the task cgroup; `None` if this version does not track it.
     ///
     /// # Errors
     /// A control file that should be there cannot be read.
-    fn processes(&self, leaf: &Leaf) -> Result<Option<Vec<u32>>, IsolateError>;
+    fn processes(&self, cgroup: &TaskCgroup) -> Result<Option<Vec<u32>>, IsolateError>;
 
     /// Reads the cgroup's counters into `facts`. Counters that this kernel lacks are unchanged.
-    fn read_facts(&self, leaf: &Leaf, facts: &mut Facts);
+    fn read_stats(&self, cgroup: &TaskCgroup, facts: &mut CgroupStats);
 
     /// Removes the task cgroup's own directories, and the group's if it is then empty. A directory
     /// that is not there counts as removed.
     ///
     /// # Errors
     /// The kernel says it is busy: try again.
-    fn remove(&self, leaf: &Leaf) -> Result<(), IsolateError>;
+    fn remove(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError>;
 }
 
 /// Why a cgroup operation failed.
@@ -340,7 +345,7 @@ pub enum IsolateError {
     },
     /// Pod cgroups cannot be created.
     #[error(transparent)]
-    NoNests(#[from] NoNests),
+    NoPodCgroups(#[from] NoPodCgroups),
     /// Cores that another task cgroup has.
     #[error("cores {cores} are another task's, which has not ended or could not be cleaned up")]
     CoresTaken {

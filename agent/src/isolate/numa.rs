@@ -14,7 +14,7 @@ use mete_model::{Bytes, Inventory, Local, Topology};
 
 use self::zones::{Demand, Memory, Nodes};
 use super::cpuset::{self, MEMS};
-use super::{Controller, IsolateError, Isolation, Leaf, Limits, V1, V2};
+use super::{Controller, IsolateError, Isolation, Limits, TaskCgroup, V1, V2};
 
 /// The NUMA nodes of the machine, and the outcome of the last placement.
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ impl Isolation {
     /// Sets the memory and huge pages that each NUMA node offers. Takes effect at the next launch or
     /// [`Isolation::reconcile`].
     pub fn set_numa_nodes(&self, inventory: &Inventory) {
-        let numa = &mut self.book().numa;
+        let numa = &mut self.registry().numa;
         let local = &inventory.total.local;
         numa.is_uniform = Nodes::from_iter(local.iter().map(|(of, _)| of.node)).len() < 2;
         numa.capacity = if numa.is_uniform {
@@ -61,14 +61,15 @@ impl Isolation {
     }
 
     fn needs_placement(&self) -> bool {
-        let book = self.book();
-        !book.numa.capacity.is_empty() && (!book.numa.is_idle || book.has_bound_memory())
+        let registry = self.registry();
+        !registry.numa.capacity.is_empty()
+            && (!registry.numa.is_idle || registry.has_bound_memory())
     }
 
     /// The nodes with which a new task cgroup is created. On v1, naming any gives it a cpuset of
     /// its own, which can be confined separately from the others.
     pub(super) fn initial_nodes(&self, limits: &Limits) -> Vec<u32> {
-        if limits.mems.is_empty() && self.book().has_bound_memory() {
+        if limits.mems.is_empty() && self.registry().has_bound_memory() {
             Vec::from_iter(self.memory_nodes())
         } else {
             limits.mems.clone()
@@ -80,11 +81,15 @@ impl Isolation {
     /// # Errors
     /// The task cgroup cannot be confined, or its grant names nodes that others cannot be moved
     /// from.
-    pub(super) fn make_room(&self, leaf: &Leaf, limits: &Limits) -> Result<(), IsolateError> {
+    pub(super) fn make_room(
+        &self,
+        cgroup: &TaskCgroup,
+        limits: &Limits,
+    ) -> Result<(), IsolateError> {
         if !self.needs_placement() {
             return Ok(());
         }
-        let own = cpuset::directory(leaf);
+        let own = cpuset::directory(cgroup);
         let is_bound = !limits.mems.is_empty();
         let failures = self.place_memory(|cache| {
             cache.written.retain(|at, _| Some(at) != own);
@@ -105,28 +110,32 @@ impl Isolation {
     ) -> Vec<(PathBuf, IsolateError)> {
         let mut cache = (self.numa_cache.lock()).unwrap_or_else(PoisonError::into_inner);
         invalidate(&mut cache);
-        let book = self.book();
-        let (capacity, topology) = (book.numa.capacity.clone(), book.numa.topology.clone());
-        let has_bound = book.has_bound_memory();
+        let registry = self.registry();
+        let (capacity, topology) = (
+            registry.numa.capacity.clone(),
+            registry.numa.topology.clone(),
+        );
+        let has_bound = registry.has_bound_memory();
         if (capacity.is_empty() && !has_bound) || self.serves(Controller::Cpuset).is_none() {
             return Vec::new();
         }
-        let leaves = book.names().into_iter();
-        let leaves: Vec<_> = (leaves.filter_map(|name| Some((book.get(&name)?, name)))).collect();
-        drop(book);
+        let cgroups = registry.names().into_iter();
+        let cgroups: Vec<_> =
+            (cgroups.filter_map(|name| Some((registry.get(&name)?, name)))).collect();
+        drop(registry);
 
         let mut demands: BTreeMap<PathBuf, Demand> = BTreeMap::new();
         // Even while it is empty, since the next task may join it.
         let shared = self.v1.as_ref().and_then(V1::shared_cpuset);
         demands.extend(shared.map(|at| (at, Demand::default())));
-        for ((leaf, limits), name) in &leaves {
-            let Some(at) = cpuset::directory(leaf) else {
+        for ((cgroup, limits), name) in &cgroups {
+            let Some(at) = cpuset::directory(cgroup) else {
                 continue;
             };
             let demand = demands.entry(at.clone()).or_default();
             if has_bound {
                 let resident = cache.resident.entry(name.clone());
-                let resident = resident.or_insert_with(|| self.resident(leaf));
+                let resident = resident.or_insert_with(|| self.resident(cgroup));
                 add(demand, limits, resident, topology.as_deref());
             }
         }
@@ -144,12 +153,12 @@ impl Isolation {
                 Err(error) => failures.push((at.clone(), error)),
             }
         }
-        let widened = leaves.into_iter().filter_map(|((leaf, limits), name)| {
-            let nodes = assigned.get(cpuset::directory(&leaf)?)?;
+        let widened = cgroups.into_iter().filter_map(|((cgroup, limits), name)| {
+            let nodes = assigned.get(cpuset::directory(&cgroup)?)?;
             let is_widened = !limits.mems.is_empty() && nodes.len() > limits.mems.len();
             is_widened.then(|| (name, nodes.clone()))
         });
-        let numa = &mut self.book().numa;
+        let numa = &mut self.registry().numa;
         numa.widened = widened.collect();
         numa.is_idle = !has_bound && failures.is_empty();
         failures
@@ -197,9 +206,9 @@ impl Isolation {
     }
 
     /// The bytes of a task cgroup that the kernel cannot drop, by node.
-    fn resident(&self, leaf: &Leaf) -> BTreeMap<u32, u64> {
+    fn resident(&self, cgroup: &TaskCgroup) -> BTreeMap<u32, u64> {
         let page = u64::try_from(rustix::param::page_size()).unwrap_or(4096);
-        let (at, keys, unit) = match (leaf.v1.get(&Controller::Memory), &leaf.v2) {
+        let (at, keys, unit) = match (cgroup.v1.get(&Controller::Memory), &cgroup.v2) {
             (Some(own), _) => {
                 let keys = ["hierarchical_anon", "hierarchical_unevictable"];
                 (&own.directory, keys, page)

@@ -7,25 +7,25 @@
 
 use std::collections::BTreeSet;
 
-use super::book::Book;
 use super::cpuset::{self, CPUS};
-use super::{CommonCpus, Difference, IsolateError, Isolation, group_above, nest};
+use super::registry::Registry;
+use super::{CommonCpus, Difference, IsolateError, Isolation, group_above, pod};
 
 impl Isolation {
     /// Writes the cpusets of a pinned run, of its parent and of its containers. A container without
     /// a usable core gets the shared CPUs if the run has a part in them, else all of the run's.
     pub(super) fn pin(
         &self,
-        book: &Book,
+        registry: &Registry,
         name: &str,
         common: &CommonCpus,
     ) -> Result<Vec<Difference>, IsolateError> {
         let mut found = Vec::new();
-        let Some((leaf, limits)) = book.get(name) else {
+        let Some((cgroup, limits)) = registry.get(name) else {
             return Ok(found);
         };
         let own = common.usable_by(&limits.cores);
-        let Some(at) = cpuset::directory(&leaf).filter(|_| !own.is_empty()) else {
+        let Some(at) = cpuset::directory(&cgroup).filter(|_| !own.is_empty()) else {
             return Ok(found);
         };
         let others = if limits.also_shares {
@@ -34,17 +34,18 @@ impl Isolation {
             &own
         };
         let cpus_of = |directory: &str| -> BTreeSet<u32> {
-            let mut seats = book.seats.get(name).into_iter().flatten();
+            let mut containers = registry.containers.get(name).into_iter().flatten();
             // Some runtimes put their own name before the id.
-            let seat = seats.find(|seat| directory.ends_with(&seat.id));
-            seat.map(|seat| &seat.cores & &own)
+            let container = containers.find(|container| directory.ends_with(&container.id));
+            container
+                .map(|container| &container.cores & &own)
                 .filter(|cores| !cores.is_empty())
                 .unwrap_or_else(|| others.clone())
         };
         let (files, all) = (&*self.files, &own | others);
         let mut write_leaf = || {
-            found.extend(if leaf.is_nest {
-                nest::confine(files, at, &all, cpus_of)?
+            found.extend(if cgroup.is_pod {
+                pod::confine(files, at, &all, cpus_of)?
             } else {
                 cpuset::write(files, at, CPUS, &all)?
             });

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use super::book::Book;
-use super::{Difference, IsolateError, Isolation, Leaf, V1, cpuset, numa};
+use super::registry::Registry;
+use super::{Difference, IsolateError, Isolation, TaskCgroup, V1, cpuset, numa};
 use crate::discover::cpu::parse_list;
 
 /// The result of one reconciliation.
@@ -16,7 +16,7 @@ pub struct Reconciled {
     /// What could not be repaired.
     pub refused: Vec<IsolateError>,
     /// Task cgroups that belong to no known run. They are left alone and keep their cores.
-    pub strangers: Vec<PathBuf>,
+    pub orphans: Vec<PathBuf>,
 }
 
 /// Grants that cannot be enforced, by the name of the task cgroup: `GROUP/RUN`.
@@ -44,37 +44,37 @@ impl Isolation {
     pub fn reconcile(&self) -> Reconciled {
         let mut done = Reconciled::default();
         if let Some(v1) = &self.v1 {
-            done.add(V1::take_back_cpus(v1, &self.part));
+            done.add(V1::restore_cpus(v1, &self.part));
         }
         let all = self.cpus();
-        let names = self.book().names();
+        let names = self.registry().names();
         let mut without_cpu = Vec::new();
         for name in &names {
             // Held while one task cgroup is looked at: it is not changed or removed in between.
-            let book = self.book();
-            let Some((leaf, limits)) = book.get(name) else {
+            let registry = self.registry();
+            let Some((cgroup, limits)) = registry.get(name) else {
                 continue;
             };
             if let Some(all) = all.as_ref().filter(|_| !limits.cores.is_empty()) {
-                let common = book.common(all);
-                done.add(self.pin(&book, name, &common));
+                let common = registry.common(all);
+                done.add(self.pin(&registry, name, &common));
                 if !all.is_empty() && common.usable_by(&limits.cores).is_empty() {
                     without_cpu.push(name.clone());
                 }
             }
             for version in self.versions() {
-                done.add(version.hold(&leaf, &limits.without_cpuset()));
+                done.add(version.hold(&cgroup, &limits.without_cpuset()));
             }
         }
-        let mut book = self.book();
-        book.without_cpu = without_cpu;
-        done.strangers = self.set_aside(&mut book);
-        let shared = self.share(&mut book);
+        let mut registry = self.registry();
+        registry.without_cpu = without_cpu;
+        done.orphans = self.set_aside(&mut registry);
+        let shared = self.share(&mut registry);
         done.add(shared);
-        drop(book);
+        drop(registry);
         if let Some(v1) = &self.v1 {
-            let leaves = names.iter().filter_map(|name| self.book().get(name));
-            (done.repaired).extend(leaves.flat_map(|(leaf, _)| v1.reattach(&leaf)));
+            let cgroups = names.iter().filter_map(|name| self.registry().get(name));
+            (done.repaired).extend(cgroups.flat_map(|(cgroup, _)| v1.reattach(&cgroup)));
         }
         for (_, error) in self.place_memory(|cache| *cache = numa::Cache::default()) {
             done.add(Err(error));
@@ -85,61 +85,61 @@ impl Isolation {
     /// The grants that cannot be enforced now.
     #[must_use]
     pub fn faults(&self) -> Faults {
-        let book = self.book();
+        let registry = self.registry();
         Faults {
-            without_cpu: book.without_cpu.clone(),
-            widened: book.numa.widened.clone(),
+            without_cpu: registry.without_cpu.clone(),
+            widened: registry.numa.widened.clone(),
         }
     }
 
     /// Removes the empty cgroups that a killed agent left behind. Call it after all runs are
     /// registered.
-    pub fn clear_strangers(&self) {
-        for (name, leaf) in self.leaves() {
-            if !self.book().knows(&name) {
+    pub fn remove_orphans(&self) {
+        for (name, cgroup) in self.cgroups() {
+            if !self.registry().knows(&name) {
                 // This fails for a cgroup with processes, which keeps its resources.
                 let _populated = self
                     .versions()
-                    .try_for_each(|version| version.remove(&leaf));
+                    .try_for_each(|version| version.remove(&cgroup));
             }
         }
-        self.set_aside(&mut self.book());
+        self.set_aside(&mut self.registry());
     }
 
-    fn leaves(&self) -> BTreeMap<String, Leaf> {
+    fn cgroups(&self) -> BTreeMap<String, TaskCgroup> {
         let mut found = BTreeMap::new();
         self.versions()
-            .for_each(|version| version.find_leaves(&mut found));
+            .for_each(|version| version.find_cgroups(&mut found));
         found
     }
 
     /// Whether a task cgroup had directories of its own, and none of them is there.
-    fn is_gone(&self, leaf: &Leaf) -> bool {
-        let own = leaf.owned_v1().into_iter().chain(leaf.v2.as_deref());
+    fn is_gone(&self, cgroup: &TaskCgroup) -> bool {
+        let own = cgroup.owned_v1().into_iter().chain(cgroup.v2.as_deref());
         let is_missing = |at: &Path| {
             let read = self.files.read(&at.join("cgroup.procs"));
             read.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
         };
-        leaf.tracks() && own.into_iter().all(is_missing)
+        cgroup.tracks() && own.into_iter().all(is_missing)
     }
 
-    fn set_aside(&self, book: &mut Book) -> Vec<PathBuf> {
-        let mut strangers = self.leaves();
+    fn set_aside(&self, registry: &mut Registry) -> Vec<PathBuf> {
+        let mut orphans = self.cgroups();
         // A cgroup that the agent failed to remove may have been removed externally since.
-        book.leave_gone(|name, leaf| !strangers.contains_key(name) && self.is_gone(leaf));
-        strangers.retain(|name, _| !book.knows(name));
-        let cores = strangers
+        registry.leave_gone(|name, cgroup| !orphans.contains_key(name) && self.is_gone(cgroup));
+        orphans.retain(|name, _| !registry.knows(name));
+        let cores = orphans
             .iter()
-            .map(|(name, leaf)| (name.clone(), self.cores_of(leaf)));
-        book.set_aside(cores.collect());
-        let v1 = |leaf: &Leaf| leaf.owned_v1().first().map(|at| at.to_path_buf());
-        let at = |leaf: &Leaf| leaf.v2.clone().or_else(|| v1(leaf));
-        strangers.values().filter_map(at).collect()
+            .map(|(name, cgroup)| (name.clone(), self.cores_of(cgroup)));
+        registry.set_aside(cores.collect());
+        let v1 = |cgroup: &TaskCgroup| cgroup.owned_v1().first().map(|at| at.to_path_buf());
+        let at = |cgroup: &TaskCgroup| cgroup.v2.clone().or_else(|| v1(cgroup));
+        orphans.values().filter_map(at).collect()
     }
 
     /// The cores that a task cgroup has for itself, as its own file says.
-    fn cores_of(&self, leaf: &Leaf) -> Vec<u32> {
-        let directory = cpuset::directory(leaf);
+    fn cores_of(&self, cgroup: &TaskCgroup) -> Vec<u32> {
+        let directory = cpuset::directory(cgroup);
         let text = directory.and_then(|at| self.files.read(&at.join("cpuset.cpus")).ok());
         let cores = text.and_then(|text| parse_list(&text).ok());
         // A cpuset with all CPUs is not exclusive.

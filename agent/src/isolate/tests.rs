@@ -7,12 +7,12 @@ use super::*;
 
 mod fake;
 mod held;
-mod nests;
 mod numa;
+mod pods;
 
 use self::fake::{Fake, V2};
 
-const NAME: LeafName<'static> = LeafName {
+const NAME: CgroupName<'static> = CgroupName {
     group: "g",
     run: "r",
 };
@@ -40,14 +40,14 @@ fn a_v2_host_gets_one_leaf_with_every_limit_and_the_weight_on_the_group() {
     let (fake, found) = Fake::new(&[], Some("cpuset cpu memory pids"));
     let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
 
-    let leaf = isolation.create(NAME, &limits()).expect("all there");
+    let cgroup = isolation.create(NAME, &limits()).expect("all there");
 
     // Below the directory whose CPUs all those have that have none of their own.
     assert_eq!(
-        leaf.v2.as_deref(),
+        cgroup.v2.as_deref(),
         Some(Path::new("/cg/unified/mete/a/shared/g/r"))
     );
-    assert!(leaf.v1.is_empty());
+    assert!(cgroup.v1.is_empty());
     for (file, value) in [
         ("g/cpu.weight", "150"),
         ("g/r/cpu.max", "200000 100000"),
@@ -79,7 +79,7 @@ fn a_v1_host_gets_a_directory_in_each_hierarchy_and_one_cpuset_for_all_shared_ta
     let (fake, found) = Fake::new(&["cpu", "cpuset", "memory", "pids", "freezer"], None);
     let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
 
-    let leaf = isolation.create(NAME, &limits()).expect("all there");
+    let cgroup = isolation.create(NAME, &limits()).expect("all there");
 
     assert_eq!(fake.content("/cg/cpu/mete/a/g/cpu.shares"), "1536");
     assert_eq!(
@@ -91,7 +91,7 @@ fn a_v1_host_gets_a_directory_in_each_hierarchy_and_one_cpuset_for_all_shared_ta
         "67108864"
     );
     assert_eq!(fake.content("/cg/pids/mete/a/g/r/pids.max"), "100");
-    let shared = &leaf.v1[&Controller::Cpuset];
+    let shared = &cgroup.v1[&Controller::Cpuset];
     assert_eq!(
         (shared.directory.as_path(), shared.owned),
         (Path::new("/cg/cpuset/mete/a/shared"), false)
@@ -102,7 +102,7 @@ fn a_v1_host_gets_a_directory_in_each_hierarchy_and_one_cpuset_for_all_shared_ta
         "a shared task has no cpuset of its own"
     );
 
-    isolation.remove(&leaf).expect("empty");
+    isolation.remove(&cgroup).expect("empty");
     assert!(!fake.exists("/cg/cpu/mete/a/g") && fake.exists("/cg/cpuset/mete/a/shared"));
 }
 
@@ -115,9 +115,9 @@ fn named_cores_get_a_cpuset_of_their_own_and_no_quota() {
         cores: vec![2, 3],
         ..limits()
     };
-    let leaf = isolation.create(NAME, &limits).expect("all there");
+    let cgroup = isolation.create(NAME, &limits).expect("all there");
 
-    assert!(leaf.v1[&Controller::Cpuset].owned);
+    assert!(cgroup.v1[&Controller::Cpuset].owned);
     assert_eq!(fake.content("/cg/cpuset/mete/a/g/r/cpuset.cpus"), "2-3");
     assert_eq!(fake.content("/cg/cpuset/mete/a/g/r/cpuset.mems"), "0");
     assert_eq!(fake.content("/cg/cpu/mete/a/g/r/cpu.cfs_quota_us"), "-1");
@@ -128,12 +128,12 @@ fn a_hybrid_host_limits_in_v1_and_tracks_in_v2() {
     let (fake, found) = Fake::new(&["cpu", "memory", "freezer"], Some("hugetlb pids"));
     let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
 
-    let leaf = isolation.create(NAME, &limits()).expect("all there");
+    let cgroup = isolation.create(NAME, &limits()).expect("all there");
 
     assert_eq!(isolation.serves(Controller::Memory), Some("v1"));
     assert_eq!(isolation.serves(Controller::Pids), Some("v2"));
-    assert!(leaf.v2.is_some() && !leaf.v1.contains_key(&Controller::Freezer));
-    isolation.kill(&leaf).expect("a kill file is there");
+    assert!(cgroup.v2.is_some() && !cgroup.v1.contains_key(&Controller::Freezer));
+    isolation.kill(&cgroup).expect("a kill file is there");
     assert_eq!(fake.content("/cg/unified/mete/a/g/r/cgroup.kill"), "1");
     assert_eq!(level(&isolation, "cores"), EnforcementLevel::AffinityOnly);
 }
@@ -232,9 +232,9 @@ fn a_start_beside_an_agent_that_just_removes_the_directory_of_both_loses_no_hier
 fn nothing_outside_of_our_own_directory_is_ever_written_on_v1() {
     let (fake, found) = Fake::new(&["cpu", "cpuset", "memory", "pids", "freezer"], None);
     let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
-    let leaf = isolation.create(NAME, &limits()).expect("all there");
-    isolation.kill(&leaf).expect("a freezer is there");
-    isolation.remove(&leaf).expect("empty");
+    let cgroup = isolation.create(NAME, &limits()).expect("all there");
+    isolation.kill(&cgroup).expect("a freezer is there");
+    isolation.remove(&cgroup).expect("empty");
 
     for path in fake.written() {
         assert!(
@@ -244,7 +244,7 @@ fn nothing_outside_of_our_own_directory_is_ever_written_on_v1() {
         );
     }
     for strange in ["..", "a/b", "", ".x"] {
-        let name = LeafName {
+        let name = CgroupName {
             group: strange,
             run: "r",
         };
@@ -259,11 +259,11 @@ fn nothing_outside_of_our_own_directory_is_ever_written_on_v1() {
 fn a_v1_kill_always_ends_thawed() {
     let (fake, found) = Fake::new(&["freezer"], None);
     let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
-    let leaf = isolation.create(NAME, &limits()).expect("all there");
+    let cgroup = isolation.create(NAME, &limits()).expect("all there");
     // Never reaches FROZEN, as with a process that waits for a device.
     fake.lose("freezer.state");
 
-    isolation.kill(&leaf).expect("the loop has a bound");
+    isolation.kill(&cgroup).expect("the loop has a bound");
 
     let state = fake.state.lock().expect("no panic");
     let last = state

@@ -15,12 +15,12 @@ use super::files::{self, CgroupFiles, path_down};
 use super::limits::{self, Setting};
 use super::pages::PageSize;
 use super::{
-    Cgroups, CommonCpus, Controller, Difference, Facts, Home, IsolateError, Leaf, LeafName, LeafV1,
-    Limits, PartLimits, check_name, cpuset, devices, group_above, nest,
+    CgroupName, CgroupStats, CgroupV1, Cgroups, CommonCpus, Controller, Difference, Home,
+    IsolateError, Limits, PartLimits, TaskCgroup, check_name, cpuset, devices, group_above, pod,
 };
 
 /// How long a freeze may take before the processes are signalled anyway.
-const FREEZE: Duration = Duration::from_millis(50);
+const FREEZE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The v1 hierarchies of a host.
 #[derive(Debug, Clone)]
@@ -122,10 +122,7 @@ impl V1 {
 
     /// Restores CPUs that came back online, from the top down. The kernel permanently removes an
     /// offline CPU from every v1 cpuset.
-    pub(super) fn take_back_cpus(
-        &self,
-        part: &PartLimits,
-    ) -> Result<Vec<Difference>, IsolateError> {
+    pub(super) fn restore_cpus(&self, part: &PartLimits) -> Result<Vec<Difference>, IsolateError> {
         let Some(home) = self.homes.get(&Controller::Cpuset) else {
             return Ok(Vec::new());
         };
@@ -201,10 +198,10 @@ impl V1 {
     /// Moves the processes of a task cgroup and of its containers back into their cpusets. When the
     /// last CPU of a cpuset goes offline, the kernel moves them to an ancestor and leaves them
     /// there.
-    pub(super) fn reattach(&self, leaf: &Leaf) -> Vec<Difference> {
+    pub(super) fn reattach(&self, cgroup: &TaskCgroup) -> Vec<Difference> {
         let mut found = Vec::new();
-        let tracker = leaf.v2.as_deref().or_else(|| Self::tracker(leaf));
-        let (Some(tracker), Some(own)) = (tracker, leaf.v1.get(&Controller::Cpuset)) else {
+        let tracker = cgroup.v2.as_deref().or_else(|| Self::tracker(cgroup));
+        let (Some(tracker), Some(own)) = (tracker, cgroup.v1.get(&Controller::Cpuset)) else {
             return found;
         };
         let pids = |at: &Path| self.pids(at, false).unwrap_or_default();
@@ -212,7 +209,7 @@ impl V1 {
         if top.is_some_and(|top| pids(top).is_empty()) {
             return found;
         }
-        let containers = (leaf.is_nest).then(|| cpuset::children(&*self.files, tracker));
+        let containers = (cgroup.is_pod).then(|| cpuset::children(&*self.files, tracker));
         for name in containers.unwrap_or_else(|| vec![String::new()]) {
             let cpuset = own.directory.join(&name);
             let (members, attached) = (pids(&tracker.join(&name)), pids(&cpuset));
@@ -266,12 +263,12 @@ impl V1 {
         gone
     }
 
-    fn make_leaf(
+    fn create_directory(
         &self,
         top: &Path,
-        name: LeafName<'_>,
+        name: CgroupName<'_>,
         limits: &Limits,
-        leaf: &mut Leaf,
+        cgroup: &mut TaskCgroup,
     ) -> Result<(), IsolateError> {
         let controllers = self.controllers_of(top);
         let cpuset = controllers.contains(&Controller::Cpuset);
@@ -279,14 +276,14 @@ impl V1 {
             .iter()
             .any(|controller| needs_its_own(*controller, limits))
         {
-            let shared = LeafV1 {
+            let shared = CgroupV1 {
                 directory: top.join("shared"),
                 owned: false,
             };
             // Removed from outside, it is made again by the caller before anything is launched.
             files::read(&*self.files, &shared.directory.join("tasks"))?;
             for controller in controllers {
-                leaf.v1.insert(controller, shared.clone());
+                cgroup.v1.insert(controller, shared.clone());
             }
             return Ok(());
         }
@@ -299,11 +296,11 @@ impl V1 {
         }
         // Recorded before it is filled: what fails half way must still be removed.
         for controller in &controllers {
-            let own = LeafV1 {
+            let own = CgroupV1 {
                 directory: directory.clone(),
                 owned: true,
             };
-            leaf.v1.insert(*controller, own);
+            cgroup.v1.insert(*controller, own);
         }
         files::make(&*self.files, &directory)?;
         if cpuset {
@@ -313,12 +310,12 @@ impl V1 {
         Ok(())
     }
 
-    /// Makes a pod cgroup at a path inside of every mount; adds its directories to `leaf`.
-    pub(super) fn nest(
+    /// Makes a pod cgroup at a path inside of every mount; adds its directories to `cgroup`.
+    pub(super) fn create_pod(
         &self,
         inside: &Path,
         (limits, part): (&Limits, &PartLimits),
-        leaf: &mut Leaf,
+        cgroup: &mut TaskCgroup,
     ) -> Result<(), IsolateError> {
         let mut mounts: Vec<&Path> = self.homes.values().map(|home| &*home.mount).collect();
         mounts.sort_unstable();
@@ -329,9 +326,9 @@ impl V1 {
             let directory = mount.join(inside);
             for controller in &controllers {
                 let (directory, owned) = (directory.clone(), true);
-                leaf.v1.insert(*controller, LeafV1 { directory, owned });
+                cgroup.v1.insert(*controller, CgroupV1 { directory, owned });
             }
-            let mut above = nest::directories(mount, inside);
+            let mut above = pod::directories(mount, inside);
             for at in &above {
                 if files::make(&*self.files, at)? && controllers.contains(&Controller::Cpuset) {
                     self.fill_cpuset(at)?;
@@ -351,7 +348,7 @@ impl V1 {
     /// container runtime controls devices.
     fn fill(
         &self,
-        (directory, is_nest): (&Path, bool),
+        (directory, is_pod): (&Path, bool),
         limits: &Limits,
         controllers: &[Controller],
     ) -> Result<Vec<Difference>, IsolateError> {
@@ -368,29 +365,30 @@ impl V1 {
                 found.extend(self.copy_down(group, "cpuset.cpus")?);
             }
         }
-        let settings = limits::leaf_v1(limits, &self.page_sizes);
+        let settings = limits::task_v1(limits, &self.page_sizes);
         found.extend(self.apply(directory, &settings, controllers)?);
-        if controllers.contains(&Controller::Devices) && !is_nest {
+        if controllers.contains(&Controller::Devices) && !is_pod {
             let rules = devices::rules(&limits.devices);
             found.extend(devices::hold_v1(&*self.files, directory, &rules)?);
         }
         Ok(found)
     }
 
-    fn owned(leaf: &Leaf, controller: Controller) -> Option<&Path> {
-        leaf.v1
+    fn owned(cgroup: &TaskCgroup, controller: Controller) -> Option<&Path> {
+        cgroup
+            .v1
             .get(&controller)
-            .filter(|leaf| leaf.owned)
-            .map(|leaf| leaf.directory.as_path())
+            .filter(|cgroup| cgroup.owned)
+            .map(|cgroup| cgroup.directory.as_path())
     }
 
     /// The directory through which processes are found: the freezer's, else any of its own.
-    fn tracker(leaf: &Leaf) -> Option<&Path> {
-        Self::owned(leaf, Controller::Freezer).or_else(|| leaf.owned_v1().into_iter().next())
+    fn tracker(cgroup: &TaskCgroup) -> Option<&Path> {
+        Self::owned(cgroup, Controller::Freezer).or_else(|| cgroup.owned_v1().into_iter().next())
     }
 
-    fn number(&self, leaf: &Leaf, controller: Controller, file: &str) -> Option<u64> {
-        let path = Self::owned(leaf, controller)?.join(file);
+    fn number(&self, cgroup: &TaskCgroup, controller: Controller, file: &str) -> Option<u64> {
+        let path = Self::owned(cgroup, controller)?.join(file);
         self.files.read(&path).ok()?.trim().parse().ok()
     }
 
@@ -419,10 +417,10 @@ impl V1 {
     }
 
     /// The processes in a directory, and in a pod cgroup those in its containers' groups.
-    fn pids(&self, directory: &Path, is_nest: bool) -> Result<Vec<u32>, IsolateError> {
+    fn pids(&self, directory: &Path, is_pod: bool) -> Result<Vec<u32>, IsolateError> {
         let read = |at: &Path| files::read(&*self.files, &at.join("cgroup.procs"));
         let mut pids = files::pids(&read(directory)?);
-        if is_nest {
+        if is_pod {
             let inner = self.files.names(directory).unwrap_or_default().directories;
             // What is gone meanwhile has no processes.
             let inner = inner.iter().filter_map(|at| read(&directory.join(at)).ok());
@@ -431,9 +429,9 @@ impl V1 {
         Ok(pids)
     }
 
-    fn signal_all(&self, directory: &Path, is_nest: bool) -> Result<(), IsolateError> {
+    fn signal_all(&self, directory: &Path, is_pod: bool) -> Result<(), IsolateError> {
         let own = std::process::id();
-        let pids = self.pids(directory, is_nest)?;
+        let pids = self.pids(directory, is_pod)?;
         for pid in pids.into_iter().filter(|pid| *pid != own) {
             let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
             if let Some(pid) = pid {
@@ -458,26 +456,26 @@ impl Cgroups for V1 {
 
     fn create(
         &self,
-        name: LeafName<'_>,
+        name: CgroupName<'_>,
         limits: &Limits,
-        leaf: &mut Leaf,
+        cgroup: &mut TaskCgroup,
     ) -> Result<(), IsolateError> {
         check_name(name.group)?;
         check_name(name.run)?;
         self.tops()
             .iter()
-            .try_for_each(|top| self.make_leaf(top, name, limits, leaf))
+            .try_for_each(|top| self.create_directory(top, name, limits, cgroup))
     }
 
-    fn hold(&self, leaf: &Leaf, limits: &Limits) -> Result<Vec<Difference>, IsolateError> {
+    fn hold(&self, cgroup: &TaskCgroup, limits: &Limits) -> Result<Vec<Difference>, IsolateError> {
         let mut found = Vec::new();
-        if let Some(memory) = Self::owned(leaf, Controller::Memory) {
+        if let Some(memory) = Self::owned(cgroup, Controller::Memory) {
             found.extend(limits::raise_swap_v1(&*self.files, memory, limits)?);
         }
-        for directory in leaf.owned_v1() {
-            let here = leaf.v1.iter().filter(|(_, at)| at.directory == directory);
+        for directory in cgroup.owned_v1() {
+            let here = cgroup.v1.iter().filter(|(_, at)| at.directory == directory);
             let controllers: Vec<Controller> = here.map(|(controller, _)| *controller).collect();
-            found.extend(self.fill((directory, leaf.is_nest), limits, &controllers)?);
+            found.extend(self.fill((directory, cgroup.is_pod), limits, &controllers)?);
         }
         Ok(found)
     }
@@ -491,63 +489,64 @@ impl Cgroups for V1 {
     fn share(
         &self,
         common: &CommonCpus,
-        leaves: &[&Leaf],
+        cgroups: &[&TaskCgroup],
     ) -> Result<Vec<Difference>, IsolateError> {
         let Some(home) = self.homes.get(&Controller::Cpuset) else {
             return Ok(Vec::new());
         };
         let top = self.top(home);
-        let (nests, leaves): (Vec<&Leaf>, Vec<&Leaf>) =
-            leaves.iter().partition(|leaf| leaf.is_nest);
-        let own = leaves
+        let (pods, cgroups): (Vec<&TaskCgroup>, Vec<&TaskCgroup>) =
+            cgroups.iter().partition(|cgroup| cgroup.is_pod);
+        let own = cgroups
             .iter()
-            .filter_map(|leaf| Self::owned(leaf, Controller::Cpuset))
+            .filter_map(|cgroup| Self::owned(cgroup, Controller::Cpuset))
             .map(|directory| (directory.to_owned(), &common.shared));
         let all = [
             (top.join("shared"), &common.shared),
             (top.join("shims"), &common.shims),
         ];
         let mut found = limits::give_cpus(&*self.files, all.into_iter().chain(own))?;
-        let nests = nests
+        let pods = pods
             .iter()
-            .filter_map(|nest| Self::owned(nest, Controller::Cpuset));
-        for nest in nests.filter(|_| !common.shared.is_empty()) {
-            found.extend(nest::confine(&*self.files, nest, &common.shared, |_| {
+            .filter_map(|pod| Self::owned(pod, Controller::Cpuset));
+        for pod in pods.filter(|_| !common.shared.is_empty()) {
+            found.extend(pod::confine(&*self.files, pod, &common.shared, |_| {
                 common.shared.clone()
             })?);
         }
         Ok(found)
     }
 
-    fn find_leaves(&self, found: &mut BTreeMap<String, Leaf>) {
+    fn find_cgroups(&self, found: &mut BTreeMap<String, TaskCgroup>) {
         for (controller, home) in &self.homes {
-            let here = files::leaves(&*self.files, &self.top(home), &["shared", "shims"]);
+            let here = files::cgroups(&*self.files, &self.top(home), &["shared", "shims"]);
             for (name, directory) in here {
                 let owned = true;
-                let own = LeafV1 { directory, owned };
-                let leaf = found.entry(name).or_default();
-                leaf.v1.insert(*controller, own);
+                let own = CgroupV1 { directory, owned };
+                let cgroup = found.entry(name).or_default();
+                cgroup.v1.insert(*controller, own);
             }
         }
     }
 
-    fn enter(&self, leaf: &Leaf) -> Result<(), IsolateError> {
+    fn enter(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
         // `tasks`, not `cgroup.procs`: a single thread moves without the wait for a grace period.
-        leaf.entered_v1()
+        cgroup
+            .entered_v1()
             .into_iter()
             .try_for_each(|directory| files::write(&*self.files, &directory.join("tasks"), "0"))
     }
 
-    fn kill(&self, leaf: &Leaf) -> Result<(), IsolateError> {
-        let Some(directory) = Self::tracker(leaf) else {
+    fn kill(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
+        let Some(directory) = Self::tracker(cgroup) else {
             return Ok(());
         };
         let state = directory.join("freezer.state");
-        if Self::owned(leaf, Controller::Freezer).is_none() {
-            return self.signal_all(directory, leaf.is_nest);
+        if Self::owned(cgroup, Controller::Freezer).is_none() {
+            return self.signal_all(directory, cgroup.is_pod);
         }
         let frozen = files::write(&*self.files, &state, "FROZEN");
-        let until = Instant::now() + FREEZE;
+        let until = Instant::now() + FREEZE_TIMEOUT;
         while frozen.is_ok()
             && self
                 .files
@@ -557,29 +556,29 @@ impl Cgroups for V1 {
         {
             std::thread::sleep(Duration::from_millis(1));
         }
-        let signalled = self.signal_all(directory, leaf.is_nest);
+        let signalled = self.signal_all(directory, cgroup.is_pod);
         // Whatever went wrong above: a frozen process would never take its signal.
         files::write(&*self.files, &state, "THAWED")?;
         frozen.and(signalled)
     }
 
-    fn populated(&self, leaf: &Leaf) -> Result<Option<bool>, IsolateError> {
-        Ok(self.processes(leaf)?.map(|pids| !pids.is_empty()))
+    fn populated(&self, cgroup: &TaskCgroup) -> Result<Option<bool>, IsolateError> {
+        Ok(self.processes(cgroup)?.map(|pids| !pids.is_empty()))
     }
 
-    fn processes(&self, leaf: &Leaf) -> Result<Option<Vec<u32>>, IsolateError> {
-        let Some(directory) = Self::tracker(leaf) else {
+    fn processes(&self, cgroup: &TaskCgroup) -> Result<Option<Vec<u32>>, IsolateError> {
+        let Some(directory) = Self::tracker(cgroup) else {
             return Ok(None);
         };
-        match self.pids(directory, leaf.is_nest) {
+        match self.pids(directory, cgroup.is_pod) {
             Ok(pids) => Ok(Some(pids)),
             Err(error) if error.is_missing() => Ok(Some(Vec::new())),
             Err(error) => Err(error),
         }
     }
 
-    fn read_facts(&self, leaf: &Leaf, facts: &mut Facts) {
-        let number = |controller, file| self.number(leaf, controller, file);
+    fn read_stats(&self, cgroup: &TaskCgroup, facts: &mut CgroupStats) {
+        let number = |controller, file| self.number(cgroup, controller, file);
         if let Some(used) = number(Controller::Cpuacct, "cpuacct.usage") {
             facts.cpu_ns = used;
         }
@@ -587,13 +586,13 @@ impl Cgroups for V1 {
             facts.memory_peak_bytes = peak;
         }
         let keyed = |controller, file: &str, key| {
-            let path = Self::owned(leaf, controller)?.join(file);
+            let path = Self::owned(cgroup, controller)?.join(file);
             files::keyed(&self.files.read(&path).ok()?, key)
         };
         if let Some(kills) = keyed(Controller::Memory, "memory.oom_control", "oom_kill") {
             facts.oom_kills = kills;
         }
-        if let Some(memory) = Self::owned(leaf, Controller::Memory) {
+        if let Some(memory) = Self::owned(cgroup, Controller::Memory) {
             facts.memory_limit_hits = self.limit_hits(memory);
             facts.group_limit_hits = group_above(memory).map_or(0, |group| self.limit_hits(group));
         }
@@ -603,19 +602,19 @@ impl Cgroups for V1 {
         if let Some(hits) = keyed(Controller::Pids, "pids.events", "max") {
             facts.pids_limit_hits = hits;
         }
-        if let Some(directory) = Self::owned(leaf, Controller::Hugetlb) {
+        if let Some(directory) = Self::owned(cgroup, Controller::Hugetlb) {
             let sizes = PageSize::of_directory(&*self.files, directory);
             let hits = sizes.iter().filter_map(|size| {
                 let file = format!("hugetlb.{}.failcnt", size.name);
-                self.number(leaf, Controller::Hugetlb, &file)
+                self.number(cgroup, Controller::Hugetlb, &file)
             });
             facts.pages_limit_hits = hits.fold(0, u64::saturating_add);
         }
     }
 
-    fn remove(&self, leaf: &Leaf) -> Result<(), IsolateError> {
+    fn remove(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
         let mut first = Ok(());
-        for directory in leaf.owned_v1() {
+        for directory in cgroup.owned_v1() {
             match files::remove(&*self.files, directory) {
                 Ok(()) => files::remove_group(&*self.files, directory),
                 Err(error) => first = first.and(Err(error)),

@@ -14,8 +14,8 @@ use super::files::{self, CgroupFiles, path_down};
 use super::limits::{self, Setting};
 use super::pages::PageSize;
 use super::{
-    Cgroups, CommonCpus, Controller, Difference, Facts, Home, IsolateError, Leaf, LeafName, Limits,
-    PartLimits, check_name, cpuset, devices, group_above, nest,
+    CgroupName, CgroupStats, Cgroups, CommonCpus, Controller, Difference, Home, IsolateError,
+    Limits, PartLimits, TaskCgroup, check_name, cpuset, devices, group_above, pod,
 };
 
 /// The v2 controllers that mete uses.
@@ -27,7 +27,7 @@ const WANTED: [Controller; 5] = [
     Controller::Hugetlb,
 ];
 /// How long a freeze may take before the processes are signalled anyway.
-const FREEZE: Duration = Duration::from_millis(50);
+const FREEZE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The v2 tree of a host.
 #[derive(Debug, Clone)]
@@ -115,21 +115,21 @@ impl V2 {
         cpuset::read(&*self.files, &self.top(), "cpuset.mems.effective")
     }
 
-    /// Makes a pod cgroup at a path inside the mount; adds it to `leaf`.
-    pub(super) fn nest(
+    /// Makes a pod cgroup at a path inside the mount; adds it to `cgroup`.
+    pub(super) fn create_pod(
         &self,
         inside: &Path,
         limits: &Limits,
-        leaf: &mut Leaf,
+        cgroup: &mut TaskCgroup,
     ) -> Result<(), IsolateError> {
         let directory = self.home.mount.join(inside);
-        leaf.v2 = Some(directory.clone());
-        for at in nest::directories(&self.home.mount, inside) {
+        cgroup.v2 = Some(directory.clone());
+        for at in pod::directories(&self.home.mount, inside) {
             if files::make(&*self.files, &at)? && !self.controllers.is_empty() {
                 self.enable(&at)?;
             }
         }
-        self.hold(leaf, limits).map(drop)
+        self.hold(cgroup, limits).map(drop)
     }
 
     /// For a shim: operates on existing task cgroups and creates none.
@@ -193,16 +193,16 @@ impl V2 {
             return Ok(());
         }
         let here = files::pids(&files::read(&*self.files, &base.join("cgroup.procs"))?);
-        let leaf = base.join("mete-agent");
+        let cgroup = base.join("mete-agent");
         if here == [std::process::id()] {
-            files::make(&*self.files, &leaf)?;
-            files::write(&*self.files, &leaf.join("cgroup.procs"), "0")?;
+            files::make(&*self.files, &cgroup)?;
+            files::write(&*self.files, &cgroup.join("cgroup.procs"), "0")?;
         } else if *base == self.home.mount {
-            files::make(&*self.files, &leaf)?;
+            files::make(&*self.files, &cgroup)?;
             for pid in here {
                 let _has_ended = self
                     .files
-                    .write(&leaf.join("cgroup.procs"), &pid.to_string());
+                    .write(&cgroup.join("cgroup.procs"), &pid.to_string());
             }
         }
         Ok(())
@@ -253,8 +253,8 @@ impl V2 {
         gone
     }
 
-    fn read(&self, leaf: &Leaf, file: &str) -> Option<String> {
-        self.files.read(&leaf.v2.as_ref()?.join(file)).ok()
+    fn read(&self, cgroup: &TaskCgroup, file: &str) -> Option<String> {
+        self.files.read(&cgroup.v2.as_ref()?.join(file)).ok()
     }
 
     /// For kernels before 5.14, which lack `cgroup.kill`.
@@ -262,7 +262,7 @@ impl V2 {
         let freeze = directory.join("cgroup.freeze");
         let events = directory.join("cgroup.events");
         let frozen = files::write(&*self.files, &freeze, "1");
-        let until = Instant::now() + FREEZE;
+        let until = Instant::now() + FREEZE_TIMEOUT;
         while frozen.is_ok()
             && self
                 .files
@@ -309,9 +309,9 @@ impl Cgroups for V2 {
 
     fn create(
         &self,
-        name: LeafName<'_>,
+        name: CgroupName<'_>,
         limits: &Limits,
-        leaf: &mut Leaf,
+        cgroup: &mut TaskCgroup,
     ) -> Result<(), IsolateError> {
         check_name(name.group)?;
         check_name(name.run)?;
@@ -325,23 +325,23 @@ impl Cgroups for V2 {
             self.enable(group)?;
         }
         // Recorded before it is filled: what fails half way must still be removed.
-        leaf.v2 = Some(directory.clone());
+        cgroup.v2 = Some(directory.clone());
         files::make(&*self.files, &directory)?;
-        self.hold(leaf, limits)?;
+        self.hold(cgroup, limits)?;
         Ok(())
     }
 
-    fn hold(&self, leaf: &Leaf, limits: &Limits) -> Result<Vec<Difference>, IsolateError> {
-        let Some(directory) = &leaf.v2 else {
+    fn hold(&self, cgroup: &TaskCgroup, limits: &Limits) -> Result<Vec<Difference>, IsolateError> {
+        let Some(directory) = &cgroup.v2 else {
             return Ok(Vec::new());
         };
         let group = group_above(directory).unwrap_or(directory);
         let mut found = self.apply(group, &limits::group_v2(limits))?;
-        let mut settings = limits::leaf_v2(limits, &self.page_sizes);
+        let mut settings = limits::task_v2(limits, &self.page_sizes);
         // One container that asks for too much does not take the others with it.
-        settings.retain(|setting| !leaf.is_nest || setting.file != "memory.oom.group");
+        settings.retain(|setting| !cgroup.is_pod || setting.file != "memory.oom.group");
         found.extend(self.apply(directory, &settings)?);
-        if self.guards_devices && !leaf.is_nest {
+        if self.guards_devices && !cgroup.is_pod {
             let rules = devices::rules(&limits.devices);
             found.extend(devices::hold_v2(&*self.files, directory, &rules)?);
         }
@@ -360,14 +360,14 @@ impl Cgroups for V2 {
     fn share(
         &self,
         common: &CommonCpus,
-        leaves: &[&Leaf],
+        cgroups: &[&TaskCgroup],
     ) -> Result<Vec<Difference>, IsolateError> {
         let Some(shared) = self.shared() else {
             return Ok(Vec::new());
         };
         // The task cgroups below have what this directory has. An earlier agent may have had
         // another one.
-        let elsewhere = leaves.iter().filter_map(|leaf| leaf.v2.as_ref());
+        let elsewhere = cgroups.iter().filter_map(|cgroup| cgroup.v2.as_ref());
         let elsewhere = elsewhere.filter(|at| !at.starts_with(&shared));
         let mut found = limits::give_cpus(
             &*self.files,
@@ -388,26 +388,26 @@ impl Cgroups for V2 {
         Ok(found)
     }
 
-    fn find_leaves(&self, found: &mut BTreeMap<String, Leaf>) {
-        let mut here = files::leaves(&*self.files, &self.top(), &["shared", "shims"]);
+    fn find_cgroups(&self, found: &mut BTreeMap<String, TaskCgroup>) {
+        let mut here = files::cgroups(&*self.files, &self.top(), &["shared", "shims"]);
         if let Some(shared) = self.shared() {
-            here.extend(files::leaves(&*self.files, &shared, &[]));
+            here.extend(files::cgroups(&*self.files, &shared, &[]));
         }
         for (name, directory) in here {
             found.entry(name).or_default().v2 = Some(directory);
         }
     }
 
-    fn enter(&self, leaf: &Leaf) -> Result<(), IsolateError> {
+    fn enter(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
         // Only for kernels before 5.7, which lack `CLONE_INTO_CGROUP`.
-        let Some(directory) = &leaf.v2 else {
+        let Some(directory) = &cgroup.v2 else {
             return Ok(());
         };
         files::write(&*self.files, &directory.join("cgroup.procs"), "0")
     }
 
-    fn kill(&self, leaf: &Leaf) -> Result<(), IsolateError> {
-        let Some(directory) = &leaf.v2 else {
+    fn kill(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
+        let Some(directory) = &cgroup.v2 else {
             return Ok(());
         };
         match files::write(&*self.files, &directory.join("cgroup.kill"), "1") {
@@ -423,8 +423,8 @@ impl Cgroups for V2 {
         }
     }
 
-    fn populated(&self, leaf: &Leaf) -> Result<Option<bool>, IsolateError> {
-        let Some(directory) = &leaf.v2 else {
+    fn populated(&self, cgroup: &TaskCgroup) -> Result<Option<bool>, IsolateError> {
+        let Some(directory) = &cgroup.v2 else {
             return Ok(None);
         };
         match files::read(&*self.files, &directory.join("cgroup.events")) {
@@ -434,14 +434,14 @@ impl Cgroups for V2 {
         }
     }
 
-    fn processes(&self, leaf: &Leaf) -> Result<Option<Vec<u32>>, IsolateError> {
-        let Some(directory) = &leaf.v2 else {
+    fn processes(&self, cgroup: &TaskCgroup) -> Result<Option<Vec<u32>>, IsolateError> {
+        let Some(directory) = &cgroup.v2 else {
             return Ok(None);
         };
         match files::read(&*self.files, &directory.join("cgroup.procs")) {
             Ok(content) => {
                 let mut pids = files::pids(&content);
-                let names = leaf.is_nest.then(|| self.files.names(directory).ok());
+                let names = cgroup.is_pod.then(|| self.files.names(directory).ok());
                 let inner = names.flatten().unwrap_or_default().directories;
                 let read =
                     |name: &String| self.files.read(&directory.join(name).join("cgroup.procs"));
@@ -455,8 +455,8 @@ impl Cgroups for V2 {
         }
     }
 
-    fn read_facts(&self, leaf: &Leaf, facts: &mut Facts) {
-        let stat = self.read(leaf, "cpu.stat").unwrap_or_default();
+    fn read_stats(&self, cgroup: &TaskCgroup, facts: &mut CgroupStats) {
+        let stat = self.read(cgroup, "cpu.stat").unwrap_or_default();
         let microseconds = |key| files::keyed(&stat, key).map(|us| us.saturating_mul(1000));
         // On a hybrid host without this controller the file still counts time, only in
         // microseconds: the v1 account, read first, is finer.
@@ -467,37 +467,37 @@ impl Cgroups for V2 {
         {
             facts.throttled_ns = throttled;
         }
-        let peak = self.read(leaf, "memory.peak");
+        let peak = self.read(cgroup, "memory.peak");
         if let Some(peak) = peak.and_then(|text| text.trim().parse().ok()) {
             facts.memory_peak_bytes = peak;
         }
-        if let Some(events) = self.read(leaf, "memory.events") {
+        if let Some(events) = self.read(cgroup, "memory.events") {
             facts.oom_kills = files::keyed(&events, "oom_kill").unwrap_or(facts.oom_kills);
             facts.memory_limit_hits =
                 files::keyed(&events, "oom").unwrap_or(facts.memory_limit_hits);
         }
-        let group = leaf.v2.as_deref().and_then(group_above);
+        let group = cgroup.v2.as_deref().and_then(group_above);
         let events = group.and_then(|at| self.files.read(&at.join("memory.events.local")).ok());
         if let Some(hits) = events.and_then(|text| files::keyed(&text, "oom")) {
             facts.group_limit_hits = hits;
         }
-        if let Some(events) = self.read(leaf, "pids.events") {
+        if let Some(events) = self.read(cgroup, "pids.events") {
             facts.pids_limit_hits = files::keyed(&events, "max").unwrap_or(facts.pids_limit_hits);
         }
-        let sizes = leaf
+        let sizes = cgroup
             .v2
             .as_deref()
             .map(|at| PageSize::of_directory(&*self.files, at));
         let hits = sizes.into_iter().flatten().filter_map(|size| {
-            let events = self.read(leaf, &format!("hugetlb.{}.events", size.name))?;
+            let events = self.read(cgroup, &format!("hugetlb.{}.events", size.name))?;
             files::keyed(&events, "max")
         });
         let hits = hits.fold(0, u64::saturating_add);
         facts.pages_limit_hits = facts.pages_limit_hits.max(hits);
     }
 
-    fn remove(&self, leaf: &Leaf) -> Result<(), IsolateError> {
-        if let Some(directory) = &leaf.v2 {
+    fn remove(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
+        if let Some(directory) = &cgroup.v2 {
             files::remove(&*self.files, directory)?;
             files::remove_group(&*self.files, directory);
         }

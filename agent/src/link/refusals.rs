@@ -9,12 +9,12 @@ use tonic_types::StatusExt as _;
 /// How long an unregistered agent waits for a node name that is in use. A master needs 15 s to
 /// notice that a machine lost power, and a wiped node that returns at once must not be rejected
 /// because of its own former session.
-const NAME_PATIENCE: Duration = Duration::from_secs(25);
+const NAME_IN_USE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A rejection that retrying or asking another master will not fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot register node '{node}' with the master at {master}: {detail}; {advice}")]
-pub struct TurnedAway {
+pub struct Rejection {
     /// Stable code.
     pub code: Code,
     /// The node's name.
@@ -29,12 +29,12 @@ pub struct TurnedAway {
 
 /// The retry policy for rejections.
 #[derive(Debug)]
-pub(super) struct Refusals {
+pub(super) struct RejectionPolicy {
     registered: bool,
     name_taken_since: Option<Instant>,
 }
 
-impl Refusals {
+impl RejectionPolicy {
     /// `registered` is whether an earlier agent process has registered with this identity.
     pub(super) fn new(registered: bool) -> Self {
         Self {
@@ -52,7 +52,7 @@ impl Refusals {
     /// Logs a rejection and returns whether the agent must exit. A clone always exits. So does an
     /// agent that never registered, since it has no tasks. A registered one keeps retrying, because
     /// its tasks are running and an operator may fix the cause.
-    pub(super) fn heard(&mut self, refused: &TurnedAway, now: Instant) -> bool {
+    pub(super) fn heard(&mut self, refused: &Rejection, now: Instant) -> bool {
         let code = refused.code;
         if code == Code::DuplicateAgent {
             return true;
@@ -77,12 +77,12 @@ impl Refusals {
                 "the master rejected this agent; retrying for a few seconds before exiting"
             );
         }
-        now.saturating_duration_since(since) >= NAME_PATIENCE
+        now.saturating_duration_since(since) >= NAME_IN_USE_TIMEOUT
     }
 }
 
 /// Builds the rejection for a master's error code, or `None` if the error is transient.
-pub(super) fn read(node: &str, master: &str, code: &str, detail: &str) -> Option<TurnedAway> {
+pub(super) fn read(node: &str, master: &str, code: &str, detail: &str) -> Option<Rejection> {
     let code: Code = code.parse().ok()?;
     let (detail, advice) = if code == Code::InUse {
         // The master's own advice is part of the one here.
@@ -98,7 +98,7 @@ pub(super) fn read(node: &str, master: &str, code: &str, detail: &str) -> Option
     } else {
         return None;
     };
-    Some(TurnedAway {
+    Some(Rejection {
         code,
         node: node.to_owned(),
         master: master.to_owned(),
@@ -108,7 +108,7 @@ pub(super) fn read(node: &str, master: &str, code: &str, detail: &str) -> Option
 }
 
 /// As [`read`], of a call that was refused.
-pub(super) fn of_status(node: &str, master: &str, status: &tonic::Status) -> Option<TurnedAway> {
+pub(super) fn of_status(node: &str, master: &str, status: &tonic::Status) -> Option<Rejection> {
     let info = status.get_details_error_info()?;
     read(node, master, &info.reason, status.message())
 }
@@ -117,19 +117,19 @@ pub(super) fn of_status(node: &str, master: &str, status: &tonic::Status) -> Opt
 mod tests {
     use super::*;
 
-    fn refused(code: &str) -> TurnedAway {
+    fn refused(code: &str) -> Rejection {
         read("n1", "m1:7443", code, "node name n1 belongs to agent A").expect("a final word")
     }
 
     #[test]
     fn a_name_that_is_taken_ends_an_agent_that_was_never_registered_after_some_patience() {
         let begin = Instant::now();
-        let mut refusals = Refusals::new(false);
+        let mut refusals = RejectionPolicy::new(false);
         assert!(!refusals.heard(&refused("IN_USE"), begin));
-        assert!(!refusals.heard(&refused("IN_USE"), begin + NAME_PATIENCE / 2));
-        assert!(refusals.heard(&refused("IN_USE"), begin + NAME_PATIENCE));
+        assert!(!refusals.heard(&refused("IN_USE"), begin + NAME_IN_USE_TIMEOUT / 2));
+        assert!(refusals.heard(&refused("IN_USE"), begin + NAME_IN_USE_TIMEOUT));
 
-        let mut refusals = Refusals::new(false);
+        let mut refusals = RejectionPolicy::new(false);
         assert!(
             refusals.heard(&refused("INVALID"), begin),
             "nothing to wait for"
@@ -139,13 +139,13 @@ mod tests {
     #[test]
     fn an_agent_that_was_ever_registered_keeps_on() {
         let begin = Instant::now();
-        let mut refusals = Refusals::new(true);
-        let mut welcomed = Refusals::new(false);
+        let mut refusals = RejectionPolicy::new(true);
+        let mut welcomed = RejectionPolicy::new(false);
         welcomed.welcomed();
         for refusals in [&mut refusals, &mut welcomed] {
             for code in ["IN_USE", "INVALID"] {
                 assert!(!refusals.heard(&refused(code), begin));
-                assert!(!refusals.heard(&refused(code), begin + NAME_PATIENCE * 9));
+                assert!(!refusals.heard(&refused(code), begin + NAME_IN_USE_TIMEOUT * 9));
             }
         }
     }

@@ -15,13 +15,13 @@ use crate::core::{Event, HeldRun, KillTask, ResizeTask, RunKey, StartTask};
 use crate::driver::Hello;
 
 /// Held runs per message. With the longest names they fill less than half of the size limit.
-pub(super) const RUNS_OF_A_MESSAGE: usize = 5_000;
+pub(super) const RUNS_PER_MESSAGE: usize = 5_000;
 
 /// The messages that open a stream: pages of held runs, then the hello with the last page.
 pub(super) fn opening(identity: &Identity, hello: &Hello) -> Vec<wire::AgentMessage> {
     let mut pages: Vec<Vec<wire::HeldRun>> = hello
         .held
-        .chunks(RUNS_OF_A_MESSAGE)
+        .chunks(RUNS_PER_MESSAGE)
         .map(|page| page.iter().map(write_held).collect())
         .collect();
     let last = wire::Hello {

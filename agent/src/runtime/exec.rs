@@ -8,10 +8,10 @@ use std::path::Path;
 use mete_proto::exec::{Exec, OOM_COUNTER, TaskFile};
 
 use super::Launch;
-use crate::isolate::{Controller, Leaf};
+use crate::isolate::{Controller, TaskCgroup};
 
 /// Writes the files of `exec` beside the task's log, and returns the launch that uses them.
-pub(super) fn prepare(launch: &Launch, exec: Exec, leaf: &Leaf) -> io::Result<Launch> {
+pub(super) fn prepare(launch: &Launch, exec: Exec, cgroup: &TaskCgroup) -> io::Result<Launch> {
     let mut prepared = launch.clone();
     let files = launch.log_directory.with_file_name("files");
     for file in &exec.files {
@@ -26,7 +26,7 @@ pub(super) fn prepare(launch: &Launch, exec: Exec, leaf: &Leaf) -> io::Result<La
         let program = launch.environment.get("METE_PROGRAM");
         command.push(program.map_or("mete", String::as_str).to_owned());
         command.extend(exec.mete);
-        let counter = oom_counter(leaf).map(|path| (OOM_COUNTER.to_owned(), path));
+        let counter = oom_counter(cgroup).map(|path| (OOM_COUNTER.to_owned(), path));
         prepared.environment.extend(counter);
     }
     if let Some(script) = &exec.script {
@@ -68,10 +68,10 @@ fn interpreter(script: &str) -> Vec<String> {
     }
 }
 
-fn oom_counter(leaf: &Leaf) -> Option<String> {
-    let path = match leaf.v1.get(&Controller::Memory) {
+fn oom_counter(cgroup: &TaskCgroup) -> Option<String> {
+    let path = match cgroup.v1.get(&Controller::Memory) {
         Some(v1) => v1.owned.then(|| v1.directory.join("memory.oom_control"))?,
-        None => leaf.v2.as_ref()?.join("memory.events"),
+        None => cgroup.v2.as_ref()?.join("memory.events"),
     };
     Some(path.display().to_string())
 }

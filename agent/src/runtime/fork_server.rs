@@ -27,14 +27,14 @@ use super::spawn::{self, Detached};
 use crate::isolate::own_threads;
 
 /// The argument that starts the fork server instead of a shim.
-pub(crate) const WORD: &str = "--fork-server";
+pub(crate) const SERVER_FLAG: &str = "--fork-server";
 /// Padding in the server's argv, which a shim overwrites with its directory so that `ps` shows it.
-pub(crate) const ROOM: usize = 512;
+pub(crate) const ARGV_PADDING: usize = 512;
 /// Longest path of a run's directory.
-pub(crate) const LONGEST: usize = 4096;
+pub(crate) const MAX_PATH_LEN: usize = 4096;
 /// A request's descriptors: error file, connection, lock and cgroup.
-pub(crate) const MOST_DESCRIPTORS: usize = 4;
-const PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const MAX_DESCRIPTORS: usize = 4;
+const FORK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to the fork server, which starts on first use.
 #[derive(Debug)]
@@ -119,10 +119,10 @@ impl Running {
     fn start(program: &Path, own: &[OsString]) -> io::Result<Self> {
         let (family, kind) = (AddressFamily::UNIX, SocketType::SEQPACKET);
         let (connection, theirs) = socketpair(family, kind, SocketFlags::CLOEXEC, None)?;
-        set_socket_timeout(&connection, Timeout::Recv, Some(PATIENCE))?;
-        set_socket_timeout(&connection, Timeout::Send, Some(PATIENCE))?;
+        set_socket_timeout(&connection, Timeout::Recv, Some(FORK_TIMEOUT))?;
+        set_socket_timeout(&connection, Timeout::Send, Some(FORK_TIMEOUT))?;
         let nowhere = File::options().read(true).write(true).open("/dev/null")?;
-        let word = format!("{WORD}{}", " ".repeat(ROOM));
+        let word = format!("{SERVER_FLAG}{}", " ".repeat(ARGV_PADDING));
         let start = Detached {
             program,
             arguments: &arguments(own, word.as_bytes())?,
@@ -144,15 +144,20 @@ impl Running {
     fn copy(&self, shim: &Shim<'_>) -> io::Result<OwnedFd> {
         let fixed = [shim.errors.as_fd(), shim.connection, shim.lock];
         let descriptors: Vec<BorrowedFd<'_>> = fixed.into_iter().chain(shim.cgroup).collect();
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MOST_DESCRIPTORS))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&descriptors));
         let directory = shim.directory.as_os_str().as_bytes();
-        if directory.len() > LONGEST {
+        if directory.len() > MAX_PATH_LEN {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        let order = [IoSlice::new(directory)];
-        sendmsg(&self.connection, &order, &mut control, SendFlags::NOSIGNAL)?;
+        let request = [IoSlice::new(directory)];
+        sendmsg(
+            &self.connection,
+            &request,
+            &mut control,
+            SendFlags::NOSIGNAL,
+        )?;
         let number = self.answer(RecvFlags::empty()).or_else(|_late| {
             // After the shutdown no pid can be sent, but one that was sent earlier is still read.
             shutdown(&self.connection, Shutdown::Read)?;

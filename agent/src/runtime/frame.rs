@@ -14,10 +14,10 @@ use rustix::net::{
 };
 
 /// No message between the two is larger.
-pub const MOST_BYTES: usize = 64 << 10;
+pub const MAX_BYTES: usize = 64 << 10;
 
 /// No frame has more descriptors.
-pub const MOST_DESCRIPTORS: usize = 4;
+pub const MAX_DESCRIPTORS: usize = 4;
 
 /// One message with its length before it.
 ///
@@ -25,9 +25,9 @@ pub const MOST_DESCRIPTORS: usize = 4;
 /// It is larger than any may be.
 pub fn encode<M: Message>(message: &M) -> io::Result<Vec<u8>> {
     let size = message.encoded_len();
-    if size > MOST_BYTES {
+    if size > MAX_BYTES {
         let text = format!(
-            "a message of {size} bytes is too large for a shim; the maximum is {MOST_BYTES}"
+            "a message of {size} bytes is too large for a shim; the maximum is {MAX_BYTES}"
         );
         return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
     }
@@ -46,11 +46,11 @@ pub fn send_with(
     bytes: &[u8],
     descriptors: &[BorrowedFd<'_>],
 ) -> io::Result<usize> {
-    let mut room = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MOST_DESCRIPTORS))];
+    let mut room = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
     let mut control = SendAncillaryBuffer::new(&mut room);
     if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
         let text = format!(
-            "cannot send {} descriptors; the maximum is {MOST_DESCRIPTORS}",
+            "cannot send {} descriptors; the maximum is {MAX_DESCRIPTORS}",
             descriptors.len()
         );
         return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
@@ -73,7 +73,7 @@ pub fn receive(
     bytes: &mut [u8],
     descriptors: &mut VecDeque<OwnedFd>,
 ) -> io::Result<usize> {
-    let mut room = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MOST_DESCRIPTORS))];
+    let mut room = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
     let mut control = RecvAncillaryBuffer::new(&mut room);
     let received = recvmsg(
         socket,
@@ -116,8 +116,8 @@ impl Incoming {
             return Err(io::Error::from_raw_os_error(errno));
         }
         let size = usize::try_from(size).map_err(io::Error::other)?;
-        if size > MOST_BYTES {
-            let text = format!("received a frame of {size} bytes; the maximum is {MOST_BYTES}");
+        if size > MAX_BYTES {
+            let text = format!("received a frame of {size} bytes; the maximum is {MAX_BYTES}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         let Some(body) = self.bytes.get(4..4 + size) else {

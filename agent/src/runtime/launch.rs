@@ -12,14 +12,15 @@ use std::path::{Path, PathBuf};
 use mete_proto::exec::{Exec, Redirect, is_encoded};
 use mete_proto::internal::v1::{ShimCgroupV1, ShimLimit, ShimSpec, ShimUser};
 
-use super::desk::Desk;
 use super::fork_server::{ForkServer, Shim};
-use super::leftovers::MARK;
-use super::records::{MOST_BYTES, RunDirectory, held_to_wire, leaf_to_wire};
+use super::leftovers::RUN_VARIABLE;
+use super::mailbox::Mailbox;
+use super::records::{MAX_BYTES, RunDirectory, cgroup_to_wire, limits_to_wire};
 use super::{Gate, GrantFile, Launch, exec, view};
 use crate::device::slice;
 use crate::isolate::{
-    Controller, DeviceRule, Isolation, LEAST_MEMORY, Leaf, LeafName, Limits, limit_disk, resctrl,
+    CgroupName, Controller, DeviceRule, Isolation, Limits, MIN_MEMORY, TaskCgroup, limit_disk,
+    resctrl,
 };
 
 /// Where a task's command is looked up unless it says otherwise.
@@ -27,15 +28,15 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 /// The variable that holds the path of a task's grant file.
 pub(crate) const GRANT_FILE: &str = "METE_GRANT_FILE";
 /// The directory of RDMA device nodes.
-const REMOTE_MEMORY: &str = "/dev/infiniband";
+const RDMA_DEVICES: &str = "/dev/infiniband";
 /// A pseudo resource limit that makes the shim drop the capability to exceed disk quotas.
 pub(crate) const DISK: &str = "disk";
 /// The allowance for a spec's small fields: names, limits, cgroups and lengths.
-const ROOM: u64 = 256 << 10;
+const SPEC_OVERHEAD: u64 = 256 << 10;
 
 /// The agent-wide settings of a launch.
 #[derive(Debug)]
-pub(crate) struct Site {
+pub(crate) struct LaunchContext {
     pub(crate) run_directory: PathBuf,
     pub(crate) boot_id: String,
     pub(crate) fork_server: ForkServer,
@@ -45,14 +46,14 @@ pub(crate) struct Site {
 
 /// A shim that has started.
 #[derive(Debug)]
-pub(crate) struct Born {
+pub(crate) struct StartedShim {
     pub(crate) handle: OwnedFd,
     pub(crate) connection: UnixStream,
 }
 
 /// Why no shim was started.
 #[derive(Debug)]
-pub(crate) enum NotBorn {
+pub(crate) enum LaunchError {
     /// Stopped or given up before.
     Stopped,
     /// A fault of this node: the stage and its error.
@@ -63,20 +64,20 @@ pub(crate) enum NotBorn {
     MemoryTooSmall(String),
 }
 
-fn at<E: std::fmt::Display>(stage: &'static str) -> impl FnOnce(E) -> NotBorn {
-    move |error| NotBorn::Failed(stage, error.to_string())
+fn at<E: std::fmt::Display>(stage: &'static str) -> impl FnOnce(E) -> LaunchError {
+    move |error| LaunchError::Failed(stage, error.to_string())
 }
 
 /// Prepares a run and starts its shim. Cleans up on failure.
 pub(crate) fn begin(
-    site: &Site,
+    context: &LaunchContext,
     isolation: &Isolation,
     launch: &Launch,
-    desk: &Desk,
-) -> Result<Born, NotBorn> {
-    check(launch).map_err(NotBorn::NotACommand)?;
+    mailbox: &Mailbox,
+) -> Result<StartedShim, LaunchError> {
+    check(launch).map_err(LaunchError::NotACommand)?;
     check_memory(isolation, launch)?;
-    let directory = RunDirectory::of(&site.run_directory, &launch.run);
+    let directory = RunDirectory::of(&context.run_directory, &launch.run);
     directory.create().map_err(|error| {
         let path = directory.path().display();
         let text = if error.kind() == io::ErrorKind::AlreadyExists {
@@ -84,13 +85,13 @@ pub(crate) fn begin(
         } else {
             format!("{path}: {error}")
         };
-        NotBorn::Failed("create the run directory", text)
+        LaunchError::Failed("create the run directory", text)
     })?;
-    let mut leaf = Leaf::default();
-    let outcome = in_directory(site, isolation, launch, desk, &directory, &mut leaf);
+    let mut cgroup = TaskCgroup::default();
+    let outcome = in_directory(context, isolation, launch, mailbox, &directory, &mut cgroup);
     if outcome.is_err() {
         // No process was started, so these are empty. Adoption finds anything that remains.
-        let _best_effort = isolation.remove(&leaf);
+        let _best_effort = isolation.remove(&cgroup);
         clear(directory.spec().ok().as_ref());
         let _best_effort = directory.remove();
     }
@@ -117,10 +118,10 @@ fn check(launch: &Launch) -> Result<(), String> {
             .iter()
             .map(|(name, value)| name.len() + value.len())
             .sum::<usize>();
-    if u64::try_from(size).is_ok_and(|size| size > MOST_BYTES - ROOM) {
+    if u64::try_from(size).is_ok_and(|size| size > MAX_BYTES - SPEC_OVERHEAD) {
         return Err(format!(
             "the command, environment and task description take {size} bytes; a run's record \
-             holds at most {MOST_BYTES}"
+             holds at most {MAX_BYTES}"
         ));
     }
     for (name, value) in &launch.environment {
@@ -137,12 +138,12 @@ fn check(launch: &Launch) -> Result<(), String> {
 }
 
 /// Rejects a memory limit that would kill the process before it executes the command.
-fn check_memory(isolation: &Isolation, launch: &Launch) -> Result<(), NotBorn> {
+fn check_memory(isolation: &Isolation, launch: &Launch) -> Result<(), LaunchError> {
     let limit = launch.limits.memory_bytes;
-    match limit.filter(|limit| *limit < LEAST_MEMORY) {
+    match limit.filter(|limit| *limit < MIN_MEMORY) {
         Some(limit) if isolation.serves(Controller::Memory).is_some() => {
-            Err(NotBorn::MemoryTooSmall(format!(
-                "no process fits into {limit} bytes of memory; the minimum is {LEAST_MEMORY} \
+            Err(LaunchError::MemoryTooSmall(format!(
+                "no process fits into {limit} bytes of memory; the minimum is {MIN_MEMORY} \
                  bytes, and most programs need several MiB"
             )))
         }
@@ -151,20 +152,20 @@ fn check_memory(isolation: &Isolation, launch: &Launch) -> Result<(), NotBorn> {
 }
 
 fn in_directory(
-    site: &Site,
+    context: &LaunchContext,
     isolation: &Isolation,
     launch: &Launch,
-    desk: &Desk,
+    mailbox: &Mailbox,
     directory: &RunDirectory,
-    leaf: &mut Leaf,
-) -> Result<Born, NotBorn> {
+    cgroup: &mut TaskCgroup,
+) -> Result<StartedShim, LaunchError> {
     let held = held(launch).map_err(at("find a granted device"))?;
     if isolation.is_some() {
-        let name = LeafName {
+        let name = CgroupName {
             group: launch.run.as_str(),
-            run: LeafName::ALONE,
+            run: CgroupName::ALONE,
         };
-        *leaf = isolation
+        *cgroup = isolation
             .create(name, &held)
             .map_err(at("create the cgroup"))?;
     }
@@ -178,17 +179,17 @@ fn in_directory(
     let (mut prepared, mut redirect) = (None, Redirect::default());
     if is_encoded(&launch.command) {
         let decoded = Exec::decode(&launch.command);
-        let decoded = decoded.map_err(|error| NotBorn::NotACommand(error.to_string()))?;
+        let decoded = decoded.map_err(|error| LaunchError::NotACommand(error.to_string()))?;
         redirect = decoded.redirect;
         prepared =
-            Some(exec::prepare(launch, decoded, leaf).map_err(at("write the task's script"))?);
+            Some(exec::prepare(launch, decoded, cgroup).map_err(at("write the task's script"))?);
     }
     let launch = prepared.as_ref().unwrap_or(launch);
-    let mut spec = spec(site, isolation, launch, (leaf, &held), redirect);
-    if site.own_view {
+    let mut spec = spec(context, isolation, launch, (cgroup, &held), redirect);
+    if context.own_view {
         spec.view = Some(view::own(launch).map_err(at("create the task's /tmp"))?);
     } else if let Some(why) = view::missing(launch) {
-        return Err(NotBorn::Failed("mount the task's device files", why));
+        return Err(LaunchError::Failed("mount the task's device files", why));
     }
     let slices = &launch.edits.slices;
     let cache_group = resctrl::group(&slice::root("/sys".as_ref()), launch.run.as_str());
@@ -221,12 +222,12 @@ fn in_directory(
         lock: lock.as_fd(),
         cgroup: birthplace.as_ref().map(AsFd::as_fd),
     };
-    if !desk.may_be_born() {
-        return Err(NotBorn::Stopped);
+    if !mailbox.may_spawn() {
+        return Err(LaunchError::Stopped);
     }
-    let handle = site.fork_server.start_shim(&shim);
+    let handle = context.fork_server.start_shim(&shim);
     let handle = handle.map_err(at("start the shim"))?;
-    Ok(Born { handle, connection })
+    Ok(StartedShim { handle, connection })
 }
 
 /// Removes an ended run's `/tmp` and resctrl group.
@@ -278,10 +279,10 @@ fn make_work(launch: &Launch) -> io::Result<()> {
 }
 
 fn spec(
-    site: &Site,
+    context: &LaunchContext,
     isolation: &Isolation,
     launch: &Launch,
-    (leaf, held): (&Leaf, &Limits),
+    (cgroup, held): (&TaskCgroup, &Limits),
     redirect: Redirect,
 ) -> ShimSpec {
     let text = |path: &Path| path.to_string_lossy().into_owned();
@@ -306,7 +307,7 @@ fn spec(
     }
     // This variable identifies processes that left the session and cgroup, so a task cannot
     // override it.
-    environment.insert(MARK.to_owned(), launch.run.as_str().to_owned());
+    environment.insert(RUN_VARIABLE.to_owned(), launch.run.as_str().to_owned());
     ShimSpec {
         version: 1,
         run: launch.run.as_str().to_owned(),
@@ -321,13 +322,13 @@ fn spec(
         }),
         limits: limits(launch),
         cores: launch.cores.clone(),
-        cgroups: Some(leaf_to_wire(leaf)),
+        cgroups: Some(cgroup_to_wire(cgroup)),
         log_directory: text(&launch.log_directory),
         log_file_bytes: launch.log_file_bytes,
         log_files: launch.log_files,
         kill_grace_ms: launch.kill_grace_ms,
         go_at_once: launch.gate == Gate::Open,
-        boot_id: site.boot_id.clone(),
+        boot_id: context.boot_id.clone(),
         shim_cgroups: isolation
             .shims_v1()
             .map(|at| ShimCgroupV1 {
@@ -340,9 +341,9 @@ fn spec(
         time_limit_ms: launch.time_limit_ms,
         oom_score_adjust: own_oom_score(),
         stop_if_silent_ms: launch.stop_if_silent_ms,
-        contact_file: text(&site.contact_file),
+        contact_file: text(&context.contact_file),
         rest_grace_ms: launch.rest_grace_ms,
-        held: (!leaf.is_empty()).then(|| held_to_wire(held)),
+        held: (!cgroup.is_empty()).then(|| limits_to_wire(held)),
         view: None,
         stdin: launch.stdin,
         terminal: launch.terminal,
@@ -377,7 +378,7 @@ fn limits(launch: &Launch) -> Vec<ShimLimit> {
         .collect();
     // Huge pages and RDMA need locked memory.
     let mut nodes = launch.edits.nodes.iter();
-    if !launch.limits.pages.is_empty() || nodes.any(|node| node.host.starts_with(REMOTE_MEMORY)) {
+    if !launch.limits.pages.is_empty() || nodes.any(|node| node.host.starts_with(RDMA_DEVICES)) {
         limits.insert("memlock", (u64::MAX, u64::MAX));
     }
     if let Some(disk) = &launch.limits.disk {

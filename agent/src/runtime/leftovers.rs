@@ -8,12 +8,12 @@ use rustix::process::{Signal, pidfd_send_signal};
 
 use super::identity::{self, ProcessStat, describe};
 use super::{RunName, StuckProcess};
-use crate::isolate::{Isolation, Leaf};
+use crate::isolate::{Isolation, TaskCgroup};
 
 /// The variable that marks every process of a run.
-pub(crate) const MARK: &str = "METE_RUN";
+pub(crate) const RUN_VARIABLE: &str = "METE_RUN";
 /// At most this many are named.
-const MOST_NAMED: usize = 32;
+const MAX_NAMED: usize = 32;
 
 /// Identifies the processes of one run.
 #[derive(Debug, Clone, Copy)]
@@ -21,7 +21,7 @@ pub(crate) struct Search<'a> {
     pub(crate) procfs: &'a Path,
     pub(crate) isolation: &'a Isolation,
     pub(crate) run: &'a RunName,
-    pub(crate) leaf: &'a Leaf,
+    pub(crate) cgroup: &'a TaskCgroup,
     pub(crate) record: &'a RunRecord,
 }
 
@@ -45,8 +45,8 @@ impl Left {
 impl Search<'_> {
     /// The processes of the run.
     pub(crate) fn processes(&self) -> Vec<u32> {
-        if self.leaf.tracks()
-            && let Ok(Some(inside)) = self.isolation.processes(self.leaf)
+        if self.cgroup.tracks()
+            && let Ok(Some(inside)) = self.isolation.processes(self.cgroup)
         {
             return inside;
         }
@@ -57,15 +57,15 @@ impl Search<'_> {
 
     /// Sends SIGKILL to everything of the run and says what was still there.
     pub(crate) fn kill(&self) -> Left {
-        if self.leaf.tracks() {
+        if self.cgroup.tracks() {
             // A failure shows as remaining processes, and the next pass retries.
-            let _next_pass = self.isolation.kill(self.leaf);
+            let _next_pass = self.isolation.kill(self.cgroup);
         }
         let mut pids = self.find_and_kill();
         let killed = !pids.is_empty();
         let inside = self
             .isolation
-            .processes(self.leaf)
+            .processes(self.cgroup)
             .ok()
             .flatten()
             .unwrap_or_default();
@@ -78,7 +78,7 @@ impl Search<'_> {
             .collect();
         let total = u32::try_from(alive.len()).unwrap_or(u32::MAX);
         Left {
-            processes: alive.into_iter().take(MOST_NAMED).collect(),
+            processes: alive.into_iter().take(MAX_NAMED).collect(),
             total,
             killed,
         }
@@ -127,7 +127,7 @@ impl Search<'_> {
         let Ok(environment) = std::fs::read(self.procfs.join(format!("{pid}/environ"))) else {
             return false;
         };
-        let mark = format!("{MARK}={}", self.run);
+        let mark = format!("{RUN_VARIABLE}={}", self.run);
         environment
             .split(|byte| *byte == 0)
             .any(|variable| variable == mark.as_bytes())

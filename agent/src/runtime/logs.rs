@@ -20,11 +20,11 @@ pub const CONTAINERS: &str = "containers";
 /// The file with launch progress, which the node API streams until the task starts.
 pub const PREPARING: &str = "preparing";
 /// No task keeps more files.
-pub const MOST_FILES: u32 = 100;
+pub const MAX_FILES: u32 = 100;
 /// The size of one read.
-const PIECE: usize = 64 << 10;
+const READ_SIZE: usize = 64 << 10;
 /// No line is longer: 16 KiB of content and a head.
-const LONGEST_LINE: usize = 20 << 10;
+const MAX_LINE_LEN: usize = 20 << 10;
 
 /// The `number`th oldest file of a log: 0 is the one written to.
 #[must_use]
@@ -39,7 +39,7 @@ pub fn file_path(directory: &Path, number: u32) -> PathBuf {
 /// The total size of a log's files.
 #[must_use]
 pub fn size(directory: &Path) -> u64 {
-    let files = (0..=MOST_FILES).map(|number| std::fs::metadata(file_path(directory, number)));
+    let files = (0..=MAX_FILES).map(|number| std::fs::metadata(file_path(directory, number)));
     files.map_while(Result::ok).map(|file| file.len()).sum()
 }
 
@@ -141,7 +141,7 @@ impl LogReader {
             since_ns: None,
             skip: 0,
         };
-        for number in 0..=MOST_FILES {
+        for number in 0..=MAX_FILES {
             let path = file_path(directory, number);
             match Open::new(&path, from.offset) {
                 Ok(mut open) if open.device == from.device && open.inode == from.inode => {
@@ -208,13 +208,13 @@ impl LogReader {
             self.at = self.oldest()?;
         }
         // Bounded: each turn either reads or moves one file on.
-        for _ in 0..=MOST_FILES {
+        for _ in 0..=MAX_FILES {
             // Asked before reading: what is written between the two is then read, not skipped.
             let newer = self.newer()?;
             let Some(at) = &mut self.at else {
                 return Ok(None);
             };
-            let mut bytes = vec![0; PIECE];
+            let mut bytes = vec![0; READ_SIZE];
             let read = at.file.read_at(&mut bytes, at.offset)?;
             bytes.truncate(read);
             let (lines, used) = line::parse_lines(&bytes);
@@ -222,7 +222,7 @@ impl LogReader {
                 at.offset += u64::try_from(used).map_err(io::Error::other)?;
                 return Ok(Some(lines));
             }
-            if bytes.len() >= LONGEST_LINE {
+            if bytes.len() >= MAX_LINE_LEN {
                 // Not a log line of ours: pass over what can never become one.
                 at.offset += u64::try_from(bytes.len()).map_err(io::Error::other)?;
                 return Ok(Some(Vec::new()));
@@ -238,7 +238,7 @@ impl LogReader {
 
     fn oldest(&self) -> io::Result<Option<Open>> {
         let mut found = None;
-        for number in 0..=MOST_FILES {
+        for number in 0..=MAX_FILES {
             match Open::new(&file_path(&self.directory, number), 0) {
                 Ok(open) => found = Some(open),
                 // Between two renames of a rotation `log` is missing for a moment.
@@ -254,7 +254,7 @@ impl LogReader {
     fn newer(&self) -> io::Result<Option<Open>> {
         let Some(at) = &self.at else { return Ok(None) };
         let mut before: Option<u32> = None;
-        for number in 0..=MOST_FILES {
+        for number in 0..=MAX_FILES {
             match std::fs::metadata(file_path(&self.directory, number)) {
                 Ok(found) if at.is(&found) => {
                     return match before {

@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 
 use crate::device::Edits;
 use crate::isolate::Limits;
-pub use crate::isolate::{Facts, OutOfMemory};
+pub use crate::isolate::{CgroupStats, OutOfMemory};
 
 pub mod contact;
 pub mod frame;
@@ -38,10 +38,10 @@ pub mod spawn;
 pub mod user;
 pub mod view;
 
-pub(crate) mod desk;
 pub(crate) mod launch;
 pub(crate) mod leftovers;
 pub(crate) mod listening;
+pub(crate) mod mailbox;
 
 mod exec;
 mod fork_server;
@@ -254,7 +254,7 @@ pub struct Ended {
     /// Unix milliseconds; 0 if unknown.
     pub ended_ms: u64,
     /// What it used.
-    pub facts: Facts,
+    pub facts: CgroupStats,
     /// A stop had been asked for before the main process ended.
     pub stop_asked: bool,
     /// The run's time limit caused the stop.
@@ -280,7 +280,7 @@ impl Ended {
             ending,
             started_ms: 0,
             ended_ms: 0,
-            facts: Facts::default(),
+            facts: CgroupStats::default(),
             stop_asked: false,
             time_limit: false,
             time_limit_ms: 0,

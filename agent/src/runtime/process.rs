@@ -14,9 +14,9 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::contact::ContactFile;
-use super::desk::Desks;
 use super::fork_server::ForkServer;
-use super::launch::Site;
+use super::launch::LaunchContext;
+use super::mailbox::Mailboxes;
 use super::records::RunDirectory;
 use super::{
     Events, FoundRun, FoundState, Launch, RunName, Runtime, RuntimeError, RuntimeEvent, Stop,
@@ -28,9 +28,9 @@ use crate::isolate::Isolation;
 pub(crate) mod sessions;
 
 /// The event queue's capacity. Runs wait while it is full; no event is dropped.
-const EVENTS: usize = 1024;
+const EVENT_QUEUE_LEN: usize = 1024;
 /// Runs that block on the file system at one time.
-const MOST_BLOCKED: usize = 64;
+const MAX_BLOCKED: usize = 64;
 
 /// The settings of the process runtime.
 #[derive(Debug, Clone)]
@@ -70,17 +70,17 @@ impl ProcessConfig {
 /// What all runs share.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    pub(crate) site: Site,
+    pub(crate) context: LaunchContext,
     pub(crate) procfs: PathBuf,
     pub(crate) isolation: Arc<Isolation>,
     pub(crate) events: mpsc::Sender<RuntimeEvent>,
     pub(crate) blocking: Semaphore,
-    pub(crate) desks: Desks,
+    pub(crate) mailboxes: Mailboxes,
 }
 
 impl Shared {
     pub(crate) fn directory(&self, run: &RunName) -> RunDirectory {
-        RunDirectory::of(&self.site.run_directory, run)
+        RunDirectory::of(&self.context.run_directory, run)
     }
 }
 
@@ -105,10 +105,10 @@ impl ProcessRuntime {
         private_directory(&config.run_directory).map_err(|source| {
             RuntimeError::new("create the run directory", &config.run_directory, source)
         })?;
-        let (sender, events) = mpsc::channel(EVENTS);
+        let (sender, events) = mpsc::channel(EVENT_QUEUE_LEN);
         let contact = ContactFile::below(&config.run_directory, config.boot_id.clone());
         let shared = Arc::new(Shared {
-            site: Site {
+            context: LaunchContext {
                 run_directory: config.run_directory,
                 boot_id: config.boot_id,
                 fork_server: ForkServer::new(config.shim_program, config.shim_arguments),
@@ -118,8 +118,8 @@ impl ProcessRuntime {
             procfs: config.procfs,
             isolation,
             events: sender,
-            blocking: Semaphore::new(MOST_BLOCKED),
-            desks: Desks::default(),
+            blocking: Semaphore::new(MAX_BLOCKED),
+            mailboxes: Mailboxes::default(),
         });
         handle.spawn(reconcile::for_ever(
             Arc::downgrade(&shared),
@@ -137,69 +137,75 @@ impl ProcessRuntime {
     /// How many runs it watches now.
     #[must_use]
     pub fn watched(&self) -> usize {
-        self.shared.desks.len()
+        self.shared.mailboxes.len()
     }
 }
 
 impl Runtime for ProcessRuntime {
     fn prepare(&self, launch: Launch) {
-        if let Some((desk, launch)) = self.shared.desks.enter_when_tidy(launch) {
-            self.handle
-                .spawn(supervise::launched(Arc::clone(&self.shared), desk, launch));
+        if let Some((mailbox, launch)) = self.shared.mailboxes.enter_launch(launch) {
+            self.handle.spawn(supervise::launched(
+                Arc::clone(&self.shared),
+                mailbox,
+                launch,
+            ));
         }
     }
 
     fn start(&self, run: &RunName, environment: BTreeMap<String, String>) {
-        if let Some(desk) = self.shared.desks.get(run) {
-            desk.go(environment);
+        if let Some(mailbox) = self.shared.mailboxes.get(run) {
+            mailbox.go(environment);
         }
     }
 
     fn signal(&self, run: &RunName, signal: u32) {
-        if let Some(desk) = self.shared.desks.get(run) {
-            desk.signal(signal);
+        if let Some(mailbox) = self.shared.mailboxes.get(run) {
+            mailbox.signal(signal);
         }
     }
 
     fn stop(&self, run: &RunName, stop: Stop) {
-        if let Some(desk) = self.shared.desks.get(run) {
-            desk.stop(stop);
+        if let Some(mailbox) = self.shared.mailboxes.get(run) {
+            mailbox.stop(stop);
         }
     }
 
     fn list(&self) -> Result<Vec<FoundRun>, RuntimeError> {
-        let found = found::list(&self.shared.site.run_directory, &self.shared.site.boot_id)?;
+        let found = found::list(
+            &self.shared.context.run_directory,
+            &self.shared.context.boot_id,
+        )?;
         // All of them before the first launch: what they hold is not given out again.
         let is_over =
             |run: &&FoundRun| matches!(run.state, FoundState::Ended(_) | FoundState::NeverStarted);
         for run in found.iter().filter(|run| !is_over(run)) {
             reconcile::know(&self.shared, &run.run);
         }
-        self.shared.isolation.clear_strangers();
+        self.shared.isolation.remove_orphans();
         Ok(found)
     }
 
     fn adopt(&self, run: &RunName) {
-        if let Some(desk) = self.shared.desks.enter(run) {
+        if let Some(mailbox) = self.shared.mailboxes.enter(run) {
             let shared = Arc::clone(&self.shared);
             self.handle
-                .spawn(supervise::adopted(shared, desk, run.clone()));
+                .spawn(supervise::adopted(shared, mailbox, run.clone()));
         }
     }
 
     fn forget(&self, run: &RunName) {
-        match self.shared.desks.get(run) {
+        match self.shared.mailboxes.get(run) {
             // The run's task is still finishing, and cleans up when it does.
-            Some(desk) => desk.forget(),
+            Some(mailbox) => mailbox.forget(),
             None => {
                 let shared = Arc::clone(&self.shared);
                 // Block launches of the same name during the removal.
-                shared.desks.enter_to_tidy(run);
+                shared.mailboxes.begin_cleanup(run);
                 let run = run.clone();
                 self.handle.spawn(async move {
                     supervise::forgotten(Arc::clone(&shared), run.clone()).await;
-                    if let Some((desk, launch)) = shared.desks.tidied(&run) {
-                        supervise::launched(shared, desk, launch).await;
+                    if let Some((mailbox, launch)) = shared.mailboxes.tidied(&run) {
+                        supervise::launched(shared, mailbox, launch).await;
                     }
                 });
             }

@@ -8,24 +8,24 @@ use std::time::Duration;
 
 use super::RunName;
 use super::process::Shared;
-use super::records::{held_from_wire, leaf_from_wire};
+use super::records::{cgroup_from_wire, limits_from_wire};
 use crate::isolate::Reconciled;
 
 /// The maximum log lines of each kind per pass.
-const MOST_LINES: usize = 16;
+const MAX_LINES: usize = 16;
 
 /// Registers the cgroup and limits of an earlier agent process's run, from its spec.
 pub(crate) fn know(shared: &Shared, run: &RunName) {
     let Ok(spec) = shared.directory(run).spec() else {
         return;
     };
-    let leaf = spec.cgroups.as_ref().map(leaf_from_wire);
-    let Some(leaf) = leaf.filter(|leaf| !leaf.is_empty()) else {
+    let cgroup = spec.cgroups.as_ref().map(cgroup_from_wire);
+    let Some(cgroup) = cgroup.filter(|cgroup| !cgroup.is_empty()) else {
         return;
     };
     match &spec.held {
-        Some(held) => shared.isolation.know(&leaf, &held_from_wire(held)),
-        None => shared.isolation.know_cores(&leaf, &spec.cores),
+        Some(held) => shared.isolation.know(&cgroup, &limits_from_wire(held)),
+        None => shared.isolation.know_cores(&cgroup, &spec.cores),
     }
 }
 
@@ -50,16 +50,16 @@ pub(crate) async fn for_ever(shared: Weak<Shared>, every: Duration) {
 }
 
 fn tell(done: &Reconciled, told: &mut BTreeSet<PathBuf>) {
-    for difference in done.repaired.iter().take(MOST_LINES) {
+    for difference in done.repaired.iter().take(MAX_LINES) {
         tracing::warn!("repaired a cgroup setting that was changed externally: {difference}");
     }
-    for error in done.refused.iter().take(MOST_LINES) {
+    for error in done.refused.iter().take(MAX_LINES) {
         tracing::warn!(%error, "cannot repair a task's cgroup limit");
     }
-    let new = done.strangers.iter().filter(|path| !told.contains(*path));
-    for path in new.take(MOST_LINES) {
+    let new = done.orphans.iter().filter(|path| !told.contains(*path));
+    for path in new.take(MAX_LINES) {
         let path = path.display();
         tracing::warn!(%path, "ignoring a cgroup that belongs to no known task");
     }
-    *told = done.strangers.iter().cloned().collect();
+    *told = done.orphans.iter().cloned().collect();
 }

@@ -26,11 +26,11 @@ use prost::Message;
 use rustix::fs::{FlockOperation, flock};
 
 use super::{Ended, Ending, RunName};
-use crate::isolate::{Controller, DeviceRule, Facts, Leaf, LeafV1, Limits};
+use crate::isolate::{CgroupStats, CgroupV1, Controller, DeviceRule, Limits, TaskCgroup};
 use crate::removal;
 
 /// The maximum size of a record, for reading and writing.
-pub(crate) const MOST_BYTES: u64 = 4 << 20;
+pub(crate) const MAX_BYTES: u64 = 4 << 20;
 
 /// One run's directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl RunDirectory {
     pub(crate) fn read<M: Message + Default>(&self, name: &str) -> io::Result<M> {
         let mut bytes = Vec::new();
         File::open(self.path.join(name))?
-            .take(MOST_BYTES)
+            .take(MAX_BYTES)
             .read_to_end(&mut bytes)?;
         M::decode(bytes.as_slice())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
@@ -104,8 +104,8 @@ impl RunDirectory {
     /// No room, most likely; or more than a reader takes.
     pub fn write<M: Message>(&self, name: &str, record: &M) -> io::Result<()> {
         let size = u64::try_from(record.encoded_len()).unwrap_or(u64::MAX);
-        if size > MOST_BYTES {
-            let text = format!("the record has {size} bytes; the maximum is {MOST_BYTES}");
+        if size > MAX_BYTES {
+            let text = format!("the record has {size} bytes; the maximum is {MAX_BYTES}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
         let new = self.path.join(format!("{name}.new"));
@@ -209,11 +209,11 @@ fn optional<M>(read: io::Result<M>) -> io::Result<Option<M>> {
 
 /// Encodes a task cgroup for a shim's spec.
 #[must_use]
-pub fn leaf_to_wire(leaf: &Leaf) -> ShimCgroups {
+pub fn cgroup_to_wire(cgroup: &TaskCgroup) -> ShimCgroups {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     ShimCgroups {
-        v2_directory: leaf.v2.as_deref().map(text).unwrap_or_default(),
-        v1: leaf
+        v2_directory: cgroup.v2.as_deref().map(text).unwrap_or_default(),
+        v1: cgroup
             .v1
             .iter()
             .map(|(controller, at)| ShimCgroupV1 {
@@ -227,8 +227,8 @@ pub fn leaf_to_wire(leaf: &Leaf) -> ShimCgroups {
 
 /// Decodes a task cgroup, ignoring unknown controllers.
 #[must_use]
-pub fn leaf_from_wire(wire: &ShimCgroups) -> Leaf {
-    Leaf {
+pub fn cgroup_from_wire(wire: &ShimCgroups) -> TaskCgroup {
+    TaskCgroup {
         v2: (!wire.v2_directory.is_empty()).then(|| PathBuf::from(&wire.v2_directory)),
         v1: wire
             .v1
@@ -237,20 +237,20 @@ pub fn leaf_from_wire(wire: &ShimCgroups) -> Leaf {
                 let controller = Controller::named(&at.controller)?;
                 Some((
                     controller,
-                    LeafV1 {
+                    CgroupV1 {
                         directory: (&at.directory).into(),
                         owned: at.owned,
                     },
                 ))
             })
             .collect(),
-        is_nest: false,
+        is_pod: false,
     }
 }
 
 /// Encodes a task's limits, for a restarted agent.
 #[must_use]
-pub fn held_to_wire(limits: &Limits) -> ShimHeld {
+pub fn limits_to_wire(limits: &Limits) -> ShimHeld {
     let access = |rule: &DeviceRule| {
         let letters = [(rule.read, 'r'), (rule.write, 'w'), (rule.make, 'm')];
         let given = letters.into_iter().filter(|(given, _)| *given);
@@ -281,7 +281,7 @@ pub fn held_to_wire(limits: &Limits) -> ShimHeld {
 
 /// Decodes a task's limits.
 #[must_use]
-pub fn held_from_wire(wire: &ShimHeld) -> Limits {
+pub fn limits_from_wire(wire: &ShimHeld) -> Limits {
     Limits {
         cpu_milli: wire.cpu_milli,
         cpu_limit_milli: wire.cpu_limit_milli,
@@ -311,7 +311,7 @@ pub fn held_from_wire(wire: &ShimHeld) -> Limits {
 
 /// Encodes cgroup counters for an exit record.
 #[must_use]
-pub fn facts_to_wire(facts: &Facts) -> LeafFacts {
+pub fn stats_to_wire(facts: &CgroupStats) -> LeafFacts {
     LeafFacts {
         cpu_ns: facts.cpu_ns,
         memory_peak_bytes: facts.memory_peak_bytes,
@@ -324,8 +324,8 @@ pub fn facts_to_wire(facts: &Facts) -> LeafFacts {
     }
 }
 
-fn facts_from_wire(wire: &LeafFacts) -> Facts {
-    Facts {
+fn stats_from_wire(wire: &LeafFacts) -> CgroupStats {
+    CgroupStats {
         cpu_ns: wire.cpu_ns,
         memory_peak_bytes: wire.memory_peak_bytes,
         throttled_ns: wire.throttled_ns,
@@ -369,7 +369,7 @@ pub fn ended_from_wire(record: &ExitRecord) -> Ended {
         facts: record
             .facts
             .as_ref()
-            .map(facts_from_wire)
+            .map(stats_from_wire)
             .unwrap_or_default(),
         stop_asked: record.stop_asked,
         time_limit: record.time_limit,

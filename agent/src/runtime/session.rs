@@ -16,13 +16,13 @@ use tokio::sync::mpsc;
 use super::RunName;
 
 /// The maximum queued chunks per direction.
-pub const MOST_PIECES: usize = 16;
+pub const MAX_CHUNKS: usize = 16;
 
 /// Ctrl-D, which a terminal treats as end of input at the start of a line.
 pub(crate) const END_OF_TRANSMISSION: u8 = 4;
 
 /// The maximum chunk size in bytes.
-pub const LONGEST_PIECE: usize = 64 << 10;
+pub const MAX_CHUNK_BYTES: usize = 64 << 10;
 
 /// The size of a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +84,7 @@ pub struct Session {
 /// Why a session could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
-pub struct NoSession {
+pub struct SessionError {
     /// The reason code: `NOT_FOUND`, `ALREADY_TERMINAL`, `EXEC_FAILED`, `UNSUPPORTED` or `BUSY`;
     /// `PREPARE_FAILED` for a fault of this node; `UNREACHABLE` for a port, shim or container
     /// runtime that does not answer.
@@ -93,7 +93,7 @@ pub struct NoSession {
     pub detail: String,
 }
 
-impl NoSession {
+impl SessionError {
     /// Builds an error from a code and a message.
     #[must_use]
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
@@ -120,7 +120,7 @@ pub trait Pipe: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Pipe for T {}
 
 /// The future that a session request returns.
-pub type Opening<T> = Pin<Box<dyn Future<Output = Result<T, NoSession>> + Send>>;
+pub type Opening<T> = Pin<Box<dyn Future<Output = Result<T, SessionError>> + Send>>;
 
 /// A runtime's session operations. Each returns at once, and its future completes within 30 s.
 pub trait Sessions: Send + Sync + fmt::Debug {

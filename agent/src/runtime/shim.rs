@@ -22,11 +22,11 @@ mod child;
 mod control;
 mod ending;
 mod fork_server;
-mod keeper;
+mod init;
+mod lease;
 mod log;
 mod processes;
 mod sessions;
-mod silence;
 mod supervisor;
 mod system;
 
@@ -36,7 +36,7 @@ mod system;
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
     let mut arguments = arguments.into_iter();
     let (Some(directory), None) = (arguments.next(), arguments.next()) else {
-        complain("expected one argument, a run directory; this command is internal to the agent");
+        log_error("expected one argument, a run directory; this command is internal to the agent");
         return 2;
     };
     if let Some(runs) = clock::is_meant(&directory) {
@@ -46,12 +46,12 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
     if directory == line::WORD {
         return i32::from(hold().is_err());
     }
-    let directory = if fork_server::is_meant(&directory) {
+    let directory = if fork_server::is_requested(&directory) {
         match fork_server::serve() {
             Ok(Some(directory)) => directory,
             Ok(None) => return 0,
             Err(error) => {
-                complain(&error.to_string());
+                log_error(&error.to_string());
                 return 1;
             }
         }
@@ -62,7 +62,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
         // Everything is written. Running destructors would only trigger copy-on-write faults.
         Ok(()) => super::spawn::leave(0),
         Err(error) => {
-            complain(&error.to_string());
+            log_error(&error.to_string());
             1
         }
     }
@@ -82,7 +82,7 @@ fn run(path: PathBuf) -> io::Result<()> {
 }
 
 /// Writes to stderr, which is the run's `errors` file that the agent quotes.
-fn complain(text: &str) {
+fn log_error(text: &str) {
     let _nobody_listens = writeln!(io::stderr(), "{text}");
 }
 

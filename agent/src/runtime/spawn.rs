@@ -25,12 +25,12 @@ pub enum Forked {
         /// Handle on the child.
         handle: OwnedFd,
         /// Whether the child started in the requested cgroup.
-        born_inside: bool,
+        in_cgroup: bool,
     },
     /// The child.
     Child {
         /// Whether this process started in the requested cgroup.
-        born_inside: bool,
+        in_cgroup: bool,
     },
 }
 
@@ -87,7 +87,7 @@ pub unsafe fn fork_sibling(cgroup: Option<BorrowedFd<'_>>) -> io::Result<Forked>
 /// # Safety
 /// As for [`fork_into`].
 #[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
-pub unsafe fn fork_apart() -> io::Result<Forked> {
+pub unsafe fn fork_in_namespaces() -> io::Result<Forked> {
     let apart = libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWIPC;
     // SAFETY: the caller's promise is passed on.
     unsafe { clone3(apart, None) }
@@ -110,12 +110,12 @@ unsafe fn clone3(flags: libc::c_int, cgroup: Option<BorrowedFd<'_>>) -> io::Resu
         arguments.cgroup = u64::try_from(directory.as_raw_fd()).unwrap_or(0);
         size = size_of::<libc::clone_args>();
     }
-    let born_inside = cgroup.is_some();
+    let in_cgroup = cgroup.is_some();
     // SAFETY: the arguments live across the call, no new stack is asked for, so this returns twice
     // like fork(2); the caller keeps to what its child may do.
     let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw mut arguments, size) };
     match pid {
-        0 => Ok(Forked::Child { born_inside }),
+        0 => Ok(Forked::Child { in_cgroup }),
         pid if pid > 0 => {
             // SAFETY: the kernel has just given us this descriptor.
             let handle = unsafe { OwnedFd::from_raw_fd(handle) };
@@ -123,7 +123,7 @@ unsafe fn clone3(flags: libc::c_int, cgroup: Option<BorrowedFd<'_>>) -> io::Resu
             Ok(Forked::Parent {
                 pid,
                 handle,
-                born_inside,
+                in_cgroup,
             })
         }
         _ => Err(io::Error::last_os_error()),
@@ -158,7 +158,7 @@ pub const EXEC_FAILED: u32 = u32::MAX;
 const SMALL_HEAP: &CStr = c"METE_SMALL_HEAP=1";
 
 /// Everything that the child of [`detached`] needs, prepared before the fork.
-struct Becoming<'a> {
+struct ExecArgs<'a> {
     program: &'a CStr,
     argv: &'a [*const libc::c_char],
     environment: &'a [*const libc::c_char],
@@ -199,7 +199,7 @@ pub fn detached(start: &Detached<'_>) -> io::Result<(u32, OwnedFd)> {
         connection.as_raw_fd(),
         lock.as_raw_fd(),
     ];
-    let becoming = Becoming {
+    let exec = ExecArgs {
         program: &program,
         argv: &argv,
         environment: &environment,
@@ -209,7 +209,7 @@ pub fn detached(start: &Detached<'_>) -> io::Result<(u32, OwnedFd)> {
     // A signal handler of this process must not run in a child that shares its memory.
     let before = block_signals()?;
     // SAFETY: the child does nothing but system calls on values made before its birth.
-    let born = unsafe { born(start.cgroup, &becoming) };
+    let born = unsafe { born(start.cgroup, &exec) };
     restore_signals(&before);
     born
 }
@@ -240,34 +240,28 @@ fn restore_signals(before: &libc::sigset_t) {
 /// As for [`fork_into`]; all signals are blocked.
 #[cfg(target_arch = "x86_64")]
 #[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
-unsafe fn born(
-    cgroup: Option<BorrowedFd<'_>>,
-    becoming: &Becoming<'_>,
-) -> io::Result<(u32, OwnedFd)> {
+unsafe fn born(cgroup: Option<BorrowedFd<'_>>, exec: &ExecArgs<'_>) -> io::Result<(u32, OwnedFd)> {
     if let Some(directory) = cgroup {
         // SAFETY: the caller's promise is passed on.
-        match unsafe { borrow_memory(Some(directory), becoming) } {
+        match unsafe { borrow_memory(Some(directory), exec) } {
             // Kernels before 5.7 know the call but not the cgroup.
             Err(error) if matches!(error.raw_os_error(), Some(libc::E2BIG | libc::EINVAL)) => {}
             other => return other,
         }
     }
     // SAFETY: the caller's promise is passed on.
-    unsafe { borrow_memory(None, becoming) }
+    unsafe { borrow_memory(None, exec) }
 }
 
 /// The fallback with an ordinary fork, for architectures without the assembly below.
 #[cfg(not(target_arch = "x86_64"))]
 #[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
-unsafe fn born(
-    cgroup: Option<BorrowedFd<'_>>,
-    becoming: &Becoming<'_>,
-) -> io::Result<(u32, OwnedFd)> {
+unsafe fn born(cgroup: Option<BorrowedFd<'_>>, exec: &ExecArgs<'_>) -> io::Result<(u32, OwnedFd)> {
     // SAFETY: the caller's promise is passed on.
     match unsafe { fork_into(cgroup)? } {
         Forked::Parent { pid, handle, .. } => Ok((pid, handle)),
         // SAFETY: raw system calls on descriptors and pointers that outlive them; never returns.
-        Forked::Child { .. } => unsafe { become_program(becoming) },
+        Forked::Child { .. } => unsafe { become_program(exec) },
     }
 }
 
@@ -277,14 +271,14 @@ unsafe fn born(
 #[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
 unsafe fn borrow_memory(
     cgroup: Option<BorrowedFd<'_>>,
-    becoming: &Becoming<'_>,
+    exec: &ExecArgs<'_>,
 ) -> io::Result<(u32, OwnedFd)> {
     /// Far more than a few system calls need.
     const STACK: usize = 64 << 10;
 
-    extern "C" fn child(becoming: &Becoming<'_>) -> ! {
+    extern "C" fn child(exec: &ExecArgs<'_>) -> ! {
         // SAFETY: this is the child; everything it is given outlives its execve.
-        unsafe { become_program(becoming) }
+        unsafe { become_program(exec) }
     }
 
     // Of 16 bytes each: the alignment of a stack.
@@ -321,8 +315,8 @@ unsafe fn borrow_memory(
             inlateout("rax") libc::SYS_clone3 => result,
             in("rdi") &raw mut arguments,
             in("rsi") size,
-            in("r12") becoming,
-            in("r13") child as extern "C" fn(&Becoming<'_>) -> !,
+            in("r12") exec,
+            in("r13") child as extern "C" fn(&ExecArgs<'_>) -> !,
             out("rcx") _,
             out("r11") _,
         );
@@ -342,14 +336,14 @@ unsafe fn borrow_memory(
     unsafe_code,
     reason = "between fork and execve only raw system calls are allowed"
 )]
-unsafe fn become_program(becoming: &Becoming<'_>) -> ! {
-    let Becoming {
+unsafe fn become_program(exec: &ExecArgs<'_>) -> ! {
+    let ExecArgs {
         program,
         argv,
         environment,
         sources,
         parent,
-    } = becoming;
+    } = exec;
     // SAFETY: each is an async-signal-safe system call; the pointers are NUL-terminated strings and
     // NULL-terminated arrays that the caller keeps alive; on failure the process ends here.
     unsafe {
@@ -416,18 +410,16 @@ fn close_from(first: libc::c_uint) {
 /// # Errors
 /// No process can be made at all.
 #[expect(unsafe_code, reason = "tries the very call that starts use")]
-pub(crate) fn can_be_born_in(directory: &File) -> io::Result<bool> {
+pub(crate) fn can_clone_into(directory: &File) -> io::Result<bool> {
     // SAFETY: the child leaves at once, with a system call and nothing else.
     match unsafe { fork_into(Some(directory.as_fd()))? } {
         Forked::Child { .. } => leave(0),
         Forked::Parent {
-            handle,
-            born_inside,
-            ..
+            handle, in_cgroup, ..
         } => {
             let options = rustix::process::WaitIdOptions::EXITED;
             rustix::process::waitid(rustix::process::WaitId::PidFd(handle.as_fd()), options)?;
-            Ok(born_inside)
+            Ok(in_cgroup)
         }
     }
 }
@@ -437,9 +429,9 @@ pub(crate) fn can_be_born_in(directory: &File) -> io::Result<bool> {
 /// # Errors
 /// What was refused.
 #[expect(unsafe_code, reason = "tries the very calls that starts use")]
-pub(crate) fn can_see_apart() -> io::Result<()> {
+pub(crate) fn can_create_namespaces() -> io::Result<()> {
     // SAFETY: the child makes system calls with constant strings and leaves.
-    match unsafe { fork_apart()? } {
+    match unsafe { fork_in_namespaces()? } {
         // Nothing is allocated for constant strings; the mounts are the child's own.
         Forked::Child { .. } => leave(try_view().err().map_or(0, rustix::io::Errno::raw_os_error)),
         Forked::Parent { handle, .. } => {

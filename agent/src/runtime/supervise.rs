@@ -12,31 +12,31 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest, unix::AsyncFd};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::desk::Desk;
 use super::frame::{self, Incoming};
 use super::identity::open_same;
-use super::launch::{self, Born, NotBorn};
+use super::launch::{self, LaunchError, StartedShim};
 use super::leftovers::{Left, Search};
+use super::mailbox::Mailbox;
 use super::process::Shared;
-use super::records::{RunDirectory, ended_from_wire, leaf_from_wire};
+use super::records::{RunDirectory, cgroup_from_wire, ended_from_wire};
 use super::{
     Ended, Ending, FoundState, Launch, RunName, RuntimeEvent, Stop, StuckProcess, found, reconcile,
 };
-use crate::isolate::Leaf;
+use crate::isolate::TaskCgroup;
 
 /// How long to retry removing an empty cgroup.
-const REMOVE: Duration = Duration::from_secs(60);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A shim that ignores a stop is killed after this long.
-const DEAF: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The remaining processes of a lost run are reported as stuck after this long.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// A year: no deadline.
-const NEVER: Duration = Duration::from_secs(366 * 86_400);
+const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 
 /// One run's task.
 struct Run {
     shared: Arc<Shared>,
-    desk: Arc<Desk>,
+    mailbox: Arc<Mailbox>,
     name: RunName,
     directory: RunDirectory,
     /// Handle on a shim that is our child.
@@ -44,7 +44,7 @@ struct Run {
     /// When it must be ready.
     ready_by: Option<Instant>,
     /// When a shim that ignores a stop is killed.
-    deaf_at: Option<Instant>,
+    kill_shim_at: Option<Instant>,
     timed_out: bool,
     /// Whether `Prepared`, `Started` and `Stopping` were sent; the shim replays them on reconnect.
     told: [bool; 3],
@@ -57,15 +57,15 @@ struct Run {
 }
 
 /// How a connection to a shim ended.
-enum Talk {
+enum ConnectionEnd {
     Ended(Ended),
     Closed,
 }
 
 /// Supervises a new run.
-pub(crate) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launch) {
-    let mut run = Run::new(shared, desk, launch.run.clone());
-    let timeout = Duration::from_millis(launch.prepare_timeout_ms).min(NEVER);
+pub(crate) async fn launched(shared: Arc<Shared>, mailbox: Arc<Mailbox>, launch: Launch) {
+    let mut run = Run::new(shared, mailbox, launch.run.clone());
+    let timeout = Duration::from_millis(launch.prepare_timeout_ms).min(MAX_DELAY);
     run.ready_by = Some(Instant::now() + timeout);
     let ended = match run.begin(launch).await {
         Ok(born) => {
@@ -79,7 +79,7 @@ pub(crate) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launc
             // The failed launch cleaned up after itself, and an existing directory belongs to
             // another run.
             run.own = false;
-            ended.stop_asked = run.desk.is_stopped();
+            ended.stop_asked = run.mailbox.is_stopped();
             ended
         }
     };
@@ -87,15 +87,15 @@ pub(crate) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launc
 }
 
 /// Supervises a run of an earlier agent process.
-pub(crate) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, name: RunName) {
-    let mut run = Run::new(shared, desk, name);
+pub(crate) async fn adopted(shared: Arc<Shared>, mailbox: Arc<Mailbox>, name: RunName) {
+    let mut run = Run::new(shared, mailbox, name);
     run.adopted = true;
     let (directory, name) = (run.directory.clone(), run.name.clone());
     let shared = Arc::clone(&run.shared);
     let state = run
         .blocking(move || {
             reconcile::know(&shared, &name);
-            found::inspect(&directory, name, &shared.site.boot_id).state
+            found::inspect(&directory, name, &shared.context.boot_id).state
         })
         .await;
     let ended = match state {
@@ -114,28 +114,28 @@ pub(crate) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, name: RunName)
 
 /// Removes what is left on disk of a run that is over.
 pub(crate) async fn forgotten(shared: Arc<Shared>, name: RunName) {
-    let mut run = Run::new(shared, Arc::new(Desk::default()), name);
+    let mut run = Run::new(shared, Arc::new(Mailbox::default()), name);
     run.tidy().await;
 }
 
 /// The cgroups of a run.
-pub(crate) fn leaf(directory: &RunDirectory) -> Leaf {
+pub(crate) fn cgroup(directory: &RunDirectory) -> TaskCgroup {
     let spec = directory.spec().ok();
     spec.and_then(|spec| spec.cgroups)
-        .map(|wire| leaf_from_wire(&wire))
+        .map(|wire| cgroup_from_wire(&wire))
         .unwrap_or_default()
 }
 
 impl Run {
-    fn new(shared: Arc<Shared>, desk: Arc<Desk>, name: RunName) -> Self {
+    fn new(shared: Arc<Shared>, mailbox: Arc<Mailbox>, name: RunName) -> Self {
         Self {
             directory: shared.directory(&name),
             shared,
-            desk,
+            mailbox,
             name,
             shim: None,
             ready_by: None,
-            deaf_at: None,
+            kill_shim_at: None,
             timed_out: false,
             told: [false; 3],
             broken: None,
@@ -171,12 +171,12 @@ impl Run {
 
     /// Runs the blocking part of the launch. If a stop or the deadline comes before the shim
     /// starts, waits for the clean-up, because the grant is not free until then.
-    async fn begin(&mut self, launch: Launch) -> Result<Born, Ended> {
+    async fn begin(&mut self, launch: Launch) -> Result<StartedShim, Ended> {
         let shared = Arc::clone(&self.shared);
         let turn = self.unless_given_up(shared.blocking.acquire()).await?;
-        let (inside, desk) = (Arc::clone(&self.shared), Arc::clone(&self.desk));
+        let (inside, mailbox) = (Arc::clone(&self.shared), Arc::clone(&self.mailbox));
         let mut work = tokio::task::spawn_blocking(move || {
-            launch::begin(&inside.site, &inside.isolation, &launch, &desk)
+            launch::begin(&inside.context, &inside.isolation, &launch, &mailbox)
         });
         let outcome = match self.unless_given_up(&mut work).await {
             Ok(outcome) => outcome.ok(),
@@ -187,20 +187,22 @@ impl Run {
         };
         drop(turn);
         // The wait may have consumed the notification of a request, so raise it again.
-        self.desk.repeat();
+        self.mailbox.repeat();
         match outcome {
             Some(Ok(born)) => Ok(born),
-            Some(Err(NotBorn::Stopped)) | None => Err(Ended::bare(Ending::NeverStarted)),
-            Some(Err(NotBorn::Failed(stage, text))) => Err(Ended::bare(Ending::PrepareFailed {
-                stage: stage.to_owned(),
-                text,
-            })),
-            Some(Err(NotBorn::NotACommand(text))) => Err(Ended::bare(Ending::ExecFailed {
+            Some(Err(LaunchError::Stopped)) | None => Err(Ended::bare(Ending::NeverStarted)),
+            Some(Err(LaunchError::Failed(stage, text))) => {
+                Err(Ended::bare(Ending::PrepareFailed {
+                    stage: stage.to_owned(),
+                    text,
+                }))
+            }
+            Some(Err(LaunchError::NotACommand(text))) => Err(Ended::bare(Ending::ExecFailed {
                 stage: "check the command".to_owned(),
                 errno: 0,
                 text,
             })),
-            Some(Err(NotBorn::MemoryTooSmall(text))) => {
+            Some(Err(LaunchError::MemoryTooSmall(text))) => {
                 Err(Ended::bare(Ending::MemoryTooSmall { text }))
             }
         }
@@ -209,18 +211,18 @@ impl Run {
     /// Waits for `work`, unless the run is stopped or times out before its shim starts.
     async fn unless_given_up<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Ended> {
         tokio::pin!(work);
-        let ready_by = self.ready_by.unwrap_or_else(|| Instant::now() + NEVER);
+        let ready_by = self.ready_by.unwrap_or_else(|| Instant::now() + MAX_DELAY);
         loop {
             tokio::select! {
                 done = &mut work => return Ok(done),
                 () = sleep_until(ready_by), if !self.timed_out => {
                     self.timed_out = true;
-                    if !self.desk.close() {
+                    if !self.mailbox.close() {
                         return Err(self.timeout("create the cgroup and directories"));
                     }
                 }
-                () = self.desk.changed() => {
-                    if self.desk.is_stopped() && !self.desk.close() {
+                () = self.mailbox.changed() => {
+                    if self.mailbox.is_stopped() && !self.mailbox.close() {
                         return Err(Ended::bare(Ending::NeverStarted));
                     }
                 }
@@ -254,7 +256,7 @@ impl Run {
         let mut pause = Duration::from_millis(1);
         loop {
             if let Some(stream) = stream.take()
-                && let Talk::Ended(ended) = self.talk(stream).await
+                && let ConnectionEnd::Ended(ended) = self.talk(stream).await
             {
                 return self.judged(ended);
             }
@@ -291,7 +293,7 @@ impl Run {
                 // delays the `Running` status.
                 pause = (pause + pause / 4).min(Duration::from_millis(500));
             }
-            self.desk.repeat();
+            self.mailbox.repeat();
         }
     }
 
@@ -304,34 +306,34 @@ impl Run {
     }
 
     /// Exchanges messages over one connection.
-    async fn talk(&mut self, mut stream: UnixStream) -> Talk {
+    async fn talk(&mut self, mut stream: UnixStream) -> ConnectionEnd {
         let mut incoming = Incoming::default();
         let mut bytes = vec![0_u8; 4096];
         loop {
             let next = self.next_deadline();
             tokio::select! {
                 read = stream.read(&mut bytes) => {
-                    let Ok(read @ 1..) = read else { return Talk::Closed };
+                    let Ok(read @ 1..) = read else { return ConnectionEnd::Closed };
                     incoming.push(bytes.get(..read).unwrap_or_default());
                     loop {
                         match incoming.take::<ShimEvent>() {
                             Ok(Some(event)) => {
                                 if let Some(ended) = self.heard(event).await {
-                                    return Talk::Ended(ended);
+                                    return ConnectionEnd::Ended(ended);
                                 }
                             }
                             Ok(None) => break,
                             Err(error) => {
-                                let program = self.shared.site.fork_server.program().display();
+                                let program = self.shared.context.fork_server.program().display();
                                 self.broken = Some(format!("{program}: {error}"));
-                                return Talk::Closed;
+                                return ConnectionEnd::Closed;
                             }
                         }
                     }
                 }
-                () = self.desk.changed() => {
+                () = self.mailbox.changed() => {
                     if self.pass_on(&mut stream).await.is_err() {
-                        return Talk::Closed;
+                        return ConnectionEnd::Closed;
                     }
                 }
                 () = sleep_until(next) => self.deadlines().await,
@@ -340,9 +342,9 @@ impl Run {
     }
 
     fn next_deadline(&self) -> Instant {
-        let far = Instant::now() + NEVER;
+        let far = Instant::now() + MAX_DELAY;
         let ready_by = self.ready_by.filter(|_| !self.told[0] && !self.timed_out);
-        [ready_by, self.deaf_at]
+        [ready_by, self.kill_shim_at]
             .into_iter()
             .flatten()
             .min()
@@ -355,14 +357,14 @@ impl Run {
         let late = !self.told[0] && self.ready_by.is_some_and(|at| at <= now);
         if late && !self.timed_out {
             self.timed_out = true;
-            self.deaf_at = Some(now + DEAF);
-            self.desk.stop(Stop {
+            self.kill_shim_at = Some(now + STOP_TIMEOUT);
+            self.mailbox.stop(Stop {
                 grace_ms: 0,
                 signal: 0,
             });
         }
-        if self.deaf_at.is_some_and(|at| at <= now) {
-            self.deaf_at = None;
+        if self.kill_shim_at.is_some_and(|at| at <= now) {
+            self.kill_shim_at = None;
             if let Some(shim) = &self.shim {
                 // Its child dies with it, and what is left is found by the rules for lost runs.
                 let _gone = rustix::process::pidfd_send_signal(shim, rustix::process::Signal::KILL);
@@ -371,7 +373,7 @@ impl Run {
     }
 
     async fn pass_on(&mut self, stream: &mut UnixStream) -> io::Result<()> {
-        let orders = self.desk.take();
+        let orders = self.mailbox.take();
         let mut requests = Vec::new();
         if let Some(environment) = orders.go {
             let environment = environment.into_iter().collect();
@@ -381,8 +383,8 @@ impl Run {
             requests.push(shim_request::What::Signal(ShimSignal { signal }));
         }
         if let Some(Stop { grace_ms, signal }) = orders.stop {
-            let deaf = Duration::from_millis(grace_ms).min(NEVER) + DEAF;
-            self.deaf_at = Some(Instant::now() + deaf);
+            let deaf = Duration::from_millis(grace_ms).min(MAX_DELAY) + STOP_TIMEOUT;
+            self.kill_shim_at = Some(Instant::now() + deaf);
             requests.push(shim_request::What::Stop(ShimStop { grace_ms, signal }));
         }
         for what in requests {
@@ -391,7 +393,7 @@ impl Run {
                 Err(error) => {
                     // Too large an environment came with the start: it cannot start as asked.
                     self.broken = Some(error.to_string());
-                    self.desk.stop(Stop {
+                    self.mailbox.stop(Stop {
                         grace_ms: 0,
                         signal: 0,
                     });
@@ -434,7 +436,7 @@ impl Run {
             }
             shim_event::What::Stuck(stuck) => {
                 // The shim is responsive; it is the kernel that cannot end the processes.
-                self.deaf_at = None;
+                self.kill_shim_at = None;
                 let processes = stuck
                     .processes
                     .into_iter()
@@ -505,7 +507,7 @@ impl Run {
                         procfs: &shared.procfs,
                         isolation: &shared.isolation,
                         run: &name,
-                        leaf: &leaf(&directory),
+                        cgroup: &cgroup(&directory),
                         record: &record,
                     };
                     search.kill()
@@ -515,7 +517,7 @@ impl Run {
             if left.is_over() {
                 let mut ended = Ended::bare(ending);
                 ended.ended_ms = super::records::now_ms();
-                ended.stop_asked = self.desk.is_stopped();
+                ended.stop_asked = self.mailbox.is_stopped();
                 return ended;
             }
             let stuck = begun.elapsed() >= STUCK_AFTER;
@@ -538,25 +540,25 @@ impl Run {
         if self.own {
             ended.cgroup_left = self.remove_cgroup().await;
         }
-        self.shared.desks.leave(&self.name);
+        self.shared.mailboxes.leave(&self.name);
         let run = self.name.clone();
         self.tell(RuntimeEvent::Ended { run, ended }).await;
         if let Some(shim) = self.shim.take() {
             reap(shim).await;
         }
-        if self.own && self.desk.is_forgotten() {
+        if self.own && self.mailbox.is_forgotten() {
             self.tidy().await;
         }
     }
 
     /// What could not be removed, if anything.
     async fn remove_cgroup(&self) -> Option<String> {
-        let until = Instant::now() + REMOVE;
+        let until = Instant::now() + REMOVE_TIMEOUT;
         let mut pause = Duration::from_millis(2);
         loop {
             let (directory, shared) = (self.directory.clone(), Arc::clone(&self.shared));
             let removed = self
-                .blocking(move || shared.isolation.remove(&leaf(&directory)))
+                .blocking(move || shared.isolation.remove(&cgroup(&directory)))
                 .await;
             match removed {
                 Some(Ok(())) | None => return None,
@@ -566,7 +568,7 @@ impl Run {
                     pause = (pause * 2).min(Duration::from_millis(500));
                 }
                 Some(Err(error)) => {
-                    self.shared.isolation.give_up(&leaf(&self.directory));
+                    self.shared.isolation.give_up(&cgroup(&self.directory));
                     return Some(error.to_string());
                 }
             }
@@ -582,7 +584,7 @@ impl Run {
                     let over = !directory.shim_lives().unwrap_or(true);
                     if over {
                         // An empty one that was left earlier; a populated one refuses.
-                        let _left = shared.isolation.remove(&leaf(&directory));
+                        let _left = shared.isolation.remove(&cgroup(&directory));
                         launch::clear(directory.spec().ok().as_ref());
                         if let Err(error) = directory.remove() {
                             let path = directory.path().display();

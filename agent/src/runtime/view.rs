@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use mete_proto::internal::v1::{ShimMount, ShimSpec, ShimView};
 
 use super::Launch;
-use super::spawn::can_see_apart;
+use super::spawn::can_create_namespaces;
 use crate::isolate::{Enforcement, EnforcementLevel};
 use crate::removal;
 
@@ -31,7 +31,7 @@ const TMP: &str = "/tmp";
 /// Reports whether tasks get their own namespaces on this host.
 #[must_use]
 pub fn enforcement(wanted: View) -> Enforcement {
-    let (level, fact, fix) = match (wanted, can_see_apart()) {
+    let (level, fact, fix) = match (wanted, can_create_namespaces()) {
         (View::Own, Ok(())) => {
             let fact = "tasks have their own process list, /dev and /tmp";
             (EnforcementLevel::Enforced, fact.to_owned(), "")

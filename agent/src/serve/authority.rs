@@ -1,6 +1,6 @@
 //! Rewrites the HTTP/2 `:authority` header on incoming Unix socket connections.
 //!
-//! Some gRPC clients send the socket's path as the authority, which `h2` rejects. [`Mended`]
+//! Some gRPC clients send the socket's path as the authority, which `h2` rejects. [`AuthorityRewriter`]
 //! replaces the value in each incoming header block and passes everything else through.
 //!
 //! It does not decompress HPACK. The server's dynamic table receives the same fields in the same
@@ -25,7 +25,7 @@ const NAMES: [&[u8]; 2] = [
     &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f],
 ];
 /// The index of `:authority` in HPACK's static table.
-const NUMBER: u64 = 1;
+const STATIC_INDEX: u64 = 1;
 
 /// The length of the client's connection preface.
 const PREFACE: usize = 24;
@@ -36,40 +36,42 @@ const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 /// A header block at most: what one frame holds.
-const MOST_HEADERS: usize = 16 << 10;
+const MAX_HEADERS: usize = 16 << 10;
 /// The size of one read.
-const PIECE: usize = 16 << 10;
+const READ_SIZE: usize = 16 << 10;
 /// The default size of HPACK's dynamic table.
-const TABLE: u64 = 4096;
+const DEFAULT_TABLE_SIZE: u64 = 4096;
 
 /// Accepts connections and rewrites their authority.
-pub fn incoming(listener: UnixListener) -> impl Stream<Item = io::Result<Mended<UnixStream>>> {
-    UnixListenerStream::new(listener).map(|stream| stream.map(Mended::new))
+pub fn incoming(
+    listener: UnixListener,
+) -> impl Stream<Item = io::Result<AuthorityRewriter<UnixStream>>> {
+    UnixListenerStream::new(listener).map(|stream| stream.map(AuthorityRewriter::new))
 }
 
 /// A stream whose incoming `:authority` headers are rewritten.
 #[derive(Debug)]
-pub struct Mended<S> {
+pub struct AuthorityRewriter<S> {
     stream: S,
-    mender: Mender,
+    rewriter: Rewriter,
     /// Rewritten bytes, unread from `taken` on.
     ready: Vec<u8>,
     taken: usize,
 }
 
-impl<S> Mended<S> {
+impl<S> AuthorityRewriter<S> {
     /// Around a stream that a client has just opened.
     pub fn new(stream: S) -> Self {
         Self {
             stream,
-            mender: Mender::default(),
+            rewriter: Rewriter::default(),
             ready: Vec::new(),
             taken: 0,
         }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Mended<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriter<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -86,13 +88,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for Mended<S> {
             }
             this.ready.clear();
             this.taken = 0;
-            let mut piece = [0; PIECE];
+            let mut piece = [0; READ_SIZE];
             let mut piece = ReadBuf::new(&mut piece);
             ready!(Pin::new(&mut this.stream).poll_read(context, &mut piece))?;
             if piece.filled().is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            let mended = this.mender.take(piece.filled(), &mut this.ready);
+            let mended = this.rewriter.take(piece.filled(), &mut this.ready);
             mended.map_err(|Malformed(why)| {
                 tracing::debug!(why, "closing a local connection that sent invalid HTTP/2");
                 io::Error::new(io::ErrorKind::InvalidData, why)
@@ -101,7 +103,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Mended<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Mended<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityRewriter<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -119,7 +121,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Mended<S> {
     }
 }
 
-impl Connected for Mended<UnixStream> {
+impl Connected for AuthorityRewriter<UnixStream> {
     type ConnectInfo = UdsConnectInfo;
 
     fn connect_info(&self) -> UdsConnectInfo {
@@ -133,7 +135,7 @@ struct Malformed(&'static str);
 
 /// The incremental rewriter for one connection.
 #[derive(Debug)]
-struct Mender {
+struct Rewriter {
     /// The bytes left to pass through of the preface or a non-header frame.
     passing: usize,
     /// An incomplete frame.
@@ -152,18 +154,18 @@ struct Block {
     fields: Vec<u8>,
 }
 
-impl Default for Mender {
+impl Default for Rewriter {
     fn default() -> Self {
         Self {
             passing: PREFACE,
             held: Vec::new(),
             block: None,
-            table: TABLE,
+            table: DEFAULT_TABLE_SIZE,
         }
     }
 }
 
-impl Mender {
+impl Rewriter {
     fn take(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
         while !bytes.is_empty() {
             if self.passing > 0 {
@@ -200,7 +202,7 @@ impl Mender {
             out.append(&mut self.held);
             return Ok(());
         }
-        if length > MOST_HEADERS {
+        if length > MAX_HEADERS {
             return Err(Malformed("a header frame is too large"));
         }
         let (Some((stream, payload)), flags) = (stream.split_first_chunk::<4>(), *flags) else {
@@ -219,14 +221,14 @@ impl Mender {
             _ => return Err(Malformed("header frames are out of order")),
         };
         self.held.clear();
-        if block.fields.len() + block.priority.len() > MOST_HEADERS {
+        if block.fields.len() + block.priority.len() > MAX_HEADERS {
             return Err(Malformed("the headers are too large"));
         }
         if flags & END_HEADERS == 0 {
             self.block = Some(block);
             return Ok(());
         }
-        let fields = mend(&block.fields, &mut self.table)?;
+        let fields = rewrite(&block.fields, &mut self.table)?;
         let length = block.priority.len() + fields.len();
         let length = u32::try_from(length).map_err(|_| Malformed("the headers are too large"))?;
         block.flags = block.flags & !PADDED | END_HEADERS;
@@ -264,7 +266,7 @@ fn opened(flags: u8, stream: [u8; 4], payload: &[u8]) -> Result<Block, Malformed
 }
 
 /// Replaces the authority in a block of header fields (RFC 7541, section 6).
-fn mend(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
+fn rewrite(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
     let mut out = Vec::with_capacity(fields.len());
     let mut rest = fields;
     while let Some(first) = rest.first() {
@@ -285,7 +287,7 @@ fn mend(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
         };
         let is_authority = match number(&mut rest, bits)? {
             0 => NAMES.contains(&text(&mut rest)?),
-            index => index == NUMBER,
+            index => index == STATIC_INDEX,
         };
         let value = rest;
         let length = text(&mut rest)?.len();
@@ -352,7 +354,7 @@ mod tests {
     use super::*;
 
     fn mended(fields: &[u8]) -> Result<Vec<u8>, Malformed> {
-        mend(fields, &mut TABLE.clone())
+        rewrite(fields, &mut DEFAULT_TABLE_SIZE.clone())
     }
 
     #[test]
@@ -395,9 +397,9 @@ mod tests {
             all.extend([0, 1, 0, HEADERS, END_HEADERS, 0, 0, 0, 1]);
             all.extend(bytes);
             let run = |length| {
-                let (mut mender, mut out) = (Mender::default(), Vec::new());
+                let (mut rewriter, mut out) = (Rewriter::default(), Vec::new());
                 let mut pieces = all.chunks(length);
-                let refused = pieces.find_map(|piece| mender.take(piece, &mut out).err());
+                let refused = pieces.find_map(|piece| rewriter.take(piece, &mut out).err());
                 refused.map_or(Ok(out), Err)
             };
             proptest::prop_assert_eq!(run(piece), run(all.len()));

@@ -28,11 +28,11 @@ use super::sessions::{ForwardStream, carry, first, no_begin, refused};
 use crate::cri::{CriRuntime, Entry, last_state};
 use crate::link::read_key;
 use crate::runtime::records::now_ms;
-use crate::runtime::session::MOST_PIECES;
+use crate::runtime::session::MAX_CHUNKS;
 use crate::shell::run_name;
 
 /// The request size limit. A secret or config map has at most one megabyte.
-const MOST_SUPPLIES: usize = 16 << 20;
+const MAX_REQUEST_BYTES: usize = 16 << 20;
 
 /// The service of one agent.
 #[derive(Clone, Debug)]
@@ -46,7 +46,8 @@ type States = mpsc::Sender<Result<GroupState, Status>>;
 
 impl GroupApi {
     pub(super) fn new(node: NodeApi, containers: CriRuntime) -> GroupServiceServer<Self> {
-        GroupServiceServer::new(Self { node, containers }).max_decoding_message_size(MOST_SUPPLIES)
+        GroupServiceServer::new(Self { node, containers })
+            .max_decoding_message_size(MAX_REQUEST_BYTES)
     }
 
     /// The last state of a run that is over, as long as its logs are there.
@@ -104,7 +105,7 @@ impl GroupService for GroupApi {
     ) -> Result<Response<GroupsStream>, Status> {
         let request = request.into_inner();
         let framework = framework(&request.framework_id)?;
-        let (sender, receiver) = mpsc::channel(MOST_PIECES);
+        let (sender, receiver) = mpsc::channel(MAX_CHUNKS);
         let only = request.run.map(|run| RunRef {
             framework_id: request.framework_id,
             run: Some(run),
@@ -146,7 +147,7 @@ impl GroupService for GroupApi {
                 Some(tunnel_request::What::Begin(_)) | None => Bytes::new(),
             })
         });
-        let (sender, receiver) = mpsc::channel::<Result<ForwardOutput, Status>>(MOST_PIECES);
+        let (sender, receiver) = mpsc::channel::<Result<ForwardOutput, Status>>(MAX_CHUNKS);
         tokio::spawn(async move {
             let _place = place;
             carry(bytes, pipe, forward_output::What::Url(url), sender).await;

@@ -27,48 +27,48 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::groups::GroupApi;
 use super::refusal::{invalid, invalid_field, refuse};
-use super::sessions::{ForwardStream, Hosting, SessionStream};
+use super::sessions::{ForwardStream, SessionRelay, SessionStream};
 use crate::core::{LedgerRow, RunKey};
 use crate::cri::CriRuntime;
-use crate::driver::{self, Answer, Question};
+use crate::driver::{self, LedgerSnapshot, Query};
 use crate::link::read_key;
 use crate::runtime::logs::{self, Begin, LogReader, Position};
 use crate::runtime::{RunName, Sessions};
 use crate::shell::{END_FILE, log_directory, run_name, task_directory};
 
 /// How often a follower looks for more.
-const FOLLOW: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-const MOST_CHUNKS: usize = 8;
+const LOG_QUEUE_LEN: usize = 8;
 
-const MOST_READERS: usize = 1000;
+const MAX_READERS: usize = 1000;
 
 /// The service of one agent.
 #[derive(Clone, Debug)]
 pub struct NodeApi {
     state_directory: PathBuf,
     node_name: String,
-    questions: mpsc::Sender<Question>,
-    pub(super) sessions: Hosting,
+    queries: mpsc::Sender<Query>,
+    pub(super) sessions: SessionRelay,
     readers: Arc<Semaphore>,
 }
 
 impl NodeApi {
-    /// Serves the logs below `state_directory`. The loop answers `questions`, and the runtime opens
+    /// Serves the logs below `state_directory`. The loop answers `queries`, and the runtime opens
     /// `sessions`.
     #[must_use]
     pub fn new(
         state_directory: PathBuf,
         node_name: String,
-        questions: mpsc::Sender<Question>,
+        queries: mpsc::Sender<Query>,
         sessions: Arc<dyn Sessions>,
     ) -> Self {
         Self {
             state_directory,
             node_name,
-            questions,
-            sessions: Hosting::new(sessions),
-            readers: Arc::new(Semaphore::new(MOST_READERS)),
+            queries,
+            sessions: SessionRelay::new(sessions),
+            readers: Arc::new(Semaphore::new(MAX_READERS)),
         }
     }
 
@@ -108,14 +108,14 @@ impl NodeApi {
         }
     }
 
-    async fn ask(&self) -> Result<Answer, Status> {
-        driver::ledger(&self.questions).await.ok_or_else(stopping)
+    async fn ask(&self) -> Result<LedgerSnapshot, Status> {
+        driver::ledger(&self.queries).await.ok_or_else(stopping)
     }
 
     /// `None` for a run that the agent does not hold.
     async fn phase(&self, key: RunKey) -> Result<Option<TaskPhase>, Status> {
         let (reply, answer) = oneshot::channel();
-        let asked = self.questions.send(Question::Phase(key, reply)).await;
+        let asked = self.queries.send(Query::Phase(key, reply)).await;
         asked.map_err(|_closed| stopping())?;
         answer.await.map_err(|_closed| stopping())
     }
@@ -213,7 +213,7 @@ impl NodeService for NodeApi {
         let place = Arc::clone(&self.readers).try_acquire_owned();
         let place = place.map_err(|_full| {
             let detail =
-                format!("this node has reached its limit of {MOST_READERS} log readers; close one");
+                format!("this node has reached its limit of {MAX_READERS} log readers; close one");
             refuse(Code::Busy, &detail)
         })?;
         let mut directory = log_directory(&self.state_directory, &run);
@@ -229,7 +229,7 @@ impl NodeService for NodeApi {
             }
         }
         let reader = open(&directory, &request).map_err(|error| unreadable(&error))?;
-        let (sender, receiver) = mpsc::channel(MOST_CHUNKS);
+        let (sender, receiver) = mpsc::channel(LOG_QUEUE_LEN);
         let follower = Follower {
             api: self.clone(),
             key,
@@ -359,7 +359,7 @@ impl Follower {
                 let _reader_gone = self.sender.send(Ok(chunk)).await;
                 return;
             }
-            tokio::time::sleep(FOLLOW).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -24,7 +24,7 @@ use crate::records::read_description;
 use crate::runtime::logs::{CONTAINERS, CURRENT};
 use crate::shell::{log_directory, run_name};
 
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Links outlive their pod by at least this long, so that collectors can read the last lines.
 const LINGER: Duration = Duration::from_secs(60);
@@ -46,7 +46,7 @@ pub async fn keep(root: PathBuf, home: PathBuf, board: Arc<Board>) {
     };
     let (mut seen, mut swept) = (0, Instant::now());
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let (new, version) = board.since(seen);
         seen = version;
         let all = (swept.elapsed() > LINGER).then(|| board.since(0).0);

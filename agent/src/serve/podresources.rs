@@ -16,7 +16,7 @@ use super::authority;
 use crate::core::LedgerRow;
 use crate::cri::CriRuntime;
 use crate::device::of_plugin;
-use crate::driver::{self, Answer, Question};
+use crate::driver::{self, LedgerSnapshot, Query};
 use crate::kubelet::podresources::pod_resources_lister_server::{
     PodResourcesLister, PodResourcesListerServer,
 };
@@ -34,18 +34,18 @@ const NAMESPACE: &str = "namespace";
 /// The service of one agent.
 #[derive(Clone, Debug)]
 pub struct PodResourcesApi {
-    questions: mpsc::Sender<Question>,
+    queries: mpsc::Sender<Query>,
     /// Knows which container has which cores.
     containers: Option<CriRuntime>,
 }
 
-/// Serves at `socket` until the agent ends; the loop answers `questions`.
+/// Serves at `socket` until the agent ends; the loop answers `queries`.
 ///
 /// # Errors
 /// Somebody else serves there, or the socket cannot be made.
 pub async fn serve(
     socket: &Path,
-    questions: mpsc::Sender<Question>,
+    queries: mpsc::Sender<Query>,
     containers: Option<CriRuntime>,
 ) -> io::Result<()> {
     if UnixStream::connect(socket).await.is_ok() {
@@ -61,7 +61,7 @@ pub async fn serve(
     }
     let connections = authority::incoming(UnixListener::bind(socket)?);
     let api = PodResourcesListerServer::new(PodResourcesApi {
-        questions,
+        queries,
         containers,
     });
     let server = tonic::transport::Server::builder().add_service(api);
@@ -70,21 +70,17 @@ pub async fn serve(
 }
 
 /// Like [`serve`], but only logs a failure.
-pub async fn serve_or_say(
-    socket: PathBuf,
-    questions: mpsc::Sender<Question>,
-    containers: CriRuntime,
-) {
-    if let Err(error) = serve(&socket, questions, Some(containers)).await {
+pub async fn serve_or_log(socket: PathBuf, queries: mpsc::Sender<Query>, containers: CriRuntime) {
+    if let Err(error) = serve(&socket, queries, Some(containers)).await {
         let socket = socket.display();
         tracing::warn!(%socket, %error, "cannot serve the pod resources API");
     }
 }
 
 impl PodResourcesApi {
-    async fn ask(&self) -> Result<Answer, Status> {
+    async fn ask(&self) -> Result<LedgerSnapshot, Status> {
         let stopping = || Status::unavailable("the agent is stopping; try again later");
-        driver::ledger(&self.questions).await.ok_or_else(stopping)
+        driver::ledger(&self.queries).await.ok_or_else(stopping)
     }
 }
 
@@ -94,7 +90,7 @@ impl PodResourcesLister for PodResourcesApi {
         &self,
         _request: Request<ListPodResourcesRequest>,
     ) -> Result<Response<ListPodResourcesResponse>, Status> {
-        let Answer {
+        let LedgerSnapshot {
             rows, inventory, ..
         } = self.ask().await?;
         let pod_resources = pods(&rows, &inventory, self.containers.as_ref());
@@ -118,7 +114,7 @@ impl PodResourcesLister for PodResourcesApi {
         request: Request<GetPodResourcesRequest>,
     ) -> Result<Response<GetPodResourcesResponse>, Status> {
         let wanted = request.into_inner();
-        let Answer {
+        let LedgerSnapshot {
             rows, inventory, ..
         } = self.ask().await?;
         let mut pods = pods(&rows, &inventory, self.containers.as_ref()).into_iter();

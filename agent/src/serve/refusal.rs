@@ -13,13 +13,13 @@ use tonic_types::{ErrorDetails, StatusExt};
 const DOMAIN: &str = "mete";
 
 /// Error details travel in a header, and clients reject large ones.
-const MOST_FIELDS: usize = 20;
+const MAX_FIELDS: usize = 20;
 
 /// The maximum characters per text, for the same reason.
-const LONGEST: usize = 500;
+const MAX_TEXT_LEN: usize = 500;
 
 /// The retry delay of a `BUSY` error.
-const COME_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A refusal with a code and a sentence.
 pub(crate) fn refuse(code: Code, detail: &str) -> Status {
@@ -29,10 +29,10 @@ pub(crate) fn refuse(code: Code, detail: &str) -> Status {
 /// `INVALID`: every wrong field of a request.
 pub(crate) fn invalid(faults: &Faults) -> Status {
     let mut details = details(Code::Invalid);
-    for fault in faults.list().iter().take(MOST_FIELDS) {
+    for fault in faults.list().iter().take(MAX_FIELDS) {
         details.add_bad_request_violation(cut(&fault.field), cut(&fault.fault));
     }
-    let left = faults.list().len().saturating_sub(MOST_FIELDS) + faults.more();
+    let left = faults.list().len().saturating_sub(MAX_FIELDS) + faults.more();
     if left > 0 {
         details.add_bad_request_violation("", format!("and {left} more fields"));
     }
@@ -50,7 +50,7 @@ fn details(code: Code) -> ErrorDetails {
     let mut details = ErrorDetails::new();
     details.set_error_info(code.as_str(), DOMAIN, HashMap::new());
     if code == Code::Busy {
-        details.set_retry_info(Some(COME_AGAIN));
+        details.set_retry_info(Some(RETRY_DELAY));
     }
     details
 }
@@ -68,7 +68,7 @@ fn status(code: Code, detail: &str, details: ErrorDetails) -> Status {
 }
 
 fn cut(text: &str) -> String {
-    text.chars().take(LONGEST).collect()
+    text.chars().take(MAX_TEXT_LEN).collect()
 }
 
 #[cfg(test)]
@@ -91,7 +91,7 @@ mod tests {
             ("INVALID", DOMAIN)
         );
         let fields = status.get_details_bad_request().expect("fields");
-        assert_eq!(fields.field_violations.len(), MOST_FIELDS + 1);
+        assert_eq!(fields.field_violations.len(), MAX_FIELDS + 1);
         assert!(status.details().len() < 16 * 1024);
 
         let status = refuse(Code::NotFound, "no log");

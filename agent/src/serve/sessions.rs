@@ -26,20 +26,20 @@ use tonic::{Request, Response, Status, Streaming};
 use super::node_api::NodeApi;
 use super::refusal::{invalid_field, refuse};
 use crate::runtime::session::{
-    Exec, LONGEST_PIECE, MOST_PIECES, NoSession, Pipe, Session, SessionInput as Input,
+    Exec, MAX_CHUNK_BYTES, MAX_CHUNKS, Pipe, Session, SessionError, SessionInput as Input,
     SessionOutput as Output, WindowSize as Size,
 };
 use crate::runtime::{RunName, Sessions};
 use crate::shell::run_name;
 
 /// The limit for all tasks together.
-const MOST: usize = 1_000;
+const MAX_SESSIONS: usize = 1_000;
 
 /// The timeout for a call's first message.
-const BEGIN: Duration = Duration::from_secs(30);
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Characters of a command in the log.
-const LONGEST_SAID: usize = 500;
+const MAX_LOGGED_LEN: usize = 500;
 
 /// What comes from a command or a task.
 pub(crate) type SessionStream = Pin<Box<dyn Stream<Item = Result<SessionOutput, Status>> + Send>>;
@@ -49,12 +49,12 @@ pub(crate) type ForwardStream = Pin<Box<dyn Stream<Item = Result<ForwardOutput, 
 
 /// Opens sessions, up to the node's limit.
 #[derive(Clone, Debug)]
-pub(super) struct Hosting {
+pub(super) struct SessionRelay {
     sessions: Arc<dyn Sessions>,
     room: Arc<Semaphore>,
 }
 
-pub(super) fn refused(no: &NoSession) -> Status {
+pub(super) fn refused(no: &SessionError) -> Status {
     refuse(no.code, &no.detail)
 }
 
@@ -87,7 +87,7 @@ impl Incoming for AttachRequest {
 
 /// The first message of a call.
 pub(super) async fn first<T>(requests: &mut Streaming<T>) -> Result<T, Status> {
-    let waited = timeout(BEGIN, requests.message()).await;
+    let waited = timeout(BEGIN_TIMEOUT, requests.message()).await;
     let came = waited.unwrap_or_else(|_late| Ok(None))?;
     came.ok_or_else(no_begin)
 }
@@ -107,20 +107,21 @@ fn size(size: WindowSize) -> Size {
 /// Logs a session with the client's address, which is all that is known of the client.
 fn note(what: &str, run: &RunName, from: Option<SocketAddr>, detail: &str) {
     let from = from.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
-    let detail: String = detail.chars().take(LONGEST_SAID).collect();
+    let detail: String = detail.chars().take(MAX_LOGGED_LEN).collect();
     tracing::info!(run = run.as_str(), from, detail, "{what}");
 }
 
-impl Hosting {
+impl SessionRelay {
     pub(super) fn new(sessions: Arc<dyn Sessions>) -> Self {
-        let room = Arc::new(Semaphore::new(MOST));
+        let room = Arc::new(Semaphore::new(MAX_SESSIONS));
         Self { sessions, room }
     }
 
     pub(super) fn enter(&self) -> Result<OwnedSemaphorePermit, Status> {
         let room = Arc::clone(&self.room).try_acquire_owned();
         room.map_err(|_full| {
-            let detail = format!("this node has reached its limit of {MOST} sessions; close one");
+            let detail =
+                format!("this node has reached its limit of {MAX_SESSIONS} sessions; close one");
             refuse(Code::Busy, &detail)
         })
     }
@@ -218,7 +219,7 @@ impl Hosting {
         );
         let opened = self.sessions.connect(&run, port).await;
         let pipe = opened.map_err(|no| refused(&no))?;
-        let (sender, receiver) = mpsc::channel(MOST_PIECES);
+        let (sender, receiver) = mpsc::channel(MAX_CHUNKS);
         let bytes = requests.map(|request| {
             Ok(match request?.what {
                 Some(forward_request::What::Data(bytes)) => bytes,
@@ -257,7 +258,7 @@ fn relay<T: Incoming + Send + 'static>(
     ends_input: bool,
     place: OwnedSemaphorePermit,
 ) -> Response<SessionStream> {
-    let (sender, receiver) = mpsc::channel(MOST_PIECES);
+    let (sender, receiver) = mpsc::channel(MAX_CHUNKS);
     tokio::spawn(async move {
         let _place = place;
         let to_caller = bring(session.output, begun, &sender);
@@ -392,7 +393,7 @@ async fn up<W: AsyncWrite>(
 }
 
 async fn down<R: AsyncRead>(mut from: ReadHalf<R>, sender: &Outputs) -> Result<(), String> {
-    let mut bytes = vec![0; LONGEST_PIECE];
+    let mut bytes = vec![0; MAX_CHUNK_BYTES];
     loop {
         let read = from.read(&mut bytes).await;
         let what = match read {

@@ -11,15 +11,15 @@ use mete_model::{Inventory, Local};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
+use super::foreign_pages::ForeignPages;
 use super::inventory;
-use super::strangers::Strangers;
 use crate::config::Config;
 use crate::device::Listed;
 use crate::discover::part::Part;
-use crate::discover::{self, Glance, Roots};
+use crate::discover::{self, Fingerprint, Roots};
 use crate::isolate::{Enforcement, Isolation};
 
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The last reported inventory, and the inputs of the next one.
 #[derive(Debug)]
@@ -27,56 +27,65 @@ pub(super) struct Hardware {
     config: Config,
     enforcement: Vec<Enforcement>,
     machine: discover::Inventory,
-    strangers: Strangers,
+    foreign_pages: ForeignPages,
     devices: Vec<Listed>,
-    told: Inventory,
+    reported: Inventory,
     /// Machine or devices have changed since.
-    has_news: bool,
+    is_stale: bool,
     looks: mpsc::Receiver<discover::Inventory>,
 }
 
 impl Hardware {
     /// Builds the first inventory and starts polling. `granted` is the huge pages of existing
-    /// tasks, and `strangers` those of other programs.
+    /// tasks, and `foreign_pages` those of other programs.
     pub(super) fn new(
         config: &Config,
         machine: &discover::Inventory,
         enforcement: Vec<Enforcement>,
-        (granted, mut strangers): (&Local, Strangers),
+        (granted, mut foreign_pages): (&Local, ForeignPages),
         devices: Vec<Listed>,
         epoch: u64,
     ) -> Self {
-        let pages = strangers.leave(&machine.memory, &config.reserved_pages, granted);
+        let pages = foreign_pages.leave(&machine.memory, &config.reserved_pages, granted);
         let has = (pages, devices.as_slice());
-        let told = inventory::describe(config, machine, &enforcement, has, epoch);
-        tell_of_kubelet(machine, &BTreeSet::new());
+        let reported = inventory::describe(config, machine, &enforcement, has, epoch);
+        warn_of_kubelet(machine, &BTreeSet::new());
         let (found, looks) = mpsc::channel(1);
         let home = config.state_directory.clone();
-        tokio::spawn(watch(config.roots.clone(), home, machine.glance(), found));
+        tokio::spawn(watch(
+            config.roots.clone(),
+            home,
+            machine.fingerprint(),
+            found,
+        ));
         Self {
             config: config.clone(),
             enforcement,
             machine: machine.clone(),
-            strangers,
+            foreign_pages,
             devices,
-            told,
-            has_news: false,
+            reported,
+            is_stale: false,
             looks,
         }
     }
 
     /// The last reported inventory.
-    pub(super) fn told(&self) -> &Inventory {
-        &self.told
+    pub(super) fn reported(&self) -> &Inventory {
+        &self.reported
     }
 
     /// Passes the CPUs and NUMA nodes that were last reported to the isolation.
     pub(super) fn configure(&self, isolation: &Isolation) {
-        let reserved = self.told.topology.iter().flat_map(|it| it.reserved.iter());
+        let reserved = self
+            .reported
+            .topology
+            .iter()
+            .flat_map(|it| it.reserved.iter());
         let kubelets = &self.machine.kubelets_cpus;
         isolation.set_reserved_cpus(reserved.filter(|cpu| !kubelets.contains(cpu)).collect());
         isolation.share_only(self.shared_cpus());
-        isolation.set_numa_nodes(&self.told);
+        isolation.set_numa_nodes(&self.reported);
     }
 
     /// The offered CPUs that are not isolated, which tasks without exclusive cores share.
@@ -85,7 +94,7 @@ impl Hardware {
         let is_shared = |core: &&discover::Core| !core.isolated && !kubelets.contains(&core.cpu);
         let cores = self.machine.cores.iter().filter(is_shared);
         let is_ours = |cpu: &u32| match &self.config.part {
-            Part::Whole => self.told.total.cores.contains(*cpu),
+            Part::Whole => self.reported.total.cores.contains(*cpu),
             Part::Share { .. } => true,
             Part::Set { cpus, .. } => cpus.contains(cpu),
         };
@@ -106,21 +115,21 @@ impl Hardware {
         machine.memory.settle(&self.machine.memory);
         // Keep the disk size from startup, because what tasks have written is part of their grants.
         machine.disk = self.machine.disk;
-        tell_of_kubelet(&machine, &self.machine.kubelets_cpus);
+        warn_of_kubelet(&machine, &self.machine.kubelets_cpus);
         self.machine = machine;
-        self.has_news = true;
+        self.is_stale = true;
     }
 
     /// Takes the devices that there are now.
-    pub(super) fn equip(&mut self, devices: Vec<Listed>) {
-        self.has_news |= self.devices != devices;
+    pub(super) fn set_devices(&mut self, devices: Vec<Listed>) {
+        self.is_stale |= self.devices != devices;
         self.devices = devices;
     }
 
     /// Gives the node a label, whatever its configuration says of that name.
     pub(super) fn label(&mut self, name: &str, value: String) {
         let before = self.config.labels.insert(name.to_owned(), value.clone());
-        self.has_news |= before != Some(value);
+        self.is_stale |= before != Some(value);
     }
 
     /// Gives the node a label, unless its configuration has one of that name.
@@ -131,21 +140,21 @@ impl Hardware {
     }
 
     /// Whether the inventory may have changed.
-    pub(super) fn has_news(&self) -> bool {
-        self.has_news
+    pub(super) fn is_stale(&self) -> bool {
+        self.is_stale
     }
 
     /// The new inventory with the next epoch, or `None` if nothing changed.
-    pub(super) fn tell(&mut self, granted: &Local) -> Option<Inventory> {
-        self.has_news = false;
+    pub(super) fn next_inventory(&mut self, granted: &Local) -> Option<Inventory> {
+        self.is_stale = false;
         let machine = &self.machine;
         let reserved = &self.config.reserved_pages;
-        let pages = self.strangers.leave(&machine.memory, reserved, granted);
-        let epoch = self.told.topology_epoch;
+        let pages = self.foreign_pages.leave(&machine.memory, reserved, granted);
+        let epoch = self.reported.topology_epoch;
         let enforcement = &self.enforcement;
         let has = (pages, self.devices.as_slice());
         let mut next = inventory::describe(&self.config, machine, enforcement, has, epoch);
-        if next == self.told {
+        if next == self.reported {
             return None;
         }
         next.topology_epoch = epoch.saturating_add(1);
@@ -155,13 +164,13 @@ impl Hardware {
             memory = %next.total.memory,
             "the node's inventory changed"
         );
-        self.told = next.clone();
+        self.reported = next.clone();
         Some(next)
     }
 }
 
 /// Warns when a kubelet also assigns exclusive cores on this machine.
-fn tell_of_kubelet(machine: &discover::Inventory, before: &BTreeSet<u32>) {
+fn warn_of_kubelet(machine: &discover::Inventory, before: &BTreeSet<u32>) {
     let now = &machine.kubelets_cpus;
     if now != before && !now.is_empty() {
         let cpus = discover::cpu::format_list(now);
@@ -177,10 +186,10 @@ fn tell_of_kubelet(machine: &discover::Inventory, before: &BTreeSet<u32>) {
 async fn watch(
     roots: Roots,
     home: PathBuf,
-    mut known: Glance,
+    mut known: Fingerprint,
     found: mpsc::Sender<discover::Inventory>,
 ) {
-    let mut looks = tokio::time::interval(LOOK);
+    let mut looks = tokio::time::interval(POLL_INTERVAL);
     looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut is_unreadable = false;
     loop {
@@ -190,12 +199,12 @@ async fn watch(
         }
         let (roots, home, before) = (roots.clone(), home.clone(), known.clone());
         let look = move || {
-            let is_same = Glance::read(&roots).is_like(&before);
+            let is_same = Fingerprint::read(&roots).is_like(&before);
             (!is_same).then(|| discover::discover(&roots, &home))
         };
         match tokio::task::spawn_blocking(look).await {
             Ok(Some(Ok(machine))) => {
-                (known, is_unreadable) = (machine.glance(), false);
+                (known, is_unreadable) = (machine.fingerprint(), false);
                 if found.send(machine).await.is_err() {
                     return;
                 }
@@ -249,10 +258,10 @@ mod tests {
         }
 
         /// What is told after the next look that sees something.
-        async fn told(&mut self, granted: u64) -> Option<Inventory> {
+        async fn reported(&mut self, granted: u64) -> Option<Inventory> {
             let machine = tokio::time::timeout(PATIENCE, self.1.changed()).await;
             self.1.see(machine.expect("seen in time"));
-            self.1.tell(&pages(granted))
+            self.1.next_inventory(&pages(granted))
         }
     }
 
@@ -260,8 +269,8 @@ mod tests {
     fn begin(config: &Config, granted: u64) -> Hardware {
         let home = &config.state_directory;
         let machine = discover::discover(&config.roots, home).expect("a machine");
-        let strangers = Strangers::remembered(&home.join("runs"), &machine.boot_id);
-        let pages = (&pages(granted), strangers);
+        let foreign_pages = ForeignPages::remembered(&home.join("runs"), &machine.boot_id);
+        let pages = (&pages(granted), foreign_pages);
         Hardware::new(config, &machine, Vec::new(), pages, Vec::new(), 7)
     }
 
@@ -280,22 +289,28 @@ mod tests {
     async fn cpus_and_pages_that_come_and_go_are_told_at_the_next_epoch() {
         let mut host = Host::new(0);
         host.put("cpu/online", "0-2\n");
-        let told = host.told(0).await.expect("a CPU has gone");
+        let reported = host.reported(0).await.expect("a CPU has gone");
         assert_eq!(
-            (told.topology_epoch, told.total.cores.to_string().as_str()),
+            (
+                reported.topology_epoch,
+                reported.total.cores.to_string().as_str()
+            ),
             (8, "0-2")
         );
-        assert_eq!(told.topology.expect("a topology").offline.to_string(), "3");
+        assert_eq!(
+            reported.topology.expect("a topology").offline.to_string(),
+            "3"
+        );
 
         host.put(TOTAL, "30");
         host.put(FREE, "30");
-        let mut told = host.told(0).await.expect("there are more pages");
-        if told.total.local.get(&of_first()) < 30 {
+        let mut reported = host.reported(0).await.expect("there are more pages");
+        if reported.total.local.get(&of_first()) < 30 {
             // The look fell between the two.
-            told = host.told(0).await.expect("all are free");
+            reported = host.reported(0).await.expect("all are free");
         }
-        assert_eq!(told.total.local.get(&of_first()), 30);
-        assert!(told.topology_epoch >= 9);
+        assert_eq!(reported.total.local.get(&of_first()), 30);
+        assert!(reported.topology_epoch >= 9);
     }
 
     #[tokio::test]
@@ -309,32 +324,35 @@ mod tests {
             std::fs::rename(at.join("new"), at.join("cpu_manager_state")).expect("there");
         };
         say(&host, r#""pod-a":{"main":"1","beside":"3"},"pod-b":{}"#);
-        let told = host.told(0).await.expect("they are another's");
-        assert_eq!(told.total.cores.to_string(), "0,2");
+        let reported = host.reported(0).await.expect("they are another's");
+        assert_eq!(reported.total.cores.to_string(), "0,2");
         assert_eq!(host.1.shared_cpus(), [0, 2].into());
         // An agent that begins beside it knows as well.
         assert_eq!(
-            begin(&host.1.config, 0).told().total.cores.to_string(),
+            begin(&host.1.config, 0).reported().total.cores.to_string(),
             "0,2"
         );
         say(&host, "");
-        let told = host.told(0).await.expect("its pods have ended");
-        assert_eq!(told.total.cores.to_string(), "0-3");
+        let reported = host.reported(0).await.expect("its pods have ended");
+        assert_eq!(reported.total.cores.to_string(), "0-3");
     }
 
     #[tokio::test]
     async fn pages_that_the_agent_s_own_tasks_touch_change_nothing_and_others_do() {
         // Of ten pages tasks hold four.
         let mut host = Host::new(4);
-        assert_eq!(host.1.told().total.local.get(&of_first()), 10);
+        assert_eq!(host.1.reported().total.local.get(&of_first()), 10);
         host.put(FREE, "7");
-        assert_eq!(host.told(4).await, None, "three of their four");
+        assert_eq!(host.reported(4).await, None, "three of their four");
         host.put(FREE, "1");
-        let told = host.told(4).await.expect("a program of the host has five");
-        assert_eq!(told.total.local.get(&of_first()), 5);
+        let reported = host
+            .reported(4)
+            .await
+            .expect("a program of the host has five");
+        assert_eq!(reported.total.local.get(&of_first()), 5);
         host.put(FREE, "5");
         assert_eq!(
-            host.told(0).await,
+            host.reported(0).await,
             None,
             "the tasks are gone, the program is there"
         );
@@ -343,7 +361,7 @@ mod tests {
     #[tokio::test]
     async fn an_agent_that_comes_back_knows_which_pages_are_others() {
         let host = Host::new(0);
-        let offers = |hardware: &Hardware| hardware.told().total.local.get(&of_first());
+        let offers = |hardware: &Hardware| hardware.reported().total.local.get(&of_first());
         host.put(FREE, "6");
         // A program has four, and then a task is granted four of which it has touched none.
         assert_eq!(offers(&begin(&host.1.config, 0)), 6);
@@ -365,14 +383,14 @@ mod tests {
             discover::discover(&hardware.config.roots, at.path()).expect("a machine")
         };
         let (less, more, half) = (put(8192 - 60), put(8192 + 60), put(4096));
-        let before = hardware.told().clone();
-        let mut told = |machine| {
+        let before = hardware.reported().clone();
+        let mut reported = |machine| {
             hardware.see(machine);
-            hardware.tell(&Local::NONE)
+            hardware.next_inventory(&Local::NONE)
         };
-        assert_eq!(told(less), None);
-        assert_eq!(told(more), None, "drifts do not add up");
-        let told = told(half).expect("half of it is gone");
-        assert!(told.total.memory.0 < before.total.memory.0 * 6 / 10);
+        assert_eq!(reported(less), None);
+        assert_eq!(reported(more), None, "drifts do not add up");
+        let reported = reported(half).expect("half of it is gone");
+        assert!(reported.total.memory.0 < before.total.memory.0 * 6 / 10);
     }
 }

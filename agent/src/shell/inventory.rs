@@ -7,12 +7,12 @@ use mete_model::{
     Bytes, CpuSet, DeviceShare, Enforcement, Inventory, Local, MilliCpu, Resources, device::WHOLE,
 };
 
-use super::layout;
-use super::strangers::Strangers;
+use super::foreign_pages::ForeignPages;
+use super::topology;
 use crate::config::Config;
 use crate::device::{self, Listed};
 use crate::discover::cpu::format_list;
-use crate::discover::part::{LEAST_MEMORY_BYTES, Part};
+use crate::discover::part::{MIN_MEMORY_BYTES, Part};
 use crate::discover::{self, Core};
 use crate::isolate::{self, EnforcementLevel};
 
@@ -92,14 +92,14 @@ pub(crate) fn check_reserved(
     }
     let left = memory(config, machine);
     match config.reserved_memory {
-        Some(reserved) if left < LEAST_MEMORY_BYTES => {
+        Some(reserved) if left < MIN_MEMORY_BYTES => {
             let usable = machine.memory.usable_bytes();
             Err(ReserveError::NoMemory {
                 reserved: Bytes(reserved),
                 usable: Bytes(usable),
                 left: Bytes(left),
-                least: Bytes(LEAST_MEMORY_BYTES),
-                most: Bytes(usable.saturating_sub(LEAST_MEMORY_BYTES)),
+                least: Bytes(MIN_MEMORY_BYTES),
+                most: Bytes(usable.saturating_sub(MIN_MEMORY_BYTES)),
             })
         }
         Some(_) | None => Ok(()),
@@ -112,8 +112,8 @@ pub(crate) fn check_reserved(
 /// The reserved resources do not fit the machine.
 pub fn offered(config: &Config, machine: &discover::Inventory) -> Result<Inventory, ReserveError> {
     check_reserved(config, machine)?;
-    let mut strangers = Strangers::default();
-    let pages = strangers.leave(&machine.memory, &config.reserved_pages, &Local::NONE);
+    let mut foreign_pages = ForeignPages::default();
+    let pages = foreign_pages.leave(&machine.memory, &config.reserved_pages, &Local::NONE);
     let parts = &config.device_settings.parts;
     let devices = device::placed(&config.devices, parts, &config.roots.sysfs);
     Ok(describe(config, machine, &[], (pages, &devices), 1))
@@ -142,12 +142,12 @@ pub(super) fn describe(
         })
         .collect();
     devices.sort();
-    let mut local = layout::memory(&config.part, machine, memory);
+    let mut local = topology::memory(&config.part, machine, memory);
     // A share of a machine has no huge pages.
     if config.part == Part::Whole {
         local.add(&pages);
     }
-    let topology = layout::topology(&config.part, machine, listed, &cores);
+    let topology = topology::topology(&config.part, machine, listed, &cores);
     let mut labels = config.labels.clone();
     labels.insert(mete_proto::exec::LABEL.to_owned(), "1".to_owned());
     Inventory {

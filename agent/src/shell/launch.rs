@@ -18,7 +18,7 @@ use crate::runtime::{Gate, GrantFile, Launch, ResourceLimit, RunName, user};
 
 /// The node's defaults and capabilities that affect a launch.
 #[derive(Clone, Debug)]
-pub(super) struct Usual {
+pub(super) struct LaunchDefaults {
     /// Whether cpusets enforce exclusive cores.
     pub(super) cpusets: bool,
     /// Whether the state directory's file system has project quotas.
@@ -39,7 +39,7 @@ pub(super) struct Usual {
 /// The configured limit, or half of the kernel's, so that a fork bomb leaves room for others.
 pub(super) fn pids_limit(set: u32) -> u32 {
     /// The kernel's default.
-    const USUAL: u32 = 32_768;
+    const KERNEL_DEFAULT: u32 = 32_768;
     if set > 0 {
         return set;
     }
@@ -54,7 +54,7 @@ pub(super) fn pids_limit(set: u32) -> u32 {
         .iter()
         .filter_map(read)
         .min()
-        .unwrap_or(USUAL)
+        .unwrap_or(KERNEL_DEFAULT)
         / 2
 }
 
@@ -84,7 +84,7 @@ pub fn log_directory(state_directory: &Path, run: &RunName) -> PathBuf {
 pub(super) fn launch(
     state_directory: &Path,
     start: &StartTask,
-    usual: &Usual,
+    defaults: &LaunchDefaults,
     edits: Edits,
 ) -> Result<Launch, String> {
     let run = run_name(&start.key);
@@ -105,23 +105,25 @@ pub(super) fn launch(
     Ok(Launch {
         reference: records::describe(start).encode_to_vec(),
         command: spec.command.clone(),
-        environment: environment(start, &usual.variables),
+        environment: environment(start, &defaults.variables),
         edits,
         working_directory,
         make_working_directory: spec.working_directory.is_empty(),
         user,
         log_directory: own.join("log"),
-        log_file_bytes: spec.log_file.map_or(usual.log_file_bytes, |bytes| bytes.0),
-        log_files: spec.log_files.unwrap_or(usual.log_files).max(1),
-        limits: limits(start, usual, &own),
+        log_file_bytes: spec
+            .log_file
+            .map_or(defaults.log_file_bytes, |bytes| bytes.0),
+        log_files: spec.log_files.unwrap_or(defaults.log_files).max(1),
+        limits: limits(start, defaults, &own),
         cores,
         // Below a directory that nobody else may enter.
         tmp: Some(own.join("private/tmp")),
         volumes: own.join("private/volumes"),
         grant: Some(grant(start, &own)),
-        resource_limits: usual.ulimits.clone(),
+        resource_limits: defaults.ulimits.clone(),
         kill_grace_ms: spec.kill_grace.unwrap_or(KILL_GRACE).0,
-        rest_grace_ms: usual.rest_grace.0,
+        rest_grace_ms: defaults.rest_grace.0,
         prepare_timeout_ms: spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT).0,
         time_limit_ms: spec.time_limit.map_or(0, |limit| limit.0),
         stop_if_silent_ms: spec.partition.stop_if_silent.map_or(0, |limit| limit.0),
@@ -134,7 +136,7 @@ pub(super) fn launch(
 }
 
 /// What the kernel is to hold; `own` is the task's directory.
-fn limits(start: &StartTask, usual: &Usual, own: &Path) -> Limits {
+fn limits(start: &StartTask, defaults: &LaunchDefaults, own: &Path) -> Limits {
     let (spec, memory) = (&start.spec, start.resources.memory);
     let cores: Vec<u32> = start.resources.cores.iter().collect();
     Limits {
@@ -148,15 +150,15 @@ fn limits(start: &StartTask, usual: &Usual, own: &Path) -> Limits {
         pids: Some(
             spec.pids_limit
                 .unwrap_or(u32::MAX)
-                .min(usual.pids_limit)
+                .min(defaults.pids_limit)
                 .into(),
         ),
-        cores: if usual.cpusets { cores } else { Vec::new() },
+        cores: if defaults.cpusets { cores } else { Vec::new() },
         also_shares: false,
         mems: memory_nodes(&start.resources),
         pages: pages(&start.resources),
         devices: Vec::new(),
-        disk: (usual.disk_limits && !start.resources.disk.is_zero()).then(|| DiskLimit {
+        disk: (defaults.disk_limits && !start.resources.disk.is_zero()).then(|| DiskLimit {
             directory: own.to_owned(),
             bytes: start.resources.disk.0,
         }),

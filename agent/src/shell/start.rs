@@ -22,14 +22,14 @@ use tokio_stream::wrappers::TcpListenerStream;
 use uuid::Uuid;
 
 use super::binding::{self, Copied};
-use super::equipment::Equipment;
+use super::foreign_pages::ForeignPages;
 use super::hardware::Hardware;
+use super::instance::{CONTAINER_RUNS, Instance};
 use super::inventory::ReserveError;
-use super::memory::{Memory, SharedMemory};
-use super::place::{CONTAINER_RUNS, Place};
+use super::run_devices::RunDevices;
 use super::runtimes::Runtimes;
-use super::strangers::Strangers;
-use super::{NodeHost, equipment, groups, home, launch, sweep};
+use super::store::{SharedStore, Store};
+use super::{NodeHost, cgroups, launch, run_devices, state_dir, sweep};
 use crate::config::Config;
 use crate::core::{AgentCore, Found, FoundState, RunKey};
 use crate::cri::{CriConfig, CriRuntime};
@@ -37,12 +37,12 @@ use crate::device::{self, Drivers, Slice, slice};
 use crate::discover::DiscoverError;
 use crate::discover::lock::LockError;
 use crate::discover::part::{Part, PartError};
-use crate::driver::{self, AgentState, Host, Question, Wiring, drive};
+use crate::driver::{self, AgentState, Channels, Host, Query, drive};
 use crate::isolate::{
     Controller, Enforcement, EnforcementLevel, Interrupts, Isolation, PartLimits, disk_enforcement,
     resctrl,
 };
-use crate::link::{Identity, LinkSettings, TurnedAway, link};
+use crate::link::{Identity, LinkSettings, Rejection, link};
 use crate::records::read_description;
 use crate::runtime::contact::ContactFile;
 use crate::runtime::process::{ProcessConfig, ProcessRuntime};
@@ -50,7 +50,7 @@ use crate::runtime::{self, Runtime, RuntimeError, view};
 use crate::serve::node_api::{NodeApi, routes};
 
 /// Old task directories are looked for this often.
-const SWEEP: Duration = Duration::from_secs(600);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Messages between loop and link at most.
 const QUEUE: usize = 256;
@@ -92,7 +92,7 @@ pub enum StartError {
     },
     /// A master rejected the registration.
     #[error(transparent)]
-    TurnedAway(#[from] TurnedAway),
+    Rejection(#[from] Rejection),
     /// The node API.
     #[error("cannot serve the node API: {0}")]
     Serve(#[from] tonic::transport::Error),
@@ -104,7 +104,7 @@ impl StartError {
     pub fn code(&self) -> Code {
         match self {
             Self::Name(_) | Self::Reserved(_) => Code::Usage,
-            Self::TurnedAway(refused) => refused.code,
+            Self::Rejection(refused) => refused.code,
             Self::Copied(_) => Code::DuplicateAgent,
             Self::Locked(LockError::Held { .. }) => Code::StateLocked,
             Self::Locked(LockError::Io { .. }) | Self::State { .. } => Code::StateDirectory,
@@ -121,7 +121,7 @@ pub(super) fn state(what: &'static str, path: &Path) -> impl FnOnce(std::io::Err
 }
 
 /// How long to wait for the records of runs that never started to be removed.
-const TRACES_GONE: Duration = Duration::from_secs(5);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lists the runs that the runtime finds on this machine.
 ///
@@ -138,7 +138,7 @@ async fn found_here(
     for run in found.iter().filter(|run| never_started(run)) {
         runtime.forget(&run.run);
     }
-    let deadline = tokio::time::Instant::now() + TRACES_GONE;
+    let deadline = tokio::time::Instant::now() + CLEANUP_TIMEOUT;
     while found.iter().any(never_started) && tokio::time::Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(5)).await;
         found = list(&runtime, home).await?;
@@ -162,12 +162,12 @@ async fn list(
 /// Sets `TCP_NODELAY` for interactive sessions, and keepalives, which detect a vanished machine
 /// without dropping a suspended client.
 fn make_ready(stream: &TcpStream) {
-    const SILENT: Duration = Duration::from_secs(60);
-    const BETWEEN: Duration = Duration::from_secs(20);
+    const IDLE: Duration = Duration::from_secs(60);
+    const INTERVAL: Duration = Duration::from_secs(20);
     let _as_before = stream
         .set_nodelay(true)
-        .and_then(|()| Ok(sockopt::set_tcp_keepidle(stream, SILENT)?))
-        .and_then(|()| Ok(sockopt::set_tcp_keepintvl(stream, BETWEEN)?))
+        .and_then(|()| Ok(sockopt::set_tcp_keepidle(stream, IDLE)?))
+        .and_then(|()| Ok(sockopt::set_tcp_keepintvl(stream, INTERVAL)?))
         .and_then(|()| Ok(sockopt::set_socket_keepalive(stream, true)?));
 }
 
@@ -237,61 +237,61 @@ async fn run_until(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), StartError> {
     allow_descriptors();
-    let place = Place::take(&config)?;
-    let (checkpoint, recovered, folded) = place.remembered()?;
-    let isolation = Arc::new(isolation(&config, &place, recovered.agent_id));
-    let devices = equipment::devices(&config, &folded);
+    let instance = Instance::take(&config)?;
+    let (checkpoint, recovered, folded) = instance.remembered()?;
+    let isolation = Arc::new(isolation(&config, &instance, recovered.agent_id));
+    let devices = run_devices::devices(&config, &folded);
     let seen = view::enforcement(config.view);
     let own_view = seen.level == EnforcementLevel::Enforced;
-    let (held, usual) = held(&config, &isolation, &place.home, seen);
-    let pages = (&folded.pages(), strangers(&place));
+    let (held, defaults) = held(&config, &isolation, &instance.home, seen);
+    let pages = (&folded.pages(), foreign_pages(&instance));
     let (listed, epoch) = (devices.list(), recovered.topology_epoch);
-    let hardware = Hardware::new(&config, &place.machine, held, pages, listed, epoch);
+    let hardware = Hardware::new(&config, &instance.machine, held, pages, listed, epoch);
     hardware.configure(&isolation);
     let who = (recovered.agent_id, own_view);
-    let (runtimes, events) = runtimes(&config, &place, &isolation, devices.drivers(), who)?;
-    let found = found_here(Arc::new(runtimes.clone()), &isolation, &place.home).await?;
+    let (runtimes, events) = runtimes(&config, &instance, &isolation, devices.drivers(), who)?;
+    let found = found_here(Arc::new(runtimes.clone()), &isolation, &instance.home).await?;
 
-    let mut core = AgentCore::new(hardware.told().clone());
+    let mut core = AgentCore::new(hardware.reported().clone());
     let (recorded, rebooted) = (folded.runs(), recovered.rebooted);
-    let whose = identity(recovered.agent_id, &place, !recorded.is_empty());
-    let (node, runs, found_runs) = (&place.name, recorded.len(), found.len());
+    let whose = identity(recovered.agent_id, &instance, !recorded.is_empty());
+    let (node, runs, found_runs) = (&instance.name, recorded.len(), found.len());
     tracing::info!(%node, recorded_runs = runs, found_runs, rebooted, "agent starting");
-    let home = place.home.clone();
-    let memory = SharedMemory::new(Memory::new(checkpoint, folded));
-    let equipment = Equipment::new(devices, memory, &found);
-    let (asker, questions) = mpsc::channel(QUEUE);
-    let (plugins, containers) = (equipment::directory(&config), runtimes.containers.clone());
-    let devices = equipment.serve(plugins, &home, asker.clone(), containers.clone());
+    let home = instance.home.clone();
+    let store = SharedStore::new(Store::new(checkpoint, folded));
+    let run_devices = RunDevices::new(devices, store, &found);
+    let (asker, queries) = mpsc::channel(QUEUE);
+    let (plugins, containers) = (run_devices::directory(&config), runtimes.containers.clone());
+    let devices = run_devices.serve(plugins, &home, asker.clone(), containers.clone());
     let host = NodeHost::new(
-        equipment,
+        run_devices,
         (runtimes.clone(), events),
         (hardware, Arc::clone(&isolation)),
-        (home.clone(), usual),
-        ContactFile::below(&place.runs, place.machine.boot_id.clone()),
+        (home.clone(), defaults),
+        ContactFile::below(&instance.runs, instance.machine.boot_id.clone()),
     );
     let first = core.restore(recorded, found, rebooted, host.now());
-    let (registered, name) = (changes.subscribe(), place.name.clone());
+    let (registered, name) = (changes.subscribe(), instance.name.clone());
     let (to_link, from_driver) = mpsc::channel(QUEUE);
     let (to_driver, from_link) = mpsc::channel(QUEUE);
-    let wiring = Wiring {
+    let channels = Channels {
         from_link,
         to_link,
         state: changes,
-        questions,
+        queries,
     };
     let masters = LinkSettings::new(config.masters.clone(), Arc::clone(&config.dial));
     let linking = link(whose, masters, to_driver, from_driver);
     let sweeping = sweep_for_ever(home.clone(), config.keep_tasks, asker.clone());
     let api = NodeApi::new(home.clone(), name, asker, Arc::new(runtimes.clone()));
     let result = tokio::select! {
-        result = drive(core, host, first, wiring, config.beacon, shutdown) => {
+        result = drive(core, host, first, channels, config.beacon, shutdown) => {
             result.map_err(state("write the checkpoint in", &home))
         }
         result = serve(listener, api, containers) => result.map_err(StartError::from),
         linked = linking => linked.map_err(StartError::from),
         () = devices => Ok(()),
-        () = home::note_registered(home.clone(), registered) => Ok(()),
+        () = state_dir::note_registered(home.clone(), registered) => Ok(()),
         () = sweeping => Ok(()),
     };
     if result
@@ -303,7 +303,7 @@ async fn run_until(
     }
     // Tasks are left alone, and with them the groups that they are in.
     if runtimes.leave() {
-        groups::leave(&isolation).await;
+        cgroups::leave(&isolation).await;
     }
     result
 }
@@ -314,12 +314,12 @@ fn held(
     isolation: &Isolation,
     home: &Path,
     view: Enforcement,
-) -> (Vec<Enforcement>, launch::Usual) {
+) -> (Vec<Enforcement>, launch::LaunchDefaults) {
     for row in crate::check::unmet(config) {
         tracing::warn!("{}: {}", row.fact, row.fix);
     }
     let disk = disk_enforcement(home);
-    let usual = launch::Usual {
+    let defaults = launch::LaunchDefaults {
         disk_limits: disk.level == EnforcementLevel::Enforced,
         cpusets: isolation.serves(Controller::Cpuset).is_some(),
         log_file_bytes: config.log_file_bytes,
@@ -330,15 +330,15 @@ fn held(
         variables: config.variables.clone(),
     };
     let groups = isolation.enforcement().into_iter();
-    (groups.chain([disk, view]).collect(), usual)
+    (groups.chain([disk, view]).collect(), defaults)
 }
 
 /// The agent's identity. An agent with runs counts as registered.
-fn identity(agent: Uuid, place: &Place, has_runs: bool) -> Identity {
+fn identity(agent: Uuid, instance: &Instance, has_runs: bool) -> Identity {
     Identity {
         node_key: NodeKey(agent),
-        node_name: place.name.clone(),
-        registered: has_runs || home::was_registered(&place.home),
+        node_name: instance.name.clone(),
+        registered: has_runs || state_dir::was_registered(&instance.home),
     }
 }
 
@@ -348,11 +348,11 @@ fn names<'a>(keys: impl Iterator<Item = &'a RunKey>) -> BTreeSet<String> {
         .collect()
 }
 
-fn isolation(config: &Config, place: &Place, agent: Uuid) -> Isolation {
+fn isolation(config: &Config, instance: &Instance, agent: Uuid) -> Isolation {
     let chosen = config.cgroup_root.as_deref();
-    let (procfs, name) = (&config.roots.procfs, groups::name(&place.name, agent));
+    let (procfs, name) = (&config.roots.procfs, cgroups::name(&instance.name, agent));
     let isolation = Isolation::probe(procfs, chosen, &name, limits(&config.part));
-    isolation.place_interrupts(interrupts(config, place));
+    isolation.place_interrupts(interrupts(config, instance));
     isolation.place_own_threads();
     keep_caches(config);
     isolation
@@ -371,13 +371,13 @@ fn keep_caches(config: &Config) {
     }
 }
 
-fn strangers(place: &Place) -> Strangers {
-    Strangers::remembered(&place.runs, &place.machine.boot_id)
+fn foreign_pages(instance: &Instance) -> ForeignPages {
+    ForeignPages::remembered(&instance.runs, &instance.machine.boot_id)
 }
 
-fn interrupts(config: &Config, place: &Place) -> Interrupts {
-    let (procfs, boot) = (&config.roots.procfs, &place.machine.boot_id);
-    Interrupts::of(procfs, &place.runs, boot, config.quiet_cores)
+fn interrupts(config: &Config, instance: &Instance) -> Interrupts {
+    let (procfs, boot) = (&config.roots.procfs, &instance.machine.boot_id);
+    Interrupts::of(procfs, &instance.runs, boot, config.quiet_cores)
 }
 
 /// A part of the machine as limits of the agent's own cgroup.
@@ -403,12 +403,12 @@ fn limits(part: &Part) -> PartLimits {
 /// Everything that runs tasks here.
 fn runtimes(
     config: &Config,
-    place: &Place,
+    instance: &Instance,
     isolation: &Arc<Isolation>,
     drivers: &Drivers,
     (agent, own_view): (Uuid, bool),
 ) -> Result<(Runtimes, runtime::Events), RuntimeError> {
-    let mut settings = ProcessConfig::new(place.runs.clone(), place.machine.boot_id.clone());
+    let mut settings = ProcessConfig::new(instance.runs.clone(), instance.machine.boot_id.clone());
     settings.procfs.clone_from(&config.roots.procfs);
     settings.own_view = own_view;
     if let Some((program, arguments)) = &config.shim {
@@ -422,20 +422,20 @@ fn runtimes(
     let handle = Handle::current();
     let (processes, events) = ProcessRuntime::new(settings, Arc::clone(isolation), handle.clone())?;
     let socket = config.containers.find();
-    if let (Some(socket), Err(why)) = (&socket, isolation.has_nests())
+    if let (Some(socket), Err(why)) = (&socket, isolation.supports_pods())
         && !config.containers.is_unused()
     {
         tracing::warn!(socket = %socket.display(), %why, "this node cannot run containers");
     }
-    let boot_id = place.machine.boot_id.clone();
-    drivers.remember(&place.home);
+    let boot_id = instance.machine.boot_id.clone();
+    drivers.remember(&instance.home);
     let settings = CriConfig {
         drivers: drivers.clone(),
-        run_directory: place.runs.join(CONTAINER_RUNS),
-        contact: ContactFile::below(&place.runs, boot_id.clone()),
+        run_directory: instance.runs.join(CONTAINER_RUNS),
+        contact: ContactFile::below(&instance.runs, boot_id.clone()),
         boot_id,
-        agent: groups::name(&place.name, agent),
-        socket: socket.filter(|_| isolation.has_nests().is_ok()),
+        agent: cgroups::name(&instance.name, agent),
+        socket: socket.filter(|_| isolation.supports_pods().is_ok()),
         shim,
     };
     let containers = CriRuntime::new(settings, Arc::clone(isolation), processes.sender(), handle)?;
@@ -475,8 +475,8 @@ fn read_found(found: runtime::FoundRun) -> Option<Found> {
     })
 }
 
-async fn sweep_for_ever(home: PathBuf, keep: mete_model::Span, asker: mpsc::Sender<Question>) {
-    let mut ticks = tokio::time::interval(SWEEP);
+async fn sweep_for_ever(home: PathBuf, keep: mete_model::Span, asker: mpsc::Sender<Query>) {
+    let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
     loop {
         ticks.tick().await;
         let Some(answer) = driver::ledger(&asker).await else {

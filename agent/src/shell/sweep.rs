@@ -9,7 +9,7 @@ use mete_model::Span;
 use crate::removal;
 
 /// Beyond this many directories, the oldest are deleted regardless of age.
-const MOST_DIRECTORIES: usize = 20_000;
+const MAX_DIRECTORIES: usize = 20_000;
 
 /// Removes what is old, except the runs that are still known. Returns how many are gone.
 pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>) -> usize {
@@ -31,7 +31,7 @@ pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>
     ended.sort();
     let now = SystemTime::now();
     let age = |when: &SystemTime| now.duration_since(*when).unwrap_or(Duration::ZERO);
-    let excess = ended.len().saturating_sub(MOST_DIRECTORIES);
+    let excess = ended.len().saturating_sub(MAX_DIRECTORIES);
     let mut removed = 0;
     for (index, (when, path)) in ended.iter().enumerate() {
         if index >= excess && age(when) < Duration::from(keep) {

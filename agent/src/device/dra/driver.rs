@@ -17,7 +17,7 @@ use tonic_prost::ProstCodec;
 
 use super::ledger::Key;
 use super::locked;
-use crate::device::{MOST_DEVICES, plugin};
+use crate::device::{MAX_DEVICES, plugin};
 use crate::kubelet::dra::{
     Claim, ClaimsRequest, Health, PrepareResponse, Prepared, UnprepareResponse, WatchRequest,
     WatchResponse,
@@ -25,17 +25,17 @@ use crate::kubelet::dra::{
 use crate::kubelet::pluginregistration::PluginInfo;
 
 /// The service names that drivers register with, in order of preference.
-const CLAIMS: [&str; 2] = ["v1.DRAPlugin", "v1beta1.DRAPlugin"];
-const HEALTH: [&str; 2] = ["v1.DRAResourceHealth", "v1alpha1.DRAResourceHealth"];
+const CLAIM_SERVICES: [&str; 2] = ["v1.DRAPlugin", "v1beta1.DRAPlugin"];
+const HEALTH_SERVICES: [&str; 2] = ["v1.DRAResourceHealth", "v1alpha1.DRAResourceHealth"];
 
 /// The same timeout as a kubelet's, which drivers are written for.
-const ANSWER: Duration = Duration::from_secs(45);
+const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 /// The delay before the health stream is reopened.
-const PAUSE: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The default and maximum lifetime of a health report, in seconds.
-const HOLDS: (u64, u64) = (30, 366 * 86_400);
+const REPORT_TTL_SECONDS: (u64, u64) = (30, 366 * 86_400);
 /// Driver messages are truncated to what a pod status can hold.
-const LONGEST_TEXT: usize = 1024;
+const MAX_MESSAGE_LEN: usize = 1024;
 
 /// Health reports by `POOL/DEVICE`, with their expiry times.
 type Reports = BTreeMap<String, (DeviceHealth, Instant)>;
@@ -56,8 +56,8 @@ impl Driver {
     pub(super) fn follow(socket: &Path, info: &PluginInfo) -> Result<Self, String> {
         let spoken = &info.supported_versions;
         let speaks = |service: &&str| spoken.iter().any(|it| it == service);
-        let service = CLAIMS.into_iter().find(speaks).ok_or_else(|| {
-            let (theirs, ours) = (spoken.join(", "), CLAIMS.join(" and "));
+        let service = CLAIM_SERVICES.into_iter().find(speaks).ok_or_else(|| {
+            let (theirs, ours) = (spoken.join(", "), CLAIM_SERVICES.join(" and "));
             format!("the driver supports only {theirs}, but the agent needs one of {ours}")
         })?;
         let endpoint = match info.endpoint.as_str() {
@@ -65,7 +65,7 @@ impl Driver {
             endpoint => endpoint.into(),
         };
         let reports = Arc::default();
-        let watching = HEALTH.into_iter().find(speaks).map(|service| {
+        let watching = HEALTH_SERVICES.into_iter().find(speaks).map(|service| {
             tokio::spawn(watch(endpoint.clone(), service, Arc::clone(&reports))).abort_handle()
         });
         Ok(Self {
@@ -78,9 +78,9 @@ impl Driver {
         })
     }
 
-    pub(super) async fn dial(&self) -> Result<Line, String> {
+    pub(super) async fn dial(&self) -> Result<DriverConnection, String> {
         let client = connect(&self.endpoint).await;
-        Ok(Line {
+        Ok(DriverConnection {
             client: client.map_err(|status| status.message().to_owned())?,
             service: self.service,
         })
@@ -102,23 +102,23 @@ impl Drop for Driver {
 
 /// A connection for one call.
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct DriverConnection {
     client: Grpc<Channel>,
     service: &'static str,
 }
 
-const SILENT: &str = "the driver's reply omits this claim";
+const CLAIM_OMITTED: &str = "the driver's reply omits this claim";
 
-impl Line {
+impl DriverConnection {
     pub(super) async fn prepare(self, key: &Key) -> Result<Prepared, String> {
         let mut answer: PrepareResponse = self.call("NodePrepareResources", key).await?;
-        let prepared = answer.claims.remove(&key.uid).ok_or(SILENT)?;
+        let prepared = answer.claims.remove(&key.uid).ok_or(CLAIM_OMITTED)?;
         without(&prepared.error).map(|()| prepared)
     }
 
     pub(super) async fn unprepare(self, key: &Key) -> Result<(), String> {
         let answer: UnprepareResponse = self.call("NodeUnprepareResources", key).await?;
-        without(&answer.claims.get(&key.uid).ok_or(SILENT)?.error)
+        without(&answer.claims.get(&key.uid).ok_or(CLAIM_OMITTED)?.error)
     }
 
     async fn call<T>(mut self, method: &str, key: &Key) -> Result<T, String>
@@ -140,13 +140,13 @@ impl Line {
                 .unary(request, path, ProstCodec::default())
                 .await
         };
-        match timeout(ANSWER, asked).await {
+        match timeout(CALL_TIMEOUT, asked).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) => Err(format!(
                 "the driver returned an error: {}",
                 short(status.message())
             )),
-            Err(_) => Err(format!("the driver did not answer within {ANSWER:?}")),
+            Err(_) => Err(format!("the driver did not answer within {CALL_TIMEOUT:?}")),
         }
     }
 }
@@ -159,7 +159,7 @@ fn without(error: &str) -> Result<(), String> {
 }
 
 fn short(text: &str) -> &str {
-    let end = text.floor_char_boundary(LONGEST_TEXT);
+    let end = text.floor_char_boundary(MAX_MESSAGE_LEN);
     text.get(..end).unwrap_or_default()
 }
 
@@ -189,7 +189,7 @@ async fn watch(endpoint: PathBuf, service: &str, reports: Arc<Mutex<Reports>>) {
         if end.is_err_and(|status| status.code() == Code::Unimplemented) {
             return;
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -202,24 +202,24 @@ async fn listen(endpoint: &Path, service: &str, reports: &Mutex<Reports>) -> Res
     let stream = client.server_streaming(request, path, ProstCodec::default());
     let mut stream = stream.await?.into_inner();
     while let Some(message) = stream.message().await? {
-        hear(&mut locked(reports), message, Instant::now());
+        merge_reports(&mut locked(reports), message, Instant::now());
     }
     Ok(())
 }
 
 /// Merges a health message. Devices that it omits keep their reports until those expire.
-fn hear(reports: &mut Reports, message: WatchResponse, now: Instant) {
+fn merge_reports(reports: &mut Reports, message: WatchResponse, now: Instant) {
     reports.retain(|_, (_, until)| now < *until);
     for report in message.devices {
         let Some(of) = &report.device else { continue };
         let name = format!("{}/{}", short(&of.pool_name), short(&of.device_name));
         reports.remove(&name);
-        if report.health() == Health::Unknown || reports.len() >= MOST_DEVICES {
+        if report.health() == Health::Unknown || reports.len() >= MAX_DEVICES {
             continue;
         }
         let holds = match u64::try_from(report.health_check_timeout_seconds) {
-            Ok(0) | Err(_) => HOLDS.0,
-            Ok(seconds) => seconds.min(HOLDS.1),
+            Ok(0) | Err(_) => REPORT_TTL_SECONDS.0,
+            Ok(seconds) => seconds.min(REPORT_TTL_SECONDS.1),
         };
         let health = DeviceHealth {
             healthy: report.health() == Health::Healthy,
@@ -262,7 +262,7 @@ mod tests {
             message: "€".repeat(1000),
         };
         let devices = [("a", -1), ("b", i64::MAX)].map(report).to_vec();
-        hear(
+        merge_reports(
             &mut locked(&driver.reports),
             WatchResponse { devices },
             Instant::now(),

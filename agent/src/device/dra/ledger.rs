@@ -16,9 +16,9 @@ use tokio::time::Instant;
 use crate::kubelet::dra::{Device, Prepared};
 
 /// The minimum and maximum of the exponential backoff after a failed call.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// A driver with this many claims left to unprepare gets no new ones.
-const MOST_LEFT: usize = 1_024;
+const MAX_PENDING_UNPREPARES: usize = 1_024;
 
 /// One driver's part of one claim.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -243,7 +243,7 @@ impl Ledger {
                     "the driver has not unprepared {device} of the claim {uid} yet"
                 ));
             }
-            if count >= MOST_LEFT {
+            if count >= MAX_PENDING_UNPREPARES {
                 return Err(format!(
                     "the driver has not unprepared {count} earlier claims yet"
                 ));
@@ -265,14 +265,14 @@ impl Ledger {
         if let Some(entry) = self.0.get_mut(key) {
             entry.stage = Stage::New;
         }
-        self.hurry(&key.driver);
+        self.reset_backoff(&key.driver);
     }
 
     /// Records the result of a call.
     pub(super) fn tried(&mut self, key: &Key, fault: Option<String>, at: Instant) {
         if let Some(entry) = self.0.get_mut(key) {
             let last = entry.failed.as_ref().map_or(Duration::ZERO, |it| it.pause);
-            let pause = last.saturating_mul(2).clamp(PAUSE.0, PAUSE.1);
+            let pause = last.saturating_mul(2).clamp(BACKOFF.0, BACKOFF.1);
             entry.failed = fault.map(|why| Failed { why, at, pause });
             entry.is_busy = false;
         }
@@ -280,7 +280,7 @@ impl Ledger {
     }
 
     /// Cancels the backoff of a driver's failed calls.
-    pub(super) fn hurry(&mut self, driver: &str) {
+    pub(super) fn reset_backoff(&mut self, driver: &str) {
         let of_driver = self.0.iter_mut().filter(|(key, _)| key.driver == driver);
         for failed in of_driver.filter_map(|(_, entry)| entry.failed.as_mut()) {
             failed.pause = Duration::ZERO;
@@ -367,7 +367,7 @@ mod tests {
     /// Makes the calls that are due, after any pause; gives those that reach a driver.
     fn turn(ledger: &mut Ledger) -> Vec<String> {
         let (now, mut heard) = (Instant::now(), Vec::new());
-        for (key, call) in ledger.take_due(now + PAUSE.1).0 {
+        for (key, call) in ledger.take_due(now + BACKOFF.1).0 {
             let reached = match call {
                 _ if key.driver == "away" => Err("away".to_owned()),
                 Call::Prepare => ledger.issue(&key),

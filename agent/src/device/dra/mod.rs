@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use self::driver::{Driver, Line};
+use self::driver::{Driver, DriverConnection};
 use self::ledger::{Call, Key, Ledger};
 use super::allocate::merge;
 use super::{Edits, cdi};
@@ -31,7 +31,7 @@ use crate::kubelet::pluginregistration::PluginInfo;
 /// The ledger in the agent's state directory.
 pub(crate) const FILE: &str = "resource-claims";
 /// How long the end of a run waits for drivers to unprepare its claims.
-const UNPREPARE: Duration = Duration::from_secs(5);
+const UNPREPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A shared handle to the DRA drivers of this node.
 #[derive(Clone, Debug, Default)]
@@ -127,7 +127,7 @@ impl Drivers {
         });
         let mut ledger = self.0.ledger.subscribe();
         let tried = ledger.wait_for(|ledger| !left.iter().any(|key| ledger.is_leaving(key)));
-        let _later = timeout(UNPREPARE, tried).await.is_err();
+        let _later = timeout(UNPREPARE_TIMEOUT, tried).await.is_err();
     }
 
     /// Whether a run holds any claim.
@@ -146,12 +146,14 @@ impl Drivers {
     }
 
     /// Registers the driver found at `socket`. The error is sent back to the driver.
-    pub(super) fn take_in(&self, socket: &Path, info: &PluginInfo) -> Result<(), String> {
+    pub(super) fn register_plugin(&self, socket: &Path, info: &PluginInfo) -> Result<(), String> {
         let driver = Driver::follow(socket, info)?;
         tracing::info!(driver = info.name, "DRA driver registered");
         self.keep_only(|other| other != socket);
         locked(&self.0.registered).push(Arc::new(driver));
-        self.0.ledger.send_modify(|all| all.hurry(&info.name));
+        self.0
+            .ledger
+            .send_modify(|all| all.reset_backoff(&info.name));
         Ok(())
     }
 
@@ -204,21 +206,21 @@ impl Drivers {
         let ledger = &self.0.ledger;
         match call {
             Call::Prepare => {
-                let line = self.reach(&key.driver).await?;
+                let connection = self.reach(&key.driver).await?;
                 let mut is_wanted = Ok(false);
                 ledger.send_modify(|ledger| is_wanted = ledger.issue(key));
                 if !is_wanted? {
                     return Ok(());
                 }
                 self.save().await?;
-                let prepared = line.prepare(key).await?;
+                let prepared = connection.prepare(key).await?;
                 ledger.send_modify(|ledger| ledger.prepared(key, prepared));
             }
             Call::Unprepare => {
-                let line = self.reach(&key.driver).await?;
+                let connection = self.reach(&key.driver).await?;
                 // A restarted agent must not consider the claim prepared.
                 self.save().await?;
-                line.unprepare(key).await?;
+                connection.unprepare(key).await?;
                 ledger.send_modify(|ledger| ledger.unprepared(key));
             }
         }
@@ -229,14 +231,14 @@ impl Drivers {
         Ok(())
     }
 
-    async fn reach(&self, name: &str) -> Result<Line, String> {
+    async fn reach(&self, name: &str) -> Result<DriverConnection, String> {
         let mut why =
             "the driver is not registered on this node; check that it is running and that the \
              agent serves plugins (devices.plugins)"
                 .to_owned();
         for driver in self.named(name) {
             match driver.dial().await {
-                Ok(line) => return Ok(line),
+                Ok(connection) => return Ok(connection),
                 Err(silent) => why = silent,
             }
         }

@@ -23,7 +23,7 @@ pub(super) struct State {
     /// Directories that somebody else removes once, as soon as they are made.
     pub(super) vanish: BTreeSet<PathBuf>,
     /// Programs by group.
-    pub(super) programs: BTreeMap<PathBuf, String>,
+    pub(super) bpf: BTreeMap<PathBuf, String>,
 }
 
 pub(super) const V2: &str = "/cg/unified";
@@ -196,7 +196,7 @@ impl CgroupFiles for Fake {
 
     fn device_program(&self, group: &Path) -> io::Result<Option<String>> {
         let state = self.state.lock().expect("no panic");
-        Ok(state.programs.get(group).cloned())
+        Ok(state.bpf.get(group).cloned())
     }
 
     fn set_device_program(&self, group: &Path, name: &str, _: &[Instruction]) -> io::Result<()> {
@@ -204,7 +204,7 @@ impl CgroupFiles for Fake {
         if state.refused.contains("program") {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        state.programs.insert(group.to_owned(), name.to_owned());
+        state.bpf.insert(group.to_owned(), name.to_owned());
         Ok(())
     }
 

@@ -29,7 +29,7 @@ fn the_shared_set_follows_every_grant_and_every_end_on_both_versions() {
         let (fake, isolation, top) = with_cpusets(version);
         let cpus = |at: &str| fake.content(&format!("{top}/{at}/cpuset.cpus"));
         isolation.share_only([1, 2, 3].into());
-        let named = |run| LeafName { group: "g", run };
+        let named = |run| CgroupName { group: "g", run };
 
         isolation.create(named("shared"), &limits()).expect("room");
         assert_eq!(
@@ -64,7 +64,7 @@ fn the_shared_set_follows_every_grant_and_every_end_on_both_versions() {
 fn what_somebody_else_writes_is_written_back_and_strangers_are_named_and_left() {
     for version in [1, 2] {
         let (fake, isolation, top) = with_cpusets(version);
-        let leaf = isolation.create(NAME, &pinned(&[1])).expect("free");
+        let cgroup = isolation.create(NAME, &pinned(&[1])).expect("free");
         assert!(isolation.reconcile().repaired.is_empty());
         for (file, value) in [
             (format!("{top}/g/r/cpuset.cpus"), "0-3"),
@@ -82,7 +82,7 @@ fn what_somebody_else_writes_is_written_back_and_strangers_are_named_and_left() 
         let looked = isolation.reconcile();
 
         assert_eq!(looked.repaired.len(), 2, "{looked:?}");
-        assert_eq!(looked.strangers, std::slice::from_ref(&inside));
+        assert_eq!(looked.orphans, std::slice::from_ref(&inside));
         assert!(fake.exists(&stranger), "it is not ours to remove");
         assert_eq!(fake.content(&format!("{top}/g/r/cpuset.cpus")), "1");
         assert_eq!(fake.content(&format!("{top}/shared/cpuset.cpus")), "0,2-3");
@@ -90,7 +90,7 @@ fn what_somebody_else_writes_is_written_back_and_strangers_are_named_and_left() 
         let file = inside.join("cpuset.cpus");
         fake.write(&file, "3").expect("there");
         isolation.reconcile();
-        let late = LeafName {
+        let late = CgroupName {
             group: "h",
             run: "r",
         };
@@ -100,8 +100,8 @@ fn what_somebody_else_writes_is_written_back_and_strangers_are_named_and_left() 
         assert!(taken.to_string().contains("cores 3"), "{taken}");
         // An agent that comes back and is told of its runs finds the same, and writes nothing.
         let again = with_the_same(&fake, version);
-        again.know(&leaf, &pinned(&[1]));
-        again.clear_strangers();
+        again.know(&cgroup, &pinned(&[1]));
+        again.remove_orphans();
         assert!(!fake.exists(&stranger), "it was empty");
         again.reconcile();
         let before = fake.written().len();
@@ -156,7 +156,7 @@ fn huge_pages_are_limited_for_every_size_and_are_none_where_none_were_granted() 
         assert_eq!(fake.content(&path), value, "{file}");
     }
     limits.pages.insert(64 << 10, 1);
-    let other = LeafName {
+    let other = CgroupName {
         group: "h",
         run: "r",
     };
@@ -188,11 +188,11 @@ fn device_rules_are_exact_and_later_changes_write_only_what_differs() {
     };
     let mut limits = pinned(&[1]);
     limits.devices.push(fuse);
-    let name = LeafName {
+    let name = CgroupName {
         group: "h",
         run: "r",
     };
-    let leaf = isolation.create(name, &limits).expect("room");
+    let cgroup = isolation.create(name, &limits).expect("room");
     let list = "/cg/devices/mete/a/h/r/devices.list";
     assert_eq!(
         fake.content(list).lines().count(),
@@ -201,10 +201,10 @@ fn device_rules_are_exact_and_later_changes_write_only_what_differs() {
     let before = fake.written().len();
     for core in [2, 3, 1] {
         limits.cores = vec![core];
-        isolation.change(&leaf, &limits).expect("free");
+        isolation.change(&cgroup, &limits).expect("free");
     }
     limits.devices.clear();
-    isolation.change(&leaf, &limits).expect("less");
+    isolation.change(&cgroup, &limits).expect("less");
     let written = fake.written().split_off(before);
     let devices = written
         .iter()
@@ -218,9 +218,9 @@ fn device_rules_are_exact_and_later_changes_write_only_what_differs() {
 fn without_a_controller_for_devices_each_run_has_a_program_or_it_is_said() {
     let (fake, found) = Fake::new(&["memory"], Some("pids"));
     let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
-    let leaf = isolation.create(NAME, &limits()).expect("room");
+    let cgroup = isolation.create(NAME, &limits()).expect("room");
     let program = |path: &Path| fake.device_program(path).expect("readable");
-    let plain = program(leaf.v2.as_deref().expect("a tree")).expect("one");
+    let plain = program(cgroup.v2.as_deref().expect("a tree")).expect("one");
     assert!(plain.starts_with("mete_"), "{plain}");
     assert_eq!(level(&isolation, "devices"), EnforcementLevel::Enforced);
 
@@ -237,21 +237,21 @@ fn without_a_controller_for_devices_each_run_has_a_program_or_it_is_said() {
 #[test]
 fn a_task_whose_only_core_was_offline_gets_it_back() {
     let (fake, isolation, top) = with_cpusets(1);
-    let leaf = isolation.create(NAME, &pinned(&[1])).expect("free");
-    let other = LeafName { group: "h", ..NAME };
+    let cgroup = isolation.create(NAME, &pinned(&[1])).expect("free");
+    let other = CgroupName { group: "h", ..NAME };
     isolation.create(other, &pinned(&[3])).expect("free");
     let put = |file: &str, value: &str| fake.write(Path::new(file), value).expect("there");
-    let seats = |at: &str| format!("{top}/{at}/cgroup.procs");
-    let tree = leaf.v2.as_deref().expect("a tree").join("cgroup.procs");
+    let containers = |at: &str| format!("{top}/{at}/cgroup.procs");
+    let tree = cgroup.v2.as_deref().expect("a tree").join("cgroup.procs");
     put(tree.to_str().expect("a text"), "17");
-    put(&seats("g/r"), "17");
+    put(&containers("g/r"), "17");
     assert!(isolation.reconcile().repaired.is_empty());
 
     // As the kernel does it: the CPU leaves every set, and who has none left goes one up.
     put("/cg/cpuset/cpuset.cpus", "0,2-3");
     put(&format!("{top}/g/r/cpuset.cpus"), "");
-    put(&seats("g/r"), "");
-    put(&seats("g"), "17");
+    put(&containers("g/r"), "");
+    put(&containers("g"), "17");
     isolation.reconcile();
     assert_eq!(
         ["cgroup.procs", "cpuset.cpus"].map(|file| fake.content(&format!("{top}/g/r/{file}"))),
@@ -266,7 +266,7 @@ fn a_task_whose_only_core_was_offline_gets_it_back() {
     isolation.reconcile();
     let cpus = fake.content(&format!("{top}/g/r/cpuset.cpus"));
     assert_eq!(
-        (cpus, fake.content(&seats("g/r"))),
+        (cpus, fake.content(&containers("g/r"))),
         ("1".into(), "17".into())
     );
 }
@@ -282,8 +282,8 @@ fn the_parent_of_a_pinned_cpuset_never_has_the_cores_of_another_task() {
         let (fake, isolation, top) = with_cpusets(version);
         isolation.set_reserved_cpus(reserved.into_iter().collect());
         for (group, core) in [("first", 1), ("second", 3)] {
-            let run = LeafName::ALONE;
-            let created = isolation.create(LeafName { group, run }, &pinned(&[core]));
+            let run = CgroupName::ALONE;
+            let created = isolation.create(CgroupName { group, run }, &pinned(&[core]));
             created.expect("free");
         }
         let cpus = |at: &str| fake.content(&format!("{top}/{at}/cpuset.cpus"));
@@ -297,7 +297,7 @@ fn tasks_get_the_reserved_cpus_when_the_last_shared_one_goes_offline() {
     isolation.set_reserved_cpus([0].into());
     isolation.share_only([1, 2, 3].into());
     isolation.create(NAME, &pinned(&[1, 2])).expect("free");
-    let other = LeafName { group: "h", ..NAME };
+    let other = CgroupName { group: "h", ..NAME };
     isolation.create(other, &limits()).expect("room");
 
     fake.put(Path::new(&format!("{top}/cpuset.cpus.effective")), "0-2");
@@ -310,13 +310,13 @@ fn tasks_get_the_reserved_cpus_when_the_last_shared_one_goes_offline() {
 fn what_somebody_removes_by_hand_gives_its_cores_back() {
     for version in [1, 2] {
         let (fake, isolation, top) = with_cpusets(version);
-        let leaf = isolation.create(NAME, &pinned(&[1])).expect("free");
+        let cgroup = isolation.create(NAME, &pinned(&[1])).expect("free");
         // It could not be removed, and its run is forgotten.
-        let directories = leaf.owned_v1().into_iter().chain(leaf.v2.as_deref());
+        let directories = cgroup.owned_v1().into_iter().chain(cgroup.v2.as_deref());
         for directory in directories {
             fake.remove_directory(directory).expect("empty");
         }
-        let other = LeafName {
+        let other = CgroupName {
             group: "h",
             run: "r",
         };

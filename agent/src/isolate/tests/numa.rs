@@ -22,9 +22,9 @@ fn two_nodes(version: u32) -> (Arc<Fake>, Isolation) {
     (fake, isolation)
 }
 
-fn alone(group: &str) -> LeafName<'_> {
-    let run = LeafName::ALONE;
-    LeafName { group, run }
+fn alone(group: &str) -> CgroupName<'_> {
+    let run = CgroupName::ALONE;
+    CgroupName { group, run }
 }
 
 fn memory(mib: u64, mems: &[u32]) -> Limits {
@@ -35,8 +35,8 @@ fn memory(mib: u64, mems: &[u32]) -> Limits {
     }
 }
 
-fn mems(fake: &Fake, leaf: &Leaf) -> String {
-    let at = cpuset::directory(leaf).expect("a cpuset");
+fn mems(fake: &Fake, cgroup: &TaskCgroup) -> String {
+    let at = cpuset::directory(cgroup).expect("a cpuset");
     fake.content(&format!("{}/cpuset.mems", at.display()))
 }
 
@@ -96,12 +96,15 @@ fn a_container_group_counts_with_its_grant_and_a_resize_can_widen_a_binding() {
             memory_request: Some(mib * MIB),
             ..memory(500, &[])
         };
-        let nest = isolation.create_nest(NAME, &granted(50)).expect("room");
-        assert_eq!(mems(&fake, &nest.leaf), "1");
+        let pod = isolation.create_pod(NAME, &granted(50)).expect("room");
+        assert_eq!(mems(&fake, &pod.cgroup), "1");
         assert_eq!(isolation.faults(), Faults::default());
 
-        isolation.change(&nest.leaf, &granted(120)).expect("room");
-        assert_eq!([&aligned, &nest.leaf].map(|it| mems(&fake, it)), ["0-1"; 2]);
+        isolation.change(&pod.cgroup, &granted(120)).expect("room");
+        assert_eq!(
+            [&aligned, &pod.cgroup].map(|it| mems(&fake, it)),
+            ["0-1"; 2]
+        );
         let widened = [("aligned/main".to_owned(), [0, 1].into())].into();
         assert_eq!(isolation.faults().widened, widened);
     }
@@ -112,8 +115,8 @@ fn nothing_is_bound_where_the_inventory_has_one_node() {
     for version in [1, 2] {
         let (fake, isolation) = two_nodes(version);
         isolation.set_numa_nodes(&Inventory::default());
-        let leaf = isolation.create(alone("pages"), &memory(60, &[0]));
+        let cgroup = isolation.create(alone("pages"), &memory(60, &[0]));
         isolation.reconcile();
-        assert_ne!(mems(&fake, &leaf.expect("room")), "0");
+        assert_ne!(mems(&fake, &cgroup.expect("room")), "0");
     }
 }

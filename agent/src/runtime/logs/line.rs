@@ -6,7 +6,7 @@
 use std::io::Write;
 
 /// Content of a line beyond this goes into the next one.
-pub const MOST_CONTENT: usize = 16 << 10;
+pub const MAX_CONTENT: usize = 16 << 10;
 
 /// Where a task wrote it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -26,22 +26,22 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::{ProcessRuntime, Shared};
-use crate::runtime::desk::Desk;
 use crate::runtime::frame::{self, Incoming};
-use crate::runtime::leftovers::{MARK, Search};
+use crate::runtime::leftovers::{RUN_VARIABLE, Search};
+use crate::runtime::mailbox::Mailbox;
 use crate::runtime::session::{
-    END_OF_TRANSMISSION, Exec, LONGEST_PIECE, MOST_PIECES, NoSession, Opening, Pipe, Session,
+    END_OF_TRANSMISSION, Exec, MAX_CHUNK_BYTES, MAX_CHUNKS, Opening, Pipe, Session, SessionError,
     SessionInput, SessionOutput, Sessions, WindowSize,
 };
 use crate::runtime::{RunName, listening, supervise};
 
-const OPEN: Duration = Duration::from_secs(30);
-const CONNECT: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Leftover processes may keep the output open, so after the command exits, reading stops at the
 /// first pause of this length.
-const QUIET: Duration = Duration::from_millis(100);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The maximum bytes that are forwarded after the command exits.
-const MOST_AFTERWARDS: usize = 4 << 20;
+const MAX_DRAIN_BYTES: usize = 4 << 20;
 /// Asks a shim for a session.
 #[derive(Debug)]
 pub(crate) struct Request {
@@ -76,34 +76,34 @@ async fn send(stream: &UnixStream, bytes: &[u8], descriptors: &[OwnedFd]) -> io:
 
 impl Sessions for ProcessRuntime {
     fn exec(&self, run: &RunName, exec: Exec) -> Opening<Session> {
-        let desk = self.shared.desks.get(run);
+        let mailbox = self.shared.mailboxes.get(run);
         Box::pin(async move {
             no_containers(&exec.container)?;
-            let desk = desk.ok_or_else(not_here)?;
-            timeout(OPEN, begin_exec(&desk, exec))
+            let mailbox = mailbox.ok_or_else(not_here)?;
+            timeout(OPEN_TIMEOUT, begin_exec(&mailbox, exec))
                 .await
                 .unwrap_or_else(|_| Err(late()))
         })
     }
 
     fn attach(&self, run: &RunName, container: &str) -> Opening<Session> {
-        let desk = self.shared.desks.get(run);
+        let mailbox = self.shared.mailboxes.get(run);
         let container = container.to_owned();
         Box::pin(async move {
             no_containers(&container)?;
-            let desk = desk.ok_or_else(not_here)?;
-            timeout(OPEN, begin_attach(&desk))
+            let mailbox = mailbox.ok_or_else(not_here)?;
+            timeout(OPEN_TIMEOUT, begin_attach(&mailbox))
                 .await
                 .unwrap_or_else(|_| Err(late()))
         })
     }
 
     fn set_time_limit(&self, run: &RunName, limit_ms: u64) -> Opening<()> {
-        let desk = self.shared.desks.get(run);
+        let mailbox = self.shared.mailboxes.get(run);
         Box::pin(async move {
-            let desk = desk.ok_or_else(over)?;
+            let mailbox = mailbox.ok_or_else(over)?;
             let what = shim_session::What::TimeLimitMs(limit_ms);
-            let answer = timeout(OPEN, ask(&desk, what, Vec::new())).await;
+            let answer = timeout(OPEN_TIMEOUT, ask(&mailbox, what, Vec::new())).await;
             answer.map_err(|_late| late())?.map(drop)
         })
     }
@@ -114,30 +114,30 @@ impl Sessions for ProcessRuntime {
     }
 }
 
-fn no_containers(container: &str) -> Result<(), NoSession> {
+fn no_containers(container: &str) -> Result<(), SessionError> {
     if container.is_empty() {
         return Ok(());
     }
     let text = format!("the task has no container '{container}': it runs as a plain process");
-    Err(NoSession::new(Code::NotFound, text))
+    Err(SessionError::new(Code::NotFound, text))
 }
 
-fn not_here() -> NoSession {
-    NoSession::new(Code::NotFound, "the task does not run on this node")
+fn not_here() -> SessionError {
+    SessionError::new(Code::NotFound, "the task does not run on this node")
 }
 
 /// Not `BUSY`, which clients retry: the command may already have started.
-fn late() -> NoSession {
+fn late() -> SessionError {
     let text = format!(
         "the task's shim did not answer within {} s; its node may be overloaded",
-        OPEN.as_secs()
+        OPEN_TIMEOUT.as_secs()
     );
-    NoSession::new(Code::Unreachable, text)
+    SessionError::new(Code::Unreachable, text)
 }
 
-fn broken(error: io::Error) -> NoSession {
+fn broken(error: io::Error) -> SessionError {
     let text = format!("the agent cannot open the session: {error}");
-    NoSession::new(Code::Busy, text)
+    SessionError::new(Code::Busy, text)
 }
 
 /// Processes share the network of their node: only what the task itself listens at is reached.
@@ -145,14 +145,14 @@ async fn connect(
     shared: &Arc<Shared>,
     run: &RunName,
     port: u16,
-) -> Result<Box<dyn Pipe>, NoSession> {
-    shared.desks.get(run).ok_or_else(not_here)?;
+) -> Result<Box<dyn Pipe>, SessionError> {
+    shared.mailboxes.get(run).ok_or_else(not_here)?;
     let (inside, run) = (Arc::clone(shared), run.clone());
     let look = move || listening_at(&inside, &run, port);
     let found = tokio::task::spawn_blocking(look).await;
     let mut refused = None;
     for address in found.unwrap_or_default() {
-        match timeout(CONNECT, TcpStream::connect(address)).await {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
                 // Small messages of interactive protocols are not held back.
                 let _slower = stream.set_nodelay(true);
@@ -168,7 +168,7 @@ async fn connect(
     }
     let why = refused.unwrap_or_else(|| "none of its processes listens on that port".to_owned());
     let text = format!("cannot connect to port {port} of the task: {why}");
-    Err(NoSession::new(Code::Unreachable, text))
+    Err(SessionError::new(Code::Unreachable, text))
 }
 
 fn listening_at(shared: &Shared, run: &RunName, port: u16) -> Vec<SocketAddr> {
@@ -177,19 +177,19 @@ fn listening_at(shared: &Shared, run: &RunName, port: u16) -> Vec<SocketAddr> {
         procfs: &shared.procfs,
         isolation: &shared.isolation,
         run,
-        leaf: &supervise::leaf(&directory),
+        cgroup: &supervise::cgroup(&directory),
         record: &directory.run_record().ok().flatten().unwrap_or_default(),
     };
     listening::addresses(&shared.procfs, &search.processes(), port)
 }
 
-fn pipe_pair() -> Result<(OwnedFd, OwnedFd), NoSession> {
+fn pipe_pair() -> Result<(OwnedFd, OwnedFd), SessionError> {
     pipe_with(PipeFlags::CLOEXEC)
         .map_err(io::Error::from)
         .map_err(broken)
 }
 
-async fn begin_exec(desk: &Desk, exec: Exec) -> Result<Session, NoSession> {
+async fn begin_exec(mailbox: &Mailbox, exec: Exec) -> Result<Session, SessionError> {
     let (mut ends, mut theirs) = (Ends::default(), Vec::new());
     if exec.terminal.is_none() {
         let (reading, writing) = pipe_pair()?;
@@ -205,23 +205,23 @@ async fn begin_exec(desk: &Desk, exec: Exec) -> Result<Session, NoSession> {
     }
     let mut environment = exec.environment;
     // By this mark the shim and later agents know what belongs to the run.
-    environment.remove(MARK);
+    environment.remove(RUN_VARIABLE);
     let what = shim_session::What::Exec(ShimExec {
         command: exec.command,
         environment,
         terminal: exec.terminal.map(window),
     });
-    let (line, terminal) = ask(desk, what, theirs).await?;
+    let (control, terminal) = ask(mailbox, what, theirs).await?;
     if let Some(terminal) = terminal {
         let output = terminal.try_clone().map_err(broken)?;
         ends.stdout = Some(receiver(output)?);
         ends.input = Some(sender(terminal)?);
         ends.takes_input = exec.stdin;
     }
-    Ok(begin(line, ends))
+    Ok(begin(control, ends))
 }
 
-async fn begin_attach(desk: &Desk) -> Result<Session, NoSession> {
+async fn begin_attach(mailbox: &Mailbox) -> Result<Session, SessionError> {
     let (stdout, to_stdout) = pipe_pair()?;
     let (stderr, to_stderr) = pipe_pair()?;
     for writing in [&to_stdout, &to_stderr] {
@@ -232,7 +232,7 @@ async fn begin_attach(desk: &Desk) -> Result<Session, NoSession> {
             .map_err(broken)?;
     }
     let what = shim_session::What::Attach(ShimAttach {});
-    let (line, input) = ask(desk, what, vec![to_stdout, to_stderr]).await?;
+    let (control, input) = ask(mailbox, what, vec![to_stdout, to_stderr]).await?;
     let ends = Ends {
         input: input.map(sender).transpose()?,
         stdout: Some(receiver(stdout)?),
@@ -240,7 +240,7 @@ async fn begin_attach(desk: &Desk) -> Result<Session, NoSession> {
         takes_input: true,
         is_the_tasks: true,
     };
-    Ok(begin(line, ends))
+    Ok(begin(control, ends))
 }
 
 fn window(size: WindowSize) -> ShimWindow {
@@ -251,14 +251,14 @@ fn window(size: WindowSize) -> ShimWindow {
 }
 
 /// Terminals are read and written as pipes are.
-fn sender(end: OwnedFd) -> Result<pipe::Sender, NoSession> {
+fn sender(end: OwnedFd) -> Result<pipe::Sender, SessionError> {
     rustix::io::ioctl_fionbio(&end, true)
         .map_err(io::Error::from)
         .and_then(|()| pipe::Sender::from_owned_fd_unchecked(end))
         .map_err(broken)
 }
 
-fn receiver(end: OwnedFd) -> Result<pipe::Receiver, NoSession> {
+fn receiver(end: OwnedFd) -> Result<pipe::Receiver, SessionError> {
     rustix::io::ioctl_fionbio(&end, true)
         .map_err(io::Error::from)
         .and_then(|()| pipe::Receiver::from_owned_fd_unchecked(end))
@@ -268,10 +268,10 @@ fn receiver(end: OwnedFd) -> Result<pipe::Receiver, NoSession> {
 /// Asks the shim to open a session. Returns its control socket and any descriptor that the shim
 /// sent.
 async fn ask(
-    desk: &Desk,
+    mailbox: &Mailbox,
     what: shim_session::What,
     streams: Vec<OwnedFd>,
-) -> Result<(Line, Option<OwnedFd>), NoSession> {
+) -> Result<(ControlSocket, Option<OwnedFd>), SessionError> {
     let (own, theirs) = UnixStream::pair().map_err(broken)?;
     let theirs = theirs.into_std().map_err(broken)?;
     let mut descriptors = vec![OwnedFd::from(theirs)];
@@ -285,7 +285,7 @@ async fn ask(
     let frame = frame::encode(&request).map_err(|error| {
         let text =
             format!("check the command: the command and its environment are too long: {error}");
-        NoSession::new(Code::ExecFailed, text)
+        SessionError::new(Code::ExecFailed, text)
     })?;
     let (sent, was_sent) = oneshot::channel();
     let request = Request {
@@ -295,31 +295,31 @@ async fn ask(
     };
     let busy = || {
         let text = "the task's shim is temporarily unreachable; try again in a moment";
-        NoSession::new(Code::Busy, text)
+        SessionError::new(Code::Busy, text)
     };
-    desk.ask(request).map_err(|_full| busy())?;
+    mailbox.ask(request).map_err(|_full| busy())?;
     was_sent.await.map_err(|_lost| busy())?;
     answer(own).await
 }
 
 /// Waits for the shim to accept or refuse the session.
-async fn answer(stream: UnixStream) -> Result<(Line, Option<OwnedFd>), NoSession> {
-    let mut line = Line {
+async fn answer(stream: UnixStream) -> Result<(ControlSocket, Option<OwnedFd>), SessionError> {
+    let mut control = ControlSocket {
         stream: Arc::new(stream),
         incoming: Incoming::default(),
         came: VecDeque::new(),
     };
     let mut heard = false;
     loop {
-        match line.next().await {
+        match control.next().await {
             Ok(Some(event)) => match event.what {
                 Some(shim_session_event::What::Started(_)) => {
-                    let came = line.came.pop_front();
-                    return Ok((line, came));
+                    let came = control.came.pop_front();
+                    return Ok((control, came));
                 }
                 Some(shim_session_event::What::Refused(refusal)) => {
                     let code = refusal.code.parse().unwrap_or(Code::Internal);
-                    return Err(NoSession::new(code, refusal.text));
+                    return Err(SessionError::new(code, refusal.text));
                 }
                 Some(shim_session_event::What::Ended(_)) => return Err(over()),
                 Some(shim_session_event::What::Input(_)) | None => heard = true,
@@ -328,29 +328,29 @@ async fn answer(stream: UnixStream) -> Result<(Line, Option<OwnedFd>), NoSession
             Ok(None) => {
                 let text = "the task is ending, or was started by a release without sessions; restart \
                      the task to use sessions";
-                return Err(NoSession::new(Code::Unsupported, text));
+                return Err(SessionError::new(Code::Unsupported, text));
             }
             Err(error) => {
                 let text = format!("cannot decode the reply of the task's shim: {error}");
-                return Err(NoSession::new(Code::Unreachable, text));
+                return Err(SessionError::new(Code::Unreachable, text));
             }
         }
     }
 }
 
-fn over() -> NoSession {
-    NoSession::new(Code::AlreadyTerminal, "the task has just ended")
+fn over() -> SessionError {
+    SessionError::new(Code::AlreadyTerminal, "the task has just ended")
 }
 
 /// The control socket of one session.
 #[derive(Debug)]
-struct Line {
+struct ControlSocket {
     stream: Arc<UnixStream>,
     incoming: Incoming,
     came: VecDeque<OwnedFd>,
 }
 
-impl Line {
+impl ControlSocket {
     /// The next event; `None` when the shim has closed it.
     async fn next(&mut self) -> io::Result<Option<ShimSessionEvent>> {
         loop {
@@ -384,29 +384,29 @@ struct Ends {
 }
 
 /// Forwards bytes both ways until the session ends or the client leaves.
-fn begin(line: Line, ends: Ends) -> Session {
-    let (input, inputs) = mpsc::channel(MOST_PIECES);
-    let (outputs, output) = mpsc::channel(MOST_PIECES);
-    let feeding = Feeding {
-        line: Arc::clone(&line.stream),
+fn begin(control: ControlSocket, ends: Ends) -> Session {
+    let (input, inputs) = mpsc::channel(MAX_CHUNKS);
+    let (outputs, output) = mpsc::channel(MAX_CHUNKS);
+    let to_command = InputRelay {
+        control: Arc::clone(&control.stream),
         input: ends.input,
         takes_input: ends.takes_input,
         is_the_tasks: ends.is_the_tasks,
     };
-    let showing = Showing {
-        line,
+    let from_command = OutputRelay {
+        control,
         streams: [ends.stdout, ends.stderr],
-        buffers: [vec![0; LONGEST_PIECE], vec![0; LONGEST_PIECE]],
+        buffers: [vec![0; MAX_CHUNK_BYTES], vec![0; MAX_CHUNK_BYTES]],
         output: outputs,
     };
     tokio::spawn(async move {
         let fed = async {
-            feeding.run(inputs).await;
+            to_command.run(inputs).await;
             // The output goes on.
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = showing.run() => {}
+            () = from_command.run() => {}
             () = fed => {}
         }
     });
@@ -414,14 +414,14 @@ fn begin(line: Line, ends: Ends) -> Session {
 }
 
 /// Forwards input to the command.
-struct Feeding {
-    line: Arc<UnixStream>,
+struct InputRelay {
+    control: Arc<UnixStream>,
     input: Option<pipe::Sender>,
     takes_input: bool,
     is_the_tasks: bool,
 }
 
-impl Feeding {
+impl InputRelay {
     /// Ends when nothing more comes, or the command reads no more.
     async fn run(mut self, mut inputs: mpsc::Receiver<SessionInput>) {
         while let Some(input) = inputs.recv().await {
@@ -469,7 +469,7 @@ impl Feeding {
 
     async fn ask(&self, what: shim_session_request::What) -> io::Result<()> {
         let bytes = frame::encode(&ShimSessionRequest { what: Some(what) })?;
-        send(&self.line, &bytes, &[]).await
+        send(&self.control, &bytes, &[]).await
     }
 }
 
@@ -483,8 +483,8 @@ fn winsize(size: WindowSize) -> rustix::termios::Winsize {
 }
 
 /// Forwards the command's output and exit status.
-struct Showing {
-    line: Line,
+struct OutputRelay {
+    control: ControlSocket,
     streams: [Option<pipe::Receiver>; 2],
     buffers: [Vec<u8>; 2],
     output: mpsc::Sender<SessionOutput>,
@@ -499,13 +499,13 @@ async fn read(from: &mut Option<pipe::Receiver>, into: &mut [u8]) -> usize {
     }
 }
 
-impl Showing {
+impl OutputRelay {
     async fn run(mut self) {
         let exit = loop {
             let [stdout, stderr] = &mut self.streams;
             let [first, second] = &mut self.buffers;
             let (at, size) = tokio::select! {
-                event = self.line.next() => match event {
+                event = self.control.next() => match event {
                     Ok(Some(event)) => match event.what {
                         Some(shim_session_event::What::Ended(end)) => break exit(end),
                         Some(_) | None => continue,
@@ -521,11 +521,11 @@ impl Showing {
                 return;
             }
         };
-        let mut left = MOST_AFTERWARDS;
+        let mut left = MAX_DRAIN_BYTES;
         while left > 0 && self.streams.iter().any(Option::is_some) {
             let [stdout, stderr] = &mut self.streams;
             let [first, second] = &mut self.buffers;
-            let next = timeout(QUIET, async {
+            let next = timeout(DRAIN_TIMEOUT, async {
                 tokio::select! {
                     size = read(stdout, first) => (0, size),
                     size = read(stderr, second) => (1, size),
@@ -576,26 +576,26 @@ mod tests {
     /// closes the descriptors, and passes over what it does not know.
     #[tokio::test]
     async fn a_shim_that_knows_no_sessions_is_an_answer_and_no_wait() {
-        let desk = Arc::new(Desk::default());
+        let mailbox = Arc::new(Mailbox::default());
         let (agent, shim) = UnixStream::pair().expect("sockets");
         let mut shim = shim.into_std().expect("a socket");
         shim.set_nonblocking(false).expect("a socket");
         let asked = {
-            let desk = Arc::clone(&desk);
+            let mailbox = Arc::clone(&mailbox);
             let exec = Exec {
                 command: vec!["true".to_owned()],
                 ..Exec::default()
             };
-            tokio::spawn(async move { begin_exec(&desk, exec).await })
+            tokio::spawn(async move { begin_exec(&mailbox, exec).await })
         };
-        desk.changed().await;
-        for request in desk.take().sessions {
+        mailbox.changed().await;
+        for request in mailbox.take().sessions {
             request.send(&agent).await.expect("sent");
         }
         let reading = tokio::task::spawn_blocking(move || shim.read(&mut [0; 4096]).map(|_| shim));
         let _shim = reading.await.expect("no panic").expect("it lives on");
 
-        let refused = timeout(OPEN, asked)
+        let refused = timeout(OPEN_TIMEOUT, asked)
             .await
             .expect("no wait")
             .expect("no panic");

@@ -17,9 +17,9 @@ use rustix::process::{Gid, Resource, Rlimit, Signal, Uid};
 use rustix::pty::OpenptFlags;
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
-use super::keeper::Door;
+use super::init::Namespaces;
 use super::system;
-use crate::isolate::{Isolation, Leaf, resctrl};
+use crate::isolate::{Isolation, TaskCgroup, resctrl};
 use crate::runtime::launch::DISK;
 use crate::runtime::{frame, spawn};
 
@@ -50,7 +50,7 @@ pub(super) struct Ends {
     pub(super) gate: Option<OwnedFd>,
     pub(super) report: OwnedFd,
     /// The run's namespaces, if it has its own.
-    pub(super) door: Option<Door>,
+    pub(super) namespaces: Option<Namespaces>,
 }
 
 /// A stage and what went wrong in it.
@@ -64,23 +64,30 @@ fn at(stage: impl Into<String>) -> impl FnOnce(io::Error) -> Failed {
 /// Executes the command, or reports why that failed. Never returns.
 pub(super) fn become_command(
     spec: &ShimSpec,
-    leaf: &Leaf,
-    born_inside: bool,
+    cgroup: &TaskCgroup,
+    in_cgroup: bool,
     shim_pid: u32,
     ends: Ends,
 ) -> ! {
     let mut report = File::from(ends.report);
-    let outcome = prepare(spec, leaf, born_inside, shim_pid, &ends.streams, ends.door)
-        .and_then(|()| report.write_all(&[READY]).map_err(at("report")))
-        .and_then(|()| match ends.gate {
-            Some(gate) => wait_for_go(File::from(gate)).map_err(at("wait at the gate")),
-            None => Ok(Some(ShimGo::default())),
-        })
-        .and_then(|go| match go {
-            Some(go) => execute(spec, &go.environment),
-            // The gate was closed: stopped before it started.
-            None => spawn::leave(0),
-        });
+    let outcome = prepare(
+        spec,
+        cgroup,
+        in_cgroup,
+        shim_pid,
+        &ends.streams,
+        ends.namespaces,
+    )
+    .and_then(|()| report.write_all(&[READY]).map_err(at("report")))
+    .and_then(|()| match ends.gate {
+        Some(gate) => wait_for_go(File::from(gate)).map_err(at("wait at the gate")),
+        None => Ok(Some(ShimGo::default())),
+    })
+    .and_then(|go| match go {
+        Some(go) => execute(spec, &go.environment),
+        // The gate was closed: stopped before it started.
+        None => spawn::leave(0),
+    });
     if let Err((stage, error)) = outcome {
         let mut bytes = vec![FAILED];
         bytes.extend(error.raw_os_error().unwrap_or(0).to_le_bytes());
@@ -95,11 +102,11 @@ pub(super) fn become_command(
 
 fn prepare(
     spec: &ShimSpec,
-    leaf: &Leaf,
-    born_inside: bool,
+    cgroup: &TaskCgroup,
+    in_cgroup: bool,
     shim_pid: u32,
     streams: &Streams,
-    door: Option<Door>,
+    namespaces: Option<Namespaces>,
 ) -> Result<(), Failed> {
     rustix::process::setsid()
         .map_err(io::Error::from)
@@ -114,7 +121,7 @@ fn prepare(
         connect(stdin.as_ref(), stdout, stderr).map_err(at("connect the output"))?;
     }
     system::normal_scheduling().map_err(at("set the scheduling policy"))?;
-    enter(leaf, born_inside)?;
+    enter(cgroup, in_cgroup)?;
     if !spec.cache_group.is_empty() {
         resctrl::enter(spec.cache_group.as_ref()).map_err(at("join the resctrl group"))?;
     }
@@ -125,9 +132,9 @@ fn prepare(
         spec.oom_score_adjust.to_string(),
     );
     affinity(&spec.cores)?;
-    let has_view = door.is_some();
-    if let Some(door) = door {
-        door.enter()?;
+    let has_view = namespaces.is_some();
+    if let Some(namespaces) = namespaces {
+        namespaces.enter()?;
     }
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let _refused = rustix::process::setpriority_process(None, 0);
@@ -221,7 +228,7 @@ pub(super) fn failure(reported: &[u8], command: &[String]) -> Option<LaunchFailu
     Some(LaunchFailure { stage, errno, text })
 }
 
-fn enter(leaf: &Leaf, born_inside: bool) -> Result<(), Failed> {
+fn enter(cgroup: &TaskCgroup, in_cgroup: bool) -> Result<(), Failed> {
     let isolation = Isolation::detached();
     let failed = |error: crate::isolate::IsolateError| {
         (
@@ -229,11 +236,11 @@ fn enter(leaf: &Leaf, born_inside: bool) -> Result<(), Failed> {
             io::Error::other(error.to_string()),
         )
     };
-    isolation.enter_v1(leaf).map_err(failed)?;
-    if born_inside {
+    isolation.enter_v1(cgroup).map_err(failed)?;
+    if in_cgroup {
         Ok(())
     } else {
-        isolation.enter_v2(leaf).map_err(failed)
+        isolation.enter_v2(cgroup).map_err(failed)
     }
 }
 

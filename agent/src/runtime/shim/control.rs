@@ -16,12 +16,12 @@ use crate::runtime::frame::{self, Incoming};
 use crate::runtime::records::RunDirectory;
 
 /// An agent needs one connection, and a second while it restarts.
-const MOST_CONNECTIONS: usize = 4;
+const MAX_CONNECTIONS: usize = 4;
 /// A connection with more unsent bytes than this is closed.
-const MOST_UNREAD: usize = 256 << 10;
+const MAX_UNREAD: usize = 256 << 10;
 
 /// Reading pauses at this many queued descriptors until their requests are handled.
-const MOST_WAITING: usize = 16 * frame::MOST_DESCRIPTORS;
+const MAX_WAITING: usize = 16 * frame::MAX_DESCRIPTORS;
 
 /// An agent's connection, or a session's control socket.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl Connection {
 
     pub(super) fn send<M: Message>(&mut self, event: &M) {
         match frame::encode(event) {
-            Ok(bytes) if self.outgoing.len() + bytes.len() <= MOST_UNREAD => {
+            Ok(bytes) if self.outgoing.len() + bytes.len() <= MAX_UNREAD => {
                 self.outgoing.extend(bytes);
                 self.write();
             }
@@ -111,7 +111,7 @@ impl Connection {
                             }
                         }
                     }
-                    if self.descriptors.len() >= MOST_WAITING {
+                    if self.descriptors.len() >= MAX_WAITING {
                         return;
                     }
                     continue;
@@ -162,7 +162,7 @@ impl Control {
     /// Accepts pending connections and replays the run's events to each.
     pub(super) fn accept(&mut self, so_far: &[ShimEvent]) {
         while let Ok((stream, _)) = self.listener.accept() {
-            if self.connections.len() >= MOST_CONNECTIONS {
+            if self.connections.len() >= MAX_CONNECTIONS {
                 // The oldest belongs to an agent that is most likely gone.
                 self.connections.remove(0);
             }

@@ -4,8 +4,8 @@ use mete_proto::internal::v1::{ExitRecord, LaunchFailure, ShimSpec, exit_record}
 use rustix::process::WaitStatus;
 
 use super::system;
-use crate::isolate::Facts;
-use crate::runtime::records::{facts_to_wire, now_ms};
+use crate::isolate::CgroupStats;
+use crate::runtime::records::{now_ms, stats_to_wire};
 
 /// How a process ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +53,12 @@ pub(super) struct Ending {
 
 impl Ending {
     /// The record, once nothing is left.
-    pub(super) fn record(self, spec: &ShimSpec, mut facts: Facts, dropped: u64) -> ExitRecord {
+    pub(super) fn record(
+        self,
+        spec: &ShimSpec,
+        mut facts: CgroupStats,
+        dropped: u64,
+    ) -> ExitRecord {
         // Without cgroup counters, fall back to the rusage of the reaped children.
         let (cpu_ns, memory_bytes) = system::children_usage();
         if facts.cpu_ns == 0 {
@@ -80,7 +85,7 @@ impl Ending {
             } else {
                 self.ended_ms
             },
-            facts: Some(facts_to_wire(&facts)),
+            facts: Some(stats_to_wire(&facts)),
             stop_asked: self.stop_asked,
             time_limit: self.time_limit,
             time_limit_ms: spec.time_limit_ms,

@@ -14,18 +14,18 @@ use rustix::net::{
 };
 
 use super::system;
-use crate::runtime::fork_server::{LONGEST, MOST_DESCRIPTORS, ROOM, WORD};
+use crate::runtime::fork_server::{ARGV_PADDING, MAX_DESCRIPTORS, MAX_PATH_LEN, SERVER_FLAG};
 use crate::runtime::spawn::{self, Forked, fork_sibling};
 
 /// Whether the argument selects the fork server.
-pub(super) fn is_meant(argument: &OsStr) -> bool {
+pub(super) fn is_requested(argument: &OsStr) -> bool {
     let bytes = argument.as_bytes();
     bytes
-        .strip_prefix(WORD.as_bytes())
-        .is_some_and(|room| room.len() == ROOM)
+        .strip_prefix(SERVER_FLAG.as_bytes())
+        .is_some_and(|room| room.len() == ARGV_PADDING)
 }
 
-struct Order {
+struct ForkRequest {
     directory: PathBuf,
     descriptors: [OwnedFd; 3],
     cgroup: Option<OwnedFd>,
@@ -40,26 +40,26 @@ pub(super) fn serve() -> io::Result<Option<PathBuf>> {
     let Some(agent) = system::inherited_connection() else {
         return Err(io::Error::other("this command is internal to the agent"));
     };
-    let shown = Shown::find();
-    while let Some(order) = receive(&agent)? {
-        match fork(order.cgroup.as_ref()) {
+    let title = ProcessTitle::find();
+    while let Some(request) = receive(&agent)? {
+        match fork(request.cgroup.as_ref()) {
             Ok(Forked::Child { .. }) => {
                 let number = rustix::process::getpid().as_raw_nonzero().get();
                 // If the agent cannot receive the pid, this child must exit.
-                say(&agent, number)?;
+                send_pid(&agent, number)?;
                 rustix::process::setsid()?;
                 // Its number is taken over; everything else is closed.
                 let _taken = agent.into_raw_fd();
-                let _closed = order.cgroup.map(IntoRawFd::into_raw_fd);
-                spawn::take_over(order.descriptors)?;
-                if let Some(shown) = shown {
-                    shown.replace(order.directory.as_os_str().as_bytes());
+                let _closed = request.cgroup.map(IntoRawFd::into_raw_fd);
+                spawn::take_over(request.descriptors)?;
+                if let Some(title) = title {
+                    title.replace(request.directory.as_os_str().as_bytes());
                 }
-                return Ok(Some(order.directory));
+                return Ok(Some(request.directory));
             }
             Ok(Forked::Parent { .. }) => {}
             // The agent falls back to executing the shim, which reports the error.
-            Err(_) => say(&agent, 0)?,
+            Err(_) => send_pid(&agent, 0)?,
         }
     }
     Ok(None)
@@ -71,7 +71,7 @@ fn fork(cgroup: Option<&OwnedFd>) -> io::Result<Forked> {
     unsafe { fork_sibling(cgroup.map(AsFd::as_fd)) }
 }
 
-fn say(agent: &UnixStream, number: i32) -> io::Result<()> {
+fn send_pid(agent: &UnixStream, number: i32) -> io::Result<()> {
     let bytes = number.to_ne_bytes();
     let mut none = SendAncillaryBuffer::default();
     sendmsg(
@@ -84,9 +84,9 @@ fn say(agent: &UnixStream, number: i32) -> io::Result<()> {
 }
 
 /// The next order; `None`: there is no agent any more.
-fn receive(agent: &UnixStream) -> io::Result<Option<Order>> {
-    let mut directory = vec![0_u8; LONGEST];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MOST_DESCRIPTORS))];
+fn receive(agent: &UnixStream) -> io::Result<Option<ForkRequest>> {
+    let mut directory = vec![0_u8; MAX_PATH_LEN];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut into = [IoSliceMut::new(&mut directory)];
     let read = recvmsg(agent, &mut into, &mut control, RecvFlags::CMSG_CLOEXEC)?.bytes;
@@ -103,7 +103,7 @@ fn receive(agent: &UnixStream) -> io::Result<Option<Order>> {
     let mut next = || descriptors.next().ok_or(io::ErrorKind::InvalidData);
     let descriptors = [next()?, next()?, next()?];
     directory.truncate(read);
-    Ok(Some(Order {
+    Ok(Some(ForkRequest {
         directory: OsStr::from_bytes(&directory).into(),
         descriptors,
         cgroup: next().ok(),
@@ -112,12 +112,12 @@ fn receive(agent: &UnixStream) -> io::Result<Option<Order>> {
 
 /// The memory of this process's last argument, which `ps` shows.
 #[derive(Clone, Copy)]
-struct Shown {
+struct ProcessTitle {
     end: usize,
 }
 
-impl Shown {
-    const LENGTH: usize = WORD.len() + ROOM;
+impl ProcessTitle {
+    const LENGTH: usize = SERVER_FLAG.len() + ARGV_PADDING;
 
     fn find() -> Option<Self> {
         let stat = std::fs::read_to_string("/proc/self/stat").ok()?;

@@ -7,8 +7,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::runtime::logs::line::{MOST_CONTENT, Stream, head};
-use crate::runtime::logs::{MOST_FILES, file_path};
+use crate::runtime::logs::line::{MAX_CONTENT, Stream, head};
+use crate::runtime::logs::{MAX_FILES, file_path};
 
 /// Both streams of one run, into one file.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl LogWriter {
             file,
             size,
             most_bytes: most_bytes.max(1),
-            files: files.clamp(1, MOST_FILES),
+            files: files.clamp(1, MAX_FILES),
             stdout: Vec::new(),
             stderr: Vec::new(),
             lines: Vec::new(),
@@ -64,17 +64,17 @@ impl LogWriter {
             let piece = rest.get(at..).unwrap_or_default();
             match piece
                 .iter()
-                .take(MOST_CONTENT + 1)
+                .take(MAX_CONTENT + 1)
                 .position(|byte| *byte == b'\n')
             {
                 Some(end) => {
                     self.line(stream, piece.get(..end).unwrap_or_default(), true, at_ns);
                     at += end + 1;
                 }
-                None if piece.len() > MOST_CONTENT => {
-                    let part = piece.get(..MOST_CONTENT).unwrap_or_default();
+                None if piece.len() > MAX_CONTENT => {
+                    let part = piece.get(..MAX_CONTENT).unwrap_or_default();
                     self.line(stream, part, false, at_ns);
-                    at += MOST_CONTENT;
+                    at += MAX_CONTENT;
                 }
                 None => break,
             }

@@ -8,45 +8,45 @@ use std::path::Path;
 
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 
-use crate::isolate::{Isolation, Leaf};
+use crate::isolate::{Isolation, TaskCgroup};
 use crate::runtime::identity::{self, ProcessStat};
 
 /// A bound on one walk: more processes than any pids limit lets a task have.
-const MOST: usize = 100_000;
+const MAX_PROCESSES: usize = 100_000;
 
 /// The processes of one run, as its shim sees them.
 #[derive(Debug)]
 pub(super) struct Processes {
     isolation: Isolation,
-    leaf: Leaf,
+    cgroup: TaskCgroup,
     /// The namespace's init process, which does not count as part of the run.
-    keeper: Option<u32>,
+    init: Option<u32>,
 }
 
 impl Processes {
-    pub(super) fn new(leaf: Leaf) -> Self {
+    pub(super) fn new(cgroup: TaskCgroup) -> Self {
         Self {
             isolation: Isolation::detached(),
-            leaf,
-            keeper: None,
+            cgroup,
+            init: None,
         }
     }
 
     /// Excludes the init process from searches and signals.
-    pub(super) fn leave_out(&mut self, keeper: u32) {
-        self.keeper = Some(keeper);
+    pub(super) fn leave_out(&mut self, init: u32) {
+        self.init = Some(init);
     }
 
     /// What the kernel counted.
-    pub(super) fn facts(&self) -> crate::isolate::Facts {
-        self.isolation.facts(&self.leaf)
+    pub(super) fn facts(&self) -> crate::isolate::CgroupStats {
+        self.isolation.facts(&self.cgroup)
     }
 
     /// Whether anything is left, once the main process has been waited for.
     pub(super) fn any_left(&self) -> bool {
         // What is orphaned in a view is its namespace init's child, which is this process's own.
-        let has_children = match self.keeper {
-            Some(keeper) => !is_alone(keeper) && !self.descendants().is_empty(),
+        let has_children = match self.init {
+            Some(init) => !is_alone(init) && !self.descendants().is_empty(),
             None => has_children(),
         };
         has_children || self.populated()
@@ -54,8 +54,8 @@ impl Processes {
 
     fn descendants(&self) -> BTreeMap<u32, u32> {
         let mut found = descendants();
-        if let Some(keeper) = self.keeper {
-            found.remove(&keeper);
+        if let Some(init) = self.init {
+            found.remove(&init);
         }
         found
     }
@@ -63,8 +63,11 @@ impl Processes {
     /// An unreadable cgroup counts as populated: reporting a stuck run is safer than ending it
     /// early.
     fn populated(&self) -> bool {
-        self.leaf.tracks()
-            && !matches!(self.isolation.populated(&self.leaf), Ok(Some(false) | None))
+        self.cgroup.tracks()
+            && !matches!(
+                self.isolation.populated(&self.cgroup),
+                Ok(Some(false) | None)
+            )
     }
 
     /// Their ids; one that ends meanwhile may still be among them.
@@ -72,7 +75,7 @@ impl Processes {
         let mut found: BTreeSet<u32> = self.descendants().into_keys().collect();
         found.extend(
             self.isolation
-                .processes(&self.leaf)
+                .processes(&self.cgroup)
                 .ok()
                 .flatten()
                 .unwrap_or_default(),
@@ -88,9 +91,9 @@ impl Processes {
 
     /// One pass of SIGKILL to all of them.
     pub(super) fn kill(&self) {
-        if self.leaf.tracks() {
+        if self.cgroup.tracks() {
             // What it could not reach is still there at the next pass, and named when it stays.
-            let _next_pass = self.isolation.kill(&self.leaf);
+            let _next_pass = self.isolation.kill(&self.cgroup);
         }
         signal_each(self.descendants(), Signal::KILL);
     }
@@ -98,8 +101,8 @@ impl Processes {
 
 /// Whether the init process is alone in its PID namespace, according to that namespace's `/proc`.
 /// On kernels that do not list children, this avoids scanning every process of the machine.
-fn is_alone(keeper: u32) -> bool {
-    identity::all_pids(Path::new(&format!("/proc/{keeper}/root/proc"))) == [1]
+fn is_alone(init: u32) -> bool {
+    identity::all_pids(Path::new(&format!("/proc/{init}/root/proc"))) == [1]
 }
 
 /// Whether this process has children, ended or not. Takes none: that is done where SIGCHLD is read.
@@ -131,7 +134,7 @@ fn descendants() -> BTreeMap<u32, u32> {
     let mut found = BTreeMap::new();
     let mut todo: Vec<(u32, u32)> = first.into_iter().map(|child| (child, own)).collect();
     while let Some((pid, parent)) = todo.pop() {
-        if found.len() >= MOST || found.insert(pid, parent).is_some() {
+        if found.len() >= MAX_PROCESSES || found.insert(pid, parent).is_some() {
             continue;
         }
         todo.extend(
@@ -175,7 +178,7 @@ fn descendants_by_scan(own: u32) -> BTreeMap<u32, u32> {
                 found.insert(*pid, *parent);
             }
         }
-        if found.len() == before || found.len() >= MOST {
+        if found.len() == before || found.len() >= MAX_PROCESSES {
             return found;
         }
     }

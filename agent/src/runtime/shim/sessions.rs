@@ -24,11 +24,11 @@ use super::ending::MainEnd;
 use crate::runtime::logs::Stream;
 use crate::runtime::records::now_ms;
 
-const MOST: usize = 256;
+const MAX_SESSIONS: usize = 256;
 /// A command whose session is over gets this long between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
 /// The bytes of recent terminal output that a new client gets: enough for a screen.
-const RECENT: usize = 16 << 10;
+const SCROLLBACK_BYTES: usize = 16 << 10;
 
 /// One exec command.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub(super) struct Command {
 
 /// An attached client.
 #[derive(Debug)]
-struct Onlooker {
+struct AttachedClient {
     line: Connection,
     stdout: File,
     stderr: File,
@@ -59,7 +59,7 @@ struct Onlooker {
 
 /// Requests from attached clients to the task.
 #[derive(Debug, Default)]
-pub(super) struct Wishes {
+pub(super) struct ClientRequests {
     pub(super) signals: Vec<u32>,
     pub(super) end_of_input: bool,
 }
@@ -68,7 +68,7 @@ pub(super) struct Wishes {
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     commands: Vec<Command>,
-    onlookers: Vec<Onlooker>,
+    clients: Vec<AttachedClient>,
     /// What the task's terminal showed last.
     recent: VecDeque<u8>,
 }
@@ -181,7 +181,7 @@ fn named(number: u32) -> Option<Signal> {
     i32::try_from(number).ok().and_then(Signal::from_named_raw)
 }
 
-impl Onlooker {
+impl AttachedClient {
     /// Writes as much as fits without blocking.
     fn show(&mut self, stream: Stream, bytes: &[u8]) {
         let mut file = match stream {
@@ -222,8 +222,8 @@ fn size(bytes: &[u8]) -> u64 {
 impl Sessions {
     /// The refusal for a new session, if the limit is reached.
     pub(super) fn full(&self) -> Option<ShimRefusal> {
-        let now = self.commands.len() + self.onlookers.len();
-        (now >= MOST).then(|| {
+        let now = self.commands.len() + self.clients.len();
+        (now >= MAX_SESSIONS).then(|| {
             let text = format!("the task has reached its limit of {now} sessions; close one");
             refusal(Code::Busy, text)
         })
@@ -234,9 +234,9 @@ impl Sessions {
     }
 
     /// Attaches a client. With a terminal it also gets the recent output.
-    pub(super) fn look_on(&mut self, mut line: Connection, stdout: OwnedFd, stderr: OwnedFd) {
+    pub(super) fn attach(&mut self, mut line: Connection, stdout: OwnedFd, stderr: OwnedFd) {
         line.send(&started());
-        let mut onlooker = Onlooker {
+        let mut client = AttachedClient {
             line,
             stdout: File::from(stdout),
             stderr: File::from(stderr),
@@ -244,24 +244,24 @@ impl Sessions {
             gone: false,
         };
         let recent = self.recent.make_contiguous();
-        onlooker.show(Stream::Stdout, recent);
-        self.onlookers.push(onlooker);
+        client.show(Stream::Stdout, recent);
+        self.clients.push(client);
     }
 
     /// Passes on what the task wrote.
     pub(super) fn show(&mut self, stream: Stream, bytes: &[u8], is_terminal: bool) {
-        for onlooker in &mut self.onlookers {
-            onlooker.show(stream, bytes);
+        for client in &mut self.clients {
+            client.show(stream, bytes);
         }
         if is_terminal {
             self.recent.extend(bytes);
-            let much = self.recent.len().saturating_sub(RECENT);
+            let much = self.recent.len().saturating_sub(SCROLLBACK_BYTES);
             self.recent.drain(..much);
         }
     }
 
     /// Polls every session once.
-    pub(super) fn step(&mut self) -> Wishes {
+    pub(super) fn step(&mut self) -> ClientRequests {
         let now = Instant::now();
         for command in &mut self.commands {
             command.read_report();
@@ -271,24 +271,24 @@ impl Sessions {
                 command.signal(Signal::KILL);
             }
         }
-        let mut wishes = Wishes::default();
-        for onlooker in &mut self.onlookers {
+        let mut asked = ClientRequests::default();
+        for client in &mut self.clients {
             let mut requests: Vec<ShimSessionRequest> = Vec::new();
-            onlooker.line.read(&mut requests);
-            onlooker.line.write();
+            client.line.read(&mut requests);
+            client.line.write();
             for request in requests {
                 match request.what {
                     Some(shim_session_request::What::Signal(number)) => {
-                        wishes.signals.push(number);
+                        asked.signals.push(number);
                     }
-                    Some(shim_session_request::What::EndOfInput(_)) => wishes.end_of_input = true,
+                    Some(shim_session_request::What::EndOfInput(_)) => asked.end_of_input = true,
                     None => {}
                 }
             }
         }
-        self.onlookers
-            .retain(|onlooker| !onlooker.gone && !onlooker.line.is_closed());
-        wishes
+        self.clients
+            .retain(|client| !client.gone && !client.line.is_closed());
+        asked
     }
 
     /// Handles the exit of a child other than the run's main process.
@@ -325,8 +325,8 @@ impl Sessions {
 
     /// The run is over.
     pub(super) fn end(&mut self, how: Option<MainEnd>) {
-        for mut onlooker in self.onlookers.drain(..) {
-            onlooker.line.send(&end(how));
+        for mut client in self.clients.drain(..) {
+            client.line.send(&end(how));
         }
     }
 
@@ -345,8 +345,8 @@ impl Sessions {
             }
         }
         let commands = self.commands.iter().filter_map(|one| one.line.as_ref());
-        let onlookers = self.onlookers.iter().map(|one| &one.line);
-        watched.extend(commands.chain(onlookers).map(Connection::watched));
+        let clients = self.clients.iter().map(|one| &one.line);
+        watched.extend(commands.chain(clients).map(Connection::watched));
         watched
     }
 }

@@ -24,16 +24,16 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
 use super::child;
 use super::control::{Connection, Control};
 use super::ending::{Ending, MainEnd};
-use super::keeper::Keeper;
+use super::init::NamespaceInit;
+use super::lease::LeaseTimer;
 use super::log::LogWriter;
 use super::processes::Processes;
 use super::sessions::Sessions;
-use super::silence::Silence;
 use super::system::Signals;
 use crate::isolate::Isolation;
 use crate::runtime::identity::{ProcessStat, describe};
 use crate::runtime::logs::Stream;
-use crate::runtime::records::{RunDirectory, leaf_from_wire, now_ms};
+use crate::runtime::records::{RunDirectory, cgroup_from_wire, now_ms};
 
 /// What the main process left behind gets this long between SIGTERM and SIGKILL.
 const REST_GRACE: u64 = 2000;
@@ -44,16 +44,16 @@ const TICK: Duration = Duration::from_millis(20);
 /// The same once something is stuck.
 const SLOW_TICK: Duration = Duration::from_secs(1);
 /// At most this many stuck processes are named.
-const MOST_NAMED: usize = 32;
+const MAX_NAMED: usize = 32;
 /// A child that was not started yet gets this long to see that its gate is closed.
 const GATE_GRACE: Duration = Duration::from_secs(1);
 /// No deadline is further away: a year. Keeps arithmetic on clocks from overflowing.
-const FAR: Duration = Duration::from_secs(366 * 86_400);
+const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 
-mod beside;
-mod birth;
+mod requests;
+mod start;
 
-pub(super) use self::birth::pipe;
+pub(super) use self::start::pipe;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -70,7 +70,7 @@ pub(super) struct Supervisor {
     spec: ShimSpec,
     directory: RunDirectory,
     processes: Processes,
-    keeper: Option<Keeper>,
+    init: Option<NamespaceInit>,
     signals: Signals,
     control: Control,
     log: Option<LogWriter>,
@@ -92,7 +92,7 @@ pub(super) struct Supervisor {
     forced_since: Option<Instant>,
     time_limit_at: Option<Instant>,
     started_at: Option<Instant>,
-    silence: Option<Silence>,
+    lease: Option<LeaseTimer>,
     tick_at: Option<Instant>,
     stuck: Vec<u32>,
     sessions: Sessions,
@@ -108,29 +108,29 @@ impl Supervisor {
     /// Becomes a subreaper and opens the control socket.
     pub(super) fn new(directory: RunDirectory, spec: ShimSpec) -> io::Result<Self> {
         let control = Control::open(&directory)?;
-        let silence = Silence::of(&spec)?;
+        let lease = LeaseTimer::of(&spec)?;
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let signals = Signals::open()?;
         // The shim should be the last to go. Refused without root, and then it shares the risk.
         let _refused = std::fs::write("/proc/self/oom_score_adj", "-999");
-        let place = leaf_from_wire(&ShimCgroups {
+        let place = cgroup_from_wire(&ShimCgroups {
             v2_directory: String::new(),
             v1: spec.shim_cgroups.clone(),
         });
         if let Err(error) = Isolation::detached().enter_v1(&place) {
             // It then runs where the agent does, maybe on a task's own core.
-            super::complain(&format!("cannot enter the shims' cpuset: {error}"));
+            super::log_error(&format!("cannot enter the shims' cpuset: {error}"));
         }
-        let leaf = spec
+        let cgroup = spec
             .cgroups
             .as_ref()
-            .map(leaf_from_wire)
+            .map(cgroup_from_wire)
             .unwrap_or_default();
         Ok(Self {
             spec,
             directory,
-            processes: Processes::new(leaf),
-            keeper: None,
+            processes: Processes::new(cgroup),
+            init: None,
             signals,
             control,
             log: None,
@@ -149,7 +149,7 @@ impl Supervisor {
             forced_since: None,
             time_limit_at: None,
             started_at: None,
-            silence,
+            lease,
             tick_at: None,
             stuck: Vec::new(),
             sessions: Sessions::default(),
@@ -207,12 +207,12 @@ impl Supervisor {
             });
         }
         // Before the gate: what is too late never begins.
-        self.heed_silence();
+        self.check_lease();
         self.read_report();
         self.open_gate();
         self.read_output(16);
         self.reap();
-        self.look_after_sessions();
+        self.poll_sessions();
         self.timers();
     }
 
@@ -248,9 +248,9 @@ impl Supervisor {
                 self.go = None;
                 Duration::from_millis(stop.grace_ms).min(GATE_GRACE)
             }
-            Stage::Opening | Stage::Running => Duration::from_millis(stop.grace_ms).min(FAR),
+            Stage::Opening | Stage::Running => Duration::from_millis(stop.grace_ms).min(MAX_DELAY),
             Stage::Clearing if self.ending.stop_asked => {
-                Duration::from_millis(stop.grace_ms).min(FAR)
+                Duration::from_millis(stop.grace_ms).min(MAX_DELAY)
             }
             // What is left is being ended already; a shorter grace still counts.
             Stage::Clearing => Duration::from_millis(stop.grace_ms).min(self.rest_grace()),
@@ -323,7 +323,8 @@ impl Supervisor {
     fn set_time_limit(&mut self, limit_ms: u64) {
         self.spec.time_limit_ms = limit_ms;
         let started_at = self.started_at.filter(|_| limit_ms > 0);
-        self.time_limit_at = started_at.map(|at| at + Duration::from_millis(limit_ms).min(FAR));
+        self.time_limit_at =
+            started_at.map(|at| at + Duration::from_millis(limit_ms).min(MAX_DELAY));
     }
 
     /// The run record: written before the gate may open, so that whatever runs can be found.
@@ -447,7 +448,7 @@ impl Supervisor {
             0 => REST_GRACE,
             said => said,
         };
-        Duration::from_millis(grace).min(FAR)
+        Duration::from_millis(grace).min(MAX_DELAY)
     }
 
     fn begin_clearing(&mut self) {
@@ -461,7 +462,7 @@ impl Supervisor {
             self.tick_at = Some(Instant::now() + TICK);
             return;
         }
-        self.silence = None;
+        self.lease = None;
         self.sessions.end_commands();
         if self.processes.any_left() {
             self.processes.signal(Signal::TERM);
@@ -472,9 +473,9 @@ impl Supervisor {
     }
 
     /// Stops the run if its `stop_if_silent` lease has expired.
-    fn heed_silence(&mut self) {
-        if self.silence.as_mut().is_some_and(Silence::is_over) {
-            self.silence = None;
+    fn check_lease(&mut self) {
+        if self.lease.as_mut().is_some_and(LeaseTimer::is_over) {
+            self.lease = None;
             self.ending.out_of_contact = !self.ending.stop_asked;
             // Cap the grace period: the run must end before a replacement can start.
             let grace_ms = self.spec.kill_grace_ms.min(SILENT_GRACE.0);
@@ -528,7 +529,7 @@ impl Supervisor {
         let procfs = std::path::Path::new("/proc");
         let processes = left
             .iter()
-            .take(MOST_NAMED)
+            .take(MAX_NAMED)
             .filter_map(|pid| describe(procfs, *pid));
         let processes = processes
             .map(|found| StuckProcess {
@@ -567,8 +568,8 @@ impl Supervisor {
             PollFd::new(&self.signals.file, PollFlags::IN),
             PollFd::new(&self.control.listener, PollFlags::IN),
         ];
-        if let Some(silence) = &self.silence {
-            fds.push(PollFd::new(&silence.timer, PollFlags::IN));
+        if let Some(lease) = &self.lease {
+            fds.push(PollFd::new(&lease.timer, PollFlags::IN));
         }
         for pipe in [&self.stdout, &self.stderr, &self.report]
             .into_iter()
@@ -596,8 +597,8 @@ impl Supervisor {
         self.sessions.end(self.ending.main);
         let facts = self.processes.facts();
         let record = std::mem::take(&mut self.ending).record(&self.spec, facts, dropped);
-        if let Some(keeper) = self.keeper.take() {
-            keeper.end();
+        if let Some(init) = self.init.take() {
+            init.end();
         }
         let mut written = self.directory.write("exit", &record);
         // As with the run record: the reference is in the file only.
@@ -607,14 +608,14 @@ impl Supervisor {
         }));
         self.flush(Instant::now() + Duration::from_secs(1))?;
         // An expired timer would end every wait at once.
-        (self.time_limit_at, self.silence) = (None, None);
+        (self.time_limit_at, self.lease) = (None, None);
         while let Err(error) = written {
             if error.kind() == io::ErrorKind::NotFound {
                 // Its socket has gone with its directory: nobody can come any more.
                 return Err(error);
             }
             // Leaving now would lose the end of the run; an agent that comes can still be told.
-            super::complain(&format!("cannot write the exit record: {error}"));
+            super::log_error(&format!("cannot write the exit record: {error}"));
             written = self.try_again(&record)?;
         }
         Ok(())

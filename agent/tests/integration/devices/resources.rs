@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use mete_agent::driver::{Answer, Question};
+use mete_agent::driver::{LedgerSnapshot, Query};
 use mete_agent::kubelet::podresources::pod_resources_lister_client::PodResourcesListerClient;
 use mete_agent::kubelet::podresources::{
     AllocatableResourcesRequest, ContainerDevices, GetPodResourcesRequest, ListPodResourcesRequest,
@@ -17,13 +17,13 @@ use super::until;
 
 /// A client of an agent whose loop answers as this world is.
 async fn client(socket: &Path, world: &World) -> PodResourcesListerClient<Channel> {
-    let (asker, mut questions) = mpsc::channel(4);
+    let (asker, mut queries) = mpsc::channel(4);
     let (rows, inventory) = (world.core.ledger(), world.core.inventory().clone());
     let free = world.core.free();
     tokio::spawn(async move {
-        while let Some(Question::Ledger(reply)) = questions.recv().await {
+        while let Some(Query::Ledger(reply)) = queries.recv().await {
             let (rows, inventory, free) = (rows.clone(), inventory.clone(), free.clone());
-            let answer = Answer {
+            let answer = LedgerSnapshot {
                 agent: None,
                 rows,
                 inventory,

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use mete_agent::isolate::{Controller, Isolation, Leaf};
-use mete_agent::runtime::records::{RunDirectory, leaf_from_wire};
+use mete_agent::isolate::{Controller, Isolation, TaskCgroup};
+use mete_agent::runtime::records::{RunDirectory, cgroup_from_wire};
 use mete_agent::runtime::{Ending, FoundState, RunName, Runtime, Stop};
 
 use crate::runtime::node::{
@@ -217,9 +217,9 @@ fn remove_leaf(directory: &Path, groups: &Isolation, run: &RunName) -> bool {
 }
 
 /// The cgroups of a run, as its record has them.
-fn leaf_of(directory: &Path, run: &RunName) -> Leaf {
+fn leaf_of(directory: &Path, run: &RunName) -> TaskCgroup {
     let spec = RunDirectory::of(&directory.join("runs"), run).spec();
-    leaf_from_wire(&spec.expect("written").cgroups.unwrap_or_default())
+    cgroup_from_wire(&spec.expect("written").cgroups.unwrap_or_default())
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn an_agent_that_comes_back_changes_no_limit_of_what_runs() {
             first.runtime.prepare(launch);
             first.started(&runs[number]).await;
         }
-        let leaves: Vec<Leaf> = runs.iter().map(|run| leaf_of(&directory, run)).collect();
+        let leaves: Vec<TaskCgroup> = runs.iter().map(|run| leaf_of(&directory, run)).collect();
         let before = control_files(&leaves);
         let holds = |value: &str| before.values().any(|text| text.trim() == value);
         let limited = first.isolation.serves(Controller::Memory).is_none()
@@ -279,11 +279,11 @@ fn an_agent_that_comes_back_changes_no_limit_of_what_runs() {
 }
 
 /// Everything that can be set in the groups of these runs and in those above them, as it is.
-fn control_files(leaves: &[Leaf]) -> BTreeMap<PathBuf, String> {
-    let own = leaves.iter().flat_map(|leaf| {
-        let v1 = leaf.v1.values().filter(|leaf| leaf.owned);
-        leaf.v2.iter().chain(v1.map(|leaf| &leaf.directory))
+fn control_files(leaves: &[TaskCgroup]) -> BTreeMap<PathBuf, String> {
+    let own = leaves.iter().flat_map(|cgroup| {
+        let v1 = cgroup.v1.values().filter(|cgroup| cgroup.owned);
+        cgroup.v2.iter().chain(v1.map(|cgroup| &cgroup.directory))
     });
     // The run's own directory, and the agent's.
-    settings_in(own.flat_map(|leaf| leaf.ancestors().take(2)))
+    settings_in(own.flat_map(|cgroup| cgroup.ancestors().take(2)))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mete_agent::discover::cpu::parse_list;
 use mete_agent::isolate::{Controller, Isolation};
-use mete_agent::runtime::records::{RunDirectory, leaf_from_wire};
+use mete_agent::runtime::records::{RunDirectory, cgroup_from_wire};
 use mete_agent::runtime::{Ending, Launch, RunName, Runtime, Stop};
 use mete_test_support::skip;
 
@@ -149,9 +149,9 @@ fn a_cpuset_that_somebody_else_writes_is_repaired_while_the_task_runs() {
         node.runtime.prepare(launch);
         node.started(&run).await;
         let record = record(&directory, &run);
-        let leaf = leaf_from_wire(record.cgroups.as_ref().expect("it has some"));
-        let v1 = leaf.v1.get(&Controller::Cpuset).map(|at| &at.directory);
-        let at = v1.or(leaf.v2.as_ref()).expect("one of the two");
+        let cgroup = cgroup_from_wire(record.cgroups.as_ref().expect("it has some"));
+        let v1 = cgroup.v1.get(&Controller::Cpuset).map(|at| &at.directory);
+        let at = v1.or(cgroup.v2.as_ref()).expect("one of the two");
         let file = at.join("cpuset.cpus");
         std::fs::write(&file, "0").expect("root may");
         wait_for("it is written back", || {

@@ -7,7 +7,7 @@ use mete_agent::device::NodeEdit;
 use mete_agent::isolate::{
     Controller, EnforcementLevel, Hierarchies, Isolation, KernelFiles, PartLimits,
 };
-use mete_agent::runtime::records::{RunDirectory, held_from_wire, leaf_from_wire};
+use mete_agent::runtime::records::{RunDirectory, cgroup_from_wire, limits_from_wire};
 use mete_agent::runtime::{Ending, Runtime, Stop};
 use mete_test_support::pages::Pages;
 use mete_test_support::skip;
@@ -82,14 +82,14 @@ fn a_granted_device_opens_whatever_else_changes_and_no_other_task_can_open_it() 
         node.started(&run).await;
         let spec = RunDirectory::of(&directory.join("runs"), &run).spec();
         let spec = spec.expect("written");
-        let leaf = leaf_from_wire(&spec.cgroups.unwrap_or_default());
-        let mut held = held_from_wire(&spec.held.expect("written"));
+        let cgroup = cgroup_from_wire(&spec.cgroups.unwrap_or_default());
+        let mut held = limits_from_wire(&spec.held.expect("written"));
         let opened = || std::fs::metadata(work.join("opened")).map_or(0, |found| found.len());
         for turn in 0..100 {
             held.cores = if turn % 2 == 0 { vec![0] } else { Vec::new() };
             held.pids = Some(1000 + turn);
             let before = opened();
-            node.isolation.change(&leaf, &held).expect("changed");
+            node.isolation.change(&cgroup, &held).expect("changed");
             if turn % 20 == 0 {
                 wait_for("it goes on opening", || opened() > before + 2).await;
             }

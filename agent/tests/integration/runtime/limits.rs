@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use mete_agent::isolate::{Controller, LeafName, Limits};
+use mete_agent::isolate::{CgroupName, Controller, Limits};
 use mete_agent::runtime::{Ending, OutOfMemory, Runtime, Stop, TaskUser};
 use mete_test_support::skip;
 
@@ -169,20 +169,20 @@ fn the_kernel_takes_every_amount_of_cpu() {
             cpu_limit_milli: Some(milli),
             ..Limits::default()
         };
-        let name = LeafName {
+        let name = CgroupName {
             group: "amounts",
             run: "main",
         };
-        let leaf = node.isolation.create(name, &limits(1)).expect("room");
+        let cgroup = node.isolation.create(name, &limits(1)).expect("room");
         for milli in (1..=20)
             .chain((21..=256_000).step_by(step))
             .chain([256_000])
         {
             // Written, and read back.
-            let changed = node.isolation.change(&leaf, &limits(milli));
+            let changed = node.isolation.change(&cgroup, &limits(milli));
             changed.unwrap_or_else(|error| panic!("{milli} mCPU, {groups:?}: {error}"));
         }
-        node.isolation.remove(&leaf).expect("empty");
+        node.isolation.remove(&cgroup).expect("empty");
     });
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use mete_agent::runtime::session::{
-    Exec, NoSession, Session, SessionInput, SessionOutput, WindowSize,
+    Exec, Session, SessionError, SessionInput, SessionOutput, WindowSize,
 };
 use mete_agent::runtime::{Ending, RunName, Runtime, Sessions};
 use mete_model::{Code, Exit};
@@ -461,10 +461,10 @@ fn a_port_of_a_task_is_reached_both_ways_and_nothing_else_of_its_node() {
         here.read_to_string(&mut text).await.expect("text");
         assert_eq!(text, "ping yourself");
 
-        let strangers = tokio::net::TcpListener::bind("127.0.0.1:0").await;
-        let strangers = strangers.expect("a free port").local_addr();
-        for port in [port, strangers.expect("it listens").port()] {
-            let refused: NoSession = match node.runtime.connect(&run, port).await {
+        let orphans = tokio::net::TcpListener::bind("127.0.0.1:0").await;
+        let orphans = orphans.expect("a free port").local_addr();
+        for port in [port, orphans.expect("it listens").port()] {
+            let refused: SessionError = match node.runtime.connect(&run, port).await {
                 Ok(_) => panic!("the task does not listen there"),
                 Err(refused) => refused,
             };

@@ -12,7 +12,7 @@ use crate::discover::Disk;
 use crate::driver::AgentState;
 
 /// The entries that an agent creates, and those that file systems put at their roots.
-const OURS: [&str; 7] = [
+const KNOWN_ENTRIES: [&str; 7] = [
     "lock",
     "tasks",
     super::binding::FILE,
@@ -47,7 +47,7 @@ pub(crate) fn check(directory: &Path) -> io::Result<()> {
         if name.starts_with(CHECKPOINT) || name == dra::FILE {
             return Ok(());
         }
-        if !OURS.contains(&name.as_ref()) {
+        if !KNOWN_ENTRIES.contains(&name.as_ref()) {
             strange = Some(name.into_owned());
         }
     }

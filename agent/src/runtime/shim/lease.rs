@@ -18,7 +18,7 @@ use crate::contact::BootTime;
 use crate::runtime::contact::{ContactFile, now};
 
 #[derive(Debug)]
-pub(super) struct Silence {
+pub(super) struct LeaseTimer {
     /// Readable when the lease may have expired.
     pub(super) timer: File,
     limit: u64,
@@ -27,7 +27,7 @@ pub(super) struct Silence {
     heard: BootTime,
 }
 
-impl Silence {
+impl LeaseTimer {
     /// Returns `None` if the run has no `stop_if_silent`.
     ///
     /// # Errors
@@ -40,14 +40,14 @@ impl Silence {
         let timer: OwnedFd = timerfd_create(TimerfdClockId::Boottime, flags)?;
         let file = ContactFile::at(Path::new(&spec.contact_file), spec.boot_id.clone());
         let heard = file.as_ref().and_then(ContactFile::read);
-        let silence = Self {
+        let lease = Self {
             timer: File::from(timer),
             limit: spec.stop_if_silent_ms,
             heard: heard.unwrap_or_else(now),
             file,
         };
-        silence.arm()?;
-        Ok(Some(silence))
+        lease.arm()?;
+        Ok(Some(lease))
     }
 
     /// Returns whether the lease has expired, and otherwise rearms the timer.
@@ -101,8 +101,8 @@ mod tests {
         }
     }
 
-    fn until_it_rings(silence: &Silence) {
-        let mut ready = [PollFd::new(&silence.timer, PollFlags::IN)];
+    fn until_it_rings(lease: &LeaseTimer) {
+        let mut ready = [PollFd::new(&lease.timer, PollFlags::IN)];
         let patience = Timespec {
             tv_sec: 20,
             tv_nsec: 0,
@@ -116,17 +116,17 @@ mod tests {
         let file = ContactFile::below(home.path(), "b".to_owned());
         let began = now();
         file.write(began).expect("room");
-        let mut silence = Silence::of(&spec(&file, 200))
+        let mut lease = LeaseTimer::of(&spec(&file, 200))
             .expect("a timer")
             .expect("asked");
-        assert!(!silence.is_over(), "not yet");
+        assert!(!lease.is_over(), "not yet");
 
         let word = BootTime(began.0 + 150);
-        until_it_rings(&silence);
+        until_it_rings(&lease);
         file.write(word).expect("room");
-        assert!(!silence.is_over(), "a leader was heard meanwhile");
-        until_it_rings(&silence);
-        assert!(silence.is_over());
+        assert!(!lease.is_over(), "a leader was heard meanwhile");
+        until_it_rings(&lease);
+        assert!(lease.is_over());
         assert!(now().0 >= word.0 + 200);
     }
 
@@ -136,11 +136,11 @@ mod tests {
         let file = ContactFile::below(home.path(), "b".to_owned());
         file.write(BootTime(now().0.saturating_sub(5000)))
             .expect("room");
-        let mut silence = Silence::of(&spec(&file, 1000))
+        let mut lease = LeaseTimer::of(&spec(&file, 1000))
             .expect("a timer")
             .expect("asked");
-        until_it_rings(&silence);
-        assert!(silence.is_over());
+        until_it_rings(&lease);
+        assert!(lease.is_over());
     }
 
     #[test]
@@ -148,14 +148,14 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let file = ContactFile::below(home.path(), "b".to_owned());
         let began = now();
-        let mut silence = Silence::of(&spec(&file, 100))
+        let mut lease = LeaseTimer::of(&spec(&file, 100))
             .expect("a timer")
             .expect("asked");
-        until_it_rings(&silence);
-        assert!(silence.is_over());
+        until_it_rings(&lease);
+        assert!(lease.is_over());
         assert!(now().0 >= began.0 + 100);
         assert!(
-            Silence::of(&spec(&file, 0))
+            LeaseTimer::of(&spec(&file, 0))
                 .expect("nothing to do")
                 .is_none()
         );

@@ -22,21 +22,21 @@ use rustix::process::{PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pid
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 
 use super::system;
-use crate::runtime::spawn::{self, Forked, fork_apart};
+use crate::runtime::spawn::{self, Forked, fork_in_namespaces};
 
 /// The byte that reports success. Any other report is an error message.
 const MADE: u8 = b'V';
 
 /// The shim's handle to the init process.
 #[derive(Debug)]
-pub(super) struct Keeper {
+pub(super) struct NamespaceInit {
     pub(super) pid: u32,
     handle: OwnedFd,
 }
 
 /// What a process needs to join the run's namespaces.
 #[derive(Debug)]
-pub(super) struct Door {
+pub(super) struct Namespaces {
     handle: OwnedFd,
     /// `None` if the mounts are already set up.
     report: Option<File>,
@@ -50,29 +50,29 @@ fn at<E: Into<io::Error>>(what: impl Into<String>) -> impl FnOnce(E) -> Failed {
     move |error| (what, error.into())
 }
 
-impl Keeper {
+impl NamespaceInit {
     /// Starts the init process, and makes the shim's later children start in its PID namespace.
     #[expect(unsafe_code, reason = "clone3 has no safe wrapper")]
-    pub(super) fn start(view: &ShimView) -> io::Result<(Self, Door)> {
+    pub(super) fn start(view: &ShimView) -> io::Result<(Self, Namespaces)> {
         let (report, theirs) = super::supervisor::pipe()?;
         let shim = pidfd_open(rustix::process::getpid(), PidfdFlags::empty())?;
         // SAFETY: this process has one thread, so its copy may do anything.
-        match unsafe { fork_apart()? } {
+        match unsafe { fork_in_namespaces()? } {
             Forked::Child { .. } => keep(view, &shim, File::from(theirs)),
             Forked::Parent { pid, handle, .. } => {
                 move_into_thread_name_spaces(handle.as_fd(), ThreadNameSpaceType::PROCESS_ID)?;
-                let door = Door {
+                let namespaces = Namespaces {
                     handle: handle.try_clone()?,
                     report: Some(File::from(report)),
                 };
-                Ok((Self { pid, handle }, door))
+                Ok((Self { pid, handle }, namespaces))
             }
         }
     }
 
     /// A handle for one more process to join the namespaces.
-    pub(super) fn door(&self) -> io::Result<Door> {
-        Ok(Door {
+    pub(super) fn namespaces(&self) -> io::Result<Namespaces> {
+        Ok(Namespaces {
             handle: self.handle.try_clone()?,
             report: None,
         })
@@ -95,7 +95,7 @@ fn waitid_of(handle: &OwnedFd) -> io::Result<()> {
     }
 }
 
-impl Door {
+impl Namespaces {
     /// Waits for the mounts, then moves the calling single-threaded process into the namespaces.
     pub(super) fn enter(self) -> Result<(), Failed> {
         if let Some(report) = self.report {

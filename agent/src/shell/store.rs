@@ -11,13 +11,13 @@ use crate::checkpoint::{Checkpoint, Record};
 use crate::core::RunKey;
 use crate::records::Folded;
 
-/// A shared handle to the [`Memory`].
+/// A shared handle to the [`Store`].
 #[derive(Clone, Debug)]
-pub(super) struct SharedMemory(Arc<Mutex<Memory>>);
+pub(super) struct SharedStore(Arc<Mutex<Store>>);
 
-impl SharedMemory {
-    pub(super) fn new(memory: Memory) -> Self {
-        Self(Arc::new(Mutex::new(memory)))
+impl SharedStore {
+    pub(super) fn new(store: Store) -> Self {
+        Self(Arc::new(Mutex::new(store)))
     }
 
     /// Runs `work` on a blocking thread.
@@ -26,28 +26,28 @@ impl SharedMemory {
     /// An earlier call panicked, so the checkpoint's state is unknown.
     pub(super) async fn with<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Memory) -> T + Send + 'static,
+        work: impl FnOnce(&mut Store) -> T + Send + 'static,
     ) -> io::Result<T> {
-        let memory = Arc::clone(&self.0);
+        let store = Arc::clone(&self.0);
         let working = tokio::task::spawn_blocking(move || {
             let lost = |_| {
                 io::Error::other("the checkpoint is unusable because an earlier write panicked")
             };
-            let mut memory = memory.lock().map_err(lost)?;
-            Ok(work(&mut memory))
+            let mut store = store.lock().map_err(lost)?;
+            Ok(work(&mut store))
         });
         working.await.map_err(io::Error::other)?
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Memory {
+pub(super) struct Store {
     checkpoint: Checkpoint,
     /// All live records, including those that are not durable yet.
     folded: Folded,
 }
 
-impl Memory {
+impl Store {
     pub(super) fn new(checkpoint: Checkpoint, folded: Folded) -> Self {
         Self { checkpoint, folded }
     }
@@ -66,17 +66,17 @@ impl Memory {
     /// space.
     ///
     /// # Errors
-    /// They are not durable. After `StorageFull` [`Self::keep_again`] may be tried.
+    /// They are not durable. After `StorageFull` [`Self::compact`] may be tried.
     pub(super) fn keep(&mut self, records: &[Record]) -> io::Result<()> {
         for record in records {
             self.folded.add(record);
         }
         match self.checkpoint.append(records) {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => self.keep_again(),
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => self.compact(),
             Err(error) => Err(error),
             Ok(()) => {
                 if self.checkpoint.wants_compaction()
-                    && let Err(error) = self.keep_again()
+                    && let Err(error) = self.compact()
                 {
                     // Nothing is lost by it: the old file is whole, and goes on.
                     tracing::warn!(%error, "cannot compact the checkpoint");
@@ -90,7 +90,7 @@ impl Memory {
     ///
     /// # Errors
     /// The file is as it was.
-    pub(super) fn keep_again(&mut self) -> io::Result<()> {
+    pub(super) fn compact(&mut self) -> io::Result<()> {
         self.checkpoint.compact(&self.folded.live_records())
     }
 }
@@ -106,10 +106,10 @@ mod tests {
     use crate::core::{Record as Decided, RunKey};
     use crate::records::to_entry;
 
-    fn open(directory: &Path) -> Memory {
+    fn open(directory: &Path) -> Store {
         let id = Uuid::from_u128(1);
         let (checkpoint, found) = Checkpoint::open(directory, id, id).expect("always opens");
-        Memory::new(checkpoint, Folded::of(&found.records))
+        Store::new(checkpoint, Folded::of(&found.records))
     }
 
     /// Records that leave nothing live.
@@ -130,7 +130,7 @@ mod tests {
         let Some(disk) = mete_test_support::SmallDisk::mount(directory.path(), 4 << 10) else {
             return;
         };
-        let mut memory = open(directory.path());
+        let mut store = open(directory.path());
         disk.take_all_but(0, "filler");
         let mut written = 0;
         for turn in 0..600 {
@@ -139,13 +139,13 @@ mod tests {
                 .iter()
                 .map(|record| record.payload.len())
                 .sum::<usize>();
-            memory.keep(&records).expect("there is space kept for it");
+            store.keep(&records).expect("there is space kept for it");
         }
         assert!(
             written > 2 << 20,
             "{written} B: less than the allocated space"
         );
-        drop(memory);
+        drop(store);
         open(directory.path());
     }
 }

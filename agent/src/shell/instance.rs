@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::binding::Host;
 use super::start::{StartError, state};
-use super::{home, inventory};
+use super::{inventory, state_dir};
 use crate::checkpoint::{Checkpoint, Recovered};
 use crate::config::{Config, check_node_name};
 use crate::cri::clock;
@@ -22,11 +22,11 @@ use crate::runtime::records::RunDirectory;
 pub(super) const CONTAINER_RUNS: &str = ".containers";
 
 /// The number and interval of attempts to lock the state directory.
-const LOOKS: u32 = 20;
-const LOOK: Duration = Duration::from_millis(25);
+const LOCK_ATTEMPTS: u32 = 20;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The directories and locks that an agent holds while it runs.
-pub(super) struct Place {
+pub(super) struct Instance {
     /// The state directory.
     pub home: PathBuf,
     /// The node's name.
@@ -39,14 +39,14 @@ pub(super) struct Place {
     _lock: DirectoryLock,
 }
 
-impl Place {
+impl Instance {
     pub(super) fn take(config: &Config) -> Result<Self, StartError> {
         let home = config.state_directory.clone();
         if let Some(name) = &config.node_name {
             check_node_name(name)?;
         }
         std::fs::create_dir_all(&home).map_err(state("create the state directory", &home))?;
-        home::check(&home).map_err(state("use the state directory", &home))?;
+        state_dir::check(&home).map_err(state("use the state directory", &home))?;
         let lock = lock(&home)?;
         let host = Host::read(&config.roots);
         host.check(&home)?;
@@ -57,7 +57,7 @@ impl Place {
         let name = name_on(config, &machine)?;
         match inventory::check_reserved(config, &machine) {
             // The machine may have shrunk under its tasks, which need their agent.
-            Err(error) if home::was_registered(&home) => {
+            Err(error) if state_dir::was_registered(&home) => {
                 tracing::warn!(%error, "the reserved resources no longer fit this machine; what is left is offered")
             }
             checked => checked?,
@@ -67,7 +67,7 @@ impl Place {
         let part = part::claim(&shared, &name, &config.part, &machine, &has_tasks)?;
         // After the claim, which has made sure that the name is one of a directory.
         let runs = run_directory(config, &name);
-        machine.disk = home::disk(&home, machine.disk, has_tasks(&name));
+        machine.disk = state_dir::disk(&home, machine.disk, has_tasks(&name));
         Ok(Self {
             home,
             name,
@@ -83,12 +83,12 @@ impl Place {
         // The node's identity is created at the first start and never changes. It has its own file
         // too, so that losing the checkpoint does not lose the node and its tasks.
         let boot = Uuid::try_parse(&self.machine.boot_id).unwrap_or_default();
-        let noted = home::identity(&self.home);
+        let noted = state_dir::identity(&self.home);
         let identity = noted.unwrap_or_else(Uuid::new_v4);
         let (checkpoint, recovered) = Checkpoint::open(&self.home, boot, identity)
             .map_err(state("open the checkpoint in", &self.home))?;
         if noted != Some(recovered.agent_id) {
-            home::note_identity(&self.home, recovered.agent_id)
+            state_dir::note_identity(&self.home, recovered.agent_id)
                 .map_err(state("write the agent's identity in", &self.home))?;
         }
         let folded = Folded::of(&recovered.records);
@@ -105,9 +105,9 @@ impl Place {
 /// Locks the state directory. Retries briefly, because a child that a killed agent had just forked
 /// holds the lock a moment longer.
 fn lock(home: &Path) -> Result<DirectoryLock, LockError> {
-    for _ in 0..LOOKS {
+    for _ in 0..LOCK_ATTEMPTS {
         match DirectoryLock::take(home, "mete agent") {
-            Err(LockError::Held { .. }) => std::thread::sleep(LOOK),
+            Err(LockError::Held { .. }) => std::thread::sleep(LOCK_RETRY_INTERVAL),
             other => return other,
         }
     }

@@ -16,13 +16,13 @@ const DESCRIBE: libc::c_int = 15;
 const QUERY: libc::c_int = 16;
 
 /// `BPF_PROG_TYPE_CGROUP_DEVICE` and the attach type `BPF_CGROUP_DEVICE`.
-const KIND: u32 = 15;
-const PLACE: u32 = 6;
+const PROGRAM_TYPE: u32 = 15;
+const ATTACH_TYPE: u32 = 6;
 /// `BPF_F_ALLOW_MULTI`: the programs of ancestor cgroups also run.
-const BESIDE_OTHERS: u32 = 2;
+const ALLOW_MULTI: u32 = 2;
 /// `BPF_F_REPLACE`: replaces the given program atomically.
 const REPLACE: u32 = 4;
-const MOST: usize = 64;
+const MAX_PROGRAMS: usize = 64;
 
 /// A zeroed `union bpf_attr`, with space for newer fields.
 type Arguments = [u64; 24];
@@ -95,7 +95,7 @@ fn load(name: &str, program: &[Instruction]) -> io::Result<OwnedFd> {
     let [first, second] = [label.first_chunk::<8>(), label.last_chunk::<8>()]
         .map(|half| half.map_or(0, |half| u64::from_ne_bytes(*half)));
     let mut arguments = arguments(&[
-        pair(KIND, number(program.len())),
+        pair(PROGRAM_TYPE, number(program.len())),
         address(program.as_ptr()),
         address(licence.as_ptr()),
         0,
@@ -103,19 +103,19 @@ fn load(name: &str, program: &[Instruction]) -> io::Result<OwnedFd> {
         0,
         first,
         second,
-        pair(0, PLACE),
+        pair(0, ATTACH_TYPE),
     ]);
     call(LOAD, &mut arguments).map(opened)
 }
 
 /// Our program on a group, with its name.
 fn present(group: &File) -> io::Result<Option<(OwnedFd, String)>> {
-    let mut ids = [0_u32; MOST];
+    let mut ids = [0_u32; MAX_PROGRAMS];
     let mut asked = arguments(&[
-        pair(descriptor(group), PLACE),
+        pair(descriptor(group), ATTACH_TYPE),
         0,
         address(ids.as_mut_ptr()),
-        pair(number(MOST), 0),
+        pair(number(MAX_PROGRAMS), 0),
     ]);
     call(QUERY, &mut asked)?;
     let count = asked.get(3).copied().map_or(0, first_of);
@@ -155,12 +155,12 @@ pub(super) fn set(group: &Path, name: &str, program: &[Instruction]) -> io::Resu
     let earlier = present(&group)?;
     let program = load(name, program)?;
     let (flags, replaced) = match &earlier {
-        Some((earlier, _)) => (BESIDE_OTHERS | REPLACE, descriptor(earlier)),
-        None => (BESIDE_OTHERS, 0),
+        Some((earlier, _)) => (ALLOW_MULTI | REPLACE, descriptor(earlier)),
+        None => (ALLOW_MULTI, 0),
     };
     let mut arguments = arguments(&[
         pair(descriptor(&group), descriptor(&program)),
-        pair(PLACE, flags),
+        pair(ATTACH_TYPE, flags),
         pair(replaced, 0),
     ]);
     call(ATTACH, &mut arguments).map(drop)

@@ -12,22 +12,22 @@ use super::files::{self, CgroupFiles, path_down};
 use super::limits::{self, PAGES_V1, PAGES_V2};
 use super::pages::PageSize;
 use super::{
-    Controller, Difference, Hierarchies, IsolateError, Isolation, Leaf, LeafName, Limits,
+    CgroupName, Controller, Difference, Hierarchies, IsolateError, Isolation, Limits, TaskCgroup,
     check_name,
 };
 
 /// The parent cgroup of all containers of one run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Nest {
+pub struct PodCgroup {
     /// Its directories.
-    pub leaf: Leaf,
+    pub cgroup: TaskCgroup,
     /// The path in every hierarchy, for the container runtime.
     pub parent: String,
 }
 
 /// The CPU placement of one container in a pod with exclusive cores.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seat {
+pub struct ContainerCpus {
     /// The container's name, which is the same for all its attempts.
     pub name: String,
     /// The container id, after which the runtime names the container's cgroups.
@@ -39,18 +39,18 @@ pub struct Seat {
 /// The agent cannot create pod cgroups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the agent cannot create cgroups, so containers would have no limits; run it as root")]
-pub struct NoNests;
+pub struct NoPodCgroups;
 
 /// Where pod cgroups are made.
 #[derive(Debug, Clone)]
-pub(super) struct NestPlace {
+pub(super) struct PodRoot {
     /// From each mount to the agent's own directory.
     pub(super) inside: PathBuf,
     /// Every hierarchy's.
     mounts: Vec<PathBuf>,
 }
 
-impl NestPlace {
+impl PodRoot {
     /// Uses the agent's path in the cpuset hierarchy if there is one, else in any other.
     pub(super) fn find(found: &Hierarchies, agent: &str) -> Option<Self> {
         let cpus = found.v1.get(&Controller::Cpuset);
@@ -74,15 +74,15 @@ pub(super) fn directories(mount: &Path, inside: &Path) -> Vec<PathBuf> {
 /// name.
 pub(super) fn confine(
     files: &dyn CgroupFiles,
-    nest: &Path,
+    pod: &Path,
     all: &BTreeSet<u32>,
     cpus_of: impl Fn(&str) -> BTreeSet<u32>,
 ) -> Result<Vec<Difference>, IsolateError> {
     let mut found = Vec::new();
-    let own = cpuset::write_parent(files, nest, CPUS, all, || {
-        for name in cpuset::children(files, nest) {
+    let own = cpuset::write_parent(files, pod, CPUS, all, || {
+        for name in cpuset::children(files, pod) {
             let cpus = cpus_of(&name);
-            found.extend(cpuset::write(files, &nest.join(name), CPUS, &cpus)?);
+            found.extend(cpuset::write(files, &pod.join(name), CPUS, &cpus)?);
         }
         Ok(())
     })?;
@@ -93,14 +93,14 @@ pub(super) fn confine(
 
 impl Isolation {
     /// Registers a container's placement, replacing any of the same name. Writes nothing.
-    pub fn know_seat(&self, nest: &Nest, seat: Seat) {
-        let mut book = self.book();
-        let seats = book
-            .seats
-            .entry(nest.leaf.name().unwrap_or_default())
+    pub fn register_container(&self, pod: &PodCgroup, container: ContainerCpus) {
+        let mut registry = self.registry();
+        let containers = registry
+            .containers
+            .entry(pod.cgroup.name().unwrap_or_default())
             .or_default();
-        seats.retain(|other| other.name != seat.name);
-        seats.push(seat);
+        containers.retain(|other| other.name != container.name);
+        containers.push(container);
     }
 
     /// Pins a container in a pod with exclusive cores. Called before its start, it creates the
@@ -108,14 +108,19 @@ impl Isolation {
     ///
     /// # Errors
     /// What the kernel refused.
-    pub fn seat_container(&self, nest: &Nest, seat: Seat) -> Result<(), IsolateError> {
-        let (Some(at), Some(online)) = (cpuset::directory(&nest.leaf), self.cpus()) else {
+    pub fn pin_container(
+        &self,
+        pod: &PodCgroup,
+        container: ContainerCpus,
+    ) -> Result<(), IsolateError> {
+        let (Some(at), Some(online)) = (cpuset::directory(&pod.cgroup), self.cpus()) else {
             return Ok(());
         };
-        files::make(&*self.files, &at.join(&seat.id))?;
-        self.know_seat(nest, seat);
-        let (book, name) = (self.book(), nest.leaf.name().unwrap_or_default());
-        self.pin(&book, &name, &book.common(&online)).map(drop)
+        files::make(&*self.files, &at.join(&container.id))?;
+        self.register_container(pod, container);
+        let (registry, name) = (self.registry(), pod.cgroup.name().unwrap_or_default());
+        self.pin(&registry, &name, &registry.common(&online))
+            .map(drop)
     }
 
     /// Gives a container these of its pod cgroup's huge pages, by size in bytes, and none of other
@@ -125,11 +130,11 @@ impl Isolation {
     /// What the kernel refused.
     pub fn limit_pages(
         &self,
-        nest: &Nest,
+        pod: &PodCgroup,
         id: &str,
         pages: BTreeMap<u64, u64>,
     ) -> Result<(), IsolateError> {
-        let (at, names) = match (nest.leaf.v1.get(&Controller::Hugetlb), &nest.leaf.v2) {
+        let (at, names) = match (pod.cgroup.v1.get(&Controller::Hugetlb), &pod.cgroup.v2) {
             (Some(own), _) => (&own.directory, PAGES_V1),
             (None, Some(own)) => (own, PAGES_V2),
             (None, None) => return Ok(()),
@@ -152,10 +157,10 @@ impl Isolation {
 
     /// The bytes of memory in a pod cgroup that the kernel gets back only by killing.
     #[must_use]
-    pub fn memory_held(&self, nest: &Leaf) -> Option<u64> {
-        let (at, keys) = match nest.v1.get(&Controller::Memory) {
+    pub fn memory_held(&self, pod: &TaskCgroup) -> Option<u64> {
+        let (at, keys) = match pod.v1.get(&Controller::Memory) {
             Some(own) => (&own.directory, ["total_rss", "total_shmem"]),
-            None => (nest.v2.as_ref()?, ["anon", "shmem"]),
+            None => (pod.v2.as_ref()?, ["anon", "shmem"]),
         };
         let text = self.files.read(&at.join("memory.stat")).ok()?;
         keys.iter().map(|key| files::keyed(&text, key)).sum()
@@ -165,10 +170,10 @@ impl Isolation {
     ///
     /// # Errors
     /// There are no cgroups to make them in.
-    pub fn has_nests(&self) -> Result<(), NoNests> {
-        match self.nests {
+    pub fn supports_pods(&self) -> Result<(), NoPodCgroups> {
+        match self.pods {
             Some(_) => Ok(()),
-            None => Err(NoNests),
+            None => Err(NoPodCgroups),
         }
     }
 
@@ -176,10 +181,13 @@ impl Isolation {
     ///
     /// # Errors
     /// There can be none, or it cannot have this name.
-    fn nest_at(&self, name: LeafName<'_>, limits: &Limits) -> Result<PathBuf, IsolateError> {
+    fn pod_path(&self, name: CgroupName<'_>, limits: &Limits) -> Result<PathBuf, IsolateError> {
         check_name(name.group)?;
         check_name(name.run)?;
-        let place = self.nests.as_ref().ok_or(IsolateError::NoNests(NoNests))?;
+        let place = self
+            .pods
+            .as_ref()
+            .ok_or(IsolateError::NoPodCgroups(NoPodCgroups))?;
         let mut inside = place.inside.clone();
         if limits.cores.is_empty() && self.v2.as_ref().is_some_and(super::V2::has_shared) {
             inside.push("shared");
@@ -192,41 +200,45 @@ impl Isolation {
     ///
     /// # Errors
     /// As for [`Isolation::create`]; or there can be none here.
-    pub fn create_nest(&self, name: LeafName<'_>, limits: &Limits) -> Result<Nest, IsolateError> {
-        let inside = self.nest_at(name, limits)?;
-        let leaf = self.make(name, limits, |limits| self.nest_once(&inside, limits))?;
+    pub fn create_pod(
+        &self,
+        name: CgroupName<'_>,
+        limits: &Limits,
+    ) -> Result<PodCgroup, IsolateError> {
+        let inside = self.pod_path(name, limits)?;
+        let cgroup = self.make(name, limits, |limits| self.try_create_pod(&inside, limits))?;
         let parent = format!("/{}", inside.display());
-        Ok(Nest { leaf, parent })
+        Ok(PodCgroup { cgroup, parent })
     }
 
-    fn nest_once(&self, inside: &Path, limits: &Limits) -> Result<Leaf, IsolateError> {
-        let mut leaf = Leaf {
-            is_nest: true,
-            ..Leaf::default()
+    fn try_create_pod(&self, inside: &Path, limits: &Limits) -> Result<TaskCgroup, IsolateError> {
+        let mut cgroup = TaskCgroup {
+            is_pod: true,
+            ..TaskCgroup::default()
         };
         let v1 = self.v1.as_ref().map_or(Ok(()), |v1| {
-            v1.nest(inside, (limits, &self.part), &mut leaf)
+            v1.create_pod(inside, (limits, &self.part), &mut cgroup)
         });
         let made = v1.and_then(|()| {
             let v2 = self.v2.as_ref();
-            v2.map_or(Ok(()), |v2| v2.nest(inside, limits, &mut leaf))
+            v2.map_or(Ok(()), |v2| v2.create_pod(inside, limits, &mut cgroup))
         });
         if let Err(error) = made {
             // Report the first error. Removing an empty cgroup succeeds.
-            let _told = self.remove(&leaf);
+            let _told = self.remove(&cgroup);
             return Err(error);
         }
-        Ok(leaf)
+        Ok(cgroup)
     }
 
     /// Removes an empty pod cgroup from every hierarchy, with what the runtime has left in it.
     ///
     /// # Errors
     /// Busy: some process is still in it, or the kernel is not done with it. Try again.
-    pub fn remove_nest(&self, nest: &Nest) -> Result<(), IsolateError> {
-        let inside = Path::new(nest.parent.trim_start_matches('/'));
-        if let Some(place) = &self.nests
-            && !nest.parent.is_empty()
+    pub fn remove_pod(&self, pod: &PodCgroup) -> Result<(), IsolateError> {
+        let inside = Path::new(pod.parent.trim_start_matches('/'));
+        if let Some(place) = &self.pods
+            && !pod.parent.is_empty()
         {
             for mount in &place.mounts {
                 let at = mount.join(inside);
@@ -234,12 +246,12 @@ impl Isolation {
                 files::remove_group(&*self.files, &at);
             }
         }
-        self.remove(&nest.leaf)
+        self.remove(&pod.cgroup)
     }
 
     /// Removes the agent's directories from hierarchies that only pod cgroups used.
-    pub(super) fn remove_nest_tops(&self) {
-        let Some(place) = &self.nests else { return };
+    pub(super) fn remove_pod_tops(&self) {
+        let Some(place) = &self.pods else { return };
         for mount in &place.mounts {
             let top = mount.join(&place.inside);
             // A process in it makes this fail, and then it must.

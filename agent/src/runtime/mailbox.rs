@@ -11,11 +11,11 @@ use super::process::sessions::Request;
 use super::{Launch, Resize, RunName, Stop};
 
 /// The limit on queued session requests. A shim takes them within milliseconds.
-const MOST_SESSIONS: usize = 256;
+const MAX_SESSIONS: usize = 256;
 /// Further signals are dropped.
-const MOST_SIGNALS: usize = 16;
+const MAX_SIGNALS: usize = 16;
 /// No deadline is further away than a year.
-const FAR: Duration = Duration::from_secs(366 * 86_400);
+const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 
 #[derive(Debug, Default)]
 struct Wanted {
@@ -38,7 +38,7 @@ struct Wanted {
 
 /// The pending requests for one run.
 #[derive(Debug, Default)]
-pub(crate) struct Desk {
+pub(crate) struct Mailbox {
     wanted: Mutex<Wanted>,
     changed: Notify,
     supplied: Notify,
@@ -46,19 +46,19 @@ pub(crate) struct Desk {
 
 /// What is to be sent to the shim now.
 #[derive(Debug, Default)]
-pub(crate) struct Orders {
+pub(crate) struct Requests {
     pub(crate) go: Option<BTreeMap<String, String>>,
     pub(crate) stop: Option<Stop>,
     pub(crate) signals: Vec<u32>,
     pub(crate) sessions: Vec<Request>,
 }
 
-impl Desk {
+impl Mailbox {
     /// A placeholder for a run whose records are being removed.
     pub(crate) fn for_tidying() -> Self {
-        let desk = Self::default();
-        desk.wanted().tidying = true;
-        desk
+        let mailbox = Self::default();
+        mailbox.wanted().tidying = true;
+        mailbox
     }
 
     pub(crate) fn is_tidying(&self) -> bool {
@@ -77,12 +77,12 @@ impl Desk {
     pub(crate) fn after_tidying(&self) -> Option<(Launch, Self)> {
         let mut wanted = self.wanted();
         let launch = wanted.next.take()?;
-        let desk = Self::default();
+        let mailbox = Self::default();
         {
-            let mut fresh = desk.wanted();
+            let mut fresh = mailbox.wanted();
             (fresh.stop, fresh.stop_is_new) = (wanted.stop, wanted.stop_is_new);
         }
-        Some((*launch, desk))
+        Some((*launch, mailbox))
     }
 
     fn wanted(&self) -> MutexGuard<'_, Wanted> {
@@ -98,7 +98,7 @@ impl Desk {
 
     /// A later stop may shorten the grace, never lengthen it.
     pub(crate) fn stop(&self, stop: Stop) {
-        let force_at = Instant::now() + Duration::from_millis(stop.grace_ms).min(FAR);
+        let force_at = Instant::now() + Duration::from_millis(stop.grace_ms).min(MAX_DELAY);
         {
             let mut wanted = self.wanted();
             if wanted.stop.is_none_or(|(earlier, _)| force_at < earlier) {
@@ -113,7 +113,7 @@ impl Desk {
     pub(crate) fn signal(&self, signal: u32) {
         {
             let mut wanted = self.wanted();
-            if wanted.signals.len() < MOST_SIGNALS {
+            if wanted.signals.len() < MAX_SIGNALS {
                 wanted.signals.push_back(signal);
             }
         }
@@ -124,7 +124,7 @@ impl Desk {
     pub(crate) fn ask(&self, request: Request) -> Result<(), Request> {
         {
             let mut wanted = self.wanted();
-            if wanted.sessions.len() >= MOST_SESSIONS {
+            if wanted.sessions.len() >= MAX_SESSIONS {
                 return Err(request);
             }
             wanted.sessions.push_back(request);
@@ -145,10 +145,10 @@ impl Desk {
         self.wanted().stop.is_some()
     }
 
-    /// Returns whether a process may be created, which is false after a stop or [`Desk::close`].
+    /// Returns whether a process may be created, which is false after a stop or [`Mailbox::close`].
     /// After `true`, a process counts as existing. Creating it may be slow, so no lock is held for
     /// that.
-    pub(crate) fn may_be_born(&self) -> bool {
+    pub(crate) fn may_spawn(&self) -> bool {
         let mut wanted = self.wanted();
         wanted.born = !wanted.closed && wanted.stop.is_none();
         wanted.born
@@ -186,9 +186,9 @@ impl Desk {
         self.supplied.notified().await;
     }
 
-    /// Takes the requests since the last call. After a reconnect, call [`Desk::repeat`] first to
+    /// Takes the requests since the last call. After a reconnect, call [`Mailbox::repeat`] first to
     /// resend everything.
-    pub(crate) fn take(&self) -> Orders {
+    pub(crate) fn take(&self) -> Requests {
         let mut wanted = self.wanted();
         let new = std::mem::take(&mut wanted.stop_is_new);
         let stop = wanted.stop.filter(|_| new).map(|(force_at, signal)| {
@@ -198,7 +198,7 @@ impl Desk {
                 signal,
             }
         });
-        Orders {
+        Requests {
             go: wanted.go.clone(),
             stop,
             signals: wanted.signals.drain(..).collect(),
@@ -206,7 +206,7 @@ impl Desk {
         }
     }
 
-    /// Makes the next [`Desk::take`] name the stop again.
+    /// Makes the next [`Mailbox::take`] name the stop again.
     pub(crate) fn repeat(&self) {
         self.wanted().stop_is_new = true;
         self.changed.notify_one();
@@ -215,10 +215,10 @@ impl Desk {
 
 /// The mailboxes of all runs that a runtime supervises.
 #[derive(Debug, Default)]
-pub(crate) struct Desks(Mutex<HashMap<RunName, Arc<Desk>>>);
+pub(crate) struct Mailboxes(Mutex<HashMap<RunName, Arc<Mailbox>>>);
 
-impl Desks {
-    fn all(&self) -> MutexGuard<'_, HashMap<RunName, Arc<Desk>>> {
+impl Mailboxes {
+    fn all(&self) -> MutexGuard<'_, HashMap<RunName, Arc<Mailbox>>> {
         // A map of handles stays consistent after a panic.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -237,49 +237,49 @@ impl Desks {
         self.all().remove(run);
     }
 
-    pub(crate) fn get(&self, run: &RunName) -> Option<Arc<Desk>> {
+    pub(crate) fn get(&self, run: &RunName) -> Option<Arc<Mailbox>> {
         self.all().get(run).cloned()
     }
 
     /// Inserts a placeholder for a run whose records are being removed.
-    pub(crate) fn enter_to_tidy(&self, run: &RunName) {
-        let desk = Arc::new(Desk::for_tidying());
-        self.all().entry(run.clone()).or_insert(desk);
+    pub(crate) fn begin_cleanup(&self, run: &RunName) {
+        let mailbox = Arc::new(Mailbox::for_tidying());
+        self.all().entry(run.clone()).or_insert(mailbox);
     }
 
     /// Creates the mailbox for a launch. Returns `None` if the run is already known, or if the
     /// launch is queued until an earlier run of that name is cleaned up.
-    pub(crate) fn enter_when_tidy(&self, launch: Launch) -> Option<(Arc<Desk>, Launch)> {
-        let mut desks = self.all();
-        if let Some(known) = desks.get(&launch.run) {
+    pub(crate) fn enter_launch(&self, launch: Launch) -> Option<(Arc<Mailbox>, Launch)> {
+        let mut mailboxes = self.all();
+        if let Some(known) = mailboxes.get(&launch.run) {
             known.launch_when_tidy(launch);
             return None;
         }
-        let desk = Arc::new(Desk::default());
-        desks.insert(launch.run.clone(), Arc::clone(&desk));
-        Some((desk, launch))
+        let mailbox = Arc::new(Mailbox::default());
+        mailboxes.insert(launch.run.clone(), Arc::clone(&mailbox));
+        Some((mailbox, launch))
     }
 
     /// Ends a clean-up, and returns the launch that was waiting for it.
-    pub(crate) fn tidied(&self, run: &RunName) -> Option<(Arc<Desk>, Launch)> {
-        let mut desks = self.all();
-        if !desks.get(run)?.is_tidying() {
+    pub(crate) fn tidied(&self, run: &RunName) -> Option<(Arc<Mailbox>, Launch)> {
+        let mut mailboxes = self.all();
+        if !mailboxes.get(run)?.is_tidying() {
             return None;
         }
-        let (launch, desk) = desks.remove(run)?.after_tidying()?;
-        let desk = Arc::new(desk);
-        desks.insert(run.clone(), Arc::clone(&desk));
-        Some((desk, launch))
+        let (launch, mailbox) = mailboxes.remove(run)?.after_tidying()?;
+        let mailbox = Arc::new(mailbox);
+        mailboxes.insert(run.clone(), Arc::clone(&mailbox));
+        Some((mailbox, launch))
     }
 
     /// Creates a mailbox, unless the run has one.
-    pub(crate) fn enter(&self, run: &RunName) -> Option<Arc<Desk>> {
-        let mut desks = self.all();
-        if desks.contains_key(run) {
+    pub(crate) fn enter(&self, run: &RunName) -> Option<Arc<Mailbox>> {
+        let mut mailboxes = self.all();
+        if mailboxes.contains_key(run) {
             return None;
         }
-        let desk = Arc::new(Desk::default());
-        desks.insert(run.clone(), Arc::clone(&desk));
-        Some(desk)
+        let mailbox = Arc::new(Mailbox::default());
+        mailboxes.insert(run.clone(), Arc::clone(&mailbox));
+        Some(mailbox)
     }
 }

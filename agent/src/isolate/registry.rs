@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::numa::Numa;
-use super::{IsolateError, Leaf, Limits, Seat};
+use super::{ContainerCpus, IsolateError, Limits, TaskCgroup};
 use crate::discover::cpu::format_list;
 
 /// The CPU sets of everything without exclusive cores. An empty set is never written.
@@ -37,18 +37,18 @@ impl CommonCpus {
 #[derive(Debug, Clone)]
 struct Entry {
     /// `None` while the cgroup is being created, or if only its cores are known.
-    leaf: Option<Leaf>,
+    cgroup: Option<TaskCgroup>,
     limits: Limits,
     /// It belongs to no known run.
-    is_strange: bool,
+    is_orphan: bool,
 }
 
 /// All task cgroups of one agent, by name.
 #[derive(Debug, Default)]
-pub(super) struct Book {
-    leaves: BTreeMap<String, Entry>,
+pub(super) struct Registry {
+    cgroups: BTreeMap<String, Entry>,
     /// The containers of each pod cgroup.
-    pub(super) seats: BTreeMap<String, Vec<Seat>>,
+    pub(super) containers: BTreeMap<String, Vec<ContainerCpus>>,
     /// The CPUs that may be shared at all: neither reserved nor isolated. None: all.
     pub(super) may_share: Option<BTreeSet<u32>>,
     /// The CPUs that are kept for the host and never granted.
@@ -60,10 +60,10 @@ pub(super) struct Book {
     pub(super) is_settled: bool,
 }
 
-impl Book {
+impl Registry {
     /// The exclusive cores of all task cgroups but `except`.
     pub(super) fn own(&self, except: &str) -> BTreeSet<u32> {
-        let others = self.leaves.iter().filter(|(name, _)| *name != except);
+        let others = self.cgroups.iter().filter(|(name, _)| *name != except);
         others
             .flat_map(|(_, entry)| &entry.limits.cores)
             .copied()
@@ -118,26 +118,26 @@ impl Book {
             return Err(IsolateError::CoresTaken { cores });
         }
         let entry = Entry {
-            leaf: None,
+            cgroup: None,
             limits: limits.clone(),
-            is_strange: false,
+            is_orphan: false,
         };
-        let before = self.leaves.insert(name.to_owned(), entry);
-        let sharing = self.leaves.values();
+        let before = self.cgroups.insert(name.to_owned(), entry);
+        let sharing = self.cgroups.values();
         let sharing = sharing
             .filter(|entry| entry.limits.cores.is_empty() || entry.limits.also_shares)
             .count();
         let is_shared = limits.cores.is_empty();
         let starved = all.filter(|all| sharing > 0 && self.shared(&self.free(all)).is_empty());
         let Some(all) = starved else {
-            if let Some(entry) = self.leaves.get_mut(name) {
-                entry.leaf = before.and_then(|before| before.leaf);
+            if let Some(entry) = self.cgroups.get_mut(name) {
+                entry.cgroup = before.and_then(|before| before.cgroup);
             }
             return Ok(());
         };
         match before {
-            Some(before) => self.leaves.insert(name.to_owned(), before),
-            None => self.leaves.remove(name),
+            Some(before) => self.cgroups.insert(name.to_owned(), before),
+            None => self.cgroups.remove(name),
         };
         let machine = format_list(all);
         Err(if is_shared {
@@ -148,47 +148,47 @@ impl Book {
         })
     }
 
-    /// Records a task cgroup that was created or adopted. Without `leaf` it is never reconciled.
-    pub(super) fn note(&mut self, name: String, leaf: Option<Leaf>, limits: Limits) {
+    /// Records a task cgroup that was created or adopted. Without `cgroup` it is never reconciled.
+    pub(super) fn note(&mut self, name: String, cgroup: Option<TaskCgroup>, limits: Limits) {
         let entry = Entry {
-            leaf,
+            cgroup,
             limits,
-            is_strange: false,
+            is_orphan: false,
         };
-        self.leaves.insert(name, entry);
+        self.cgroups.insert(name, entry);
     }
 
     /// Replaces the set of orphaned cgroups, whose cores stay unavailable to others.
-    pub(super) fn set_aside(&mut self, strangers: BTreeMap<String, Vec<u32>>) {
-        self.leaves.retain(|_, entry| !entry.is_strange);
-        for (name, cores) in strangers {
+    pub(super) fn set_aside(&mut self, orphans: BTreeMap<String, Vec<u32>>) {
+        self.cgroups.retain(|_, entry| !entry.is_orphan);
+        for (name, cores) in orphans {
             let limits = Limits {
                 cores,
                 ..Limits::default()
             };
             let entry = Entry {
-                leaf: None,
+                cgroup: None,
                 limits,
-                is_strange: true,
+                is_orphan: true,
             };
-            self.leaves.insert(name, entry);
+            self.cgroups.insert(name, entry);
         }
     }
 
     /// Removes a task cgroup, and returns whether it had exclusive cores.
     pub(super) fn leave(&mut self, name: &str) -> bool {
-        self.seats.remove(name);
-        let gone = self.leaves.remove(name);
+        self.containers.remove(name);
+        let gone = self.cgroups.remove(name);
         gone.is_some_and(|gone| !gone.limits.cores.is_empty())
     }
 
     /// Takes out the task cgroups that were there and are gone.
-    pub(super) fn leave_gone(&mut self, is_gone: impl Fn(&str, &Leaf) -> bool) {
-        self.leaves.retain(|name, entry| {
-            let leaf = entry.leaf.as_ref();
-            let has_gone = leaf.is_some_and(|leaf| is_gone(name, leaf));
+    pub(super) fn leave_gone(&mut self, is_gone: impl Fn(&str, &TaskCgroup) -> bool) {
+        self.cgroups.retain(|name, entry| {
+            let cgroup = entry.cgroup.as_ref();
+            let has_gone = cgroup.is_some_and(|cgroup| is_gone(name, cgroup));
             if has_gone {
-                self.seats.remove(name);
+                self.containers.remove(name);
             }
             !has_gone
         });
@@ -196,42 +196,42 @@ impl Book {
 
     /// Whether it is the task cgroup of a run.
     pub(super) fn knows(&self, name: &str) -> bool {
-        let known = self.leaves.get(name);
-        known.is_some_and(|entry| !entry.is_strange)
+        let known = self.cgroups.get(name);
+        known.is_some_and(|entry| !entry.is_orphan)
     }
 
     /// A fully created task cgroup and its desired limits.
-    pub(super) fn get(&self, name: &str) -> Option<(Leaf, Limits)> {
-        let entry = self.leaves.get(name)?;
-        Some((entry.leaf.clone()?, entry.limits.clone()))
+    pub(super) fn get(&self, name: &str) -> Option<(TaskCgroup, Limits)> {
+        let entry = self.cgroups.get(name)?;
+        Some((entry.cgroup.clone()?, entry.limits.clone()))
     }
 
     pub(super) fn names(&self) -> Vec<String> {
-        self.leaves.keys().cloned().collect()
+        self.cgroups.keys().cloned().collect()
     }
 
     /// The names of the pinned task cgroups whose cpusets may depend on the shared CPUs.
     pub(super) fn pinned_followers(&self, common: &CommonCpus) -> impl Iterator<Item = &String> {
         let is_fallback_shared = !common.fallback.is_subset(&self.reserved);
-        self.leaves.iter().filter_map(move |(name, entry)| {
+        self.cgroups.iter().filter_map(move |(name, entry)| {
             let cores = &entry.limits.cores;
             let is_displaced = !cores.iter().any(|core| common.online.contains(core));
-            let follows = is_fallback_shared || is_displaced || entry.leaf.as_ref()?.is_nest;
+            let follows = is_fallback_shared || is_displaced || entry.cgroup.as_ref()?.is_pod;
             (!cores.is_empty() && follows).then_some(name)
         })
     }
 
     /// Whether any grant names NUMA nodes.
     pub(super) fn has_bound_memory(&self) -> bool {
-        self.leaves.values().any(|it| !it.limits.mems.is_empty())
+        self.cgroups.values().any(|it| !it.limits.mems.is_empty())
     }
 
     /// The task cgroups without exclusive cores.
-    pub(super) fn sharing(&self) -> impl Iterator<Item = &Leaf> {
-        let sharing = self.leaves.values();
+    pub(super) fn sharing(&self) -> impl Iterator<Item = &TaskCgroup> {
+        let sharing = self.cgroups.values();
         sharing
             .filter(|entry| entry.limits.cores.is_empty())
-            .filter_map(|entry| entry.leaf.as_ref())
+            .filter_map(|entry| entry.cgroup.as_ref())
     }
 }
 
@@ -252,34 +252,34 @@ mod tests {
         // Every order of entering and leaving, four steps of these eight each.
         let grants: [&[u32]; 4] = [&[], &[1], &[2, 3], &[1, 2, 3]];
         for history in 0..8_usize.pow(4) {
-            let mut book = Book {
+            let mut registry = Registry {
                 may_share: Some((1..4).collect()),
-                ..Book::default()
+                ..Registry::default()
             };
             for step in 0..4 {
                 let choice = history / 8_usize.pow(step) % 8;
                 let (number, enters) = (choice % 4, choice < 4);
                 let name = number.to_string();
-                let before = book.names();
+                let before = registry.names();
                 if !enters {
-                    book.leave(&name);
-                } else if book
+                    registry.leave(&name);
+                } else if registry
                     .enter(&name, &pinned(grants[number]), Some(&all))
                     .is_err()
                 {
-                    assert_eq!(book.names(), before, "a refusal changes nothing");
+                    assert_eq!(registry.names(), before, "a refusal changes nothing");
                 }
-                let shared = book.common(&all).shared;
-                let own: Vec<u32> = book
-                    .leaves
+                let shared = registry.common(&all).shared;
+                let own: Vec<u32> = registry
+                    .cgroups
                     .values()
                     .flat_map(|entry| entry.limits.cores.clone())
                     .collect();
                 let distinct: BTreeSet<u32> = own.iter().copied().collect();
                 assert_eq!(own.len(), distinct.len(), "a core is given once");
                 assert!(shared.is_disjoint(&distinct) && !shared.contains(&0));
-                let sharing = book
-                    .leaves
+                let sharing = registry
+                    .cgroups
                     .values()
                     .any(|entry| entry.limits.cores.is_empty());
                 assert!(!sharing || !shared.is_empty(), "who shares has a CPU");
@@ -292,9 +292,9 @@ mod tests {
     #[test]
     fn a_refusal_says_who_would_have_been_left_without_a_cpu() {
         let all: BTreeSet<u32> = (0..2).collect();
-        let mut book = Book::default();
+        let mut registry = Registry::default();
         let mut enter = |name: &str, cores: &[u32]| {
-            let entered = book.enter(name, &pinned(cores), Some(&all));
+            let entered = registry.enter(name, &pinned(cores), Some(&all));
             entered.err().map(|error| error.to_string())
         };
         assert_eq!(enter("shared", &[]), None);
@@ -306,12 +306,12 @@ mod tests {
         );
         let taken = enter("three", &[0]).expect("taken");
         assert!(taken.contains("cores 0 are another"), "{taken}");
-        book.leave("shared");
-        assert!(book.enter("two", &pinned(&[1]), Some(&all)).is_ok());
-        let nothing = book.enter("shared", &pinned(&[]), Some(&all));
+        registry.leave("shared");
+        assert!(registry.enter("two", &pinned(&[1]), Some(&all)).is_ok());
+        let nothing = registry.enter("shared", &pinned(&[]), Some(&all));
         let nothing = nothing.expect_err("all are given out").to_string();
         assert!(nothing.contains("0-1"), "{nothing}");
-        let shims = book.common(&all).shims;
+        let shims = registry.common(&all).shims;
         assert_eq!(shims, all, "shims run somewhere all the same");
     }
 }

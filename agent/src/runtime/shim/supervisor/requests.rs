@@ -13,11 +13,11 @@ use mete_proto::internal::v1::{
 use super::super::child::{Ends, Streams};
 use super::super::control::Connection;
 use super::super::sessions::{Command, event, refusal};
-use super::birth::{birth, pipe};
+use super::start::{fork_command, pipe};
 use super::{Stage, Supervisor};
 use crate::runtime::frame;
-use crate::runtime::leftovers::MARK;
-use crate::runtime::session::{END_OF_TRANSMISSION, NoSession};
+use crate::runtime::leftovers::RUN_VARIABLE;
+use crate::runtime::session::{END_OF_TRANSMISSION, SessionError};
 
 fn failed(what: &str) -> impl FnOnce(io::Error) -> ShimRefusal {
     move |error| refusal(Code::PrepareFailed, format!("{what}: {error}"))
@@ -34,7 +34,7 @@ impl Supervisor {
         let streams = [descriptors.next(), descriptors.next(), descriptors.next()];
         let refused = match session.what {
             Some(shim_session::What::TimeLimitMs(_)) if self.ending.stop_asked => {
-                let no = NoSession::stopping(self.ending.time_limit);
+                let no = SessionError::stopping(self.ending.time_limit);
                 Some(refusal(no.code, no.detail))
             }
             Some(shim_session::What::TimeLimitMs(_)) => self.closed_to_sessions(),
@@ -103,7 +103,7 @@ impl Supervisor {
         };
         spec.environment.extend(exec.environment);
         // Processes of the run are known by it.
-        let mark = (MARK.to_owned(), self.spec.run.clone());
+        let mark = (RUN_VARIABLE.to_owned(), self.spec.run.clone());
         spec.environment.extend([mark]);
         let streams = match (exec.terminal, streams) {
             (Some(size), _) => {
@@ -137,16 +137,16 @@ impl Supervisor {
         rustix::io::ioctl_fionbio(&report, true)
             .map_err(io::Error::from)
             .map_err(failed("create a pipe"))?;
-        let door = self.keeper.as_ref().map(|keeper| keeper.door());
+        let namespaces = self.init.as_ref().map(|init| init.namespaces());
         let ends = Ends {
             streams,
             gate: None,
             report: theirs,
-            door: door
+            namespaces: namespaces
                 .transpose()
                 .map_err(failed("enter the task's namespaces"))?,
         };
-        let pid = birth(&spec, ends, &mut None::<()>)
+        let pid = fork_command(&spec, ends, &mut None::<()>)
             .map_err(|(stage, error)| refusal(Code::PrepareFailed, format!("{stage}: {error}")))?;
         Ok(Command {
             pid,
@@ -169,18 +169,18 @@ impl Supervisor {
                 return;
             }
         }
-        self.sessions.look_on(line, stdout, stderr);
+        self.sessions.attach(line, stdout, stderr);
     }
 
     /// Polls the sessions and applies the attached clients' requests to the task.
-    pub(super) fn look_after_sessions(&mut self) {
-        let wishes = self.sessions.step();
-        for signal in wishes.signals {
+    pub(super) fn poll_sessions(&mut self) {
+        let asked = self.sessions.step();
+        for signal in asked.signals {
             self.signal_main(signal);
         }
-        if wishes.end_of_input && !self.spec.terminal {
+        if asked.end_of_input && !self.spec.terminal {
             self.stdin = None;
-        } else if wishes.end_of_input
+        } else if asked.end_of_input
             && let Some(terminal) = &mut self.stdin
         {
             // If the terminal's buffer is full, the client can send end of input again.

@@ -13,37 +13,37 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 
-use super::memory::SharedMemory;
+use super::store::SharedStore;
 use crate::checkpoint::Entry;
 use crate::config::Config;
 use crate::core::{Ending, Event, Found, KillTask, RunEnd, RunKey, StartTask};
 use crate::cri::CriRuntime;
 use crate::device::{self, Devices, Edits, Listed, NotReady, Plugins};
 use crate::discover::part::Part;
-use crate::driver::Question;
+use crate::driver::Query;
 use crate::records::{Folded, given_devices};
 use crate::serve::{podlogs, podresources};
 
 const QUEUE: usize = 64;
 /// The minimum and maximum interval between device list updates. Each update rescinds the node's
 /// offers, and a plugin may flap.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+const UPDATE_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 
 /// The result of a background device operation.
 #[derive(Debug)]
-pub(super) enum Word {
+pub(super) enum DeviceEvent {
     /// An event for the core.
     Happened(Event),
     /// Allocation has finished, with the run's edits or the reason why it cannot start.
-    Equipped(Box<StartTask>, Result<Edits, Ending>),
+    Allocated(Box<StartTask>, Result<Edits, Ending>),
     /// The current device list.
     Listed(Vec<Listed>),
 }
 
 #[derive(Debug)]
-pub(super) struct Equipment {
+pub(super) struct RunDevices {
     devices: Devices,
-    memory: SharedMemory,
+    store: SharedStore,
     /// The devices of live runs.
     held: BTreeMap<RunKey, Vec<DeviceShare>>,
     /// The runs that end when any of their devices fails.
@@ -54,19 +54,19 @@ pub(super) struct Equipment {
     under_way: BTreeMap<RunKey, AbortHandle>,
     /// Devices whose clean-up is in progress. No run starts with them until it is done.
     cleaned: watch::Sender<BTreeSet<DeviceId>>,
-    /// Events that [`Equipment::next`] returns before anything else.
+    /// Events that [`RunDevices::next`] returns before anything else.
     pending: VecDeque<Event>,
-    to_loop: mpsc::Sender<Word>,
-    words: mpsc::Receiver<Word>,
+    to_loop: mpsc::Sender<DeviceEvent>,
+    updates: mpsc::Receiver<DeviceEvent>,
 }
 
-impl Equipment {
+impl RunDevices {
     /// The `found` runs keep their devices without a new allocation.
-    pub(super) fn new(devices: Devices, memory: SharedMemory, found: &[Found]) -> Self {
-        let (to_loop, words) = mpsc::channel(QUEUE);
-        let mut equipment = Self {
+    pub(super) fn new(devices: Devices, store: SharedStore, found: &[Found]) -> Self {
+        let (to_loop, updates) = mpsc::channel(QUEUE);
+        let mut run_devices = Self {
             devices,
-            memory,
+            store,
             held: BTreeMap::new(),
             fragile: BTreeSet::new(),
             failed: BTreeMap::new(),
@@ -74,15 +74,15 @@ impl Equipment {
             cleaned: watch::Sender::default(),
             pending: VecDeque::new(),
             to_loop,
-            words,
+            updates,
         };
         let starts = found.iter().filter_map(|found| found.start.as_ref());
-        starts.for_each(|start| equipment.holds(start));
-        equipment
+        starts.for_each(|start| run_devices.holds(start));
+        run_devices
     }
 
-    pub(super) fn memory(&self) -> SharedMemory {
-        self.memory.clone()
+    pub(super) fn store(&self) -> SharedStore {
+        self.store.clone()
     }
 
     /// Serves device plugins in `directory`, the pod resources API and the pod log links, and
@@ -91,12 +91,12 @@ impl Equipment {
         &self,
         directory: Option<PathBuf>,
         home: &Path,
-        asker: mpsc::Sender<Question>,
+        asker: mpsc::Sender<Query>,
         containers: CriRuntime,
     ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        let (devices, memory) = (self.devices.clone(), self.memory.clone());
+        let (devices, store) = (self.devices.clone(), self.store.clone());
         let home = home.to_owned();
-        let telling = tell(devices.clone(), memory, self.to_loop.clone());
+        let telling = tell(devices.clone(), store, self.to_loop.clone());
         Box::pin(async move {
             // Also without a plugin directory, so that runs waiting for a driver get an error.
             let drivers = devices.drivers().serve();
@@ -113,7 +113,7 @@ impl Equipment {
             let logs = podlogs::keep(logs, home, containers.board());
             let socket = directory.with_file_name("pod-resources");
             let resources =
-                podresources::serve_or_say(socket.join("kubelet.sock"), asker, containers);
+                podresources::serve_or_log(socket.join("kubelet.sock"), asker, containers);
             tokio::join!(always, devices.serve(directory), resources, logs);
         })
     }
@@ -129,7 +129,7 @@ impl Equipment {
     }
 
     /// Starts allocating a run's devices. A run without devices is returned at once.
-    pub(super) fn equip(&mut self, start: StartTask) -> Option<StartTask> {
+    pub(super) fn allocate(&mut self, start: StartTask) -> Option<StartTask> {
         if start.resources.devices.is_empty() {
             return Some(start);
         }
@@ -137,14 +137,14 @@ impl Equipment {
         // A device can fail while the launch is on its way here.
         let failures = self.failed();
         self.pending.extend(failures);
-        let (devices, memory) = (self.devices.clone(), self.memory.clone());
+        let (devices, store) = (self.devices.clone(), self.store.clone());
         let (key, to_loop) = (start.key.clone(), self.to_loop.clone());
         let cleaned = self.cleaned.subscribe();
         let task = tokio::spawn(async move {
-            let edits = ask(&devices, cleaned, &memory, &start).await;
-            let word = Word::Equipped(Box::new(start), edits);
+            let edits = ask(&devices, cleaned, &store, &start).await;
+            let update = DeviceEvent::Allocated(Box::new(start), edits);
             // The loop is over, and with it the agent.
-            let _gone = to_loop.send(word).await;
+            let _gone = to_loop.send(update).await;
         });
         self.under_way.insert(key, task.abort_handle());
         None
@@ -161,22 +161,22 @@ impl Equipment {
     }
 
     /// Waits for the next event. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Word {
+    pub(super) async fn next(&mut self) -> DeviceEvent {
         if let Some(event) = self.pending.pop_front() {
-            return Word::Happened(event);
+            return DeviceEvent::Happened(event);
         }
         loop {
-            let Some(word) = self.words.recv().await else {
+            let Some(update) = self.updates.recv().await else {
                 // One sender is this value's own.
                 return std::future::pending().await;
             };
             // Ignore the result of a cancelled allocation.
-            if let Word::Equipped(start, _) = &word
+            if let DeviceEvent::Allocated(start, _) = &update
                 && self.under_way.remove(&start.key).is_none()
             {
                 continue;
             }
-            return word;
+            return update;
         }
     }
 
@@ -197,7 +197,7 @@ impl Equipment {
         tokio::spawn(async move {
             devices.released(&shares).await;
             cleaned.send_modify(|cleaned| cleaned.retain(|id| !ids.contains(id)));
-            let _gone = to_loop.send(Word::Happened(ended)).await;
+            let _gone = to_loop.send(DeviceEvent::Happened(ended)).await;
         });
         None
     }
@@ -247,7 +247,7 @@ impl Equipment {
 async fn ask(
     devices: &Devices,
     mut cleaned: watch::Receiver<BTreeSet<DeviceId>>,
-    memory: &SharedMemory,
+    store: &SharedStore,
     start: &StartTask,
 ) -> Result<Edits, Ending> {
     let limit = start.spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT);
@@ -260,11 +260,11 @@ async fn ask(
         return Err(Ending::LaunchTimeout(stage.to_owned()));
     }
     let Some(group) = &start.spec.containers else {
-        return edits_of(devices, memory, (&start.key, shares), until).await;
+        return edits_of(devices, store, (&start.key, shares), until).await;
     };
     let mut edits = Edits::default();
     for (name, shares) in group.divide_devices(shares) {
-        let own = edits_of(devices, memory, (&start.key, &shares), until).await?;
+        let own = edits_of(devices, store, (&start.key, &shares), until).await?;
         edits.containers.insert(name.to_owned(), own);
     }
     Ok(edits)
@@ -273,7 +273,7 @@ async fn ask(
 /// What a process or one container gets with these of its run's devices.
 async fn edits_of(
     devices: &Devices,
-    memory: &SharedMemory,
+    store: &SharedStore,
     (run, shares): (&RunKey, &[DeviceShare]),
     until: Instant,
 ) -> Result<Edits, Ending> {
@@ -285,7 +285,7 @@ async fn edits_of(
         NotReady::Refused(text) => Ending::PrepareFailed(text),
     };
     let key = run.clone();
-    let kept = memory.with(move |memory| memory.allocations(&key)).await;
+    let kept = store.with(move |store| store.allocations(&key)).await;
     let kept = kept.map_err(lost)?;
     let given = devices.allocate(shares, kept.clone(), until).await;
     let given = given.map_err(not_ready)?;
@@ -296,7 +296,7 @@ async fn edits_of(
         .collect();
     if !new.is_empty() {
         let record = given_devices(run, [kept, new].concat()).to_record();
-        let written = memory.with(move |memory| memory.keep(&[record])).await;
+        let written = store.with(move |store| store.keep(&[record])).await;
         written.and_then(|written| written).map_err(lost)?;
     }
     devices
@@ -330,10 +330,10 @@ pub(super) fn directory(config: &Config) -> Option<PathBuf> {
 }
 
 /// Checkpoints each change of the device list and reports it to the loop.
-async fn tell(devices: Devices, memory: SharedMemory, to_loop: mpsc::Sender<Word>) {
+async fn tell(devices: Devices, store: SharedStore, to_loop: mpsc::Sender<DeviceEvent>) {
     let mut changes = devices.changes();
     let mut kept = Vec::new();
-    let (mut pause, mut last) = (PAUSE.0, Instant::now());
+    let (mut pause, mut last) = (UPDATE_INTERVAL.0, Instant::now());
     loop {
         let known = devices.known();
         if known != kept {
@@ -341,19 +341,19 @@ async fn tell(devices: Devices, memory: SharedMemory, to_loop: mpsc::Sender<Word
                 devices: known.clone(),
             });
             let record = record.to_record();
-            let written = memory.with(move |memory| memory.keep(&[record])).await;
+            let written = store.with(move |store| store.keep(&[record])).await;
             if let Err(error) = written.and_then(|written| written) {
                 tracing::warn!(%error, "cannot checkpoint the device list");
             }
             kept = known;
         }
         // The loop is over, and with it the agent.
-        let _gone = to_loop.send(Word::Listed(devices.list())).await;
-        let is_calm = last.elapsed() > PAUSE.1 * 2;
+        let _gone = to_loop.send(DeviceEvent::Listed(devices.list())).await;
+        let is_calm = last.elapsed() > UPDATE_INTERVAL.1 * 2;
         pause = if is_calm {
-            PAUSE.0
+            UPDATE_INTERVAL.0
         } else {
-            (pause * 2).min(PAUSE.1)
+            (pause * 2).min(UPDATE_INTERVAL.1)
         };
         last = Instant::now();
         tokio::time::sleep(pause).await;
@@ -374,7 +374,7 @@ mod tests {
     use tempfile::TempDir;
     use uuid::Uuid;
 
-    use super::super::memory::Memory;
+    use super::super::store::Store;
     use super::*;
     use crate::checkpoint::Checkpoint;
     use crate::device::Settings;
@@ -382,17 +382,17 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(20);
 
     /// An agent that knows a device whose plugin is away.
-    fn equipment(home: &TempDir, settings: Settings) -> Equipment {
+    fn run_devices(home: &TempDir, settings: Settings) -> RunDevices {
         let id = Uuid::from_u128(1);
         let (checkpoint, found) = Checkpoint::open(home.path(), id, id).expect("always opens");
-        let memory = Memory::new(checkpoint, Folded::of(&found.records));
+        let store = Store::new(checkpoint, Folded::of(&found.records));
         let known = KnownDevice {
             resource: "a.com/gpu".to_owned(),
             id: "0".to_owned(),
             nodes: Vec::new(),
         };
         let devices = Devices::new(settings, Vec::new(), &[known]);
-        Equipment::new(devices, SharedMemory::new(memory), &[])
+        RunDevices::new(devices, SharedStore::new(store), &[])
     }
 
     fn start(launch_timeout: Span) -> StartTask {
@@ -423,10 +423,10 @@ mod tests {
         }
     }
 
-    async fn end(equipment: &mut Equipment) -> RunEnd {
-        let word = tokio::time::timeout(PATIENCE, equipment.next()).await;
-        let Ok(Word::Happened(Event::Ended { end, .. })) = word else {
-            panic!("no end: {word:?}");
+    async fn end(run_devices: &mut RunDevices) -> RunEnd {
+        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let Ok(DeviceEvent::Happened(Event::Ended { end, .. })) = update else {
+            panic!("no end: {update:?}");
         };
         end
     }
@@ -434,11 +434,11 @@ mod tests {
     #[tokio::test]
     async fn a_launch_that_waits_too_long_for_a_plugin_ends_with_the_name_of_the_device() {
         let home = tempfile::tempdir().expect("a directory");
-        let mut equipment = equipment(&home, Settings::default());
-        assert_eq!(equipment.equip(start(Span(20))), None, "it waits");
-        let word = tokio::time::timeout(PATIENCE, equipment.next()).await;
-        let Ok(Word::Equipped(_, Err(Ending::LaunchTimeout(stage)))) = word else {
-            panic!("it is late: {word:?}");
+        let mut run_devices = run_devices(&home, Settings::default());
+        assert_eq!(run_devices.allocate(start(Span(20))), None, "it waits");
+        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let Ok(DeviceEvent::Allocated(_, Err(Ending::LaunchTimeout(stage)))) = update else {
+            panic!("it is late: {update:?}");
         };
         assert_eq!(stage, "awaiting devices: a.com/gpu/0 waits for its plugin");
     }
@@ -454,11 +454,11 @@ mod tests {
             parts: [(late.resources.devices[0].id.clone(), parts)].into(),
             ..Settings::default()
         };
-        let mut equipment = equipment(&home, settings);
-        equipment.equip(late);
-        let word = tokio::time::timeout(PATIENCE, equipment.next()).await;
-        let Ok(Word::Happened(Event::Kill(kill))) = word else {
-            panic!("it is not killed: {word:?}");
+        let mut run_devices = run_devices(&home, settings);
+        run_devices.allocate(late);
+        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let Ok(DeviceEvent::Happened(Event::Kill(kill))) = update else {
+            panic!("it is not killed: {update:?}");
         };
         assert_eq!(kill.reason, Code::DeviceGone);
     }
@@ -466,18 +466,18 @@ mod tests {
     #[tokio::test]
     async fn of_a_run_that_is_given_up_while_it_waits_nothing_more_is_heard() {
         let home = tempfile::tempdir().expect("a directory");
-        let mut equipment = equipment(&home, Settings::default());
+        let mut run_devices = run_devices(&home, Settings::default());
         let late = start(Span(1));
         let key = late.key.clone();
-        equipment.equip(late);
+        run_devices.allocate(late);
         // Its word is on its way, or will never be.
         let some = Duration::from_millis(50);
-        while !equipment.under_way.values().all(AbortHandle::is_finished) {
+        while !run_devices.under_way.values().all(AbortHandle::is_finished) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        assert!(equipment.give_up(&key), "it was not launched");
-        assert!(!equipment.give_up(&key), "once");
-        let heard = tokio::time::timeout(some, equipment.next()).await;
+        assert!(run_devices.give_up(&key), "it was not launched");
+        assert!(!run_devices.give_up(&key), "once");
+        let heard = tokio::time::timeout(some, run_devices.next()).await;
         assert!(heard.is_err(), "{heard:?}");
     }
 
@@ -497,12 +497,12 @@ mod tests {
             clean_up: [(class, program)].into(),
             ..Settings::default()
         };
-        let mut equipment = equipment(&home, settings);
+        let mut run_devices = run_devices(&home, settings);
         let run = start(Span::minutes(1));
-        equipment.holds(&run);
-        let told = equipment.ended(run.key, RunEnd::bare(Ending::Code(0)));
+        run_devices.holds(&run);
+        let told = run_devices.ended(run.key, RunEnd::bare(Ending::Code(0)));
         assert!(told.is_none(), "not yet: {told:?}");
-        end(&mut equipment).await;
+        end(&mut run_devices).await;
         let cleaned = std::fs::read_to_string(home.path().join("reset.log"));
         assert_eq!(cleaned.expect("it has run"), "a.com/gpu/0\n");
     }

@@ -13,11 +13,11 @@ use super::{Inventory, Memory, PagePool, Roots, disk, kubelet, memory};
 const DRIFT_BYTES: u64 = 64 << 20;
 
 /// On large machines the tolerance is the size divided by this.
-const DRIFT_PART: u64 = 256;
+const DRIFT_DIVISOR: u64 = 256;
 
 /// The result of one poll, cheap enough to read every second.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Glance {
+pub struct Fingerprint {
     /// Online CPUs that this process may use.
     cpus: BTreeSet<u32>,
     online_cpus: usize,
@@ -29,10 +29,10 @@ pub struct Glance {
 
 /// Whether two amounts of memory are the same but for a drift.
 fn is_like(one: u64, other: u64) -> bool {
-    one.abs_diff(other) <= DRIFT_BYTES.max(one / DRIFT_PART)
+    one.abs_diff(other) <= DRIFT_BYTES.max(one / DRIFT_DIVISOR)
 }
 
-impl Glance {
+impl Fingerprint {
     /// Polls the machine. An unreadable value counts as empty, and so as a change.
     #[must_use]
     pub fn read(roots: &Roots) -> Self {
@@ -64,8 +64,8 @@ impl Glance {
 impl Inventory {
     /// The result that a poll would have had when this inventory was read.
     #[must_use]
-    pub fn glance(&self) -> Glance {
-        Glance {
+    pub fn fingerprint(&self) -> Fingerprint {
+        Fingerprint {
             cpus: self.cores.iter().map(|core| core.cpu).collect(),
             online_cpus: usize::try_from(self.online_cpus).unwrap_or(usize::MAX),
             kubelets_cpus: self.kubelets_cpus.clone(),

@@ -9,13 +9,13 @@ use crate::discover::part::private_directory;
 
 /// A list of lines, stored with the boot id.
 #[derive(Debug)]
-pub(crate) struct Note {
+pub(crate) struct BootFile {
     path: PathBuf,
     boot_id: String,
     lines: Vec<String>,
 }
 
-impl Note {
+impl BootFile {
     /// Reads the file `name` in `runs`. It is empty if it is missing or from another boot.
     pub(crate) fn read(runs: &Path, name: &str, boot_id: &str) -> Self {
         let path = runs.join(name);
@@ -34,7 +34,7 @@ impl Note {
     }
 
     /// Replaces the content. A failed write is logged and retried by the next call.
-    pub(crate) fn say(&mut self, lines: Vec<String>) {
+    pub(crate) fn set(&mut self, lines: Vec<String>) {
         if lines == self.lines {
             return;
         }
@@ -66,12 +66,12 @@ mod tests {
     #[test]
     fn a_note_is_read_in_its_own_boot_only() {
         let runs = tempfile::tempdir().expect("a directory");
-        let read = |boot: &str| Note::read(runs.path(), "n", boot);
+        let read = |boot: &str| BootFile::read(runs.path(), "n", boot);
         assert!(read("b1").lines().is_empty(), "nobody has written it");
-        read("b1").say(vec!["one".to_owned(), "two".to_owned()]);
+        read("b1").set(vec!["one".to_owned(), "two".to_owned()]);
         assert_eq!(read("b1").lines(), ["one", "two"]);
         assert!(read("b2").lines().is_empty(), "of an earlier boot");
-        read("b1").say(Vec::new());
+        read("b1").set(Vec::new());
         assert!(read("b1").lines().is_empty());
     }
 }

@@ -13,26 +13,26 @@ use crate::checkpoint::Checkpoint;
 use crate::isolate::{Isolation, PartLimits};
 
 /// Longest time for the last shims to leave.
-const LEAVE: Duration = Duration::from_secs(1);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-const PAUSE: Duration = Duration::from_millis(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The node name is truncated to this many bytes, because a file name has at most 255.
-const MOST_NAME: usize = 200;
+const MAX_NAME: usize = 200;
 
 /// The name of an agent's top cgroup: the node name and a prefix of the agent's id.
 pub(super) fn name(node: &str, agent: Uuid) -> String {
     let id = agent.simple().to_string();
-    let end = node.floor_char_boundary(MOST_NAME);
+    let end = node.floor_char_boundary(MAX_NAME);
     let (node, id) = (node.get(..end).unwrap_or(node), id.get(..8).unwrap_or(&id));
     format!("{node}-{id}")
 }
 
 /// Removes the agent's cgroups if they are empty, waiting briefly for exiting shims.
 pub(super) async fn leave(isolation: &Isolation) {
-    let until = Instant::now() + LEAVE;
+    let until = Instant::now() + REMOVE_TIMEOUT;
     while !isolation.remove_top() && Instant::now() < until {
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 

@@ -2,7 +2,7 @@
 
 /// A run's cgroup counters; 0 means none or unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct CgroupStats {
     /// CPU time of all its processes, nanoseconds.
     pub cpu_ns: u64,
     /// Peak memory usage in bytes.
@@ -21,7 +21,7 @@ pub struct Facts {
     pub pages_limit_hits: u64,
 }
 
-impl Facts {
+impl CgroupStats {
     /// Why processes were killed for lack of memory, if any were.
     #[must_use]
     pub fn out_of_memory(&self) -> Option<OutOfMemory> {

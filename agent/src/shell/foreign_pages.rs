@@ -9,29 +9,29 @@ use std::path::Path;
 
 use mete_model::{Bytes, Local, NodeMemory, Pages};
 
+use crate::boot_file::BootFile;
 use crate::discover::{self, PagePool};
-use crate::note::Note;
 
 const NAME: &str = "pages-of-others";
 
 /// The huge pages of other programs, by NUMA node and size.
 #[derive(Debug, Default)]
-pub(super) struct Strangers {
+pub(super) struct ForeignPages {
     pages: BTreeMap<NodeMemory, u64>,
-    note: Option<Note>,
+    saved: Option<BootFile>,
 }
 
-impl Strangers {
+impl ForeignPages {
     /// Loads the estimate that an earlier agent process saved in this boot.
     pub(super) fn remembered(runs: &Path, boot_id: &str) -> Self {
-        let note = Note::read(runs, NAME, boot_id);
+        let saved = BootFile::read(runs, NAME, boot_id);
         let pool = |line: &String| {
             let (of, count) = line.split_once(' ')?;
             Some((of.parse().ok()?, count.parse().ok()?))
         };
         Self {
-            pages: note.lines().iter().filter_map(pool).collect(),
-            note: Some(note),
+            pages: saved.lines().iter().filter_map(pool).collect(),
+            saved: Some(saved),
         }
     }
 
@@ -59,9 +59,9 @@ impl Strangers {
             *strange = now;
             left.push((of, pool.total.saturating_sub(now)));
         }
-        if let Some(note) = &mut self.note {
+        if let Some(saved) = &mut self.saved {
             let pools = self.pages.iter();
-            note.say(pools.map(|(of, count)| format!("{of} {count}")).collect());
+            saved.set(pools.map(|(of, count)| format!("{of} {count}")).collect());
         }
         for (size, reserved) in reserved.iter() {
             let strange = machine

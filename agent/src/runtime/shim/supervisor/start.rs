@@ -10,18 +10,18 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::Pid;
 
 use super::super::child::{self, Ends, Streams};
-use super::super::keeper::{Door, Keeper};
+use super::super::init::{NamespaceInit, Namespaces};
 use super::super::log::LogWriter;
 use super::Supervisor;
 use crate::runtime::frame;
-use crate::runtime::records::leaf_from_wire;
+use crate::runtime::records::cgroup_from_wire;
 use crate::runtime::spawn::{Forked, fork_into};
 
 /// A stage and its error.
 type Failed = (String, io::Error);
 
 /// The terminal size until a client attaches.
-const USUAL: ShimWindow = ShimWindow {
+const DEFAULT_WINDOW: ShimWindow = ShimWindow {
     columns: 80,
     rows: 24,
 };
@@ -43,16 +43,16 @@ struct Own {
 impl Supervisor {
     pub(super) fn make_child(&mut self) -> Result<(), Failed> {
         // Before the pipes, so that it holds none of them.
-        let door = self.open_view()?;
+        let namespaces = self.open_view()?;
         let log = LogWriter::open(
             self.spec.log_directory.as_ref(),
             self.spec.log_file_bytes,
             self.spec.log_files,
         );
         self.log = Some(log.map_err(at("open the log"))?);
-        let (own, ends) = self.ends(door).map_err(at("create a pipe"))?;
+        let (own, ends) = self.ends(namespaces).map_err(at("create a pipe"))?;
         let mut own = Some(own);
-        self.main = Some(birth(&self.spec, ends, &mut own)?);
+        self.main = Some(fork_command(&self.spec, ends, &mut own)?);
         if let Some(own) = own {
             self.stdin = own.stdin.map(File::from);
             self.stdout = own.stdout.map(File::from);
@@ -65,17 +65,18 @@ impl Supervisor {
     }
 
     /// Creates the run's namespaces, if its spec asks for them.
-    fn open_view(&mut self) -> Result<Option<Door>, Failed> {
+    fn open_view(&mut self) -> Result<Option<Namespaces>, Failed> {
         let Some(view) = &self.spec.view else {
             return Ok(None);
         };
-        let (keeper, door) = Keeper::start(view).map_err(at("set up the task's namespaces"))?;
-        self.processes.leave_out(keeper.pid);
-        self.keeper = Some(keeper);
-        Ok(Some(door))
+        let (init, namespaces) =
+            NamespaceInit::start(view).map_err(at("set up the task's namespaces"))?;
+        self.processes.leave_out(init.pid);
+        self.init = Some(init);
+        Ok(Some(namespaces))
     }
 
-    fn ends(&self, door: Option<Door>) -> io::Result<(Own, Ends)> {
+    fn ends(&self, namespaces: Option<Namespaces>) -> io::Result<(Own, Ends)> {
         let (report, child_report) = pipe()?;
         let (child_gate, gate) = pipe()?;
         rustix::io::ioctl_fionbio(&report, true)?;
@@ -92,7 +93,10 @@ impl Supervisor {
             hand.set_nonblocking(true)?;
             own.hand = Some(hand.into());
             let to = to.into();
-            Streams::Terminal { size: USUAL, to }
+            Streams::Terminal {
+                size: DEFAULT_WINDOW,
+                to,
+            }
         } else {
             self.pipes(&mut own)?
         };
@@ -100,7 +104,7 @@ impl Supervisor {
             streams,
             gate: Some(child_gate),
             report: child_report,
-            door,
+            namespaces,
         };
         Ok((own, ends))
     }
@@ -173,19 +177,23 @@ impl Supervisor {
 
 /// Forks a child in the run's cgroups that executes the command of `spec`. The child drops `own`,
 /// the parent's pipe ends, which would otherwise keep the pipes from closing.
-pub(super) fn birth<T>(spec: &ShimSpec, ends: Ends, own: &mut Option<T>) -> Result<Pid, Failed> {
-    let leaf = spec.cgroups.as_ref().map(leaf_from_wire);
-    let leaf = leaf.unwrap_or_default();
-    let birthplace = match &leaf.v2 {
+pub(super) fn fork_command<T>(
+    spec: &ShimSpec,
+    ends: Ends,
+    own: &mut Option<T>,
+) -> Result<Pid, Failed> {
+    let cgroup = spec.cgroups.as_ref().map(cgroup_from_wire);
+    let cgroup = cgroup.unwrap_or_default();
+    let birthplace = match &cgroup.v2 {
         Some(path) => Some(File::open(path).map_err(at("open cgroup"))?),
         None => None,
     };
     let shim_pid = std::process::id();
     match fork(birthplace.as_ref()).map_err(at("create a process"))? {
-        Forked::Child { born_inside } => {
+        Forked::Child { in_cgroup } => {
             drop(own.take());
-            let inside = born_inside || leaf.v2.is_none();
-            child::become_command(spec, &leaf, inside, shim_pid, ends)
+            let inside = in_cgroup || cgroup.v2.is_none();
+            child::become_command(spec, &cgroup, inside, shim_pid, ends)
         }
         Forked::Parent { pid, .. } => {
             let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);

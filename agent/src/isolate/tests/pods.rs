@@ -26,8 +26,8 @@ fn shared_by(version: u32) -> (Arc<Fake>, Isolation) {
 #[test]
 fn a_nest_has_one_path_in_all_hierarchies_and_its_limits_there() {
     let (fake, isolation) = shared_by(1);
-    let nest = isolation.create_nest(NAME, &limits()).expect("room");
-    assert_eq!(nest.parent, "/mete/a/g/r");
+    let pod = isolation.create_pod(NAME, &limits()).expect("room");
+    assert_eq!(pod.parent, "/mete/a/g/r");
     let memory = "/cg/memory/mete/a/g/r/memory.limit_in_bytes";
     assert_eq!(fake.content(memory), "67108864");
     assert_eq!(
@@ -50,13 +50,13 @@ fn a_nest_has_one_path_in_all_hierarchies_and_its_limits_there() {
     // What the runtime has made and left goes too.
     let left = Path::new("/cg/cpu/mete/a/g/r/container");
     fake.make_directory(left).expect("room");
-    isolation.remove_nest(&nest).expect("empty");
+    isolation.remove_pod(&pod).expect("empty");
     assert!(!fake.exists("/cg/cpu/mete/a/g") && !fake.exists("/cg/memory/mete/a/g"));
 
     let (fake, isolation) = shared_by(2);
-    let nest = isolation.create_nest(NAME, &limits()).expect("room");
-    assert_eq!(nest.parent, "/mete/a/shared/g/r");
-    let at = |file: &str| fake.content(&format!("/cg/unified{}/{file}", nest.parent));
+    let pod = isolation.create_pod(NAME, &limits()).expect("room");
+    assert_eq!(pod.parent, "/mete/a/shared/g/r");
+    let at = |file: &str| fake.content(&format!("/cg/unified{}/{file}", pod.parent));
     assert_eq!(
         (at("memory.max").as_str(), at("memory.oom.group").as_str()),
         ("67108864", "0")
@@ -70,7 +70,7 @@ fn a_nest_has_one_path_in_all_hierarchies_and_its_limits_there() {
 #[test]
 fn containers_follow_the_shared_set_and_are_never_wider_than_their_nest() {
     let (fake, isolation) = shared_by(1);
-    let nest = isolation.create_nest(NAME, &limits()).expect("room");
+    let pod = isolation.create_pod(NAME, &limits()).expect("room");
     let at = "/cg/cpuset/mete/a/g/r";
     let container = format!("{at}/container");
     fake.make_directory(Path::new(&container)).expect("room");
@@ -82,11 +82,11 @@ fn containers_follow_the_shared_set_and_are_never_wider_than_their_nest() {
         cores: vec![1],
         ..limits()
     };
-    let other = LeafName {
+    let other = CgroupName {
         group: "h",
         run: "r",
     };
-    let leaf = isolation.create(other, &own).expect("free");
+    let cgroup = isolation.create(other, &own).expect("free");
     assert_eq!(
         (cpus(at), cpus(&container)),
         ("0,2-3".into(), "0,2-3".into())
@@ -98,30 +98,30 @@ fn containers_follow_the_shared_set_and_are_never_wider_than_their_nest() {
         written.iter().rposition(|at| *at == path)
     };
     assert!(last(&container) < last(at));
-    isolation.remove(&leaf).expect("empty");
+    isolation.remove(&cgroup).expect("empty");
     assert_eq!((cpus(at), cpus(&container)), ("0-3".into(), "0-3".into()));
 
     let taken = Limits {
         cores: vec![2],
         ..limits()
     };
-    isolation.remove_nest(&nest).expect("empty");
-    isolation.create_nest(NAME, &taken).expect("free");
+    isolation.remove_pod(&pod).expect("empty");
+    isolation.create_pod(NAME, &taken).expect("free");
     assert_eq!(cpus(at), "2");
     assert_eq!(cpus("/cg/cpuset/mete/a/shared"), "0-1,3");
     fake.make_directory(Path::new(&container)).expect("room");
-    let seats = format!("{container}/cgroup.procs");
-    fake.write(Path::new(&seats), "7").expect("there");
+    let containers = format!("{container}/cgroup.procs");
+    fake.write(Path::new(&containers), "7").expect("there");
     let looked = isolation.reconcile();
     assert!(looked.repaired.is_empty(), "it stays there: {looked:?}");
-    assert_eq!(fake.content(&seats), "7");
+    assert_eq!(fake.content(&containers), "7");
 }
 
 #[test]
 fn beside_a_pinned_container_one_that_shares_follows_the_shared_set() {
     for (version, at) in [(1, "/cg/cpuset/mete/a/g/r"), (2, "/cg/unified/mete/a/g/r")] {
         let (fake, isolation) = shared_by(version);
-        let seat = |name: &str, cores: &[u32]| Seat {
+        let container = |name: &str, cores: &[u32]| ContainerCpus {
             name: name.to_owned(),
             id: name.to_owned(),
             cores: cores.iter().copied().collect(),
@@ -131,34 +131,32 @@ fn beside_a_pinned_container_one_that_shares_follows_the_shared_set() {
             also_shares,
             ..limits()
         };
-        let nest = isolation
-            .create_nest(NAME, &with(&[3], true))
-            .expect("free");
+        let pod = isolation.create_pod(NAME, &with(&[3], true)).expect("free");
         isolation
-            .seat_container(&nest, seat("main", &[3]))
+            .pin_container(&pod, container("main", &[3]))
             .expect("room");
         isolation
-            .seat_container(&nest, seat("side", &[]))
+            .pin_container(&pod, container("side", &[]))
             .expect("room");
         let cpus =
             || ["", "/main", "/side"].map(|name| fake.content(&format!("{at}{name}/cpuset.cpus")));
         assert_eq!(cpus(), ["0-3", "3", "0-2"]);
 
-        let other = LeafName {
+        let other = CgroupName {
             group: "h",
             run: "r",
         };
         isolation
             .create(other, &with(&[0, 1, 2], false))
             .expect_err("the last shared CPU");
-        let leaf = isolation.create(other, &with(&[1], false)).expect("free");
+        let cgroup = isolation.create(other, &with(&[1], false)).expect("free");
         fake.write(Path::new(&format!("{at}/main/cpuset.cpus")), "0")
             .expect("there");
         isolation.reconcile();
         assert_eq!(cpus(), ["0,2-3", "3", "0,2"]);
-        isolation.remove(&leaf).expect("empty");
+        isolation.remove(&cgroup).expect("empty");
         isolation
-            .change(&nest.leaf, &with(&[2, 3], true))
+            .change(&pod.cgroup, &with(&[2, 3], true))
             .expect("free");
         assert_eq!(cpus(), ["0-3", "3", "0-1"]);
     }
