@@ -1,8 +1,8 @@
-//! `mete agent check`: what this host lets an agent do, one row for each thing that matters.
+//! `mete agent check`: preflight checks of what this host lets an agent do.
 //!
-//! Each row is found by trying it, not by reading version numbers, and what was made for the trial
-//! is removed again. What a start refuses is found by the start's own steps. It changes nothing and
-//! may run beside a working agent.
+//! Each check tries the feature instead of reading version numbers, and removes what it created.
+//! Startup failures are found by running the startup code itself. The checks change nothing and are
+//! safe while an agent is running.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -15,29 +15,29 @@ use crate::discover::part::{self, could_be_private, is_in_memory};
 use crate::discover::{Inventory, discover};
 use crate::isolate::{EnforcementLevel, Isolation, PartLimits, disk_enforcement};
 use crate::runtime::{spawn, view};
-use crate::shell::{StartError, binding, home, inventory, place};
+use crate::shell::{StartError, binding, instance, inventory, state_dir};
 
-/// Whether a row is as it should be.
+/// The result of one check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// As it should be.
+    /// The check passed.
     Ok,
-    /// The agent works, with less than it could promise.
+    /// The agent works, with weaker guarantees.
     Warn,
     /// The agent does not start.
     Fail,
 }
 
-/// One thing that was tried.
+/// One check and its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Row {
     /// Short name: "cpu", "state directory".
     pub name: String,
-    /// How it is.
+    /// The result.
     pub outcome: Outcome,
     /// What was found.
     pub fact: String,
-    /// What to do; empty when nothing is to be done.
+    /// How to fix it; empty if there is nothing to do.
     pub fix: String,
 }
 
@@ -52,31 +52,31 @@ impl Row {
     }
 }
 
-/// What was found.
+/// The results of all checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checked {
-    /// Row by row.
+    /// One row per check.
     pub rows: Vec<Row>,
-    /// The name under which the node would register, if it has a possible one.
+    /// The name under which the node would register, if it is valid.
     pub node: Option<String>,
-    /// What a master called this agent when it was registered, if it ever was.
+    /// The id that a master assigned to this agent, if it ever registered.
     pub registered: Option<String>,
 }
 
-/// Tries everything that an agent of this configuration would need here.
+/// Runs every check for this configuration.
 #[must_use]
 pub fn run(config: &Config) -> Checked {
     let mut checked = Checked {
         rows: vec![user()],
         node: None,
-        registered: home::registered(&config.state_directory),
+        registered: state_dir::registered(&config.state_directory),
     };
     let home = &config.state_directory;
     let held = match not_ours(home) {
         Some(_) => None,
-        None => DirectoryLock::look(home).err(),
+        None => DirectoryLock::probe(home).err(),
     };
-    // Asked about the nearest directory that is there: the agent makes the rest.
+    // Use the nearest existing directory; the agent creates the rest.
     let there = home.ancestors().find(|path| path.is_dir());
     match discover(&config.roots, there.unwrap_or(Path::new("/"))) {
         Ok(machine) => {
@@ -85,8 +85,9 @@ pub fn run(config: &Config) -> Checked {
             let refusal = reserved.err().map(StartError::from);
             let refusal = refusal.map(|error| refused("reserved", &error));
             checked.rows.extend(refusal);
-            match place::name_on(config, &machine) {
-                // The part of an agent that runs in this directory is this one's.
+            match instance::name_on(config, &machine) {
+                // A running agent in this directory holds the same share, which would show as a
+                // conflict.
                 Ok(name) if held.is_none() => {
                     checked.rows.push(part(config, &name, &machine));
                     checked.node = Some(name);
@@ -96,7 +97,7 @@ pub fn run(config: &Config) -> Checked {
             }
         }
         Err(error) => {
-            let fix = "an agent needs /sys and /proc mounted";
+            let fix = "mount /sys and /proc";
             let row = Row::new("machine", Outcome::Fail, error.to_string(), fix);
             checked.rows.push(row);
         }
@@ -114,11 +115,11 @@ pub fn run(config: &Config) -> Checked {
     checked
 }
 
-/// What the configuration asks for and tasks will not have.
+/// Warnings about configured devices and ulimits that tasks will not get.
 pub(crate) fn unmet(config: &Config) -> impl Iterator<Item = Row> {
     let lacking = crate::device::lacking(&config.device_settings.parts).into_iter();
     let devices = lacking.map(|(id, path)| {
-        let fact = format!("{id} is not offered while {} is not there", path.display());
+        let fact = format!("{id} is not offered while {} is missing", path.display());
         Row::new(
             "device",
             Outcome::Warn,
@@ -143,7 +144,7 @@ fn containers(config: &Config) -> Row {
     let name = "containers";
     let socket = config.containers.find();
     let Some(socket) = socket.filter(|_| !config.containers.is_unused()) else {
-        let fact = "no container runtime: tasks that are containers run on other nodes";
+        let fact = "no container runtime: container tasks run on other nodes";
         return Row::new(name, Outcome::Ok, fact, "");
     };
     match cri::look(&socket) {
@@ -160,13 +161,13 @@ fn containers(config: &Config) -> Row {
         Err(why) => {
             let fact = format!("{}: {why}", socket.display());
             let fix =
-                "start containerd, name its socket with --containers, or say --containers off";
+                "start containerd, give its socket with --containers, or use --containers off";
             Row::new(name, Outcome::Warn, fact, fix)
         }
     }
 }
 
-/// What a start would be refused with, by its code.
+/// The row for an error that would stop the agent from starting.
 fn refused(name: &str, error: &StartError) -> Row {
     let text = error.to_string();
     let (fact, fix) = text.split_once("; ").unwrap_or((&text, "mete help CODE"));
@@ -174,13 +175,13 @@ fn refused(name: &str, error: &StartError) -> Row {
     Row::new(name, Outcome::Fail, fact, fix)
 }
 
-/// Whether the other agents of this machine leave it what it is given.
+/// Checks that this agent's share of the machine conflicts with no other agent's.
 fn part(config: &Config, agent: &str, machine: &Inventory) -> Row {
-    let shared = place::shared_directory(config);
-    let has_tasks = |agent: &str| place::has_tasks(config, agent);
-    match part::look(&shared, agent, &config.part, machine, &has_tasks) {
+    let shared = instance::shared_directory(config);
+    let has_tasks = |agent: &str| instance::has_tasks(config, agent);
+    match part::check_claim(&shared, agent, &config.part, machine, &has_tasks) {
         Ok(()) => {
-            let fact = "no other agent of this machine has any of it";
+            let fact = "no conflict with other agents on this machine";
             Row::new("part", Outcome::Ok, fact, "")
         }
         Err(error) => refused("part", &error.into()),
@@ -223,21 +224,21 @@ fn described(found: &Inventory) -> Vec<Row> {
             "a cgroup limits this process to {} MiB; only that is offered",
             memory.usable_bytes() >> 20
         );
-        let fix = "start the agent outside of a limited cgroup to offer all of it";
+        let fix = "start the agent outside a limited cgroup to offer all memory";
         rows.push(Row::new("memory limit", Outcome::Warn, fact, fix));
     }
     rows
 }
 
-/// Why what is there already can be no agent's state, if so: a start refuses the same.
+/// Why the agent would refuse this existing path as its state directory, if it would.
 fn not_ours(path: &Path) -> Option<String> {
     if !path.exists() {
         return None;
     }
     if !path.is_dir() {
-        return Some("it is there, and no directory".to_owned());
+        return Some("not a directory".to_owned());
     }
-    let checked = home::check(path);
+    let checked = state_dir::check(path);
     checked.err().map(|error| error.to_string())
 }
 
@@ -245,7 +246,7 @@ fn state_directory(path: &Path, held: Option<LockError>) -> Row {
     let name = "state directory";
     if let Some(why) = not_ours(path) {
         let fact = format!("{}: {why}", path.display());
-        let fix = "name an agent's own directory, or an empty one, with --state-dir";
+        let fix = "give an empty directory or an agent's state directory with --state-dir";
         return Row::new(name, Outcome::Fail, fact, fix);
     }
     if let Some(held) = held {
@@ -277,30 +278,30 @@ fn state_directory(path: &Path, held: Option<LockError>) -> Row {
                 name,
                 Outcome::Fail,
                 fact,
-                "name a writable directory with --state-dir",
+                "give a writable directory with --state-dir",
             )
         }
     }
 }
 
 fn run_directory(config: &Config, agent: &str) -> Row {
-    let (name, shared) = ("run directory", place::shared_directory(config));
+    let (name, shared) = ("run directory", instance::shared_directory(config));
     if let Err(error) = could_be_private(&shared) {
         let fact = format!("{}: {error}", shared.display());
-        let fix = "name a directory that only this user may write with --run-dir";
+        let fix = "give a directory that only this user may write with --run-dir";
         return Row::new(name, Outcome::Fail, fact, fix);
     }
-    let records = place::run_directory(config, agent);
-    let place = records.parent().unwrap_or(&records).display();
+    let records = instance::run_directory(config, agent);
+    let parent = records.parent().unwrap_or(&records).display();
     if is_in_memory(&records) {
-        let fact = format!("records of runs are kept on a tmpfs, in {place}");
+        let fact = format!("run records are stored on a tmpfs, in {parent}");
         return Row::new(name, Outcome::Ok, fact, "");
     }
     let fact = format!(
-        "{place} is on a disk: a start takes longer, and a full disk could keep an end from being \
-         recorded"
+        "{parent} is on a disk: tasks start more slowly, and a full disk can prevent an exit from \
+         being recorded"
     );
-    let fix = "name a directory on a tmpfs with --run-dir";
+    let fix = "give a directory on a tmpfs with --run-dir";
     Row::new(name, Outcome::Warn, fact, fix)
 }
 
@@ -317,7 +318,7 @@ fn kernel() -> Vec<Row> {
             "process handles",
             Outcome::Fail,
             "pidfd_open does not work here",
-            "a kernel of 5.3 or later is needed, and a sandbox must let the call pass",
+            "use Linux 5.3 or later, and allow pidfd_open in any sandbox",
         ),
     }];
     let score = "/proc/self/oom_score_adj";
@@ -328,14 +329,14 @@ fn kernel() -> Vec<Row> {
         Ok(()) => Row::new(
             "out of memory",
             Outcome::Ok,
-            "shims are the last to be killed",
+            "the OOM killer picks shims last",
             "",
         ),
         Err(error) => Row::new(
             "out of memory",
             Outcome::Warn,
             format!("this host refuses negative OOM scores: {error}"),
-            "run the agent as root with CAP_SYS_RESOURCE: else a task's memory may end its shim",
+            "run the agent as root with CAP_SYS_RESOURCE, so that the OOM killer spares shims",
         ),
     });
     rows
@@ -355,7 +356,7 @@ fn cgroups(config: &Config) -> Vec<Row> {
                 EnforcementLevel::Enforced => Outcome::Ok,
                 EnforcementLevel::AffinityOnly | EnforcementLevel::AccountedOnly => Outcome::Warn,
             };
-            // Where nothing would make it better there is nothing to warn about.
+            // Do not warn about what the user cannot fix.
             let outcome = if row.fix.is_empty() {
                 Outcome::Ok
             } else {
@@ -367,21 +368,21 @@ fn cgroups(config: &Config) -> Vec<Row> {
     if let Some(shims) = isolation.shims() {
         rows.push(born_inside(&shims));
     }
-    // What is left belongs to nobody and hurts nobody.
+    // Leftover empty cgroups are harmless.
     let _gone = isolation.remove_top();
     rows
 }
 
-/// The lowest of the directories on a path that is there already.
+/// The nearest existing ancestor of `path`, or `path` itself.
 fn existing(path: &Path) -> &Path {
     let mut above = path.ancestors();
     above.find(|at| at.is_dir()).unwrap_or(Path::new("/"))
 }
 
-/// Whether a process can be born in a cgroup, which is what makes starts fast.
+/// Checks for `CLONE_INTO_CGROUP`, which makes starts fast.
 fn born_inside(directory: &Path) -> Row {
     let name = "start into cgroup";
-    match File::open(directory).and_then(|directory| spawn::can_be_born_in(&directory)) {
+    match File::open(directory).and_then(|directory| spawn::can_clone_into(&directory)) {
         Ok(true) => Row::new(
             name,
             Outcome::Ok,
@@ -392,13 +393,13 @@ fn born_inside(directory: &Path) -> Row {
             name,
             Outcome::Warn,
             "processes have to be moved into their cgroup: starts are slower",
-            "a kernel of 5.7 or later",
+            "use Linux 5.7 or later",
         ),
         Err(error) => Row::new(
             name,
             Outcome::Fail,
-            format!("no process can be made: {error}"),
-            "a kernel of 5.3 or later is needed, and a sandbox must let clone3 pass",
+            format!("cannot create a process: {error}"),
+            "use Linux 5.3 or later, and allow clone3 in any sandbox",
         ),
     }
 }
@@ -519,7 +520,7 @@ mod tests {
         assert_eq!(row.outcome, Outcome::Fail);
         assert!(
             row.fact
-                .starts_with("USAGE: reserved_memory keeps back 8 TiB of"),
+                .starts_with("USAGE: reserved_memory reserves 8 TiB of"),
             "{row:?}"
         );
     }

@@ -1,41 +1,40 @@
-//! When this agent last had a leader's word. Pure: the times are given.
+//! Tracks the agent's side of the `stop_if_silent` lease: when it last had contact with a leader.
 //!
-//! A word counts from when the agent sent what it answers, not from when it arrived: a beacon of
-//! the leader says which beacon of the agent it has heard. So whatever a network holds back, and
-//! for however long, a leader that has counted a silence from the last beacon it heard knows that
-//! the agent has counted at least as much.
+//! Contact counts from when the agent sent a heartbeat, not from when the acknowledgement arrived.
+//! However long the network delays messages, the agent has therefore counted at least as much
+//! silence as the leader. The caller supplies the time.
 
 use std::collections::VecDeque;
 
 use mete_model::Span;
 
-/// Milliseconds since the machine was started, its sleep included; no clock that somebody sets.
+/// Milliseconds since boot, including suspend (`CLOCK_BOOTTIME`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BootTime(pub u64);
 
 impl BootTime {
-    /// How long ago `earlier` was; nothing if it is later.
+    /// The time since `earlier`, or zero if that is in the future.
     #[must_use]
     pub fn since(self, earlier: Self) -> Span {
         Span(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// Beacons that are on their way at the most; older ones are of no use.
-const MOST_UNHEARD: usize = 64;
+/// The number of unacknowledged heartbeats that are remembered.
+const MAX_UNACKNOWLEDGED: usize = 64;
 
-/// See the module.
+/// The time of the last contact, and the messages whose acknowledgement would advance it.
 #[derive(Debug)]
-pub struct Contact {
+pub struct LeaderContact {
     /// When the hello of the present stream was written.
     hello: Option<BootTime>,
-    /// Beacons of the present stream that the leader has not named yet: progress, and when.
+    /// Unacknowledged heartbeats of the current stream: progress counter and send time.
     beacons: VecDeque<(u64, BootTime)>,
     last: BootTime,
 }
 
-impl Contact {
-    /// `last`: what an earlier process of this agent has left, or the present when it left nothing.
+impl LeaderContact {
+    /// `last` is the time that an earlier agent process recorded, or else the current time.
     #[must_use]
     pub fn new(last: BootTime) -> Self {
         Self {
@@ -45,46 +44,46 @@ impl Contact {
         }
     }
 
-    /// A stream is being opened, its hello written.
+    /// Records that the hello of a new stream was sent.
     pub fn hello_sent(&mut self, now: BootTime) {
         self.hello = Some(now);
         self.beacons.clear();
     }
 
-    /// A beacon goes out.
+    /// Records that a heartbeat was sent.
     pub fn beacon_sent(&mut self, progress: u64, now: BootTime) {
-        if self.beacons.len() >= MOST_UNHEARD {
+        if self.beacons.len() >= MAX_UNACKNOWLEDGED {
             self.beacons.pop_front();
         }
         self.beacons.push_back((progress, now));
     }
 
-    /// A leader has answered the hello. Gives the new time, if it is newer.
+    /// Records the leader's answer to the hello. Returns the contact time if it advanced.
     pub fn welcomed(&mut self) -> Option<BootTime> {
         let hello = self.hello?;
-        self.word(hello)
+        self.advance(hello)
     }
 
-    /// A leader's beacon names the last one it heard; `None` = it does not say, being older than
-    /// that rule. Gives the new time, if it is newer.
+    /// Records that the leader acknowledged the heartbeat `progress`; older leaders send `None`.
+    /// Returns the contact time if it advanced.
     pub fn heard(&mut self, progress: Option<u64>, now: BootTime) -> Option<BootTime> {
         let Some(progress) = progress else {
-            return self.word(now);
+            return self.advance(now);
         };
         let mut sent = None;
         while let Some((_, at)) = self.beacons.pop_front_if(|(next, _)| *next <= progress) {
             sent = Some(at);
         }
-        self.word(sent?)
+        self.advance(sent?)
     }
 
-    /// How long there has been no word.
+    /// The time since the last contact.
     #[must_use]
     pub fn silence(&self, now: BootTime) -> Span {
         now.since(self.last)
     }
 
-    fn word(&mut self, at: BootTime) -> Option<BootTime> {
+    fn advance(&mut self, at: BootTime) -> Option<BootTime> {
         let newer = at > self.last;
         self.last = self.last.max(at);
         newer.then_some(at)
@@ -97,7 +96,7 @@ mod tests {
 
     #[test]
     fn a_word_counts_from_when_the_agent_sent_what_it_answers() {
-        let mut contact = Contact::new(BootTime(100));
+        let mut contact = LeaderContact::new(BootTime(100));
         assert_eq!(contact.silence(BootTime(150)), Span(50));
 
         contact.hello_sent(BootTime(200));
@@ -106,7 +105,7 @@ mod tests {
         contact.beacon_sent(2, BootTime(400));
         contact.beacon_sent(3, BootTime(500));
 
-        // Held back on its way for long: it says no more than that the first beacon was heard.
+        // Held back on its way for long: it says no more than that the first heartbeat was heard.
         assert_eq!(contact.heard(Some(1), BootTime(9000)), Some(BootTime(300)));
         assert_eq!(contact.heard(Some(1), BootTime(9001)), None);
         assert_eq!(contact.heard(Some(3), BootTime(9002)), Some(BootTime(500)));
@@ -115,7 +114,7 @@ mod tests {
 
     #[test]
     fn beacons_of_an_earlier_stream_are_never_taken_for_heard() {
-        let mut contact = Contact::new(BootTime(0));
+        let mut contact = LeaderContact::new(BootTime(0));
         contact.hello_sent(BootTime(10));
         contact.beacon_sent(7, BootTime(20));
         contact.hello_sent(BootTime(30));
@@ -126,17 +125,17 @@ mod tests {
 
     #[test]
     fn a_master_that_does_not_say_what_it_heard_counts_from_now() {
-        let mut contact = Contact::new(BootTime(0));
+        let mut contact = LeaderContact::new(BootTime(0));
         assert_eq!(contact.heard(None, BootTime(70)), Some(BootTime(70)));
     }
 
     #[test]
     fn beacons_that_nobody_hears_are_bounded() {
-        let mut contact = Contact::new(BootTime(0));
+        let mut contact = LeaderContact::new(BootTime(0));
         for progress in 0..1000 {
             contact.beacon_sent(progress, BootTime(progress));
         }
-        assert_eq!(contact.beacons.len(), MOST_UNHEARD);
+        assert_eq!(contact.beacons.len(), MAX_UNACKNOWLEDGED);
         assert_eq!(
             contact.heard(Some(999), BootTime(2000)),
             Some(BootTime(999))

@@ -1,8 +1,9 @@
-//! The loop of one agent: events in, core, records, then everything else.
+//! The agent's event loop: feeds events to the core, checkpoints its records, then carries out its
+//! other actions.
 //!
-//! One loop serves the real machine and the simulated one; what differs is the [`Host`]. A turn
-//! takes everything that is waiting, up to a bound, so that a burst of launches costs one write.
-//! The beacon is made here and carries the count of turns: an agent whose loop hangs is not heard.
+//! The same loop drives the Linux [`Host`] and the simulated one. Each iteration takes all pending
+//! events, up to a limit, so a burst of launches costs one write. The loop itself sends the
+//! heartbeat, so a hung agent stops sending them.
 
 use std::future::Future;
 use std::io;
@@ -12,25 +13,24 @@ use mete_model::{Span, TaskPhase, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
-use crate::contact::{BootTime, Contact};
+use crate::contact::{BootTime, LeaderContact};
 use crate::core::{Action, AgentCore, Event, HeldRun, Record, ResizeTask, RunKey, StartTask};
 use crate::link::{FromLink, ToLink};
 
-/// Events taken in one turn from link and host each; one message of the link is never cut.
-const MOST_EVENTS: usize = 1024;
+/// The maximum events per iteration from each of link and host. A link message is never split.
+const MAX_EVENTS: usize = 1024;
 
-/// Statuses in one message: far below what a master takes at a time, in number and in bytes.
-const MOST_STATUSES: usize = 1000;
+/// Statuses per message, well below a master's limits on count and size.
+const MAX_STATUSES: usize = 1000;
 
-/// How often time is looked at.
 const TICK: Duration = Duration::from_millis(500);
 
-/// Where runs really happen, and where records are really kept.
+/// The machine that runs tasks and stores records.
 pub trait Host: Send {
-    /// Makes the records of one turn durable, all or none.
+    /// Makes the records of one iteration durable, atomically.
     ///
     /// # Errors
-    /// They are not durable: the agent must stop rather than act on what it would forget.
+    /// The write failed. The agent must stop rather than act on what it would forget.
     fn record(&mut self, records: Vec<Record>) -> impl Future<Output = io::Result<()>> + Send;
 
     /// Makes the run ready and, unless it is held, starts it.
@@ -39,7 +39,7 @@ pub trait Host: Send {
     /// Starts a run that is held; harmless when repeated.
     fn open(&mut self, key: &RunKey);
 
-    /// Gives the run another size, with which it is as `start` says; [`Event::Resized`] follows.
+    /// Resizes the run to match `start`; [`Event::Resized`] follows.
     fn resize(&mut self, resize: ResizeTask, start: &StartTask);
 
     /// Ends the run.
@@ -51,27 +51,26 @@ pub trait Host: Send {
     /// Removes what is kept of an ended run.
     fn release(&mut self, key: &RunKey);
 
-    /// Waits for something to happen; may be dropped and called again without loss.
+    /// Waits for the next event. Cancel-safe.
     fn next(&mut self) -> impl Future<Output = Event> + Send;
 
-    /// What has happened already, if anything has; never waits. With it a turn takes all that
-    /// waits, so that a hundred runs that began at once cost one durable write.
+    /// Returns a pending event without waiting, so that the loop can batch events into one write.
     fn ready(&mut self) -> Option<Event>;
 
     /// The clock.
     fn now(&self) -> Timestamp;
 
-    /// The clock that nobody sets and that goes on while the machine sleeps.
+    /// The monotonic clock that includes suspend.
     fn boot_time(&self) -> BootTime;
 
-    /// When a leader was last heard, as far as this machine remembers.
-    fn last_word(&self) -> Option<BootTime>;
+    /// The last contact with a leader that this machine has recorded.
+    fn last_contact(&self) -> Option<BootTime>;
 
-    /// A leader's word, as of then: runs that end without one go on.
-    fn word(&mut self, at: BootTime);
+    /// Records contact with a leader at `at`, which extends the `stop_if_silent` leases.
+    fn record_contact(&mut self, at: BootTime);
 }
 
-/// What others may see of a running agent.
+/// The published state of a running agent.
 #[derive(Clone, Debug, Default)]
 pub struct AgentState {
     /// The id a leader gave.
@@ -82,47 +81,47 @@ pub struct AgentState {
     pub live_runs: usize,
 }
 
-/// A question for the loop.
+/// A query that the loop answers from the core's state.
 #[derive(Debug)]
-pub enum Question {
+pub enum Query {
     /// The ledger, the inventory and what is free.
-    Ledger(oneshot::Sender<Answer>),
-    /// Where one run is; `None` = it is not here.
+    Ledger(oneshot::Sender<LedgerSnapshot>),
+    /// The phase of one run; `None` if the run is unknown.
     Phase(RunKey, oneshot::Sender<Option<TaskPhase>>),
 }
 
 /// Asks for the ledger; `None` = the loop is over.
 #[cfg(feature = "node")]
-pub(crate) async fn ledger(asker: &mpsc::Sender<Question>) -> Option<Answer> {
+pub(crate) async fn ledger(asker: &mpsc::Sender<Query>) -> Option<LedgerSnapshot> {
     let (reply, answer) = oneshot::channel();
-    asker.send(Question::Ledger(reply)).await.ok()?;
+    asker.send(Query::Ledger(reply)).await.ok()?;
     answer.await.ok()
 }
 
-/// The answer to [`Question::Ledger`].
+/// The answer to [`Query::Ledger`].
 #[derive(Debug)]
-pub struct Answer {
+pub struct LedgerSnapshot {
     /// The id a leader gave.
     pub agent: Option<mete_model::AgentId>,
-    /// Who holds what.
+    /// The runs and their grants.
     pub rows: Vec<crate::core::LedgerRow>,
     /// What the machine has.
     pub inventory: mete_model::Inventory,
-    /// What nobody holds.
+    /// The free resources.
     pub free: mete_model::Resources,
 }
 
-/// The ends that the loop holds.
+/// The loop's channels.
 #[derive(Debug)]
-pub struct Wiring {
-    /// What the link brings.
+pub struct Channels {
+    /// Messages from the leader.
     pub from_link: mpsc::Receiver<FromLink>,
-    /// What the link carries.
+    /// Messages to the leader.
     pub to_link: mpsc::Sender<ToLink>,
-    /// Told on every change.
+    /// Updated on every change.
     pub state: watch::Sender<AgentState>,
-    /// Asked by the node API.
-    pub questions: mpsc::Receiver<Question>,
+    /// Queries from the node API.
+    pub queries: mpsc::Receiver<Query>,
 }
 
 /// Runs the loop until `shutdown`. Tasks are left alone.
@@ -133,7 +132,7 @@ pub async fn drive<H: Host>(
     mut core: AgentCore,
     mut host: H,
     first: Vec<Action>,
-    mut wiring: Wiring,
+    mut channels: Channels,
     beacon: Duration,
     shutdown: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
@@ -142,38 +141,38 @@ pub async fn drive<H: Host>(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut beacons = every(beacon);
     let began = host.boot_time();
-    let mut contact = Contact::new(host.last_word().unwrap_or(began));
+    let mut contact = LeaderContact::new(host.last_contact().unwrap_or(began));
     let mut shutdown = std::pin::pin!(shutdown);
-    carry_out(&core, &mut host, first, &wiring).await?;
+    carry_out(&core, &mut host, first, &channels).await?;
     loop {
         let mut events = Vec::new();
         tokio::select! {
             biased;
             () = &mut shutdown => return Ok(()),
-            // Time before whatever can come without end: else a busy asker would make this agent
-            // silent.
+            // Timers come before the unbounded sources, so a busy client cannot starve the
+            // heartbeat.
             _ = ticks.tick(), if core.waits_on_time() => {
                 events.push(Event::Silent(contact.silence(host.boot_time())));
                 events.push(Event::Tick);
             }
             _ = beacons.tick() => {
                 let progress = ToLink::Beacon(turns);
-                if wiring.state.borrow().linked {
-                    if wiring.to_link.try_send(progress).is_ok() {
+                if channels.state.borrow().linked {
+                    if channels.to_link.try_send(progress).is_ok() {
                         contact.beacon_sent(turns, host.boot_time());
                     } else {
-                        tracing::debug!("the link is too full for a beacon");
+                        tracing::debug!("skipping a heartbeat: the send queue is full");
                     }
                 }
             }
-            Some(from) = wiring.from_link.recv() => {
+            Some(from) = channels.from_link.recv() => {
                 take(&core, from, &mut host, &mut contact, &mut beacons, &mut events);
             }
             event = host.next() => events.push(event),
-            Some(question) = wiring.questions.recv() => answer(&core, question),
+            Some(query) = channels.queries.recv() => answer(&core, query),
         }
-        while events.len() < MOST_EVENTS {
-            let Ok(from) = wiring.from_link.try_recv() else {
+        while events.len() < MAX_EVENTS {
+            let Ok(from) = channels.from_link.try_recv() else {
                 break;
             };
             take(
@@ -185,15 +184,15 @@ pub async fn drive<H: Host>(
                 &mut events,
             );
         }
-        events.extend(std::iter::from_fn(|| host.ready()).take(MOST_EVENTS));
+        events.extend(std::iter::from_fn(|| host.ready()).take(MAX_EVENTS));
         turns = turns.saturating_add(1);
         let now = host.now();
         let mut actions = Vec::new();
         for event in events {
             actions.extend(core.step(event, now));
         }
-        carry_out(&core, &mut host, actions, &wiring).await?;
-        publish(&core, &wiring.state);
+        carry_out(&core, &mut host, actions, &channels).await?;
+        publish(&core, &channels.state);
     }
 }
 
@@ -207,7 +206,7 @@ fn take<H: Host>(
     core: &AgentCore,
     from: FromLink,
     host: &mut H,
-    contact: &mut Contact,
+    contact: &mut LeaderContact,
     beacons: &mut Interval,
     events: &mut Vec<Event>,
 ) {
@@ -223,14 +222,14 @@ fn take<H: Host>(
         }
         FromLink::Heard(progress) => {
             if let Some(at) = contact.heard(progress, host.boot_time()) {
-                host.word(at);
+                host.record_contact(at);
             }
         }
         FromLink::Welcomed(list, beacon) => {
             if let Some(at) = contact.welcomed() {
-                host.word(at);
+                host.record_contact(at);
             }
-            // The masters know after which silence they give an agent up.
+            // The masters set the interval, since they know the heartbeat timeout.
             if !beacon.is_zero() && beacon != beacons.period() {
                 *beacons = every(beacon);
             }
@@ -249,15 +248,15 @@ pub struct Hello {
     pub held: Vec<HeldRun>,
 }
 
-fn answer(core: &AgentCore, question: Question) {
-    let reply = match question {
-        Question::Ledger(reply) => reply,
-        Question::Phase(key, reply) => {
+fn answer(core: &AgentCore, query: Query) {
+    let reply = match query {
+        Query::Ledger(reply) => reply,
+        Query::Phase(key, reply) => {
             let _asker_gone = reply.send(core.phase(&key));
             return;
         }
     };
-    let answer = Answer {
+    let answer = LedgerSnapshot {
         agent: core.agent(),
         rows: core.ledger(),
         inventory: core.inventory().clone(),
@@ -285,7 +284,7 @@ async fn carry_out<H: Host>(
     core: &AgentCore,
     host: &mut H,
     actions: Vec<Action>,
-    wiring: &Wiring,
+    channels: &Channels,
 ) -> io::Result<()> {
     let mut records = Vec::new();
     let mut rest = Vec::new();
@@ -316,23 +315,23 @@ async fn carry_out<H: Host>(
             Action::Release(key) => host.release(&key),
             Action::Send(list) => statuses.extend(list),
             Action::SendInventory(inventory) => {
-                send(core, wiring, ToLink::Inventory(inventory)).await;
+                send(core, channels, ToLink::Inventory(inventory)).await;
             }
             Action::Record(_) => {}
         }
     }
     while !statuses.is_empty() {
-        let rest = statuses.split_off(statuses.len().min(MOST_STATUSES));
+        let rest = statuses.split_off(statuses.len().min(MAX_STATUSES));
         let part = std::mem::replace(&mut statuses, rest);
-        send(core, wiring, ToLink::Statuses(part)).await;
+        send(core, channels, ToLink::Statuses(part)).await;
     }
     Ok(())
 }
 
-/// Waits for room; the link always makes some, also while it has no stream.
-async fn send(core: &AgentCore, wiring: &Wiring, message: ToLink) {
-    if core.is_linked() && wiring.to_link.send(message).await.is_err() {
-        tracing::debug!("the link has ended; the next one will be told");
+/// Waits for space in the queue. The link drains it even while disconnected.
+async fn send(core: &AgentCore, channels: &Channels, message: ToLink) {
+    if core.is_linked() && channels.to_link.send(message).await.is_err() {
+        tracing::debug!("the link is closed; dropping a message to the leader");
     }
 }
 
@@ -399,11 +398,11 @@ mod tests {
             BootTime(1)
         }
 
-        fn last_word(&self) -> Option<BootTime> {
+        fn last_contact(&self) -> Option<BootTime> {
             None
         }
 
-        fn word(&mut self, _at: BootTime) {}
+        fn record_contact(&mut self, _at: BootTime) {}
     }
 
     fn start(number: u32) -> Event {
@@ -435,12 +434,12 @@ mod tests {
         };
         let (to_driver, from_link) = mpsc::channel(1);
         let (to_link, _from_driver) = mpsc::channel(1);
-        let (_asker, questions) = mpsc::channel(1);
-        let wiring = Wiring {
+        let (_asker, queries) = mpsc::channel(1);
+        let channels = Channels {
             from_link,
             to_link,
             state: watch::channel(AgentState::default()).0,
-            questions,
+            queries,
         };
         let events = (0..RUNS).map(start).collect();
         to_driver
@@ -457,7 +456,7 @@ mod tests {
             core,
             host,
             Vec::new(),
-            wiring,
+            channels,
             Duration::from_secs(60),
             all_told,
         );
@@ -478,12 +477,12 @@ mod tests {
         };
         let (to_driver, from_link) = mpsc::channel(1);
         let (to_link, mut from_driver) = mpsc::channel(1);
-        let (_asker, questions) = mpsc::channel(1);
-        let wiring = Wiring {
+        let (_asker, queries) = mpsc::channel(1);
+        let channels = Channels {
             from_link,
             to_link,
             state: watch::channel(AgentState::default()).0,
-            questions,
+            queries,
         };
         let welcome = Event::Welcome {
             agent: AgentId(Uuid::from_u128(3)),
@@ -503,7 +502,7 @@ mod tests {
         };
         let hour = Duration::from_secs(3600);
         let core = AgentCore::new(Inventory::default());
-        let driving = drive(core, host, Vec::new(), wiring, hour, heard);
+        let driving = drive(core, host, Vec::new(), channels, hour, heard);
         let driven = tokio::time::timeout(Duration::from_secs(20), driving).await;
         driven.expect("within the time").expect("nothing fails");
     }

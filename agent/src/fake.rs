@@ -1,9 +1,8 @@
-//! A whole agent without Linux: the real core, loop and link over a host that only pretends.
+//! A simulated agent: the real core, driver and link over a host that runs no processes.
 //!
-//! Used by `mete dev --fake`, the benches and the test broker. Resources and devices are what the
-//! configuration says; tasks run for as long as their spec's `fake` part says and end as it says.
-//! Nothing is durable: a fake agent that stops has lost everything, like a wiped node, unless its
-//! owner keeps it.
+//! `mete dev --fake`, the benchmarks and the test broker use it. The inventory is configured, and
+//! each task's duration and exit code come from the `fake` field of its spec. Nothing is durable,
+//! so a stopped fake agent loses everything, like a wiped node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -21,25 +20,25 @@ use tonic::transport::Channel;
 
 use crate::contact::BootTime;
 use crate::core::{AgentCore, Ending, Event, Record, ResizeTask, RunEnd, RunKey, StartTask};
-use crate::driver::{AgentState, Host, Wiring, drive};
+use crate::driver::{AgentState, Channels, Host, drive};
 use crate::link::{Identity, LinkSettings, link};
 
-/// What a fake agent is.
+/// The configuration of a simulated agent.
 #[derive(Clone, Debug)]
 pub struct FakeAgent {
     /// Its identity.
     pub node_key: NodeKey,
     /// Its name.
     pub node_name: String,
-    /// What it pretends to have.
+    /// The simulated inventory.
     pub inventory: Inventory,
-    /// Where masters may be, `host:port` each.
+    /// The masters' addresses as `host:port`.
     pub masters: Vec<String>,
     /// How to reach them.
     pub dial: SharedDial,
     /// From start to running.
     pub start_delay: Duration,
-    /// Between beacons.
+    /// The heartbeat interval.
     pub beacon: Duration,
     /// The clock: milliseconds since the epoch. Virtual in tests.
     pub clock: fn() -> Timestamp,
@@ -55,58 +54,59 @@ impl FakeAgent {
         self.run_playing(FakeTask::default(), state, shutdown).await;
     }
 
-    /// As [`FakeAgent::run`]; plays tasks whose spec does not say how they run as `unsaid` does, so
-    /// that frameworks that know nothing of fakes see their tasks end. `sleep 30` takes 30 s.
+    /// Like [`FakeAgent::run`], but tasks without a `fake` field behave like `default_task`, so that the
+    /// tasks of ordinary frameworks end too. `sleep 30` takes 30 s.
     pub async fn run_playing(
         self,
-        unsaid: FakeTask,
+        default_task: FakeTask,
         state: watch::Sender<AgentState>,
         shutdown: impl Future<Output = ()> + Send,
     ) {
-        self.run_boxed(unsaid, state, Box::pin(shutdown)).await;
+        self.run_boxed(default_task, state, Box::pin(shutdown))
+            .await;
     }
 
     /// Not generic, not async and not inlined, so it is compiled once, in this crate.
     #[inline(never)]
     fn run_boxed<'a>(
         self,
-        unsaid: FakeTask,
+        default_task: FakeTask,
         state: watch::Sender<AgentState>,
         shutdown: Pin<Box<dyn Future<Output = ()> + Send + 'a>>,
     ) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
-        Box::pin(self.run_until(unsaid, state, shutdown))
+        Box::pin(self.run_until(default_task, state, shutdown))
     }
 
     async fn run_until(
         self,
-        unsaid: FakeTask,
+        default_task: FakeTask,
         state: watch::Sender<AgentState>,
         shutdown: impl Future<Output = ()> + Send,
     ) {
         let (to_link, from_driver) = mpsc::channel(64);
         let (to_driver, from_link) = mpsc::channel(64);
-        let (_asker, questions) = mpsc::channel(1);
+        let (_asker, queries) = mpsc::channel(1);
         let identity = Identity {
             node_key: self.node_key,
             node_name: self.node_name,
-            // It keeps nothing, and nobody watches its end: it keeps on asking.
+            // Keep retrying after a rejection, since no caller would see the error.
             registered: true,
         };
         let settings = LinkSettings::new(self.masters, self.dial);
         let linking = link(identity, settings, to_driver, from_driver);
         let core = AgentCore::new(self.inventory);
         let mut host = FakeHost::new(self.start_delay, self.clock);
-        host.unsaid = unsaid;
-        let wiring = Wiring {
+        host.default_task = default_task;
+        let channels = Channels {
             from_link,
             to_link,
             state,
-            questions,
+            queries,
         };
         tokio::select! {
             _ended = linking => {}
-            result = drive(core, host, Vec::new(), wiring, self.beacon, shutdown) => {
-                debug_assert!(result.is_ok(), "a fake host keeps nothing, so nothing can fail");
+            result = drive(core, host, Vec::new(), channels, self.beacon, shutdown) => {
+                debug_assert!(result.is_ok(), "recording on a fake host cannot fail");
             }
         }
     }
@@ -121,7 +121,7 @@ pub fn wall_clock() -> Timestamp {
     }))
 }
 
-/// What happens to a pretended run next.
+/// A scheduled step of a simulated run.
 #[derive(Debug)]
 enum Step {
     Resized(RunKey, u64),
@@ -133,24 +133,23 @@ enum Step {
     Silence(RunKey, Span),
 }
 
-/// A host that pretends.
 #[derive(Debug)]
 struct FakeHost {
     start_delay: Duration,
     clock: fn() -> Timestamp,
-    /// How a task is played whose spec does not say.
-    unsaid: FakeTask,
+    /// The behaviour of tasks whose spec has no `fake` field.
+    default_task: FakeTask,
     steps: BTreeMap<(Instant, u64), Step>,
     counter: u64,
     /// Runs that are not over, with the moment they began.
     live: BTreeMap<RunKey, Timestamp>,
     /// Ready, and waiting for their gates.
     held: BTreeMap<RunKey, StartTask>,
-    /// Told to stop: their own end is void.
+    /// Runs that were stopped, whose scheduled exit is ignored.
     stopped: BTreeSet<RunKey>,
     began: Instant,
     /// When a leader was last heard.
-    word: BootTime,
+    contact: BootTime,
 }
 
 impl FakeHost {
@@ -158,14 +157,14 @@ impl FakeHost {
         Self {
             start_delay,
             clock,
-            unsaid: FakeTask::default(),
+            default_task: FakeTask::default(),
             steps: BTreeMap::new(),
             counter: 0,
             live: BTreeMap::new(),
             held: BTreeMap::new(),
             stopped: BTreeSet::new(),
             began: Instant::now(),
-            word: BootTime(0),
+            contact: BootTime(0),
         }
     }
 
@@ -192,7 +191,7 @@ impl FakeHost {
                 }
                 let at = (self.clock)();
                 self.live.insert(start.key.clone(), at);
-                if let Some((delay, end)) = own_end(&start.spec, self.unsaid) {
+                if let Some((delay, end)) = own_end(&start.spec, self.default_task) {
                     self.after(delay, Step::End(start.key.clone(), end));
                 }
                 Some(Event::Started { key: start.key, at })
@@ -201,7 +200,9 @@ impl FakeHost {
                 if !self.live.contains_key(&key) || self.stopped.contains(&key) {
                     return None;
                 }
-                let left = limit.0.saturating_sub(self.boot_time().since(self.word).0);
+                let left = limit
+                    .0
+                    .saturating_sub(self.boot_time().since(self.contact).0);
                 if left > 0 {
                     self.after(Duration::from_millis(left), Step::Silence(key, limit));
                     return None;
@@ -244,14 +245,14 @@ fn slept(command: &[String]) -> Option<FakeTask> {
     })
 }
 
-/// When and how the task ends by itself: its pretended run, or its time limit before that.
-fn own_end(spec: &TaskSpec, unsaid: FakeTask) -> Option<(Duration, RunEnd)> {
+/// When and how the task ends unless it is stopped: at its simulated duration or its time limit.
+fn own_end(spec: &TaskSpec, default_task: FakeTask) -> Option<(Duration, RunEnd)> {
     let is_said = spec.fake != FakeTask::default();
-    let is_played = unsaid != FakeTask::default();
+    let is_played = default_task != FakeTask::default();
     let fake = match slept(&spec.command).filter(|_| is_played) {
         _ if is_said => spec.fake,
         Some(sleep) => sleep,
-        None => unsaid,
+        None => default_task,
     };
     let run = fake.run;
     let limit = spec
@@ -338,22 +339,22 @@ impl Host for FakeHost {
         BootTime(u64::try_from(since).unwrap_or(u64::MAX))
     }
 
-    fn last_word(&self) -> Option<BootTime> {
+    fn last_contact(&self) -> Option<BootTime> {
         None
     }
 
-    fn word(&mut self, at: BootTime) {
-        self.word = at;
+    fn record_contact(&mut self, at: BootTime) {
+        self.contact = at;
     }
 }
 
 /// Streams of fake agents on one connection.
-const STREAMS: u32 = 250;
+const STREAMS_PER_CONNECTION: u32 = 250;
 
-/// A dial that many fake agents share: a few connections to each address, many streams on each.
+/// A connection pool for many fake agents: a few connections per address, with many streams each.
 ///
-/// Ten thousand agents with a connection each would measure the kernel, not the broker; all on one
-/// would wait for each other, and a connection takes only so many streams.
+/// A connection per agent would benchmark the kernel rather than the broker. A single connection
+/// would serialize the agents and hit the stream limit.
 #[derive(Debug)]
 pub struct PooledDial {
     inner: SharedDial,
@@ -372,7 +373,7 @@ impl PooledDial {
     /// Shares what `inner` opens among so many agents.
     #[must_use]
     pub fn for_agents(inner: SharedDial, agents: u32) -> Self {
-        let connections = agents.div_ceil(STREAMS).max(1);
+        let connections = agents.div_ceil(STREAMS_PER_CONNECTION).max(1);
         Self {
             inner,
             connections: usize::try_from(connections).unwrap_or(usize::MAX),
@@ -380,7 +381,7 @@ impl PooledDial {
         }
     }
 
-    /// The next connection to an address: one after the other.
+    /// The next connection to an address, round-robin.
     fn next(&self, address: &str) -> Arc<OnceCell<Channel>> {
         let mut pools = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
         let pool = pools.entry(address.to_owned()).or_insert_with(|| Pool {

@@ -1,9 +1,8 @@
-//! One node: what it has, what runs on it, and what the broker must hear.
+//! The node agent: reports a machine's resources, runs its tasks and sends their statuses.
 //!
-//! [`core`] is a pure value that decides; [`driver`] is the loop around it; [`link`] is the one
-//! stream to the leader. A [`driver::Host`] makes it real: the Linux rooms behind the feature
-//! `node` ([`shell`]), or [`fake`], which needs no Linux. The crate knows no quota, no offers and
-//! no Raft.
+//! [`core`] is a pure state machine, [`driver`] is its event loop, and [`link`] is the stream to
+//! the leader. A [`driver::Host`] carries out the actions: [`shell`] on Linux, behind the `node`
+//! feature, or [`fake`] on any platform. The crate knows nothing of quota, offers or Raft.
 
 pub mod contact;
 pub mod core;
@@ -11,6 +10,8 @@ pub mod driver;
 pub mod fake;
 pub mod link;
 
+#[cfg(feature = "node")]
+mod boot_file;
 #[cfg(feature = "node")]
 pub mod check;
 #[cfg(feature = "node")]
@@ -27,8 +28,6 @@ pub mod discover;
 pub mod isolate;
 #[cfg(feature = "node")]
 pub mod kubelet;
-#[cfg(feature = "node")]
-mod note;
 #[cfg(feature = "node")]
 pub mod records;
 #[cfg(feature = "node")]

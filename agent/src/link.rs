@@ -1,14 +1,14 @@
-//! One stream to the leader: opened, kept, and opened again.
+//! Maintains the agent's gRPC stream to the leader.
 //!
-//! It tries the masters in turn, follows a redirect at once, and waits with full jitter between
-//! failures. It owns no truth: everything it loses is sent again by the core at the next welcome,
-//! or by the leader. While there is no stream it throws away what the loop wants to send, so the
-//! loop never waits for a network.
+//! It tries the masters in turn, follows redirects at once, and backs off with full jitter after
+//! failures. Messages may be lost, because the core and the leader resend them after the next
+//! welcome. While disconnected it discards outgoing messages, so the loop never waits for the
+//! network.
 
 mod refusals;
 pub mod wire;
 
-pub use self::refusals::TurnedAway;
+pub use self::refusals::Rejection;
 
 #[cfg(feature = "node")]
 pub(crate) use self::wire::read_key;
@@ -28,30 +28,29 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::Streaming;
 use tonic_types::StatusExt;
 
-use self::refusals::Refusals;
+use self::refusals::RejectionPolicy;
 use crate::core::Event;
 use crate::driver::Hello;
 
-/// Messages on their way to the master at the most.
-const MOST_UNSENT: usize = 64;
+const MAX_UNSENT: usize = 64;
 
 /// Shortest and longest wait between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
 
-/// However soon a master wants to be asked again.
-const SHORTEST: Duration = Duration::from_millis(10);
+/// The lower bound on a retry delay that a master requests.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Silence after which a stream is dead. The master's beacon comes every 3 s.
-const SILENCE: Duration = Duration::from_secs(10);
+/// A stream without a message for this long is dead. The leader sends a heartbeat every 3 s.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest wait for room on a stream: a master that takes nothing for so long is given up.
-const ROOM: Duration = Duration::from_secs(2);
+/// The stream is closed if the master accepts no message for this long.
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Longest wait for the answer to the first message: a master holds it up to 2 s.
-const WELCOME: Duration = Duration::from_secs(10);
+/// The timeout for the answer to the hello, which a master may delay by up to 2 s.
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Largest message in either direction.
-const MOST_BYTES: usize = 4 << 20;
+const MAX_BYTES: usize = 4 << 20;
 
 /// Who this agent is.
 #[derive(Clone, Debug)]
@@ -60,7 +59,7 @@ pub struct Identity {
     pub node_key: NodeKey,
     /// Unique among the nodes of a cluster.
     pub node_name: String,
-    /// A master has welcomed it in an earlier life.
+    /// Whether an earlier agent process has registered with this identity.
     pub registered: bool,
 }
 
@@ -79,27 +78,27 @@ impl LinkSettings {
     }
 }
 
-/// What the link brings to the loop.
+/// A message from the link to the loop.
 #[derive(Debug)]
 pub enum FromLink {
-    /// A stream is being opened: what is the first message?
+    /// Requests the hello for a new stream.
     HelloWanted(oneshot::Sender<Hello>),
-    /// A master takes this agent, and says how long to wait between beacons.
+    /// The leader has admitted this agent and set its heartbeat interval.
     Welcomed(Vec<Event>, Duration),
     /// Things that happened, in order.
     Events(Vec<Event>),
-    /// The leader's beacon: which beacon of ours it has heard, if it says so.
+    /// The leader's heartbeat, with the last agent heartbeat that it acknowledges, if any.
     Heard(Option<u64>),
 }
 
-/// What the loop gives to the link.
+/// A message from the loop to the link.
 #[derive(Debug)]
 pub enum ToLink {
     /// Statuses, in order per run.
     Statuses(Vec<(FrameworkId, Status)>),
     /// The machine has changed.
     Inventory(Box<Inventory>),
-    /// The loop turns.
+    /// A heartbeat, with the loop's iteration count.
     Beacon(u64),
 }
 
@@ -109,20 +108,20 @@ enum End {
     Redirect(String),
     /// Try again, not before this.
     Later(Option<Duration>),
-    /// The master's last word.
-    Refused(TurnedAway),
+    /// The master rejected this agent.
+    Refused(Rejection),
     /// The loop is gone.
     Closed,
 }
 
-/// How a stream went, from dialling to its end.
-struct Went {
+/// The outcome of one stream.
+struct StreamOutcome {
     end: End,
     /// A master took this agent on it.
     welcomed: bool,
 }
 
-impl Went {
+impl StreamOutcome {
     fn nowhere(end: End) -> Self {
         Self {
             end,
@@ -131,33 +130,33 @@ impl Went {
     }
 }
 
-/// Keeps a stream open until the loop drops its ends.
+/// Keeps a stream open until the loop closes its channels.
 ///
 /// # Errors
-/// [`TurnedAway`] when this agent is a clone, or was never registered and cannot be.
+/// [`Rejection`] if this agent is a clone, or has never registered and cannot.
 pub async fn link(
     identity: Identity,
     settings: LinkSettings,
     to_driver: mpsc::Sender<FromLink>,
     mut from_driver: mpsc::Receiver<ToLink>,
-) -> Result<(), TurnedAway> {
-    let mut pace = Pace::default();
-    let mut refusals = Refusals::new(identity.registered);
+) -> Result<(), Rejection> {
+    let mut backoff = Backoff::default();
+    let mut refusals = RejectionPolicy::new(identity.registered);
     let mut masters = Masters::new(settings.masters.clone());
     let mut redirects: u32 = 0;
     loop {
         let Some(address) = masters.next_address() else {
             return Ok(());
         };
-        let place = Place {
+        let target = Target {
             settings: &settings,
             address: &address,
             masters: &mut masters,
         };
-        let stream = stream(&identity, place, &to_driver, &mut from_driver);
-        let Went { end, welcomed } = stream.await;
+        let stream = stream(&identity, target, &to_driver, &mut from_driver);
+        let StreamOutcome { end, welcomed } = stream.await;
         if welcomed {
-            pace = Pace::default();
+            backoff = Backoff::default();
             redirects = 0;
             refusals.welcomed();
             let lost = FromLink::Events(vec![Event::LinkLost]);
@@ -181,14 +180,14 @@ pub async fn link(
                 redirects = 0;
                 None
             }
-            // One that says when to come again is there.
+            // A master that sends a retry delay is alive.
             End::Later(Some(wait)) => Some(wait),
             End::Later(None) => {
                 masters.doubt(&address);
                 None
             }
         };
-        let (wait, same) = pace.after(wait);
+        let (wait, same) = backoff.after(wait);
         if same {
             masters.prefer(address);
         }
@@ -201,28 +200,28 @@ pub async fn link(
     }
 }
 
-/// When the next attempt comes, and whether it goes to the same master.
+/// The reconnect backoff.
 #[derive(Debug, Default)]
-struct Pace {
+struct Backoff {
     failures: u32,
-    /// Attempts in a row that went to the master that had told when to come.
+    /// Consecutive attempts at a master that sent a retry delay.
     returns: u32,
 }
 
-impl Pace {
-    /// After a stream that was not welcomed, or has ended; `told` is when the master wants to be
-    /// asked again.
+impl Backoff {
+    /// Returns the delay before the next attempt, and whether to try the same master. `told` is the
+    /// retry delay that the master sent.
     ///
-    /// That is a place among all that come back, given once: whoever comes later takes another's,
-    /// and who asks elsewhere is only sent here again. Now and then the others are asked all the
-    /// same, in case that this master knows nothing of them.
+    /// That delay is a slot in the master's reconnect schedule, so it gets no jitter, and other
+    /// masters would only redirect back. Every fourth attempt still goes elsewhere, in case this
+    /// master is partitioned.
     fn after(&mut self, told: Option<Duration>) -> (Duration, bool) {
         let Some(told) = told else {
             self.failures = self.failures.saturating_add(1);
             return (jittered(self.failures), false);
         };
         self.returns = (self.returns + 1) % 4;
-        (told.clamp(SHORTEST, BACKOFF.1), self.returns != 0)
+        (told.clamp(MIN_RETRY_DELAY, BACKOFF.1), self.returns != 0)
     }
 }
 
@@ -249,8 +248,8 @@ async fn discarding<T>(
     }
 }
 
-/// Where a stream is opened, and the masters that it may name.
-struct Place<'a> {
+/// The master to connect to, and the list that its welcome may update.
+struct Target<'a> {
     settings: &'a LinkSettings,
     address: &'a str,
     masters: &'a mut Masters,
@@ -259,28 +258,29 @@ struct Place<'a> {
 /// One stream, from dialling to its end.
 async fn stream(
     identity: &Identity,
-    place: Place<'_>,
+    target: Target<'_>,
     to_driver: &mpsc::Sender<FromLink>,
     from_driver: &mut mpsc::Receiver<ToLink>,
-) -> Went {
-    let address = place.address;
+) -> StreamOutcome {
+    let address = target.address;
     let failed = |what: &str, error: &dyn std::fmt::Display| {
         tracing::debug!(address, %error, "{what}");
-        Went::nowhere(End::Later(None))
+        StreamOutcome::nowhere(End::Later(None))
     };
-    let opening = open(identity, place.settings, address, to_driver);
-    let (opened, alive) = discarding(from_driver, tokio::time::timeout(WELCOME, opening)).await;
+    let opening = open(identity, target.settings, address, to_driver);
+    let (opened, alive) =
+        discarding(from_driver, tokio::time::timeout(WELCOME_TIMEOUT, opening)).await;
     if !alive {
-        return Went::nowhere(End::Closed);
+        return StreamOutcome::nowhere(End::Closed);
     }
     match opened {
-        Some(Ok(Ok(opened))) => exchange(identity, place, opened, to_driver, from_driver).await,
+        Some(Ok(Ok(opened))) => exchange(identity, target, opened, to_driver, from_driver).await,
         Some(Ok(Err(OpenError::Status(status)))) => {
-            Went::nowhere(end_of(&status, identity, address))
+            StreamOutcome::nowhere(end_of(&status, identity, address))
         }
-        Some(Ok(Err(OpenError::Dial(error)))) => failed("no master there", &error),
-        Some(Err(late)) => failed("the master does not answer", &late),
-        Some(Ok(Err(OpenError::DriverGone))) | None => Went::nowhere(End::Closed),
+        Some(Ok(Err(OpenError::Dial(error)))) => failed("cannot connect to the master", &error),
+        Some(Err(late)) => failed("connecting to the master timed out", &late),
+        Some(Ok(Err(OpenError::DriverGone))) | None => StreamOutcome::nowhere(End::Closed),
     }
 }
 
@@ -292,17 +292,17 @@ impl<S: Stream<Item = Result<MasterMessage, tonic::Status>> + Unpin> Incoming fo
 /// Carries messages both ways until the stream ends, or the master is silent for too long.
 async fn exchange(
     identity: &Identity,
-    place: Place<'_>,
+    target: Target<'_>,
     (sender, mut incoming): (mpsc::Sender<AgentMessage>, impl Incoming),
     to_driver: &mpsc::Sender<FromLink>,
     from_driver: &mut mpsc::Receiver<ToLink>,
-) -> Went {
-    let Place {
+) -> StreamOutcome {
+    let Target {
         address, masters, ..
-    } = place;
+    } = target;
     let mut welcomed = false;
-    // Only the master's own words move it: what this side sends says nothing of the other.
-    let mut silent_at = Instant::now() + WELCOME;
+    // Only received messages extend the deadline.
+    let mut silent_at = Instant::now() + WELCOME_TIMEOUT;
     let end = loop {
         tokio::select! {
             message = tokio::time::timeout_at(silent_at, incoming.next()) => {
@@ -311,7 +311,7 @@ async fn exchange(
                     Ok(Some(Err(status))) => break end_of(&status, identity, address),
                     Ok(None) => break End::Later(None),
                     Err(_silence) => {
-                        tracing::info!(address, "the master is silent: another one may lead");
+                        tracing::info!(address, "the master's heartbeat timed out; reconnecting");
                         break End::Later(None);
                     }
                 };
@@ -326,19 +326,19 @@ async fn exchange(
                     }
                     Received::End(end) => break end,
                 }
-                silent_at = Instant::now() + if welcomed { SILENCE } else { WELCOME };
+                silent_at = Instant::now() + if welcomed { HEARTBEAT_TIMEOUT } else { WELCOME_TIMEOUT };
             }
             message = from_driver.recv() => {
                 let Some(message) = message else { break End::Closed };
-                // The loop waits behind this one.
-                let sending = sender.send_timeout(wire::outgoing(message), ROOM);
+                // The loop blocks while this waits, hence the timeout.
+                let sending = sender.send_timeout(wire::outgoing(message), SEND_TIMEOUT);
                 if sending.await.is_err() {
                     break End::Later(None);
                 }
             }
         }
     };
-    Went { end, welcomed }
+    StreamOutcome { end, welcomed }
 }
 
 /// What a call's refusal means for the stream.
@@ -358,13 +358,13 @@ fn end_of(status: &tonic::Status, identity: &Identity, address: &str) -> End {
 /// How handing over ended.
 enum Forwarded {
     Done,
-    /// The master takes nothing: the stream is given up, the next welcome repeats what is lost.
+    /// The master accepts no messages. The stream is closed, and the next welcome resends them.
     Stalled,
     Closed,
 }
 
-/// Hands events to the loop without ever stopping to take what the loop sends: both queues are
-/// bounded, and each waiting for the other would be the end of both.
+/// Passes events to the loop while still draining its output. Both queues are bounded, so waiting
+/// on only one could deadlock.
 async fn forward(
     batch: FromLink,
     to_driver: &mpsc::Sender<FromLink>,
@@ -382,7 +382,7 @@ async fn forward(
             },
             message = from_driver.recv() => {
                 let Some(message) = message else { return Forwarded::Closed };
-                // After one gap nothing more goes out: a later number would pass over it.
+                // Send nothing after a dropped message, or a later sequence number would skip it.
                 stalled = stalled || sender.try_send(wire::outgoing(message)).is_err();
             }
         }
@@ -411,14 +411,14 @@ async fn open(
         .map_err(|_closed| OpenError::DriverGone)?;
     let hello = hello.await.map_err(|_closed| OpenError::DriverGone)?;
     let opening = wire::opening(identity, &hello);
-    let (sender, outgoing) = mpsc::channel(MOST_UNSENT.saturating_add(opening.len()));
+    let (sender, outgoing) = mpsc::channel(MAX_UNSENT.saturating_add(opening.len()));
     for message in opening {
         // The channel is new and empty: it has room.
         let _ = sender.try_send(message);
     }
     let mut client = AgentServiceClient::new(channel)
-        .max_decoding_message_size(MOST_BYTES)
-        .max_encoding_message_size(MOST_BYTES);
+        .max_decoding_message_size(MAX_BYTES)
+        .max_encoding_message_size(MAX_BYTES);
     let response = client
         .link(ReceiverStream::new(outgoing))
         .await
@@ -440,7 +440,7 @@ fn receive(
     match message.message {
         Some(master_message::Message::Welcome(welcome)) => {
             if let Some(masters) = masters.learn(&welcome.masters) {
-                tracing::info!(?masters, "the leader has named the masters");
+                tracing::info!(?masters, "updated the list of masters from the leader");
             }
             let beacon = Duration::from_millis(welcome.beacon_ms);
             let events = wire::incoming(master_message::Message::Welcome(welcome));
@@ -455,14 +455,14 @@ fn receive(
             })
         }
         Some(master_message::Message::Redirect(redirect)) => {
-            // Sent elsewhere, or told to come later, is how things go; anything else is for people.
+            // Redirects and retry delays are routine; anything else needs an operator's attention.
             let final_word = redirect.leader_address.is_empty() && redirect.retry_after_ms == 0;
             let (node, code, detail) = (&identity.node_name, &redirect.code, &redirect.detail);
             let refused = refusals::read(node, address, code, detail);
             if let Some(refused) = refused.filter(|_| final_word) {
                 return Received::End(End::Refused(refused));
             }
-            // A master that ends, or lost its leadership, has nothing more to say.
+            // A master that stops or loses leadership is routine too.
             let is_for_people = !["NOT_LEADER", "NO_LEADER"].contains(&&*redirect.code);
             if final_word && is_for_people {
                 tracing::warn!(
@@ -470,7 +470,7 @@ fn receive(
                     code = %redirect.code,
                     detail = %redirect.detail,
                     to = %redirect.leader_address,
-                    "the master turns this agent away"
+                    "the master rejected this agent"
                 );
             } else {
                 tracing::info!(
@@ -478,7 +478,7 @@ fn receive(
                     code = %redirect.code,
                     detail = %redirect.detail,
                     to = %redirect.leader_address,
-                    "the master ends the stream"
+                    "the master closed the stream"
                 );
             }
             Received::End(if redirect.leader_address.is_empty() {
@@ -504,7 +504,7 @@ mod tests {
     use std::sync::Arc;
 
     /// Exchanges with a master that says `words`, one every three seconds, and then nothing, while
-    /// the loop beacons all the time; gives how long that went.
+    /// the loop heartbeats all the time; gives how long that went.
     async fn exchanged_for(words: u64, read: bool) -> Duration {
         let began = Instant::now();
         let identity = Identity {
@@ -513,7 +513,7 @@ mod tests {
             registered: true,
         };
         let settings = LinkSettings::new(vec!["a:1".to_owned()], Arc::new(TcpDial::default()));
-        let place = Place {
+        let target = Target {
             settings: &settings,
             address: "a:1",
             masters: &mut Masters::new(settings.masters.clone()),
@@ -551,7 +551,7 @@ mod tests {
         };
         let stream = (sender, ReceiverStream::new(incoming));
         let went = tokio::select! {
-            went = exchange(&identity, place, stream, &to_driver, &mut from_driver) => went,
+            went = exchange(&identity, target, stream, &to_driver, &mut from_driver) => went,
             () = master => unreachable!("it goes on for ever"),
             () = reading => unreachable!("it goes on for ever"),
             () = driver => unreachable!("it goes on for ever"),
@@ -562,15 +562,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_master_that_is_silent_is_given_up_however_much_is_sent_to_it() {
-        assert_eq!(exchanged_for(0, true).await, WELCOME);
+        assert_eq!(exchanged_for(0, true).await, WELCOME_TIMEOUT);
         let spoke = Duration::from_secs(4 * 3);
-        assert_eq!(exchanged_for(4, true).await, spoke + WELCOME);
+        assert_eq!(exchanged_for(4, true).await, spoke + WELCOME_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_master_that_takes_nothing_does_not_hold_up_the_loop() {
         let took = exchanged_for(100, false).await;
-        assert!(took <= ROOM + Duration::from_secs(1), "{took:?}");
+        assert!(took <= SEND_TIMEOUT + Duration::from_secs(1), "{took:?}");
     }
 
     #[test]
@@ -595,16 +595,16 @@ mod tests {
 
     #[test]
     fn a_place_that_a_master_has_given_is_kept_whatever_failed_before() {
-        let mut pace = Pace::default();
+        let mut backoff = Backoff::default();
         for _ in 0..20 {
-            pace.after(None);
+            backoff.after(None);
         }
         let told = Duration::from_millis(300);
 
-        let four: Vec<_> = (0..4).map(|_| pace.after(Some(told))).collect();
+        let four: Vec<_> = (0..4).map(|_| backoff.after(Some(told))).collect();
 
         let same = [true, true, true, false];
         assert_eq!(four, same.map(|same| (told, same)));
-        assert_eq!(pace.after(Some(Duration::ZERO)).0, SHORTEST);
+        assert_eq!(backoff.after(Some(Duration::ZERO)).0, MIN_RETRY_DELAY);
     }
 }

@@ -1,23 +1,23 @@
-//! The real machine as the loop's host: checkpoint, runtime, disk.
+//! The host layer on Linux: implements [`Host`] with the checkpoint, the runtimes and devices.
 //!
-//! It carries out what the core decided and turns what the runtime tells into the core's words. By
-//! itself it watches only the free disk space and the faults that the isolation finds.
+//! It carries out the core's actions and translates runtime events into core events. It also
+//! watches free disk space, hardware changes and grants that cannot be enforced.
 
 pub(crate) mod binding;
+mod cgroups;
 mod ending;
-mod equipment;
-mod groups;
+mod foreign_pages;
 mod hardware;
-pub(crate) mod home;
+pub(crate) mod instance;
 pub(crate) mod inventory;
 mod launch;
-mod layout;
-mod memory;
-pub(crate) mod place;
+mod run_devices;
 mod runtimes;
 mod start;
-mod strangers;
+pub(crate) mod state_dir;
+mod store;
 mod sweep;
+mod topology;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -44,38 +44,37 @@ use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::now_ms;
 use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop};
 
-pub use self::groups::remove_groups;
+pub use self::cgroups::remove_groups;
 pub use self::inventory::{ReserveError, offered};
 pub use self::launch::{log_directory, run_name, task_directory};
 pub use self::start::{StartError, run};
 
-use self::equipment::{Equipment, Word};
 use self::hardware::Hardware;
-use self::memory::{Memory, SharedMemory};
+use self::run_devices::{DeviceEvent, RunDevices};
 use self::runtimes::Runtimes;
+use self::store::{SharedStore, Store};
 
 /// Below this, and below a tenth of the disk, new launches are refused.
-const LEAST_FREE: u64 = 64 << 20;
+const MIN_FREE: u64 = 64 << 20;
 
 /// How often the disk is looked at.
 const DISK_CHECK: Duration = Duration::from_secs(2);
 
-/// Between two tries to write on a disk that is full, and how many: what runs is left alone, and so
-/// is what asks for more.
+/// The interval and number of checkpoint write retries on a full disk. Tasks keep running
+/// meanwhile, and new requests wait.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
 const FULL_DISK_TRIES: u32 = 300;
 
 /// Name of the file in a task's directory that says how its run ended.
 pub(crate) const END_FILE: &str = "end";
 
-/// A machine.
 #[derive(Debug)]
 struct NodeHost {
-    memory: SharedMemory,
+    store: SharedStore,
     /// Devices of runs.
-    equipment: Equipment,
+    run_devices: RunDevices,
     runtime: Runtimes,
-    /// The container runtime, as it has answered.
+    /// The container runtime's name and version, once it has answered.
     answering: watch::Receiver<Option<Answering>>,
     events: Events,
     /// Events that did not come from the runtime.
@@ -88,25 +87,25 @@ struct NodeHost {
     isolation: Arc<Isolation>,
     /// The last [`Event::BindingsWidened`].
     widened: BTreeMap<RunKey, String>,
-    /// What of a launch is the node's.
-    usual: launch::Usual,
-    /// By which the shims know when a leader was heard.
+    /// The node's launch defaults.
+    defaults: launch::LaunchDefaults,
+    /// Tells the shims when a leader was last heard.
     contact: ContactFile,
 }
 
 impl NodeHost {
     fn new(
-        equipment: Equipment,
+        run_devices: RunDevices,
         (runtimes, events): (Runtimes, Events),
         (hardware, isolation): (Hardware, Arc<Isolation>),
-        (state_directory, usual): (PathBuf, launch::Usual),
+        (state_directory, defaults): (PathBuf, launch::LaunchDefaults),
         contact: ContactFile,
     ) -> Self {
         let mut disk_checks = tokio::time::interval(DISK_CHECK);
         disk_checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Self {
-            memory: equipment.memory(),
-            equipment,
+            store: run_devices.store(),
+            run_devices,
             answering: runtimes.containers.answering(),
             runtime: runtimes,
             events,
@@ -118,7 +117,7 @@ impl NodeHost {
             hardware,
             isolation,
             widened: BTreeMap::new(),
-            usual,
+            defaults,
             contact,
         }
     }
@@ -151,12 +150,12 @@ impl NodeHost {
             RuntimeEvent::Ended { run, ended } => {
                 let end = ending::run_end(ended);
                 self.write_end(run, &end, ended.log_bytes_dropped);
-                self.equipment.ended(key, end)
+                self.run_devices.ended(key, end)
             }
         }
     }
 
-    /// Leaves the way a run ended beside its logs, for readers that come when it is forgotten.
+    /// Writes how a run ended next to its logs, for readers that come after the run is forgotten.
     fn write_end(&self, run: &RunName, end: &RunEnd, dropped_bytes: u64) {
         let (reason, exit) = match &end.ending {
             crate::core::Ending::Code(code) => {
@@ -188,14 +187,14 @@ impl NodeHost {
         };
         let path = task_directory(&self.state_directory, run).join(END_FILE);
         if let Err(error) = std::fs::write(&path, record.encode_to_vec()) {
-            tracing::debug!(path = %path.display(), %error, "leaving no word of the end");
+            tracing::debug!(path = %path.display(), %error, "cannot write a task's end file");
         }
     }
 
     fn launch(&mut self, start: StartTask, edits: Edits) {
-        match launch::launch(&self.state_directory, &start, &self.usual, edits) {
+        match launch::launch(&self.state_directory, &start, &self.defaults, edits) {
             Ok(launch) => {
-                // Of an earlier run of this name, whose end is not this one's.
+                // Remove the end file of an earlier run with this name.
                 let end = task_directory(&self.state_directory, &launch.run).join(END_FILE);
                 let _none = std::fs::remove_file(end);
                 self.runtime.prepare(launch);
@@ -203,29 +202,29 @@ impl NodeHost {
             Err(why) => {
                 let end = RunEnd::bare(crate::core::Ending::ExecFailed(why));
                 self.write_end(&run_name(&start.key), &end, 0);
-                let ended = self.equipment.ended(start.key, end);
+                let ended = self.run_devices.ended(start.key, end);
                 self.own_events.extend(ended);
             }
         }
     }
 
-    /// What came of devices, as far as the core has to know.
-    fn read_word(&mut self, word: Word) {
-        match word {
-            Word::Equipped(start, Ok(edits)) => self.launch(*start, edits),
-            Word::Equipped(start, Err(ending)) => {
-                let ended = self.equipment.ended(start.key, RunEnd::bare(ending));
+    /// Handles an event from device allocation.
+    fn handle_device_event(&mut self, update: DeviceEvent) {
+        match update {
+            DeviceEvent::Allocated(start, Ok(edits)) => self.launch(*start, edits),
+            DeviceEvent::Allocated(start, Err(ending)) => {
+                let ended = self.run_devices.ended(start.key, RunEnd::bare(ending));
                 self.own_events.extend(ended);
             }
-            Word::Happened(event) => self.own_events.push_back(event),
-            Word::Listed(devices) => {
-                self.hardware.equip(devices);
-                self.own_events.extend(self.equipment.failed());
+            DeviceEvent::Happened(event) => self.own_events.push_back(event),
+            DeviceEvent::Listed(devices) => {
+                self.hardware.set_devices(devices);
+                self.own_events.extend(self.run_devices.failed());
             }
         }
     }
 
-    /// Tells the broker that containers can run here, once that is so.
+    /// Labels the node once its container runtime is usable.
     fn label_containers(&mut self) {
         let Some(answering) = self.answering.borrow_and_update().clone() else {
             return;
@@ -237,22 +236,26 @@ impl NodeHost {
         } = answering;
         match unfit {
             None => {
-                tracing::info!(name, version, "a container runtime answers");
+                tracing::info!(name, version, "connected to the container runtime");
                 self.hardware.label(RUNTIME, name);
                 self.hardware.suggest("arch", std::env::consts::ARCH);
             }
-            Some(why) => tracing::warn!(name, version, why, "no containers can run here"),
+            Some(why) => tracing::warn!(name, version, why, "this node cannot run containers"),
         }
     }
 
     /// Ends the runs that have no CPU left, and reports changes of NUMA bindings.
     fn check_isolation(&mut self) {
         let faults = self.isolation.faults();
-        let key_of = |leaf: &str| {
-            let run = RunName::parse(leaf.split('/').next()?)?;
+        let key_of = |cgroup: &str| {
+            let run = RunName::parse(cgroup.split('/').next()?)?;
             self.keys.get(&run).cloned()
         };
-        for key in faults.without_cpu.iter().filter_map(|leaf| key_of(leaf)) {
+        for key in faults
+            .without_cpu
+            .iter()
+            .filter_map(|cgroup| key_of(cgroup))
+        {
             // No grace period: it would spend it on the cores of other tasks.
             self.own_events.push_back(Event::Kill(KillTask {
                 key,
@@ -261,7 +264,8 @@ impl NodeHost {
             }));
         }
         let widened = faults.widened.iter();
-        let widened = widened.filter_map(|(leaf, nodes)| Some((key_of(leaf)?, format_list(nodes))));
+        let widened =
+            widened.filter_map(|(cgroup, nodes)| Some((key_of(cgroup)?, format_list(nodes))));
         let widened: BTreeMap<RunKey, String> = widened.collect();
         if widened != self.widened {
             self.widened.clone_from(&widened);
@@ -273,18 +277,18 @@ impl NodeHost {
         let disk = match crate::discover::disk::read(&self.state_directory) {
             Ok(disk) => disk,
             Err(error) => {
-                tracing::warn!(%error, "reading the size of the disk");
+                tracing::warn!(%error, "cannot read the free disk space");
                 return None;
             }
         };
-        let least = LEAST_FREE.min(disk.total_bytes / 10);
+        let least = MIN_FREE.min(disk.total_bytes / 10);
         let pressed = disk.available_bytes < least;
         if pressed == self.pressed {
             return None;
         }
         self.pressed = pressed;
         let why = format!(
-            "{} left on the disk of {}, {} needed; free some space",
+            "only {} is free on the disk of {}, and {} is needed; free some space",
             mete_model::Bytes(disk.available_bytes),
             self.state_directory.display(),
             mete_model::Bytes(least)
@@ -299,7 +303,7 @@ impl Host for NodeHost {
             .iter()
             .map(|record| to_entry(record).to_record())
             .collect();
-        let mut written = self.memory.with(move |memory| memory.keep(&stored)).await?;
+        let mut written = self.store.with(move |store| store.keep(&stored)).await?;
         let mut waited = 0;
         while let Err(error) = &written
             && error.kind() == io::ErrorKind::StorageFull
@@ -307,18 +311,18 @@ impl Host for NodeHost {
         {
             if waited == 0 {
                 let at = self.state_directory.display();
-                tracing::warn!(%error, "no room on the disk of {at}; the agent waits for some");
+                tracing::warn!(%error, "the disk of {at} is full; retrying the checkpoint write");
             }
             waited += 1;
             tokio::time::sleep(FULL_DISK_PAUSE).await;
-            written = self.memory.with(Memory::keep_again).await?;
+            written = self.store.with(Store::compact).await?;
         }
         written
     }
 
     fn prepare(&mut self, start: StartTask) {
         self.know(&start.key);
-        if let Some(start) = self.equipment.equip(start) {
+        if let Some(start) = self.run_devices.allocate(start) {
             self.launch(start, Edits::default());
         }
     }
@@ -329,7 +333,7 @@ impl Host for NodeHost {
     }
 
     fn stop(&mut self, key: &RunKey, grace: Span) {
-        if self.equipment.give_up(key) {
+        if self.run_devices.give_up(key) {
             let end = RunEnd::bare(crate::core::Ending::NeverStarted);
             let key = key.clone();
             self.own_events.push_back(Event::Ended { key, end });
@@ -346,13 +350,18 @@ impl Host for NodeHost {
     }
 
     fn resize(&mut self, resize: ResizeTask, start: &StartTask) {
-        match launch::launch(&self.state_directory, start, &self.usual, Edits::default()) {
+        match launch::launch(
+            &self.state_directory,
+            start,
+            &self.defaults,
+            Edits::default(),
+        ) {
             Ok(launch) => self.runtime.containers.resize(Resize {
                 number: resize.number,
                 restart: resize.size.restart,
                 launch,
             }),
-            Err(why) => tracing::warn!(run = %start.key, why, "a run keeps its size"),
+            Err(why) => tracing::warn!(run = %start.key, why, "cannot resize a run"),
         }
     }
 
@@ -362,7 +371,7 @@ impl Host for NodeHost {
     }
 
     fn release(&mut self, key: &RunKey) {
-        self.equipment.forget(key);
+        self.run_devices.forget(key);
         let run = run_name(key);
         self.keys.remove(&run);
         self.runtime.forget(&run);
@@ -370,10 +379,11 @@ impl Host for NodeHost {
 
     async fn next(&mut self) -> Event {
         loop {
-            if self.hardware.has_news() {
+            if self.hardware.is_stale() {
                 // Without the checkpoint the agent ends at its next record.
-                let granted = self.memory.with(|memory| memory.pages()).await;
-                if let Some(inventory) = self.hardware.tell(&granted.unwrap_or_default()) {
+                let granted = self.store.with(|store| store.pages()).await;
+                if let Some(inventory) = self.hardware.next_inventory(&granted.unwrap_or_default())
+                {
                     self.hardware.configure(&self.isolation);
                     // Tasks may have lost or regained CPUs. The periodic pass logs what fails.
                     let isolation = Arc::clone(&self.isolation);
@@ -395,7 +405,7 @@ impl Host for NodeHost {
                     }
                 }
                 machine = self.hardware.changed() => self.hardware.see(machine),
-                word = self.equipment.next() => self.read_word(word),
+                update = self.run_devices.next() => self.handle_device_event(update),
                 // Without a container runtime nobody ever answers.
                 Ok(()) = self.answering.changed() => self.label_containers(),
                 _ = self.disk_checks.tick() => {
@@ -428,17 +438,17 @@ impl Host for NodeHost {
         contact::now()
     }
 
-    fn last_word(&self) -> Option<BootTime> {
+    fn last_contact(&self) -> Option<BootTime> {
         self.contact.read()
     }
 
-    fn word(&mut self, at: BootTime) {
+    fn record_contact(&mut self, at: BootTime) {
         if let Err(error) = self.contact.write(at) {
             let path = self.contact.path();
             tracing::warn!(
                 path = %path.display(),
                 %error,
-                "telling the tasks that a leader was heard; those with stop_if_silent will end"
+                "cannot write the contact file; tasks with stop_if_silent will be stopped"
             );
         }
     }

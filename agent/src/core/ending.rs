@@ -1,4 +1,4 @@
-//! How a run ended, and what phase and reason that makes.
+//! Derives a run's final phase, reason code and message from how it ended.
 
 use std::fmt;
 
@@ -6,28 +6,28 @@ use mete_model::{Bytes, Code, Exit, Span, TaskPhase, Timestamp, Usage};
 
 use super::event::StartTask;
 
-/// The way a run ended, as a runtime saw it.
+/// How a run ended, as observed by a runtime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// By itself, with this code.
+    /// It exited with this code.
     Code(u8),
-    /// By this signal.
+    /// This signal killed it.
     Signal(u8),
     /// The command could not be executed.
     ExecFailed(String),
-    /// Its memory limit is less than a process needs to come into being.
+    /// Its memory limit is too small to start a process.
     MemoryTooSmall(String),
     /// Something failed before the command ran.
     PrepareFailed(String),
-    /// Not ready in time.
+    /// The launch timed out in this stage.
     LaunchTimeout(String),
     /// Stopped before any of it ran.
     NeverStarted,
     /// The previous agent process died while preparing the run. Nothing of it ran.
     Abandoned,
-    /// The process that watched over it died.
+    /// Its shim died.
     SupervisorLost,
-    /// Nobody saw it.
+    /// The exit status is unknown.
     Unknown,
     /// The machine was booted since.
     Rebooted,
@@ -41,43 +41,43 @@ impl fmt::Display for Ending {
             Self::ExecFailed(text) | Self::MemoryTooSmall(text) | Self::PrepareFailed(text) => {
                 f.write_str(text)
             }
-            Self::LaunchTimeout(stage) => write!(f, "not running in time; stage: {stage}"),
-            Self::NeverStarted => f.write_str("stopped before its first instruction"),
-            Self::Abandoned => f.write_str("its agent died while preparing it"),
-            Self::SupervisorLost => f.write_str("the process that watched over it died"),
-            Self::Unknown => f.write_str("nobody saw how it ended"),
-            Self::Rebooted => f.write_str("the node was started anew"),
+            Self::LaunchTimeout(stage) => write!(f, "the launch timed out; stage: {stage}"),
+            Self::NeverStarted => f.write_str("stopped before its command started"),
+            Self::Abandoned => f.write_str("the agent died while preparing the task"),
+            Self::SupervisorLost => f.write_str("the shim that supervised the task died"),
+            Self::Unknown => f.write_str("the task's exit status is unknown"),
+            Self::Rebooted => f.write_str("the node rebooted"),
         }
     }
 }
 
-/// The whole story of an end.
+/// Everything known about the end of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunEnd {
-    /// How.
+    /// How it ended.
     pub ending: Ending,
-    /// When; `None` when nobody saw it.
+    /// When it ended, if known.
     pub at: Option<Timestamp>,
     /// What it used.
     pub usage: Option<Usage>,
     /// A stop had been asked for before the main process ended.
     pub stop_asked: bool,
-    /// The run's own time limit asked for the stop.
+    /// The run's time limit caused the stop.
     pub time_limit: bool,
     /// The time limit that was in force at the end, if known. It may differ from the spec's.
     pub last_time_limit: Option<Span>,
-    /// That no leader was heard for too long asked for the stop.
+    /// `stop_if_silent` caused the stop.
     pub out_of_contact: bool,
-    /// The kernel killed it for want of memory: its own limit (true) or the machine's (false).
+    /// The OOM killer ended it, because of its own limit (true) or the machine's (false).
     pub out_of_memory: Option<bool>,
     /// The kernel ended it because no huge page was left for it.
     pub out_of_pages: bool,
-    /// Facts for people, may be empty.
+    /// Additional detail for the status message; may be empty.
     pub note: String,
 }
 
 impl RunEnd {
-    /// An end of which nothing but the way is known.
+    /// An end with no details beyond `ending`.
     #[must_use]
     pub fn bare(ending: Ending) -> Self {
         Self {
@@ -96,15 +96,15 @@ impl RunEnd {
 }
 
 /// Phase, reason, exit and message of the last status.
-pub(super) struct Verdict {
+pub(super) struct FinalStatus {
     pub(super) phase: TaskPhase,
     pub(super) reason: Option<Code>,
     pub(super) exit: Option<Exit>,
     pub(super) message: String,
 }
 
-/// What an end means for the run. `killed` is the reason of a kill that was asked for.
-pub(super) fn judge(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> Verdict {
+/// Computes the final status. `killed` is the reason code of a requested kill.
+pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> FinalStatus {
     let exit = match end.ending {
         Ending::Code(code) => Some(Exit::Code(code)),
         Ending::Signal(signal) => Some(Exit::Signal(signal)),
@@ -124,7 +124,7 @@ pub(super) fn judge(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> Ve
         (
             TaskPhase::Failed,
             Some(Code::TimeLimit),
-            format!("passed its time limit{limit}"),
+            format!("exceeded its time limit{limit}"),
         )
     } else if end.out_of_contact {
         let limit = start.spec.partition.stop_if_silent;
@@ -136,21 +136,23 @@ pub(super) fn judge(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> Ve
         )
     } else if let Some(reason) = killed.filter(|_| ended_by_the_kill(end)) {
         if reason == Code::DeviceGone {
-            // Nobody wanted its end: its framework may begin it anew elsewhere.
-            let text = "a device of it failed, and it was to end with it";
+            // Nobody asked to end the task, so its framework may restart it elsewhere.
+            let text =
+                "one of its devices failed, and the task is configured to end when that happens";
             (TaskPhase::Lost, Some(reason), text.to_owned())
         } else {
+            // The masters compare this message.
             (TaskPhase::Killed, Some(reason), "ended as asked".to_owned())
         }
     } else {
-        by_itself(end, start.resources.memory)
+        unrequested_end(end, start.resources.memory)
     };
     let message = match (message.is_empty(), end.note.is_empty()) {
         (_, true) => message,
         (true, false) => end.note.clone(),
         (false, false) => format!("{message}; {}", end.note),
     };
-    Verdict {
+    FinalStatus {
         phase,
         reason,
         exit,
@@ -174,26 +176,26 @@ fn ended_by_the_kill(end: &RunEnd) -> bool {
     }
 }
 
-fn by_itself(end: &RunEnd, memory: Bytes) -> (TaskPhase, Option<Code>, String) {
+fn unrequested_end(end: &RunEnd, memory: Bytes) -> (TaskPhase, Option<Code>, String) {
     let failed = |reason, message: String| (TaskPhase::Failed, Some(reason), message);
     if let Some(own_limit) = end.out_of_memory {
         return if own_limit {
             let peak = end.usage.map(|usage| usage.memory_peak);
             let peak = peak.filter(|peak| !peak.is_zero());
-            let peak = peak.map_or_else(String::new, |peak| format!("; it used {peak} at most"));
+            let peak = peak.map_or_else(String::new, |peak| format!("; peak usage was {peak}"));
             failed(
                 Code::OutOfMemory,
-                format!("passed its memory limit of {memory}{peak}"),
+                format!("exceeded its memory limit of {memory}{peak}"),
             )
         } else {
             failed(
                 Code::NodeOutOfMemory,
-                "the machine ran out of memory".to_owned(),
+                "the node ran out of memory".to_owned(),
             )
         };
     }
     if end.out_of_pages {
-        let text = "touched more huge pages than it was granted".to_owned();
+        let text = "used more huge pages than it was granted".to_owned();
         return failed(Code::HugePagesExhausted, text);
     }
     let text = end.ending.to_string();
@@ -202,7 +204,7 @@ fn by_itself(end: &RunEnd, memory: Bytes) -> (TaskPhase, Option<Code>, String) {
         Ending::Code(_) => failed(Code::ExitCode, text),
         Ending::Signal(_) => failed(Code::Signal, text),
         Ending::ExecFailed(_) => failed(Code::ExecFailed, text),
-        // The task's own doing like every other end of this code: another node changes nothing.
+        // This is the task's fault, like any other `OUT_OF_MEMORY`: another node would not help.
         Ending::MemoryTooSmall(_) => failed(Code::OutOfMemory, text),
         Ending::PrepareFailed(_) | Ending::NeverStarted | Ending::Abandoned => {
             failed(Code::PrepareFailed, text)

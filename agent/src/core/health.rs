@@ -23,7 +23,7 @@ impl Health {
         let names: Vec<&str> = self.failed_devices.iter().map(DeviceId::as_str).collect();
         let (names, cores) = (names.join(", "), &self.lost_cores);
         let devices = (!names.is_empty()).then(|| {
-            let text = format!("{names} failed; the task goes on with what it has");
+            let text = format!("{names} failed; the task continues with its remaining resources");
             (Code::DeviceGone, text)
         });
         let cores = (!cores.is_empty()).then(|| {
@@ -63,8 +63,8 @@ impl AgentCore {
         update(&mut task.health);
         // Earlier phases report it when they start running; later ones leave nothing to decide.
         if task.health != before && task.phase == TaskPhase::Running && !task.discarded {
-            let saying = task.how_it_runs(recovered, now);
-            self.say(key, saying, actions);
+            let draft = task.running_status(recovered, now);
+            self.send_status(key, draft, actions);
         }
     }
 

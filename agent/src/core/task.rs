@@ -1,10 +1,10 @@
-//! One run from its start to its last confirmed status.
+//! The lifecycle of one run, from its start to the acknowledgement of its final status.
 
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
 use mete_model::{Code, Span, Status, StatusSource, TaskPhase, Timestamp, Usage};
 
 use super::action::{Action, Record};
-use super::ending::{RunEnd, judge};
+use super::ending::{RunEnd, final_status};
 use super::event::{KillTask, StartTask};
 use super::health::Health;
 use super::updates::Updates;
@@ -17,10 +17,10 @@ pub(super) struct Kill {
     pub(super) reason: Code,
 }
 
-/// A run whose name another one still has that the master has forgotten: nothing is told of that
-/// one, so its name may be given again before it is gone.
+/// A start that waits for a discarded run with the same key to end. The masters have forgotten the
+/// discarded run, so they may reuse its key while it is still stopping.
 #[derive(Debug)]
-pub(super) struct Again {
+pub(super) struct QueuedStart {
     start: StartTask,
     kill: Option<KillTask>,
 }
@@ -32,15 +32,15 @@ pub(super) struct Task {
     pub(super) phase: TaskPhase,
     pub(super) updates: Updates,
     pub(super) kill: Option<Kill>,
-    /// To be forgotten without a word once it is over.
+    /// To be forgotten without a status once it ends.
     pub(super) discarded: bool,
-    /// To be begun once this one, discarded, is gone: the master's run of the same name.
-    pub(super) again: Option<Box<Again>>,
-    /// Not handed to the runtime yet: names it needs are still held by a run that is ending.
+    /// The run with the same key that starts when this discarded one is gone.
+    pub(super) again: Option<Box<QueuedStart>>,
+    /// Not passed to the runtime yet, because a stopping run still holds its cores or devices.
     pub(super) waiting: bool,
-    /// Nothing of it is with the runtime (never was, or is over).
+    /// The runtime has no records of it.
     pub(super) released: bool,
-    /// Held no more: it begins as soon as it is ready.
+    /// Its gang barrier is open, so it starts as soon as it is prepared.
     pub(super) opened: bool,
     /// When the start was asked for.
     pub(super) since: Timestamp,
@@ -73,26 +73,26 @@ impl Task {
         !self.phase.is_terminal()
     }
 
-    /// See [`super::AgentCore::waits_on_time`]. A run that is in its place and told needs no clock
-    /// here: its end, and its `stop_if_silent`, are the runtime's.
+    /// See [`super::AgentCore::waits_on_time`]. A running task without unacknowledged statuses
+    /// needs no timer here, because the runtime enforces its limits.
     pub(super) fn waits_on_time(&self) -> bool {
         self.waiting || self.phase == TaskPhase::Staging || !self.updates.is_settled()
     }
 
     pub(super) fn is_slow_to_start(&self, now: Timestamp, limit: Span) -> bool {
-        // One that is held is told as starting when it is ready: its gang counts on that.
+        // A held run reports `Starting` only when it is prepared; the gang barrier relies on that.
         let is_staging = self.phase == TaskPhase::Staging && !self.start.held;
         is_staging && !self.discarded && now.since(self.since) >= limit
     }
 
-    /// A further status of a run that goes on: what it has lost of its grant, else `news`.
-    pub(super) fn how_it_runs(&self, news: &str, now: Timestamp) -> Saying {
-        let mut saying = Saying::plain(TaskPhase::Running, now);
-        (saying.reason, saying.message) = match self.health.fault() {
+    /// Another `Running` status. Its message describes the task's faults, or else is `news`.
+    pub(super) fn running_status(&self, news: &str, now: Timestamp) -> StatusDraft {
+        let mut draft = StatusDraft::plain(TaskPhase::Running, now);
+        (draft.reason, draft.message) = match self.health.fault() {
             Some((reason, message)) => (Some(reason), message),
             None => (None, news.to_owned()),
         };
-        saying
+        draft
     }
 
     fn spec_grace(&self) -> Span {
@@ -100,8 +100,8 @@ impl Task {
     }
 }
 
-/// What a status says, before it is numbered.
-pub(super) struct Saying {
+/// A status without a sequence number.
+pub(super) struct StatusDraft {
     phase: TaskPhase,
     reason: Option<Code>,
     message: String,
@@ -111,7 +111,7 @@ pub(super) struct Saying {
     pub(super) resized: u64,
 }
 
-impl Saying {
+impl StatusDraft {
     fn plain(phase: TaskPhase, at: Timestamp) -> Self {
         Self {
             phase,
@@ -129,13 +129,13 @@ impl AgentCore {
     pub(super) fn start(&mut self, start: StartTask, now: Timestamp, actions: &mut Vec<Action>) {
         if let Some(task) = self.tasks.get_mut(&start.key) {
             if task.discarded && task.again.is_none() {
-                task.again = Some(Box::new(Again { start, kill: None }));
+                task.again = Some(Box::new(QueuedStart { start, kill: None }));
             }
             return;
         }
         let key = start.key.clone();
         let refusal = self.refusal(&start);
-        let waits = self.holder_of_names(&start.resources).is_some();
+        let waits = self.exclusive_holder(&start.resources).is_some();
         let mut task = Task::new(start, now);
         task.waiting = waits && refusal.is_none();
         actions.push(Action::Record(Record::Run {
@@ -149,10 +149,10 @@ impl AgentCore {
         task.released = refusal.is_some();
         self.tasks.insert(key.clone(), task);
         if let Some((reason, message)) = refusal {
-            let mut saying = Saying::plain(TaskPhase::Refused, now);
-            saying.reason = Some(reason);
-            saying.message = message;
-            self.tell(&key, saying, actions);
+            let mut draft = StatusDraft::plain(TaskPhase::Refused, now);
+            draft.reason = Some(reason);
+            draft.message = message;
+            self.advance_phase(&key, draft, actions);
         }
     }
 
@@ -164,7 +164,7 @@ impl AgentCore {
         self.missing_names(&start.resources).map(|missing| {
             (
                 Code::DeviceGone,
-                format!("{missing} is not on this node any more"),
+                format!("this node no longer has {missing}"),
             )
         })
     }
@@ -203,13 +203,13 @@ impl AgentCore {
             return;
         }
         if already.is_none() {
-            self.tell(&key, Saying::plain(TaskPhase::Finishing, now), actions);
+            self.advance_phase(&key, StatusDraft::plain(TaskPhase::Finishing, now), actions);
         }
         actions.push(Action::Stop { key, grace });
     }
 
-    /// A kill that overtook its start, or whose start never came: the end is told from here, and
-    /// remembered until the broker has it, so that a late start finds the run over.
+    /// Handles a kill that arrived before its start. The final status is kept until the masters
+    /// acknowledge it, so that a late start finds the run already over.
     fn kill_unknown(&mut self, kill: KillTask, now: Timestamp, actions: &mut Vec<Action>) {
         let start = StartTask {
             key: kill.key.clone(),
@@ -230,10 +230,10 @@ impl AgentCore {
             next_sequence: 1,
         }));
         self.tasks.insert(kill.key.clone(), task);
-        let mut saying = Saying::plain(TaskPhase::Killed, now);
-        saying.reason = Some(kill.reason);
-        saying.message = "ended before it was started".to_owned();
-        self.tell(&kill.key, saying, actions);
+        let mut draft = StatusDraft::plain(TaskPhase::Killed, now);
+        draft.reason = Some(kill.reason);
+        draft.message = "killed before it started".to_owned();
+        self.advance_phase(&kill.key, draft, actions);
     }
 
     pub(super) fn discard(&mut self, key: &RunKey, now: Timestamp, actions: &mut Vec<Action>) {
@@ -260,7 +260,7 @@ impl AgentCore {
             key: key.clone(),
             grace,
         });
-        tracing::debug!(run = %key, at = now.0, "discarding a run that the master does not want");
+        tracing::debug!(run = %key, at = now.0, "discarding a run that the master does not know");
     }
 
     pub(super) fn forget(
@@ -284,7 +284,7 @@ impl AgentCore {
             sequence,
         }));
         let Some(status) = again else { return };
-        tracing::info!(run = %key, sequence, at = now.0, "numbering a status anew");
+        tracing::info!(run = %key, sequence, at = now.0, "renumbering a status above the master's acknowledgement");
         actions.push(Action::Record(Record::Update {
             framework: key.framework,
             status: Box::new(status.clone()),
@@ -292,7 +292,7 @@ impl AgentCore {
         actions.push(Action::Send(vec![(key.framework, status)]));
     }
 
-    /// A run that is held is ready: its gate is opened when enough of its gang are.
+    /// Reports that a held run is prepared. The leader opens its gate when enough of its gang are.
     pub(super) fn prepared(&mut self, key: &RunKey, now: Timestamp, actions: &mut Vec<Action>) {
         let Some(task) = self.tasks.get(key) else {
             return;
@@ -302,9 +302,9 @@ impl AgentCore {
             if task.opened {
                 actions.push(Action::Open(key.clone()));
             }
-            let mut saying = Saying::plain(TaskPhase::Starting, now);
-            "ready; it begins when enough of its gang are".clone_into(&mut saying.message);
-            self.tell(key, saying, actions);
+            let mut draft = StatusDraft::plain(TaskPhase::Starting, now);
+            "prepared; waiting for the rest of its gang".clone_into(&mut draft.message);
+            self.advance_phase(key, draft, actions);
         }
     }
 
@@ -332,27 +332,27 @@ impl AgentCore {
         };
         if task.phase.may_become(TaskPhase::Running) && !task.discarded {
             let at = if at.0 == 0 { now } else { at };
-            let fault = task.health.fault().map(|_| task.how_it_runs("", now));
-            self.tell(key, Saying::plain(TaskPhase::Running, at), actions);
+            let fault = task.health.fault().map(|_| task.running_status("", now));
+            self.advance_phase(key, StatusDraft::plain(TaskPhase::Running, at), actions);
             if let Some(fault) = fault {
-                self.say(key, fault, actions);
+                self.send_status(key, fault, actions);
             }
         }
     }
 
-    pub(super) fn tell_starting(
+    pub(super) fn report_starting(
         &mut self,
         key: &RunKey,
         now: Timestamp,
         actions: &mut Vec<Action>,
     ) {
         let waits = self.tasks.get(key).is_some_and(|task| task.waiting);
-        let mut saying = Saying::plain(TaskPhase::Starting, now);
+        let mut draft = StatusDraft::plain(TaskPhase::Starting, now);
         if waits {
-            "its cores or devices are still held by a run that is ending"
-                .clone_into(&mut saying.message);
+            "waiting for a stopping task to release its cores or devices"
+                .clone_into(&mut draft.message);
         }
-        self.tell(key, saying, actions);
+        self.advance_phase(key, draft, actions);
     }
 
     pub(super) fn stuck(
@@ -366,12 +366,12 @@ impl AgentCore {
             return;
         };
         task.quarantined = Some(message.clone());
-        // A run that was already told as finishing is told again only through its end: a phase
-        // never repeats. Its ledger row says what holds it.
+        // A phase is never repeated, so a run already in `Finishing` sends no further status before
+        // its end. Its ledger row shows what is stuck.
         if task.phase.may_become(TaskPhase::Finishing) && !task.discarded {
-            let mut saying = Saying::plain(TaskPhase::Finishing, now);
-            saying.message = message;
-            self.tell(key, saying, actions);
+            let mut draft = StatusDraft::plain(TaskPhase::Finishing, now);
+            draft.message = message;
+            self.advance_phase(key, draft, actions);
         }
     }
 
@@ -394,7 +394,7 @@ impl AgentCore {
             let again = task.again.take();
             self.drop_task(key, actions);
             self.retry_waiting(now, actions);
-            if let Some(Again { start, kill }) = again.map(|again| *again) {
+            if let Some(QueuedStart { start, kill }) = again.map(|again| *again) {
                 self.start(start, now, actions);
                 if let Some(kill) = kill {
                     self.kill(kill, now, actions);
@@ -402,13 +402,13 @@ impl AgentCore {
             }
             return;
         }
-        let mut verdict = judge(end, task.kill.map(|kill| kill.reason), &task.start);
+        let mut verdict = final_status(end, task.kill.map(|kill| kill.reason), &task.start);
         let lost = &task.health.lost_cores;
         let has_no_core = !lost.is_empty() && *lost == task.start.resources.cores;
         if has_no_core && verdict.reason == Some(Code::DeviceGone) {
             verdict.message = format!("exclusive CPU {lost} went offline, and no CPU is shared");
         }
-        let saying = Saying {
+        let draft = StatusDraft {
             phase: verdict.phase,
             reason: verdict.reason,
             message: verdict.message,
@@ -417,8 +417,8 @@ impl AgentCore {
             at: end.at.unwrap_or(now),
             resized: 0,
         };
-        self.tell(key, saying, actions);
-        // The end is in this turn's records, so the runtime's own trace is not needed any more.
+        self.advance_phase(key, draft, actions);
+        // This iteration checkpoints the end, so the runtime's own record can go.
         actions.push(Action::Release(key.clone()));
         if let Some(task) = self.tasks.get_mut(key) {
             task.released = true;
@@ -426,32 +426,37 @@ impl AgentCore {
         self.retry_waiting(now, actions);
     }
 
-    /// Tells of a new phase; one that is no step forward is not told.
-    fn tell(&mut self, key: &RunKey, saying: Saying, actions: &mut Vec<Action>) {
+    /// Sends a status if it advances the run's phase.
+    fn advance_phase(&mut self, key: &RunKey, draft: StatusDraft, actions: &mut Vec<Action>) {
         let task = self.tasks.get(key);
-        if task.is_some_and(|task| task.phase.may_become(saying.phase)) {
-            self.say(key, saying, actions);
+        if task.is_some_and(|task| task.phase.may_become(draft.phase)) {
+            self.send_status(key, draft, actions);
         }
     }
 
     /// Numbers a status, records it, sends it.
-    pub(super) fn say(&mut self, key: &RunKey, saying: Saying, actions: &mut Vec<Action>) {
+    pub(super) fn send_status(
+        &mut self,
+        key: &RunKey,
+        draft: StatusDraft,
+        actions: &mut Vec<Action>,
+    ) {
         let Some(task) = self.tasks.get_mut(key) else {
             return;
         };
-        task.phase = saying.phase;
+        task.phase = draft.phase;
         let status = task.updates.number(Status {
             run: key.run.clone(),
             sequence: 0,
-            phase: saying.phase,
-            reason: saying.reason,
-            message: saying.message,
+            phase: draft.phase,
+            reason: draft.reason,
+            message: draft.message,
             source: StatusSource::Agent,
-            at: saying.at,
-            exit: saying.exit,
-            usage: saying.usage,
+            at: draft.at,
+            exit: draft.exit,
+            usage: draft.usage,
             coalesced: false,
-            resized: saying.resized,
+            resized: draft.resized,
         });
         actions.push(Action::Record(Record::Update {
             framework: key.framework,
@@ -471,7 +476,7 @@ impl AgentCore {
         }
     }
 
-    /// Starts what waited for names that are free now.
+    /// Starts the waiting runs whose cores and devices have become free.
     pub(super) fn retry_waiting(&mut self, now: Timestamp, actions: &mut Vec<Action>) {
         let waiting: Vec<RunKey> = self
             .tasks
@@ -483,7 +488,7 @@ impl AgentCore {
             let Some(task) = self.tasks.get(&key) else {
                 continue;
             };
-            if self.holder_of_names(&task.start.resources).is_some() {
+            if self.exclusive_holder(&task.start.resources).is_some() {
                 continue;
             }
             if let Some(task) = self.tasks.get_mut(&key) {
@@ -494,11 +499,11 @@ impl AgentCore {
         }
     }
 
-    /// Ends what waits for names and may not begin any more, its node being out of contact. Runs
-    /// that the runtime has end themselves, also when this process is not there.
+    /// Ends waiting runs whose `stop_if_silent` has expired. The runtime enforces it for the
+    /// others, even while the agent is down.
     pub(super) fn end_silent(&mut self, silence: Span, now: Timestamp, actions: &mut Vec<Action>) {
         for task in self.tasks.values_mut() {
-            // Nothing was said of it, so the master owes it again to an agent that is back.
+            // No status was sent for it, so the leader resends the start when the agent reconnects.
             task.again.take_if(|again| {
                 let limit = again.start.spec.partition.stop_if_silent;
                 limit.is_some_and(|limit| limit <= silence)
@@ -521,7 +526,7 @@ impl AgentCore {
         }
     }
 
-    /// Ends what has waited for names longer than a launch may take.
+    /// Ends the runs that have waited for cores or devices beyond their launch timeout.
     pub(super) fn expire_waiting(&mut self, now: Timestamp, actions: &mut Vec<Action>) {
         let late: Vec<RunKey> = self
             .tasks

@@ -1,5 +1,5 @@
-//! What a task gets with its devices: plugins are asked once for each grant, and told before each
-//! start where they want that.
+//! Prepares a task's devices: calls the plugins' `Allocate` once per grant, and `PreStartContainer`
+//! before each start if a plugin requires it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::edits::{Edits, MountEdit, NodeEdit};
 use super::names::of_plugin;
-use super::plugin::Line;
-use super::registry::Standing;
+use super::plugin::PluginConnection;
+use super::registry::Availability;
 use super::{Devices, cdi, classes};
 use crate::kubelet::deviceplugin::{
     AllocateRequest, ContainerAllocateRequest, ContainerAllocateResponse, PreStartContainerRequest,
@@ -21,24 +21,23 @@ use crate::kubelet::deviceplugin::{
 /// Why a task cannot start with its devices.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
-    /// What it waited for did not come in time.
+    /// A device or plugin did not become available in time.
     #[error("{0}")]
     Late(String),
-    /// It was refused, or makes no sense.
+    /// A plugin refused, or its reply is unusable.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Ids by their resource, as plugins call both.
+/// Plugin device ids by resource name.
 type Wanted<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 impl Devices {
-    /// Asks the plugins of these devices for what a task gets with them. `kept` is what they gave
-    /// for the same grant before: of that nobody is asked again. A plugin that is away is waited
-    /// for, until `until`.
+    /// Calls `Allocate` on the plugins of these devices, except where `kept` has an earlier reply
+    /// for the same grant. Waits for a disconnected plugin until `until`.
     ///
     /// # Errors
-    /// [`NotReady`]: nothing is kept of what others gave; there is no call that gives devices back.
+    /// [`NotReady`]. Replies from other plugins are dropped; the plugin API has no deallocate call.
     pub async fn allocate(
         &self,
         shares: &[DeviceShare],
@@ -55,21 +54,22 @@ impl Devices {
                 all.push(before.clone());
                 continue;
             }
-            let mut line = self.usable(resource, &ids, until).await?;
+            let mut connection = self.usable(resource, &ids, until).await?;
             let ids: Vec<String> = ids.into_iter().map(str::to_owned).collect();
             let request = AllocateRequest {
                 container_requests: vec![ContainerAllocateRequest {
                     devices_ids: ids.clone(),
                 }],
             };
-            let asked = line.client.allocate(request);
+            let asked = connection.client.allocate(request);
             let what = format!(
-                "the plugin of {resource}, asked to allocate {}",
+                "the plugin of {resource}, when asked to allocate {}",
                 ids.join(", ")
             );
             let answer = self.answered(&what, asked, until).await?;
             let reply = answer.container_responses.into_iter().next();
-            let reply = reply.ok_or_else(|| NotReady::Refused(format!("{what}, gave nothing")))?;
+            let reply = reply
+                .ok_or_else(|| NotReady::Refused(format!("{what}, returned an empty reply")))?;
             all.push(DeviceAllocation {
                 resource: resource.to_owned(),
                 ids,
@@ -79,8 +79,8 @@ impl Devices {
         Ok(all)
     }
 
-    /// What a task gets that starts now with these devices, for which `allocations` were made.
-    /// Paths and CDI specs are looked up anew each time.
+    /// The environment, device nodes and mounts of a task that starts with these devices and
+    /// `allocations`. Paths and CDI specs are resolved again on every call.
     ///
     /// # Errors
     /// [`NotReady`].
@@ -93,12 +93,12 @@ impl Devices {
         let mut edits = Edits::default();
         let mut named = Vec::new();
         for allocation in allocations {
-            self.tell_of_start(allocation, until).await?;
+            self.pre_start(allocation, until).await?;
             let reply = ContainerAllocateResponse::decode(allocation.reply.as_ref());
             let reply = reply.map_err(|error| {
                 let resource = &allocation.resource;
                 NotReady::Refused(format!(
-                    "what the plugin of {resource} gave is damaged: {error}"
+                    "cannot decode the Allocate reply of the plugin of {resource}: {error}"
                 ))
             })?;
             named.extend(reply.cdi_devices.iter().map(|device| device.name.clone()));
@@ -123,7 +123,7 @@ impl Devices {
         Ok(edits)
     }
 
-    /// A task is gone and its devices are to be used by others: makes them ready for that.
+    /// Runs the configured clean-up programs on the devices of a task that has ended.
     pub async fn released(&self, shares: &[DeviceShare]) {
         for (class, program) in &self.0.settings.clean_up {
             let of_class = shares.iter().filter(|share| share.class.is_within(class));
@@ -140,15 +140,17 @@ impl Devices {
             match tokio::time::timeout(self.0.settings.answer, command.status()).await {
                 Ok(Ok(status)) if status.success() => {}
                 Ok(Ok(status)) => {
-                    tracing::warn!(%what, ?ids, %status, "cleaning up devices failed")
+                    tracing::warn!(%what, ?ids, %status, "device clean-up failed")
                 }
-                Ok(Err(error)) => tracing::warn!(%what, ?ids, %error, "cleaning up devices failed"),
-                Err(_) => tracing::warn!(%what, ?ids, "cleaning up devices took too long"),
+                Ok(Err(error)) => {
+                    tracing::warn!(%what, ?ids, %error, "cannot run the device clean-up program")
+                }
+                Err(_) => tracing::warn!(%what, ?ids, "device clean-up timed out"),
             }
         }
     }
 
-    /// Whether anything is to be done when these are released.
+    /// Whether any of these devices has a clean-up program.
     #[must_use]
     pub fn cleans_up(&self, shares: &[DeviceShare]) -> bool {
         let clean_up = &self.0.settings.clean_up;
@@ -156,7 +158,7 @@ impl Devices {
         !clean_up.is_empty() && used.any(|class| clean_up.keys().any(|key| class.is_within(key)))
     }
 
-    /// Those of plugins.
+    /// The devices in `shares` that belong to plugins.
     fn wanted<'a>(&self, shares: &'a [DeviceShare]) -> Wanted<'a> {
         let is_fixed = |id: &DeviceId| self.0.fixed.iter().any(|listed| listed.device.id == *id);
         let mut wanted = Wanted::new();
@@ -174,12 +176,12 @@ impl Devices {
         resource: &str,
         ids: &BTreeSet<&str>,
         until: Instant,
-    ) -> Result<Line, NotReady> {
+    ) -> Result<PluginConnection, NotReady> {
         let mut changes = self.changes();
         loop {
-            let (line, lacking) = self.look(resource, ids);
-            if let (Some(line), None) = (line, &lacking) {
-                return Ok(line);
+            let (connection, lacking) = self.check_devices(resource, ids);
+            if let (Some(connection), None) = (connection, &lacking) {
+                return Ok(connection);
             }
             let changed = tokio::time::timeout_at(until, changes.changed()).await;
             if !matches!(changed, Ok(Ok(()))) {
@@ -189,53 +191,57 @@ impl Devices {
         }
     }
 
-    /// The way to the plugin, and what is wrong with the first device that it cannot give.
-    fn look(&self, resource: &str, ids: &BTreeSet<&str>) -> (Option<Line>, Option<String>) {
+    /// The plugin's connection, and the problem with the first device that is unusable.
+    fn check_devices(
+        &self,
+        resource: &str,
+        ids: &BTreeSet<&str>,
+    ) -> (Option<PluginConnection>, Option<String>) {
         let registry = self.registry();
-        let mut line = None;
+        let mut connection = None;
         for id in ids {
             let name = super::names::device_id(resource, id);
-            let standing = name.map_or(Standing::Gone, |name| registry.standing(&name));
-            let lacking = match standing {
-                Standing::Usable(found) => {
-                    line = Some(found);
+            let availability = name.map_or(Availability::Gone, |name| registry.availability(&name));
+            let lacking = match availability {
+                Availability::Usable(found) => {
+                    connection = Some(found);
                     continue;
                 }
-                Standing::Failed => "is not healthy",
-                Standing::Gone => "is gone",
-                Standing::Away => "waits for its plugin",
+                Availability::Failed => "is not healthy",
+                Availability::Gone => "is gone",
+                Availability::Away => "waits for its plugin",
             };
             return (
                 None,
                 Some(format!("awaiting devices: {resource}/{id} {lacking}")),
             );
         }
-        (line, None)
+        (connection, None)
     }
 
-    async fn tell_of_start(
+    async fn pre_start(
         &self,
         allocation: &DeviceAllocation,
         until: Instant,
     ) -> Result<(), NotReady> {
         let (resource, ids) = (&allocation.resource, &allocation.ids);
         let names = ids.iter().map(String::as_str).collect();
-        let mut line = self.usable(resource, &names, until).await?;
-        if !line.options.pre_start_required {
+        let mut connection = self.usable(resource, &names, until).await?;
+        if !connection.options.pre_start_required {
             return Ok(());
         }
         let request = PreStartContainerRequest {
             devices_ids: ids.clone(),
         };
-        let asked = line.client.pre_start_container(request);
+        let asked = connection.client.pre_start_container(request);
         let what = format!(
-            "the plugin of {resource}, told of the start with {}",
+            "the plugin of {resource}, in PreStartContainer for {}",
             ids.join(", ")
         );
         self.answered(&what, asked, until).await.map(drop)
     }
 
-    /// The answer of a plugin, within the time that it has.
+    /// Awaits a plugin's reply until its timeout or `until`, whichever comes first.
     async fn answered<T>(
         &self,
         what: &str,
@@ -247,9 +253,11 @@ impl Devices {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) => {
                 let said = status.message();
-                Err(NotReady::Refused(format!("{what}, says: {said}")))
+                Err(NotReady::Refused(format!(
+                    "{what}, returned an error: {said}"
+                )))
             }
-            Err(_) => Err(NotReady::Late(format!("{what}, does not answer"))),
+            Err(_) => Err(NotReady::Late(format!("{what}, did not answer in time"))),
         }
     }
 }
@@ -275,7 +283,7 @@ fn add(edits: &mut Edits, reply: ContainerAllocateResponse) {
     merge(edits, given);
 }
 
-/// Of a variable that several give, the last counts.
+/// Adds `more` to `edits`. The later value of an environment variable wins.
 pub(super) fn merge(edits: &mut Edits, more: Edits) {
     edits.environment.extend(more.environment);
     for node in more.nodes {

@@ -1,7 +1,7 @@
-//! CDI: files in which drivers say what a task gets with a device of theirs.
+//! Resolves Container Device Interface (CDI) specs to device nodes, mounts and variables.
 //!
-//! They are read at each start: they vanish with a reboot and change with a driver. One that cannot
-//! be read hides no other, and is named where something is not found.
+//! Specs are read at every start, because they vanish on reboot and change with drivers. An
+//! unreadable spec does not hide the others, and is named in the error if a device is not found.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,9 +12,9 @@ use serde::Deserialize;
 
 use super::edits::{Edits, MountEdit, NodeEdit};
 
-/// Bytes of one file, and files of one directory, at the most.
-const MOST_BYTES: u64 = 4 << 20;
-const MOST_FILES: usize = 1_000;
+/// Limits on the size of a spec and on the number of specs per directory.
+const MAX_BYTES: u64 = 4 << 20;
+const MAX_FILES: usize = 1_000;
 
 /// The parts of a spec that a task without a container runtime can have.
 #[derive(Debug, Deserialize)]
@@ -26,7 +26,7 @@ struct Spec {
     devices: Vec<Device>,
     /// With any device of the spec.
     #[serde(default)]
-    container_edits: Given,
+    container_edits: ContainerEdits,
 }
 
 #[derive(Debug, Deserialize)]
@@ -34,12 +34,12 @@ struct Spec {
 struct Device {
     name: String,
     #[serde(default)]
-    container_edits: Given,
+    container_edits: ContainerEdits,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Given {
+struct ContainerEdits {
     env: Vec<String>,
     device_nodes: Vec<Node>,
     mounts: Vec<Mount>,
@@ -64,7 +64,7 @@ struct Mount {
     options: Vec<String>,
 }
 
-/// Why a device cannot be had.
+/// Why a CDI device could not be resolved.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Unresolved {
     what: String,
@@ -83,19 +83,18 @@ impl fmt::Display for Unresolved {
         let all = all.collect::<Vec<_>>().join(" and ");
         write!(
             f,
-            "; its driver writes its spec into {all}: see that it runs"
+            "; check that the device's driver is running and writes its spec to {all}"
         )
     }
 }
 
-/// Says whether a text has the form `VENDOR/CLASS=NAME`.
+/// Whether a text has the form `VENDOR/CLASS=NAME`.
 pub(super) fn is_name(text: &str) -> bool {
     let parts = text.split_once('=');
     parts.is_some_and(|(kind, name)| super::names::check_resource(kind).is_ok() && !name.is_empty())
 }
 
-/// What a task gets with these devices. Of two specs for one device that of the later directory
-/// counts.
+/// The edits for these CDI devices. If two specs describe a device, the later directory wins.
 ///
 /// # Errors
 /// The first device that is not there.
@@ -112,7 +111,7 @@ pub(super) fn resolve(directories: &[PathBuf], names: &[String]) -> Result<Edits
         known.extend(here);
     }
     for file in &unreadable {
-        tracing::warn!(file, "a CDI spec cannot be read; the others count");
+        tracing::warn!(file, "skipping an unreadable CDI spec");
     }
     let lacking = |what: String| Unresolved {
         what,
@@ -141,7 +140,7 @@ pub(super) fn resolve(directories: &[PathBuf], names: &[String]) -> Result<Edits
     Ok(edits)
 }
 
-/// Those that may be specs, in order of their names.
+/// The JSON and YAML files in a directory, sorted by name.
 fn files(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let paths = entries.map(|entry| entry.path());
@@ -149,7 +148,7 @@ fn files(directory: &Path) -> Vec<PathBuf> {
         let extension = path.extension().and_then(|it| it.to_str());
         matches!(extension, Some("json" | "yaml" | "yml"))
     };
-    let mut files: Vec<PathBuf> = paths.filter(is_spec).take(MOST_FILES).collect();
+    let mut files: Vec<PathBuf> = paths.filter(is_spec).take(MAX_FILES).collect();
     files.sort();
     files
 }
@@ -157,7 +156,7 @@ fn files(directory: &Path) -> Vec<PathBuf> {
 fn read(file: &Path) -> Result<Spec, String> {
     let open = std::fs::File::open(file).map_err(|error| error.to_string())?;
     let mut text = String::new();
-    let read = open.take(MOST_BYTES).read_to_string(&mut text);
+    let read = open.take(MAX_BYTES).read_to_string(&mut text);
     read.map_err(|error| error.to_string())?;
     let spec: Spec = if file.extension().is_some_and(|it| it == "json") {
         serde_json::from_str(&text).map_err(|error| error.to_string())?
@@ -167,14 +166,14 @@ fn read(file: &Path) -> Result<Spec, String> {
     Ok(spec)
 }
 
-fn take(spec: Spec, known: &mut BTreeMap<String, (Given, Given)>) {
+fn take(spec: Spec, known: &mut BTreeMap<String, (ContainerEdits, ContainerEdits)>) {
     for device in spec.devices {
         let name = format!("{}={}", spec.kind, device.name);
         known.insert(name, (spec.container_edits.clone(), device.container_edits));
     }
 }
 
-fn add(edits: &mut Edits, name: &str, given: &Given) -> Result<(), String> {
+fn add(edits: &mut Edits, name: &str, given: &ContainerEdits) -> Result<(), String> {
     let variables = given.env.iter().filter_map(|text| text.split_once('='));
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let mut more = Edits {
@@ -183,7 +182,7 @@ fn add(edits: &mut Edits, name: &str, given: &Given) -> Result<(), String> {
     };
     for node in &given.device_nodes {
         let host = node.host_path.as_ref().unwrap_or(&node.path);
-        // Its numbers are those of the node that is there now, not those of the spec.
+        // The device numbers come from the existing node, not from the spec.
         std::fs::metadata(host)
             .map_err(|error| format!("{} of {name}: {error}", host.display()))?;
         more.nodes.push(NodeEdit {

@@ -1,4 +1,4 @@
-//! The socket at which plugins register: `kubelet.sock`, as a kubelet serves it.
+//! Serves `kubelet.sock`, the kubelet's registration socket for device plugins.
 
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -15,13 +15,13 @@ use crate::serve::authority;
 
 const SOCKET: &str = "kubelet.sock";
 const VERSION: &str = "v1beta1";
-/// How often it is looked whether the socket is still ours.
-const LOOK: Duration = Duration::from_secs(2);
-/// Between two tries to have it.
-const PAUSE: Duration = Duration::from_secs(10);
+/// How often to check that the socket has not been replaced.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The delay between attempts to bind the socket.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Serves plugins in `directory`, for ever. A kubelet that is there is left alone, and when one
-/// comes later the directory is its.
+/// Serves plugin registrations in `directory` and never returns. Yields the directory to a kubelet,
+/// whether that starts earlier or later.
 pub(super) async fn serve(devices: &Devices, directory: &Path) {
     let mut told = false;
     loop {
@@ -30,7 +30,7 @@ pub(super) async fn serve(devices: &Devices, directory: &Path) {
                 tracing::info!(directory = %directory.display(), "serving device plugins");
                 devices.0.is_served.send_replace(true);
                 told = false;
-                let desk = Desk {
+                let desk = RegistrationService {
                     devices: devices.clone(),
                     directory: directory.to_owned(),
                 };
@@ -39,11 +39,11 @@ pub(super) async fn serve(devices: &Devices, directory: &Path) {
                     .serve_with_incoming(authority::incoming(listener));
                 tokio::select! {
                     ended = serving => if let Err(error) = ended {
-                        tracing::warn!(%error, "serving device plugins");
+                        tracing::warn!(%error, "the device plugin registration server failed");
                     },
                     () = replaced(directory.join(SOCKET), inode) => {
                         tracing::warn!("{SOCKET} was removed or replaced");
-                        // Whoever has it now may have the devices too.
+                        // The socket's new owner may also allocate the devices.
                         devices.drop_plugins();
                         continue;
                     }
@@ -52,22 +52,23 @@ pub(super) async fn serve(devices: &Devices, directory: &Path) {
             }
             Err(error) if !told => {
                 let directory = directory.display();
-                tracing::warn!(%error, "no device plugins are served in {directory}; trying again");
+                tracing::warn!(%error, "cannot serve device plugins in {directory}; retrying");
                 told = true;
             }
             Err(_) => {}
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Makes the socket anew. All others of the directory go first: plugins that watch only their own
-/// register again by that.
+/// Binds the socket after deleting all sockets in the directory. Plugins that watch only their own
+/// socket register again when it disappears.
 async fn claim(directory: &Path) -> io::Result<(UnixListener, u64)> {
     std::fs::create_dir_all(directory)?;
     let socket = directory.join(SOCKET);
     if UnixStream::connect(&socket).await.is_ok() {
-        let text = "a kubelet or another agent serves them; stop it, or choose another directory";
+        let text = "a kubelet or another agent serves this directory; stop it, or choose another \
+             directory";
         return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
     }
     for entry in std::fs::read_dir(directory)?.flatten() {
@@ -82,27 +83,27 @@ async fn claim(directory: &Path) -> io::Result<(UnixListener, u64)> {
 
 async fn replaced(socket: PathBuf, inode: u64) {
     while std::fs::metadata(&socket).is_ok_and(|found| found.ino() == inode) {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-struct Desk {
+struct RegistrationService {
     devices: Devices,
     directory: PathBuf,
 }
 
 #[tonic::async_trait]
-impl Registration for Desk {
+impl Registration for RegistrationService {
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<Empty>, Status> {
         let request = request.into_inner();
         let refused = |why: String| {
             let resource = &request.resource_name;
-            tracing::warn!(resource, why, "a device plugin is refused");
+            tracing::warn!(resource, why, "rejected a device plugin");
             Status::invalid_argument(why)
         };
         if request.version != VERSION {
             let given = &request.version;
-            let why = format!("version '{given}' is not spoken here; register with {VERSION}");
+            let why = format!("API version '{given}' is not supported; register with {VERSION}");
             return Err(refused(why));
         }
         let endpoint = Path::new(&request.endpoint);
@@ -112,7 +113,7 @@ impl Registration for Desk {
             return Err(refused(why));
         }
         let socket = self.directory.join(endpoint);
-        let taken = self.devices.take_in(&request.resource_name, socket);
+        let taken = self.devices.register_plugin(&request.resource_name, socket);
         taken.map_err(refused)?;
         Ok(Response::new(Empty {}))
     }

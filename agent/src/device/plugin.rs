@@ -1,4 +1,5 @@
-//! One plugin from its registration to the end of its connection: dialled, listened to, asked.
+//! The connection to one device plugin: follows its `ListAndWatch` stream and reconnects with
+//! backoff.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,59 +11,59 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::Devices;
 use super::names::device_id;
-use super::registry::Told;
+use super::registry::PluginDevice;
 use crate::kubelet::deviceplugin::device_plugin_client::DevicePluginClient;
 use crate::kubelet::deviceplugin::{
     ContainerPreferredAllocationRequest, Device, DevicePluginOptions, Empty, ListAndWatchResponse,
     PreferredAllocationRequest,
 };
 
-/// The longest time to reach a plugin, and for its answers about itself.
-const CONNECT: Duration = Duration::from_secs(10);
-/// Between two tries to reach one whose connection has ended: doubled up to the most.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
-/// Resources that are served at the most.
-const MOST_RESOURCES: usize = 256;
-/// More devices than this are not asked about how they lie.
-const MOST_LINKED: usize = 64;
+/// The timeout for connecting to a plugin and for its metadata calls.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The minimum and maximum reconnect backoff.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+const MAX_RESOURCES: usize = 256;
+/// Link groups are not queried for a plugin with more devices than this.
+const MAX_LINKED: usize = 64;
 
-/// The way to a connected plugin.
+/// A connected plugin.
 #[derive(Clone, Debug)]
-pub(super) struct Line {
+pub(super) struct PluginConnection {
     pub(super) client: DevicePluginClient<Channel>,
     pub(super) options: DevicePluginOptions,
 }
 
-/// Opens a connection to a socket of this machine. Its client names `localhost` as authority: what
-/// it would say by itself is a path, which many servers refuse.
+/// Connects to a Unix socket with `localhost` as the authority. The default would be the socket's
+/// path, which many servers reject.
 pub(super) async fn dial(socket: &Path) -> Result<Channel, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()))?;
     let origin = tonic::codegen::http::Uri::from_static("http://localhost");
     endpoint
         .origin(origin)
-        .connect_timeout(CONNECT)
+        .connect_timeout(CONNECT_TIMEOUT)
         .connect()
         .await
 }
 
 impl Devices {
-    /// Follows a plugin that has registered, instead of any before it for the same resource.
+    /// Starts watching a plugin that has registered, replacing any earlier one for the resource.
     ///
     /// # Errors
-    /// Why it is not taken in, as a sentence for its author.
-    pub(super) fn take_in(&self, resource: &str, socket: PathBuf) -> Result<(), String> {
+    /// A message for the plugin that says why it is rejected.
+    pub(super) fn register_plugin(&self, resource: &str, socket: PathBuf) -> Result<(), String> {
         let class = self.0.settings.classes.of(resource);
         let class = class.map_err(|bad| bad.to_string())?;
         let session = self.change(|registry| {
-            let room = registry.resources() < MOST_RESOURCES;
-            room.then(|| registry.arrive(resource, Instant::now()))
+            let room = registry.resources() < MAX_RESOURCES;
+            room.then(|| registry.register(resource, Instant::now()))
         });
         let Some(session) = session else {
             return Err(format!(
-                "{MOST_RESOURCES} resources are known, no more are served; remove plugins"
+                "the agent already serves the maximum of {MAX_RESOURCES} plugin resources; \
+                 remove unused plugins"
             ));
         };
-        tracing::info!(resource, %class, socket = %socket.display(), "a device plugin came");
+        tracing::info!(resource, %class, socket = %socket.display(), "device plugin registered");
         let follower = Follower {
             devices: self.clone(),
             resource: resource.to_owned(),
@@ -83,91 +84,100 @@ struct Follower {
 }
 
 impl Follower {
-    /// Ends when the plugin's socket is gone, or nobody has answered there for as long as its
-    /// devices are known.
+    /// Returns when the plugin's socket is gone or has not answered for the grace period.
     async fn run(self) {
-        let (mut pause, mut heard) = (PAUSE.0, Instant::now());
+        let (mut pause, mut heard) = (BACKOFF.0, Instant::now());
         loop {
             let mut told = false;
             let end = self.listen(&mut told).await;
             let now = Instant::now();
             self.devices
                 .change(|registry| registry.leave(&self.resource, self.session, now));
-            let why = end.err().unwrap_or_else(|| "it ended the list".to_owned());
-            tracing::warn!(resource = self.resource, why, "a device plugin is away");
+            let why = end
+                .err()
+                .unwrap_or_else(|| "the plugin closed its ListAndWatch stream".to_owned());
+            tracing::warn!(resource = self.resource, why, "device plugin disconnected");
             if told {
-                (pause, heard) = (PAUSE.0, now);
+                (pause, heard) = (BACKOFF.0, now);
             }
             let gone = !self.socket.exists();
             if gone || heard.elapsed() > self.devices.0.settings.grace {
                 return;
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE.1);
+            pause = (pause * 2).min(BACKOFF.1);
         }
     }
 
     async fn listen(&self, told: &mut bool) -> Result<(), String> {
         let channel = dial(&self.socket).await;
-        let channel = channel.map_err(|error| format!("dial it: {}", chain(&error)))?;
+        let channel = channel.map_err(|error| format!("cannot connect: {}", chain(&error)))?;
         let mut client = DevicePluginClient::new(channel);
-        let asked = tokio::time::timeout(CONNECT, client.get_device_plugin_options(Empty {})).await;
+        let asked =
+            tokio::time::timeout(CONNECT_TIMEOUT, client.get_device_plugin_options(Empty {})).await;
         let options = match asked {
             Ok(Ok(options)) => options.into_inner(),
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
                 DevicePluginOptions::default()
             }
-            Ok(Err(status)) => return Err(format!("ask for its options: {}", status.message())),
-            Err(_) => return Err("ask for its options: no answer in time".to_owned()),
+            Ok(Err(status)) => {
+                return Err(format!(
+                    "GetDevicePluginOptions failed: {}",
+                    status.message()
+                ));
+            }
+            Err(_) => return Err("GetDevicePluginOptions timed out".to_owned()),
         };
-        let mut line = Line { client, options };
-        let list = line.client.list_and_watch(Empty {}).await;
+        let mut connection = PluginConnection { client, options };
+        let list = connection.client.list_and_watch(Empty {}).await;
         let mut list = list
-            .map_err(|status| format!("ask for its devices: {}", status.message()))?
+            .map_err(|status| format!("ListAndWatch failed: {}", status.message()))?
             .into_inner();
         loop {
             let message = list.message().await;
-            let message = message.map_err(|status| format!("hear of it: {}", status.message()))?;
+            let message = message.map_err(|status| {
+                format!("the ListAndWatch stream failed: {}", status.message())
+            })?;
             let Some(message) = message else {
                 return Ok(());
             };
             let mut devices = self.read(message);
-            if line.options.get_preferred_allocation_available {
-                self.link(&mut line, &mut devices).await;
+            if connection.options.get_preferred_allocation_available {
+                self.link(&mut connection, &mut devices).await;
             }
-            let is_ours = self
-                .devices
-                .change(|registry| registry.tell(&self.resource, self.session, &line, devices));
+            let is_ours = self.devices.change(|registry| {
+                registry.update(&self.resource, self.session, &connection, devices)
+            });
             if !is_ours {
-                return Err("another plugin has taken its place".to_owned());
+                return Err("another plugin registered for the same resource".to_owned());
             }
             *told = true;
         }
     }
 
-    fn read(&self, message: ListAndWatchResponse) -> BTreeMap<String, Told> {
+    fn read(&self, message: ListAndWatchResponse) -> BTreeMap<String, PluginDevice> {
         let total = message.devices.len();
-        if total > super::MOST_DEVICES {
-            let most = super::MOST_DEVICES;
+        if total > super::MAX_DEVICES {
+            let most = super::MAX_DEVICES;
             tracing::warn!(
                 resource = self.resource,
                 total,
-                "only {most} devices are taken"
+                "the plugin lists too many devices; using only {most}"
             );
         }
         let nameable = |device: &Device| match device_id(&self.resource, &device.id) {
             Ok(_) => true,
             Err(bad) => {
-                tracing::warn!("a device is left out: {bad}");
+                tracing::warn!("ignoring a device: {bad}");
                 false
             }
         };
-        let devices = message.devices.into_iter().take(super::MOST_DEVICES);
+        let devices = message.devices.into_iter().take(super::MAX_DEVICES);
         devices
             .filter(nameable)
             .map(|device| {
                 let nodes = device.topology.into_iter().flat_map(|it| it.nodes);
-                let told = Told {
+                let told = PluginDevice {
                     healthy: device.health == "Healthy",
                     nodes: nodes
                         .filter_map(|node| u32::try_from(node.id).ok())
@@ -179,11 +189,15 @@ impl Follower {
             .collect()
     }
 
-    /// Asks which devices lie best together, in pairs. It is advice: without it nothing is lacking.
-    async fn link(&self, line: &mut Line, devices: &mut BTreeMap<String, Told>) {
+    /// Pairs up devices with `GetPreferredAllocation`. The result is only a placement hint.
+    async fn link(
+        &self,
+        connection: &mut PluginConnection,
+        devices: &mut BTreeMap<String, PluginDevice>,
+    ) {
         let healthy = devices.iter().filter(|(_, told)| told.healthy);
         let mut left: Vec<String> = healthy.map(|(id, _)| id.clone()).collect();
-        if left.len() > MOST_LINKED {
+        if left.len() > MAX_LINKED {
             return;
         }
         while let [first, _, ..] = left.as_slice() {
@@ -195,9 +209,12 @@ impl Follower {
                     allocation_size: 2,
                 }],
             };
-            let asked = line.client.get_preferred_allocation(request);
-            let Ok(Ok(answer)) = tokio::time::timeout(CONNECT, asked).await else {
-                tracing::debug!(resource = self.resource, "no advice on how devices lie");
+            let asked = connection.client.get_preferred_allocation(request);
+            let Ok(Ok(answer)) = tokio::time::timeout(CONNECT_TIMEOUT, asked).await else {
+                tracing::debug!(
+                    resource = self.resource,
+                    "GetPreferredAllocation failed; devices have no link groups"
+                );
                 return;
             };
             let pair = answer.into_inner().container_responses.into_iter().next();
@@ -212,7 +229,7 @@ impl Follower {
     }
 }
 
-/// An error with what caused it: the outermost says little.
+/// Formats an error with its causes, since the outermost message says little.
 fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |error| error.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))

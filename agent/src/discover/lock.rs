@@ -1,4 +1,4 @@
-//! One agent for each state directory: a lock that the kernel drops when its holder dies.
+//! An `flock` on the state directory, so that only one agent uses it at a time.
 
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Read, Seek, Write};
@@ -9,9 +9,9 @@ use std::time::Duration;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-/// How long to wait for somebody who only looks at the lock, and how often.
-const LOOK: Duration = Duration::from_millis(2);
-const MOST_LOOKS: u32 = 50;
+/// The retry interval and count while another process only probes the lock.
+const RETRY_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_ATTEMPTS: u32 = 50;
 
 /// Held for as long as the agent lives.
 #[derive(Debug)]
@@ -25,28 +25,30 @@ pub struct DirectoryLock {
 pub enum LockError {
     /// Another live process has it.
     #[error(
-        "{directory} belongs to a running {holder}; stop that one first, or give this agent its \
-         own --state-dir"
+        "{directory} is locked by a running {holder}; stop it first, or give this agent its own \
+         --state-dir"
     )]
     Held {
-        /// Which.
+        /// The directory.
         directory: PathBuf,
         /// "mete agent (process 4711)" as far as known.
         holder: String,
     },
     /// The lock file cannot be used.
-    #[error("lock {path}: {source}; it must be on a local file system that this user may write")]
+    #[error(
+        "cannot lock {path}: {source}; it must be on a local file system that this user may write"
+    )]
     Io {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
 }
 
 impl DirectoryLock {
-    /// Locks `directory`, which must exist. `who` is what another process is told about us.
+    /// Locks `directory`, which must exist. `who` names the holder in other processes' errors.
     ///
     /// # Errors
     /// Another process holds it, or the lock file cannot be made.
@@ -64,17 +66,17 @@ impl DirectoryLock {
             .mode(0o644)
             .open(&path)
             .map_err(failed)?;
-        let mut looks: u32 = 0;
+        let mut attempts: u32 = 0;
         while let Err(errno) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
             if errno != Errno::WOULDBLOCK {
                 return Err(failed(errno.into()));
             }
-            // Somebody who only looks is gone in a moment; an agent is not.
-            looks = looks.saturating_add(1);
-            if looks > MOST_LOOKS || is_held(&file).map_err(failed)? {
+            // A probe releases its shared lock at once; an agent keeps its exclusive one.
+            attempts = attempts.saturating_add(1);
+            if attempts > MAX_ATTEMPTS || is_held(&file).map_err(failed)? {
                 return Err(held(directory, &file));
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(RETRY_INTERVAL);
         }
         // Only for the message above: a full disk must not keep an agent from starting.
         let told = file
@@ -82,16 +84,16 @@ impl DirectoryLock {
             .and_then(|()| file.rewind())
             .and_then(|()| writeln!(file, "{who} (process {})", std::process::id()));
         if let Err(error) = told {
-            tracing::warn!(path = %path.display(), %error, "lock holder not written down");
+            tracing::warn!(path = %path.display(), %error, "cannot write the holder's name to the lock file");
         }
         Ok(Self { _file: file, path })
     }
 
-    /// Says whether [`DirectoryLock::take`] would succeed, and takes and makes nothing.
+    /// Checks whether [`DirectoryLock::take`] would succeed, without side effects.
     ///
     /// # Errors
     /// Another process holds it, or the lock file cannot be read.
-    pub fn look(directory: &Path) -> Result<(), LockError> {
+    pub fn probe(directory: &Path) -> Result<(), LockError> {
         let path = directory.join("lock");
         let looked = match File::open(&path) {
             Ok(file) => is_held(&file).map(|is_held| is_held.then_some(file)),
@@ -112,7 +114,7 @@ impl DirectoryLock {
     }
 }
 
-/// Whether another process holds a file's lock for itself alone.
+/// Whether another process holds an exclusive lock on the file.
 pub(super) fn is_held(file: &File) -> std::io::Result<bool> {
     match flock(file, FlockOperation::NonBlockingLockShared) {
         Ok(()) => {
@@ -160,13 +162,13 @@ mod tests {
     #[test]
     fn who_only_looks_is_told_the_same_and_keeps_no_agent_from_starting() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        DirectoryLock::look(directory.path()).expect("nobody has it");
+        DirectoryLock::probe(directory.path()).expect("nobody has it");
         assert!(
             !directory.path().join("lock").exists(),
             "a look makes nothing"
         );
         let first = DirectoryLock::take(directory.path(), "mete agent").expect("nobody has it");
-        let looked = DirectoryLock::look(directory.path()).expect_err("held by the first");
+        let looked = DirectoryLock::probe(directory.path()).expect_err("held by the first");
         let taken = DirectoryLock::take(directory.path(), "mete agent").expect_err("held");
         assert_eq!(looked.to_string(), taken.to_string());
         drop(first);
@@ -175,7 +177,7 @@ mod tests {
         let refused = std::thread::scope(|threads| {
             threads.spawn(|| {
                 while !over.load(Ordering::Relaxed) {
-                    let _held_or_not = DirectoryLock::look(directory.path());
+                    let _held_or_not = DirectoryLock::probe(directory.path());
                 }
             });
             let starts = (0..200).map(|_| DirectoryLock::take(directory.path(), "mete agent"));

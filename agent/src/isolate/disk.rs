@@ -1,9 +1,7 @@
-//! How much a directory may take of its disk: a project quota of ext4 or xfs, where the file system
-//! has it in force.
+//! Limits the disk usage of a task's directory with an ext4 or XFS project quota.
 //!
-//! Everything that is made below the directory belongs to its project, whoever makes it. The number
-//! of the project is worked out from the directory's path and is nobody's who has something there.
-//! It is never written down: the directory itself carries it.
+//! Every file below the directory belongs to its project, whoever creates it. The project id is the
+//! first unused one from a hash of the path. It is stored only on the directory itself.
 
 use std::fs::File;
 use std::io;
@@ -15,17 +13,17 @@ use rustix::ioctl::{Getter, Setter, ioctl, opcode};
 
 use super::{Enforcement, EnforcementLevel};
 
-/// Numbers of projects of ours: people choose small ones.
-const FIRST: u32 = 0x4000_0000;
-const COUNT: u32 = 0x4000_0000;
+/// The range of project ids. Administrators usually choose small ones.
+const FIRST_PROJECT: u32 = 0x4000_0000;
+const PROJECT_COUNT: u32 = 0x4000_0000;
 
 /// Numbers that are tried for one directory.
-const TRIES: u32 = 64;
+const MAX_ATTEMPTS: u32 = 64;
 
 /// The kernel's limits of space are in blocks of this size.
 const BLOCK: u64 = 1024;
 
-/// What a task's directory may take.
+/// The disk quota of a task's directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskLimit {
     /// Made if it is not there.
@@ -34,24 +32,24 @@ pub struct DiskLimit {
     pub bytes: u64,
 }
 
-/// Whether what is below `directory` can be limited, for the master and for people.
+/// Reports whether disk usage below `directory` can be limited.
 #[must_use]
 pub fn disk_enforcement(directory: &Path) -> Enforcement {
     let at = directory.display();
     let (level, fact, fix) = match File::open(directory).and_then(|file| is_in_force(&file)) {
         Ok(true) if rustix::process::geteuid().is_root() => (
             EnforcementLevel::Enforced,
-            format!("a task's directory takes what was granted: project quota of {at}"),
+            format!("task directories are limited by project quotas on {at}"),
             String::new(),
         ),
         Ok(true) => (
             EnforcementLevel::AccountedOnly,
-            "disk space is counted when granted, not limited: only root may".to_owned(),
+            "disk space is accounted but not limited: only root may set quotas".to_owned(),
             "run the agent as root".to_owned(),
         ),
         Ok(false) | Err(_) => (
             EnforcementLevel::AccountedOnly,
-            format!("disk space is counted when granted, not limited: {at} has no project quota"),
+            format!("disk space is accounted but not limited: {at} has no project quotas"),
             "put the state directory on ext4 or xfs, mounted with prjquota".to_owned(),
         ),
     };
@@ -63,7 +61,7 @@ pub fn disk_enforcement(directory: &Path) -> Enforcement {
     }
 }
 
-/// Makes the directory, and has the kernel hold the limit for all that is made in it from now on.
+/// Creates the directory and applies the quota to everything created in it later.
 ///
 /// # Errors
 /// The kernel refuses, or no number is free.
@@ -71,19 +69,21 @@ pub(crate) fn limit_disk(limit: &DiskLimit) -> io::Result<()> {
     std::fs::create_dir_all(&limit.directory)?;
     let directory = File::open(&limit.directory)?;
     let first = hash(&limit.directory);
-    for number in (0..TRIES).map(|next| FIRST | (first.wrapping_add(next) % COUNT)) {
+    for number in
+        (0..MAX_ATTEMPTS).map(|next| FIRST_PROJECT | (first.wrapping_add(next) % PROJECT_COUNT))
+    {
         if usage(&directory, number)? > 0 {
             continue;
         }
-        // First the limit: whatever is in the project has one.
+        // Set the limit first, so that the project is never unlimited.
         set_limit(&directory, number, limit.bytes)?;
         enter(&directory, number)?;
-        // The directory itself is the first and only thing in it, unless another came as well.
+        // The directory is the project's only inode, unless another one raced for the same id.
         if usage(&directory, number)? <= 1 {
             return Ok(());
         }
     }
-    Err(io::Error::other("no number is free for its project"))
+    Err(io::Error::other("no free project id for the disk quota"))
 }
 
 /// FNV-1a.
@@ -124,9 +124,9 @@ fn enter(directory: &File, project: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Orders of quotactl(2) for projects.
+/// The quotactl(2) command number for project quotas.
 fn order(command: libc::c_int) -> libc::c_int {
-    /// Beside users and groups.
+    /// `PRJQUOTA`.
     const OF_PROJECTS: libc::c_int = 2;
     (command << 8) | OF_PROJECTS
 }

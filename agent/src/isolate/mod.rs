@@ -1,78 +1,75 @@
-//! From a grant to the kernel: control groups of either version behind the same verbs.
+//! Enforces grants with Linux cgroups, v1 and v2.
 //!
-//! The runtime asks [`Isolation`] for a [`Leaf`] with [`Limits`]; the shim enters it, kills it and
-//! reads its counters. Which hierarchy serves which controller is decided for each controller from
-//! mountinfo, never from path names, so a hybrid host uses both versions for one task. What the
-//! host cannot enforce is said, per kind, in [`Isolation::enforcement`]; nothing is dropped
-//! silently.
+//! A runtime asks [`Isolation`] for a [`TaskCgroup`] with [`Limits`]; the shim enters it, kills it and
+//! reads its counters. Each controller's hierarchy comes from `mountinfo`, so on a hybrid host one
+//! task uses both versions. [`Isolation::enforcement`] reports what the host cannot enforce.
 //!
-//! No directory outside `<cgroup root>/mete/<agent>` is ever written, moved or removed, with two
-//! exceptions on v2: controllers are switched on along the path from the root down, and an agent
-//! that is alone in an inner node moves itself into a leaf there, since an inner node may hold no
-//! process. Who owns a task is not known here. `<agent>` is what the caller names the agent by,
-//! unlike any other on this machine.
+//! Promises: nothing outside `<cgroup root>/mete/<agent>` is written or removed, with two
+//! exceptions on v2. Controllers are enabled along the path from the root, and processes in the
+//! base cgroup may be moved into a child, because an inner cgroup cannot hold any. `<agent>` must
+//! be unique on the machine.
 //!
 //! ```text
-//! <cgroup root>/mete/<agent>/     "top": carries the agent's part of the machine as limits
-//!     shims/                      where the shims live (v1: cpuset only)
-//!     shared/                     v1 cpuset: the one directory of all tasks without cores of their
-//!                                 own; v1 devices: of all without devices of their own;
-//!                                 v2 with cpuset: above the groups of the former
-//!     <group>/<run>/              the leaf of one run; CPU weight on <group>, the rest on <run>
+//! <cgroup root>/mete/<agent>/     the "top" cgroup, limited to the agent's share of the machine
+//!     shims/                      the shims (v1: cpuset only)
+//!     shared/                     v1 cpuset: all tasks without exclusive cores
+//!                                 v1 devices: all tasks without granted devices
+//!                                 v2 with cpuset: the parent of tasks without exclusive cores
+//!     <group>/<run>/              one run: CPU weight on <group>, other limits on <run>
 //! ```
 //!
-//! A run of a container runtime has a [`Nest`] for a leaf: the runtime makes a group in it for each
-//! container. It is told one path for all hierarchies, so a nest is at the same path in each.
+//! A run of containers gets a [`PodCgroup`], in which the container runtime creates one cgroup per
+//! container.
 //!
-//! A task with cores of its own has exactly those, and nobody else of ours has them: the set that
-//! all others share follows each grant and each end. What every leaf is to hold is written down in
-//! a book; [`Isolation::reconcile`] compares it with the kernel and repairs what differs.
+//! No other task of this agent runs on a task's exclusive cores: the shared CPU set is updated at
+//! every start and end. [`Isolation::reconcile`] compares the desired limits with the kernel's and
+//! repairs differences.
 //!
-//! Beside control groups stands what no controller does: the limit of a directory on its disk, and
-//! parts of caches.
+//! Disk quotas, cache allocation and IRQ affinity are not cgroup controllers, but are also enforced
+//! here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-mod book;
+mod bpf;
 mod cpuset;
 mod devices;
 mod disk;
 mod enforcement;
-mod facts;
 mod files;
 mod interrupts;
 mod isolation;
 mod limits;
 mod mounts;
-mod nest;
 mod numa;
 pub(crate) mod own_threads;
 mod pages;
 mod pinning;
-mod programs;
+mod pod;
 mod reconcile;
+mod registry;
 pub(crate) mod resctrl;
+mod stats;
 #[cfg(test)]
 mod tests;
 mod v1;
 mod v2;
 
-pub use self::book::CommonCpus;
 pub use self::devices::{DeviceRule, Instruction};
 pub(crate) use self::disk::limit_disk;
 pub use self::disk::{DiskLimit, disk_enforcement};
 pub use self::enforcement::{Enforcement, EnforcementLevel};
-pub use self::facts::{Facts, OutOfMemory};
 pub use self::files::{CgroupFiles, KernelFiles, Names};
 pub use self::interrupts::Interrupts;
 pub use self::isolation::Isolation;
-pub use self::limits::{Difference, LEAST_MEMORY, Limits, PartLimits};
+pub use self::limits::{Difference, Limits, MIN_MEMORY, PartLimits};
 pub(crate) use self::mounts::mounted_below;
 pub use self::mounts::{Hierarchies, Home};
-pub use self::nest::{Nest, NoNests, Seat};
 pub use self::own_threads::OwnThreads;
+pub use self::pod::{ContainerCpus, NoPodCgroups, PodCgroup};
 pub use self::reconcile::{Faults, Reconciled};
+pub use self::registry::CommonCpus;
+pub use self::stats::{CgroupStats, OutOfMemory};
 pub use self::v1::V1;
 pub use self::v2::V2;
 
@@ -134,28 +131,28 @@ impl Controller {
     }
 }
 
-/// The directory of a leaf in one v1 hierarchy.
+/// A task cgroup's directory in one v1 hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LeafV1 {
-    /// Where.
+pub struct CgroupV1 {
+    /// The path.
     pub directory: PathBuf,
     /// False: shared with other tasks; entered, never killed, read or removed.
     pub owned: bool,
 }
 
-/// The control groups of one run, by path. Empty on a host without usable ones.
+/// The paths of one run's cgroups. Empty on a host without usable cgroups.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Leaf {
+pub struct TaskCgroup {
     /// In the v2 tree.
     pub v2: Option<PathBuf>,
     /// In each v1 hierarchy.
-    pub v1: BTreeMap<Controller, LeafV1>,
-    /// Somebody else makes groups in it and guards their devices: see [`Nest`].
-    pub is_nest: bool,
+    pub v1: BTreeMap<Controller, CgroupV1>,
+    /// A container runtime creates child cgroups in it and controls their devices; see [`PodCgroup`].
+    pub is_pod: bool,
 }
 
-impl Leaf {
-    /// Whether the host gave nothing at all.
+impl TaskCgroup {
+    /// Whether the run has no cgroup at all.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.v2.is_none() && self.v1.is_empty()
@@ -164,13 +161,13 @@ impl Leaf {
     /// Whether processes can be found, counted and killed through it.
     #[must_use]
     pub fn tracks(&self) -> bool {
-        self.v2.is_some() || self.v1.values().any(|leaf| leaf.owned)
+        self.v2.is_some() || self.v1.values().any(|cgroup| cgroup.owned)
     }
 
     /// The distinct v1 directories of its own: two controllers of one mount share theirs.
     #[must_use]
     pub fn owned_v1(&self) -> Vec<&Path> {
-        self.distinct(|leaf| leaf.owned)
+        self.distinct(|cgroup| cgroup.owned)
     }
 
     /// The distinct v1 directories to enter.
@@ -185,12 +182,12 @@ impl Leaf {
         name_of(self.v2.as_deref().or(own.first().copied())?)
     }
 
-    fn distinct(&self, wanted: impl Fn(&LeafV1) -> bool) -> Vec<&Path> {
+    fn distinct(&self, wanted: impl Fn(&CgroupV1) -> bool) -> Vec<&Path> {
         let mut directories: Vec<&Path> = self
             .v1
             .values()
-            .filter(|leaf| wanted(leaf))
-            .map(|leaf| leaf.directory.as_path())
+            .filter(|cgroup| wanted(cgroup))
+            .map(|cgroup| cgroup.directory.as_path())
             .collect();
         directories.sort_unstable();
         directories.dedup();
@@ -198,18 +195,18 @@ impl Leaf {
     }
 }
 
-/// Names of a leaf below the agent's top; each one directory name.
+/// The path components of a task cgroup below the agent's top cgroup.
 #[derive(Debug, Clone, Copy)]
-pub struct LeafName<'a> {
+pub struct CgroupName<'a> {
     /// The task group. A run with exclusive cores must be the only one in it.
     pub group: &'a str,
     /// The run in it.
     pub run: &'a str,
 }
 
-impl LeafName<'_> {
-    /// The run of a group that has no other. Both are one directory, `GROUP.main`: to make and
-    /// remove control groups is much of what a short task costs.
+impl CgroupName<'_> {
+    /// The run name for a group with a single run. Both share one directory, `GROUP.main`, because
+    /// creating and removing cgroups is much of a short task's cost.
     pub const ALONE: &'static str = "main";
 
     /// Its directory, below the one that has all groups. A cpuset with exclusive cores always gets
@@ -221,24 +218,26 @@ impl LeafName<'_> {
     }
 }
 
-/// The directory of a leaf's group, unless the leaf is that itself.
-fn group_above(leaf: &Path) -> Option<&Path> {
-    let is_alone = leaf.extension().is_some_and(|run| run == LeafName::ALONE);
-    leaf.parent().filter(|_| !is_alone)
+/// The group's directory, unless group and run share one.
+fn group_above(cgroup: &Path) -> Option<&Path> {
+    let is_alone = cgroup
+        .extension()
+        .is_some_and(|run| run == CgroupName::ALONE);
+    cgroup.parent().filter(|_| !is_alone)
 }
 
-/// `GROUP/RUN` of a leaf's directory.
-fn name_of(leaf: &Path) -> Option<String> {
-    let (group, run) = match group_above(leaf) {
-        Some(group) => (group.file_name()?, leaf.file_name()?),
-        None => (leaf.file_stem()?, leaf.extension()?),
+/// `GROUP/RUN` of a task cgroup's directory.
+fn name_of(cgroup: &Path) -> Option<String> {
+    let (group, run) = match group_above(cgroup) {
+        Some(group) => (group.file_name()?, cgroup.file_name()?),
+        None => (cgroup.file_stem()?, cgroup.extension()?),
     };
     Some(format!("{}/{}", group.to_str()?, run.to_str()?))
 }
 
-/// The verbs, the same for both versions. Each touches only what its version holds of a leaf.
+/// The operations that both cgroup versions implement, each on its own part of a task cgroup.
 pub trait Cgroups: std::fmt::Debug + Send + Sync {
-    /// What it serves here.
+    /// The controllers that this version provides here.
     fn controllers(&self) -> Vec<Controller>;
 
     /// Makes the agent's top directories, with `part` as their limits. Harmless when repeated.
@@ -247,85 +246,88 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
     /// The first write that the kernel refused.
     fn prepare_top(&self, part: &PartLimits) -> Result<(), IsolateError>;
 
-    /// Makes the group and leaf directories, writes `limits`, reads them back, and adds the
-    /// directories to `leaf`.
+    /// Makes the group and task cgroup directories, writes `limits`, reads them back, and adds the
+    /// directories to `cgroup`.
     ///
     /// # Errors
     /// The first write refused, or the first value that reads back different.
     fn create(
         &self,
-        name: LeafName<'_>,
+        name: CgroupName<'_>,
         limits: &Limits,
-        leaf: &mut Leaf,
+        cgroup: &mut TaskCgroup,
     ) -> Result<(), IsolateError>;
 
-    /// Makes a leaf hold `limits`, writing only what differs; gives what was there instead.
+    /// Applies `limits`, writing only what differs. Returns the differences.
     ///
     /// # Errors
     /// The first write refused, or the first value that reads back different.
-    fn hold(&self, leaf: &Leaf, limits: &Limits) -> Result<Vec<Difference>, IsolateError>;
+    fn hold(&self, cgroup: &TaskCgroup, limits: &Limits) -> Result<Vec<Difference>, IsolateError>;
 
     /// The CPUs that this agent's tasks may use at all; `None` if it does not serve them.
     fn cpus(&self) -> Option<BTreeSet<u32>>;
 
-    /// Gives the CPUs of those who have none of their own to the common directories, and to the
-    /// `leaves` that have a directory of their own for another reason.
+    /// Writes the shared CPU sets to the common cgroups, and to those of `cgroups`, which have their
+    /// own cpuset but no exclusive cores.
     ///
     /// # Errors
     /// As for [`Cgroups::hold`].
-    fn share(&self, common: &CommonCpus, leaves: &[&Leaf])
-    -> Result<Vec<Difference>, IsolateError>;
+    fn share(
+        &self,
+        common: &CommonCpus,
+        cgroups: &[&TaskCgroup],
+    ) -> Result<Vec<Difference>, IsolateError>;
 
-    /// Adds the directories of all leaves below the agent's top, whoever made them, by name.
-    fn find_leaves(&self, found: &mut BTreeMap<String, Leaf>);
+    /// Adds the directories of all task cgroups below the agent's top, whoever made them, by name.
+    fn find_cgroups(&self, found: &mut BTreeMap<String, TaskCgroup>);
 
     /// Moves the calling, single-threaded process in.
     ///
     /// # Errors
     /// The hierarchy that refused.
-    fn enter(&self, leaf: &Leaf) -> Result<(), IsolateError>;
+    fn enter(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError>;
 
-    /// Sends SIGKILL to every process in the leaf. One pass: repeat until [`Cgroups::populated`]
-    /// says no.
+    /// Sends SIGKILL to every process in the task cgroup. One pass: repeat until
+    /// [`Cgroups::populated`] says no.
     ///
     /// # Errors
     /// A control file that should be there cannot be used.
-    fn kill(&self, leaf: &Leaf) -> Result<(), IsolateError>;
+    fn kill(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError>;
 
-    /// Whether any process is in the leaf; `None` if this version does not track it.
+    /// Whether any process is in the task cgroup; `None` if this version does not track it.
     ///
     /// # Errors
     /// A control file that should be there cannot be read.
-    fn populated(&self, leaf: &Leaf) -> Result<Option<bool>, IsolateError>;
+    fn populated(&self, cgroup: &TaskCgroup) -> Result<Option<bool>, IsolateError>;
 
-    /// The processes in the leaf; `None` if this version does not track it.
+    /// The processes in the task cgroup; `None` if this version does not track it.
     ///
     /// # Errors
     /// A control file that should be there cannot be read.
-    fn processes(&self, leaf: &Leaf) -> Result<Option<Vec<u32>>, IsolateError>;
+    fn processes(&self, cgroup: &TaskCgroup) -> Result<Option<Vec<u32>>, IsolateError>;
 
-    /// Adds what the kernel counted to `facts`. A counter this kernel lacks stays as it is.
-    fn read_facts(&self, leaf: &Leaf, facts: &mut Facts);
+    /// Reads the cgroup's counters into `facts`. Counters that this kernel lacks are unchanged.
+    fn read_stats(&self, cgroup: &TaskCgroup, facts: &mut CgroupStats);
 
-    /// Removes the leaf's own directories, and the group's if it is then empty. A directory that is
-    /// not there counts as removed.
+    /// Removes the task cgroup's own directories, and the group's if it is then empty. A directory
+    /// that is not there counts as removed.
     ///
     /// # Errors
     /// The kernel says it is busy: try again.
-    fn remove(&self, leaf: &Leaf) -> Result<(), IsolateError>;
+    fn remove(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError>;
 }
 
-/// What the kernel would not do.
+/// Why a cgroup operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum IsolateError {
     /// One file or directory operation.
-    #[error("{what} {path}: {source}")]
+    #[error("cannot {what} {path}: {source}")]
     Io {
         /// "write 5 to", "make", "remove", "read".
         what: String,
-        /// Where.
+        /// The path.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
@@ -333,24 +335,27 @@ pub enum IsolateError {
     #[error("{0}; another program manages this cgroup, or the kernel cannot enforce it")]
     NotTaken(Difference),
     /// A name that would leave the agent's directory.
-    #[error("{name:?} cannot be the name of a cgroup: one to 255 bytes, no slash, no leading dot")]
+    #[error(
+        "{name:?} is not a valid cgroup name: it must have 1 to 255 bytes, no slash and no \
+         leading dot"
+    )]
     Name {
         /// As given.
         name: String,
     },
-    /// No place for the groups of a container runtime.
+    /// Pod cgroups cannot be created.
     #[error(transparent)]
-    NoNests(#[from] NoNests),
-    /// Cores that another leaf has.
-    #[error("cores {cores} are another task's that has not ended, or could not be cleared away")]
+    NoPodCgroups(#[from] NoPodCgroups),
+    /// Cores that another task cgroup has.
+    #[error("cores {cores} are another task's, which has not ended or could not be cleaned up")]
     CoresTaken {
-        /// Which.
+        /// The cores.
         cores: String,
     },
-    /// Nobody who shares would have a CPU.
+    /// No CPU would remain for shared tasks.
     #[error(
-        "cores {cores} cannot be given out: no CPU would be left for {sharing} task(s) without \
-         cores of their own"
+        "cannot assign cores {cores}: no CPU would be left for {sharing} task(s) without \
+         exclusive cores"
     )]
     LastShared {
         /// Asked for.
@@ -360,8 +365,8 @@ pub enum IsolateError {
     },
     /// No CPU is there to share.
     #[error(
-        "no CPU is left for tasks without cores of their own: all of {machine} are given out, \
-         kept back or isolated"
+        "no CPU is left for tasks without exclusive cores: all of {machine} are exclusive, \
+         reserved or isolated"
     )]
     NothingShared {
         /// The machine's CPUs.
@@ -376,13 +381,13 @@ pub enum IsolateError {
 }
 
 impl IsolateError {
-    /// Whether the kernel said "busy", which passes.
+    /// Whether the error is `EBUSY`, which is transient.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == std::io::ErrorKind::ResourceBusy)
     }
 
-    /// Whether something that should be there is not.
+    /// Whether the error is `ENOENT`.
     #[must_use]
     pub fn is_missing(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == std::io::ErrorKind::NotFound)

@@ -1,5 +1,5 @@
-//! Frames between agent and shim: a 32-bit big-endian length, then a protobuf message. Descriptors
-//! may come with the first byte of one.
+//! Message framing between agent and shim: a 32-bit big-endian length, then a protobuf message.
+//! File descriptors may accompany a frame's first byte.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -14,10 +14,10 @@ use rustix::net::{
 };
 
 /// No message between the two is larger.
-pub const MOST_BYTES: usize = 64 << 10;
+pub const MAX_BYTES: usize = 64 << 10;
 
 /// No frame has more descriptors.
-pub const MOST_DESCRIPTORS: usize = 4;
+pub const MAX_DESCRIPTORS: usize = 4;
 
 /// One message with its length before it.
 ///
@@ -25,9 +25,10 @@ pub const MOST_DESCRIPTORS: usize = 4;
 /// It is larger than any may be.
 pub fn encode<M: Message>(message: &M) -> io::Result<Vec<u8>> {
     let size = message.encoded_len();
-    if size > MOST_BYTES {
-        let text =
-            format!("a message of {size} bytes is too large for a shim; at most {MOST_BYTES}");
+    if size > MAX_BYTES {
+        let text = format!(
+            "a message of {size} bytes is too large for a shim; the maximum is {MAX_BYTES}"
+        );
         return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
     }
     let mut bytes = Vec::with_capacity(size + 4);
@@ -36,7 +37,7 @@ pub fn encode<M: Message>(message: &M) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Sends what goes of `bytes`, with the descriptors on the first of them; says how many went.
+/// Sends as much of `bytes` as fits, with the descriptors, and returns the number of bytes sent.
 ///
 /// # Errors
 /// As write(2): `WouldBlock` when there is no room now.
@@ -45,11 +46,11 @@ pub fn send_with(
     bytes: &[u8],
     descriptors: &[BorrowedFd<'_>],
 ) -> io::Result<usize> {
-    let mut room = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MOST_DESCRIPTORS))];
+    let mut room = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
     let mut control = SendAncillaryBuffer::new(&mut room);
     if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
         let text = format!(
-            "{} descriptors; at most {MOST_DESCRIPTORS}",
+            "cannot send {} descriptors; the maximum is {MAX_DESCRIPTORS}",
             descriptors.len()
         );
         return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
@@ -63,7 +64,7 @@ pub fn send_with(
     Ok(sent?)
 }
 
-/// Receives into `bytes`, and the descriptors that came with them; says how many bytes came.
+/// Receives into `bytes`, and the descriptors that came with them; returns how many bytes came.
 ///
 /// # Errors
 /// As read(2): `WouldBlock` when there is nothing now.
@@ -72,7 +73,7 @@ pub fn receive(
     bytes: &mut [u8],
     descriptors: &mut VecDeque<OwnedFd>,
 ) -> io::Result<usize> {
-    let mut room = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MOST_DESCRIPTORS))];
+    let mut room = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
     let mut control = RecvAncillaryBuffer::new(&mut room);
     let received = recvmsg(
         socket,
@@ -88,7 +89,7 @@ pub fn receive(
     Ok(received.bytes)
 }
 
-/// What has arrived and is not yet a whole message.
+/// A buffer that reassembles frames.
 #[derive(Debug, Default)]
 pub struct Incoming {
     bytes: Vec<u8>,
@@ -115,8 +116,8 @@ impl Incoming {
             return Err(io::Error::from_raw_os_error(errno));
         }
         let size = usize::try_from(size).map_err(io::Error::other)?;
-        if size > MOST_BYTES {
-            let text = format!("a frame of {size} bytes; at most {MOST_BYTES} are allowed");
+        if size > MAX_BYTES {
+            let text = format!("received a frame of {size} bytes; the maximum is {MAX_BYTES}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         let Some(body) = self.bytes.get(4..4 + size) else {

@@ -1,4 +1,5 @@
-//! The blocking part of a launch: cgroup, directories, spec, and the birth of the shim.
+//! The blocking part of a launch: creates the cgroup and directories, writes the spec and starts
+//! the shim.
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File};
@@ -11,30 +12,31 @@ use std::path::{Path, PathBuf};
 use mete_proto::exec::{Exec, Redirect, is_encoded};
 use mete_proto::internal::v1::{ShimCgroupV1, ShimLimit, ShimSpec, ShimUser};
 
-use super::desk::Desk;
 use super::fork_server::{ForkServer, Shim};
-use super::leftovers::MARK;
-use super::records::{MOST_BYTES, RunDirectory, held_to_wire, leaf_to_wire};
+use super::leftovers::RUN_VARIABLE;
+use super::mailbox::Mailbox;
+use super::records::{MAX_BYTES, RunDirectory, cgroup_to_wire, limits_to_wire};
 use super::{Gate, GrantFile, Launch, exec, view};
 use crate::device::slice;
 use crate::isolate::{
-    Controller, DeviceRule, Isolation, LEAST_MEMORY, Leaf, LeafName, Limits, limit_disk, resctrl,
+    CgroupName, Controller, DeviceRule, Isolation, Limits, MIN_MEMORY, TaskCgroup, limit_disk,
+    resctrl,
 };
 
 /// Where a task's command is looked up unless it says otherwise.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// By this variable a task finds what it was granted.
+/// The variable that holds the path of a task's grant file.
 pub(crate) const GRANT_FILE: &str = "METE_GRANT_FILE";
-/// Where the nodes of cards are that reach other machines' memory.
-const REMOTE_MEMORY: &str = "/dev/infiniband";
-/// Among the resource limits of a task that no privilege is to carry past the limit of its disk.
+/// The directory of RDMA device nodes.
+const RDMA_DEVICES: &str = "/dev/infiniband";
+/// A pseudo resource limit that makes the shim drop the capability to exceed disk quotas.
 pub(crate) const DISK: &str = "disk";
-/// For everything in a spec that is small: names, limits, cgroups, lengths.
-const ROOM: u64 = 256 << 10;
+/// The allowance for a spec's small fields: names, limits, cgroups and lengths.
+const SPEC_OVERHEAD: u64 = 256 << 10;
 
-/// What a launch needs to know of this agent.
+/// The agent-wide settings of a launch.
 #[derive(Debug)]
-pub(crate) struct Site {
+pub(crate) struct LaunchContext {
     pub(crate) run_directory: PathBuf,
     pub(crate) boot_id: String,
     pub(crate) fork_server: ForkServer,
@@ -42,73 +44,73 @@ pub(crate) struct Site {
     pub(crate) own_view: bool,
 }
 
-/// A living shim.
+/// A shim that has started.
 #[derive(Debug)]
-pub(crate) struct Born {
+pub(crate) struct StartedShim {
     pub(crate) handle: OwnedFd,
     pub(crate) connection: UnixStream,
 }
 
-/// Why there is none.
+/// Why no shim was started.
 #[derive(Debug)]
-pub(crate) enum NotBorn {
+pub(crate) enum LaunchError {
     /// Stopped or given up before.
     Stopped,
-    /// This node could not: a stage and what went wrong in it.
+    /// A fault of this node: the stage and its error.
     Failed(&'static str, String),
-    /// No node could: what is wrong with the command.
+    /// The command is invalid on any node.
     NotACommand(String),
-    /// No node could: why no process fits into the memory limit.
+    /// The memory limit is too small on any node.
     MemoryTooSmall(String),
 }
 
-fn at<E: std::fmt::Display>(stage: &'static str) -> impl FnOnce(E) -> NotBorn {
-    move |error| NotBorn::Failed(stage, error.to_string())
+fn at<E: std::fmt::Display>(stage: &'static str) -> impl FnOnce(E) -> LaunchError {
+    move |error| LaunchError::Failed(stage, error.to_string())
 }
 
-/// Does everything up to the birth of the shim. What fails half way is removed again.
+/// Prepares a run and starts its shim. Cleans up on failure.
 pub(crate) fn begin(
-    site: &Site,
+    context: &LaunchContext,
     isolation: &Isolation,
     launch: &Launch,
-    desk: &Desk,
-) -> Result<Born, NotBorn> {
-    check(launch).map_err(NotBorn::NotACommand)?;
+    mailbox: &Mailbox,
+) -> Result<StartedShim, LaunchError> {
+    check(launch).map_err(LaunchError::NotACommand)?;
     check_memory(isolation, launch)?;
-    let directory = RunDirectory::of(&site.run_directory, &launch.run);
+    let directory = RunDirectory::of(&context.run_directory, &launch.run);
     directory.create().map_err(|error| {
         let path = directory.path().display();
         let text = if error.kind() == io::ErrorKind::AlreadyExists {
-            format!("{path} is there already: this run was prepared before and is not done twice")
+            format!("{path} already exists: this run was prepared before and cannot start twice")
         } else {
             format!("{path}: {error}")
         };
-        NotBorn::Failed("make the run directory", text)
+        LaunchError::Failed("create the run directory", text)
     })?;
-    let mut leaf = Leaf::default();
-    let outcome = in_directory(site, isolation, launch, desk, &directory, &mut leaf);
+    let mut cgroup = TaskCgroup::default();
+    let outcome = in_directory(context, isolation, launch, mailbox, &directory, &mut cgroup);
     if outcome.is_err() {
-        // Nobody was born: these are empty. What will not go is shown by adoption later.
-        let _best_effort = isolation.remove(&leaf);
+        // No process was started, so these are empty. Adoption finds anything that remains.
+        let _best_effort = isolation.remove(&cgroup);
         clear(directory.spec().ok().as_ref());
         let _best_effort = directory.remove();
     }
     outcome
 }
 
-/// What can never work, wherever it is tried.
+/// Rejects commands that cannot work on any node.
 fn check(launch: &Launch) -> Result<(), String> {
     if launch.command.first().is_none_or(String::is_empty) {
-        return Err("the command is empty; name a program".to_owned());
+        return Err("the command is empty; give a program to run".to_owned());
     }
     if launch
         .command
         .iter()
         .any(|argument| argument.contains('\0'))
     {
-        return Err("an argument holds a NUL byte, which no program can be given".to_owned());
+        return Err("a command argument contains a NUL byte".to_owned());
     }
-    // All that has no bound of its own in what the shim is told.
+    // The spec's fields of unbounded size.
     let size = launch.reference.len()
         + launch.command.iter().map(String::len).sum::<usize>()
         + launch
@@ -116,35 +118,33 @@ fn check(launch: &Launch) -> Result<(), String> {
             .iter()
             .map(|(name, value)| name.len() + value.len())
             .sum::<usize>();
-    if u64::try_from(size).is_ok_and(|size| size > MOST_BYTES - ROOM) {
+    if u64::try_from(size).is_ok_and(|size| size > MAX_BYTES - SPEC_OVERHEAD) {
         return Err(format!(
-            "command and environment come to {size} bytes with their description; at most \
-             {MOST_BYTES} can be kept for a run"
+            "the command, environment and task description take {size} bytes; a run's record \
+             holds at most {MAX_BYTES}"
         ));
     }
     for (name, value) in &launch.environment {
         if name.is_empty() || name.contains(['=', '\0']) {
-            return Err(format!(
-                "{name:?} cannot be the name of an environment variable"
-            ));
+            return Err(format!("{name:?} is not a valid environment variable name"));
         }
         if value.contains('\0') {
             return Err(format!(
-                "the value of {name:?} holds a NUL byte, which no program can be given"
+                "the value of the environment variable {name:?} contains a NUL byte"
             ));
         }
     }
     Ok(())
 }
 
-/// A limit that the kernel would hold against the process before it is the command.
-fn check_memory(isolation: &Isolation, launch: &Launch) -> Result<(), NotBorn> {
+/// Rejects a memory limit that would kill the process before it executes the command.
+fn check_memory(isolation: &Isolation, launch: &Launch) -> Result<(), LaunchError> {
     let limit = launch.limits.memory_bytes;
-    match limit.filter(|limit| *limit < LEAST_MEMORY) {
+    match limit.filter(|limit| *limit < MIN_MEMORY) {
         Some(limit) if isolation.serves(Controller::Memory).is_some() => {
-            Err(NotBorn::MemoryTooSmall(format!(
-                "no process fits into {limit} bytes of memory; the least is {LEAST_MEMORY} bytes, \
-                 and most programs need several MiB"
+            Err(LaunchError::MemoryTooSmall(format!(
+                "no process fits into {limit} bytes of memory; the minimum is {MIN_MEMORY} \
+                 bytes, and most programs need several MiB"
             )))
         }
         Some(_) | None => Ok(()),
@@ -152,43 +152,44 @@ fn check_memory(isolation: &Isolation, launch: &Launch) -> Result<(), NotBorn> {
 }
 
 fn in_directory(
-    site: &Site,
+    context: &LaunchContext,
     isolation: &Isolation,
     launch: &Launch,
-    desk: &Desk,
+    mailbox: &Mailbox,
     directory: &RunDirectory,
-    leaf: &mut Leaf,
-) -> Result<Born, NotBorn> {
-    let held = held(launch).map_err(at("find a device of the grant"))?;
+    cgroup: &mut TaskCgroup,
+) -> Result<StartedShim, LaunchError> {
+    let held = held(launch).map_err(at("find a granted device"))?;
     if isolation.is_some() {
-        let name = LeafName {
+        let name = CgroupName {
             group: launch.run.as_str(),
-            run: LeafName::ALONE,
+            run: CgroupName::ALONE,
         };
-        *leaf = isolation
+        *cgroup = isolation
             .create(name, &held)
-            .map_err(at("make the cgroup"))?;
+            .map_err(at("create the cgroup"))?;
     }
     if let Some(disk) = &launch.limits.disk {
-        limit_disk(disk).map_err(at("limit its disk"))?;
+        limit_disk(disk).map_err(at("set the disk quota"))?;
     }
     make_work(launch).map_err(at("make the working directory"))?;
     if let Some(grant) = &launch.grant {
-        write_grant(grant).map_err(at("write the file of its grant"))?;
+        write_grant(grant).map_err(at("write the grant file"))?;
     }
     let (mut prepared, mut redirect) = (None, Redirect::default());
     if is_encoded(&launch.command) {
         let decoded = Exec::decode(&launch.command);
-        let decoded = decoded.map_err(|error| NotBorn::NotACommand(error.to_string()))?;
+        let decoded = decoded.map_err(|error| LaunchError::NotACommand(error.to_string()))?;
         redirect = decoded.redirect;
-        prepared = Some(exec::prepare(launch, decoded, leaf).map_err(at("write its script"))?);
+        prepared =
+            Some(exec::prepare(launch, decoded, cgroup).map_err(at("write the task's script"))?);
     }
     let launch = prepared.as_ref().unwrap_or(launch);
-    let mut spec = spec(site, isolation, launch, (leaf, &held), redirect);
-    if site.own_view {
-        spec.view = Some(view::own(launch).map_err(at("make its /tmp"))?);
+    let mut spec = spec(context, isolation, launch, (cgroup, &held), redirect);
+    if context.own_view {
+        spec.view = Some(view::own(launch).map_err(at("create the task's /tmp"))?);
     } else if let Some(why) = view::missing(launch) {
-        return Err(NotBorn::Failed("give it its files", why));
+        return Err(LaunchError::Failed("mount the task's device files", why));
     }
     let slices = &launch.edits.slices;
     let cache_group = resctrl::group(&slice::root("/sys".as_ref()), launch.run.as_str());
@@ -199,19 +200,19 @@ fn in_directory(
         .write("spec", &spec)
         .map_err(at("write the spec"))?;
     if !slices.is_empty() {
-        // Written down by now, so that it is found and removed whatever happens.
-        resctrl::make(&cache_group, slices).map_err(at("give it its part of a cache"))?;
+        // The spec already names the group, so it is found and removed after any failure.
+        resctrl::make(&cache_group, slices).map_err(at("allocate the task's cache slice"))?;
     }
     let lock = directory.lock_alive().map_err(at("lock the run"))?;
     let errors = directory
         .errors_file()
-        .map_err(at("open the shim's errors"))?;
-    let (connection, theirs) = UnixStream::pair().map_err(at("make a socket"))?;
+        .map_err(at("open the shim's error file"))?;
+    let (connection, theirs) = UnixStream::pair().map_err(at("create a socket"))?;
     connection
         .set_nonblocking(true)
-        .map_err(at("make a socket"))?;
+        .map_err(at("create a socket"))?;
     let birthplace = match isolation.shims() {
-        Some(path) => Some(File::open(path).map_err(at("open the cgroup of shims"))?),
+        Some(path) => Some(File::open(path).map_err(at("open the shims' cgroup"))?),
         None => None,
     };
     let shim = Shim {
@@ -221,15 +222,15 @@ fn in_directory(
         lock: lock.as_fd(),
         cgroup: birthplace.as_ref().map(AsFd::as_fd),
     };
-    if !desk.may_be_born() {
-        return Err(NotBorn::Stopped);
+    if !mailbox.may_spawn() {
+        return Err(LaunchError::Stopped);
     }
-    let handle = site.fork_server.start_shim(&shim);
+    let handle = context.fork_server.start_shim(&shim);
     let handle = handle.map_err(at("start the shim"))?;
-    Ok(Born { handle, connection })
+    Ok(StartedShim { handle, connection })
 }
 
-/// Removes what was made for a run that is over, beside its control groups and records.
+/// Removes an ended run's `/tmp` and resctrl group.
 pub(crate) fn clear(spec: Option<&ShimSpec>) {
     view::clear(spec);
     if let Some(spec) = spec.filter(|spec| !spec.cache_group.is_empty()) {
@@ -237,7 +238,7 @@ pub(crate) fn clear(spec: Option<&ShimSpec>) {
     }
 }
 
-/// What the kernel is to hold: the limits, and the device nodes with their numbers of now.
+/// The launch's limits, plus rules for its device nodes with their current numbers.
 fn held(launch: &Launch) -> io::Result<Limits> {
     let mut limits = launch.limits.clone();
     for node in &launch.edits.nodes {
@@ -278,10 +279,10 @@ fn make_work(launch: &Launch) -> io::Result<()> {
 }
 
 fn spec(
-    site: &Site,
+    context: &LaunchContext,
     isolation: &Isolation,
     launch: &Launch,
-    (leaf, held): (&Leaf, &Limits),
+    (cgroup, held): (&TaskCgroup, &Limits),
     redirect: Redirect,
 ) -> ShimSpec {
     let text = |path: &Path| path.to_string_lossy().into_owned();
@@ -304,8 +305,9 @@ fn spec(
     if let Some(grant) = &launch.grant {
         environment.insert(GRANT_FILE.to_owned(), text(&grant.path));
     }
-    // By this mark processes are found that left session and cgroup; a task may not choose it.
-    environment.insert(MARK.to_owned(), launch.run.as_str().to_owned());
+    // This variable identifies processes that left the session and cgroup, so a task cannot
+    // override it.
+    environment.insert(RUN_VARIABLE.to_owned(), launch.run.as_str().to_owned());
     ShimSpec {
         version: 1,
         run: launch.run.as_str().to_owned(),
@@ -320,13 +322,13 @@ fn spec(
         }),
         limits: limits(launch),
         cores: launch.cores.clone(),
-        cgroups: Some(leaf_to_wire(leaf)),
+        cgroups: Some(cgroup_to_wire(cgroup)),
         log_directory: text(&launch.log_directory),
         log_file_bytes: launch.log_file_bytes,
         log_files: launch.log_files,
         kill_grace_ms: launch.kill_grace_ms,
         go_at_once: launch.gate == Gate::Open,
-        boot_id: site.boot_id.clone(),
+        boot_id: context.boot_id.clone(),
         shim_cgroups: isolation
             .shims_v1()
             .map(|at| ShimCgroupV1 {
@@ -339,9 +341,9 @@ fn spec(
         time_limit_ms: launch.time_limit_ms,
         oom_score_adjust: own_oom_score(),
         stop_if_silent_ms: launch.stop_if_silent_ms,
-        contact_file: text(&site.contact_file),
+        contact_file: text(&context.contact_file),
         rest_grace_ms: launch.rest_grace_ms,
-        held: (!leaf.is_empty()).then(|| held_to_wire(held)),
+        held: (!cgroup.is_empty()).then(|| limits_to_wire(held)),
         view: None,
         stdin: launch.stdin,
         terminal: launch.terminal,
@@ -352,7 +354,7 @@ fn spec(
     }
 }
 
-/// What a task starts with whatever the agent itself was started with.
+/// The task's rlimits, which do not depend on the agent's own.
 fn limits(launch: &Launch) -> Vec<ShimLimit> {
     const DEFAULTS: [(&str, u64, u64); 14] = [
         ("cpu", u64::MAX, u64::MAX),
@@ -374,9 +376,9 @@ fn limits(launch: &Launch) -> Vec<ShimLimit> {
         .into_iter()
         .map(|(name, soft, hard)| (name, (soft, hard)))
         .collect();
-    // Huge pages and cards that write into memory by themselves need it to stay where it is.
+    // Huge pages and RDMA need locked memory.
     let mut nodes = launch.edits.nodes.iter();
-    if !launch.limits.pages.is_empty() || nodes.any(|node| node.host.starts_with(REMOTE_MEMORY)) {
+    if !launch.limits.pages.is_empty() || nodes.any(|node| node.host.starts_with(RDMA_DEVICES)) {
         limits.insert("memlock", (u64::MAX, u64::MAX));
     }
     if let Some(disk) = &launch.limits.disk {

@@ -1,5 +1,5 @@
-//! What is left of a run whose shim is gone: found through its cgroup, its session and the mark in
-//! its environment, and ended. Used only when nobody else looks after these processes any more.
+//! Finds and kills the processes of a run whose shim has died, by cgroup, session and the
+//! `METE_RUN` environment variable.
 
 use std::path::Path;
 
@@ -8,30 +8,30 @@ use rustix::process::{Signal, pidfd_send_signal};
 
 use super::identity::{self, ProcessStat, describe};
 use super::{RunName, StuckProcess};
-use crate::isolate::{Isolation, Leaf};
+use crate::isolate::{Isolation, TaskCgroup};
 
 /// The variable that marks every process of a run.
-pub(crate) const MARK: &str = "METE_RUN";
+pub(crate) const RUN_VARIABLE: &str = "METE_RUN";
 /// At most this many are named.
-const MOST_NAMED: usize = 32;
+const MAX_NAMED: usize = 32;
 
-/// Where to look and for whom.
+/// Identifies the processes of one run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Search<'a> {
     pub(crate) procfs: &'a Path,
     pub(crate) isolation: &'a Isolation,
     pub(crate) run: &'a RunName,
-    pub(crate) leaf: &'a Leaf,
+    pub(crate) cgroup: &'a TaskCgroup,
     pub(crate) record: &'a RunRecord,
 }
 
-/// What one pass of SIGKILL has left over, which is usually what is just dying.
+/// The processes that remain after one SIGKILL pass. Usually they are about to exit.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Left {
     pub(crate) processes: Vec<StuckProcess>,
     pub(crate) total: u32,
-    /// Something lived when the pass came to it: it may have begun another process meanwhile, which
-    /// only the next pass can see.
+    /// The pass found a live process, which may have forked a child that only the next pass can
+    /// see.
     pub(crate) killed: bool,
 }
 
@@ -45,8 +45,8 @@ impl Left {
 impl Search<'_> {
     /// The processes of the run.
     pub(crate) fn processes(&self) -> Vec<u32> {
-        if self.leaf.tracks()
-            && let Ok(Some(inside)) = self.isolation.processes(self.leaf)
+        if self.cgroup.tracks()
+            && let Ok(Some(inside)) = self.isolation.processes(self.cgroup)
         {
             return inside;
         }
@@ -57,15 +57,15 @@ impl Search<'_> {
 
     /// Sends SIGKILL to everything of the run and says what was still there.
     pub(crate) fn kill(&self) -> Left {
-        if self.leaf.tracks() {
-            // Told by what is left, pass after pass.
-            let _next_pass = self.isolation.kill(self.leaf);
+        if self.cgroup.tracks() {
+            // A failure shows as remaining processes, and the next pass retries.
+            let _next_pass = self.isolation.kill(self.cgroup);
         }
         let mut pids = self.find_and_kill();
         let killed = !pids.is_empty();
         let inside = self
             .isolation
-            .processes(self.leaf)
+            .processes(self.cgroup)
             .ok()
             .flatten()
             .unwrap_or_default();
@@ -78,13 +78,13 @@ impl Search<'_> {
             .collect();
         let total = u32::try_from(alive.len()).unwrap_or(u32::MAX);
         Left {
-            processes: alive.into_iter().take(MOST_NAMED).collect(),
+            processes: alive.into_iter().take(MAX_NAMED).collect(),
             total,
             killed,
         }
     }
 
-    /// Gives those that lived.
+    /// Kills the run's live processes and returns their pids.
     fn find_and_kill(&self) -> Vec<u32> {
         let own = std::process::id();
         let mut found = Vec::new();
@@ -92,7 +92,8 @@ impl Search<'_> {
             .into_iter()
             .filter(|pid| *pid != own)
         {
-            // The handle first: what is compared afterwards is then what is signalled.
+            // Open the pidfd first, so that the process that is checked is the one that is
+            // signalled.
             let Ok(Some(handle)) = identity::open(pid) else {
                 continue;
             };
@@ -113,7 +114,7 @@ impl Search<'_> {
         let Some(stat) = ProcessStat::read(self.procfs, pid) else {
             return false;
         };
-        // Older than the run: a session or a mark that looks alike is a stranger's.
+        // A process that is older than the run cannot belong to it.
         if stat.start_ticks < self.record.start_ticks || self.record.start_ticks == 0 {
             return false;
         }
@@ -126,7 +127,7 @@ impl Search<'_> {
         let Ok(environment) = std::fs::read(self.procfs.join(format!("{pid}/environ"))) else {
             return false;
         };
-        let mark = format!("{MARK}={}", self.run);
+        let mark = format!("{RUN_VARIABLE}={}", self.run);
         environment
             .split(|byte| *byte == 0)
             .any(|variable| variable == mark.as_bytes())

@@ -1,9 +1,8 @@
-//! Reads what a task wrote: the last lines, what came since a time, and what still comes.
+//! Reads and follows a task's rotated log files.
 //!
-//! One [`LogReader`] walks the files `log.4 … log.1 log` of one run from old to new. It knows its
-//! place by (device, inode, offset), so a rotation in between loses nothing and repeats nothing,
-//! also when the reader is made anew from a [`Position`]. It never blocks: at the end
-//! [`LogReader::read`] gives an empty batch, and whoever follows asks again a little later.
+//! A [`LogReader`] walks `log.4 … log.1 log` from oldest to newest. Its [`Position`] is a device,
+//! inode and offset, so rotation neither loses nor repeats lines, even across readers. It never
+//! waits: at the end [`LogReader::read`] returns an empty batch, and a follower polls again.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -14,18 +13,18 @@ pub mod line;
 
 pub use self::line::{LogLine, Stream};
 
-/// Name of the file that is written to; older ones have a number behind it.
+/// The current log file. Rotated files have a numeric suffix.
 pub const CURRENT: &str = "log";
-/// Below it each container of a group has a log of its own name.
+/// The directory that holds one log directory per container.
 pub const CONTAINERS: &str = "containers";
-/// Beside a log that is still empty: what the node does first, as the node API tells it.
+/// The file with launch progress, which the node API streams until the task starts.
 pub const PREPARING: &str = "preparing";
 /// No task keeps more files.
-pub const MOST_FILES: u32 = 100;
-/// Read at a time.
-const PIECE: usize = 64 << 10;
+pub const MAX_FILES: u32 = 100;
+/// The size of one read.
+const READ_SIZE: usize = 64 << 10;
 /// No line is longer: 16 KiB of content and a head.
-const LONGEST_LINE: usize = 20 << 10;
+const MAX_LINE_LEN: usize = 20 << 10;
 
 /// The `number`th oldest file of a log: 0 is the one written to.
 #[must_use]
@@ -40,7 +39,7 @@ pub fn file_path(directory: &Path, number: u32) -> PathBuf {
 /// The total size of a log's files.
 #[must_use]
 pub fn size(directory: &Path) -> u64 {
-    let files = (0..=MOST_FILES).map(|number| std::fs::metadata(file_path(directory, number)));
+    let files = (0..=MAX_FILES).map(|number| std::fs::metadata(file_path(directory, number)));
     files.map_while(Result::ok).map(|file| file.len()).sum()
 }
 
@@ -142,7 +141,7 @@ impl LogReader {
             since_ns: None,
             skip: 0,
         };
-        for number in 0..=MOST_FILES {
+        for number in 0..=MAX_FILES {
             let path = file_path(directory, number);
             match Open::new(&path, from.offset) {
                 Ok(mut open) if open.device == from.device && open.inode == from.inode => {
@@ -162,7 +161,7 @@ impl LogReader {
         Ok(reader)
     }
 
-    /// Behind the last line given.
+    /// The position after the last line returned.
     #[must_use]
     pub fn position(&self) -> Option<Position> {
         let at = self.at.as_ref()?;
@@ -209,13 +208,13 @@ impl LogReader {
             self.at = self.oldest()?;
         }
         // Bounded: each turn either reads or moves one file on.
-        for _ in 0..=MOST_FILES {
+        for _ in 0..=MAX_FILES {
             // Asked before reading: what is written between the two is then read, not skipped.
             let newer = self.newer()?;
             let Some(at) = &mut self.at else {
                 return Ok(None);
             };
-            let mut bytes = vec![0; PIECE];
+            let mut bytes = vec![0; READ_SIZE];
             let read = at.file.read_at(&mut bytes, at.offset)?;
             bytes.truncate(read);
             let (lines, used) = line::parse_lines(&bytes);
@@ -223,7 +222,7 @@ impl LogReader {
                 at.offset += u64::try_from(used).map_err(io::Error::other)?;
                 return Ok(Some(lines));
             }
-            if bytes.len() >= LONGEST_LINE {
+            if bytes.len() >= MAX_LINE_LEN {
                 // Not a log line of ours: pass over what can never become one.
                 at.offset += u64::try_from(bytes.len()).map_err(io::Error::other)?;
                 return Ok(Some(Vec::new()));
@@ -239,7 +238,7 @@ impl LogReader {
 
     fn oldest(&self) -> io::Result<Option<Open>> {
         let mut found = None;
-        for number in 0..=MOST_FILES {
+        for number in 0..=MAX_FILES {
             match Open::new(&file_path(&self.directory, number), 0) {
                 Ok(open) => found = Some(open),
                 // Between two renames of a rotation `log` is missing for a moment.
@@ -255,7 +254,7 @@ impl LogReader {
     fn newer(&self) -> io::Result<Option<Open>> {
         let Some(at) = &self.at else { return Ok(None) };
         let mut before: Option<u32> = None;
-        for number in 0..=MOST_FILES {
+        for number in 0..=MAX_FILES {
             match std::fs::metadata(file_path(&self.directory, number)) {
                 Ok(found) if at.is(&found) => {
                     return match before {

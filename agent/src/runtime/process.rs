@@ -1,8 +1,8 @@
-//! The built-in runtime: commands of this machine, each under a shim of its own.
+//! The process runtime: runs each command under its own shim.
 //!
-//! It needs no daemon and no root. Each run has one task on the agent's async runtime that talks to
-//! the run's shim; a stuck one holds up nobody else. After a restart of the agent the directory of
-//! records and the shims' locks say what is what.
+//! It needs neither a daemon nor root. Each run has one async task that talks to its shim, so a
+//! stuck run delays no other. After a restart, the agent recovers runs from their records and the
+//! shims' locks.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -14,9 +14,9 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::contact::ContactFile;
-use super::desk::Desks;
 use super::fork_server::ForkServer;
-use super::launch::Site;
+use super::launch::LaunchContext;
+use super::mailbox::Mailboxes;
 use super::records::RunDirectory;
 use super::{
     Events, FoundRun, FoundState, Launch, RunName, Runtime, RuntimeError, RuntimeEvent, Stop,
@@ -27,12 +27,12 @@ use crate::isolate::Isolation;
 
 pub(crate) mod sessions;
 
-/// Events that wait for the shell. When it is behind, runs wait; nothing is dropped.
-const EVENTS: usize = 1024;
+/// The event queue's capacity. Runs wait while it is full; no event is dropped.
+const EVENT_QUEUE_LEN: usize = 1024;
 /// Runs that block on the file system at one time.
-const MOST_BLOCKED: usize = 64;
+const MAX_BLOCKED: usize = 64;
 
-/// Where the runtime keeps what, and how it starts a shim.
+/// The settings of the process runtime.
 #[derive(Debug, Clone)]
 pub struct ProcessConfig {
     /// For the records of runs: on a tmpfs, of this agent alone. Made when absent.
@@ -45,10 +45,9 @@ pub struct ProcessConfig {
     pub shim_program: PathBuf,
     /// Before the directory.
     pub shim_arguments: Vec<OsString>,
-    /// Between two comparisons of what runs are to hold with what the kernel holds.
+    /// The interval between cgroup reconciliations.
     pub reconcile: Duration,
-    /// Runs have a view of the machine of their own; [`super::view::enforcement`] says whether they
-    /// can.
+    /// Whether runs get their own namespaces; see [`super::view::enforcement`].
     pub own_view: bool,
 }
 
@@ -71,17 +70,17 @@ impl ProcessConfig {
 /// What all runs share.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    pub(crate) site: Site,
+    pub(crate) context: LaunchContext,
     pub(crate) procfs: PathBuf,
     pub(crate) isolation: Arc<Isolation>,
     pub(crate) events: mpsc::Sender<RuntimeEvent>,
     pub(crate) blocking: Semaphore,
-    pub(crate) desks: Desks,
+    pub(crate) mailboxes: Mailboxes,
 }
 
 impl Shared {
     pub(crate) fn directory(&self, run: &RunName) -> RunDirectory {
-        RunDirectory::of(&self.site.run_directory, run)
+        RunDirectory::of(&self.context.run_directory, run)
     }
 }
 
@@ -104,12 +103,12 @@ impl ProcessRuntime {
         handle: Handle,
     ) -> Result<(Self, Events), RuntimeError> {
         private_directory(&config.run_directory).map_err(|source| {
-            RuntimeError::new("make the run directory", &config.run_directory, source)
+            RuntimeError::new("create the run directory", &config.run_directory, source)
         })?;
-        let (sender, events) = mpsc::channel(EVENTS);
+        let (sender, events) = mpsc::channel(EVENT_QUEUE_LEN);
         let contact = ContactFile::below(&config.run_directory, config.boot_id.clone());
         let shared = Arc::new(Shared {
-            site: Site {
+            context: LaunchContext {
                 run_directory: config.run_directory,
                 boot_id: config.boot_id,
                 fork_server: ForkServer::new(config.shim_program, config.shim_arguments),
@@ -119,8 +118,8 @@ impl ProcessRuntime {
             procfs: config.procfs,
             isolation,
             events: sender,
-            blocking: Semaphore::new(MOST_BLOCKED),
-            desks: Desks::default(),
+            blocking: Semaphore::new(MAX_BLOCKED),
+            mailboxes: Mailboxes::default(),
         });
         handle.spawn(reconcile::for_ever(
             Arc::downgrade(&shared),
@@ -129,7 +128,7 @@ impl ProcessRuntime {
         Ok((Self { shared, handle }, events))
     }
 
-    /// The beginning of the queue that it fills: another runtime of the same agent may fill it too.
+    /// The sender of the event queue, which another runtime of the same agent may share.
     #[must_use]
     pub fn sender(&self) -> mpsc::Sender<RuntimeEvent> {
         self.shared.events.clone()
@@ -138,69 +137,75 @@ impl ProcessRuntime {
     /// How many runs it watches now.
     #[must_use]
     pub fn watched(&self) -> usize {
-        self.shared.desks.len()
+        self.shared.mailboxes.len()
     }
 }
 
 impl Runtime for ProcessRuntime {
     fn prepare(&self, launch: Launch) {
-        if let Some((desk, launch)) = self.shared.desks.enter_when_tidy(launch) {
-            self.handle
-                .spawn(supervise::launched(Arc::clone(&self.shared), desk, launch));
+        if let Some((mailbox, launch)) = self.shared.mailboxes.enter_launch(launch) {
+            self.handle.spawn(supervise::launched(
+                Arc::clone(&self.shared),
+                mailbox,
+                launch,
+            ));
         }
     }
 
     fn start(&self, run: &RunName, environment: BTreeMap<String, String>) {
-        if let Some(desk) = self.shared.desks.get(run) {
-            desk.go(environment);
+        if let Some(mailbox) = self.shared.mailboxes.get(run) {
+            mailbox.go(environment);
         }
     }
 
     fn signal(&self, run: &RunName, signal: u32) {
-        if let Some(desk) = self.shared.desks.get(run) {
-            desk.signal(signal);
+        if let Some(mailbox) = self.shared.mailboxes.get(run) {
+            mailbox.signal(signal);
         }
     }
 
     fn stop(&self, run: &RunName, stop: Stop) {
-        if let Some(desk) = self.shared.desks.get(run) {
-            desk.stop(stop);
+        if let Some(mailbox) = self.shared.mailboxes.get(run) {
+            mailbox.stop(stop);
         }
     }
 
     fn list(&self) -> Result<Vec<FoundRun>, RuntimeError> {
-        let found = found::list(&self.shared.site.run_directory, &self.shared.site.boot_id)?;
+        let found = found::list(
+            &self.shared.context.run_directory,
+            &self.shared.context.boot_id,
+        )?;
         // All of them before the first launch: what they hold is not given out again.
         let is_over =
             |run: &&FoundRun| matches!(run.state, FoundState::Ended(_) | FoundState::NeverStarted);
         for run in found.iter().filter(|run| !is_over(run)) {
             reconcile::know(&self.shared, &run.run);
         }
-        self.shared.isolation.clear_strangers();
+        self.shared.isolation.remove_orphans();
         Ok(found)
     }
 
     fn adopt(&self, run: &RunName) {
-        if let Some(desk) = self.shared.desks.enter(run) {
+        if let Some(mailbox) = self.shared.mailboxes.enter(run) {
             let shared = Arc::clone(&self.shared);
             self.handle
-                .spawn(supervise::adopted(shared, desk, run.clone()));
+                .spawn(supervise::adopted(shared, mailbox, run.clone()));
         }
     }
 
     fn forget(&self, run: &RunName) {
-        match self.shared.desks.get(run) {
-            // Told a moment ago and not yet left: it tidies up when it does.
-            Some(desk) => desk.forget(),
+        match self.shared.mailboxes.get(run) {
+            // The run's task is still finishing, and cleans up when it does.
+            Some(mailbox) => mailbox.forget(),
             None => {
                 let shared = Arc::clone(&self.shared);
-                // Nobody launches a run of the same name in what is being removed.
-                shared.desks.enter_to_tidy(run);
+                // Block launches of the same name during the removal.
+                shared.mailboxes.begin_cleanup(run);
                 let run = run.clone();
                 self.handle.spawn(async move {
                     supervise::forgotten(Arc::clone(&shared), run.clone()).await;
-                    if let Some((desk, launch)) = shared.desks.tidied(&run) {
-                        supervise::launched(shared, desk, launch).await;
+                    if let Some((mailbox, launch)) = shared.mailboxes.tidied(&run) {
+                        supervise::launched(shared, mailbox, launch).await;
                     }
                 });
             }

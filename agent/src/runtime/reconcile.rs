@@ -1,5 +1,5 @@
-//! What runs are to hold, compared with the kernel every few seconds: somebody else may write
-//! there, and a CPU that was offline comes back without its tasks.
+//! Periodically repairs the runs' cgroups. Other programs may write to them, and the kernel does
+//! not restore a CPU that comes back online.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -8,24 +8,24 @@ use std::time::Duration;
 
 use super::RunName;
 use super::process::Shared;
-use super::records::{held_from_wire, leaf_from_wire};
+use super::records::{cgroup_from_wire, limits_from_wire};
 use crate::isolate::Reconciled;
 
-/// Lines about one look; more of them say the same.
-const MOST_LINES: usize = 16;
+/// The maximum log lines of each kind per pass.
+const MAX_LINES: usize = 16;
 
-/// Tells the isolation what a run of an earlier agent process holds, as its spec says.
+/// Registers the cgroup and limits of an earlier agent process's run, from its spec.
 pub(crate) fn know(shared: &Shared, run: &RunName) {
     let Ok(spec) = shared.directory(run).spec() else {
         return;
     };
-    let leaf = spec.cgroups.as_ref().map(leaf_from_wire);
-    let Some(leaf) = leaf.filter(|leaf| !leaf.is_empty()) else {
+    let cgroup = spec.cgroups.as_ref().map(cgroup_from_wire);
+    let Some(cgroup) = cgroup.filter(|cgroup| !cgroup.is_empty()) else {
         return;
     };
     match &spec.held {
-        Some(held) => shared.isolation.know(&leaf, &held_from_wire(held)),
-        None => shared.isolation.know_cores(&leaf, &spec.cores),
+        Some(held) => shared.isolation.know(&cgroup, &limits_from_wire(held)),
+        None => shared.isolation.know_cores(&cgroup, &spec.cores),
     }
 }
 
@@ -50,16 +50,16 @@ pub(crate) async fn for_ever(shared: Weak<Shared>, every: Duration) {
 }
 
 fn tell(done: &Reconciled, told: &mut BTreeSet<PathBuf>) {
-    for difference in done.repaired.iter().take(MOST_LINES) {
-        tracing::warn!("repaired what somebody else had written: {difference}");
+    for difference in done.repaired.iter().take(MAX_LINES) {
+        tracing::warn!("repaired a cgroup setting that was changed externally: {difference}");
     }
-    for error in done.refused.iter().take(MOST_LINES) {
-        tracing::warn!(%error, "a limit of a task does not hold, and could not be repaired");
+    for error in done.refused.iter().take(MAX_LINES) {
+        tracing::warn!(%error, "cannot repair a task's cgroup limit");
     }
-    let new = done.strangers.iter().filter(|path| !told.contains(*path));
-    for path in new.take(MOST_LINES) {
+    let new = done.orphans.iter().filter(|path| !told.contains(*path));
+    for path in new.take(MAX_LINES) {
         let path = path.display();
-        tracing::warn!(%path, "a control group here is nobody's; it is left alone");
+        tracing::warn!(%path, "ignoring a cgroup that belongs to no known task");
     }
-    *told = done.strangers.iter().cloned().collect();
+    *told = done.orphans.iter().cloned().collect();
 }

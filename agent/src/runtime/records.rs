@@ -1,14 +1,14 @@
-//! The directory of one run on a file system that does not outlive the boot: what agent and shim
-//! leave for each other, each file written new and renamed.
+//! The per-run directory through which agent and shim exchange state. It lasts for one boot, and
+//! records are replaced atomically by rename.
 //!
 //! ```text
 //! <run directory>/<run name>/
-//!     spec      what the shim is to do (agent, before the shim starts)
-//!     alive     locked for as long as the shim lives
+//!     spec      the shim's instructions (written by the agent before the shim starts)
+//!     alive     locked while the shim is alive
 //!     control   the shim's socket
-//!     run       the run record (shim, before the gate opens)
-//!     exit      the exit record (shim, when nothing is left of the run)
-//!     errors    what the shim had to complain about; normally empty
+//!     run       the run record (written by the shim before the gate opens)
+//!     exit      the exit record (written by the shim when no process is left)
+//!     errors    the shim's stderr; normally empty
 //! ```
 
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -26,11 +26,11 @@ use prost::Message;
 use rustix::fs::{FlockOperation, flock};
 
 use super::{Ended, Ending, RunName};
-use crate::isolate::{Controller, DeviceRule, Facts, Leaf, LeafV1, Limits};
+use crate::isolate::{CgroupStats, CgroupV1, Controller, DeviceRule, Limits, TaskCgroup};
 use crate::removal;
 
-/// A record is small; more is damage, and is not written either.
-pub(crate) const MOST_BYTES: u64 = 4 << 20;
+/// The maximum size of a record, for reading and writing.
+pub(crate) const MAX_BYTES: u64 = 4 << 20;
 
 /// One run's directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl RunDirectory {
         DirBuilder::new().mode(0o700).create(&self.path)
     }
 
-    /// Where it is.
+    /// The path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -92,7 +92,7 @@ impl RunDirectory {
     pub(crate) fn read<M: Message + Default>(&self, name: &str) -> io::Result<M> {
         let mut bytes = Vec::new();
         File::open(self.path.join(name))?
-            .take(MOST_BYTES)
+            .take(MAX_BYTES)
             .read_to_end(&mut bytes)?;
         M::decode(bytes.as_slice())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
@@ -104,8 +104,8 @@ impl RunDirectory {
     /// No room, most likely; or more than a reader takes.
     pub fn write<M: Message>(&self, name: &str, record: &M) -> io::Result<()> {
         let size = u64::try_from(record.encoded_len()).unwrap_or(u64::MAX);
-        if size > MOST_BYTES {
-            let text = format!("{size} bytes; a record holds at most {MOST_BYTES}");
+        if size > MAX_BYTES {
+            let text = format!("the record has {size} bytes; the maximum is {MAX_BYTES}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
         let new = self.path.join(format!("{name}.new"));
@@ -147,7 +147,7 @@ impl RunDirectory {
         }
     }
 
-    /// The file for the shim's complaints.
+    /// Opens the file for the shim's stderr.
     ///
     /// # Errors
     /// It cannot be made.
@@ -159,7 +159,7 @@ impl RunDirectory {
             .open(self.path.join("errors"))
     }
 
-    /// What the shim complained about, shortened.
+    /// The shim's stderr, truncated.
     #[must_use]
     pub fn errors(&self) -> String {
         let mut text = Vec::new();
@@ -207,13 +207,13 @@ fn optional<M>(read: io::Result<M>) -> io::Result<Option<M>> {
     }
 }
 
-/// A leaf as the shim is told of it.
+/// Encodes a task cgroup for a shim's spec.
 #[must_use]
-pub fn leaf_to_wire(leaf: &Leaf) -> ShimCgroups {
+pub fn cgroup_to_wire(cgroup: &TaskCgroup) -> ShimCgroups {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     ShimCgroups {
-        v2_directory: leaf.v2.as_deref().map(text).unwrap_or_default(),
-        v1: leaf
+        v2_directory: cgroup.v2.as_deref().map(text).unwrap_or_default(),
+        v1: cgroup
             .v1
             .iter()
             .map(|(controller, at)| ShimCgroupV1 {
@@ -225,10 +225,10 @@ pub fn leaf_to_wire(leaf: &Leaf) -> ShimCgroups {
     }
 }
 
-/// And back; controllers of a newer version are left alone.
+/// Decodes a task cgroup, ignoring unknown controllers.
 #[must_use]
-pub fn leaf_from_wire(wire: &ShimCgroups) -> Leaf {
-    Leaf {
+pub fn cgroup_from_wire(wire: &ShimCgroups) -> TaskCgroup {
+    TaskCgroup {
         v2: (!wire.v2_directory.is_empty()).then(|| PathBuf::from(&wire.v2_directory)),
         v1: wire
             .v1
@@ -237,20 +237,20 @@ pub fn leaf_from_wire(wire: &ShimCgroups) -> Leaf {
                 let controller = Controller::named(&at.controller)?;
                 Some((
                     controller,
-                    LeafV1 {
+                    CgroupV1 {
                         directory: (&at.directory).into(),
                         owned: at.owned,
                     },
                 ))
             })
             .collect(),
-        is_nest: false,
+        is_pod: false,
     }
 }
 
-/// What a leaf is to hold, for a later agent process.
+/// Encodes a task's limits, for a restarted agent.
 #[must_use]
-pub fn held_to_wire(limits: &Limits) -> ShimHeld {
+pub fn limits_to_wire(limits: &Limits) -> ShimHeld {
     let access = |rule: &DeviceRule| {
         let letters = [(rule.read, 'r'), (rule.write, 'w'), (rule.make, 'm')];
         let given = letters.into_iter().filter(|(given, _)| *given);
@@ -279,9 +279,9 @@ pub fn held_to_wire(limits: &Limits) -> ShimHeld {
     }
 }
 
-/// And back.
+/// Decodes a task's limits.
 #[must_use]
-pub fn held_from_wire(wire: &ShimHeld) -> Limits {
+pub fn limits_from_wire(wire: &ShimHeld) -> Limits {
     Limits {
         cpu_milli: wire.cpu_milli,
         cpu_limit_milli: wire.cpu_limit_milli,
@@ -309,9 +309,9 @@ pub fn held_from_wire(wire: &ShimHeld) -> Limits {
     }
 }
 
-/// What the kernel counted, for an exit record.
+/// Encodes cgroup counters for an exit record.
 #[must_use]
-pub fn facts_to_wire(facts: &Facts) -> LeafFacts {
+pub fn stats_to_wire(facts: &CgroupStats) -> LeafFacts {
     LeafFacts {
         cpu_ns: facts.cpu_ns,
         memory_peak_bytes: facts.memory_peak_bytes,
@@ -324,8 +324,8 @@ pub fn facts_to_wire(facts: &Facts) -> LeafFacts {
     }
 }
 
-fn facts_from_wire(wire: &LeafFacts) -> Facts {
-    Facts {
+fn stats_from_wire(wire: &LeafFacts) -> CgroupStats {
+    CgroupStats {
         cpu_ns: wire.cpu_ns,
         memory_peak_bytes: wire.memory_peak_bytes,
         throttled_ns: wire.throttled_ns,
@@ -337,7 +337,7 @@ fn facts_from_wire(wire: &LeafFacts) -> Facts {
     }
 }
 
-/// An exit record as the runtime tells it.
+/// Decodes an exit record.
 #[must_use]
 pub fn ended_from_wire(record: &ExitRecord) -> Ended {
     let ending = match &record.how {
@@ -369,7 +369,7 @@ pub fn ended_from_wire(record: &ExitRecord) -> Ended {
         facts: record
             .facts
             .as_ref()
-            .map(facts_from_wire)
+            .map(stats_from_wire)
             .unwrap_or_default(),
         stop_asked: record.stop_asked,
         time_limit: record.time_limit,

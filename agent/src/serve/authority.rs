@@ -1,13 +1,11 @@
-//! Connections whose client calls us by the path of our socket, made fit for our server.
+//! Rewrites the HTTP/2 `:authority` header on incoming Unix socket connections.
 //!
-//! Some clients send that path as the HTTP/2 `:authority`, where a path is not permitted, and our
-//! server refuses them before any of our code runs. [`Mended`] stands between: of each header block
-//! that comes in, the authority becomes `AUTHORITY`; everything else passes as it is, and so does
-//! all that goes out.
+//! Some gRPC clients send the socket's path as the authority, which `h2` rejects. [`AuthorityRewriter`]
+//! replaces the value in each incoming header block and passes everything else through.
 //!
-//! Nothing is decompressed for it. Both ends of HTTP/2's header compression keep a table of fields
-//! that were sent, counted from the newest. Ours gets the same fields in the same order, one of
-//! them shorter; so it holds at least what the client believes, under the same numbers.
+//! It does not decompress HPACK. The server's dynamic table receives the same fields in the same
+//! order as the client's, with one of them shorter, so every index that the client uses stays
+//! valid.
 
 use std::io;
 use std::pin::Pin;
@@ -19,17 +17,17 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::server::{Connected, UdsConnectInfo};
 
-/// What takes the place of every authority. One byte: never longer than what was there.
+/// The replacement authority. One byte is never longer than the original.
 const AUTHORITY: u8 = b'a';
 /// `:authority`, as it is and in HTTP/2's Huffman code.
 const NAMES: [&[u8]; 2] = [
     b":authority",
     &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f],
 ];
-/// Its number among the fields that every end knows.
-const NUMBER: u64 = 1;
+/// The index of `:authority` in HPACK's static table.
+const STATIC_INDEX: u64 = 1;
 
-/// What a client says before its first frame.
+/// The length of the client's connection preface.
 const PREFACE: usize = 24;
 const FRAME_HEAD: usize = 9;
 const HEADERS: u8 = 1;
@@ -37,41 +35,43 @@ const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
-/// A header block at the most: what one frame holds.
-const MOST_HEADERS: usize = 16 << 10;
-/// Read at a time.
-const PIECE: usize = 16 << 10;
-/// The size of the table of fields unless a client says less.
-const TABLE: u64 = 4096;
+/// A header block at most: what one frame holds.
+const MAX_HEADERS: usize = 16 << 10;
+/// The size of one read.
+const READ_SIZE: usize = 16 << 10;
+/// The default size of HPACK's dynamic table.
+const DEFAULT_TABLE_SIZE: u64 = 4096;
 
-/// The connections to a socket, mended.
-pub fn incoming(listener: UnixListener) -> impl Stream<Item = io::Result<Mended<UnixStream>>> {
-    UnixListenerStream::new(listener).map(|stream| stream.map(Mended::new))
+/// Accepts connections and rewrites their authority.
+pub fn incoming(
+    listener: UnixListener,
+) -> impl Stream<Item = io::Result<AuthorityRewriter<UnixStream>>> {
+    UnixListenerStream::new(listener).map(|stream| stream.map(AuthorityRewriter::new))
 }
 
-/// See the module.
+/// A stream whose incoming `:authority` headers are rewritten.
 #[derive(Debug)]
-pub struct Mended<S> {
+pub struct AuthorityRewriter<S> {
     stream: S,
-    mender: Mender,
-    /// Mended and not read yet, from `taken` on.
+    rewriter: Rewriter,
+    /// Rewritten bytes, unread from `taken` on.
     ready: Vec<u8>,
     taken: usize,
 }
 
-impl<S> Mended<S> {
+impl<S> AuthorityRewriter<S> {
     /// Around a stream that a client has just opened.
     pub fn new(stream: S) -> Self {
         Self {
             stream,
-            mender: Mender::default(),
+            rewriter: Rewriter::default(),
             ready: Vec::new(),
             taken: 0,
         }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Mended<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriter<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -88,22 +88,22 @@ impl<S: AsyncRead + Unpin> AsyncRead for Mended<S> {
             }
             this.ready.clear();
             this.taken = 0;
-            let mut piece = [0; PIECE];
+            let mut piece = [0; READ_SIZE];
             let mut piece = ReadBuf::new(&mut piece);
             ready!(Pin::new(&mut this.stream).poll_read(context, &mut piece))?;
             if piece.filled().is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            let mended = this.mender.take(piece.filled(), &mut this.ready);
+            let mended = this.rewriter.take(piece.filled(), &mut this.ready);
             mended.map_err(|Malformed(why)| {
-                tracing::debug!(why, "a client on a local socket speaks no HTTP/2");
+                tracing::debug!(why, "closing a local connection that sent invalid HTTP/2");
                 io::Error::new(io::ErrorKind::InvalidData, why)
             })?;
         }
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Mended<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityRewriter<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -121,7 +121,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Mended<S> {
     }
 }
 
-impl Connected for Mended<UnixStream> {
+impl Connected for AuthorityRewriter<UnixStream> {
     type ConnectInfo = UdsConnectInfo;
 
     fn connect_info(&self) -> UdsConnectInfo {
@@ -133,15 +133,14 @@ impl Connected for Mended<UnixStream> {
 #[derive(Debug, PartialEq, Eq)]
 struct Malformed(&'static str);
 
-/// The bytes of one client, mended as they come.
+/// The incremental rewriter for one connection.
 #[derive(Debug)]
-struct Mender {
-    /// Of the preface or of a frame that is not about headers: these pass.
+struct Rewriter {
+    /// The bytes left to pass through of the preface or a non-header frame.
     passing: usize,
-    /// Not whole yet.
+    /// An incomplete frame.
     held: Vec<u8>,
-    /// The header block that is under way: flags and stream of its first frame, what goes before
-    /// the fields, the fields.
+    /// The header block that is being assembled.
     block: Option<Block>,
     /// Size of the client's table.
     table: u64,
@@ -155,18 +154,18 @@ struct Block {
     fields: Vec<u8>,
 }
 
-impl Default for Mender {
+impl Default for Rewriter {
     fn default() -> Self {
         Self {
             passing: PREFACE,
             held: Vec::new(),
             block: None,
-            table: TABLE,
+            table: DEFAULT_TABLE_SIZE,
         }
     }
 }
 
-impl Mender {
+impl Rewriter {
     fn take(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
         while !bytes.is_empty() {
             if self.passing > 0 {
@@ -192,7 +191,7 @@ impl Mender {
         Ok(())
     }
 
-    /// What is held is a frame's head, or a whole frame about headers.
+    /// Processes `held`, which is a frame header or a complete HEADERS or CONTINUATION frame.
     fn whole(&mut self, out: &mut Vec<u8>) -> Result<(), Malformed> {
         let [a, b, c, kind, flags, stream @ ..] = self.held.as_slice() else {
             return Ok(());
@@ -203,7 +202,7 @@ impl Mender {
             out.append(&mut self.held);
             return Ok(());
         }
-        if length > MOST_HEADERS {
+        if length > MAX_HEADERS {
             return Err(Malformed("a header frame is too large"));
         }
         let (Some((stream, payload)), flags) = (stream.split_first_chunk::<4>(), *flags) else {
@@ -219,17 +218,17 @@ impl Mender {
                 block.fields.extend_from_slice(payload);
                 block
             }
-            _ => return Err(Malformed("frames about headers are out of order")),
+            _ => return Err(Malformed("header frames are out of order")),
         };
         self.held.clear();
-        if block.fields.len() + block.priority.len() > MOST_HEADERS {
+        if block.fields.len() + block.priority.len() > MAX_HEADERS {
             return Err(Malformed("the headers are too large"));
         }
         if flags & END_HEADERS == 0 {
             self.block = Some(block);
             return Ok(());
         }
-        let fields = mend(&block.fields, &mut self.table)?;
+        let fields = rewrite(&block.fields, &mut self.table)?;
         let length = block.priority.len() + fields.len();
         let length = u32::try_from(length).map_err(|_| Malformed("the headers are too large"))?;
         block.flags = block.flags & !PADDED | END_HEADERS;
@@ -266,8 +265,8 @@ fn opened(flags: u8, stream: [u8; 4], payload: &[u8]) -> Result<Block, Malformed
     })
 }
 
-/// Header fields (RFC 7541, 6) with another authority.
-fn mend(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
+/// Replaces the authority in a block of header fields (RFC 7541, section 6).
+fn rewrite(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
     let mut out = Vec::with_capacity(fields.len());
     let mut rest = fields;
     while let Some(first) = rest.first() {
@@ -288,7 +287,7 @@ fn mend(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
         };
         let is_authority = match number(&mut rest, bits)? {
             0 => NAMES.contains(&text(&mut rest)?),
-            index => index == NUMBER,
+            index => index == STATIC_INDEX,
         };
         let value = rest;
         let length = text(&mut rest)?.len();
@@ -297,7 +296,7 @@ fn mend(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
             continue;
         }
         if is_kept && !fits_alike(length, *table) {
-            return Err(Malformed("the table of headers is too small"));
+            return Err(Malformed("the HPACK table is too small"));
         }
         copy(&mut out, whole, value);
         out.extend([1, AUTHORITY]);
@@ -305,8 +304,8 @@ fn mend(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
     Ok(out)
 }
 
-/// A field that is too large for the table empties it: the client's has to be kept there, as ours
-/// is, or neither.
+/// Whether the original and the shortened field are either both added to the table or both too
+/// large. An oversized field empties the table.
 fn fits_alike(length: usize, table: u64) -> bool {
     // A letter of the shortest code has five bits.
     let longest = u64::try_from(length).unwrap_or(u64::MAX).saturating_mul(8) / 5;
@@ -319,9 +318,9 @@ fn copy(out: &mut Vec<u8>, from: &[u8], to: &[u8]) {
     out.extend_from_slice(from.get(..length).unwrap_or_default());
 }
 
-/// A number whose first byte has so many bits for it.
+/// Decodes an HPACK integer with a prefix of `bits` bits.
 fn number(rest: &mut &[u8], bits: u32) -> Result<u64, Malformed> {
-    const BAD: Malformed = Malformed("a number in the headers");
+    const BAD: Malformed = Malformed("invalid HPACK integer");
     let (first, mut tail) = rest.split_first().ok_or(BAD)?;
     let most = (1_u64 << bits) - 1;
     let mut value = u64::from(*first) & most;
@@ -341,11 +340,11 @@ fn number(rest: &mut &[u8], bits: u32) -> Result<u64, Malformed> {
     Ok(value)
 }
 
-/// The bytes of a text, Huffman's or plain.
+/// Reads an HPACK string without decoding it.
 fn text<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], Malformed> {
     let length = usize::try_from(number(rest, 7)?).unwrap_or(usize::MAX);
     let parts = rest.split_at_checked(length);
-    let (text, after) = parts.ok_or(Malformed("a text in the headers is cut off"))?;
+    let (text, after) = parts.ok_or(Malformed("truncated HPACK string"))?;
     *rest = after;
     Ok(text)
 }
@@ -355,7 +354,7 @@ mod tests {
     use super::*;
 
     fn mended(fields: &[u8]) -> Result<Vec<u8>, Malformed> {
-        mend(fields, &mut TABLE.clone())
+        rewrite(fields, &mut DEFAULT_TABLE_SIZE.clone())
     }
 
     #[test]
@@ -398,9 +397,9 @@ mod tests {
             all.extend([0, 1, 0, HEADERS, END_HEADERS, 0, 0, 0, 1]);
             all.extend(bytes);
             let run = |length| {
-                let (mut mender, mut out) = (Mender::default(), Vec::new());
+                let (mut rewriter, mut out) = (Rewriter::default(), Vec::new());
                 let mut pieces = all.chunks(length);
-                let refused = pieces.find_map(|piece| mender.take(piece, &mut out).err());
+                let refused = pieces.find_map(|piece| rewriter.take(piece, &mut out).err());
                 refused.map_or(Ok(out), Err)
             };
             proptest::prop_assert_eq!(run(piece), run(all.len()));

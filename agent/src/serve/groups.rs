@@ -1,5 +1,5 @@
-//! What frameworks ask for their groups of containers: how they are, their files, streams to them
-//! in the container runtime's own protocol, what they use.
+//! `GroupService`, the node API for container groups: container states, secrets and projected
+//! files, tunnels to the runtime's streaming server, and usage.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,11 +28,11 @@ use super::sessions::{ForwardStream, carry, first, no_begin, refused};
 use crate::cri::{CriRuntime, Entry, last_state};
 use crate::link::read_key;
 use crate::runtime::records::now_ms;
-use crate::runtime::session::MOST_PIECES;
+use crate::runtime::session::MAX_CHUNKS;
 use crate::shell::run_name;
 
-/// What a framework sends at one time: secrets and settings have a megabyte each at the most.
-const MOST_SUPPLIES: usize = 16 << 20;
+/// The request size limit. A secret or config map has at most one megabyte.
+const MAX_REQUEST_BYTES: usize = 16 << 20;
 
 /// The service of one agent.
 #[derive(Clone, Debug)]
@@ -46,7 +46,8 @@ type States = mpsc::Sender<Result<GroupState, Status>>;
 
 impl GroupApi {
     pub(super) fn new(node: NodeApi, containers: CriRuntime) -> GroupServiceServer<Self> {
-        GroupServiceServer::new(Self { node, containers }).max_decoding_message_size(MOST_SUPPLIES)
+        GroupServiceServer::new(Self { node, containers })
+            .max_decoding_message_size(MAX_REQUEST_BYTES)
     }
 
     /// The last state of a run that is over, as long as its logs are there.
@@ -66,7 +67,7 @@ impl GroupApi {
     }
 }
 
-/// An entry of the board with the name of its run, if it is one of a framework's.
+/// A status cache entry with its run filled in, if the run belongs to `framework`.
 fn named(entry: &Entry, framework: FrameworkId) -> Option<GroupState> {
     let run = CheckpointRun::decode(&*entry.reference).ok()?.run?;
     let key = read_key(Some(run), "run").ok()?;
@@ -104,7 +105,7 @@ impl GroupService for GroupApi {
     ) -> Result<Response<GroupsStream>, Status> {
         let request = request.into_inner();
         let framework = framework(&request.framework_id)?;
-        let (sender, receiver) = mpsc::channel(MOST_PIECES);
+        let (sender, receiver) = mpsc::channel(MAX_CHUNKS);
         let only = request.run.map(|run| RunRef {
             framework_id: request.framework_id,
             run: Some(run),
@@ -135,18 +136,18 @@ impl GroupService for GroupApi {
         let key = read_key(begin.run, "begin.run").map_err(|faults| invalid(&faults))?;
         let to = begin
             .to
-            .ok_or_else(|| invalid_field("begin.to", "says not what it is for"))?;
-        tracing::info!(run = %key.run, ?to, "a stream to a container");
+            .ok_or_else(|| invalid_field("begin.to", "must be given"))?;
+        tracing::info!(run = %key.run, ?to, "opening a tunnel to a container");
         let opened = self.containers.tunnel(&run_name(&key), to).await;
         let (url, pipe) = opened.map_err(|no| refused(&no))?;
         let bytes = requests.map(|request| {
             Ok(match request?.what {
                 Some(tunnel_request::What::Data(bytes)) => bytes,
-                // Of a newer release.
+                // Ignore messages of a newer release.
                 Some(tunnel_request::What::Begin(_)) | None => Bytes::new(),
             })
         });
-        let (sender, receiver) = mpsc::channel::<Result<ForwardOutput, Status>>(MOST_PIECES);
+        let (sender, receiver) = mpsc::channel::<Result<ForwardOutput, Status>>(MAX_CHUNKS);
         tokio::spawn(async move {
             let _place = place;
             carry(bytes, pipe, forward_output::What::Url(url), sender).await;
@@ -181,7 +182,7 @@ impl GroupService for GroupApi {
     }
 }
 
-/// Tells what changes until the reader is gone, or the one run is over.
+/// Streams state changes until the client disconnects or the selected run ends.
 async fn tell(
     board: &Arc<crate::cri::Board>,
     framework: FrameworkId,
@@ -225,7 +226,7 @@ fn node_use(procfs: &Path) -> Option<ResourceUse> {
     let stat = std::fs::read_to_string(procfs.join("stat")).ok()?;
     let times = stat.lines().next()?.split_whitespace().skip(1);
     let times: Vec<u64> = times.filter_map(|time| time.parse().ok()).collect();
-    // Of user, nice, system, idle, waiting, interrupts, stolen: all that was work.
+    // All fields but idle and iowait.
     let busy = [0, 1, 2, 5, 6, 7].map(|at| times.get(at).copied().unwrap_or(0));
     let memory = std::fs::read_to_string(procfs.join("meminfo")).ok()?;
     let of = |name: &str| {

@@ -1,8 +1,8 @@
-//! The node API: log bytes, the ledger and sessions at running tasks, from the agent itself;
-//! nothing passes a master.
+//! `NodeService`: serves logs, the ledger and sessions directly from the agent, bypassing the
+//! masters.
 //!
-//! A log stream goes on over rotations, can be taken up again where it stopped, and always ends
-//! with a word of why. Sessions have a room of their own (`sessions.rs`).
+//! A log stream continues across rotations, can be resumed, and always ends with a reason.
+//! `sessions.rs` implements the sessions.
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -27,50 +27,48 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::groups::GroupApi;
 use super::refusal::{invalid, invalid_field, refuse};
-use super::sessions::{ForwardStream, Hosting, SessionStream};
+use super::sessions::{ForwardStream, SessionRelay, SessionStream};
 use crate::core::{LedgerRow, RunKey};
 use crate::cri::CriRuntime;
-use crate::driver::{self, Answer, Question};
+use crate::driver::{self, LedgerSnapshot, Query};
 use crate::link::read_key;
 use crate::runtime::logs::{self, Begin, LogReader, Position};
 use crate::runtime::{RunName, Sessions};
 use crate::shell::{END_FILE, log_directory, run_name, task_directory};
 
 /// How often a follower looks for more.
-const FOLLOW: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Chunks on their way to one reader at the most.
-const MOST_CHUNKS: usize = 8;
+const LOG_QUEUE_LEN: usize = 8;
 
-/// Readers of logs at a time.
-const MOST_READERS: usize = 1000;
+const MAX_READERS: usize = 1000;
 
 /// The service of one agent.
 #[derive(Clone, Debug)]
 pub struct NodeApi {
     state_directory: PathBuf,
     node_name: String,
-    questions: mpsc::Sender<Question>,
-    pub(super) sessions: Hosting,
+    queries: mpsc::Sender<Query>,
+    pub(super) sessions: SessionRelay,
     readers: Arc<Semaphore>,
 }
 
 impl NodeApi {
-    /// Serves what is below `state_directory`; the loop answers `questions`, the runtime opens
+    /// Serves the logs below `state_directory`. The loop answers `queries`, and the runtime opens
     /// `sessions`.
     #[must_use]
     pub fn new(
         state_directory: PathBuf,
         node_name: String,
-        questions: mpsc::Sender<Question>,
+        queries: mpsc::Sender<Query>,
         sessions: Arc<dyn Sessions>,
     ) -> Self {
         Self {
             state_directory,
             node_name,
-            questions,
-            sessions: Hosting::new(sessions),
-            readers: Arc::new(Semaphore::new(MOST_READERS)),
+            queries,
+            sessions: SessionRelay::new(sessions),
+            readers: Arc::new(Semaphore::new(MAX_READERS)),
         }
     }
 
@@ -79,7 +77,7 @@ impl NodeApi {
         log_directory(&self.state_directory, run)
     }
 
-    /// The run that a session is wanted at, as the agent has it.
+    /// The ledger row of a run, which must be running for a session to open.
     pub(super) async fn running(&self, run: Option<RunRef>) -> Result<LedgerRow, Status> {
         let key = read_key(run, "run").map_err(|faults| invalid(&faults))?;
         let rows = self.ask().await?.rows;
@@ -88,7 +86,7 @@ impl NodeApi {
             let (code, what) = if was_here {
                 (Code::AlreadyTerminal, "has ended")
             } else {
-                (Code::NotFound, "does not run here")
+                (Code::NotFound, "is unknown to this agent")
             };
             let detail = format!("run {} {what} (node {})", key.run, self.node_name);
             return Err(refuse(code, &detail));
@@ -96,7 +94,7 @@ impl NodeApi {
         match row.phase {
             TaskPhase::Running | TaskPhase::Finishing => Ok(row),
             TaskPhase::Staging | TaskPhase::Starting => {
-                let detail = format!("run {} does not run yet; ask again later", key.run);
+                let detail = format!("run {} is not running yet; try again later", key.run);
                 Err(refuse(Code::Busy, &detail))
             }
             TaskPhase::Finished
@@ -110,25 +108,25 @@ impl NodeApi {
         }
     }
 
-    async fn ask(&self) -> Result<Answer, Status> {
-        driver::ledger(&self.questions).await.ok_or_else(stopping)
+    async fn ask(&self) -> Result<LedgerSnapshot, Status> {
+        driver::ledger(&self.queries).await.ok_or_else(stopping)
     }
 
     /// `None` for a run that the agent does not hold.
     async fn phase(&self, key: RunKey) -> Result<Option<TaskPhase>, Status> {
         let (reply, answer) = oneshot::channel();
-        let asked = self.questions.send(Question::Phase(key, reply)).await;
+        let asked = self.queries.send(Query::Phase(key, reply)).await;
         asked.map_err(|_closed| stopping())?;
         answer.await.map_err(|_closed| stopping())
     }
 }
 
 fn stopping() -> Status {
-    refuse(Code::Busy, "the agent is stopping; ask again later")
+    refuse(Code::Busy, "the agent is stopping; try again later")
 }
 
 fn unreadable(error: &std::io::Error) -> Status {
-    refuse(Code::Internal, &format!("reading the log: {error}"))
+    refuse(Code::Internal, &format!("cannot read the log: {error}"))
 }
 
 /// All services of an agent: the node API, that for groups of containers, health, reflection.
@@ -139,7 +137,7 @@ pub fn routes(api: NodeApi, containers: CriRuntime) -> Routes {
     routes.add_service(GroupApi::new(api, containers));
     let services = ["mete.node.v1.NodeService", "mete.node.v1.GroupService"];
     if let Err(error) = mete_proto::standard::add(&mut routes, &services) {
-        tracing::error!(%error, "no reflection: the descriptors cannot be read");
+        tracing::error!(%error, "gRPC reflection is disabled: cannot read the descriptors");
     }
     routes.routes()
 }
@@ -191,11 +189,15 @@ impl NodeService for NodeApi {
         let request = request.into_inner();
         let key = read_key(request.run.clone(), "run").map_err(|faults| invalid(&faults))?;
         if LogStream::try_from(request.stream).is_err() {
-            let fault = format!("{} is none: 0 for both, 1 stdout, 2 stderr", request.stream);
+            let fault = format!(
+                "{} is not a stream: use 0 for both, 1 for stdout or 2 for stderr",
+                request.stream
+            );
             return Err(invalid_field("stream", &fault));
         }
         if !request.resume.is_empty() && read_position(&request.resume).is_none() {
-            let fault = "is no position of an earlier stream; leave it empty to begin anew";
+            let fault = "is not a position from an earlier stream; leave it empty to start from the \
+                 beginning";
             return Err(invalid_field("resume", fault));
         }
         let run = run_name(&key);
@@ -210,7 +212,8 @@ impl NodeService for NodeApi {
         }
         let place = Arc::clone(&self.readers).try_acquire_owned();
         let place = place.map_err(|_full| {
-            let detail = format!("this node has {MOST_READERS} readers of logs; end one");
+            let detail =
+                format!("this node has reached its limit of {MAX_READERS} log readers; close one");
             refuse(Code::Busy, &detail)
         })?;
         let mut directory = log_directory(&self.state_directory, &run);
@@ -219,14 +222,14 @@ impl NodeService for NodeApi {
             directory.push(container(&request.container)?);
             if !directory.is_dir() {
                 let detail = format!(
-                    "run {} has no log of a container {}; see mete task show for its containers",
+                    "run {} has no log for container {}; see mete task show for its containers",
                     key.run, request.container
                 );
                 return Err(refuse(Code::NotFound, &detail));
             }
         }
         let reader = open(&directory, &request).map_err(|error| unreadable(&error))?;
-        let (sender, receiver) = mpsc::channel(MOST_CHUNKS);
+        let (sender, receiver) = mpsc::channel(LOG_QUEUE_LEN);
         let follower = Follower {
             api: self.clone(),
             key,
@@ -270,13 +273,13 @@ impl NodeService for NodeApi {
     }
 }
 
-/// A name that can only be one directory.
+/// Validates a container name, so that it is safe as a path component.
 fn container(name: &str) -> Result<&str, Status> {
     let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if name.len() <= 63 && name.bytes().all(plain) {
         return Ok(name);
     }
-    let fault = "is none: 1 to 63 of a-z, 0-9 and '-'";
+    let fault = "must be 1 to 63 characters from a-z, 0-9 and '-'";
     Err(invalid_field("container", fault))
 }
 
@@ -356,7 +359,7 @@ impl Follower {
                 let _reader_gone = self.sender.send(Ok(chunk)).await;
                 return;
             }
-            tokio::time::sleep(FOLLOW).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -1,8 +1,7 @@
-//! Who has which cores and devices, as a kubelet tells it to monitoring agents of its node.
+//! The kubelet's pod resources API, which tells monitoring tools who has which cores and devices.
 //!
-//! Made from the agent's ledger at each call, so it cannot say anything else. A task that is a
-//! pod carries its names as labels; any other task is a pod of its own, in a
-//! namespace that bears its framework's name.
+//! Every answer is computed from the agent's ledger. A pod's name and namespace come from its
+//! task's labels. Any other task appears as a pod in a namespace named after its framework.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,7 +16,7 @@ use super::authority;
 use crate::core::LedgerRow;
 use crate::cri::CriRuntime;
 use crate::device::of_plugin;
-use crate::driver::{self, Answer, Question};
+use crate::driver::{self, LedgerSnapshot, Query};
 use crate::kubelet::podresources::pod_resources_lister_server::{
     PodResourcesLister, PodResourcesListerServer,
 };
@@ -35,22 +34,22 @@ const NAMESPACE: &str = "namespace";
 /// The service of one agent.
 #[derive(Clone, Debug)]
 pub struct PodResourcesApi {
-    questions: mpsc::Sender<Question>,
+    queries: mpsc::Sender<Query>,
     /// Knows which container has which cores.
     containers: Option<CriRuntime>,
 }
 
-/// Serves at `socket` until the agent ends; the loop answers `questions`.
+/// Serves at `socket` until the agent ends; the loop answers `queries`.
 ///
 /// # Errors
 /// Somebody else serves there, or the socket cannot be made.
 pub async fn serve(
     socket: &Path,
-    questions: mpsc::Sender<Question>,
+    queries: mpsc::Sender<Query>,
     containers: Option<CriRuntime>,
 ) -> io::Result<()> {
     if UnixStream::connect(socket).await.is_ok() {
-        let text = "a kubelet or another agent serves it";
+        let text = "a kubelet or another agent already serves this socket";
         return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
     }
     if let Some(directory) = socket.parent() {
@@ -62,7 +61,7 @@ pub async fn serve(
     }
     let connections = authority::incoming(UnixListener::bind(socket)?);
     let api = PodResourcesListerServer::new(PodResourcesApi {
-        questions,
+        queries,
         containers,
     });
     let server = tonic::transport::Server::builder().add_service(api);
@@ -70,22 +69,18 @@ pub async fn serve(
     served.map_err(io::Error::other)
 }
 
-/// The same for an agent that goes on without it.
-pub async fn serve_or_say(
-    socket: PathBuf,
-    questions: mpsc::Sender<Question>,
-    containers: CriRuntime,
-) {
-    if let Err(error) = serve(&socket, questions, Some(containers)).await {
+/// Like [`serve`], but only logs a failure.
+pub async fn serve_or_log(socket: PathBuf, queries: mpsc::Sender<Query>, containers: CriRuntime) {
+    if let Err(error) = serve(&socket, queries, Some(containers)).await {
         let socket = socket.display();
-        tracing::warn!(%socket, %error, "nobody can ask there who has which device");
+        tracing::warn!(%socket, %error, "cannot serve the pod resources API");
     }
 }
 
 impl PodResourcesApi {
-    async fn ask(&self) -> Result<Answer, Status> {
-        let stopping = || Status::unavailable("the agent is stopping; ask again later");
-        driver::ledger(&self.questions).await.ok_or_else(stopping)
+    async fn ask(&self) -> Result<LedgerSnapshot, Status> {
+        let stopping = || Status::unavailable("the agent is stopping; try again later");
+        driver::ledger(&self.queries).await.ok_or_else(stopping)
     }
 }
 
@@ -95,7 +90,7 @@ impl PodResourcesLister for PodResourcesApi {
         &self,
         _request: Request<ListPodResourcesRequest>,
     ) -> Result<Response<ListPodResourcesResponse>, Status> {
-        let Answer {
+        let LedgerSnapshot {
             rows, inventory, ..
         } = self.ask().await?;
         let pod_resources = pods(&rows, &inventory, self.containers.as_ref());
@@ -119,7 +114,7 @@ impl PodResourcesLister for PodResourcesApi {
         request: Request<GetPodResourcesRequest>,
     ) -> Result<Response<GetPodResourcesResponse>, Status> {
         let wanted = request.into_inner();
-        let Answer {
+        let LedgerSnapshot {
             rows, inventory, ..
         } = self.ask().await?;
         let mut pods = pods(&rows, &inventory, self.containers.as_ref()).into_iter();
@@ -174,8 +169,8 @@ fn pods(
     pods.into_iter().map(pod).collect()
 }
 
-/// Those that run side by side; a process counts as one. Memory is the group's, and told with the
-/// first.
+/// A run's long-lived containers; a process counts as one. The first reports the whole group's
+/// memory.
 fn containers(
     row: &LedgerRow,
     inventory: &Inventory,
@@ -210,7 +205,7 @@ fn cpu_ids(cores: &CpuSet) -> Vec<i64> {
     cores.iter().map(i64::from).collect()
 }
 
-/// One entry for each device, as a kubelet has it: each lies somewhere else.
+/// One entry per device, as a kubelet reports them, since each has its own topology.
 fn devices(shares: &[DeviceShare], inventory: &Inventory) -> Vec<ContainerDevices> {
     let known: BTreeMap<&DeviceId, &Device> = inventory
         .devices
@@ -218,7 +213,7 @@ fn devices(shares: &[DeviceShare], inventory: &Inventory) -> Vec<ContainerDevice
         .map(|device| (&device.id, device))
         .collect();
     let device = |share: &DeviceShare| {
-        // One of the configuration has no plugin and no resource: its class says what it is.
+        // A configured device has no plugin resource, so its class stands in.
         let own = || (share.class.as_str(), share.id.as_str());
         let is_plugins = known
             .get(&share.id)

@@ -1,9 +1,7 @@
-//! Sessions at running tasks over the node API: commands beside them, their own input and output,
-//! their ports.
+//! Relays exec, attach and port forwarding between gRPC streams and a runtime.
 //!
-//! Nothing here knows how tasks run. Both directions wait for who does not read: the queues are
-//! short, and gRPC's windows do the rest. Whoever leaves ends what they had started, and every end
-//! says why.
+//! Short queues and gRPC flow control apply backpressure in both directions. A client that
+//! disconnects ends its session, and every session ends with a reason.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -28,20 +26,20 @@ use tonic::{Request, Response, Status, Streaming};
 use super::node_api::NodeApi;
 use super::refusal::{invalid_field, refuse};
 use crate::runtime::session::{
-    Exec, LONGEST_PIECE, MOST_PIECES, NoSession, Pipe, Session, SessionInput as Input,
+    Exec, MAX_CHUNK_BYTES, MAX_CHUNKS, Pipe, Session, SessionError, SessionInput as Input,
     SessionOutput as Output, WindowSize as Size,
 };
 use crate::runtime::{RunName, Sessions};
 use crate::shell::run_name;
 
-/// Sessions of all tasks together.
-const MOST: usize = 1_000;
+/// The limit for all tasks together.
+const MAX_SESSIONS: usize = 1_000;
 
-/// From the call to its first message.
-const BEGIN: Duration = Duration::from_secs(30);
+/// The timeout for a call's first message.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Characters of a command in the log.
-const LONGEST_SAID: usize = 500;
+const MAX_LOGGED_LEN: usize = 500;
 
 /// What comes from a command or a task.
 pub(crate) type SessionStream = Pin<Box<dyn Stream<Item = Result<SessionOutput, Status>> + Send>>;
@@ -49,14 +47,14 @@ pub(crate) type SessionStream = Pin<Box<dyn Stream<Item = Result<SessionOutput, 
 /// What comes from a port.
 pub(crate) type ForwardStream = Pin<Box<dyn Stream<Item = Result<ForwardOutput, Status>> + Send>>;
 
-/// Opens sessions, so many at a time.
+/// Opens sessions, up to the node's limit.
 #[derive(Clone, Debug)]
-pub(super) struct Hosting {
+pub(super) struct SessionRelay {
     sessions: Arc<dyn Sessions>,
     room: Arc<Semaphore>,
 }
 
-pub(super) fn refused(no: &NoSession) -> Status {
+pub(super) fn refused(no: &SessionError) -> Status {
     refuse(no.code, &no.detail)
 }
 
@@ -89,13 +87,13 @@ impl Incoming for AttachRequest {
 
 /// The first message of a call.
 pub(super) async fn first<T>(requests: &mut Streaming<T>) -> Result<T, Status> {
-    let waited = timeout(BEGIN, requests.message()).await;
+    let waited = timeout(BEGIN_TIMEOUT, requests.message()).await;
     let came = waited.unwrap_or_else(|_late| Ok(None))?;
     came.ok_or_else(no_begin)
 }
 
 pub(super) fn no_begin() -> Status {
-    invalid_field("begin", "has to be the first message of the call")
+    invalid_field("begin", "must be the first message of the call")
 }
 
 fn size(size: WindowSize) -> Size {
@@ -106,23 +104,24 @@ fn size(size: WindowSize) -> Size {
     }
 }
 
-/// Whoever opens a session is in the log: nothing more is known of them.
+/// Logs a session with the client's address, which is all that is known of the client.
 fn note(what: &str, run: &RunName, from: Option<SocketAddr>, detail: &str) {
     let from = from.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
-    let detail: String = detail.chars().take(LONGEST_SAID).collect();
+    let detail: String = detail.chars().take(MAX_LOGGED_LEN).collect();
     tracing::info!(run = run.as_str(), from, detail, "{what}");
 }
 
-impl Hosting {
+impl SessionRelay {
     pub(super) fn new(sessions: Arc<dyn Sessions>) -> Self {
-        let room = Arc::new(Semaphore::new(MOST));
+        let room = Arc::new(Semaphore::new(MAX_SESSIONS));
         Self { sessions, room }
     }
 
     pub(super) fn enter(&self) -> Result<OwnedSemaphorePermit, Status> {
         let room = Arc::clone(&self.room).try_acquire_owned();
         room.map_err(|_full| {
-            let detail = format!("this node has {MOST} sessions, and may not have more; end one");
+            let detail =
+                format!("this node has reached its limit of {MAX_SESSIONS} sessions; close one");
             refuse(Code::Busy, &detail)
         })
     }
@@ -147,7 +146,7 @@ impl Hosting {
             terminal: begin.terminal.is_some(),
         };
         note(
-            "a command beside a task",
+            "running a command in a task",
             &run,
             from,
             &begin.command.join(" "),
@@ -172,14 +171,14 @@ impl Hosting {
         let run = run_name(&row.key);
         let group = row.spec.containers.as_ref();
         let first = group.and_then(|group| group.containers.first());
-        // Only the task itself has an input, which of a group is the first.
+        // Only the task itself has stdin; in a group that is the first container.
         let is_the_task = begin.container.is_empty()
             || first.is_some_and(|container| container.name == begin.container);
         let begun = SessionBegun {
             stdin: is_the_task && row.spec.stdin,
             terminal: is_the_task && row.spec.terminal,
         };
-        note("attached to a task", &run, from, &begin.container);
+        note("attaching to a task", &run, from, &begin.container);
         let opened = self.sessions.attach(&run, &begin.container).await;
         let session = opened.map_err(|no| refused(&no))?;
         Ok(relay(requests, session, begun, false, place))
@@ -209,22 +208,22 @@ impl Hosting {
             return Err(no_begin());
         };
         let port = u16::try_from(begin.port).ok().filter(|port| *port != 0);
-        let none = || invalid_field("begin.port", "is no port: 1 to 65535");
+        let none = || invalid_field("begin.port", "must be a port from 1 to 65535");
         let port = port.ok_or_else(none)?;
         let run = run_name(&api.running(begin.run).await?.key);
         note(
-            "a connection to a port of a task",
+            "forwarding a connection to a task's port",
             &run,
             from,
             &port.to_string(),
         );
         let opened = self.sessions.connect(&run, port).await;
         let pipe = opened.map_err(|no| refused(&no))?;
-        let (sender, receiver) = mpsc::channel(MOST_PIECES);
+        let (sender, receiver) = mpsc::channel(MAX_CHUNKS);
         let bytes = requests.map(|request| {
             Ok(match request?.what {
                 Some(forward_request::What::Data(bytes)) => bytes,
-                // Of a newer release.
+                // Ignore messages of a newer release.
                 Some(forward_request::What::Begin(_)) | None => Bytes::new(),
             })
         });
@@ -259,7 +258,7 @@ fn relay<T: Incoming + Send + 'static>(
     ends_input: bool,
     place: OwnedSemaphorePermit,
 ) -> Response<SessionStream> {
-    let (sender, receiver) = mpsc::channel(MOST_PIECES);
+    let (sender, receiver) = mpsc::channel(MAX_CHUNKS);
     tokio::spawn(async move {
         let _place = place;
         let to_caller = bring(session.output, begun, &sender);
@@ -306,7 +305,8 @@ fn end(exit: Option<Exit>) -> SessionEnd {
     let reason = match exit {
         Some(Exit::Code(code)) => format!("exit {code}"),
         Some(Exit::Signal(signal)) => format!("signal {signal}"),
-        None => "nobody told how: the task has ended, or its container runtime is away".to_owned(),
+        None => "exit status unknown: the task has ended, or its container runtime is unreachable"
+            .to_owned(),
     };
     SessionEnd {
         exit: exit.map(write_exit),
@@ -314,7 +314,7 @@ fn end(exit: Option<Exit>) -> SessionEnd {
     }
 }
 
-/// Ends when the caller is gone; not when it only has nothing more to say.
+/// Forwards the client's input. Returns when the client disconnects, not when it half-closes.
 async fn take<T: Incoming>(
     mut requests: Streaming<T>,
     inputs: mpsc::Sender<Input>,
@@ -329,14 +329,14 @@ async fn take<T: Incoming>(
                 Some(session_input::What::Signal(number)) => {
                     Input::Signal(u8::try_from(number).unwrap_or(0))
                 }
-                // Of a newer release.
+                // Ignore messages of a newer release.
                 None => continue,
             },
             Ok(None) => break,
             Err(_gone) => return,
         };
         if inputs.send(input).await.is_err() {
-            // It reads no more: neither is the caller read.
+            // The command has stopped reading, so stop reading from the client.
             std::future::pending::<()>().await;
         }
     }
@@ -381,7 +381,7 @@ async fn up<W: AsyncWrite>(
         match requests.next().await {
             Some(Ok(bytes)) => {
                 let written = to.write_all(&bytes).await;
-                written.map_err(|error| format!("the task reads no more: {error}"))?;
+                written.map_err(|error| format!("cannot write to the task: {error}"))?;
             }
             None | Some(Err(_)) => {
                 // Also what is closed already is closed.
@@ -393,7 +393,7 @@ async fn up<W: AsyncWrite>(
 }
 
 async fn down<R: AsyncRead>(mut from: ReadHalf<R>, sender: &Outputs) -> Result<(), String> {
-    let mut bytes = vec![0; LONGEST_PIECE];
+    let mut bytes = vec![0; MAX_CHUNK_BYTES];
     loop {
         let read = from.read(&mut bytes).await;
         let what = match read {
@@ -402,7 +402,7 @@ async fn down<R: AsyncRead>(mut from: ReadHalf<R>, sender: &Outputs) -> Result<(
                 let read = bytes.get(..read).unwrap_or_default();
                 forward_output::What::Data(Bytes::copy_from_slice(read))
             }
-            Err(error) => return Err(format!("the connection broke: {error}")),
+            Err(error) => return Err(format!("the connection failed: {error}")),
         };
         let is_over = matches!(what, forward_output::What::EndOfData(_));
         if sender.send(forwarded(what)).await.is_err() || is_over {

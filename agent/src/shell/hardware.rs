@@ -1,7 +1,7 @@
-//! The machine as it is now: looked at again and again, and described anew when it has changed.
+//! Watches the hardware and rebuilds the inventory when it changes.
 //!
-//! A look reads a few files. Only when they differ from what was described is all of it discovered
-//! again; and only what tasks would notice raises the topology's epoch.
+//! A poll reads a few files, and only a difference triggers a full discovery. The topology epoch
+//! rises only if the reported inventory changes.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,90 +11,97 @@ use mete_model::{Inventory, Local};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
+use super::foreign_pages::ForeignPages;
 use super::inventory;
-use super::strangers::Strangers;
 use crate::config::Config;
 use crate::device::Listed;
 use crate::discover::part::Part;
-use crate::discover::{self, Glance, Roots};
+use crate::discover::{self, Fingerprint, Roots};
 use crate::isolate::{Enforcement, Isolation};
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the broker was told of this machine, and what it is told next.
+/// The last reported inventory, and the inputs of the next one.
 #[derive(Debug)]
 pub(super) struct Hardware {
     config: Config,
     enforcement: Vec<Enforcement>,
     machine: discover::Inventory,
-    strangers: Strangers,
+    foreign_pages: ForeignPages,
     devices: Vec<Listed>,
-    told: Inventory,
+    reported: Inventory,
     /// Machine or devices have changed since.
-    has_news: bool,
+    is_stale: bool,
     looks: mpsc::Receiver<discover::Inventory>,
 }
 
 impl Hardware {
-    /// Describes the machine, and goes on looking at it. `granted` are huge pages that tasks hold
-    /// already, `strangers` those that others are known to use.
+    /// Builds the first inventory and starts polling. `granted` is the huge pages of existing
+    /// tasks, and `foreign_pages` those of other programs.
     pub(super) fn new(
         config: &Config,
         machine: &discover::Inventory,
         enforcement: Vec<Enforcement>,
-        (granted, mut strangers): (&Local, Strangers),
+        (granted, mut foreign_pages): (&Local, ForeignPages),
         devices: Vec<Listed>,
         epoch: u64,
     ) -> Self {
-        let pages = strangers.leave(&machine.memory, &config.reserved_pages, granted);
+        let pages = foreign_pages.leave(&machine.memory, &config.reserved_pages, granted);
         let has = (pages, devices.as_slice());
-        let told = inventory::describe(config, machine, &enforcement, has, epoch);
-        tell_of_kubelet(machine, &BTreeSet::new());
+        let reported = inventory::describe(config, machine, &enforcement, has, epoch);
+        warn_of_kubelet(machine, &BTreeSet::new());
         let (found, looks) = mpsc::channel(1);
         let home = config.state_directory.clone();
-        tokio::spawn(watch(config.roots.clone(), home, machine.glance(), found));
+        tokio::spawn(watch(
+            config.roots.clone(),
+            home,
+            machine.fingerprint(),
+            found,
+        ));
         Self {
             config: config.clone(),
             enforcement,
             machine: machine.clone(),
-            strangers,
+            foreign_pages,
             devices,
-            told,
-            has_news: false,
+            reported,
+            is_stale: false,
             looks,
         }
     }
 
-    /// What was told last.
-    pub(super) fn told(&self) -> &Inventory {
-        &self.told
+    /// The last reported inventory.
+    pub(super) fn reported(&self) -> &Inventory {
+        &self.reported
     }
 
     /// Passes the CPUs and NUMA nodes that were last reported to the isolation.
     pub(super) fn configure(&self, isolation: &Isolation) {
-        let reserved = self.told.topology.iter().flat_map(|it| it.reserved.iter());
+        let reserved = self
+            .reported
+            .topology
+            .iter()
+            .flat_map(|it| it.reserved.iter());
         let kubelets = &self.machine.kubelets_cpus;
         isolation.set_reserved_cpus(reserved.filter(|cpu| !kubelets.contains(cpu)).collect());
         isolation.share_only(self.shared_cpus());
-        isolation.set_numa_nodes(&self.told);
+        isolation.set_numa_nodes(&self.reported);
     }
 
-    /// The CPUs that tasks without cores of their own may share: what is offered, less what the
-    /// kernel keeps its own work off.
+    /// The offered CPUs that are not isolated, which tasks without exclusive cores share.
     fn shared_cpus(&self) -> BTreeSet<u32> {
         let kubelets = &self.machine.kubelets_cpus;
         let is_shared = |core: &&discover::Core| !core.isolated && !kubelets.contains(&core.cpu);
         let cores = self.machine.cores.iter().filter(is_shared);
         let is_ours = |cpu: &u32| match &self.config.part {
-            Part::Whole => self.told.total.cores.contains(*cpu),
+            Part::Whole => self.reported.total.cores.contains(*cpu),
             Part::Share { .. } => true,
             Part::Set { cpus, .. } => cpus.contains(cpu),
         };
         cores.map(|core| core.cpu).filter(is_ours).collect()
     }
 
-    /// Waits until the machine is no longer as it was; may be dropped and called again.
+    /// Waits for a hardware change. Cancel-safe.
     pub(super) async fn changed(&mut self) -> discover::Inventory {
         match self.looks.recv().await {
             Some(machine) => machine,
@@ -106,23 +113,23 @@ impl Hardware {
     /// Takes the machine as it is now.
     pub(super) fn see(&mut self, mut machine: discover::Inventory) {
         machine.memory.settle(&self.machine.memory);
-        // What tasks have written is no matter of the disk's size.
+        // Keep the disk size from startup, because what tasks have written is part of their grants.
         machine.disk = self.machine.disk;
-        tell_of_kubelet(&machine, &self.machine.kubelets_cpus);
+        warn_of_kubelet(&machine, &self.machine.kubelets_cpus);
         self.machine = machine;
-        self.has_news = true;
+        self.is_stale = true;
     }
 
     /// Takes the devices that there are now.
-    pub(super) fn equip(&mut self, devices: Vec<Listed>) {
-        self.has_news |= self.devices != devices;
+    pub(super) fn set_devices(&mut self, devices: Vec<Listed>) {
+        self.is_stale |= self.devices != devices;
         self.devices = devices;
     }
 
     /// Gives the node a label, whatever its configuration says of that name.
     pub(super) fn label(&mut self, name: &str, value: String) {
         let before = self.config.labels.insert(name.to_owned(), value.clone());
-        self.has_news |= before != Some(value);
+        self.is_stale |= before != Some(value);
     }
 
     /// Gives the node a label, unless its configuration has one of that name.
@@ -132,22 +139,22 @@ impl Hardware {
         }
     }
 
-    /// There may be something to tell.
-    pub(super) fn has_news(&self) -> bool {
-        self.has_news
+    /// Whether the inventory may have changed.
+    pub(super) fn is_stale(&self) -> bool {
+        self.is_stale
     }
 
-    /// What is to be told, at the next epoch, if anything is.
-    pub(super) fn tell(&mut self, granted: &Local) -> Option<Inventory> {
-        self.has_news = false;
+    /// The new inventory with the next epoch, or `None` if nothing changed.
+    pub(super) fn next_inventory(&mut self, granted: &Local) -> Option<Inventory> {
+        self.is_stale = false;
         let machine = &self.machine;
         let reserved = &self.config.reserved_pages;
-        let pages = self.strangers.leave(&machine.memory, reserved, granted);
-        let epoch = self.told.topology_epoch;
+        let pages = self.foreign_pages.leave(&machine.memory, reserved, granted);
+        let epoch = self.reported.topology_epoch;
         let enforcement = &self.enforcement;
         let has = (pages, self.devices.as_slice());
         let mut next = inventory::describe(&self.config, machine, enforcement, has, epoch);
-        if next == self.told {
+        if next == self.reported {
             return None;
         }
         next.topology_epoch = epoch.saturating_add(1);
@@ -155,34 +162,34 @@ impl Hardware {
             epoch = next.topology_epoch,
             cpus = %next.total.cores,
             memory = %next.total.memory,
-            "the machine has changed"
+            "the node's inventory changed"
         );
-        self.told = next.clone();
+        self.reported = next.clone();
         Some(next)
     }
 }
 
-/// Two that give out the same cores are somebody's mistake, or his intention: he has to know.
-fn tell_of_kubelet(machine: &discover::Inventory, before: &BTreeSet<u32>) {
+/// Warns when a kubelet also assigns exclusive cores on this machine.
+fn warn_of_kubelet(machine: &discover::Inventory, before: &BTreeSet<u32>) {
     let now = &machine.kubelets_cpus;
     if now != before && !now.is_empty() {
         let cpus = discover::cpu::format_list(now);
         tracing::warn!(
             cpus,
-            "a kubelet of this machine has given these CPUs to containers of its own; they are \
-             not offered"
+            "a kubelet on this machine has assigned these CPUs to its containers; they are not \
+             offered"
         );
     }
 }
 
-/// Looks until nobody wants to know any more.
+/// Polls until the receiver is dropped.
 async fn watch(
     roots: Roots,
     home: PathBuf,
-    mut known: Glance,
+    mut known: Fingerprint,
     found: mpsc::Sender<discover::Inventory>,
 ) {
-    let mut looks = tokio::time::interval(LOOK);
+    let mut looks = tokio::time::interval(POLL_INTERVAL);
     looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut is_unreadable = false;
     loop {
@@ -192,19 +199,19 @@ async fn watch(
         }
         let (roots, home, before) = (roots.clone(), home.clone(), known.clone());
         let look = move || {
-            let is_same = Glance::read(&roots).is_like(&before);
+            let is_same = Fingerprint::read(&roots).is_like(&before);
             (!is_same).then(|| discover::discover(&roots, &home))
         };
         match tokio::task::spawn_blocking(look).await {
             Ok(Some(Ok(machine))) => {
-                (known, is_unreadable) = (machine.glance(), false);
+                (known, is_unreadable) = (machine.fingerprint(), false);
                 if found.send(machine).await.is_err() {
                     return;
                 }
             }
             Ok(Some(Err(error))) if !is_unreadable => {
                 is_unreadable = true;
-                tracing::warn!(%error, "the machine has changed and cannot be described yet");
+                tracing::warn!(%error, "the hardware changed, but discovery failed; retrying");
             }
             Ok(Some(Err(_)) | None) | Err(_) => {}
         }
@@ -251,10 +258,10 @@ mod tests {
         }
 
         /// What is told after the next look that sees something.
-        async fn told(&mut self, granted: u64) -> Option<Inventory> {
+        async fn reported(&mut self, granted: u64) -> Option<Inventory> {
             let machine = tokio::time::timeout(PATIENCE, self.1.changed()).await;
             self.1.see(machine.expect("seen in time"));
-            self.1.tell(&pages(granted))
+            self.1.next_inventory(&pages(granted))
         }
     }
 
@@ -262,8 +269,8 @@ mod tests {
     fn begin(config: &Config, granted: u64) -> Hardware {
         let home = &config.state_directory;
         let machine = discover::discover(&config.roots, home).expect("a machine");
-        let strangers = Strangers::remembered(&home.join("runs"), &machine.boot_id);
-        let pages = (&pages(granted), strangers);
+        let foreign_pages = ForeignPages::remembered(&home.join("runs"), &machine.boot_id);
+        let pages = (&pages(granted), foreign_pages);
         Hardware::new(config, &machine, Vec::new(), pages, Vec::new(), 7)
     }
 
@@ -282,22 +289,28 @@ mod tests {
     async fn cpus_and_pages_that_come_and_go_are_told_at_the_next_epoch() {
         let mut host = Host::new(0);
         host.put("cpu/online", "0-2\n");
-        let told = host.told(0).await.expect("a CPU has gone");
+        let reported = host.reported(0).await.expect("a CPU has gone");
         assert_eq!(
-            (told.topology_epoch, told.total.cores.to_string().as_str()),
+            (
+                reported.topology_epoch,
+                reported.total.cores.to_string().as_str()
+            ),
             (8, "0-2")
         );
-        assert_eq!(told.topology.expect("a topology").offline.to_string(), "3");
+        assert_eq!(
+            reported.topology.expect("a topology").offline.to_string(),
+            "3"
+        );
 
         host.put(TOTAL, "30");
         host.put(FREE, "30");
-        let mut told = host.told(0).await.expect("there are more pages");
-        if told.total.local.get(&of_first()) < 30 {
+        let mut reported = host.reported(0).await.expect("there are more pages");
+        if reported.total.local.get(&of_first()) < 30 {
             // The look fell between the two.
-            told = host.told(0).await.expect("all are free");
+            reported = host.reported(0).await.expect("all are free");
         }
-        assert_eq!(told.total.local.get(&of_first()), 30);
-        assert!(told.topology_epoch >= 9);
+        assert_eq!(reported.total.local.get(&of_first()), 30);
+        assert!(reported.topology_epoch >= 9);
     }
 
     #[tokio::test]
@@ -311,32 +324,35 @@ mod tests {
             std::fs::rename(at.join("new"), at.join("cpu_manager_state")).expect("there");
         };
         say(&host, r#""pod-a":{"main":"1","beside":"3"},"pod-b":{}"#);
-        let told = host.told(0).await.expect("they are another's");
-        assert_eq!(told.total.cores.to_string(), "0,2");
+        let reported = host.reported(0).await.expect("they are another's");
+        assert_eq!(reported.total.cores.to_string(), "0,2");
         assert_eq!(host.1.shared_cpus(), [0, 2].into());
         // An agent that begins beside it knows as well.
         assert_eq!(
-            begin(&host.1.config, 0).told().total.cores.to_string(),
+            begin(&host.1.config, 0).reported().total.cores.to_string(),
             "0,2"
         );
         say(&host, "");
-        let told = host.told(0).await.expect("its pods have ended");
-        assert_eq!(told.total.cores.to_string(), "0-3");
+        let reported = host.reported(0).await.expect("its pods have ended");
+        assert_eq!(reported.total.cores.to_string(), "0-3");
     }
 
     #[tokio::test]
     async fn pages_that_the_agent_s_own_tasks_touch_change_nothing_and_others_do() {
         // Of ten pages tasks hold four.
         let mut host = Host::new(4);
-        assert_eq!(host.1.told().total.local.get(&of_first()), 10);
+        assert_eq!(host.1.reported().total.local.get(&of_first()), 10);
         host.put(FREE, "7");
-        assert_eq!(host.told(4).await, None, "three of their four");
+        assert_eq!(host.reported(4).await, None, "three of their four");
         host.put(FREE, "1");
-        let told = host.told(4).await.expect("a program of the host has five");
-        assert_eq!(told.total.local.get(&of_first()), 5);
+        let reported = host
+            .reported(4)
+            .await
+            .expect("a program of the host has five");
+        assert_eq!(reported.total.local.get(&of_first()), 5);
         host.put(FREE, "5");
         assert_eq!(
-            host.told(0).await,
+            host.reported(0).await,
             None,
             "the tasks are gone, the program is there"
         );
@@ -345,7 +361,7 @@ mod tests {
     #[tokio::test]
     async fn an_agent_that_comes_back_knows_which_pages_are_others() {
         let host = Host::new(0);
-        let offers = |hardware: &Hardware| hardware.told().total.local.get(&of_first());
+        let offers = |hardware: &Hardware| hardware.reported().total.local.get(&of_first());
         host.put(FREE, "6");
         // A program has four, and then a task is granted four of which it has touched none.
         assert_eq!(offers(&begin(&host.1.config, 0)), 6);
@@ -367,14 +383,14 @@ mod tests {
             discover::discover(&hardware.config.roots, at.path()).expect("a machine")
         };
         let (less, more, half) = (put(8192 - 60), put(8192 + 60), put(4096));
-        let before = hardware.told().clone();
-        let mut told = |machine| {
+        let before = hardware.reported().clone();
+        let mut reported = |machine| {
             hardware.see(machine);
-            hardware.tell(&Local::NONE)
+            hardware.next_inventory(&Local::NONE)
         };
-        assert_eq!(told(less), None);
-        assert_eq!(told(more), None, "drifts do not add up");
-        let told = told(half).expect("half of it is gone");
-        assert!(told.total.memory.0 < before.total.memory.0 * 6 / 10);
+        assert_eq!(reported(less), None);
+        assert_eq!(reported(more), None, "drifts do not add up");
+        let reported = reported(half).expect("half of it is gone");
+        assert!(reported.total.memory.0 < before.total.memory.0 * 6 / 10);
     }
 }

@@ -1,4 +1,4 @@
-//! What of this machine is offered: the part that is this agent's, less what is reserved.
+//! Builds the inventory that the agent offers: its share of the machine minus reserved resources.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,64 +7,64 @@ use mete_model::{
     Bytes, CpuSet, DeviceShare, Enforcement, Inventory, Local, MilliCpu, Resources, device::WHOLE,
 };
 
-use super::layout;
-use super::strangers::Strangers;
+use super::foreign_pages::ForeignPages;
+use super::topology;
 use crate::config::Config;
 use crate::device::{self, Listed};
 use crate::discover::cpu::format_list;
-use crate::discover::part::{LEAST_MEMORY_BYTES, Part};
+use crate::discover::part::{MIN_MEMORY_BYTES, Part};
 use crate::discover::{self, Core};
 use crate::isolate::{self, EnforcementLevel};
 
-/// Memory that is kept back for the host unless the configuration says otherwise.
+/// Memory that is reserved for the host unless the configuration says otherwise.
 const RESERVED_MEMORY: u64 = 1 << 30;
 
-/// What is kept back of a whole machine cannot be.
+/// The reserved resources do not fit this machine.
 #[derive(Debug, thiserror::Error)]
 pub enum ReserveError {
     /// CPUs that this machine does not have.
     #[error(
-        "reserved_cpus names the CPUs {strange}, and this machine has {present}; name those that \
-         it has"
+        "reserved_cpus names the CPUs {strange}, but this machine has {present}; reserve only \
+         CPUs that exist"
     )]
     NoSuchCpu {
-        /// Those that are not there.
+        /// The reserved CPUs that do not exist.
         strange: String,
-        /// Those that are.
+        /// The CPUs that exist.
         present: String,
     },
     /// No CPU would be offered.
     #[error(
-        "reserved_cpus keeps back {reserved}, and this agent may use {usable}: no CPU is left to \
-         offer; leave one at least"
+        "reserved_cpus reserves {reserved}, and this agent may use {usable}: no CPU is left to \
+         offer; leave at least one unreserved"
     )]
     NoCpu {
-        /// Those that are kept back.
+        /// The reserved CPUs.
         reserved: String,
-        /// Those that there are for it.
+        /// The CPUs that the agent may use.
         usable: String,
     },
-    /// No memory to speak of would be offered.
+    /// Too little memory would be offered.
     #[error(
-        "reserved_memory keeps back {reserved} of {usable}: {left} would be left to offer, and \
-         {least} is the least; reserve {most} at most"
+        "reserved_memory reserves {reserved} of {usable}: {left} would be left to offer, but the \
+         minimum is {least}; reserve at most {most}"
     )]
     NoMemory {
-        /// What is kept back.
+        /// The reserved memory.
         reserved: Bytes,
-        /// What there is for the agent.
+        /// The memory that the agent may use.
         usable: Bytes,
         /// What would be offered.
         left: Bytes,
-        /// What has to be.
+        /// The minimum to offer.
         least: Bytes,
-        /// What may be kept back.
+        /// The maximum that may be reserved.
         most: Bytes,
     },
 }
 
-/// Says whether something is left of the machine when what is reserved is kept back. An agent that
-/// has only a part of it reserves nothing.
+/// Checks that the reservations leave something to offer. They apply only to an agent with the
+/// whole machine.
 pub(crate) fn check_reserved(
     config: &Config,
     machine: &discover::Inventory,
@@ -92,35 +92,34 @@ pub(crate) fn check_reserved(
     }
     let left = memory(config, machine);
     match config.reserved_memory {
-        Some(reserved) if left < LEAST_MEMORY_BYTES => {
+        Some(reserved) if left < MIN_MEMORY_BYTES => {
             let usable = machine.memory.usable_bytes();
             Err(ReserveError::NoMemory {
                 reserved: Bytes(reserved),
                 usable: Bytes(usable),
                 left: Bytes(left),
-                least: Bytes(LEAST_MEMORY_BYTES),
-                most: Bytes(usable.saturating_sub(LEAST_MEMORY_BYTES)),
+                least: Bytes(MIN_MEMORY_BYTES),
+                most: Bytes(usable.saturating_sub(MIN_MEMORY_BYTES)),
             })
         }
         Some(_) | None => Ok(()),
     }
 }
 
-/// What an agent of this configuration would offer of a machine on which nothing runs for it.
+/// The inventory that this configuration would offer on an idle machine.
 ///
 /// # Errors
-/// What is to be reserved cannot be.
+/// The reserved resources do not fit the machine.
 pub fn offered(config: &Config, machine: &discover::Inventory) -> Result<Inventory, ReserveError> {
     check_reserved(config, machine)?;
-    let mut strangers = Strangers::default();
-    let pages = strangers.leave(&machine.memory, &config.reserved_pages, &Local::NONE);
+    let mut foreign_pages = ForeignPages::default();
+    let pages = foreign_pages.leave(&machine.memory, &config.reserved_pages, &Local::NONE);
     let parts = &config.device_settings.parts;
     let devices = device::placed(&config.devices, parts, &config.roots.sysfs);
     Ok(describe(config, machine, &[], (pages, &devices), 1))
 }
 
-/// Describes the agent to the broker, as it is at this epoch, with the huge pages and the devices
-/// that its tasks may have.
+/// Builds the inventory for this epoch, with the huge pages and devices that tasks may use.
 pub(super) fn describe(
     config: &Config,
     machine: &discover::Inventory,
@@ -143,12 +142,12 @@ pub(super) fn describe(
         })
         .collect();
     devices.sort();
-    let mut local = layout::memory(&config.part, machine, memory);
-    // No part says which huge pages it has.
+    let mut local = topology::memory(&config.part, machine, memory);
+    // A share of a machine has no huge pages.
     if config.part == Part::Whole {
         local.add(&pages);
     }
-    let topology = layout::topology(&config.part, machine, listed, &cores);
+    let topology = topology::topology(&config.part, machine, listed, &cores);
     let mut labels = config.labels.clone();
     labels.insert(mete_proto::exec::LABEL.to_owned(), "1".to_owned());
     Inventory {
@@ -185,7 +184,7 @@ fn level(level: EnforcementLevel) -> Enforcement {
     }
 }
 
-/// Milli-CPU in all, and the cores that may be named.
+/// The total milli-CPUs, and the cores that can be granted exclusively.
 fn cpus(config: &Config, machine: &discover::Inventory) -> (u64, CpuSet) {
     let (all, kubelets) = (&machine.cores, &machine.kubelets_cpus);
     match &config.part {
@@ -309,20 +308,20 @@ mod tests {
             (
                 Some(6..10),
                 None,
-                "names the CPUs 8-9, and this machine has 0-7;",
+                "names the CPUs 8-9, but this machine has 0-7;",
             ),
             (
                 Some(0..8),
                 None,
-                "keeps back 0-7, and this agent may use 4-7: no CPU is left",
+                "reserves 0-7, and this agent may use 4-7: no CPU is left",
             ),
             (None, Some(8 << 40), "8 TiB of 1 GiB: 0 would be left"),
             (
                 None,
                 Some((1 << 30) - (63 << 20)),
-                "63 MiB would be left to offer, and 64 MiB is",
+                "63 MiB would be left to offer, but the minimum is 64 MiB",
             ),
-            (None, Some(1 << 30), "; reserve 960 MiB at most"),
+            (None, Some(1 << 30), "; reserve at most 960 MiB"),
         ] {
             let text = refused(cpus, memory).expect(said);
             assert!(text.contains(said), "{text}");

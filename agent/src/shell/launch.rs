@@ -1,4 +1,5 @@
-//! A start of the core as a launch of the runtime: directories, environment, limits.
+//! Converts the core's [`StartTask`] to a runtime's [`Launch`]: directories, environment and
+//! limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -15,12 +16,12 @@ use crate::isolate::{DiskLimit, Limits};
 use crate::records;
 use crate::runtime::{Gate, GrantFile, Launch, ResourceLimit, RunName, user};
 
-/// What of a launch is the node's, where the task does not say it.
+/// The node's defaults and capabilities that affect a launch.
 #[derive(Clone, Debug)]
-pub(super) struct Usual {
-    /// Exclusive cores are held by cpusets here.
+pub(super) struct LaunchDefaults {
+    /// Whether cpusets enforce exclusive cores.
     pub(super) cpusets: bool,
-    /// The disk of the state directory holds limits of directories.
+    /// Whether the state directory's file system has project quotas.
     pub(super) disk_limits: bool,
     /// Size of a log file.
     pub(super) log_file_bytes: u64,
@@ -28,17 +29,17 @@ pub(super) struct Usual {
     pub(super) log_files: u32,
     /// Most processes and threads.
     pub(super) pids_limit: u32,
-    /// For what is left when the command itself has ended.
+    /// The grace period for processes left after the command exits.
     pub(super) rest_grace: Span,
     pub(super) ulimits: Vec<ResourceLimit>,
     /// What every task finds in its environment.
     pub(super) variables: BTreeMap<String, String>,
 }
 
-/// As it is set; else so that a task which forks without end leaves half to all others.
+/// The configured limit, or half of the kernel's, so that a fork bomb leaves room for others.
 pub(super) fn pids_limit(set: u32) -> u32 {
-    /// Of a kernel that nobody has tuned.
-    const USUAL: u32 = 32_768;
+    /// The kernel's default.
+    const KERNEL_DEFAULT: u32 = 32_768;
     if set > 0 {
         return set;
     }
@@ -53,7 +54,7 @@ pub(super) fn pids_limit(set: u32) -> u32 {
         .iter()
         .filter_map(read)
         .min()
-        .unwrap_or(USUAL)
+        .unwrap_or(KERNEL_DEFAULT)
         / 2
 }
 
@@ -76,14 +77,14 @@ pub fn log_directory(state_directory: &Path, run: &RunName) -> PathBuf {
     task_directory(state_directory, run).join("log")
 }
 
-/// Everything the runtime needs.
+/// Builds the launch of a run.
 ///
 /// # Errors
-/// What cannot be used, as a sentence: the user is unknown or may not be taken on.
+/// The task's user is unknown, or the agent cannot switch to it.
 pub(super) fn launch(
     state_directory: &Path,
     start: &StartTask,
-    usual: &Usual,
+    defaults: &LaunchDefaults,
     edits: Edits,
 ) -> Result<Launch, String> {
     let run = run_name(&start.key);
@@ -92,7 +93,7 @@ pub(super) fn launch(
         None
     } else {
         user::lookup(Path::new("/etc"), &spec.user)
-            .map_err(|error| format!("find the user: {error}"))?
+            .map_err(|error| format!("cannot use the task's user: {error}"))?
     };
     let own = task_directory(state_directory, &run);
     let working_directory = if spec.working_directory.is_empty() {
@@ -104,23 +105,25 @@ pub(super) fn launch(
     Ok(Launch {
         reference: records::describe(start).encode_to_vec(),
         command: spec.command.clone(),
-        environment: environment(start, &usual.variables),
+        environment: environment(start, &defaults.variables),
         edits,
         working_directory,
         make_working_directory: spec.working_directory.is_empty(),
         user,
         log_directory: own.join("log"),
-        log_file_bytes: spec.log_file.map_or(usual.log_file_bytes, |bytes| bytes.0),
-        log_files: spec.log_files.unwrap_or(usual.log_files).max(1),
-        limits: limits(start, usual, &own),
+        log_file_bytes: spec
+            .log_file
+            .map_or(defaults.log_file_bytes, |bytes| bytes.0),
+        log_files: spec.log_files.unwrap_or(defaults.log_files).max(1),
+        limits: limits(start, defaults, &own),
         cores,
         // Below a directory that nobody else may enter.
         tmp: Some(own.join("private/tmp")),
         volumes: own.join("private/volumes"),
         grant: Some(grant(start, &own)),
-        resource_limits: usual.ulimits.clone(),
+        resource_limits: defaults.ulimits.clone(),
         kill_grace_ms: spec.kill_grace.unwrap_or(KILL_GRACE).0,
-        rest_grace_ms: usual.rest_grace.0,
+        rest_grace_ms: defaults.rest_grace.0,
         prepare_timeout_ms: spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT).0,
         time_limit_ms: spec.time_limit.map_or(0, |limit| limit.0),
         stop_if_silent_ms: spec.partition.stop_if_silent.map_or(0, |limit| limit.0),
@@ -133,7 +136,7 @@ pub(super) fn launch(
 }
 
 /// What the kernel is to hold; `own` is the task's directory.
-fn limits(start: &StartTask, usual: &Usual, own: &Path) -> Limits {
+fn limits(start: &StartTask, defaults: &LaunchDefaults, own: &Path) -> Limits {
     let (spec, memory) = (&start.spec, start.resources.memory);
     let cores: Vec<u32> = start.resources.cores.iter().collect();
     Limits {
@@ -147,23 +150,22 @@ fn limits(start: &StartTask, usual: &Usual, own: &Path) -> Limits {
         pids: Some(
             spec.pids_limit
                 .unwrap_or(u32::MAX)
-                .min(usual.pids_limit)
+                .min(defaults.pids_limit)
                 .into(),
         ),
-        cores: if usual.cpusets { cores } else { Vec::new() },
+        cores: if defaults.cpusets { cores } else { Vec::new() },
         also_shares: false,
         mems: memory_nodes(&start.resources),
         pages: pages(&start.resources),
         devices: Vec::new(),
-        disk: (usual.disk_limits && !start.resources.disk.is_zero()).then(|| DiskLimit {
+        disk: (defaults.disk_limits && !start.resources.disk.is_zero()).then(|| DiskLimit {
             directory: own.to_owned(),
             bytes: start.resources.disk.0,
         }),
     }
 }
 
-/// What the task was granted, for itself: amounts in the units of its environment, names as the
-/// kernel has them.
+/// The `grant.json` file, which tells a task what it was granted.
 fn grant(start: &StartTask, own: &Path) -> GrantFile {
     let resources = &start.resources;
     let local = resources.local.iter().map(|(of, amount)| match of.page {

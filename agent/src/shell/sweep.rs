@@ -1,4 +1,4 @@
-//! Task directories of runs that are long over: removed by age, and by number.
+//! Deletes the directories of finished tasks by age and by count.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,8 +8,8 @@ use mete_model::Span;
 
 use crate::removal;
 
-/// Directories kept whatever their age; beyond it the oldest go first.
-const MOST_DIRECTORIES: usize = 20_000;
+/// Beyond this many directories, the oldest are deleted regardless of age.
+const MAX_DIRECTORIES: usize = 20_000;
 
 /// Removes what is old, except the runs that are still known. Returns how many are gone.
 pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>) -> usize {
@@ -20,7 +20,7 @@ pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>
         .flatten()
         .filter(|entry| !known.contains(entry.file_name().to_string_lossy().as_ref()))
         .filter_map(|entry| {
-            // Only what has its word of an end: anything else may still be somebody's.
+            // Only directories with an end file; any other may still be in use.
             let end = entry.path().join(super::END_FILE);
             let when = std::fs::metadata(end)
                 .and_then(|found| found.modified())
@@ -31,7 +31,7 @@ pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>
     ended.sort();
     let now = SystemTime::now();
     let age = |when: &SystemTime| now.duration_since(*when).unwrap_or(Duration::ZERO);
-    let excess = ended.len().saturating_sub(MOST_DIRECTORIES);
+    let excess = ended.len().saturating_sub(MAX_DIRECTORIES);
     let mut removed = 0;
     for (index, (when, path)) in ended.iter().enumerate() {
         if index >= excess && age(when) < Duration::from(keep) {
@@ -39,7 +39,9 @@ pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>
         }
         match removal::remove_all(path) {
             Ok(()) => removed += 1,
-            Err(error) => tracing::debug!(path = %path.display(), %error, "removing a task"),
+            Err(error) => {
+                tracing::debug!(path = %path.display(), %error, "cannot remove a task directory")
+            }
         }
     }
     removed

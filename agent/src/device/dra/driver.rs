@@ -1,4 +1,5 @@
-//! One DRA driver on the wire: the versions that it speaks, its two calls, its stream of health.
+//! The gRPC client of one DRA driver: version negotiation, prepare, unprepare and the health
+//! stream.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,27 +17,27 @@ use tonic_prost::ProstCodec;
 
 use super::ledger::Key;
 use super::locked;
-use crate::device::{MOST_DEVICES, plugin};
+use crate::device::{MAX_DEVICES, plugin};
 use crate::kubelet::dra::{
     Claim, ClaimsRequest, Health, PrepareResponse, Prepared, UnprepareResponse, WatchRequest,
     WatchResponse,
 };
 use crate::kubelet::pluginregistration::PluginInfo;
 
-/// Services as drivers name them when they register, the best first.
-const CLAIMS: [&str; 2] = ["v1.DRAPlugin", "v1beta1.DRAPlugin"];
-const HEALTH: [&str; 2] = ["v1.DRAResourceHealth", "v1alpha1.DRAResourceHealth"];
+/// The service names that drivers register with, in order of preference.
+const CLAIM_SERVICES: [&str; 2] = ["v1.DRAPlugin", "v1beta1.DRAPlugin"];
+const HEALTH_SERVICES: [&str; 2] = ["v1.DRAResourceHealth", "v1alpha1.DRAResourceHealth"];
 
-/// For one call: drivers are written for a kubelet, which waits as long.
-const ANSWER: Duration = Duration::from_secs(45);
-/// Before a stream that has ended is asked for again.
-const PAUSE: Duration = Duration::from_secs(5);
-/// Seconds for which a report holds if it does not say, and at the most.
-const HOLDS: (u64, u64) = (30, 366 * 86_400);
-/// Bytes of a driver's words that are passed on: the status of a pod takes no more.
-const LONGEST_TEXT: usize = 1024;
+/// The same timeout as a kubelet's, which drivers are written for.
+const CALL_TIMEOUT: Duration = Duration::from_secs(45);
+/// The delay before the health stream is reopened.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The default and maximum lifetime of a health report, in seconds.
+const REPORT_TTL_SECONDS: (u64, u64) = (30, 366 * 86_400);
+/// Driver messages are truncated to what a pod status can hold.
+const MAX_MESSAGE_LEN: usize = 1024;
 
-/// By `POOL/DEVICE`, each with the moment at which it is too old.
+/// Health reports by `POOL/DEVICE`, with their expiry times.
 type Reports = BTreeMap<String, (DeviceHealth, Instant)>;
 
 /// A driver that is registered.
@@ -51,20 +52,20 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    /// Begins to listen to it, unless it speaks nothing that is spoken here.
+    /// Picks an API version and starts watching device health. Fails if no version is supported.
     pub(super) fn follow(socket: &Path, info: &PluginInfo) -> Result<Self, String> {
         let spoken = &info.supported_versions;
         let speaks = |service: &&str| spoken.iter().any(|it| it == service);
-        let service = CLAIMS.into_iter().find(speaks).ok_or_else(|| {
-            let (theirs, ours) = (spoken.join(", "), CLAIMS.join(" and "));
-            format!("none of its versions is spoken here: {theirs}; only {ours} are")
+        let service = CLAIM_SERVICES.into_iter().find(speaks).ok_or_else(|| {
+            let (theirs, ours) = (spoken.join(", "), CLAIM_SERVICES.join(" and "));
+            format!("the driver supports only {theirs}, but the agent needs one of {ours}")
         })?;
         let endpoint = match info.endpoint.as_str() {
             "" => socket.to_owned(),
             endpoint => endpoint.into(),
         };
         let reports = Arc::default();
-        let watching = HEALTH.into_iter().find(speaks).map(|service| {
+        let watching = HEALTH_SERVICES.into_iter().find(speaks).map(|service| {
             tokio::spawn(watch(endpoint.clone(), service, Arc::clone(&reports))).abort_handle()
         });
         Ok(Self {
@@ -77,15 +78,15 @@ impl Driver {
         })
     }
 
-    pub(super) async fn dial(&self) -> Result<Line, String> {
+    pub(super) async fn dial(&self) -> Result<DriverConnection, String> {
         let client = connect(&self.endpoint).await;
-        Ok(Line {
+        Ok(DriverConnection {
             client: client.map_err(|status| status.message().to_owned())?,
             service: self.service,
         })
     }
 
-    /// What it has said of a device, while that holds.
+    /// The device's health, if there is an unexpired report.
     pub(super) fn health(&self, device: &str) -> Option<DeviceHealth> {
         let reports = locked(&self.reports);
         let (health, until) = reports.get(device)?;
@@ -101,24 +102,23 @@ impl Drop for Driver {
 
 /// A connection for one call.
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct DriverConnection {
     client: Grpc<Channel>,
     service: &'static str,
 }
 
-/// Why an answer is none.
-const SILENT: &str = "its answer says nothing of this claim";
+const CLAIM_OMITTED: &str = "the driver's reply omits this claim";
 
-impl Line {
+impl DriverConnection {
     pub(super) async fn prepare(self, key: &Key) -> Result<Prepared, String> {
         let mut answer: PrepareResponse = self.call("NodePrepareResources", key).await?;
-        let prepared = answer.claims.remove(&key.uid).ok_or(SILENT)?;
+        let prepared = answer.claims.remove(&key.uid).ok_or(CLAIM_OMITTED)?;
         without(&prepared.error).map(|()| prepared)
     }
 
     pub(super) async fn unprepare(self, key: &Key) -> Result<(), String> {
         let answer: UnprepareResponse = self.call("NodeUnprepareResources", key).await?;
-        without(&answer.claims.get(&key.uid).ok_or(SILENT)?.error)
+        without(&answer.claims.get(&key.uid).ok_or(CLAIM_OMITTED)?.error)
     }
 
     async fn call<T>(mut self, method: &str, key: &Key) -> Result<T, String>
@@ -140,10 +140,13 @@ impl Line {
                 .unary(request, path, ProstCodec::default())
                 .await
         };
-        match timeout(ANSWER, asked).await {
+        match timeout(CALL_TIMEOUT, asked).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
-            Ok(Err(status)) => Err(format!("it says: {}", short(status.message()))),
-            Err(_) => Err(format!("it has not answered within {ANSWER:?}")),
+            Ok(Err(status)) => Err(format!(
+                "the driver returned an error: {}",
+                short(status.message())
+            )),
+            Err(_) => Err(format!("the driver did not answer within {CALL_TIMEOUT:?}")),
         }
     }
 }
@@ -151,12 +154,12 @@ impl Line {
 fn without(error: &str) -> Result<(), String> {
     match error {
         "" => Ok(()),
-        error => Err(format!("it says: {}", short(error))),
+        error => Err(format!("the driver returned an error: {}", short(error))),
     }
 }
 
 fn short(text: &str) -> &str {
-    let end = text.floor_char_boundary(LONGEST_TEXT);
+    let end = text.floor_char_boundary(MAX_MESSAGE_LEN);
     text.get(..end).unwrap_or_default()
 }
 
@@ -166,22 +169,27 @@ fn path(service: &str, method: &str) -> Result<PathAndQuery, Status> {
 }
 
 async fn connect(endpoint: &Path) -> Result<Grpc<Channel>, Status> {
-    let away = |_| Status::unavailable(format!("it does not listen at {}", endpoint.display()));
+    let away = |_| {
+        Status::unavailable(format!(
+            "the driver does not listen at {}",
+            endpoint.display()
+        ))
+    };
     let mut client = Grpc::new(plugin::dial(endpoint).await.map_err(away)?);
     client.ready().await.map_err(away)?;
     Ok(client)
 }
 
-/// Listens for as long as the driver is registered. Without a stream nothing is known.
+/// Follows the health stream while the driver is registered. Reports are dropped when it ends.
 async fn watch(endpoint: PathBuf, service: &str, reports: Arc<Mutex<Reports>>) {
     loop {
         let end = listen(&endpoint, service, &reports).await;
         locked(&reports).clear();
-        tracing::debug!(endpoint = %endpoint.display(), ?end, "no word of the health of devices");
+        tracing::debug!(endpoint = %endpoint.display(), ?end, "the device health stream ended");
         if end.is_err_and(|status| status.code() == Code::Unimplemented) {
             return;
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -194,24 +202,24 @@ async fn listen(endpoint: &Path, service: &str, reports: &Mutex<Reports>) -> Res
     let stream = client.server_streaming(request, path, ProstCodec::default());
     let mut stream = stream.await?.into_inner();
     while let Some(message) = stream.message().await? {
-        hear(&mut locked(reports), message, Instant::now());
+        merge_reports(&mut locked(reports), message, Instant::now());
     }
     Ok(())
 }
 
-/// A device that a message does not name stays as it is until its report is too old.
-fn hear(reports: &mut Reports, message: WatchResponse, now: Instant) {
+/// Merges a health message. Devices that it omits keep their reports until those expire.
+fn merge_reports(reports: &mut Reports, message: WatchResponse, now: Instant) {
     reports.retain(|_, (_, until)| now < *until);
     for report in message.devices {
         let Some(of) = &report.device else { continue };
         let name = format!("{}/{}", short(&of.pool_name), short(&of.device_name));
         reports.remove(&name);
-        if report.health() == Health::Unknown || reports.len() >= MOST_DEVICES {
+        if report.health() == Health::Unknown || reports.len() >= MAX_DEVICES {
             continue;
         }
         let holds = match u64::try_from(report.health_check_timeout_seconds) {
-            Ok(0) | Err(_) => HOLDS.0,
-            Ok(seconds) => seconds.min(HOLDS.1),
+            Ok(0) | Err(_) => REPORT_TTL_SECONDS.0,
+            Ok(seconds) => seconds.min(REPORT_TTL_SECONDS.1),
         };
         let health = DeviceHealth {
             healthy: report.health() == Health::Healthy,
@@ -237,7 +245,8 @@ mod tests {
     #[test]
     fn a_driver_of_another_version_is_told_which_are_spoken() {
         let why = driver("v9.DRAPlugin").expect_err("it is refused");
-        assert!(why.contains("v9.DRAPlugin; only v1.DRAPlugin"), "{why}");
+        let expected = "v9.DRAPlugin, but the agent needs one of v1.DRAPlugin";
+        assert!(why.contains(expected), "{why}");
     }
 
     #[tokio::test(start_paused = true)]
@@ -253,7 +262,7 @@ mod tests {
             message: "€".repeat(1000),
         };
         let devices = [("a", -1), ("b", i64::MAX)].map(report).to_vec();
-        hear(
+        merge_reports(
             &mut locked(&driver.reports),
             WatchResponse { devices },
             Instant::now(),

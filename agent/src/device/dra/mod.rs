@@ -1,9 +1,10 @@
-//! Drivers of Dynamic Resource Allocation (DRA): they prepare the devices of a ResourceClaim before
-//! the first run that uses it begins, unprepare them after the last, and say how they are.
+//! The kubelet's side of Kubernetes Dynamic Resource Allocation (DRA).
 //!
-//! Runs only say what they hold. `ledger` knows which call is due, [`Drivers::serve`] makes it, and
-//! `driver` is the wire. So no call is given up half way with a run, and no end waits for a driver
-//! that is away. That a driver may have heard of a claim is on the disk before it is called.
+//! Drivers prepare a ResourceClaim's devices before the first run that uses it, unprepare them
+//! after the last, and report their health. Runs only declare which claims they hold: `ledger`
+//! decides which call is due and [`Drivers::serve`] makes it. A call is therefore never cancelled
+//! with its run, and an absent driver does not block a run's end. A claim is written to disk before
+//! its driver is called.
 
 mod driver;
 mod ledger;
@@ -21,7 +22,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use self::driver::{Driver, Line};
+use self::driver::{Driver, DriverConnection};
 use self::ledger::{Call, Key, Ledger};
 use super::allocate::merge;
 use super::{Edits, cdi};
@@ -29,10 +30,10 @@ use crate::kubelet::pluginregistration::PluginInfo;
 
 /// The ledger in the agent's state directory.
 pub(crate) const FILE: &str = "resource-claims";
-/// The longest that the end of a run waits for drivers that are at work.
-const UNPREPARE: Duration = Duration::from_secs(5);
+/// How long the end of a run waits for drivers to unprepare its claims.
+const UNPREPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The DRA drivers of this node. Clones are the same.
+/// A shared handle to the DRA drivers of this node.
 #[derive(Clone, Debug, Default)]
 pub struct Drivers(Arc<Shared>);
 
@@ -60,7 +61,7 @@ impl Drivers {
         }))
     }
 
-    /// Keeps the ledger in a state directory, and takes over what an earlier agent has left there.
+    /// Loads the ledger from the state directory and stores it there from then on.
     pub(crate) fn remember(&self, home: &Path) {
         let path = home.join(FILE);
         let read = std::fs::read(&path).and_then(|bytes| Ledger::read(&bytes));
@@ -69,26 +70,27 @@ impl Drivers {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(
                 path = %path.display(), %error,
-                "ResourceClaims in use are prepared again; others may stay prepared"
+                "cannot read the ResourceClaim ledger: claims in use are prepared again, and \
+                 others may stay prepared"
             ),
         }
         *locked(&self.0.file) = Some(path);
     }
 
-    /// A run needs these claims until it is released. Runs of an earlier agent say so before
-    /// drivers are served.
+    /// Marks claims as held by a run until it is released. Call it for adopted runs before
+    /// [`Drivers::serve`].
     pub(crate) fn hold(&self, run: &str, claims: &[DriverClaim]) {
         if !claims.is_empty() {
             self.0.ledger.send_modify(|all| all.hold(run, claims));
         }
     }
 
-    /// Nobody knows which claims a run has: none of those that are prepared goes before it.
+    /// Holds every prepared claim for a run whose own claims are unknown.
     pub(crate) fn hold_all(&self, run: &str) {
         self.0.ledger.send_modify(|all| all.hold_all(run));
     }
 
-    /// Waits until the claims of a run are prepared, or something else than `known` is in the way.
+    /// Waits until a run's claims are prepared, or fail with an error other than `known`.
     pub(crate) async fn prepared(&self, run: &str, known: &str) -> Result<(), String> {
         let mut ledger = self.0.ledger.subscribe();
         loop {
@@ -116,7 +118,7 @@ impl Drivers {
         Ok(edits)
     }
 
-    /// Nothing of a run is left. What its drivers do not unprepare now they are asked for later.
+    /// Releases a run's claims and waits briefly for their drivers. Failed calls are retried later.
     pub(crate) async fn release(&self, run: &str) {
         let mut left = Vec::new();
         self.0.ledger.send_if_modified(|ledger| {
@@ -125,15 +127,15 @@ impl Drivers {
         });
         let mut ledger = self.0.ledger.subscribe();
         let tried = ledger.wait_for(|ledger| !left.iter().any(|key| ledger.is_leaving(key)));
-        let _later = timeout(UNPREPARE, tried).await.is_err();
+        let _later = timeout(UNPREPARE_TIMEOUT, tried).await.is_err();
     }
 
-    /// Says whether a run holds any claim.
+    /// Whether a run holds any claim.
     pub(crate) fn serves(&self, run: &str) -> bool {
         self.0.ledger.borrow().devices(run).next().is_some()
     }
 
-    /// How the devices of a run are, by `DRIVER/POOL/DEVICE`, as far as that is known now.
+    /// The known health of a run's devices, by `DRIVER/POOL/DEVICE`.
     pub(crate) fn health(&self, run: &str) -> BTreeMap<String, DeviceHealth> {
         let ledger = self.0.ledger.borrow();
         let known = ledger.devices(run).filter_map(|(driver, device)| {
@@ -143,13 +145,15 @@ impl Drivers {
         known.collect()
     }
 
-    /// Takes in the driver that was found at a socket; else says why not, for its author.
-    pub(super) fn take_in(&self, socket: &Path, info: &PluginInfo) -> Result<(), String> {
+    /// Registers the driver found at `socket`. The error is sent back to the driver.
+    pub(super) fn register_plugin(&self, socket: &Path, info: &PluginInfo) -> Result<(), String> {
         let driver = Driver::follow(socket, info)?;
-        tracing::info!(driver = info.name, "a DRA driver came");
+        tracing::info!(driver = info.name, "DRA driver registered");
         self.keep_only(|other| other != socket);
         locked(&self.0.registered).push(Arc::new(driver));
-        self.0.ledger.send_modify(|all| all.hurry(&info.name));
+        self.0
+            .ledger
+            .send_modify(|all| all.reset_backoff(&info.name));
         Ok(())
     }
 
@@ -165,7 +169,7 @@ impl Drivers {
         all.filter(|driver| driver.name == name).cloned().collect()
     }
 
-    /// Makes the calls that are due, one at a time for each claim. For ever.
+    /// Makes the calls that are due, one at a time per claim. Never returns.
     pub(crate) async fn serve(&self) {
         self.0.ledger.send_modify(Ledger::sweep);
         let mut changes = self.0.ledger.subscribe();
@@ -192,7 +196,7 @@ impl Drivers {
         if let Some(why) = &fault
             && self.0.ledger.borrow().fault(&key) != Some(why)
         {
-            tracing::warn!(claim = %key, ?call, why, "a DRA driver is asked again later");
+            tracing::warn!(claim = %key, ?call, why, "DRA driver call failed; retrying later");
         }
         let ledger = &self.0.ledger;
         ledger.send_modify(|ledger| ledger.tried(&key, fault, Instant::now()));
@@ -202,44 +206,46 @@ impl Drivers {
         let ledger = &self.0.ledger;
         match call {
             Call::Prepare => {
-                let line = self.reach(&key.driver).await?;
+                let connection = self.reach(&key.driver).await?;
                 let mut is_wanted = Ok(false);
                 ledger.send_modify(|ledger| is_wanted = ledger.issue(key));
                 if !is_wanted? {
                     return Ok(());
                 }
                 self.save().await?;
-                let prepared = line.prepare(key).await?;
+                let prepared = connection.prepare(key).await?;
                 ledger.send_modify(|ledger| ledger.prepared(key, prepared));
             }
             Call::Unprepare => {
-                let line = self.reach(&key.driver).await?;
-                // No later agent may take it for prepared.
+                let connection = self.reach(&key.driver).await?;
+                // A restarted agent must not consider the claim prepared.
                 self.save().await?;
-                line.unprepare(key).await?;
+                connection.unprepare(key).await?;
                 ledger.send_modify(|ledger| ledger.unprepared(key));
             }
         }
         if let Err(why) = self.save().await {
-            tracing::warn!(claim = %key, why, "a later agent will repeat a call");
+            tracing::warn!(claim = %key, why, "cannot save the ResourceClaim ledger; a restarted agent will repeat the driver \
+                 call");
         }
         Ok(())
     }
 
-    async fn reach(&self, name: &str) -> Result<Line, String> {
-        let mut why = "it is not registered on this node; see that it runs, and that the agent \
-                       serves plugins (devices.plugins)"
-            .to_owned();
+    async fn reach(&self, name: &str) -> Result<DriverConnection, String> {
+        let mut why =
+            "the driver is not registered on this node; check that it is running and that the \
+             agent serves plugins (devices.plugins)"
+                .to_owned();
         for driver in self.named(name) {
             match driver.dial().await {
-                Ok(line) => return Ok(line),
+                Ok(connection) => return Ok(connection),
                 Err(silent) => why = silent,
             }
         }
         Err(why)
     }
 
-    /// Has the ledger as it is now outlive a power cut.
+    /// Writes and syncs the ledger.
     async fn save(&self) -> Result<(), String> {
         let shared = Arc::clone(&self.0);
         let written = spawn_blocking(move || {
@@ -248,7 +254,8 @@ impl Drivers {
             path.as_deref().map_or(Ok(()), |path| replace(path, &bytes))
         });
         let written = written.await.unwrap_or_else(|gone| Err(gone.into()));
-        written.map_err(|error| format!("write {FILE} in the agent's state directory: {error}"))
+        written
+            .map_err(|error| format!("cannot write {FILE} in the agent's state directory: {error}"))
     }
 }
 

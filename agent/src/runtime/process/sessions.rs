@@ -1,8 +1,8 @@
-//! Sessions at runs of the process runtime, from the agent's side.
+//! The agent's side of exec, attach and port forwarding for the process runtime.
 //!
-//! The agent makes the pipes and the run's shim starts the command on them: the bytes pass no third
-//! process. Over the session's own line the shim tells how it goes. Whatever ends the agent closes
-//! all of that, and with it the command, never the task.
+//! The agent creates the pipes and the run's shim starts the command on them, so an exec's data
+//! bypasses the shim. The shim reports progress on a control socket per session. If the agent
+//! exits, the sockets close, which ends the command but never the task.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,24 +26,22 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::{ProcessRuntime, Shared};
-use crate::runtime::desk::Desk;
 use crate::runtime::frame::{self, Incoming};
-use crate::runtime::leftovers::{MARK, Search};
+use crate::runtime::leftovers::{RUN_VARIABLE, Search};
+use crate::runtime::mailbox::Mailbox;
 use crate::runtime::session::{
-    END_OF_TRANSMISSION, Exec, LONGEST_PIECE, MOST_PIECES, NoSession, Opening, Pipe, Session,
+    END_OF_TRANSMISSION, Exec, MAX_CHUNK_BYTES, MAX_CHUNKS, Opening, Pipe, Session, SessionError,
     SessionInput, SessionOutput, Sessions, WindowSize,
 };
 use crate::runtime::{RunName, listening, supervise};
 
-/// A session begins within this time or not at all.
-const OPEN: Duration = Duration::from_secs(30);
-/// A connection to a port of this machine.
-const CONNECT: Duration = Duration::from_secs(10);
-/// What the command left behind may still hold its output open: after its end, and after so long
-/// without a byte, nothing more is waited for.
-const QUIET: Duration = Duration::from_millis(100);
-/// And at most so much of it is shown.
-const MOST_AFTERWARDS: usize = 4 << 20;
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Leftover processes may keep the output open, so after the command exits, reading stops at the
+/// first pause of this length.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+/// The maximum bytes that are forwarded after the command exits.
+const MAX_DRAIN_BYTES: usize = 4 << 20;
 /// Asks a shim for a session.
 #[derive(Debug)]
 pub(crate) struct Request {
@@ -78,34 +76,34 @@ async fn send(stream: &UnixStream, bytes: &[u8], descriptors: &[OwnedFd]) -> io:
 
 impl Sessions for ProcessRuntime {
     fn exec(&self, run: &RunName, exec: Exec) -> Opening<Session> {
-        let desk = self.shared.desks.get(run);
+        let mailbox = self.shared.mailboxes.get(run);
         Box::pin(async move {
             no_containers(&exec.container)?;
-            let desk = desk.ok_or_else(not_here)?;
-            timeout(OPEN, begin_exec(&desk, exec))
+            let mailbox = mailbox.ok_or_else(not_here)?;
+            timeout(OPEN_TIMEOUT, begin_exec(&mailbox, exec))
                 .await
                 .unwrap_or_else(|_| Err(late()))
         })
     }
 
     fn attach(&self, run: &RunName, container: &str) -> Opening<Session> {
-        let desk = self.shared.desks.get(run);
+        let mailbox = self.shared.mailboxes.get(run);
         let container = container.to_owned();
         Box::pin(async move {
             no_containers(&container)?;
-            let desk = desk.ok_or_else(not_here)?;
-            timeout(OPEN, begin_attach(&desk))
+            let mailbox = mailbox.ok_or_else(not_here)?;
+            timeout(OPEN_TIMEOUT, begin_attach(&mailbox))
                 .await
                 .unwrap_or_else(|_| Err(late()))
         })
     }
 
     fn set_time_limit(&self, run: &RunName, limit_ms: u64) -> Opening<()> {
-        let desk = self.shared.desks.get(run);
+        let mailbox = self.shared.mailboxes.get(run);
         Box::pin(async move {
-            let desk = desk.ok_or_else(over)?;
+            let mailbox = mailbox.ok_or_else(over)?;
             let what = shim_session::What::TimeLimitMs(limit_ms);
-            let answer = timeout(OPEN, ask(&desk, what, Vec::new())).await;
+            let answer = timeout(OPEN_TIMEOUT, ask(&mailbox, what, Vec::new())).await;
             answer.map_err(|_late| late())?.map(drop)
         })
     }
@@ -116,30 +114,30 @@ impl Sessions for ProcessRuntime {
     }
 }
 
-fn no_containers(container: &str) -> Result<(), NoSession> {
+fn no_containers(container: &str) -> Result<(), SessionError> {
     if container.is_empty() {
         return Ok(());
     }
-    let text = format!("the task has no container '{container}': it is a command of its node");
-    Err(NoSession::new(Code::NotFound, text))
+    let text = format!("the task has no container '{container}': it runs as a plain process");
+    Err(SessionError::new(Code::NotFound, text))
 }
 
-fn not_here() -> NoSession {
-    NoSession::new(Code::NotFound, "the task does not run on this node")
+fn not_here() -> SessionError {
+    SessionError::new(Code::NotFound, "the task does not run on this node")
 }
 
-/// Not `BUSY`: the command may have begun, and nobody may repeat it unasked.
-fn late() -> NoSession {
+/// Not `BUSY`, which clients retry: the command may already have started.
+fn late() -> SessionError {
     let text = format!(
         "the task's shim did not answer within {} s; its node may be overloaded",
-        OPEN.as_secs()
+        OPEN_TIMEOUT.as_secs()
     );
-    NoSession::new(Code::Unreachable, text)
+    SessionError::new(Code::Unreachable, text)
 }
 
-fn broken(error: io::Error) -> NoSession {
-    let text = format!("this agent could not open the session: {error}");
-    NoSession::new(Code::Busy, text)
+fn broken(error: io::Error) -> SessionError {
+    let text = format!("the agent cannot open the session: {error}");
+    SessionError::new(Code::Busy, text)
 }
 
 /// Processes share the network of their node: only what the task itself listens at is reached.
@@ -147,14 +145,14 @@ async fn connect(
     shared: &Arc<Shared>,
     run: &RunName,
     port: u16,
-) -> Result<Box<dyn Pipe>, NoSession> {
-    shared.desks.get(run).ok_or_else(not_here)?;
+) -> Result<Box<dyn Pipe>, SessionError> {
+    shared.mailboxes.get(run).ok_or_else(not_here)?;
     let (inside, run) = (Arc::clone(shared), run.clone());
     let look = move || listening_at(&inside, &run, port);
     let found = tokio::task::spawn_blocking(look).await;
     let mut refused = None;
     for address in found.unwrap_or_default() {
-        match timeout(CONNECT, TcpStream::connect(address)).await {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
                 // Small messages of interactive protocols are not held back.
                 let _slower = stream.set_nodelay(true);
@@ -164,13 +162,13 @@ async fn connect(
                 refused.get_or_insert(error.to_string());
             }
             Err(_late) => {
-                refused.get_or_insert("no answer".to_owned());
+                refused.get_or_insert("the connection timed out".to_owned());
             }
         }
     }
-    let why = refused.unwrap_or_else(|| "none of its processes listens there".to_owned());
-    let text = format!("nothing answers at port {port} of the task: {why}");
-    Err(NoSession::new(Code::Unreachable, text))
+    let why = refused.unwrap_or_else(|| "none of its processes listens on that port".to_owned());
+    let text = format!("cannot connect to port {port} of the task: {why}");
+    Err(SessionError::new(Code::Unreachable, text))
 }
 
 fn listening_at(shared: &Shared, run: &RunName, port: u16) -> Vec<SocketAddr> {
@@ -179,19 +177,19 @@ fn listening_at(shared: &Shared, run: &RunName, port: u16) -> Vec<SocketAddr> {
         procfs: &shared.procfs,
         isolation: &shared.isolation,
         run,
-        leaf: &supervise::leaf(&directory),
+        cgroup: &supervise::cgroup(&directory),
         record: &directory.run_record().ok().flatten().unwrap_or_default(),
     };
     listening::addresses(&shared.procfs, &search.processes(), port)
 }
 
-fn pipe_pair() -> Result<(OwnedFd, OwnedFd), NoSession> {
+fn pipe_pair() -> Result<(OwnedFd, OwnedFd), SessionError> {
     pipe_with(PipeFlags::CLOEXEC)
         .map_err(io::Error::from)
         .map_err(broken)
 }
 
-async fn begin_exec(desk: &Desk, exec: Exec) -> Result<Session, NoSession> {
+async fn begin_exec(mailbox: &Mailbox, exec: Exec) -> Result<Session, SessionError> {
     let (mut ends, mut theirs) = (Ends::default(), Vec::new());
     if exec.terminal.is_none() {
         let (reading, writing) = pipe_pair()?;
@@ -207,35 +205,34 @@ async fn begin_exec(desk: &Desk, exec: Exec) -> Result<Session, NoSession> {
     }
     let mut environment = exec.environment;
     // By this mark the shim and later agents know what belongs to the run.
-    environment.remove(MARK);
+    environment.remove(RUN_VARIABLE);
     let what = shim_session::What::Exec(ShimExec {
         command: exec.command,
         environment,
         terminal: exec.terminal.map(window),
     });
-    let (line, terminal) = ask(desk, what, theirs).await?;
+    let (control, terminal) = ask(mailbox, what, theirs).await?;
     if let Some(terminal) = terminal {
         let output = terminal.try_clone().map_err(broken)?;
         ends.stdout = Some(receiver(output)?);
         ends.input = Some(sender(terminal)?);
         ends.takes_input = exec.stdin;
     }
-    Ok(begin(line, ends))
+    Ok(begin(control, ends))
 }
 
-async fn begin_attach(desk: &Desk) -> Result<Session, NoSession> {
+async fn begin_attach(mailbox: &Mailbox) -> Result<Session, SessionError> {
     let (stdout, to_stdout) = pipe_pair()?;
     let (stderr, to_stderr) = pipe_pair()?;
     for writing in [&to_stdout, &to_stderr] {
-        // The task waits for nobody who looks on, so there is room for bursts where that is
-        // allowed.
+        // The task never waits for an attached client, so enlarge the pipe for bursts if permitted.
         let _smaller = rustix::pipe::fcntl_setpipe_size(writing, 1 << 20);
         rustix::io::ioctl_fionbio(writing, true)
             .map_err(io::Error::from)
             .map_err(broken)?;
     }
     let what = shim_session::What::Attach(ShimAttach {});
-    let (line, input) = ask(desk, what, vec![to_stdout, to_stderr]).await?;
+    let (control, input) = ask(mailbox, what, vec![to_stdout, to_stderr]).await?;
     let ends = Ends {
         input: input.map(sender).transpose()?,
         stdout: Some(receiver(stdout)?),
@@ -243,7 +240,7 @@ async fn begin_attach(desk: &Desk) -> Result<Session, NoSession> {
         takes_input: true,
         is_the_tasks: true,
     };
-    Ok(begin(line, ends))
+    Ok(begin(control, ends))
 }
 
 fn window(size: WindowSize) -> ShimWindow {
@@ -254,26 +251,27 @@ fn window(size: WindowSize) -> ShimWindow {
 }
 
 /// Terminals are read and written as pipes are.
-fn sender(end: OwnedFd) -> Result<pipe::Sender, NoSession> {
+fn sender(end: OwnedFd) -> Result<pipe::Sender, SessionError> {
     rustix::io::ioctl_fionbio(&end, true)
         .map_err(io::Error::from)
         .and_then(|()| pipe::Sender::from_owned_fd_unchecked(end))
         .map_err(broken)
 }
 
-fn receiver(end: OwnedFd) -> Result<pipe::Receiver, NoSession> {
+fn receiver(end: OwnedFd) -> Result<pipe::Receiver, SessionError> {
     rustix::io::ioctl_fionbio(&end, true)
         .map_err(io::Error::from)
         .and_then(|()| pipe::Receiver::from_owned_fd_unchecked(end))
         .map_err(broken)
 }
 
-/// Has the shim begin a session. Gives its line, and the descriptor that came if one did.
+/// Asks the shim to open a session. Returns its control socket and any descriptor that the shim
+/// sent.
 async fn ask(
-    desk: &Desk,
+    mailbox: &Mailbox,
     what: shim_session::What,
     streams: Vec<OwnedFd>,
-) -> Result<(Line, Option<OwnedFd>), NoSession> {
+) -> Result<(ControlSocket, Option<OwnedFd>), SessionError> {
     let (own, theirs) = UnixStream::pair().map_err(broken)?;
     let theirs = theirs.into_std().map_err(broken)?;
     let mut descriptors = vec![OwnedFd::from(theirs)];
@@ -285,8 +283,9 @@ async fn ask(
         })),
     };
     let frame = frame::encode(&request).map_err(|error| {
-        let text = format!("check the command: with its environment it is too long: {error}");
-        NoSession::new(Code::ExecFailed, text)
+        let text =
+            format!("check the command: the command and its environment are too long: {error}");
+        SessionError::new(Code::ExecFailed, text)
     })?;
     let (sent, was_sent) = oneshot::channel();
     let request = Request {
@@ -295,63 +294,63 @@ async fn ask(
         sent,
     };
     let busy = || {
-        let text = "the task's shim is not reached now; ask again in a moment";
-        NoSession::new(Code::Busy, text)
+        let text = "the task's shim is temporarily unreachable; try again in a moment";
+        SessionError::new(Code::Busy, text)
     };
-    desk.ask(request).map_err(|_full| busy())?;
+    mailbox.ask(request).map_err(|_full| busy())?;
     was_sent.await.map_err(|_lost| busy())?;
     answer(own).await
 }
 
-/// The shim's first words on a line.
-async fn answer(stream: UnixStream) -> Result<(Line, Option<OwnedFd>), NoSession> {
-    let mut line = Line {
+/// Waits for the shim to accept or refuse the session.
+async fn answer(stream: UnixStream) -> Result<(ControlSocket, Option<OwnedFd>), SessionError> {
+    let mut control = ControlSocket {
         stream: Arc::new(stream),
         incoming: Incoming::default(),
         came: VecDeque::new(),
     };
     let mut heard = false;
     loop {
-        match line.next().await {
+        match control.next().await {
             Ok(Some(event)) => match event.what {
                 Some(shim_session_event::What::Started(_)) => {
-                    let came = line.came.pop_front();
-                    return Ok((line, came));
+                    let came = control.came.pop_front();
+                    return Ok((control, came));
                 }
                 Some(shim_session_event::What::Refused(refusal)) => {
                     let code = refusal.code.parse().unwrap_or(Code::Internal);
-                    return Err(NoSession::new(code, refusal.text));
+                    return Err(SessionError::new(code, refusal.text));
                 }
                 Some(shim_session_event::What::Ended(_)) => return Err(over()),
                 Some(shim_session_event::What::Input(_)) | None => heard = true,
             },
             Ok(None) if heard => return Err(over()),
             Ok(None) => {
-                let text = "the task was started by an agent of a release that had no sessions, \
-                            or is just ending; a task that is started anew has them";
-                return Err(NoSession::new(Code::Unsupported, text));
+                let text = "the task is ending, or was started by a release without sessions; restart \
+                     the task to use sessions";
+                return Err(SessionError::new(Code::Unsupported, text));
             }
             Err(error) => {
-                let text = format!("the task's shim is not understood: {error}");
-                return Err(NoSession::new(Code::Unreachable, text));
+                let text = format!("cannot decode the reply of the task's shim: {error}");
+                return Err(SessionError::new(Code::Unreachable, text));
             }
         }
     }
 }
 
-fn over() -> NoSession {
-    NoSession::new(Code::AlreadyTerminal, "the task ended in this moment")
+fn over() -> SessionError {
+    SessionError::new(Code::AlreadyTerminal, "the task has just ended")
 }
 
-/// Agent and shim about one session.
+/// The control socket of one session.
 #[derive(Debug)]
-struct Line {
+struct ControlSocket {
     stream: Arc<UnixStream>,
     incoming: Incoming,
     came: VecDeque<OwnedFd>,
 }
 
-impl Line {
+impl ControlSocket {
     /// The next event; `None` when the shim has closed it.
     async fn next(&mut self) -> io::Result<Option<ShimSessionEvent>> {
         loop {
@@ -376,7 +375,7 @@ impl Line {
 #[derive(Debug, Default)]
 struct Ends {
     input: Option<pipe::Sender>,
-    /// Else it is a terminal whose size may be told, and nothing more.
+    /// If false, `input` is a terminal that is used only for resizing.
     takes_input: bool,
     stdout: Option<pipe::Receiver>,
     stderr: Option<pipe::Receiver>,
@@ -384,45 +383,45 @@ struct Ends {
     is_the_tasks: bool,
 }
 
-/// Carries bytes both ways until the session is over or nobody wants it any more.
-fn begin(line: Line, ends: Ends) -> Session {
-    let (input, inputs) = mpsc::channel(MOST_PIECES);
-    let (outputs, output) = mpsc::channel(MOST_PIECES);
-    let feeding = Feeding {
-        line: Arc::clone(&line.stream),
+/// Forwards bytes both ways until the session ends or the client leaves.
+fn begin(control: ControlSocket, ends: Ends) -> Session {
+    let (input, inputs) = mpsc::channel(MAX_CHUNKS);
+    let (outputs, output) = mpsc::channel(MAX_CHUNKS);
+    let to_command = InputRelay {
+        control: Arc::clone(&control.stream),
         input: ends.input,
         takes_input: ends.takes_input,
         is_the_tasks: ends.is_the_tasks,
     };
-    let showing = Showing {
-        line,
+    let from_command = OutputRelay {
+        control,
         streams: [ends.stdout, ends.stderr],
-        buffers: [vec![0; LONGEST_PIECE], vec![0; LONGEST_PIECE]],
+        buffers: [vec![0; MAX_CHUNK_BYTES], vec![0; MAX_CHUNK_BYTES]],
         output: outputs,
     };
     tokio::spawn(async move {
         let fed = async {
-            feeding.run(inputs).await;
+            to_command.run(inputs).await;
             // The output goes on.
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = showing.run() => {}
+            () = from_command.run() => {}
             () = fed => {}
         }
     });
     Session { input, output }
 }
 
-/// The way to the command.
-struct Feeding {
-    line: Arc<UnixStream>,
+/// Forwards input to the command.
+struct InputRelay {
+    control: Arc<UnixStream>,
     input: Option<pipe::Sender>,
     takes_input: bool,
     is_the_tasks: bool,
 }
 
-impl Feeding {
+impl InputRelay {
     /// Ends when nothing more comes, or the command reads no more.
     async fn run(mut self, mut inputs: mpsc::Receiver<SessionInput>) {
         while let Some(input) = inputs.recv().await {
@@ -456,7 +455,7 @@ impl Feeding {
             self.input = None;
         }
         if self.is_the_tasks {
-            // The shim has the last end of it.
+            // The shim holds the last write end.
             let what = shim_session_request::What::EndOfInput(true);
             return self.ask(what).await;
         }
@@ -470,7 +469,7 @@ impl Feeding {
 
     async fn ask(&self, what: shim_session_request::What) -> io::Result<()> {
         let bytes = frame::encode(&ShimSessionRequest { what: Some(what) })?;
-        send(&self.line, &bytes, &[]).await
+        send(&self.control, &bytes, &[]).await
     }
 }
 
@@ -483,30 +482,30 @@ fn winsize(size: WindowSize) -> rustix::termios::Winsize {
     }
 }
 
-/// The way from the command: its output, its error output, and how it ends.
-struct Showing {
-    line: Line,
+/// Forwards the command's output and exit status.
+struct OutputRelay {
+    control: ControlSocket,
     streams: [Option<pipe::Receiver>; 2],
     buffers: [Vec<u8>; 2],
     output: mpsc::Sender<SessionOutput>,
 }
 
-/// What comes next of one of the streams; for ever nothing of one that is closed.
+/// Reads from a stream; never completes if the stream is closed.
 async fn read(from: &mut Option<pipe::Receiver>, into: &mut [u8]) -> usize {
     match from {
-        // A terminal that nobody has open any more is an error to read.
+        // Reading a terminal fails once its other side is closed.
         Some(from) => from.read(into).await.unwrap_or(0),
         None => std::future::pending().await,
     }
 }
 
-impl Showing {
+impl OutputRelay {
     async fn run(mut self) {
         let exit = loop {
             let [stdout, stderr] = &mut self.streams;
             let [first, second] = &mut self.buffers;
             let (at, size) = tokio::select! {
-                event = self.line.next() => match event {
+                event = self.control.next() => match event {
                     Ok(Some(event)) => match event.what {
                         Some(shim_session_event::What::Ended(end)) => break exit(end),
                         Some(_) | None => continue,
@@ -522,11 +521,11 @@ impl Showing {
                 return;
             }
         };
-        let mut left = MOST_AFTERWARDS;
+        let mut left = MAX_DRAIN_BYTES;
         while left > 0 && self.streams.iter().any(Option::is_some) {
             let [stdout, stderr] = &mut self.streams;
             let [first, second] = &mut self.buffers;
-            let next = timeout(QUIET, async {
+            let next = timeout(DRAIN_TIMEOUT, async {
                 tokio::select! {
                     size = read(stdout, first) => (0, size),
                     size = read(stderr, second) => (1, size),
@@ -541,7 +540,7 @@ impl Showing {
         let _left = self.output.send(SessionOutput::Ended(exit)).await;
     }
 
-    /// Passes on what was read of a stream, or closes it. False when nobody is there any more.
+    /// Forwards what was read from a stream, or closes it. Returns false if the client is gone.
     async fn show(&mut self, at: usize, size: usize) -> bool {
         let read = self.buffers.get(at).and_then(|buffer| buffer.get(..size));
         let bytes = Bytes::copy_from_slice(read.unwrap_or_default());
@@ -577,26 +576,26 @@ mod tests {
     /// closes the descriptors, and passes over what it does not know.
     #[tokio::test]
     async fn a_shim_that_knows_no_sessions_is_an_answer_and_no_wait() {
-        let desk = Arc::new(Desk::default());
+        let mailbox = Arc::new(Mailbox::default());
         let (agent, shim) = UnixStream::pair().expect("sockets");
         let mut shim = shim.into_std().expect("a socket");
         shim.set_nonblocking(false).expect("a socket");
         let asked = {
-            let desk = Arc::clone(&desk);
+            let mailbox = Arc::clone(&mailbox);
             let exec = Exec {
                 command: vec!["true".to_owned()],
                 ..Exec::default()
             };
-            tokio::spawn(async move { begin_exec(&desk, exec).await })
+            tokio::spawn(async move { begin_exec(&mailbox, exec).await })
         };
-        desk.changed().await;
-        for request in desk.take().sessions {
+        mailbox.changed().await;
+        for request in mailbox.take().sessions {
             request.send(&agent).await.expect("sent");
         }
         let reading = tokio::task::spawn_blocking(move || shim.read(&mut [0; 4096]).map(|_| shim));
         let _shim = reading.await.expect("no panic").expect("it lives on");
 
-        let refused = timeout(OPEN, asked)
+        let refused = timeout(OPEN_TIMEOUT, asked)
             .await
             .expect("no wait")
             .expect("no panic");

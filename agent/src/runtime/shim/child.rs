@@ -1,5 +1,5 @@
-//! What the child does between its birth and the command: everything that must hold before the
-//! first instruction. Runs in a copy of the single-threaded shim.
+//! Sets up a task's process between fork and exec: cgroups, limits, namespaces, user and streams.
+//! Runs in a fork of the single-threaded shim.
 
 use std::collections::BTreeMap;
 use std::ffi::{CString, NulError};
@@ -17,9 +17,9 @@ use rustix::process::{Gid, Resource, Rlimit, Signal, Uid};
 use rustix::pty::OpenptFlags;
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
-use super::keeper::Door;
+use super::init::Namespaces;
 use super::system;
-use crate::isolate::{Isolation, Leaf, resctrl};
+use crate::isolate::{Isolation, TaskCgroup, resctrl};
 use crate::runtime::launch::DISK;
 use crate::runtime::{frame, spawn};
 
@@ -42,15 +42,15 @@ pub(super) enum Streams {
     Terminal { size: ShimWindow, to: OwnedFd },
 }
 
-/// The child's ends of everything.
+/// The child's ends of its pipes and sockets.
 #[derive(Debug)]
 pub(super) struct Ends {
     pub(super) streams: Streams,
     /// None: it begins at once.
     pub(super) gate: Option<OwnedFd>,
     pub(super) report: OwnedFd,
-    /// To the run's own view, if it has one.
-    pub(super) door: Option<Door>,
+    /// The run's namespaces, if it has its own.
+    pub(super) namespaces: Option<Namespaces>,
 }
 
 /// A stage and what went wrong in it.
@@ -61,26 +61,33 @@ fn at(stage: impl Into<String>) -> impl FnOnce(io::Error) -> Failed {
     move |error| (stage, error)
 }
 
-/// Becomes the command, or reports why not. Never returns.
+/// Executes the command, or reports why that failed. Never returns.
 pub(super) fn become_command(
     spec: &ShimSpec,
-    leaf: &Leaf,
-    born_inside: bool,
+    cgroup: &TaskCgroup,
+    in_cgroup: bool,
     shim_pid: u32,
     ends: Ends,
 ) -> ! {
     let mut report = File::from(ends.report);
-    let outcome = prepare(spec, leaf, born_inside, shim_pid, &ends.streams, ends.door)
-        .and_then(|()| report.write_all(&[READY]).map_err(at("report")))
-        .and_then(|()| match ends.gate {
-            Some(gate) => wait_for_go(File::from(gate)).map_err(at("wait at the gate")),
-            None => Ok(Some(ShimGo::default())),
-        })
-        .and_then(|go| match go {
-            Some(go) => execute(spec, &go.environment),
-            // The gate was closed: stopped before it started.
-            None => spawn::leave(0),
-        });
+    let outcome = prepare(
+        spec,
+        cgroup,
+        in_cgroup,
+        shim_pid,
+        &ends.streams,
+        ends.namespaces,
+    )
+    .and_then(|()| report.write_all(&[READY]).map_err(at("report")))
+    .and_then(|()| match ends.gate {
+        Some(gate) => wait_for_go(File::from(gate)).map_err(at("wait at the gate")),
+        None => Ok(Some(ShimGo::default())),
+    })
+    .and_then(|go| match go {
+        Some(go) => execute(spec, &go.environment),
+        // The gate was closed: stopped before it started.
+        None => spawn::leave(0),
+    });
     if let Err((stage, error)) = outcome {
         let mut bytes = vec![FAILED];
         bytes.extend(error.raw_os_error().unwrap_or(0).to_le_bytes());
@@ -95,15 +102,15 @@ pub(super) fn become_command(
 
 fn prepare(
     spec: &ShimSpec,
-    leaf: &Leaf,
-    born_inside: bool,
+    cgroup: &TaskCgroup,
+    in_cgroup: bool,
     shim_pid: u32,
     streams: &Streams,
-    door: Option<Door>,
+    namespaces: Option<Namespaces>,
 ) -> Result<(), Failed> {
     rustix::process::setsid()
         .map_err(io::Error::from)
-        .map_err(at("begin a session"))?;
+        .map_err(at("call setsid"))?;
     system::reset_signals().map_err(at("reset signals"))?;
     if let Streams::Pipes {
         stdin,
@@ -114,9 +121,9 @@ fn prepare(
         connect(stdin.as_ref(), stdout, stderr).map_err(at("connect the output"))?;
     }
     system::normal_scheduling().map_err(at("set the scheduling policy"))?;
-    enter(leaf, born_inside)?;
+    enter(cgroup, in_cgroup)?;
     if !spec.cache_group.is_empty() {
-        resctrl::enter(spec.cache_group.as_ref()).map_err(at("enter its part of a cache"))?;
+        resctrl::enter(spec.cache_group.as_ref()).map_err(at("join the resctrl group"))?;
     }
     limits(spec)?;
     // Only root may lower it; what could not be lowered is not worth a failed launch.
@@ -125,31 +132,31 @@ fn prepare(
         spec.oom_score_adjust.to_string(),
     );
     affinity(&spec.cores)?;
-    let has_view = door.is_some();
-    if let Some(door) = door {
-        door.enter()?;
+    let has_view = namespaces.is_some();
+    if let Some(namespaces) = namespaces {
+        namespaces.enter()?;
     }
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let _refused = rustix::process::setpriority_process(None, 0);
     identity(spec)?;
     if let Streams::Terminal { size, to } = streams {
-        terminal(*size, to).map_err(at("make a terminal"))?;
+        terminal(*size, to).map_err(at("create a terminal"))?;
     }
     rustix::thread::set_no_new_privs(true)
         .map_err(io::Error::from)
-        .map_err(at("give up new privileges"))?;
+        .map_err(at("set no_new_privs"))?;
     std::env::set_current_dir(&spec.working_directory).map_err(at("change directory"))?;
     // As the task's user, and before the gate: no member of a gang truncates what another wrote.
     redirect(spec).map_err(at("open the output file"))?;
     // After the change of user, which would clear it.
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(io::Error::from)
-        .map_err(at("bind to the shim"))?;
+        .map_err(at("set the parent-death signal"))?;
     let parent = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get());
     let parent = parent.and_then(|pid| u32::try_from(pid).ok());
     if parent != Some(shim_pid) && !has_view {
-        // It died before the line above. From within a view it has no number; then its end of the
-        // gate is closed.
+        // The shim died before the signal was set. Inside a PID namespace the shim has no pid, and
+        // its death closes the gate instead.
         spawn::leave(127);
     }
     spawn::close_on_exec_from(3);
@@ -178,7 +185,7 @@ fn redirect(spec: &ShimSpec) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a terminal, which becomes this session's, and gives its other end away.
+/// Creates a controlling terminal and sends its master side over `to`.
 fn terminal(size: ShimWindow, to: &OwnedFd) -> io::Result<()> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let other_end = rustix::pty::openpt(flags)?;
@@ -201,7 +208,7 @@ fn terminal(size: ShimWindow, to: &OwnedFd) -> io::Result<()> {
     frame::send_with(to, &frame::encode(&event)?, &[other_end.as_fd()]).map(drop)
 }
 
-/// What a child that never became its command said of it; `None` if it said nothing of the kind.
+/// Decodes the failure in a child's report, if it has one.
 pub(super) fn failure(reported: &[u8], command: &[String]) -> Option<LaunchFailure> {
     let (&FAILED, rest) = reported.split_first()? else {
         return None;
@@ -221,7 +228,7 @@ pub(super) fn failure(reported: &[u8], command: &[String]) -> Option<LaunchFailu
     Some(LaunchFailure { stage, errno, text })
 }
 
-fn enter(leaf: &Leaf, born_inside: bool) -> Result<(), Failed> {
+fn enter(cgroup: &TaskCgroup, in_cgroup: bool) -> Result<(), Failed> {
     let isolation = Isolation::detached();
     let failed = |error: crate::isolate::IsolateError| {
         (
@@ -229,23 +236,23 @@ fn enter(leaf: &Leaf, born_inside: bool) -> Result<(), Failed> {
             io::Error::other(error.to_string()),
         )
     };
-    isolation.enter_v1(leaf).map_err(failed)?;
-    if born_inside {
+    isolation.enter_v1(cgroup).map_err(failed)?;
+    if in_cgroup {
         Ok(())
     } else {
-        isolation.enter_v2(leaf).map_err(failed)
+        isolation.enter_v2(cgroup).map_err(failed)
     }
 }
 
 fn limits(spec: &ShimSpec) -> Result<(), Failed> {
     for limit in &spec.limits {
         if limit.name == DISK {
-            heed_disk_limit().map_err(at("hold its disk limit"))?;
+            heed_disk_limit().map_err(at("drop CAP_SYS_RESOURCE"))?;
             continue;
         }
         let stage = format!("set limit {}", limit.name);
         let Some(resource) = resource(&limit.name) else {
-            let error = io::Error::new(io::ErrorKind::InvalidInput, "no such limit");
+            let error = io::Error::new(io::ErrorKind::InvalidInput, "unknown resource limit");
             return Err((stage, error));
         };
         let unlimited = |value: u64| (value != u64::MAX).then_some(value);
@@ -254,7 +261,7 @@ fn limits(spec: &ShimSpec) -> Result<(), Failed> {
             maximum: unlimited(limit.hard),
         };
         if rustix::process::setrlimit(resource, wanted).is_err() {
-            // Without root a hard limit cannot be raised: as near as this user may come.
+            // Only root can raise a hard limit, so clamp to the current one.
             let own = rustix::process::getrlimit(resource);
             let least = |one: Option<u64>, other: Option<u64>| match (one, other) {
                 (Some(one), Some(other)) => Some(one.min(other)),
@@ -270,11 +277,11 @@ fn limits(spec: &ShimSpec) -> Result<(), Failed> {
     Ok(())
 }
 
-/// A limit on a disk is passed by whoever may pass all limits: not even a command of root's.
+/// Drops `CAP_SYS_RESOURCE`, with which even a root task could exceed its disk quota.
 fn heed_disk_limit() -> io::Result<()> {
     let all_limits = CapabilitySet::SYS_RESOURCE;
     match remove_capability_from_bounding_set(all_limits) {
-        // Who may not give it up does not have it.
+        // A process that may not drop the capability does not have it.
         Ok(()) | Err(rustix::io::Errno::PERM) => Ok(()),
         Err(errno) => Err(errno.into()),
     }
@@ -310,13 +317,13 @@ fn affinity(cores: &[u32]) -> Result<(), Failed> {
         let core = usize::try_from(*core).unwrap_or(usize::MAX);
         if core >= rustix::thread::CpuSet::MAX_CPU {
             let error = io::Error::new(io::ErrorKind::InvalidInput, "no such CPU");
-            return Err(("bind to cores".to_owned(), error));
+            return Err(("set the CPU affinity".to_owned(), error));
         }
         set.set(core);
     }
     rustix::thread::sched_setaffinity(None, &set)
         .map_err(io::Error::from)
-        .map_err(at("bind to cores"))
+        .map_err(at("set the CPU affinity"))
 }
 
 fn identity(spec: &ShimSpec) -> Result<(), Failed> {
@@ -335,7 +342,7 @@ fn identity(spec: &ShimSpec) -> Result<(), Failed> {
         .and_then(|()| rustix::thread::set_thread_res_gid(gid, gid, gid))
         .and_then(|()| rustix::thread::set_thread_res_uid(uid, uid, uid))
         .map_err(io::Error::from)
-        .map_err(at("become the task's user"))
+        .map_err(at("switch to the task's user"))
 }
 
 /// Blocks until the gate opens. `None`: it was closed instead.
@@ -363,7 +370,7 @@ fn execute<'a>(spec: &'a ShimSpec, added: &'a BTreeMap<String, String>) -> Resul
     let invalid = |_: NulError| {
         let error = io::Error::new(
             io::ErrorKind::InvalidInput,
-            "a NUL byte in an argument or name",
+            "an argument or variable contains a NUL byte",
         );
         ("execve".to_owned(), error)
     };

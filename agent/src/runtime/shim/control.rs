@@ -1,5 +1,6 @@
-//! The control socket: agents come and go, requests come in, events go out. Nothing here blocks,
-//! and an agent that does not read loses its connection, not the run its shim.
+//! The shim's non-blocking control socket, which receives requests and broadcasts events.
+//!
+//! An agent that stops reading is disconnected, so it cannot stall the shim.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -14,16 +15,15 @@ use super::system;
 use crate::runtime::frame::{self, Incoming};
 use crate::runtime::records::RunDirectory;
 
-/// One agent, and one more while it restarts; nobody needs many.
-const MOST_CONNECTIONS: usize = 4;
-/// An agent that leaves more than this unread is not reading.
-const MOST_UNREAD: usize = 256 << 10;
+/// An agent needs one connection, and a second while it restarts.
+const MAX_CONNECTIONS: usize = 4;
+/// A connection with more unsent bytes than this is closed.
+const MAX_UNREAD: usize = 256 << 10;
 
-/// With so many descriptors at hand the requests they belong to are carried out before more is
-/// read.
-const MOST_WAITING: usize = 16 * frame::MOST_DESCRIPTORS;
+/// Reading pauses at this many queued descriptors until their requests are handled.
+const MAX_WAITING: usize = 16 * frame::MAX_DESCRIPTORS;
 
-/// One agent, or the line of one session with it.
+/// An agent's connection, or a session's control socket.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) stream: UnixStream,
@@ -69,7 +69,7 @@ impl Connection {
 
     pub(super) fn send<M: Message>(&mut self, event: &M) {
         match frame::encode(event) {
-            Ok(bytes) if self.outgoing.len() + bytes.len() <= MOST_UNREAD => {
+            Ok(bytes) if self.outgoing.len() + bytes.len() <= MAX_UNREAD => {
                 self.outgoing.extend(bytes);
                 self.write();
             }
@@ -93,7 +93,7 @@ impl Connection {
         }
     }
 
-    /// Takes what was asked. What is not understood is not an agent of ours.
+    /// Reads the pending requests. An undecodable frame closes the connection.
     pub(super) fn read<M: Message + Default>(&mut self, requests: &mut Vec<M>) {
         let mut bytes = [0_u8; 4096];
         while !self.closed {
@@ -111,7 +111,7 @@ impl Connection {
                             }
                         }
                     }
-                    if self.descriptors.len() >= MOST_WAITING {
+                    if self.descriptors.len() >= MAX_WAITING {
                         return;
                     }
                     continue;
@@ -136,7 +136,7 @@ impl Connection {
     }
 }
 
-/// All of them.
+/// The listener and its connections.
 #[derive(Debug)]
 pub(super) struct Control {
     pub(super) listener: UnixListener,
@@ -159,10 +159,10 @@ impl Control {
         })
     }
 
-    /// Takes who waits at the door and tells each what is so far.
+    /// Accepts pending connections and replays the run's events to each.
     pub(super) fn accept(&mut self, so_far: &[ShimEvent]) {
         while let Ok((stream, _)) = self.listener.accept() {
-            if self.connections.len() >= MOST_CONNECTIONS {
+            if self.connections.len() >= MAX_CONNECTIONS {
                 // The oldest belongs to an agent that is most likely gone.
                 self.connections.remove(0);
             }
@@ -174,7 +174,7 @@ impl Control {
         }
     }
 
-    /// Takes what was asked, sends what waits, and drops who is gone.
+    /// Reads requests, flushes events and drops closed connections.
     pub(super) fn turn(&mut self) -> Vec<Asked> {
         let mut asked = Vec::new();
         for connection in &mut self.connections {
@@ -188,7 +188,7 @@ impl Control {
         asked
     }
 
-    /// Tells everybody.
+    /// Sends an event to every connection.
     pub(super) fn tell(&mut self, event: &ShimEvent) {
         self.connections
             .iter_mut()

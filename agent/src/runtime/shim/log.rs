@@ -1,13 +1,14 @@
-//! Writes a task's output into its log files: lines as CRI runtimes write them, put aside by rename
-//! when a file is full, never truncated. A full disk drops bytes and counts them; a slow one waits.
+//! Writes a task's output in the CRI log format, and rotates full files by renaming them.
+//!
+//! On a full disk, output is dropped and counted. A slow disk blocks the writer.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::runtime::logs::line::{MOST_CONTENT, Stream, head};
-use crate::runtime::logs::{MOST_FILES, file_path};
+use crate::runtime::logs::line::{MAX_CONTENT, Stream, head};
+use crate::runtime::logs::{MAX_FILES, file_path};
 
 /// Both streams of one run, into one file.
 #[derive(Debug)]
@@ -44,7 +45,7 @@ impl LogWriter {
             file,
             size,
             most_bytes: most_bytes.max(1),
-            files: files.clamp(1, MOST_FILES),
+            files: files.clamp(1, MAX_FILES),
             stdout: Vec::new(),
             stderr: Vec::new(),
             lines: Vec::new(),
@@ -63,17 +64,17 @@ impl LogWriter {
             let piece = rest.get(at..).unwrap_or_default();
             match piece
                 .iter()
-                .take(MOST_CONTENT + 1)
+                .take(MAX_CONTENT + 1)
                 .position(|byte| *byte == b'\n')
             {
                 Some(end) => {
                     self.line(stream, piece.get(..end).unwrap_or_default(), true, at_ns);
                     at += end + 1;
                 }
-                None if piece.len() > MOST_CONTENT => {
-                    let part = piece.get(..MOST_CONTENT).unwrap_or_default();
+                None if piece.len() > MAX_CONTENT => {
+                    let part = piece.get(..MAX_CONTENT).unwrap_or_default();
                     self.line(stream, part, false, at_ns);
-                    at += MOST_CONTENT;
+                    at += MAX_CONTENT;
                 }
                 None => break,
             }
@@ -116,7 +117,7 @@ impl LogWriter {
         }
         if self.dropped > 0 && self.lines.is_empty() {
             let text = format!(
-                "[mete: {} bytes of output dropped: no room on the disk]",
+                "[mete: {} bytes of output dropped: the disk is full]",
                 self.dropped
             );
             self.lines.extend(crate::runtime::logs::line::head(

@@ -1,50 +1,52 @@
-//! Who is left of a run, and the signals that reach them: through the cgroup where there is one,
-//! and by descent always. A number is never signalled before a handle on it was taken and compared.
+//! Finds and signals a run's processes, by ancestry and through its cgroup if it has one.
+//!
+//! A process is signalled through a pidfd after its identity is checked, which guards against pid
+//! reuse.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 
-use crate::isolate::{Isolation, Leaf};
+use crate::isolate::{Isolation, TaskCgroup};
 use crate::runtime::identity::{self, ProcessStat};
 
 /// A bound on one walk: more processes than any pids limit lets a task have.
-const MOST: usize = 100_000;
+const MAX_PROCESSES: usize = 100_000;
 
 /// The processes of one run, as its shim sees them.
 #[derive(Debug)]
 pub(super) struct Processes {
     isolation: Isolation,
-    leaf: Leaf,
-    /// The first process of the run's view, which is none of the run's.
-    keeper: Option<u32>,
+    cgroup: TaskCgroup,
+    /// The namespace's init process, which does not count as part of the run.
+    init: Option<u32>,
 }
 
 impl Processes {
-    pub(super) fn new(leaf: Leaf) -> Self {
+    pub(super) fn new(cgroup: TaskCgroup) -> Self {
         Self {
             isolation: Isolation::detached(),
-            leaf,
-            keeper: None,
+            cgroup,
+            init: None,
         }
     }
 
-    /// Leaves a process out of all that is looked for and signalled here.
-    pub(super) fn leave_out(&mut self, keeper: u32) {
-        self.keeper = Some(keeper);
+    /// Excludes the init process from searches and signals.
+    pub(super) fn leave_out(&mut self, init: u32) {
+        self.init = Some(init);
     }
 
     /// What the kernel counted.
-    pub(super) fn facts(&self) -> crate::isolate::Facts {
-        self.isolation.facts(&self.leaf)
+    pub(super) fn facts(&self) -> crate::isolate::CgroupStats {
+        self.isolation.facts(&self.cgroup)
     }
 
     /// Whether anything is left, once the main process has been waited for.
     pub(super) fn any_left(&self) -> bool {
-        // What is orphaned in a view is its keeper's child, which is this process's own.
-        let has_children = match self.keeper {
-            Some(keeper) => !is_alone(keeper) && !self.descendants().is_empty(),
+        // What is orphaned in a view is its namespace init's child, which is this process's own.
+        let has_children = match self.init {
+            Some(init) => !is_alone(init) && !self.descendants().is_empty(),
             None => has_children(),
         };
         has_children || self.populated()
@@ -52,16 +54,20 @@ impl Processes {
 
     fn descendants(&self) -> BTreeMap<u32, u32> {
         let mut found = descendants();
-        if let Some(keeper) = self.keeper {
-            found.remove(&keeper);
+        if let Some(init) = self.init {
+            found.remove(&init);
         }
         found
     }
 
-    /// An unreadable cgroup counts as populated: better stuck and told than gone too early.
+    /// An unreadable cgroup counts as populated: reporting a stuck run is safer than ending it
+    /// early.
     fn populated(&self) -> bool {
-        self.leaf.tracks()
-            && !matches!(self.isolation.populated(&self.leaf), Ok(Some(false) | None))
+        self.cgroup.tracks()
+            && !matches!(
+                self.isolation.populated(&self.cgroup),
+                Ok(Some(false) | None)
+            )
     }
 
     /// Their ids; one that ends meanwhile may still be among them.
@@ -69,7 +75,7 @@ impl Processes {
         let mut found: BTreeSet<u32> = self.descendants().into_keys().collect();
         found.extend(
             self.isolation
-                .processes(&self.leaf)
+                .processes(&self.cgroup)
                 .ok()
                 .flatten()
                 .unwrap_or_default(),
@@ -85,18 +91,18 @@ impl Processes {
 
     /// One pass of SIGKILL to all of them.
     pub(super) fn kill(&self) {
-        if self.leaf.tracks() {
+        if self.cgroup.tracks() {
             // What it could not reach is still there at the next pass, and named when it stays.
-            let _next_pass = self.isolation.kill(&self.leaf);
+            let _next_pass = self.isolation.kill(&self.cgroup);
         }
         signal_each(self.descendants(), Signal::KILL);
     }
 }
 
-/// Whether a keeper is the only process of its view, by that view's own `/proc`. Where the kernel
-/// does not list children, the other way to know reads about every process of the machine.
-fn is_alone(keeper: u32) -> bool {
-    identity::all_pids(Path::new(&format!("/proc/{keeper}/root/proc"))) == [1]
+/// Whether the init process is alone in its PID namespace, according to that namespace's `/proc`.
+/// On kernels that do not list children, this avoids scanning every process of the machine.
+fn is_alone(init: u32) -> bool {
+    identity::all_pids(Path::new(&format!("/proc/{init}/root/proc"))) == [1]
 }
 
 /// Whether this process has children, ended or not. Takes none: that is done where SIGCHLD is read.
@@ -128,7 +134,7 @@ fn descendants() -> BTreeMap<u32, u32> {
     let mut found = BTreeMap::new();
     let mut todo: Vec<(u32, u32)> = first.into_iter().map(|child| (child, own)).collect();
     while let Some((pid, parent)) = todo.pop() {
-        if found.len() >= MOST || found.insert(pid, parent).is_some() {
+        if found.len() >= MAX_PROCESSES || found.insert(pid, parent).is_some() {
             continue;
         }
         todo.extend(
@@ -172,7 +178,7 @@ fn descendants_by_scan(own: u32) -> BTreeMap<u32, u32> {
                 found.insert(*pid, *parent);
             }
         }
-        if found.len() == before || found.len() >= MOST {
+        if found.len() == before || found.len() >= MAX_PROCESSES {
             return found;
         }
     }

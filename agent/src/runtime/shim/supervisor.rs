@@ -1,11 +1,11 @@
-//! The shim's loop: one poll over signals, pipes and connections, and the few timers of a run.
+//! The shim's event loop: one `poll` over signals, pipes, connections and the run's timers.
 //!
 //! ```text
 //! Setup -ready-> Gated -go-> Opening -execve-> Running -main ends-> Clearing -all gone-> end
 //! ```
 //!
-//! A stop at the first two stages closes the gate: the command then never runs. `Clearing` ends
-//! what the main process left behind; only when nothing is left is the exit record written.
+//! A stop in the first two stages closes the gate, so the command never runs. `Clearing` ends the
+//! processes that the main one left behind. The exit record is written only when none is left.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -24,16 +24,16 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
 use super::child;
 use super::control::{Connection, Control};
 use super::ending::{Ending, MainEnd};
-use super::keeper::Keeper;
+use super::init::NamespaceInit;
+use super::lease::LeaseTimer;
 use super::log::LogWriter;
 use super::processes::Processes;
 use super::sessions::Sessions;
-use super::silence::Silence;
 use super::system::Signals;
 use crate::isolate::Isolation;
 use crate::runtime::identity::{ProcessStat, describe};
 use crate::runtime::logs::Stream;
-use crate::runtime::records::{RunDirectory, leaf_from_wire, now_ms};
+use crate::runtime::records::{RunDirectory, cgroup_from_wire, now_ms};
 
 /// What the main process left behind gets this long between SIGTERM and SIGKILL.
 const REST_GRACE: u64 = 2000;
@@ -44,16 +44,16 @@ const TICK: Duration = Duration::from_millis(20);
 /// The same once something is stuck.
 const SLOW_TICK: Duration = Duration::from_secs(1);
 /// At most this many stuck processes are named.
-const MOST_NAMED: usize = 32;
+const MAX_NAMED: usize = 32;
 /// A child that was not started yet gets this long to see that its gate is closed.
 const GATE_GRACE: Duration = Duration::from_secs(1);
 /// No deadline is further away: a year. Keeps arithmetic on clocks from overflowing.
-const FAR: Duration = Duration::from_secs(366 * 86_400);
+const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 
-mod beside;
-mod birth;
+mod requests;
+mod start;
 
-pub(super) use self::birth::pipe;
+pub(super) use self::start::pipe;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -70,15 +70,15 @@ pub(super) struct Supervisor {
     spec: ShimSpec,
     directory: RunDirectory,
     processes: Processes,
-    keeper: Option<Keeper>,
+    init: Option<NamespaceInit>,
     signals: Signals,
     control: Control,
     log: Option<LogWriter>,
-    /// The writing end of the task's input, if that is open; of a terminal its other end.
+    /// The write end of the task's stdin, or the master side of its terminal.
     stdin: Option<File>,
     stdout: Option<File>,
     stderr: Option<File>,
-    /// Where the child's terminal comes from.
+    /// The socket on which the child sends its terminal.
     hand: Option<OwnedFd>,
     gate: Option<File>,
     report: Option<File>,
@@ -87,16 +87,16 @@ pub(super) struct Supervisor {
     stage: Stage,
     go: Option<ShimGo>,
     ending: Ending,
-    /// When force is used on everything.
+    /// When all processes get SIGKILL.
     force_at: Option<Instant>,
     forced_since: Option<Instant>,
     time_limit_at: Option<Instant>,
     started_at: Option<Instant>,
-    silence: Option<Silence>,
+    lease: Option<LeaseTimer>,
     tick_at: Option<Instant>,
     stuck: Vec<u32>,
     sessions: Sessions,
-    /// What an agent that connects now is told.
+    /// The events to replay to an agent that connects.
     so_far: Vec<ShimEvent>,
 }
 
@@ -105,32 +105,32 @@ fn event(what: shim_event::What) -> ShimEvent {
 }
 
 impl Supervisor {
-    /// Becomes the parent of whatever comes, and listens.
+    /// Becomes a subreaper and opens the control socket.
     pub(super) fn new(directory: RunDirectory, spec: ShimSpec) -> io::Result<Self> {
         let control = Control::open(&directory)?;
-        let silence = Silence::of(&spec)?;
+        let lease = LeaseTimer::of(&spec)?;
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let signals = Signals::open()?;
         // The shim should be the last to go. Refused without root, and then it shares the risk.
         let _refused = std::fs::write("/proc/self/oom_score_adj", "-999");
-        let place = leaf_from_wire(&ShimCgroups {
+        let place = cgroup_from_wire(&ShimCgroups {
             v2_directory: String::new(),
             v1: spec.shim_cgroups.clone(),
         });
         if let Err(error) = Isolation::detached().enter_v1(&place) {
             // It then runs where the agent does, maybe on a task's own core.
-            super::complain(&format!("enter the shims' CPUs: {error}"));
+            super::log_error(&format!("cannot enter the shims' cpuset: {error}"));
         }
-        let leaf = spec
+        let cgroup = spec
             .cgroups
             .as_ref()
-            .map(leaf_from_wire)
+            .map(cgroup_from_wire)
             .unwrap_or_default();
         Ok(Self {
             spec,
             directory,
-            processes: Processes::new(leaf),
-            keeper: None,
+            processes: Processes::new(cgroup),
+            init: None,
             signals,
             control,
             log: None,
@@ -149,7 +149,7 @@ impl Supervisor {
             forced_since: None,
             time_limit_at: None,
             started_at: None,
-            silence,
+            lease,
             tick_at: None,
             stuck: Vec::new(),
             sessions: Sessions::default(),
@@ -192,7 +192,7 @@ impl Supervisor {
         self.so_far.push(event);
     }
 
-    /// One look at everything; nothing in it blocks except a slow disk under the log.
+    /// Polls everything once. Only writing the log can block.
     fn step(&mut self) {
         self.control.accept(&self.so_far);
         let requests = self.control.turn();
@@ -207,12 +207,12 @@ impl Supervisor {
             });
         }
         // Before the gate: what is too late never begins.
-        self.heed_silence();
+        self.check_lease();
         self.read_report();
         self.open_gate();
         self.read_output(16);
         self.reap();
-        self.look_after_sessions();
+        self.poll_sessions();
         self.timers();
     }
 
@@ -227,7 +227,7 @@ impl Supervisor {
             Some(shim_request::What::Stop(stop)) => self.stop(&stop),
             Some(shim_request::What::Signal(signal)) => self.signal_main(signal.signal),
             Some(shim_request::What::Session(session)) => self.open_session(session, descriptors),
-            // Of a newer agent: what this shim cannot do it leaves.
+            // Ignore unknown requests from a newer agent.
             None => {}
         }
     }
@@ -248,9 +248,9 @@ impl Supervisor {
                 self.go = None;
                 Duration::from_millis(stop.grace_ms).min(GATE_GRACE)
             }
-            Stage::Opening | Stage::Running => Duration::from_millis(stop.grace_ms).min(FAR),
+            Stage::Opening | Stage::Running => Duration::from_millis(stop.grace_ms).min(MAX_DELAY),
             Stage::Clearing if self.ending.stop_asked => {
-                Duration::from_millis(stop.grace_ms).min(FAR)
+                Duration::from_millis(stop.grace_ms).min(MAX_DELAY)
             }
             // What is left is being ended already; a shorter grace still counts.
             Stage::Clearing => Duration::from_millis(stop.grace_ms).min(self.rest_grace()),
@@ -278,7 +278,7 @@ impl Supervisor {
         self.tell(shim_event::What::Stopping(ShimStopping { force_at_ms }));
     }
 
-    /// What the child says of itself, and the silence that means "executed".
+    /// Reads the child's report. End of file without a failure means that `execve` succeeded.
     fn read_report(&mut self) {
         let Some(report) = &mut self.report else {
             return;
@@ -323,7 +323,8 @@ impl Supervisor {
     fn set_time_limit(&mut self, limit_ms: u64) {
         self.spec.time_limit_ms = limit_ms;
         let started_at = self.started_at.filter(|_| limit_ms > 0);
-        self.time_limit_at = started_at.map(|at| at + Duration::from_millis(limit_ms).min(FAR));
+        self.time_limit_at =
+            started_at.map(|at| at + Duration::from_millis(limit_ms).min(MAX_DELAY));
     }
 
     /// The run record: written before the gate may open, so that whatever runs can be found.
@@ -375,7 +376,7 @@ impl Supervisor {
         match gate.write_all(&bytes) {
             Ok(()) => {
                 self.stage = Stage::Opening;
-                // For the commands beside it.
+                // Exec commands inherit these too.
                 self.spec.environment.extend(go.environment);
             }
             Err(error) => self.fail("open the gate", &error),
@@ -417,7 +418,7 @@ impl Supervisor {
                 self.sessions.ended(pid, end);
                 continue;
             }
-            // Its last words may still be in the pipe: did it execute, or fail to?
+            // Its report may still be in the pipe, and shows whether `execve` succeeded.
             self.read_report();
             self.main = None;
             self.ending.ended_ms = now_ms();
@@ -429,12 +430,12 @@ impl Supervisor {
             let before = matches!(self.stage, Stage::Setup | Stage::Gated);
             if before && !self.ending.stop_asked {
                 // Its own report came first if it had one; the counters of its cgroup say whether
-                // it was for want of memory.
+                // it was for lack of memory.
                 let how = self
                     .ending
                     .main
                     .map_or_else(String::new, |end| format!(": {end}"));
-                let text = format!("it ended before it could become the command{how}");
+                let text = format!("the process exited before it could execute the command{how}");
                 self.fail("set up the process", &io::Error::other(text));
             }
             self.begin_clearing();
@@ -447,7 +448,7 @@ impl Supervisor {
             0 => REST_GRACE,
             said => said,
         };
-        Duration::from_millis(grace).min(FAR)
+        Duration::from_millis(grace).min(MAX_DELAY)
     }
 
     fn begin_clearing(&mut self) {
@@ -461,7 +462,7 @@ impl Supervisor {
             self.tick_at = Some(Instant::now() + TICK);
             return;
         }
-        self.silence = None;
+        self.lease = None;
         self.sessions.end_commands();
         if self.processes.any_left() {
             self.processes.signal(Signal::TERM);
@@ -471,12 +472,12 @@ impl Supervisor {
         }
     }
 
-    /// Ends a run of which the node has not heard from a leader for too long.
-    fn heed_silence(&mut self) {
-        if self.silence.as_mut().is_some_and(Silence::is_over) {
-            self.silence = None;
+    /// Stops the run if its `stop_if_silent` lease has expired.
+    fn check_lease(&mut self) {
+        if self.lease.as_mut().is_some_and(LeaseTimer::is_over) {
+            self.lease = None;
             self.ending.out_of_contact = !self.ending.stop_asked;
-            // Whatever its own grace: it has to be over before another takes its place.
+            // Cap the grace period: the run must end before a replacement can start.
             let grace_ms = self.spec.kill_grace_ms.min(SILENT_GRACE.0);
             self.stop(&ShimStop {
                 grace_ms,
@@ -505,7 +506,7 @@ impl Supervisor {
         }
     }
 
-    /// One pass of SIGKILL; who outlives ten seconds of them is named.
+    /// Sends one round of SIGKILL, and reports processes that survive ten seconds of them.
     fn force(&mut self, now: Instant) {
         // Also what is over needs no force: the last child may just have been waited for.
         if self.main.is_none() && !self.processes.any_left() {
@@ -528,7 +529,7 @@ impl Supervisor {
         let procfs = std::path::Path::new("/proc");
         let processes = left
             .iter()
-            .take(MOST_NAMED)
+            .take(MAX_NAMED)
             .filter_map(|pid| describe(procfs, *pid));
         let processes = processes
             .map(|found| StuckProcess {
@@ -567,8 +568,8 @@ impl Supervisor {
             PollFd::new(&self.signals.file, PollFlags::IN),
             PollFd::new(&self.control.listener, PollFlags::IN),
         ];
-        if let Some(silence) = &self.silence {
-            fds.push(PollFd::new(&silence.timer, PollFlags::IN));
+        if let Some(lease) = &self.lease {
+            fds.push(PollFd::new(&lease.timer, PollFlags::IN));
         }
         for pipe in [&self.stdout, &self.stderr, &self.report]
             .into_iter()
@@ -596,8 +597,8 @@ impl Supervisor {
         self.sessions.end(self.ending.main);
         let facts = self.processes.facts();
         let record = std::mem::take(&mut self.ending).record(&self.spec, facts, dropped);
-        if let Some(keeper) = self.keeper.take() {
-            keeper.end();
+        if let Some(init) = self.init.take() {
+            init.end();
         }
         let mut written = self.directory.write("exit", &record);
         // As with the run record: the reference is in the file only.
@@ -606,15 +607,15 @@ impl Supervisor {
             ..record.clone()
         }));
         self.flush(Instant::now() + Duration::from_secs(1))?;
-        // Whatever has rung would end each wait at once.
-        (self.time_limit_at, self.silence) = (None, None);
+        // An expired timer would end every wait at once.
+        (self.time_limit_at, self.lease) = (None, None);
         while let Err(error) = written {
             if error.kind() == io::ErrorKind::NotFound {
                 // Its socket has gone with its directory: nobody can come any more.
                 return Err(error);
             }
             // Leaving now would lose the end of the run; an agent that comes can still be told.
-            super::complain(&format!("write the exit record: {error}"));
+            super::log_error(&format!("cannot write the exit record: {error}"));
             written = self.try_again(&record)?;
         }
         Ok(())

@@ -1,8 +1,7 @@
-//! How long the run's node has not heard from a leader: the timer that a shim holds, also while no
-//! agent runs.
+//! The shim's `stop_if_silent` timer, which works even while the agent is down.
 //!
-//! It counts on a clock that goes on while the machine sleeps and that nobody sets. At the end of
-//! the time the agent's file is looked at; only if no leader was heard meanwhile is the time over.
+//! It uses `CLOCK_BOOTTIME`. When it fires, the shim rereads the agent's contact file, and the
+//! lease has expired only if there was no newer contact with a leader.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -18,20 +17,18 @@ use rustix::time::{
 use crate::contact::BootTime;
 use crate::runtime::contact::{ContactFile, now};
 
-/// See the module.
 #[derive(Debug)]
-pub(super) struct Silence {
-    /// Readable when it is time to look.
+pub(super) struct LeaseTimer {
+    /// Readable when the lease may have expired.
     pub(super) timer: File,
     limit: u64,
     file: Option<ContactFile>,
-    /// The last word that is known of: at first the shim's own beginning, unless the file says more
-    /// exactly when it was.
+    /// The last known contact: from the file, or else the shim's start time.
     heard: BootTime,
 }
 
-impl Silence {
-    /// `None`: the run goes on whatever its node hears.
+impl LeaseTimer {
+    /// Returns `None` if the run has no `stop_if_silent`.
     ///
     /// # Errors
     /// The kernel has no such timer: the run must not begin.
@@ -43,17 +40,17 @@ impl Silence {
         let timer: OwnedFd = timerfd_create(TimerfdClockId::Boottime, flags)?;
         let file = ContactFile::at(Path::new(&spec.contact_file), spec.boot_id.clone());
         let heard = file.as_ref().and_then(ContactFile::read);
-        let silence = Self {
+        let lease = Self {
             timer: File::from(timer),
             limit: spec.stop_if_silent_ms,
             heard: heard.unwrap_or_else(now),
             file,
         };
-        silence.arm()?;
-        Ok(Some(silence))
+        lease.arm()?;
+        Ok(Some(lease))
     }
 
-    /// Says whether the time is over; otherwise the timer is set anew.
+    /// Returns whether the lease has expired, and otherwise rearms the timer.
     pub(super) fn is_over(&mut self) -> bool {
         if now() < self.end() {
             return false;
@@ -62,7 +59,7 @@ impl Silence {
         let _not_yet = self.timer.read(&mut expired);
         let heard = self.file.as_ref().and_then(ContactFile::read);
         self.heard = heard.map_or(self.heard, |heard| heard.max(self.heard));
-        // A timer that cannot be set would never come back: better ended than run twice.
+        // A timer that cannot be rearmed would never fire. Stopping is safer than running twice.
         now() >= self.end() || self.arm().is_err()
     }
 
@@ -104,8 +101,8 @@ mod tests {
         }
     }
 
-    fn until_it_rings(silence: &Silence) {
-        let mut ready = [PollFd::new(&silence.timer, PollFlags::IN)];
+    fn until_it_rings(lease: &LeaseTimer) {
+        let mut ready = [PollFd::new(&lease.timer, PollFlags::IN)];
         let patience = Timespec {
             tv_sec: 20,
             tv_nsec: 0,
@@ -119,17 +116,17 @@ mod tests {
         let file = ContactFile::below(home.path(), "b".to_owned());
         let began = now();
         file.write(began).expect("room");
-        let mut silence = Silence::of(&spec(&file, 200))
+        let mut lease = LeaseTimer::of(&spec(&file, 200))
             .expect("a timer")
             .expect("asked");
-        assert!(!silence.is_over(), "not yet");
+        assert!(!lease.is_over(), "not yet");
 
         let word = BootTime(began.0 + 150);
-        until_it_rings(&silence);
+        until_it_rings(&lease);
         file.write(word).expect("room");
-        assert!(!silence.is_over(), "a leader was heard meanwhile");
-        until_it_rings(&silence);
-        assert!(silence.is_over());
+        assert!(!lease.is_over(), "a leader was heard meanwhile");
+        until_it_rings(&lease);
+        assert!(lease.is_over());
         assert!(now().0 >= word.0 + 200);
     }
 
@@ -139,11 +136,11 @@ mod tests {
         let file = ContactFile::below(home.path(), "b".to_owned());
         file.write(BootTime(now().0.saturating_sub(5000)))
             .expect("room");
-        let mut silence = Silence::of(&spec(&file, 1000))
+        let mut lease = LeaseTimer::of(&spec(&file, 1000))
             .expect("a timer")
             .expect("asked");
-        until_it_rings(&silence);
-        assert!(silence.is_over());
+        until_it_rings(&lease);
+        assert!(lease.is_over());
     }
 
     #[test]
@@ -151,14 +148,14 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let file = ContactFile::below(home.path(), "b".to_owned());
         let began = now();
-        let mut silence = Silence::of(&spec(&file, 100))
+        let mut lease = LeaseTimer::of(&spec(&file, 100))
             .expect("a timer")
             .expect("asked");
-        until_it_rings(&silence);
-        assert!(silence.is_over());
+        until_it_rings(&lease);
+        assert!(lease.is_over());
         assert!(now().0 >= began.0 + 100);
         assert!(
-            Silence::of(&spec(&file, 0))
+            LeaseTimer::of(&spec(&file, 0))
                 .expect("nothing to do")
                 .is_none()
         );

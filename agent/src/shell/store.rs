@@ -1,4 +1,4 @@
-//! What the agent must not forget: its checkpoint, and what of it is live.
+//! The agent's durable state: the checkpoint file, and its live records in memory for compaction.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -11,42 +11,43 @@ use crate::checkpoint::{Checkpoint, Record};
 use crate::core::RunKey;
 use crate::records::Folded;
 
-/// A [`Memory`] that several use in turn.
+/// A shared handle to the [`Store`].
 #[derive(Clone, Debug)]
-pub(super) struct SharedMemory(Arc<Mutex<Memory>>);
+pub(super) struct SharedStore(Arc<Mutex<Store>>);
 
-impl SharedMemory {
-    pub(super) fn new(memory: Memory) -> Self {
-        Self(Arc::new(Mutex::new(memory)))
+impl SharedStore {
+    pub(super) fn new(store: Store) -> Self {
+        Self(Arc::new(Mutex::new(store)))
     }
 
-    /// Does something that may wait for the disk.
+    /// Runs `work` on a blocking thread.
     ///
     /// # Errors
-    /// An earlier write ended in the middle: nobody knows what is kept.
+    /// An earlier call panicked, so the checkpoint's state is unknown.
     pub(super) async fn with<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Memory) -> T + Send + 'static,
+        work: impl FnOnce(&mut Store) -> T + Send + 'static,
     ) -> io::Result<T> {
-        let memory = Arc::clone(&self.0);
+        let store = Arc::clone(&self.0);
         let working = tokio::task::spawn_blocking(move || {
-            let lost = |_| io::Error::other("the checkpoint is lost with an earlier write");
-            let mut memory = memory.lock().map_err(lost)?;
-            Ok(work(&mut memory))
+            let lost = |_| {
+                io::Error::other("the checkpoint is unusable because an earlier write panicked")
+            };
+            let mut store = store.lock().map_err(lost)?;
+            Ok(work(&mut store))
         });
         working.await.map_err(io::Error::other)?
     }
 }
 
-/// See the module.
 #[derive(Debug)]
-pub(super) struct Memory {
+pub(super) struct Store {
     checkpoint: Checkpoint,
-    /// Everything that was given to keep, also what is not durable yet: for compactions.
+    /// All live records, including those that are not durable yet.
     folded: Folded,
 }
 
-impl Memory {
+impl Store {
     pub(super) fn new(checkpoint: Checkpoint, folded: Folded) -> Self {
         Self { checkpoint, folded }
     }
@@ -56,40 +57,40 @@ impl Memory {
         self.folded.pages()
     }
 
-    /// What plugins gave for the devices of a run.
+    /// The plugins' `Allocate` replies for a run.
     pub(super) fn allocations(&self, key: &RunKey) -> Vec<DeviceAllocation> {
         self.folded.allocations(key)
     }
 
-    /// Makes the records durable, all or none. When there is no room for more, what is live is
-    /// written anew in the space that is kept for that.
+    /// Makes the records durable, atomically. On a full disk it compacts into the preallocated
+    /// space.
     ///
     /// # Errors
-    /// They are not durable. After `StorageFull` [`Self::keep_again`] may be tried.
+    /// They are not durable. After `StorageFull` [`Self::compact`] may be tried.
     pub(super) fn keep(&mut self, records: &[Record]) -> io::Result<()> {
         for record in records {
             self.folded.add(record);
         }
         match self.checkpoint.append(records) {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => self.keep_again(),
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => self.compact(),
             Err(error) => Err(error),
             Ok(()) => {
                 if self.checkpoint.wants_compaction()
-                    && let Err(error) = self.keep_again()
+                    && let Err(error) = self.compact()
                 {
                     // Nothing is lost by it: the old file is whole, and goes on.
-                    tracing::warn!(%error, "the checkpoint is not compacted");
+                    tracing::warn!(%error, "cannot compact the checkpoint");
                 }
                 Ok(())
             }
         }
     }
 
-    /// Writes what is live anew, with all that [`Self::keep`] was given.
+    /// Compacts the checkpoint, including every record passed to [`Self::keep`].
     ///
     /// # Errors
     /// The file is as it was.
-    pub(super) fn keep_again(&mut self) -> io::Result<()> {
+    pub(super) fn compact(&mut self) -> io::Result<()> {
         self.checkpoint.compact(&self.folded.live_records())
     }
 }
@@ -105,10 +106,10 @@ mod tests {
     use crate::core::{Record as Decided, RunKey};
     use crate::records::to_entry;
 
-    fn open(directory: &Path) -> Memory {
+    fn open(directory: &Path) -> Store {
         let id = Uuid::from_u128(1);
         let (checkpoint, found) = Checkpoint::open(directory, id, id).expect("always opens");
-        Memory::new(checkpoint, Folded::of(&found.records))
+        Store::new(checkpoint, Folded::of(&found.records))
     }
 
     /// Records that leave nothing live.
@@ -129,7 +130,7 @@ mod tests {
         let Some(disk) = mete_test_support::SmallDisk::mount(directory.path(), 4 << 10) else {
             return;
         };
-        let mut memory = open(directory.path());
+        let mut store = open(directory.path());
         disk.take_all_but(0, "filler");
         let mut written = 0;
         for turn in 0..600 {
@@ -138,13 +139,13 @@ mod tests {
                 .iter()
                 .map(|record| record.payload.len())
                 .sum::<usize>();
-            memory.keep(&records).expect("there is space kept for it");
+            store.keep(&records).expect("there is space kept for it");
         }
         assert!(
             written > 2 << 20,
             "{written} B: less than the allocated space"
         );
-        drop(memory);
+        drop(store);
         open(directory.path());
     }
 }

@@ -1,5 +1,5 @@
-//! What is wanted of one run: verbs arrive here from any thread and are merged until the run's own
-//! task carries them out, so the queue of a run cannot grow.
+//! Per-run mailboxes. Requests arrive from any thread and are merged until the run's async task
+//! handles them, so a mailbox is bounded.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,12 +10,12 @@ use tokio::sync::Notify;
 use super::process::sessions::Request;
 use super::{Launch, Resize, RunName, Stop};
 
-/// Sessions that wait to be asked for; a shim takes them within milliseconds.
-const MOST_SESSIONS: usize = 256;
-/// Signals that wait; more are the same flood.
-const MOST_SIGNALS: usize = 16;
+/// The limit on queued session requests. A shim takes them within milliseconds.
+const MAX_SESSIONS: usize = 256;
+/// Further signals are dropped.
+const MAX_SIGNALS: usize = 16;
 /// No deadline is further away than a year.
-const FAR: Duration = Duration::from_secs(366 * 86_400);
+const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 
 #[derive(Debug, Default)]
 struct Wanted {
@@ -27,18 +27,18 @@ struct Wanted {
     sessions: VecDeque<Request>,
     /// A process may exist.
     born: bool,
-    /// None may be made any more.
+    /// No process may be created any more.
     closed: bool,
     forget: bool,
-    /// Stands for a run whose leftovers are being removed.
+    /// The mailbox is a placeholder while an earlier run's records are being removed.
     tidying: bool,
     /// To be launched after that.
     next: Option<Box<Launch>>,
 }
 
-/// One run's desk.
+/// The pending requests for one run.
 #[derive(Debug, Default)]
-pub(crate) struct Desk {
+pub(crate) struct Mailbox {
     wanted: Mutex<Wanted>,
     changed: Notify,
     supplied: Notify,
@@ -46,26 +46,26 @@ pub(crate) struct Desk {
 
 /// What is to be sent to the shim now.
 #[derive(Debug, Default)]
-pub(crate) struct Orders {
+pub(crate) struct Requests {
     pub(crate) go: Option<BTreeMap<String, String>>,
     pub(crate) stop: Option<Stop>,
     pub(crate) signals: Vec<u32>,
     pub(crate) sessions: Vec<Request>,
 }
 
-impl Desk {
-    /// One that stands for a run whose leftovers are being removed.
+impl Mailbox {
+    /// A placeholder for a run whose records are being removed.
     pub(crate) fn for_tidying() -> Self {
-        let desk = Self::default();
-        desk.wanted().tidying = true;
-        desk
+        let mailbox = Self::default();
+        mailbox.wanted().tidying = true;
+        mailbox
     }
 
     pub(crate) fn is_tidying(&self) -> bool {
         self.wanted().tidying
     }
 
-    /// Keeps the launch until the leftovers are removed, if that is what it stands for.
+    /// Queues a launch until the clean-up is done, if this is a placeholder.
     pub(crate) fn launch_when_tidy(&self, launch: Launch) {
         let mut wanted = self.wanted();
         if wanted.tidying {
@@ -73,20 +73,21 @@ impl Desk {
         }
     }
 
-    /// The launch that was kept, and its desk with what was wanted of the run meanwhile.
+    /// Returns the queued launch, and a fresh mailbox with any stop requested meanwhile.
     pub(crate) fn after_tidying(&self) -> Option<(Launch, Self)> {
         let mut wanted = self.wanted();
         let launch = wanted.next.take()?;
-        let desk = Self::default();
+        let mailbox = Self::default();
         {
-            let mut fresh = desk.wanted();
+            let mut fresh = mailbox.wanted();
             (fresh.stop, fresh.stop_is_new) = (wanted.stop, wanted.stop_is_new);
         }
-        Some((*launch, desk))
+        Some((*launch, mailbox))
     }
 
     fn wanted(&self) -> MutexGuard<'_, Wanted> {
-        // Nothing below can panic while it holds the lock, and plain data has no half states.
+        // Nothing below can panic while it holds the lock, and plain data stays consistent after a
+        // panic.
         self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -97,7 +98,7 @@ impl Desk {
 
     /// A later stop may shorten the grace, never lengthen it.
     pub(crate) fn stop(&self, stop: Stop) {
-        let force_at = Instant::now() + Duration::from_millis(stop.grace_ms).min(FAR);
+        let force_at = Instant::now() + Duration::from_millis(stop.grace_ms).min(MAX_DELAY);
         {
             let mut wanted = self.wanted();
             if wanted.stop.is_none_or(|(earlier, _)| force_at < earlier) {
@@ -112,7 +113,7 @@ impl Desk {
     pub(crate) fn signal(&self, signal: u32) {
         {
             let mut wanted = self.wanted();
-            if wanted.signals.len() < MOST_SIGNALS {
+            if wanted.signals.len() < MAX_SIGNALS {
                 wanted.signals.push_back(signal);
             }
         }
@@ -123,7 +124,7 @@ impl Desk {
     pub(crate) fn ask(&self, request: Request) -> Result<(), Request> {
         {
             let mut wanted = self.wanted();
-            if wanted.sessions.len() >= MOST_SESSIONS {
+            if wanted.sessions.len() >= MAX_SESSIONS {
                 return Err(request);
             }
             wanted.sessions.push_back(request);
@@ -144,33 +145,33 @@ impl Desk {
         self.wanted().stop.is_some()
     }
 
-    /// Says whether a process may be made now: not when the run was stopped or given up before.
-    /// From then on one may exist, whatever comes of it. Making it may take long, and verbs do not
-    /// wait for that.
-    pub(crate) fn may_be_born(&self) -> bool {
+    /// Returns whether a process may be created, which is false after a stop or [`Mailbox::close`].
+    /// After `true`, a process counts as existing. Creating it may be slow, so no lock is held for
+    /// that.
+    pub(crate) fn may_spawn(&self) -> bool {
         let mut wanted = self.wanted();
         wanted.born = !wanted.closed && wanted.stop.is_none();
         wanted.born
     }
 
-    /// From now on no process is made; says whether one may exist already.
+    /// Forbids creating a process, and returns whether one may already exist.
     pub(crate) fn close(&self) -> bool {
         let mut wanted = self.wanted();
         wanted.closed = true;
         wanted.born
     }
 
-    /// Waits for a verb. One that came before is not missed.
+    /// Waits for a request. An earlier notification is not lost.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// What the framework sends to the run itself is there.
+    /// Signals that the run's secrets or projected files have arrived.
     pub(crate) fn supply(&self) {
         self.supplied.notify_one();
     }
 
-    /// The run is to have another size; the last one counts.
+    /// Requests a resize. The latest request wins.
     pub(crate) fn resize(&self, resize: Resize) {
         self.wanted().resize = Some(Box::new(resize));
         self.supply();
@@ -180,14 +181,14 @@ impl Desk {
         self.wanted().resize.take()
     }
 
-    /// Waits for supplies or a size. What came before is not missed.
+    /// Waits for secrets, files or a resize. An earlier notification is not lost.
     pub(crate) async fn supplied(&self) {
         self.supplied.notified().await;
     }
 
-    /// What was asked since the last time. After a reconnect the shim is told everything again:
-    /// call [`Desk::repeat`] first.
-    pub(crate) fn take(&self) -> Orders {
+    /// Takes the requests since the last call. After a reconnect, call [`Mailbox::repeat`] first to
+    /// resend everything.
+    pub(crate) fn take(&self) -> Requests {
         let mut wanted = self.wanted();
         let new = std::mem::take(&mut wanted.stop_is_new);
         let stop = wanted.stop.filter(|_| new).map(|(force_at, signal)| {
@@ -197,7 +198,7 @@ impl Desk {
                 signal,
             }
         });
-        Orders {
+        Requests {
             go: wanted.go.clone(),
             stop,
             signals: wanted.signals.drain(..).collect(),
@@ -205,20 +206,20 @@ impl Desk {
         }
     }
 
-    /// Makes the next [`Desk::take`] name the stop again.
+    /// Makes the next [`Mailbox::take`] name the stop again.
     pub(crate) fn repeat(&self) {
         self.wanted().stop_is_new = true;
         self.changed.notify_one();
     }
 }
 
-/// The desks of all runs that a runtime watches.
+/// The mailboxes of all runs that a runtime supervises.
 #[derive(Debug, Default)]
-pub(crate) struct Desks(Mutex<HashMap<RunName, Arc<Desk>>>);
+pub(crate) struct Mailboxes(Mutex<HashMap<RunName, Arc<Mailbox>>>);
 
-impl Desks {
-    fn all(&self) -> MutexGuard<'_, HashMap<RunName, Arc<Desk>>> {
-        // A map of handles has no half states.
+impl Mailboxes {
+    fn all(&self) -> MutexGuard<'_, HashMap<RunName, Arc<Mailbox>>> {
+        // A map of handles stays consistent after a panic.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -230,56 +231,55 @@ impl Desks {
         self.all().contains_key(run)
     }
 
-    /// The run is over; its verbs do nothing from now on. To be called before the end is told:
-    /// whoever hears it may adopt, forget or launch the run at once.
+    /// Removes an ended run's mailbox. Call it before reporting the end, because the receiver may
+    /// adopt, forget or launch the run at once.
     pub(crate) fn leave(&self, run: &RunName) {
         self.all().remove(run);
     }
 
-    pub(crate) fn get(&self, run: &RunName) -> Option<Arc<Desk>> {
+    pub(crate) fn get(&self, run: &RunName) -> Option<Arc<Mailbox>> {
         self.all().get(run).cloned()
     }
 
-    /// A desk that stands for a run whose leftovers are being removed.
-    pub(crate) fn enter_to_tidy(&self, run: &RunName) {
-        let desk = Arc::new(Desk::for_tidying());
-        self.all().entry(run.clone()).or_insert(desk);
+    /// Inserts a placeholder for a run whose records are being removed.
+    pub(crate) fn begin_cleanup(&self, run: &RunName) {
+        let mailbox = Arc::new(Mailbox::for_tidying());
+        self.all().entry(run.clone()).or_insert(mailbox);
     }
 
-    /// A desk for a launch whose run has none yet. While the leftovers of an earlier run of its
-    /// name are being removed it waits for that; else a run that is known is not launched again.
-    pub(crate) fn enter_when_tidy(&self, launch: Launch) -> Option<(Arc<Desk>, Launch)> {
-        let mut desks = self.all();
-        if let Some(known) = desks.get(&launch.run) {
+    /// Creates the mailbox for a launch. Returns `None` if the run is already known, or if the
+    /// launch is queued until an earlier run of that name is cleaned up.
+    pub(crate) fn enter_launch(&self, launch: Launch) -> Option<(Arc<Mailbox>, Launch)> {
+        let mut mailboxes = self.all();
+        if let Some(known) = mailboxes.get(&launch.run) {
             known.launch_when_tidy(launch);
             return None;
         }
-        let desk = Arc::new(Desk::default());
-        desks.insert(launch.run.clone(), Arc::clone(&desk));
-        Some((desk, launch))
+        let mailbox = Arc::new(Mailbox::default());
+        mailboxes.insert(launch.run.clone(), Arc::clone(&mailbox));
+        Some((mailbox, launch))
     }
 
-    /// The leftovers are removed: what waited for that may be launched, with what was wanted of it
-    /// meanwhile.
-    pub(crate) fn tidied(&self, run: &RunName) -> Option<(Arc<Desk>, Launch)> {
-        let mut desks = self.all();
-        if !desks.get(run)?.is_tidying() {
+    /// Ends a clean-up, and returns the launch that was waiting for it.
+    pub(crate) fn tidied(&self, run: &RunName) -> Option<(Arc<Mailbox>, Launch)> {
+        let mut mailboxes = self.all();
+        if !mailboxes.get(run)?.is_tidying() {
             return None;
         }
-        let (launch, desk) = desks.remove(run)?.after_tidying()?;
-        let desk = Arc::new(desk);
-        desks.insert(run.clone(), Arc::clone(&desk));
-        Some((desk, launch))
+        let (launch, mailbox) = mailboxes.remove(run)?.after_tidying()?;
+        let mailbox = Arc::new(mailbox);
+        mailboxes.insert(run.clone(), Arc::clone(&mailbox));
+        Some((mailbox, launch))
     }
 
-    /// A desk for a run that has none yet.
-    pub(crate) fn enter(&self, run: &RunName) -> Option<Arc<Desk>> {
-        let mut desks = self.all();
-        if desks.contains_key(run) {
+    /// Creates a mailbox, unless the run has one.
+    pub(crate) fn enter(&self, run: &RunName) -> Option<Arc<Mailbox>> {
+        let mut mailboxes = self.all();
+        if mailboxes.contains_key(run) {
             return None;
         }
-        let desk = Arc::new(Desk::default());
-        desks.insert(run.clone(), Arc::clone(&desk));
-        Some(desk)
+        let mailbox = Arc::new(Mailbox::default());
+        mailboxes.insert(run.clone(), Arc::clone(&mailbox));
+        Some(mailbox)
     }
 }

@@ -1,4 +1,4 @@
-//! Sessions at the run: which may begin, and what they are given.
+//! Handles the agent's session requests in the shim: exec, attach and time limit changes.
 
 use std::fs::File;
 use std::io;
@@ -13,18 +13,18 @@ use mete_proto::internal::v1::{
 use super::super::child::{Ends, Streams};
 use super::super::control::Connection;
 use super::super::sessions::{Command, event, refusal};
-use super::birth::{birth, pipe};
+use super::start::{fork_command, pipe};
 use super::{Stage, Supervisor};
 use crate::runtime::frame;
-use crate::runtime::leftovers::MARK;
-use crate::runtime::session::{END_OF_TRANSMISSION, NoSession};
+use crate::runtime::leftovers::RUN_VARIABLE;
+use crate::runtime::session::{END_OF_TRANSMISSION, SessionError};
 
 fn failed(what: &str) -> impl FnOnce(io::Error) -> ShimRefusal {
     move |error| refusal(Code::PrepareFailed, format!("{what}: {error}"))
 }
 
 impl Supervisor {
-    /// Begins what an agent asks for, or says on the session's line why not.
+    /// Opens the requested session, or sends a refusal on its control socket.
     pub(super) fn open_session(&mut self, session: ShimSession, descriptors: Vec<OwnedFd>) {
         let mut descriptors = descriptors.into_iter();
         let line = descriptors.next().map(UnixStream::from);
@@ -34,7 +34,7 @@ impl Supervisor {
         let streams = [descriptors.next(), descriptors.next(), descriptors.next()];
         let refused = match session.what {
             Some(shim_session::What::TimeLimitMs(_)) if self.ending.stop_asked => {
-                let no = NoSession::stopping(self.ending.time_limit);
+                let no = SessionError::stopping(self.ending.time_limit);
                 Some(refusal(no.code, no.detail))
             }
             Some(shim_session::What::TimeLimitMs(_)) => self.closed_to_sessions(),
@@ -47,7 +47,10 @@ impl Supervisor {
                 if let [Some(stdout), Some(stderr), None] = streams {
                     return self.attach(line, stdout, stderr);
                 }
-                Err(refusal(Code::Busy, "its descriptors were lost; ask again"))
+                Err(refusal(
+                    Code::Busy,
+                    "the session's file descriptors were lost; try again",
+                ))
             }
             (None, Some(shim_session::What::TimeLimitMs(limit_ms))) => {
                 self.set_time_limit(limit_ms);
@@ -57,7 +60,8 @@ impl Supervisor {
                 })));
             }
             (None, None) => {
-                let text = "the task was started by an older release, which has no such session";
+                let text = "the task was started by an older release, which does not support this kind \
+                     of session";
                 Err(refusal(Code::Unsupported, text))
             }
         };
@@ -74,17 +78,17 @@ impl Supervisor {
         match self.stage {
             Stage::Setup | Stage::Gated | Stage::Opening => Some(refusal(
                 Code::Busy,
-                "the task does not run yet; ask again later",
+                "the task is not running yet; try again later",
             )),
             Stage::Running => None,
             Stage::Clearing => Some(refusal(
                 Code::AlreadyTerminal,
-                "the task's own command has ended",
+                "the task's main command has exited",
             )),
         }
     }
 
-    /// One more child in the run's groups and view, as its own command is.
+    /// Starts a command in the run's cgroups and namespaces.
     fn exec(
         &mut self,
         exec: ShimExec,
@@ -99,19 +103,22 @@ impl Supervisor {
         };
         spec.environment.extend(exec.environment);
         // Processes of the run are known by it.
-        let mark = (MARK.to_owned(), self.spec.run.clone());
+        let mark = (RUN_VARIABLE.to_owned(), self.spec.run.clone());
         spec.environment.extend([mark]);
         let streams = match (exec.terminal, streams) {
             (Some(size), _) => {
                 let term = spec.environment.entry("TERM".to_owned());
                 term.or_insert_with(|| "xterm".to_owned());
-                let to = line.stream.try_clone().map_err(failed("make a terminal"))?;
+                let to = line
+                    .stream
+                    .try_clone()
+                    .map_err(failed("create a terminal"))?;
                 let to = OwnedFd::from(to);
                 Streams::Terminal { size, to }
             }
             (None, [Some(stdin), Some(stdout), Some(stderr)]) => {
                 let ends = [&stdin, &stdout, &stderr];
-                self.give_to_user(ends).map_err(failed("make a pipe"))?;
+                self.give_to_user(ends).map_err(failed("create a pipe"))?;
                 let stdin = Some(stdin);
                 Streams::Pipes {
                     stdin,
@@ -119,20 +126,27 @@ impl Supervisor {
                     stderr,
                 }
             }
-            (None, _) => return Err(refusal(Code::Busy, "its descriptors were lost; ask again")),
+            (None, _) => {
+                return Err(refusal(
+                    Code::Busy,
+                    "the session's file descriptors were lost; try again",
+                ));
+            }
         };
-        let (report, theirs) = pipe().map_err(failed("make a pipe"))?;
+        let (report, theirs) = pipe().map_err(failed("create a pipe"))?;
         rustix::io::ioctl_fionbio(&report, true)
             .map_err(io::Error::from)
-            .map_err(failed("make a pipe"))?;
-        let door = self.keeper.as_ref().map(|keeper| keeper.door());
+            .map_err(failed("create a pipe"))?;
+        let namespaces = self.init.as_ref().map(|init| init.namespaces());
         let ends = Ends {
             streams,
             gate: None,
             report: theirs,
-            door: door.transpose().map_err(failed("enter the task's view"))?,
+            namespaces: namespaces
+                .transpose()
+                .map_err(failed("enter the task's namespaces"))?,
         };
-        let pid = birth(&spec, ends, &mut None::<()>)
+        let pid = fork_command(&spec, ends, &mut None::<()>)
             .map_err(|(stage, error)| refusal(Code::PrepareFailed, format!("{stage}: {error}")))?;
         Ok(Command {
             pid,
@@ -151,25 +165,25 @@ impl Supervisor {
             let sent = frame::encode(&input)
                 .and_then(|bytes| frame::send_with(&line.stream, &bytes, &[stdin.as_fd()]));
             if sent.is_err() {
-                // Whoever wanted it is gone.
+                // The client has disconnected.
                 return;
             }
         }
-        self.sessions.look_on(line, stdout, stderr);
+        self.sessions.attach(line, stdout, stderr);
     }
 
-    /// What happens at the sessions, and what they want of the task.
-    pub(super) fn look_after_sessions(&mut self) {
-        let wishes = self.sessions.step();
-        for signal in wishes.signals {
+    /// Polls the sessions and applies the attached clients' requests to the task.
+    pub(super) fn poll_sessions(&mut self) {
+        let asked = self.sessions.step();
+        for signal in asked.signals {
             self.signal_main(signal);
         }
-        if wishes.end_of_input && !self.spec.terminal {
+        if asked.end_of_input && !self.spec.terminal {
             self.stdin = None;
-        } else if wishes.end_of_input
+        } else if asked.end_of_input
             && let Some(terminal) = &mut self.stdin
         {
-            // One that is full has enough to read; who is attached may say it again.
+            // If the terminal's buffer is full, the client can send end of input again.
             let _full = io::Write::write(terminal, &[END_OF_TRANSMISSION]);
         }
     }

@@ -1,5 +1,5 @@
-//! Devices between the core's word and the runtime's: what a run gets with its devices is there
-//! before it is launched, and they are cleaned up before its end is told.
+//! Manages the devices of each run: allocates them before the launch, reports failures, and cleans
+//! them up before the end is reported.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -13,62 +13,60 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 
-use super::memory::SharedMemory;
+use super::store::SharedStore;
 use crate::checkpoint::Entry;
 use crate::config::Config;
 use crate::core::{Ending, Event, Found, KillTask, RunEnd, RunKey, StartTask};
 use crate::cri::CriRuntime;
 use crate::device::{self, Devices, Edits, Listed, NotReady, Plugins};
 use crate::discover::part::Part;
-use crate::driver::Question;
+use crate::driver::Query;
 use crate::records::{Folded, given_devices};
 use crate::serve::{podlogs, podresources};
 
-/// Words on their way to the loop at the most.
 const QUEUE: usize = 64;
-/// Between two lists that the broker hears of, at the least and at the most: each takes back what
-/// is on offer on this node, and a plugin may change its mind without end.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+/// The minimum and maximum interval between device list updates. Each update rescinds the node's
+/// offers, and a plugin may flap.
+const UPDATE_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 
-/// What has come of something that took time.
+/// The result of a background device operation.
 #[derive(Debug)]
-pub(super) enum Word {
-    /// The core has to know.
+pub(super) enum DeviceEvent {
+    /// An event for the core.
     Happened(Event),
-    /// A run can be launched with this, or has ended before.
-    Equipped(Box<StartTask>, Result<Edits, Ending>),
-    /// These are the devices now.
+    /// Allocation has finished, with the run's edits or the reason why it cannot start.
+    Allocated(Box<StartTask>, Result<Edits, Ending>),
+    /// The current device list.
     Listed(Vec<Listed>),
 }
 
-/// See the module.
 #[derive(Debug)]
-pub(super) struct Equipment {
+pub(super) struct RunDevices {
     devices: Devices,
-    memory: SharedMemory,
-    /// What runs have that are not over.
+    store: SharedStore,
+    /// The devices of live runs.
     held: BTreeMap<RunKey, Vec<DeviceShare>>,
-    /// Those of them that are to end with any of their devices.
+    /// The runs that end when any of their devices fails.
     fragile: BTreeSet<RunKey>,
-    /// Of which failed devices the core knows.
+    /// The failed devices that were reported to the core.
     failed: BTreeMap<RunKey, Vec<DeviceId>>,
-    /// Runs whose devices are being asked for.
+    /// Runs whose allocation is in progress.
     under_way: BTreeMap<RunKey, AbortHandle>,
-    /// Devices that are being cleaned up: nobody begins with a share of them before that is done.
+    /// Devices whose clean-up is in progress. No run starts with them until it is done.
     cleaned: watch::Sender<BTreeSet<DeviceId>>,
-    /// Events that [`Equipment::next`] returns before anything else.
+    /// Events that [`RunDevices::next`] returns before anything else.
     pending: VecDeque<Event>,
-    to_loop: mpsc::Sender<Word>,
-    words: mpsc::Receiver<Word>,
+    to_loop: mpsc::Sender<DeviceEvent>,
+    updates: mpsc::Receiver<DeviceEvent>,
 }
 
-impl Equipment {
-    /// For runs that an earlier agent has launched nothing is asked.
-    pub(super) fn new(devices: Devices, memory: SharedMemory, found: &[Found]) -> Self {
-        let (to_loop, words) = mpsc::channel(QUEUE);
-        let mut equipment = Self {
+impl RunDevices {
+    /// The `found` runs keep their devices without a new allocation.
+    pub(super) fn new(devices: Devices, store: SharedStore, found: &[Found]) -> Self {
+        let (to_loop, updates) = mpsc::channel(QUEUE);
+        let mut run_devices = Self {
             devices,
-            memory,
+            store,
             held: BTreeMap::new(),
             fragile: BTreeSet::new(),
             failed: BTreeMap::new(),
@@ -76,33 +74,31 @@ impl Equipment {
             cleaned: watch::Sender::default(),
             pending: VecDeque::new(),
             to_loop,
-            words,
+            updates,
         };
         let starts = found.iter().filter_map(|found| found.start.as_ref());
-        starts.for_each(|start| equipment.holds(start));
-        equipment
+        starts.for_each(|start| run_devices.holds(start));
+        run_devices
     }
 
-    /// What the agent must not forget.
-    pub(super) fn memory(&self) -> SharedMemory {
-        self.memory.clone()
+    pub(super) fn store(&self) -> SharedStore {
+        self.store.clone()
     }
 
-    /// Serves plugins in a directory, and what else is looked for at a kubelet: who has which
-    /// device, and the logs of pods below `home`. Tells the loop of each change of the devices. For
-    /// ever.
+    /// Serves device plugins in `directory`, the pod resources API and the pod log links, and
+    /// reports device changes to the loop. Never completes.
     pub(super) fn serve(
         &self,
         directory: Option<PathBuf>,
         home: &Path,
-        asker: mpsc::Sender<Question>,
+        asker: mpsc::Sender<Query>,
         containers: CriRuntime,
     ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        let (devices, memory) = (self.devices.clone(), self.memory.clone());
+        let (devices, store) = (self.devices.clone(), self.store.clone());
         let home = home.to_owned();
-        let telling = tell(devices.clone(), memory, self.to_loop.clone());
+        let telling = tell(devices.clone(), store, self.to_loop.clone());
         Box::pin(async move {
-            // Also where none can register: who waits for one is told so.
+            // Also without a plugin directory, so that runs waiting for a driver get an error.
             let drivers = devices.drivers().serve();
             let always = async { tokio::join!(telling, drivers, devices.watch_parts()) };
             let Some(directory) = directory else {
@@ -117,7 +113,7 @@ impl Equipment {
             let logs = podlogs::keep(logs, home, containers.board());
             let socket = directory.with_file_name("pod-resources");
             let resources =
-                podresources::serve_or_say(socket.join("kubelet.sock"), asker, containers);
+                podresources::serve_or_log(socket.join("kubelet.sock"), asker, containers);
             tokio::join!(always, devices.serve(directory), resources, logs);
         })
     }
@@ -132,8 +128,8 @@ impl Equipment {
         }
     }
 
-    /// Begins to ask for the devices of a run. Returned at once: one that has none.
-    pub(super) fn equip(&mut self, start: StartTask) -> Option<StartTask> {
+    /// Starts allocating a run's devices. A run without devices is returned at once.
+    pub(super) fn allocate(&mut self, start: StartTask) -> Option<StartTask> {
         if start.resources.devices.is_empty() {
             return Some(start);
         }
@@ -141,20 +137,20 @@ impl Equipment {
         // A device can fail while the launch is on its way here.
         let failures = self.failed();
         self.pending.extend(failures);
-        let (devices, memory) = (self.devices.clone(), self.memory.clone());
+        let (devices, store) = (self.devices.clone(), self.store.clone());
         let (key, to_loop) = (start.key.clone(), self.to_loop.clone());
         let cleaned = self.cleaned.subscribe();
         let task = tokio::spawn(async move {
-            let edits = ask(&devices, cleaned, &memory, &start).await;
-            let word = Word::Equipped(Box::new(start), edits);
+            let edits = ask(&devices, cleaned, &store, &start).await;
+            let update = DeviceEvent::Allocated(Box::new(start), edits);
             // The loop is over, and with it the agent.
-            let _gone = to_loop.send(word).await;
+            let _gone = to_loop.send(update).await;
         });
         self.under_way.insert(key, task.abort_handle());
         None
     }
 
-    /// Gives up a run that is not launched yet. `false`: it is the runtime's.
+    /// Cancels a run's allocation. Returns `false` if none is in progress.
     pub(super) fn give_up(&mut self, key: &RunKey) -> bool {
         let Some(task) = self.under_way.remove(key) else {
             return false;
@@ -164,27 +160,27 @@ impl Equipment {
         true
     }
 
-    /// The next word; may be dropped and called again without loss.
-    pub(super) async fn next(&mut self) -> Word {
+    /// Waits for the next event. Cancel-safe.
+    pub(super) async fn next(&mut self) -> DeviceEvent {
         if let Some(event) = self.pending.pop_front() {
-            return Word::Happened(event);
+            return DeviceEvent::Happened(event);
         }
         loop {
-            let Some(word) = self.words.recv().await else {
+            let Some(update) = self.updates.recv().await else {
                 // One sender is this value's own.
                 return std::future::pending().await;
             };
-            // Of one that was given up nothing is to be heard any more.
-            if let Word::Equipped(start, _) = &word
+            // Ignore the result of a cancelled allocation.
+            if let DeviceEvent::Allocated(start, _) = &update
                 && self.under_way.remove(&start.key).is_none()
             {
                 continue;
             }
-            return word;
+            return update;
         }
     }
 
-    /// A run is over. Its end is told at once, or when its devices are ready for others.
+    /// Returns a run's end event, or defers it until its devices are cleaned up.
     pub(super) fn ended(&mut self, key: RunKey, end: RunEnd) -> Option<Event> {
         let mut shares = self.held.remove(&key).unwrap_or_default();
         // A device that others have a share of is in use.
@@ -201,7 +197,7 @@ impl Equipment {
         tokio::spawn(async move {
             devices.released(&shares).await;
             cleaned.send_modify(|cleaned| cleaned.retain(|id| !ids.contains(id)));
-            let _gone = to_loop.send(Word::Happened(ended)).await;
+            let _gone = to_loop.send(DeviceEvent::Happened(ended)).await;
         });
         None
     }
@@ -212,8 +208,8 @@ impl Equipment {
         self.held.remove(key);
     }
 
-    /// What failed devices mean for the runs that have them: some end with theirs, the others are
-    /// told of it.
+    /// The events for runs with failed devices: a kill if the run ends with its device, else a
+    /// health update.
     pub(super) fn failed(&mut self) -> Vec<Event> {
         let mut events = Vec::new();
         self.failed.retain(|key, _| self.held.contains_key(key));
@@ -228,7 +224,7 @@ impl Equipment {
                 .filter(ends)
                 .find(|it| failed.contains(&it.id))
             {
-                tracing::warn!(run = %key, device = %share.id, "ending a run with its device");
+                tracing::warn!(run = %key, device = %share.id, "stopping a run because its device failed");
                 events.push(Event::Kill(KillTask {
                     key,
                     grace: None,
@@ -247,11 +243,11 @@ impl Equipment {
     }
 }
 
-/// Everything before a launch. What plugins gave is durable before it is used.
+/// Allocates a run's devices. Plugin replies are checkpointed before they are used.
 async fn ask(
     devices: &Devices,
     mut cleaned: watch::Receiver<BTreeSet<DeviceId>>,
-    memory: &SharedMemory,
+    store: &SharedStore,
     start: &StartTask,
 ) -> Result<Edits, Ending> {
     let limit = start.spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT);
@@ -260,15 +256,15 @@ async fn ask(
     let are_clean =
         cleaned.wait_for(|cleaned| !shares.iter().any(|share| cleaned.contains(&share.id)));
     if timeout_at(until, are_clean).await.is_err() {
-        let stage = "wait until its devices are cleaned up";
+        let stage = "waiting for its devices to be cleaned up";
         return Err(Ending::LaunchTimeout(stage.to_owned()));
     }
     let Some(group) = &start.spec.containers else {
-        return edits_of(devices, memory, (&start.key, shares), until).await;
+        return edits_of(devices, store, (&start.key, shares), until).await;
     };
     let mut edits = Edits::default();
     for (name, shares) in group.divide_devices(shares) {
-        let own = edits_of(devices, memory, (&start.key, &shares), until).await?;
+        let own = edits_of(devices, store, (&start.key, &shares), until).await?;
         edits.containers.insert(name.to_owned(), own);
     }
     Ok(edits)
@@ -277,17 +273,19 @@ async fn ask(
 /// What a process or one container gets with these of its run's devices.
 async fn edits_of(
     devices: &Devices,
-    memory: &SharedMemory,
+    store: &SharedStore,
     (run, shares): (&RunKey, &[DeviceShare]),
     until: Instant,
 ) -> Result<Edits, Ending> {
-    let lost = |error: std::io::Error| Ending::PrepareFailed(format!("keep its devices: {error}"));
+    let lost = |error: std::io::Error| {
+        Ending::PrepareFailed(format!("cannot checkpoint the device allocation: {error}"))
+    };
     let not_ready = |why| match why {
         NotReady::Late(stage) => Ending::LaunchTimeout(stage),
         NotReady::Refused(text) => Ending::PrepareFailed(text),
     };
     let key = run.clone();
-    let kept = memory.with(move |memory| memory.allocations(&key)).await;
+    let kept = store.with(move |store| store.allocations(&key)).await;
     let kept = kept.map_err(lost)?;
     let given = devices.allocate(shares, kept.clone(), until).await;
     let given = given.map_err(not_ready)?;
@@ -298,7 +296,7 @@ async fn edits_of(
         .collect();
     if !new.is_empty() {
         let record = given_devices(run, [kept, new].concat()).to_record();
-        let written = memory.with(move |memory| memory.keep(&[record])).await;
+        let written = store.with(move |store| store.keep(&[record])).await;
         written.and_then(|written| written).map_err(lost)?;
     }
     devices
@@ -331,11 +329,11 @@ pub(super) fn directory(config: &Config) -> Option<PathBuf> {
     }
 }
 
-/// Tells the loop of each change of the devices; for ever.
-async fn tell(devices: Devices, memory: SharedMemory, to_loop: mpsc::Sender<Word>) {
+/// Checkpoints each change of the device list and reports it to the loop.
+async fn tell(devices: Devices, store: SharedStore, to_loop: mpsc::Sender<DeviceEvent>) {
     let mut changes = devices.changes();
     let mut kept = Vec::new();
-    let (mut pause, mut last) = (PAUSE.0, Instant::now());
+    let (mut pause, mut last) = (UPDATE_INTERVAL.0, Instant::now());
     loop {
         let known = devices.known();
         if known != kept {
@@ -343,19 +341,19 @@ async fn tell(devices: Devices, memory: SharedMemory, to_loop: mpsc::Sender<Word
                 devices: known.clone(),
             });
             let record = record.to_record();
-            let written = memory.with(move |memory| memory.keep(&[record])).await;
+            let written = store.with(move |store| store.keep(&[record])).await;
             if let Err(error) = written.and_then(|written| written) {
-                tracing::warn!(%error, "a later agent will not know the present devices");
+                tracing::warn!(%error, "cannot checkpoint the device list");
             }
             kept = known;
         }
         // The loop is over, and with it the agent.
-        let _gone = to_loop.send(Word::Listed(devices.list())).await;
-        let is_calm = last.elapsed() > PAUSE.1 * 2;
+        let _gone = to_loop.send(DeviceEvent::Listed(devices.list())).await;
+        let is_calm = last.elapsed() > UPDATE_INTERVAL.1 * 2;
         pause = if is_calm {
-            PAUSE.0
+            UPDATE_INTERVAL.0
         } else {
-            (pause * 2).min(PAUSE.1)
+            (pause * 2).min(UPDATE_INTERVAL.1)
         };
         last = Instant::now();
         tokio::time::sleep(pause).await;
@@ -376,7 +374,7 @@ mod tests {
     use tempfile::TempDir;
     use uuid::Uuid;
 
-    use super::super::memory::Memory;
+    use super::super::store::Store;
     use super::*;
     use crate::checkpoint::Checkpoint;
     use crate::device::Settings;
@@ -384,17 +382,17 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(20);
 
     /// An agent that knows a device whose plugin is away.
-    fn equipment(home: &TempDir, settings: Settings) -> Equipment {
+    fn run_devices(home: &TempDir, settings: Settings) -> RunDevices {
         let id = Uuid::from_u128(1);
         let (checkpoint, found) = Checkpoint::open(home.path(), id, id).expect("always opens");
-        let memory = Memory::new(checkpoint, Folded::of(&found.records));
+        let store = Store::new(checkpoint, Folded::of(&found.records));
         let known = KnownDevice {
             resource: "a.com/gpu".to_owned(),
             id: "0".to_owned(),
             nodes: Vec::new(),
         };
         let devices = Devices::new(settings, Vec::new(), &[known]);
-        Equipment::new(devices, SharedMemory::new(memory), &[])
+        RunDevices::new(devices, SharedStore::new(store), &[])
     }
 
     fn start(launch_timeout: Span) -> StartTask {
@@ -425,10 +423,10 @@ mod tests {
         }
     }
 
-    async fn end(equipment: &mut Equipment) -> RunEnd {
-        let word = tokio::time::timeout(PATIENCE, equipment.next()).await;
-        let Ok(Word::Happened(Event::Ended { end, .. })) = word else {
-            panic!("no end: {word:?}");
+    async fn end(run_devices: &mut RunDevices) -> RunEnd {
+        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let Ok(DeviceEvent::Happened(Event::Ended { end, .. })) = update else {
+            panic!("no end: {update:?}");
         };
         end
     }
@@ -436,11 +434,11 @@ mod tests {
     #[tokio::test]
     async fn a_launch_that_waits_too_long_for_a_plugin_ends_with_the_name_of_the_device() {
         let home = tempfile::tempdir().expect("a directory");
-        let mut equipment = equipment(&home, Settings::default());
-        assert_eq!(equipment.equip(start(Span(20))), None, "it waits");
-        let word = tokio::time::timeout(PATIENCE, equipment.next()).await;
-        let Ok(Word::Equipped(_, Err(Ending::LaunchTimeout(stage)))) = word else {
-            panic!("it is late: {word:?}");
+        let mut run_devices = run_devices(&home, Settings::default());
+        assert_eq!(run_devices.allocate(start(Span(20))), None, "it waits");
+        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let Ok(DeviceEvent::Allocated(_, Err(Ending::LaunchTimeout(stage)))) = update else {
+            panic!("it is late: {update:?}");
         };
         assert_eq!(stage, "awaiting devices: a.com/gpu/0 waits for its plugin");
     }
@@ -456,11 +454,11 @@ mod tests {
             parts: [(late.resources.devices[0].id.clone(), parts)].into(),
             ..Settings::default()
         };
-        let mut equipment = equipment(&home, settings);
-        equipment.equip(late);
-        let word = tokio::time::timeout(PATIENCE, equipment.next()).await;
-        let Ok(Word::Happened(Event::Kill(kill))) = word else {
-            panic!("it is not killed: {word:?}");
+        let mut run_devices = run_devices(&home, settings);
+        run_devices.allocate(late);
+        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let Ok(DeviceEvent::Happened(Event::Kill(kill))) = update else {
+            panic!("it is not killed: {update:?}");
         };
         assert_eq!(kill.reason, Code::DeviceGone);
     }
@@ -468,18 +466,18 @@ mod tests {
     #[tokio::test]
     async fn of_a_run_that_is_given_up_while_it_waits_nothing_more_is_heard() {
         let home = tempfile::tempdir().expect("a directory");
-        let mut equipment = equipment(&home, Settings::default());
+        let mut run_devices = run_devices(&home, Settings::default());
         let late = start(Span(1));
         let key = late.key.clone();
-        equipment.equip(late);
+        run_devices.allocate(late);
         // Its word is on its way, or will never be.
         let some = Duration::from_millis(50);
-        while !equipment.under_way.values().all(AbortHandle::is_finished) {
+        while !run_devices.under_way.values().all(AbortHandle::is_finished) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        assert!(equipment.give_up(&key), "it was not launched");
-        assert!(!equipment.give_up(&key), "once");
-        let heard = tokio::time::timeout(some, equipment.next()).await;
+        assert!(run_devices.give_up(&key), "it was not launched");
+        assert!(!run_devices.give_up(&key), "once");
+        let heard = tokio::time::timeout(some, run_devices.next()).await;
         assert!(heard.is_err(), "{heard:?}");
     }
 
@@ -499,12 +497,12 @@ mod tests {
             clean_up: [(class, program)].into(),
             ..Settings::default()
         };
-        let mut equipment = equipment(&home, settings);
+        let mut run_devices = run_devices(&home, settings);
         let run = start(Span::minutes(1));
-        equipment.holds(&run);
-        let told = equipment.ended(run.key, RunEnd::bare(Ending::Code(0)));
+        run_devices.holds(&run);
+        let told = run_devices.ended(run.key, RunEnd::bare(Ending::Code(0)));
         assert!(told.is_none(), "not yet: {told:?}");
-        end(&mut equipment).await;
+        end(&mut run_devices).await;
         let cleaned = std::fs::read_to_string(home.path().join("reset.log"));
         assert_eq!(cleaned.expect("it has run"), "a.com/gpu/0\n");
     }

@@ -1,22 +1,22 @@
-//! A few lines that a later process of this agent reads if the machine was not started anew since:
-//! what the kernel does not tell a second time. They lie beside the records of runs.
+//! Small text files that survive an agent restart but not a reboot.
+//!
+//! They hold state that the kernel cannot report again, and are stored with the run records.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::discover::part::private_directory;
 
-/// One note.
+/// A list of lines, stored with the boot id.
 #[derive(Debug)]
-pub(crate) struct Note {
+pub(crate) struct BootFile {
     path: PathBuf,
     boot_id: String,
     lines: Vec<String>,
 }
 
-impl Note {
-    /// The note of this name among the records of runs. One that is missing or of another boot says
-    /// nothing.
+impl BootFile {
+    /// Reads the file `name` in `runs`. It is empty if it is missing or from another boot.
     pub(crate) fn read(runs: &Path, name: &str, boot_id: &str) -> Self {
         let path = runs.join(name);
         let text = std::fs::read_to_string(&path).unwrap_or_default();
@@ -29,14 +29,12 @@ impl Note {
         }
     }
 
-    /// What it says.
     pub(crate) fn lines(&self) -> &[String] {
         &self.lines
     }
 
-    /// Has it say something else. What cannot be written is tried again with the next change, and
-    /// said: a later process would have to guess.
-    pub(crate) fn say(&mut self, lines: Vec<String>) {
+    /// Replaces the content. A failed write is logged and retried by the next call.
+    pub(crate) fn set(&mut self, lines: Vec<String>) {
         if lines == self.lines {
             return;
         }
@@ -44,7 +42,7 @@ impl Note {
             Ok(()) => self.lines = lines,
             Err(error) => {
                 let path = self.path.display();
-                tracing::warn!(%path, %error, "a later agent will not know what this one does");
+                tracing::warn!(%path, %error, "cannot save state for the next agent restart");
             }
         }
     }
@@ -68,12 +66,12 @@ mod tests {
     #[test]
     fn a_note_is_read_in_its_own_boot_only() {
         let runs = tempfile::tempdir().expect("a directory");
-        let read = |boot: &str| Note::read(runs.path(), "n", boot);
+        let read = |boot: &str| BootFile::read(runs.path(), "n", boot);
         assert!(read("b1").lines().is_empty(), "nobody has written it");
-        read("b1").say(vec!["one".to_owned(), "two".to_owned()]);
+        read("b1").set(vec!["one".to_owned(), "two".to_owned()]);
         assert_eq!(read("b1").lines(), ["one", "two"]);
         assert!(read("b2").lines().is_empty(), "of an earlier boot");
-        read("b1").say(Vec::new());
+        read("b1").set(Vec::new());
         assert!(read("b1").lines().is_empty());
     }
 }

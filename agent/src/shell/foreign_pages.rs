@@ -1,42 +1,41 @@
-//! Huge pages that others than this agent's tasks use.
+//! Estimates the huge pages that other programs use, so that they are not offered.
 //!
-//! The kernel tells only how many are in use. A task that has not touched its pages yet uses none
-//! of them, so of what is in use while tasks hold pages as much belongs to others as did before, if
-//! that can be. An agent that is started again must know what did: it is noted beside the records
-//! of its runs, which are as old as the boot at the most.
+//! The kernel reports only the total in use, and a task uses none of its pages until it touches
+//! them. While tasks hold pages, the estimate therefore stays at its previous value as far as the
+//! total allows. It is saved for the current boot, so it survives an agent restart.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use mete_model::{Bytes, Local, NodeMemory, Pages};
 
+use crate::boot_file::BootFile;
 use crate::discover::{self, PagePool};
-use crate::note::Note;
 
 const NAME: &str = "pages-of-others";
 
-/// What others have, and where it is noted.
+/// The huge pages of other programs, by NUMA node and size.
 #[derive(Debug, Default)]
-pub(super) struct Strangers {
+pub(super) struct ForeignPages {
     pages: BTreeMap<NodeMemory, u64>,
-    note: Option<Note>,
+    saved: Option<BootFile>,
 }
 
-impl Strangers {
-    /// As an earlier process of this agent has noted them in this boot.
+impl ForeignPages {
+    /// Loads the estimate that an earlier agent process saved in this boot.
     pub(super) fn remembered(runs: &Path, boot_id: &str) -> Self {
-        let note = Note::read(runs, NAME, boot_id);
+        let saved = BootFile::read(runs, NAME, boot_id);
         let pool = |line: &String| {
             let (of, count) = line.split_once(' ')?;
             Some((of.parse().ok()?, count.parse().ok()?))
         };
         Self {
-            pages: note.lines().iter().filter_map(pool).collect(),
-            note: Some(note),
+            pages: saved.lines().iter().filter_map(pool).collect(),
+            saved: Some(saved),
         }
     }
 
-    /// The pages that tasks may have in all, those included that they were `granted`.
+    /// Updates the estimate and returns the pages available to tasks, including the `granted` ones.
     pub(super) fn leave(
         &mut self,
         machine: &discover::Memory,
@@ -60,9 +59,9 @@ impl Strangers {
             *strange = now;
             left.push((of, pool.total.saturating_sub(now)));
         }
-        if let Some(note) = &mut self.note {
+        if let Some(saved) = &mut self.saved {
             let pools = self.pages.iter();
-            note.say(pools.map(|(of, count)| format!("{of} {count}")).collect());
+            saved.set(pools.map(|(of, count)| format!("{of} {count}")).collect());
         }
         for (size, reserved) in reserved.iter() {
             let strange = machine
@@ -73,7 +72,7 @@ impl Strangers {
                 let of = NodeMemory::pages(pool.node, *size);
                 self.pages.get(&of).copied().unwrap_or(0)
             });
-            // Programs of the host use what is kept for them.
+            // Pages that other programs use count towards the reservation.
             keep_back(reserved.saturating_sub(strange.sum()), *size, &mut left);
         }
         left.into_iter().collect()

@@ -1,4 +1,4 @@
-//! How the run's first process comes to be: its view, its log, its pipes, its control groups.
+//! Creates a run's main process, with its namespaces, log, pipes and cgroups.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -10,18 +10,18 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::Pid;
 
 use super::super::child::{self, Ends, Streams};
-use super::super::keeper::{Door, Keeper};
+use super::super::init::{NamespaceInit, Namespaces};
 use super::super::log::LogWriter;
 use super::Supervisor;
 use crate::runtime::frame;
-use crate::runtime::records::leaf_from_wire;
+use crate::runtime::records::cgroup_from_wire;
 use crate::runtime::spawn::{Forked, fork_into};
 
-/// What was tried, and what came of it.
+/// A stage and its error.
 type Failed = (String, io::Error);
 
-/// The size of a terminal that nobody looks at yet.
-const USUAL: ShimWindow = ShimWindow {
+/// The terminal size until a client attaches.
+const DEFAULT_WINDOW: ShimWindow = ShimWindow {
     columns: 80,
     rows: 24,
 };
@@ -43,16 +43,16 @@ struct Own {
 impl Supervisor {
     pub(super) fn make_child(&mut self) -> Result<(), Failed> {
         // Before the pipes, so that it holds none of them.
-        let door = self.open_view()?;
+        let namespaces = self.open_view()?;
         let log = LogWriter::open(
             self.spec.log_directory.as_ref(),
             self.spec.log_file_bytes,
             self.spec.log_files,
         );
         self.log = Some(log.map_err(at("open the log"))?);
-        let (own, ends) = self.ends(door).map_err(at("make a pipe"))?;
+        let (own, ends) = self.ends(namespaces).map_err(at("create a pipe"))?;
         let mut own = Some(own);
-        self.main = Some(birth(&self.spec, ends, &mut own)?);
+        self.main = Some(fork_command(&self.spec, ends, &mut own)?);
         if let Some(own) = own {
             self.stdin = own.stdin.map(File::from);
             self.stdout = own.stdout.map(File::from);
@@ -64,18 +64,19 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Has a view made for the run, if it is to have one of its own.
-    fn open_view(&mut self) -> Result<Option<Door>, Failed> {
+    /// Creates the run's namespaces, if its spec asks for them.
+    fn open_view(&mut self) -> Result<Option<Namespaces>, Failed> {
         let Some(view) = &self.spec.view else {
             return Ok(None);
         };
-        let (keeper, door) = Keeper::start(view).map_err(at("make the task's view"))?;
-        self.processes.leave_out(keeper.pid);
-        self.keeper = Some(keeper);
-        Ok(Some(door))
+        let (init, namespaces) =
+            NamespaceInit::start(view).map_err(at("set up the task's namespaces"))?;
+        self.processes.leave_out(init.pid);
+        self.init = Some(init);
+        Ok(Some(namespaces))
     }
 
-    fn ends(&self, door: Option<Door>) -> io::Result<(Own, Ends)> {
+    fn ends(&self, namespaces: Option<Namespaces>) -> io::Result<(Own, Ends)> {
         let (report, child_report) = pipe()?;
         let (child_gate, gate) = pipe()?;
         rustix::io::ioctl_fionbio(&report, true)?;
@@ -92,7 +93,10 @@ impl Supervisor {
             hand.set_nonblocking(true)?;
             own.hand = Some(hand.into());
             let to = to.into();
-            Streams::Terminal { size: USUAL, to }
+            Streams::Terminal {
+                size: DEFAULT_WINDOW,
+                to,
+            }
         } else {
             self.pipes(&mut own)?
         };
@@ -100,7 +104,7 @@ impl Supervisor {
             streams,
             gate: Some(child_gate),
             report: child_report,
-            door,
+            namespaces,
         };
         Ok((own, ends))
     }
@@ -131,7 +135,8 @@ impl Supervisor {
         })
     }
 
-    /// Else the task could not open them again, as `/dev/stdout` and `/dev/stderr`.
+    /// Gives the pipes to the task's user, so that it can reopen them as `/dev/stdout` and
+    /// `/dev/stderr`.
     pub(super) fn give_to_user<const N: usize>(&self, ends: [&OwnedFd; N]) -> io::Result<()> {
         let Some(user) = &self.spec.user else {
             return Ok(());
@@ -142,14 +147,14 @@ impl Supervisor {
         Ok(())
     }
 
-    /// The other end of the terminal that the child has made, if it has one.
+    /// Receives the master side of the child's terminal, if it has one.
     pub(super) fn take_terminal(&mut self) {
         let Some(hand) = self.hand.take() else { return };
         let (mut bytes, mut came) = ([0_u8; 64], VecDeque::new());
         let received = frame::receive(&hand, &mut bytes, &mut came);
         let terminal = came.pop_front().map(File::from);
         let own = terminal.ok_or_else(|| {
-            let nothing = || io::Error::other("it did not come");
+            let nothing = || io::Error::other("the child did not send its terminal");
             received.err().unwrap_or_else(nothing)
         });
         let own = own.and_then(|terminal| {
@@ -162,7 +167,7 @@ impl Supervisor {
                 self.stdout = Some(output);
             }
             Err(error) => {
-                self.fail("make a terminal", &error);
+                self.fail("create a terminal", &error);
                 self.gate = None;
                 self.go = None;
             }
@@ -170,26 +175,30 @@ impl Supervisor {
     }
 }
 
-/// Makes a child in the run's groups that becomes the command of `spec`. It has none of what is the
-/// parent's `own`: an end that it kept would hold up whoever waits for the other end's closing.
-pub(super) fn birth<T>(spec: &ShimSpec, ends: Ends, own: &mut Option<T>) -> Result<Pid, Failed> {
-    let leaf = spec.cgroups.as_ref().map(leaf_from_wire);
-    let leaf = leaf.unwrap_or_default();
-    let birthplace = match &leaf.v2 {
+/// Forks a child in the run's cgroups that executes the command of `spec`. The child drops `own`,
+/// the parent's pipe ends, which would otherwise keep the pipes from closing.
+pub(super) fn fork_command<T>(
+    spec: &ShimSpec,
+    ends: Ends,
+    own: &mut Option<T>,
+) -> Result<Pid, Failed> {
+    let cgroup = spec.cgroups.as_ref().map(cgroup_from_wire);
+    let cgroup = cgroup.unwrap_or_default();
+    let birthplace = match &cgroup.v2 {
         Some(path) => Some(File::open(path).map_err(at("open cgroup"))?),
         None => None,
     };
     let shim_pid = std::process::id();
-    match fork(birthplace.as_ref()).map_err(at("make a process"))? {
-        Forked::Child { born_inside } => {
+    match fork(birthplace.as_ref()).map_err(at("create a process"))? {
+        Forked::Child { in_cgroup } => {
             drop(own.take());
-            let inside = born_inside || leaf.v2.is_none();
-            child::become_command(spec, &leaf, inside, shim_pid, ends)
+            let inside = in_cgroup || cgroup.v2.is_none();
+            child::become_command(spec, &cgroup, inside, shim_pid, ends)
         }
         Forked::Parent { pid, .. } => {
             let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-            let nobody = || io::Error::other("the kernel gave it no number");
-            pid.ok_or_else(nobody).map_err(at("make a process"))
+            let nobody = || io::Error::other("the kernel returned an invalid pid");
+            pid.ok_or_else(nobody).map_err(at("create a process"))
         }
     }
 }
