@@ -1,6 +1,5 @@
-//! What probes and hooks do at a container: a command in it, a request to it, a connection.
-//!
-//! It does not know why, nor what follows from it.
+//! Executes the action of a probe or lifecycle hook: exec, HTTP GET, TCP connect, gRPC health check
+//! or sleep. The caller decides what the outcome means.
 
 use std::io;
 use std::time::Duration;
@@ -17,36 +16,35 @@ use tonic_health::pb::health_client::HealthClient;
 use super::client::{Client, Failed};
 use super::tls;
 
-/// For the container runtime to end a command that takes too long, and to say so.
+/// Extra time for the runtime to kill a command that timed out and report it.
 const AFTER: Duration = Duration::from_secs(3);
-/// The head of an answer is no longer.
+/// Maximum size of a response head.
 const MOST_HEAD: usize = 16 << 10;
-/// Redirections on one server that are followed.
+/// Maximum number of same-host redirects.
 const MOST_TURNS: usize = 10;
-/// Characters of what a command has written, for people.
+/// Characters of a failed command's output that are reported.
 const LONGEST_SAID: usize = 1024;
 
-/// What came of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Good,
     Bad(String),
-    /// Nobody could try: it says nothing of the container.
+    /// The action could not be tried, so the container's health is unknown.
     Unknown,
 }
 
-/// Where it is done.
+/// The container that an action is aimed at.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     pub(super) client: Client,
     /// The container runtime's id.
     pub(super) container: String,
-    /// The group's address.
+    /// The pod's IP address.
     pub(super) address: String,
 }
 
 impl Target {
-    /// Does it within `limit`.
+    /// Executes the action with a timeout.
     pub(super) async fn act(&self, action: &Action, limit: Duration) -> Outcome {
         if let Action::Exec(command) = action {
             return self.exec(command, limit).await;
@@ -87,7 +85,7 @@ impl Target {
                 let said: String = output.trim().chars().take(LONGEST_SAID).collect();
                 Outcome::Bad(format!("exit code {}: {said}", answer.exit_code))
             }
-            // Releases differ in what code they give that.
+            // The status code of a timeout differs between containerd releases.
             Ok(Err(failed)) if failed.to_string().contains("exceeded") => {
                 Outcome::Bad(format!("the command did not end within {limit:?}"))
             }
@@ -98,7 +96,7 @@ impl Target {
     }
 }
 
-/// A host as it stands in an address, with its port.
+/// Formats `host:port`, with brackets around an IPv6 address.
 fn authority(host: &str, port: u16) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
@@ -174,7 +172,7 @@ async fn exchange(
     Ok(String::from_utf8_lossy(&head).into_owned())
 }
 
-/// The status of an answer, and where it leads.
+/// Parses the status code and the `Location` header.
 fn read_head(head: &str) -> Option<(u16, Option<String>)> {
     let mut lines = head.split("\r\n");
     let mut first = lines.next()?.split(' ');

@@ -1,5 +1,4 @@
-//! The published Container Runtime Interface, as far as mete speaks it, and the little of
-//! containerd's own.
+//! Generated gRPC clients: the subset of CRI v1 that mete uses, and containerd's content service.
 
 /// Generated from `proto/cri/runtime.proto`.
 #[allow(

@@ -1,4 +1,7 @@
-//! The beginning of a run: its control groups and records, its sandbox, its containers.
+//! Starts a run: creates its cgroups and records, then its sandbox and its containers.
+//!
+//! Each step first checks whether a previous agent process has done it, so a container starts at
+//! most once per attempt.
 
 use std::io;
 use std::path::Path;
@@ -28,31 +31,30 @@ use crate::runtime::launch::write_grant;
 use crate::runtime::records::{held_to_wire, leaf_to_wire};
 use crate::runtime::{Ending, Launch, logs};
 
-/// The name of a nest in its group: a single task is a group of one.
+/// Name of the pod cgroup below the run's group.
 const NEST: &str = "containers";
-/// What a runtime says of a container that it could not start.
+/// The runtime's reason for a container that failed to start.
 pub(super) const NOT_STARTED: &str = "StartError";
 /// The stage in which the sandbox is created.
 const MAKE_SANDBOX: &str = "make the sandbox";
 /// Why the first container waits while its sandbox cannot be made; the kubelet's event reason.
 const NO_SANDBOX: &str = "FailedCreatePodSandBox";
-/// Tries of a call that meets an earlier one of the same name.
+/// Retries of a create call that collides with an earlier call for the same name.
 const MOST_TRIES: u32 = 100;
-/// Times that a runtime may refuse what is nobody's fault, before it is believed: one that was
-/// killed clears away what it had begun a while after its next start, and refuses things until
-/// then.
+/// Unexplained errors after which a create call fails. A runtime that was killed refuses calls
+/// until it has cleaned up, some time after its restart.
 const MOST_REFUSALS: u32 = 4;
-/// Starts of one container that may be given up half way.
+/// Cancelled starts of one container after which it fails.
 const MOST_STARTS: u32 = 5;
 
-/// What has become of a start.
+/// The state of a container's start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Start {
-    /// Nobody has asked for it.
+    /// The container was created but not started.
     Wanted,
     /// The container runs, or has run.
     Done,
-    /// Whoever asked was gone before the first instruction. The container is of no more use.
+    /// The start was cancelled before the first instruction. The container cannot be reused.
     GivenUp,
 }
 
@@ -63,8 +65,8 @@ fn at<E: std::fmt::Display>(stage: &str) -> impl FnOnce(E) -> Ending {
     }
 }
 
-/// The blocking part: everything that is there before the container runtime is called. What fails
-/// half way is removed again.
+/// Creates the run's directories, cgroups and records before the runtime is called. Blocks, and
+/// cleans up after a failure.
 pub(super) fn begin(shared: &Shared, launch: &Launch) -> Result<(), Ending> {
     let record = shared.record(&launch.run);
     record.0.create().map_err(|error| {
@@ -126,7 +128,7 @@ fn write_down(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), E
     written.map_err(at("write down what is asked for"))
 }
 
-/// The task's own log has the name of its first container too.
+/// Creates the log directory. The first container's directory links to the task's own log.
 fn make_logs(launch: &Launch, group: &ContainerGroup) -> io::Result<()> {
     let containers = launch.log_directory.join(logs::CONTAINERS);
     std::fs::create_dir_all(&containers)?;
@@ -139,7 +141,7 @@ fn make_logs(launch: &Launch, group: &ContainerGroup) -> io::Result<()> {
     }
 }
 
-/// A refusal that does not say which user an image lacks, with the name.
+/// Adds the user name to the runtime's "no users found" error.
 fn with_user(config: &ContainerConfig, text: String) -> String {
     let linux = config.linux.as_ref();
     let security = linux.and_then(|linux| linux.security_context.as_ref());
@@ -149,8 +151,7 @@ fn with_user(config: &ContainerConfig, text: String) -> String {
     }
 }
 
-/// Says whether the runtime refused what no runtime could do: it names the command, its directory
-/// or its user.
+/// Whether the error blames the task's command, working directory or user.
 fn is_asked_wrong(text: &str) -> bool {
     let signs = [
         "exec: ",
@@ -162,15 +163,15 @@ fn is_asked_wrong(text: &str) -> bool {
     signs.iter().any(|sign| text.contains(sign))
 }
 
-/// Says whether a failed start was given up because nobody waited for it any more, and not refused.
+/// Whether a start failed because the call was cancelled.
 fn is_given_up(text: &str) -> bool {
     let signs = ["context canceled", "context deadline exceeded"];
-    // Its own helper, which it ends with the call.
+    // containerd kills its shim when the call is cancelled.
     let is_shims = text.contains("failed to start shim") && text.contains("signal: killed");
     is_shims || signs.iter().any(|sign| text.contains(sign))
 }
 
-/// Says whether a start that failed came as far as the container's first instruction, perhaps.
+/// Whether a failed start may have reached the container's first instruction.
 pub(super) fn may_have_run(text: &str) -> bool {
     text.contains("failed to start containerd task")
 }
@@ -202,8 +203,8 @@ impl Run {
         sandbox.metadata.as_ref().map(|of| of.attempt) == Some(self.progress.sandbox)
     }
 
-    /// The ready sandbox of this run; made if there is none and nothing has begun. A pod retries
-    /// every refusal until its launch timeout, and a job every temporary one.
+    /// Returns the run's ready sandbox, creating it unless a container has already started. A pod
+    /// retries every error until its launch timeout, and a job every temporary one.
     pub(super) async fn make_sandbox(&mut self) -> Result<String, Halt> {
         MAKE_SANDBOX.clone_into(&mut self.stage);
         let labels = labels_of_run(&self.shared.agent, self.name.as_str());
@@ -226,7 +227,7 @@ impl Run {
                 return Ok(ready.id.clone());
             }
             if !self.progress.begun.is_empty() {
-                // It has ended, and all that was in it: what has begun is not begun again.
+                // The sandbox died with its containers, which must not run twice.
                 return Err(None);
             }
             for sandbox in found {
@@ -234,7 +235,7 @@ impl Run {
                 let remove = async move { client.remove_sandbox(&sandbox.id).await };
                 let _again_below = self.carry_out(remove).await?;
             }
-            // One on the node's network waits for no plugin: it may be the plugin's own.
+            // A host-network sandbox needs no CNI plugin, and may be the plugin's own pod.
             let place = match self.group.network {
                 GroupNetwork::Own => {
                     let client = self.client.clone();
@@ -243,8 +244,7 @@ impl Run {
                 }
                 GroupNetwork::Host => None,
             };
-            // Never a name twice, whatever became of the call before: containerd may keep both, and
-            // then does not start any more.
+            // Never reuse a name: containerd may keep both sandboxes and then fail to restart.
             self.progress.sandbox = self.progress.sandbox.saturating_add(1);
             if !self.save().await {
                 let text = "it cannot be written down which it is; see the agent's log".to_owned();
@@ -280,8 +280,7 @@ impl Run {
         )))
     }
 
-    /// Says whether the runtime knows that the run's sandbox has ended: nothing begins in it any
-    /// more.
+    /// Whether the runtime lists the sandbox as not ready.
     pub(super) async fn has_sandbox_ended(&self, id: &str) -> bool {
         let labels = labels_of_run(&self.shared.agent, self.name.as_str());
         let all = self.client.sandboxes(labels).await.unwrap_or_default();
@@ -289,7 +288,7 @@ impl Run {
             .any(|it| it.id == id && it.state() != PodSandboxState::SandboxReady)
     }
 
-    /// Waits a while after a refusal; `false` when there were enough.
+    /// Backs off after an error; returns `false` when the retries are used up.
     async fn may_try_again(&mut self, refusals: &mut u32) -> Result<bool, Halt> {
         *refusals = refusals.saturating_add(1);
         let is_one_more = *refusals < MOST_REFUSALS;
@@ -300,7 +299,7 @@ impl Run {
         Ok(is_one_more)
     }
 
-    /// The containers must be where their limits are.
+    /// Checks that the sandbox's processes are in the pod cgroup, which holds the limits.
     fn check_place(&self) -> Result<(), Halt> {
         match self.shared.isolation.populated(&self.nest.leaf) {
             Ok(Some(true)) => Ok(()),
@@ -315,13 +314,13 @@ impl Run {
         }
     }
 
-    /// The last attempt of a container that has begun.
+    /// The latest attempt of a container, if one was created.
     pub(super) fn begun(&self, name: &str) -> Option<&ContainerBegun> {
         self.progress.begun.iter().find(|begun| begun.name == name)
     }
 
-    /// Creates and starts an attempt of a container; gives its id. What an earlier agent process
-    /// has done of that is not done again. A start that was given up makes it a later attempt.
+    /// Creates and starts an attempt of a container, and returns its id. After a cancelled start it
+    /// goes on with the next attempt.
     pub(super) async fn begin_container(
         &mut self,
         sandbox: &str,
@@ -355,7 +354,7 @@ impl Run {
         )))
     }
 
-    /// Gives a container its part of the group's cores and huge pages.
+    /// Assigns a container its share of the run's cores and huge pages.
     pub(super) async fn seat(
         &self,
         step: &ContainerStep,
@@ -388,7 +387,7 @@ impl Run {
         Ok(seated.await.ok_or(None)?.map_err(|error| error.to_string()))
     }
 
-    /// Creates an attempt of a container, and writes it down before it is started.
+    /// Creates an attempt of a container and records it before it is started.
     async fn make(
         &mut self,
         sandbox: &str,
@@ -483,7 +482,7 @@ impl Run {
         )))
     }
 
-    /// A runtime without CDI would pass over the names in silence, and the device would half work.
+    /// A runtime without CDI would silently ignore the names and leave the device half set up.
     async fn check_cdi(&mut self, wanted: &ContainerConfig) -> Result<(), Halt> {
         let Some(device) = wanted.cdi_devices.first() else {
             return Ok(());
@@ -512,7 +511,7 @@ impl Run {
             let Err(failed) = started else {
                 return Ok(Start::Done);
             };
-            // What an agent has asked for that was killed goes on without it.
+            // A start call of a killed agent may still be running.
             let is_busy = failed.to_string().contains("already in starting state");
             let is_open = is_busy || failed.is_away();
             if is_open {
@@ -520,7 +519,7 @@ impl Run {
             }
             let status = self.status(id).await?;
             match self.start_of(id, &status)? {
-                // Nobody has heard the call.
+                // The call never arrived.
                 Start::Wanted if is_open => {}
                 Start::Wanted => return Err(Some(self.not_started(&failed.to_string()))),
                 start @ (Start::Done | Start::GivenUp) => return Ok(start),
@@ -528,12 +527,12 @@ impl Run {
         }
     }
 
-    /// What a container's status says of its start.
+    /// Derives the state of a start from the container's status.
     fn start_of(&self, id: &str, status: &ContainerStatus) -> Result<Start, Halt> {
         let text = &status.message;
         let begun = self.progress.begun.iter().find(|begun| begun.id == id);
         let life = begun.map_or(0, |begun| begun.life);
-        // An agent of an earlier release has written down none.
+        // Records of older releases have 0 here.
         let is_same_life = || life == 0 || life == life_behind(&self.shared.socket);
         match status.reason == NOT_STARTED {
             true if is_given_up(text) && may_have_run(text) => Err(Some(Ending::Unknown)),
@@ -541,13 +540,13 @@ impl Run {
             true => Err(Some(self.not_started(text))),
             false if status.state() != ContainerState::ContainerCreated => Ok(Start::Done),
             false if is_same_life() => Ok(Start::Wanted),
-            // A runtime that was killed during a start takes a container that has run and ended
-            // meanwhile for one that never began.
+            // A runtime that was killed during a start reports `Created` even for a container that
+            // has since run and exited.
             false => Err(Some(Ending::Unknown)),
         }
     }
 
-    /// Why a container did not begin: by what was asked for, or by the node.
+    /// Classifies a start error as the task's fault or the node's.
     fn not_started(&self, text: &str) -> Ending {
         let (stage, text) = (self.stage.clone(), text.to_owned());
         if text.contains("OOM-killed") {
@@ -560,8 +559,7 @@ impl Run {
         }
     }
 
-    /// What has become of a container that was created. One that the runtime has lost ends the way;
-    /// one of which it cannot tell anything at the moment does not.
+    /// A container's status. Retries every error, but halts the run if the container is gone.
     pub(super) async fn status(&mut self, id: &str) -> Result<ContainerStatus, Halt> {
         let mut pause = AGAIN;
         loop {
@@ -584,7 +582,7 @@ impl Run {
     }
 }
 
-/// Where an attempt of a container belongs.
+/// The cpuset assignment of one attempt of a container.
 pub(super) fn seat_of(step: &ContainerStep, id: &str) -> Seat {
     Seat {
         name: step.name.clone(),
@@ -593,7 +591,7 @@ pub(super) fn seat_of(step: &ContainerStep, id: &str) -> Seat {
     }
 }
 
-/// What tells one life of the container runtime from the next: each makes its socket anew.
+/// Identifies the runtime's process by the mtime of its socket, which each start recreates.
 fn life_behind(socket: &Path) -> u64 {
     let made = std::fs::metadata(socket).and_then(|socket| socket.modified());
     let since = made

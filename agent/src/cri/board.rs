@@ -1,7 +1,7 @@
-//! How the containers of all runs are, for whoever watches them.
+//! Caches the container states of all runs for watchers.
 //!
-//! Who reads slowly misses what was between two looks, and never the last state. Of runs that have
-//! ended the last ones stay for a while; after that their own directories tell it.
+//! Entries are versioned: a slow reader may skip intermediate states but always gets the latest.
+//! The last 1,000 ended runs stay cached; the final state of older ones is in their log directory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -12,13 +12,11 @@ use tokio::sync::watch;
 
 use crate::runtime::RunName;
 
-/// Runs that have ended and are still listed.
 const MOST_ENDED: usize = 1_000;
-/// The last state of a run, beside its logs.
-/// No container has such a name.
+/// A run's final state, beside its logs. The name cannot collide with a container's.
 const FILE: &str = "containers/.state";
 
-/// See the module.
+/// The latest container states of each run.
 #[derive(Debug)]
 pub struct Board {
     entries: Mutex<Entries>,
@@ -32,12 +30,12 @@ struct Entries {
     ended: VecDeque<RunName>,
 }
 
-/// How one run is.
+/// The state of one run.
 #[derive(Clone, Debug)]
 pub struct Entry {
     /// What the run was launched with ([`crate::runtime::Launch::reference`]).
     pub reference: Arc<[u8]>,
-    /// Without the run, whose name the reference has.
+    /// Its `run` field is empty; `reference` names the run.
     pub state: Arc<GroupState>,
     version: u64,
 }
@@ -57,7 +55,7 @@ impl Board {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Puts up how a run is now.
+    /// Stores a run's state and wakes the watchers if it changed.
     pub(super) fn tell(&self, run: &RunName, reference: &Arc<[u8]>, state: GroupState) {
         let mut entries = self.entries();
         let before = entries.groups.get(run);
@@ -83,7 +81,7 @@ impl Board {
         self.changed.send_replace(entries.version);
     }
 
-    /// What has changed since a version, 0 for everything, and the version that this is.
+    /// The entries that changed after `version` (0 for all), and the current version.
     #[must_use]
     pub fn since(&self, version: u64) -> (Vec<Entry>, u64) {
         let entries = self.entries();
@@ -92,14 +90,14 @@ impl Board {
         (new.collect(), entries.version)
     }
 
-    /// Changes with each version.
+    /// Notifies of each new version.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 }
 
-/// Where the last state of a run is kept that has its logs there.
+/// The file that holds the final state of the run with this log directory.
 #[must_use]
 pub fn last_state(log_directory: &Path) -> PathBuf {
     log_directory.join(FILE)

@@ -1,5 +1,5 @@
-//! ResourceClaims of a run: their drivers have prepared them before its first container begins, and
-//! each container gets the devices of the requests that it names.
+//! Dynamic Resource Allocation (DRA) for a run: waits until the drivers have prepared its
+//! ResourceClaims, and gives each container the devices of the requests that it names.
 
 use mete_proto::node::v1::DriverClaim;
 
@@ -8,13 +8,13 @@ use super::plan;
 use super::run::{Halt, Run};
 use crate::runtime::Ending;
 
-/// Why containers wait, in the word that people know from elsewhere.
+/// The kubelet's reason for a container that waits for a driver.
 const NOT_PREPARED: &str = "FailedPrepareDynamicResources";
 
 impl Run {
-    /// Waits for the drivers, and says meanwhile what is in the way.
+    /// Waits for the drivers, and reports their errors as the waiting reason.
     pub(super) async fn prepare_claims(&mut self) -> Result<(), Halt> {
-        // What has begun is seen to, whatever its drivers do.
+        // Started containers are supervised whatever their drivers do.
         if !self.group.awaits_supplies || !self.progress.begun.is_empty() {
             return Ok(());
         }
@@ -34,7 +34,7 @@ impl Run {
         Ok(())
     }
 
-    /// Adds what a container gets with its claims. Its own variables go before theirs.
+    /// Adds the claims' devices, mounts and variables. The container's own variables win.
     pub(super) async fn see_claims(
         &mut self,
         name: &str,
@@ -70,7 +70,7 @@ impl Run {
         Ok(())
     }
 
-    /// Tells how the devices of its claims are by now.
+    /// Publishes the current health of the claims' devices.
     pub(super) fn tell_health(&self) {
         if self.shared.drivers.serves(self.name.as_str()) {
             self.publish();

@@ -1,7 +1,6 @@
-//! Calls to a container runtime over its socket, each with a deadline of its own.
+//! The CRI client: gRPC calls over the runtime's socket, with timeouts and concurrency limits.
 //!
-//! It knows what each call may take and whether a failure says something about the call or only
-//! that nobody is there. It does not know what a run is.
+//! Errors distinguish an unavailable runtime from a refused call and a missing object.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -31,36 +30,35 @@ use super::api::{
 };
 use super::line::Line;
 
-/// To reach the socket, and for what is answered from memory.
+/// Timeout for connecting, and for calls that the runtime answers from memory.
 const QUICK: Duration = Duration::from_secs(10);
-/// For what starts or removes something.
+/// Timeout for calls that create, start or remove something.
 pub(super) const SLOW: Duration = Duration::from_secs(120);
-/// Calls of that kind at one time. More of them make a runtime slower, and each waits longer.
+/// Concurrent slow calls. More only make the runtime slower.
 const MOST_SLOW: usize = 16;
-/// Of these, sandboxes that are being made. What is in a sandbox that is there goes before the next
-/// one: of many groups that begin at once the first are soon complete, and not all at the end.
+/// Concurrent sandbox creations. The lower limit lets the first pods of a burst finish early
+/// instead of all at the end.
 const MOST_SANDBOXES: usize = 6;
-/// Where containerd keeps the images of containers that it runs for others.
+/// The containerd namespace of CRI images.
 const NAMESPACE: &str = "k8s.io";
-/// A list of all containers of a node.
+/// Large enough for a list of all containers of a node.
 const MOST_ANSWER: usize = 64 << 20;
 
-/// Why a call has given nothing.
+/// Why a CRI call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Failed {
-    /// Nobody has answered, or not yet: it says nothing of what was asked.
+    /// The runtime did not answer; the call may or may not have taken effect.
     #[error("the container runtime does not answer: {0}")]
     Away(String),
-    /// What was asked cannot be done.
+    /// The runtime returned an error.
     #[error("{0}")]
     Refused(String),
-    /// There is no such thing.
+    /// The sandbox, container or image does not exist.
     #[error("{0}")]
     Unknown(String),
 }
 
 impl Failed {
-    /// Says whether the same call may be answered later.
     pub(super) fn is_away(&self) -> bool {
         matches!(self, Self::Away(_))
     }
@@ -82,23 +80,23 @@ impl From<Status> for Failed {
     }
 }
 
-/// What a runtime tells of itself.
+/// The runtime's version and configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct About {
     /// "containerd".
     pub(super) name: String,
     pub(super) version: String,
-    /// What is not ready, as it says: its own work, or the network of groups with one of their own.
+    /// The messages of its status conditions that are false, by type.
     pub(super) not_ready: BTreeMap<String, String>,
-    /// A service manager makes the control groups of its containers.
+    /// It uses the systemd cgroup driver.
     pub(super) is_systemd: bool,
-    /// It gives containers scores that this host refuses.
+    /// It sets negative OOM scores, which this host refuses.
     pub(super) wants_scores: bool,
     /// It reads CDI specs itself.
     pub(super) has_cdi: bool,
 }
 
-/// A piece of an image that is being fetched.
+/// The download of one image layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Fetch {
     /// containerd's name for it.
@@ -109,7 +107,7 @@ pub(super) struct Fetch {
     pub(super) total: u64,
 }
 
-/// The way to one runtime.
+/// A handle to one container runtime.
 #[derive(Clone, Debug)]
 pub(super) struct Client {
     runtime: RuntimeServiceClient<Channel>,
@@ -133,11 +131,10 @@ async fn within<T>(
 }
 
 impl Client {
-    /// The runtime behind a socket, which is dialled with the first call and again when it has
-    /// gone.
+    /// Connects lazily, and reconnects after a failure.
     ///
     /// # Errors
-    /// The path cannot be an address.
+    /// The path is not a valid URI.
     pub(super) fn new(socket: &Path) -> Result<Self, tonic::transport::Error> {
         let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()))?;
         // By itself the client would name the path as authority, which many servers refuse.
@@ -165,12 +162,12 @@ impl Client {
         self
     }
 
-    /// Calls under way that start or remove something.
+    /// The number of slow calls in flight.
     pub(super) fn under_way(&self) -> u32 {
         u32::try_from(MOST_SLOW.saturating_sub(self.turns.available_permits())).unwrap_or(0)
     }
 
-    /// No more containers will be started.
+    /// Stops the process that holds the connection for starts.
     pub(super) fn leave(&self) {
         if let Some((line, _)) = &self.line {
             line.end();
@@ -183,7 +180,7 @@ impl Client {
         self.line.clone().ok_or_else(only_looks)
     }
 
-    /// A call that starts or removes something, when its turn has come.
+    /// Makes a slow call within the concurrency limit.
     fn in_turn<'a, T: 'a>(
         &'a self,
         call: impl Future<Output = Result<Response<T>, Status>> + Send + 'a,
@@ -195,7 +192,6 @@ impl Client {
         })
     }
 
-    /// Who answers, and what it can do.
     pub(super) async fn about(&self) -> Result<About, Failed> {
         let mut line = self.runtime.clone();
         let version = within(QUICK, line.version(VersionRequest::default())).await?;
@@ -233,7 +229,7 @@ impl Client {
         })
     }
 
-    /// An image that the node has.
+    /// Looks up a local image.
     pub(super) async fn image(&self, name: &str) -> Result<Option<Image>, Failed> {
         let image = Some(ImageSpec {
             image: name.to_owned(),
@@ -243,7 +239,7 @@ impl Client {
         Ok(answer.image)
     }
 
-    /// Fetches an image; gives what containers name it by. As long as it takes: drop it to give up.
+    /// Pulls an image and returns its id. Has no timeout: drop the future to cancel.
     pub(super) async fn pull(
         &self,
         name: &str,
@@ -261,7 +257,7 @@ impl Client {
         Ok(answer.into_inner().image_ref)
     }
 
-    /// What has begun to be fetched since then; only containerd tells.
+    /// The layer downloads that started since `since_ms`. Only containerd supports this.
     pub(super) async fn fetches(&self, since_ms: u64) -> Result<Vec<Fetch>, Failed> {
         let mut request = tonic::Request::new(ListStatusesRequest::default());
         let space = tonic::metadata::MetadataValue::from_static(NAMESPACE);
@@ -297,7 +293,7 @@ impl Client {
         Ok(within(QUICK, listed).await?.items)
     }
 
-    /// The containers with these labels, whatever has become of them.
+    /// The containers with these labels, in any state.
     pub(super) async fn containers(
         &self,
         labels: BTreeMap<String, String>,
@@ -310,8 +306,7 @@ impl Client {
         Ok(within(QUICK, listed).await?.containers)
     }
 
-    /// A place among the sandboxes with a network of their own that are being made. Who waits for
-    /// it has made nothing yet, and may go away.
+    /// A permit to create a sandbox with its own network. Waiting for it is cancel-safe.
     pub(super) async fn place_for_sandbox(&self) -> Option<OwnedSemaphorePermit> {
         // Never closed.
         Arc::clone(&self.sandboxes).acquire_owned().await.ok()
@@ -330,7 +325,7 @@ impl Client {
         Ok(line.during(None, self.in_turn(run)).await?.pod_sandbox_id)
     }
 
-    /// Ends and removes a sandbox with all that is in it. One that is not there is removed.
+    /// Stops and removes a sandbox and its containers. Succeeds if it is already gone.
     pub(super) async fn remove_sandbox(&self, id: &str) -> Result<(), Failed> {
         let pod_sandbox_id = id.to_owned();
         let mut line = self.runtime.clone();
@@ -365,7 +360,7 @@ impl Client {
         line.during(Some(id), self.in_turn(start)).await.map(drop)
     }
 
-    /// Gives a container other limits while it runs.
+    /// Changes the limits of a running container.
     pub(super) async fn update(
         &self,
         id: &str,
@@ -381,7 +376,7 @@ impl Client {
             .map(drop)
     }
 
-    /// Ends a container: its stop signal, and SIGKILL after the grace. One that has ended is ended.
+    /// Sends the stop signal, and SIGKILL after the grace. Succeeds if the container is gone.
     pub(super) async fn stop(&self, id: &str, grace: Duration) -> Result<(), Failed> {
         let whole = grace.as_secs() + u64::from(grace.subsec_nanos() > 0);
         let request = StopContainerRequest {
@@ -454,26 +449,26 @@ impl Client {
         Ok(line.exec_sync(request).await?.into_inner())
     }
 
-    /// The address of a stream to ports in a sandbox.
+    /// Returns the streaming URL for port forwarding.
     pub(super) async fn forward(&self, request: PortForwardRequest) -> Result<String, Failed> {
         let mut line = self.runtime.clone();
         Ok(within(QUICK, line.port_forward(request)).await?.url)
     }
 
-    /// The address of a stream to a new command in a container.
+    /// Returns the streaming URL for a new command.
     pub(super) async fn exec(&self, request: ExecRequest) -> Result<String, Failed> {
         let mut line = self.runtime.clone();
         Ok(within(QUICK, line.exec(request)).await?.url)
     }
 
-    /// The address of a stream to a container's own input and output.
+    /// Returns the streaming URL for a container's own stdio.
     pub(super) async fn attach(&self, request: AttachRequest) -> Result<String, Failed> {
         let mut line = self.runtime.clone();
         Ok(within(QUICK, line.attach(request)).await?.url)
     }
 }
 
-/// Says whether this host takes a score that the kernel ends last.
+/// Whether this process may set a negative `oom_score_adj`.
 fn can_lower_score() -> bool {
     let score = "/proc/self/oom_score_adj";
     let before = std::fs::read_to_string(score).unwrap_or_else(|_| "0".to_owned());
@@ -482,7 +477,7 @@ fn can_lower_score() -> bool {
     lowered.is_ok()
 }
 
-/// What is not there needs no end.
+/// Treats "not found" as success.
 fn there<T>(answer: Result<T, Failed>) -> Result<(), Failed> {
     match answer {
         Ok(_) | Err(Failed::Unknown(_)) => Ok(()),

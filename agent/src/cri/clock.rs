@@ -1,10 +1,10 @@
-//! Ends of time: how long a run may take, and how long its node may hear no leader.
+//! Computes a run's deadlines (time limit and `stop_if_silent`), and enforces them in a watchdog
+//! process while the agent is down.
 //!
-//! The agent looks at the clock itself. For when it is gone there is one small process for all runs
-//! that have such an end or are being stopped, the *watch*. It sleeps until it gets a lock that an
-//! agent holds for as long as it lives. Then it does what an agent would do: it writes the stop
-//! down, asks the containers to end, and ends them by force after their grace. The next agent finds
-//! a stop that is under way and tells the end as its own.
+//! One watchdog, `mete-watch`, serves all runs that have a deadline or are stopping. It blocks on a
+//! file lock that the agent holds for its lifetime. Once it has the lock, it acts like the agent:
+//! it records the stop, sends SIGTERM, and kills the containers after their grace. The next agent
+//! finds the recorded stop and reports the end.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, OpenOptions};
@@ -30,22 +30,20 @@ use crate::isolate::Isolation;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::{RunDirectory, now_ms};
 
-/// What the watch is told before the directory of runs.
+/// The shim's argument that selects the watchdog; the run directory follows.
 const WORD: &str = "--watch=";
-/// Locked by an agent for as long as it lives, and for moments by the watch.
+/// Locked by the agent for its lifetime, and briefly by the watchdog.
 const HERE: &str = ".agent";
-/// Locked by the watch.
+/// Locked by the watchdog.
 const WATCH: &str = ".watch";
-/// For the watch to have done what it is about.
+/// How long a starting agent waits for the watchdog to release the lock.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Between two looks while no agent is there, at the most: a leader's last word is not known of
-/// before.
+/// Maximum time between two scans, since the contact file can change.
 const LOOK: Duration = Duration::from_secs(1);
-/// Between two tries to end what is left.
+/// Time between two attempts to kill what is left.
 const AGAIN_MS: u64 = 50;
 
-/// Now, as the ends of a run are told: in Unix milliseconds by the clock that the machine had when
-/// the run was launched, whoever sets it since.
+/// The run's clock, in Unix milliseconds. It ignores changes of the wall clock since the launch.
 pub(super) fn now(asked: &ContainerRun) -> u64 {
     match asked.booted_ms {
         0 => now_ms(),
@@ -53,17 +51,17 @@ pub(super) fn now(asked: &ContainerRun) -> u64 {
     }
 }
 
-/// A moment of the past by the machine's present clock, in the time of [`now`].
+/// Converts a past wall-clock time to the clock of [`now`].
 pub(super) fn of_wall(asked: &ContainerRun, wall_ms: u64) -> u64 {
     now(asked).saturating_sub(now_ms().saturating_sub(wall_ms))
 }
 
-/// What [`now`] counts from, for a run that is launched at this moment.
+/// The origin of [`now`] for a run that is launched at this moment.
 pub(super) fn booted_ms() -> u64 {
     now_ms().saturating_sub(contact::now().0)
 }
 
-/// When a run has to end, in the time of [`now`]: for its own length, and for a silence.
+/// The deadlines of the time limit and of `stop_if_silent`, on the clock of [`now`].
 pub(super) fn ends(
     asked: &ContainerRun,
     progress: &ContainerProgress,
@@ -75,7 +73,7 @@ pub(super) fn ends(
     let silent = (asked.stop_if_silent_ms != 0).then(|| {
         let now = now(asked);
         let heard = contact.and_then(ContactFile::read);
-        // Who never heard a leader counts from the beginning.
+        // Without any contact, count from the start of the run.
         let silence = match heard {
             Some(heard) => contact::now().since(heard).0,
             None if opened == 0 => 0,
@@ -86,8 +84,7 @@ pub(super) fn ends(
     [limit, silent]
 }
 
-/// The grace of a stop that a silence is the reason of: it has to be over before another run takes
-/// this one's place.
+/// The grace of a `stop_if_silent` stop, which must end before the run is replaced.
 pub(super) fn silent_grace(asked: &ContainerRun) -> u64 {
     asked.kill_grace_ms.min(SILENT_GRACE.0)
 }
@@ -98,7 +95,7 @@ fn open(path: &Path) -> io::Result<File> {
     options.mode(0o600).open(path)
 }
 
-/// An agent is there. Whoever drops it is gone.
+/// The agent's lock on the run directory. The watchdog is idle while it is held.
 #[derive(Debug)]
 pub(super) struct Presence {
     directory: PathBuf,
@@ -107,7 +104,6 @@ pub(super) struct Presence {
 }
 
 impl Presence {
-    /// From now on the watch does nothing.
     pub(super) fn begin(directory: &Path, heirs: Heirs) -> io::Result<Self> {
         let here = open(&directory.join(HERE))?;
         let until = Instant::now() + PATIENCE;
@@ -118,7 +114,7 @@ impl Presence {
             if Instant::now() > until {
                 let directory = directory.display();
                 tracing::warn!(%directory, "another process looks after these runs still");
-                // As soon as it does not: two would write the same records.
+                // Take the lock once it is free: two processes must not write the records.
                 let later = here.try_clone()?;
                 let take = move || retry_on_intr(|| flock(&later, FlockOperation::LockExclusive));
                 std::thread::Builder::new()
@@ -135,12 +131,12 @@ impl Presence {
         })
     }
 
-    /// Nothing is left to be done here: the watch may end before this process does.
+    /// Releases the lock, so that the watchdog can exit before this process does.
     pub(super) fn end(&self) {
         let _it_ends_later = flock(&self.here, FlockOperation::Unlock);
     }
 
-    /// Sees to it that somebody looks at the clock when this agent is gone.
+    /// Starts the watchdog unless it is running.
     pub(super) fn set_watch(&self) -> io::Result<()> {
         let lock = open(&self.directory.join(WATCH))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
@@ -155,28 +151,27 @@ impl Presence {
     }
 }
 
-/// The directory of runs, if a shim is to be the watch of it.
+/// The run directory, if this shim argument selects the watchdog.
 pub(crate) fn is_meant(argument: &OsStr) -> Option<PathBuf> {
     let directory = argument.as_bytes().strip_prefix(WORD.as_bytes())?;
     Some(OsString::from_vec(directory.to_vec()).into())
 }
 
-/// The watch: returns when no agent is there and nothing is left to be seen to.
+/// The watchdog's main loop. Returns when the agent is down and no deadline is left.
 ///
 /// # Errors
-/// The lock cannot be had.
+/// The lock or the directory cannot be opened.
 pub(crate) fn keep(directory: &Path) -> io::Result<()> {
     let here = open(&directory.join(HERE))?;
     let isolation = Isolation::detached();
     loop {
-        // As long as an agent lives this takes.
+        // Blocks while an agent is alive.
         retry_on_intr(|| flock(&here, FlockOperation::LockExclusive))?;
         let runs = std::fs::read_dir(directory)?.flatten();
         let records = runs.map(|entry| Record(RunDirectory::at(entry.path())));
         let next = records.filter_map(|record| see_to(&record, &isolation));
         let Some(next) = next.min() else {
-            // This lock goes with the process, as that of the watch does: an agent that comes now
-            // finds no watch.
+            // Release both locks together, at exit, so that a new agent finds no watchdog.
             let _until_then = Box::leak(Box::new(here));
             return Ok(());
         };
@@ -206,7 +201,7 @@ fn containers(
     begun.map(move |begun| Processes::of(&nest, &begun.id, are_shared))
 }
 
-/// Has a run end whose time is over; says in how many milliseconds to look again.
+/// Enforces a run's deadlines; returns the milliseconds until the next check.
 fn see_to(record: &Record, isolation: &Isolation) -> Option<u64> {
     let (asked, mut progress) = (record.asked().ok()?, record.progress().ok()?);
     if progress.end.is_some() || !matches!(record.end(), Ok(None)) {
@@ -242,7 +237,7 @@ fn see_to(record: &Record, isolation: &Isolation) -> Option<u64> {
     };
     progress.stop_ms = now;
     progress.force_at_ms = now.saturating_add(grace);
-    // Without a word of it the next agent would take the end for the task's own.
+    // Unless the stop is recorded, the next agent would blame the task for its end.
     if record.write_progress(&progress).is_ok() {
         let is_pod = asked.group.is_some_and(|it| it.end() == GroupEnd::All);
         for container in &containers {

@@ -1,25 +1,25 @@
-//! Which of a run's cores are whose among its containers.
+//! Divides a run's exclusive cores among its containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::{Container, ContainerGroup};
 
-/// The cores of containers by their names; none = the node's shared CPUs.
+/// Cores by container name. An empty set means the node's shared CPUs.
 pub(super) type Cores = BTreeMap<String, BTreeSet<u32>>;
 
-/// Says whether those containers of a group that have no cores of their own run on the node's
-/// shared CPUs, though others have some: its grant has CPU for them beside its cores.
+/// Whether the containers without exclusive cores run on the node's shared CPUs while others are
+/// pinned. That is so if the grant has CPU beyond its cores.
 pub(super) fn also_shares(cores: &[u32], cpu_milli: u64, group: &ContainerGroup) -> bool {
     let named = u64::try_from(cores.len()).unwrap_or(u64::MAX);
     let has_own = |container: &Container| container.cores > 0;
     named > 0 && cpu_milli > named.saturating_mul(1000) && group.lasting().any(has_own)
 }
 
-/// Each container gets its own, first those that it had `before`. The others get those that are
-/// nobody's, or the shared CPUs; steps that end before the containers begin get all.
+/// Gives each container the cores it asks for, preferring those it had `before`. The others get the
+/// remaining cores or the shared CPUs. Init containers that are not sidecars get all.
 ///
 /// # Errors
-/// There are too few, as a sentence.
+/// The grant has too few cores.
 pub(super) fn divide(
     cores: &[u32],
     cpu_milli: u64,

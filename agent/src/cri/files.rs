@@ -1,17 +1,15 @@
-//! The files of a run's containers: its volumes, and what each container sees of them.
+//! Creates a run's volumes and computes each container's mounts.
 //!
 //! ```text
-//! <directory of container runs>/<run name>/     in memory, of this agent alone
-//!     supplies         variables and logins that the framework has sent
-//!     files/VOLUME/    supplied files; "..data" names the version that is seen
-//!     memory/VOLUME/   an empty volume in memory: a file system of its own
-//!     parts/NAME/N     one part of a volume, mounted: nothing leads it elsewhere afterwards
-//!     words/NAME       the last word of a container
-//!     hosts            its /etc/hosts
-//! <directory of volumes>/VOLUME/                an empty volume on the disk
+//! <directory of container runs>/<run name>/     on a tmpfs, private to this agent
+//!     supplies         variables and registry logins from the framework
+//!     files/VOLUME/    projected files; "..data" links to the current version
+//!     memory/VOLUME/   a memory-backed emptyDir, mounted as its own file system
+//!     parts/NAME/N     a subPath, bind-mounted so that no symlink can redirect it later
+//!     words/NAME       a container's termination message
+//!     hosts            the pod's /etc/hosts
+//! <directory of volumes>/VOLUME/                a disk-backed emptyDir
 //! ```
-//!
-//! It does not know when anything is done, nor who wants it.
 
 use std::ffi::CString;
 use std::fs::{DirBuilder, File, Permissions};
@@ -30,11 +28,11 @@ use super::api::{Mount, MountPropagation};
 use crate::isolate::mounted_below;
 use crate::removal::remove_all;
 
-/// A last word is no longer.
+/// Maximum size of a termination message.
 const LONGEST_WORD: u64 = 4096;
-/// Everybody may write; the names of others stay theirs.
+/// Mode of an emptyDir.
 const EMPTY: u32 = 0o777;
-/// What is made in it belongs to its group.
+/// The setgid bit.
 const OF_GROUP: u32 = 0o2000;
 
 /// Where the files of one run are.
@@ -44,7 +42,7 @@ pub(super) struct Files {
     pub(super) run: PathBuf,
     /// On the disk.
     pub(super) disk: PathBuf,
-    /// Whose group its volumes are.
+    /// The group that owns the volumes (`fsGroup`).
     pub(super) group: Option<u32>,
 }
 
@@ -56,7 +54,7 @@ fn failed<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> io::Error {
 }
 
 impl Files {
-    /// Makes the volumes that are empty in the beginning. Harmless when repeated.
+    /// Creates the emptyDir volumes. Idempotent.
     pub(super) fn make(&self, group: &ContainerGroup) -> io::Result<()> {
         for volume in &group.volumes {
             if let Source::Empty { memory, size, page } = volume.source {
@@ -65,7 +63,7 @@ impl Files {
                 if path.exists() && (!memory || is_mounted(&path)?) {
                     continue;
                 }
-                // Only containers see what everybody may write.
+                // The parents stay private; only the volume is world-writable.
                 let mut builder = DirBuilder::new();
                 let made = builder.recursive(true).mode(0o700).create(&path);
                 made.map_err(failed(&path))?;
@@ -85,7 +83,7 @@ impl Files {
         Ok(())
     }
 
-    /// Sets the rights of a directory and whose group it is.
+    /// Sets a directory's mode and group.
     fn give(&self, path: &Path, mode: u32) -> io::Result<()> {
         let mode = match self.group {
             Some(group) => {
@@ -118,11 +116,11 @@ impl Files {
         self.run.join("words").join(container)
     }
 
-    /// Writes the group's `/etc/hosts`; with the node's network behind the node's own.
+    /// Writes the pod's `/etc/hosts`. With host networking, the node's entries come first.
     pub(super) fn write_hosts(&self, text: &str, address: Option<&str>) -> io::Result<()> {
         let path = self.run.join("hosts");
         if path.exists() {
-            // Whoever runs may have added to it.
+            // A running container may have edited it.
             return Ok(());
         }
         let text = match address {
@@ -136,10 +134,10 @@ impl Files {
         std::fs::set_permissions(&path, Permissions::from_mode(0o644)).map_err(failed(&path))
     }
 
-    /// What a container sees beside its image, made ready for its next attempt.
+    /// Prepares the mounts for a container's next attempt.
     ///
     /// # Errors
-    /// What is missing on this node, as a sentence.
+    /// A host path or subPath is missing or has the wrong type.
     pub(super) fn mounts(
         &self,
         group: &ContainerGroup,
@@ -161,14 +159,14 @@ impl Files {
             }
             if !wanted.path.is_empty() {
                 let part = parts.join(index.to_string());
-                // What was supplied is as it was sent.
+                // Never create paths in a projected volume.
                 let may_make = !matches!(volume.source, Source::Supplied);
                 mount_part(&path, &wanted.path, may_make, &part).map_err(told)?;
                 path = part;
             }
             let host_path = path.to_string_lossy().into_owned();
             let target = wanted.target.clone();
-            // What was supplied is written again later, as root: nobody may lead that elsewhere.
+            // Root rewrites projected volumes, so a container must not plant symlinks there.
             let read_only = wanted.read_only || matches!(volume.source, Source::Supplied);
             mounts.push(seen(host_path, target, read_only, wanted.propagation));
         }
@@ -188,7 +186,7 @@ impl Files {
         Ok(mounts)
     }
 
-    /// What a container has said last; 4 KiB at the most.
+    /// Reads a container's termination message.
     pub(super) fn last_word(&self, container: &str) -> String {
         let mut bytes = Vec::new();
         let file = File::open(self.word(container));
@@ -196,8 +194,8 @@ impl Files {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// Undoes every mount and removes the volumes on the disk. What this does not manage must not
-    /// be removed with its directory: a mount may lead to files of others.
+    /// Unmounts everything and removes the volumes on disk. After an error the run's directory must
+    /// be kept, because a remaining mount may lead to others' files.
     pub(super) fn clear(&self) -> io::Result<()> {
         for place in [&self.run, &self.disk] {
             leave(place)?;
@@ -209,7 +207,7 @@ impl Files {
     }
 }
 
-/// A mount as the container runtime is told of it.
+/// Builds a CRI mount.
 pub(super) fn seen(
     host_path: String,
     container_path: String,
@@ -229,7 +227,7 @@ pub(super) fn seen(
     }
 }
 
-/// An empty file that whoever the container runs as can write.
+/// Creates an empty, world-writable file.
 fn make_word(path: &Path) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         std::fs::create_dir_all(directory)?;
@@ -253,7 +251,7 @@ fn leave(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes the places of mounts in a directory, which have to be empty by then.
+/// Unmounts and removes the mount points in a directory.
 fn clear(directory: &Path) -> io::Result<()> {
     leave(directory)?;
     let Ok(entries) = std::fs::read_dir(directory) else {
@@ -271,7 +269,7 @@ fn clear(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes sure that a path of the node is what it has to be.
+/// Checks the type of a hostPath, creating the path where the type says so.
 fn find(path: &Path, kind: HostKind) -> io::Result<()> {
     let is_absent = !path.exists();
     match kind {
@@ -306,8 +304,8 @@ fn find(path: &Path, kind: HostKind) -> io::Result<()> {
     Err(io::Error::other(text))
 }
 
-/// Mounts a part of a volume at a place of its own. Links in the volume may be somebody else's
-/// doing: none leads out of it, and what was found is what is mounted.
+/// Bind-mounts a subPath. Symlinks in the volume are untrusted: the path is resolved beneath the
+/// volume, and the opened descriptor is what is mounted.
 fn mount_part(volume: &Path, part: &str, may_make: bool, place: &Path) -> io::Result<()> {
     let part = Path::new(part);
     let there = |error| failed(&volume.join(part))(error);
@@ -351,7 +349,7 @@ fn make_inside(root: &OwnedFd, part: &Path) -> rustix::io::Result<OwnedFd> {
         let above = above.as_ref().unwrap_or(root);
         match mkdirat(above.as_fd(), name, mode) {
             Ok(()) => {
-                // Whatever this process keeps from others by its umask.
+                // Undo the umask.
                 let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
                 let made = openat(above.as_fd(), name, flags, Mode::empty())?;
                 fchmod(made, mode)?;

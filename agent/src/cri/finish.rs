@@ -1,8 +1,9 @@
-//! The end of a run: whatever ended it, nothing of it is left when the end is told.
+//! Ends a run: stops its containers, decides how it ended, and removes its sandbox, volumes and
+//! cgroups. The end is reported only when no process is left.
 //!
-//! Containers are ended by the runtime; where that does not manage it in time, or is away, by their
-//! control groups. A runtime that stays away does not keep an end back for ever: what it still has
-//! written down of the run is removed when it answers again.
+//! Containers are stopped through the runtime, or through their cgroups if the runtime is late or
+//! unavailable. An unavailable runtime delays the end by a bounded time; its leftovers are removed
+//! when it answers again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,28 +27,28 @@ use crate::runtime::identity::describe;
 use crate::runtime::records::now_ms;
 use crate::runtime::{Ended, Ending, RuntimeEvent, StuckProcess};
 
-/// What a runtime says of a container that the kernel ended so.
+/// The runtime's reason for an out-of-memory kill.
 pub(super) const KILLED_FOR_MEMORY: &str = "OOMKilled";
-/// What it says of one whose end nobody saw.
+/// The runtime's reason for an exit that it did not observe.
 pub(super) const UNSEEN: &str = "Unknown";
-/// For the others when the first container has ended, unless the run says more.
+/// Default grace of the other containers after the first has exited.
 const REST: Duration = Duration::from_secs(2);
-/// The runtime's own force comes first.
+/// Time for the runtime's own SIGKILL, before the agent kills the cgroup.
 const AFTER_FORCE: Duration = Duration::from_millis(1500);
-/// How long it is waited for a runtime to remove what it has, and for an empty control group.
+/// Timeout for removing the sandbox, and for removing the cgroups.
 const REMOVE: Duration = Duration::from_secs(60);
-/// What is left after force is told as stuck after this long, and then again as often.
+/// Interval between reports of processes that survive SIGKILL.
 const STUCK: Duration = Duration::from_secs(10);
-/// For the runtime to say how all containers have ended.
+/// Timeout for collecting the containers' exit statuses.
 const MOMENT: Duration = Duration::from_secs(2);
-/// Processes that are named at the most.
+/// Maximum number of stuck processes in a report.
 const MOST_NAMED: usize = 32;
 
 impl Run {
     /// Ends what is left, removes it, and says how the run ended.
     pub(super) async fn finish(mut self, halt: Halt) -> Ended {
         let ended = match self.progress.end.take() {
-            // An earlier agent process was clearing away: the runtime may know nothing of it now.
+            // A previous agent process was cleaning up, so the runtime may have forgotten it.
             Some(end) => {
                 let ended = end_from_wire(&end);
                 self.progress.end = Some(end);
@@ -75,11 +76,11 @@ impl Run {
         ended
     }
 
-    /// Has everything end, and writes down how while the runtime knows.
+    /// Stops all containers and records the outcome while the runtime still knows it.
     async fn end(&mut self, halt: Halt) -> Ended {
         self.probing.clear();
         let rest = match self.asked.rest_grace_ms {
-            // Those beside the others have a work of their own.
+            // A pod's sidecars get the full grace.
             _ if self.is_patient() => Duration::from_millis(self.asked.kill_grace_ms),
             0 => REST,
             grace => Duration::from_millis(grace),
@@ -104,8 +105,7 @@ impl Run {
         ended
     }
 
-    /// The container whose end is the run's: the first, or of a group that ends with its last one
-    /// the first that failed.
+    /// The container whose exit decides the run's: the first, or in a pod the first that failed.
     fn deciding(&self) -> Option<String> {
         let all = || self.asked.containers.iter();
         let has_failed = |name: &&String| {
@@ -116,7 +116,7 @@ impl Run {
         failed.or(all().map(|step| &step.name).next()).cloned()
     }
 
-    /// Takes note of how each container ended that ran until now.
+    /// Records the exit of each container that was still running.
     async fn tell_ends(&mut self) {
         let until = Instant::now() + MOMENT;
         for begun in self.progress.begun.clone() {
@@ -146,7 +146,7 @@ impl Run {
         }
     }
 
-    /// Has every container end within its grace. Says whether force was needed.
+    /// Stops every container within its grace. Returns whether any had to be killed.
     async fn end_containers(&mut self, mut force_at: Instant) -> bool {
         let labels = labels_of_run(&self.shared.agent, self.name.as_str());
         let listed = timeout(PATIENCE, self.client.containers(labels)).await;
@@ -173,7 +173,7 @@ impl Run {
         any && self.force_at.is_some() && Instant::now() >= force_at
     }
 
-    /// Who ends with whom: steps that stayed after all others, the last one first.
+    /// The stop order: all other containers together, then the sidecars in reverse.
     fn in_order(&self, mut running: BTreeSet<String>) -> Vec<Vec<String>> {
         let steps = self.asked.init.iter().rev().filter(|step| stays(step));
         let ids = steps.filter_map(|step| self.begun(&step.name).map(|begun| begun.id.clone()));
@@ -185,7 +185,7 @@ impl Run {
         [first, last].concat()
     }
 
-    /// Ends some containers at one time; says whether force was needed, which ends all.
+    /// Stops containers concurrently. Returns `true` if it had to kill the whole run.
     async fn end_together(
         &mut self,
         containers: Vec<String>,
@@ -208,7 +208,7 @@ impl Run {
                 if !is_away && stop(&target, hook, until).await.is_ok() {
                     return;
                 }
-                // Without the runtime: the same signal, and a look whether anybody is left.
+                // Without the runtime: send the same signal and poll the cgroup.
                 run.signal(Signal::TERM);
                 while !run.pids().is_empty() {
                     sleep(AGAIN).await;
@@ -243,7 +243,7 @@ impl Run {
         }
     }
 
-    /// What the runtime says of a container that has ended, if it says so in time.
+    /// The status of an exited container, if the runtime reports it in time.
     async fn last_status(&self, id: &str) -> Option<ContainerStatus> {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -290,7 +290,7 @@ impl Run {
         tracing::warn!(run = %self.name, "the container runtime keeps something of it until later");
     }
 
-    /// Removes its volumes. What will not go is tried again before the run is forgotten.
+    /// Removes the volumes. A failure is retried before the run is forgotten.
     async fn clear_files(&self) {
         let files = self.files.clone();
         let cleared = self.shared.blocking(move || files.clear()).await;
@@ -337,7 +337,7 @@ impl Run {
         }
     }
 
-    /// Removes the control groups; what would not go and why, after a while.
+    /// Removes the cgroups, or returns the error after a timeout.
     async fn remove_groups(&self) -> Option<String> {
         let until = Instant::now() + REMOVE;
         loop {
@@ -385,8 +385,8 @@ impl Run {
         }
         let task = self.deciding();
         let held = task.and_then(|task| self.held.get(&task));
-        // A runtime that was killed during a start ends what it had prepared, with this signal and
-        // before its first instruction: a kill that nobody asked for says nothing of the task.
+        // A runtime that was killed during a start SIGKILLs the container before its first
+        // instruction, so an unrequested kill says nothing about the task.
         let is_telling = |code: &u8| stop_asked || *code != BY_SIGNAL + 9;
         let seen = held.and_then(Held::exit_code).filter(is_telling);
         let ending = match (halt, status) {
@@ -395,7 +395,7 @@ impl Run {
             },
             (Some(ending), _) => ending,
             (None, Some(_)) if for_memory => Ending::Signal(9),
-            // The stop came while it began, and its exit code is one of the runtime's own.
+            // The stop interrupted the start, and the exit code is the runtime's.
             (None, Some(status)) if status.reason == NOT_STARTED => {
                 if may_have_run(&status.message) {
                     Ending::Unknown
@@ -411,7 +411,7 @@ impl Run {
                 u8::try_from(status.exit_code).map_or(Ending::Unknown, Ending::Code)
             }
             (None, None) if !has_begun => Ending::NeverStarted,
-            // By force and while nobody wrote it down.
+            // Killed while the runtime was not watching.
             (None, None) if stop_asked => seen.map_or(Ending::Signal(9), Ending::Code),
             (None, None) => seen.map_or(Ending::Unknown, Ending::Code),
         };

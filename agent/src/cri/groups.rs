@@ -1,5 +1,5 @@
-//! What only groups of containers have: what their framework sends them, the container runtime's
-//! own streams passed on as they are, and what they use.
+//! The node API's calls for container groups: `Supply`, tunnels to the runtime's streaming server,
+//! and resource usage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,14 +24,13 @@ use super::supplies;
 use crate::runtime::RunName;
 use crate::runtime::session::{NoSession, Pipe};
 
-/// A launch may be on its way to this node for so long.
+/// How long `supply` waits for the run's launch to arrive.
 const LAUNCH: Duration = Duration::from_secs(10);
-/// Between two looks for it.
 const GLANCE: Duration = Duration::from_millis(10);
-/// Until whoever was given a stream has begun a command with it.
+/// How long the client of an exec tunnel gets to start its command.
 const BEGIN: Duration = Duration::from_secs(2);
 
-/// What one run uses: all of it, and each container by its name.
+/// Resource usage by run and container name.
 pub type Uses = BTreeMap<RunName, BTreeMap<String, ResourceUse>>;
 
 fn none(run: &RunName) -> NoSession {
@@ -39,7 +38,7 @@ fn none(run: &RunName) -> NoSession {
     NoSession::new(Code::NotFound, detail)
 }
 
-/// Says whether each volume that was sent is one that waits for it.
+/// Checks that the run declares each sent volume as supplied.
 fn check_volumes(asked: &ContainerRun, supplies: &SupplyRequest) -> Result<(), NoSession> {
     let group = asked.group.clone().unwrap_or_default();
     let group = read_group(group, At::root("group"), &mut Faults::new()).unwrap_or_default();
@@ -58,17 +57,17 @@ fn check_volumes(asked: &ContainerRun, supplies: &SupplyRequest) -> Result<(), N
 }
 
 impl CriRuntime {
-    /// How the containers of all runs are.
+    /// The container states of all runs.
     #[must_use]
     pub fn board(&self) -> Arc<Board> {
         Arc::clone(&self.shared().board)
     }
 
-    /// Gives a run its files, variables and logins, and lets it begin. The launch may come later
-    /// than this, by some seconds.
+    /// Stores a run's projected files, variables and registry logins, which lets it start. The call
+    /// may arrive some seconds before the launch.
     ///
     /// # Errors
-    /// `INVALID` names the field; `NOT_FOUND`: there is no such run.
+    /// `INVALID` names the field; `NOT_FOUND` means that there is no such run.
     pub async fn supply(&self, run: &RunName, supplies: SupplyRequest) -> Result<(), NoSession> {
         supplies::check(&supplies)
             .map_err(|(field, rule)| NoSession::new(Code::Invalid, format!("{field} {rule}")))?;
@@ -102,7 +101,7 @@ impl CriRuntime {
                 let detail = format!("write what was sent for run {name}: {error}");
                 NoSession::new(Code::PrepareFailed, detail)
             })?;
-            // A guest that cannot join keeps no new token and no new file from the others.
+            // An invalid ephemeral container must not block new tokens and files.
             let refused = |why| NoSession::new(Code::Invalid, why);
             changed.map(drop).map_err(refused)
         });
@@ -112,11 +111,10 @@ impl CriRuntime {
         Ok(())
     }
 
-    /// A connection to the container runtime's server of streams, and the URL that is to be asked
-    /// for there, once.
+    /// Connects to the runtime's streaming server, and returns the single-use URL to request there.
     ///
     /// # Errors
-    /// As for the sessions that it is for.
+    /// The container does not exist or has ended, or the runtime is unavailable.
     pub async fn tunnel(
         &self,
         run: &RunName,
@@ -135,7 +133,7 @@ impl CriRuntime {
                     stderr: exec.stderr,
                 };
                 let url = client.exec(request).await.map_err(refused)?;
-                // Whose command is new is what other sessions ask meanwhile.
+                // Other sessions find their process by comparing lists, so hold them off.
                 let turn = shared.beginning.take(&place.id).await;
                 let before = place.processes.commands();
                 tokio::spawn(async move {
@@ -176,10 +174,10 @@ impl CriRuntime {
         Ok((url, Box::new(stream)))
     }
 
-    /// What the containers of all runs use now.
+    /// The current resource usage of all containers.
     ///
     /// # Errors
-    /// The container runtime does not say it.
+    /// The call to the runtime failed.
     pub async fn uses(&self) -> Result<Uses, NoSession> {
         let shared = self.shared();
         let Some(client) = &shared.client else {
@@ -209,7 +207,7 @@ impl CriRuntime {
     }
 }
 
-/// The address of a stream to ports of a run.
+/// The streaming URL for a run's ports.
 async fn forward(shared: &Shared, run: &RunName, ports: &[u32]) -> Result<String, NoSession> {
     let client = shared.client.clone().ok_or_else(|| none(run))?;
     let labels = labels_of_run(&shared.agent, run.as_str());

@@ -1,5 +1,5 @@
-//! What becomes different of a run while it goes on: who joins it to look at it, its images, and
-//! how long it may take.
+//! Applies changes to a live run: ephemeral containers (`kubectl debug`), new images and a new time
+//! limit.
 
 use mete_proto::convert::{At, Faults, read_group};
 use mete_proto::internal::v1::{ContainerRun, ContainerStep};
@@ -11,10 +11,10 @@ use super::plan::guest;
 use super::run::{Halt, Run};
 use crate::runtime::RunName;
 
-/// What is asked for with what a framework has sent now; `None` = nothing is different.
+/// The run's spec with the framework's changes applied; `None` if nothing changed.
 ///
 /// # Errors
-/// Which guest cannot join, and why.
+/// An ephemeral container is invalid.
 pub(super) fn changed(
     agent: &str,
     run: &RunName,
@@ -59,7 +59,7 @@ pub(super) fn changed(
 }
 
 impl Run {
-    /// Takes note of what is different since it was read.
+    /// Reloads the run's spec from its record.
     pub(super) async fn hear_changes(&mut self) {
         let record = self.record.clone();
         let Some(Ok(asked)) = self.shared.blocking(move || record.asked()).await else {
@@ -83,7 +83,7 @@ impl Run {
         self.publish();
     }
 
-    /// Lets begin who has joined. Whatever comes of it, the run goes on, and waits for none.
+    /// Starts and supervises ephemeral containers. They neither delay nor end the run.
     pub(super) async fn see_to_guests(&mut self, sandbox: &str) -> Result<(), Halt> {
         for step in self.asked.guests.clone() {
             if self.is_lost(&step).await? {
@@ -95,7 +95,7 @@ impl Run {
         Ok(())
     }
 
-    /// Somebody has taken its container away: of any other one that would be the run's end.
+    /// Whether the container was removed from the runtime by someone else.
     async fn is_lost(&mut self, step: &ContainerStep) -> Result<bool, Halt> {
         let Some(id) = self.begun(&step.name).map(|begun| begun.id.clone()) else {
             return Ok(false);
@@ -115,7 +115,7 @@ impl Run {
         self.asked.guests.iter().any(|step| step.name == name)
     }
 
-    /// Has a container see the processes of another one, where that was asked for.
+    /// Joins the PID namespace of the target container, if there is one.
     pub(super) fn see_processes(&self, step: &ContainerStep, wanted: &mut ContainerConfig) {
         let Some(beside) = self.begun(&step.beside).map(|begun| begun.id.clone()) else {
             return;

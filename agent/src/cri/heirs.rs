@@ -1,5 +1,5 @@
-//! Small processes that see to something when the agent is gone: the watch of
-//! [`clock`](super::clock), the holder of the [`line`](super::line).
+//! Spawns the helper processes that outlive the agent: the deadline [watchdog](super::clock) and
+//! the holder of the CRI [connection](super::line).
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
@@ -12,17 +12,16 @@ use std::sync::Arc;
 use crate::isolate::Isolation;
 use crate::runtime::spawn::{self, Detached};
 
-/// How they are started.
 #[derive(Clone, Debug)]
 pub(super) struct Heirs {
-    /// The program that is a shim, and what it is told first.
+    /// The shim's program and leading arguments.
     pub(super) shim: (PathBuf, Vec<OsString>),
     pub(super) isolation: Arc<Isolation>,
 }
 
 impl Heirs {
-    /// Starts one that people see as `name` and that is told `word`. Its descriptor 3 is
-    /// `connection`, 4 is `kept`. Gives the handle on it.
+    /// Starts a helper with the process name `name` and the argument `word`, and returns its pidfd.
+    /// It inherits `connection` as descriptor 3 and `kept` as 4.
     pub(super) fn start(
         &self,
         (name, word): (&str, &OsStr),
@@ -33,7 +32,7 @@ impl Heirs {
         let first = first.iter().map(OsString::as_os_str);
         let all = [OsStr::new(name)].into_iter().chain(first).chain([word]);
         let arguments: Result<Vec<_>, _> = all.map(|it| CString::new(it.as_bytes())).collect();
-        // Not where the agent is: whoever ends that may end all that is there.
+        // Outside the agent's cgroup, which a service manager kills as a whole.
         let birthplace = self.isolation.shims().map(File::open).transpose()?;
         let nowhere = File::options().read(true).write(true).open("/dev/null")?;
         let (_, handle) = spawn::detached(&Detached {

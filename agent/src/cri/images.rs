@@ -1,4 +1,4 @@
-//! The images of a run: found on the node, or fetched. What runs already needs none.
+//! Resolves a run's images to ids, and pulls them as their pull policy requires.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use super::retry::is_temporary;
 use super::run::{AGAIN, Halt, Run};
 use crate::runtime::Ending;
 
-/// The login for the most of an image's name; a registry stands for all that is below it.
+/// The login with the longest prefix of the image's name.
 fn login_for(image: &str, logins: &[RegistryLogin]) -> Option<AuthConfig> {
     let first = image.split('/').next().unwrap_or_default();
     let has_host = image.contains('/') && first.contains(['.', ':']) || first == "localhost";
@@ -40,14 +40,14 @@ fn login_for(image: &str, logins: &[RegistryLogin]) -> Option<AuthConfig> {
     })
 }
 
-/// An image on its way; nobody fetches it any more when this is dropped.
+/// A background pull. Dropping it cancels the pull.
 pub(super) struct Fetching {
     fetched: oneshot::Receiver<Result<String, Failed>>,
     _task: JoinSet<()>,
 }
 
 impl Run {
-    /// Makes sure that the node has the image of everything that is still to begin.
+    /// Resolves the image of every container that has not started.
     pub(super) async fn find_images(&mut self) -> Result<(), Halt> {
         if self.is_patient() {
             // Each container waits for its own.
@@ -62,8 +62,7 @@ impl Run {
         Ok(())
     }
 
-    /// The id of a container's image. It is remembered: a name may mean another image a moment
-    /// later.
+    /// The id of a container's image. It is cached, because a tag can move.
     pub(super) async fn image_of(&mut self, step: &ContainerStep) -> Result<String, Halt> {
         if let Some(id) = self.images.get(&step.image) {
             return Ok(id.clone());
@@ -73,8 +72,8 @@ impl Run {
         Ok(id)
     }
 
-    /// Says whether a container that joins a run can have its image. What has to be fetched for it
-    /// is fetched beside everything else: what runs is looked after meanwhile.
+    /// Whether an ephemeral container can go on to start. Its image is pulled in the background, so
+    /// that the other containers stay supervised.
     pub(super) async fn is_fetched(&mut self, step: &ContainerStep) -> Result<bool, Halt> {
         let (name, image) = (&step.name, &step.image);
         let needs_none = self.begun(name).is_some() || self.images.contains_key(image);
@@ -83,7 +82,7 @@ impl Run {
         }
         let Some(fetching) = self.fetching.get_mut(image) else {
             return match self.known_image(step).await {
-                // What is wrong is found again, and told, where the container begins.
+                // The start runs into the same error and reports it.
                 Ok(Some(_)) | Err(Some(_)) => Ok(true),
                 Err(None) => Err(None),
                 Ok(None) => self.fetch(image).await.map(|()| false),
@@ -118,7 +117,7 @@ impl Run {
         task.spawn(async move {
             // Nobody may want it any more.
             drop(tell.send(client.pull(&name, login, &sandbox).await));
-            // The run looks around again.
+            // Wake the run.
             desk.supply();
         });
         let fetching = Fetching {
@@ -136,7 +135,7 @@ impl Run {
         }
     }
 
-    /// The id of an image that is there and need not be asked for; `None` = it is to be pulled.
+    /// The id of a local image that the pull policy accepts; `None` if it must be pulled.
     async fn known_image(&mut self, step: &ContainerStep) -> Result<Option<String>, Halt> {
         let name = step.image.clone();
         self.stage = format!("find the image {name}");
@@ -174,7 +173,7 @@ impl Run {
         let mut failures = 0_u32;
         loop {
             let task_left = self.task_left();
-            // Given up half way, it leaves parts that the next one goes on with.
+            // A cancelled pull leaves layers that the next one reuses.
             let pulled = self.attend(Box::pin(async {
                 tokio::select! {
                     pulled = client.pull(name, login.clone(), &sandbox) => Some(pulled),
@@ -194,7 +193,7 @@ impl Run {
                     failures = failures.saturating_add(1);
                     self.back_off(&mut progress, &failed, failures).await?;
                 }
-                // It is for a container beside the task, whose end does not wait for an image.
+                // The task may have exited, and its end does not wait for another image.
                 None => {
                     if self.has_task_ended().await? {
                         return Err(None);
@@ -205,7 +204,7 @@ impl Run {
         }
     }
 
-    /// What the runtime refused at the present stage, as the node's failure.
+    /// Turns a runtime error into a failure of the current stage.
     pub(super) fn failed(&self, failed: &Failed) -> Halt {
         Some(Ending::PrepareFailed {
             stage: self.stage.clone(),

@@ -1,5 +1,5 @@
-//! One container's life: it begins when that is due, its hooks and probes have their say, and after
-//! its end it begins anew where that was asked for.
+//! Supervises single containers, as the kubelet does: start, lifecycle hooks, probe results, and
+//! restarts with exponential backoff.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,38 +17,37 @@ use super::run::{Halt, PATIENCE, Run};
 use crate::runtime::Ending;
 use crate::runtime::records::now_ms;
 
-/// Before a container begins anew a second time: doubled with each time up to the most.
+/// Initial and maximum restart backoff. The first restart is immediate.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
-/// One that has run for so long begins anew as if it had never ended.
+/// Run time after which the backoff is reset.
 const SETTLED: Duration = Duration::from_secs(600);
-/// A hook that takes longer has failed.
+/// Timeout of a postStart hook.
 const MOST_HOOK: Duration = Duration::from_secs(3_600);
 
-/// Where a container is.
+/// A container's phase after a reconcile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Way {
-    /// It begins later.
     Waits,
-    /// It runs, and its startup probe has not been good yet.
+    /// Running, but its startup probe has not passed.
     Begins,
     Runs,
-    /// It has ended for good, with this code.
+    /// Exited with this code, and will not restart.
     Over(i32),
 }
 
-/// What this agent process knows of a container's life.
+/// The in-memory restart state of a container.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Life {
     /// The runtime has said that it runs or has run.
     has_begun: bool,
     over: Option<i32>,
-    /// It does not begin before.
+    /// The end of its backoff.
     pub(super) until: Option<Instant>,
-    /// It begins anew with this attempt.
+    /// The attempt number of its next start.
     next: Option<u32>,
-    /// How long it was waited for the last time; `None` = this agent process has not seen it.
+    /// Its last backoff; `None` if this agent process has not applied one.
     pause: Option<Duration>,
-    /// Why it was ended from here.
+    /// Why the agent stopped it.
     fault: Option<String>,
 }
 
@@ -63,19 +62,18 @@ impl Run {
         self.lives.entry(name.to_owned()).or_default()
     }
 
-    /// Nothing more comes of a container.
+    /// Whether a container has exited and will not restart.
     pub(super) fn is_over(&self, name: &str) -> bool {
         self.lives.get(name).is_some_and(|life| life.over.is_some())
     }
 
-    /// It is not tried at the moment.
+    /// Whether a container is in backoff.
     pub(super) fn is_put_off(&self, name: &str) -> bool {
         let life = self.lives.get(name);
         life.is_some_and(|life| life.until.is_some_and(|until| until > Instant::now()))
     }
 
-    /// A container of which the runtime knows nothing any more is over: as it was seen, or as
-    /// nobody will know.
+    /// Ends a container that the runtime has lost, with its last known exit code if there is one.
     pub(super) async fn end_lost(&mut self, step: &ContainerStep) {
         let state = self.state(&step.name);
         if state.phase() == ContainerPhase::Ended {
@@ -89,18 +87,18 @@ impl Run {
         self.end_one(step, &ContainerStatus::default()).await;
     }
 
-    /// A container cannot begin, for a reason that was found beside it.
+    /// Backs off after an error outside the start itself.
     pub(super) async fn put_off(&mut self, step: &ContainerStep, why: &Ending) -> Result<(), Halt> {
         let life = self.life(&step.name).clone();
         self.not_begun(step, life, why).await.map(drop)
     }
 
-    /// What cannot begin is tried again and ends nothing.
+    /// Whether the run is a pod: a container that fails to start is retried and ends nothing.
     pub(super) fn is_patient(&self) -> bool {
         self.group.end == GroupEnd::All
     }
 
-    /// Does what is due for one container, and says where it is.
+    /// Takes the next step for one container, and returns its phase.
     pub(super) async fn see_to(
         &mut self,
         sandbox: &str,
@@ -132,7 +130,7 @@ impl Run {
         }
     }
 
-    /// Begins a container, or finds that it has begun.
+    /// Starts a container, or finds that it has started.
     async fn begin_one(
         &mut self,
         sandbox: &str,
@@ -148,10 +146,10 @@ impl Run {
             .clone()
             .filter(|before| Some(&before.id) != now.as_ref());
         if let Some(old) = old {
-            // Until there was a new one, the old one told that it has ended.
+            // The old attempt was kept as evidence of its exit.
             let client = self.client.clone();
             let remove = async move { client.remove(&old.id).await };
-            // With the sandbox it goes at the latest.
+            // At the latest it is removed with the sandbox.
             let _kept = self.carry_out(remove).await?;
         }
         let is_task = self
@@ -185,7 +183,7 @@ impl Run {
         }
     }
 
-    /// A container could not begin, and that ends nothing.
+    /// Handles a failed start that does not end the run.
     async fn not_begun(
         &mut self,
         step: &ContainerStep,
@@ -194,7 +192,7 @@ impl Run {
     ) -> Result<Way, Halt> {
         let container = &step.name;
         tracing::warn!(run = %self.name, container, ?why, "does not begin yet");
-        // It may be another one the next time.
+        // Resolve the tag again next time.
         self.images.remove(&step.image);
         let begun = self.begun(&step.name).cloned();
         if let Some(begun) = &begun
@@ -202,8 +200,8 @@ impl Run {
             && let Ok(status) = self.client.status(&begun.id).await
             && (status.finished_at > 0 || *why == Ending::Unknown)
         {
-            // It came as far as a start, which was its end. So is one under which the runtime was
-            // killed: it may have run, and is never started again.
+            // A failed start counts as an exit. So does one during which the runtime was killed:
+            // that attempt may have run.
             return Ok(self.end_one(step, &status).await);
         }
         let pause = longer(life.pause.unwrap_or_default());
@@ -218,7 +216,7 @@ impl Run {
         Ok(Way::Waits)
     }
 
-    /// It runs: its hook first, then its probes.
+    /// Runs the postStart hook of a started container, then starts its probes.
     async fn has_begun(&mut self, step: &ContainerStep) -> Result<Way, Halt> {
         let Some(begun) = self.begun(&step.name).cloned() else {
             return Ok(Way::Waits);
@@ -250,7 +248,7 @@ impl Run {
         })
     }
 
-    /// What a container wants to do before it is asked to stop.
+    /// A container's preStop hook.
     pub(super) fn hook_before_stop(&self, id: &str) -> Option<Action> {
         let mut begun = self.progress.begun.iter();
         let begun = begun.find(|begun| begun.id == id)?;
@@ -283,7 +281,7 @@ impl Run {
         }
     }
 
-    /// Takes what probes have found since the last time.
+    /// Applies the probe results that arrived since the last call.
     pub(super) async fn hear_findings(&mut self) -> Result<(), Halt> {
         for finding in self.findings.take() {
             let probing = self.probing.get(&finding.name);
@@ -331,7 +329,7 @@ impl Run {
         Ok(())
     }
 
-    /// Ends one container of a run that goes on. How it ended is seen as always.
+    /// Stops one container while the run goes on. A later reconcile sees its exit.
     async fn stop_one(&mut self, name: &str, grace: Option<Span>, why: String) -> Result<(), Halt> {
         tracing::info!(run = %self.name, container = name, why, "a container is ended");
         self.probing.remove(name);
@@ -349,7 +347,7 @@ impl Run {
         Ok(())
     }
 
-    /// Ends a container that begins anew at once, however it ends; says whether it has ended.
+    /// Stops a container to restart it at once, whatever its policy. Returns whether it exited.
     pub(super) async fn end_to_begin_anew(
         &mut self,
         step: &ContainerStep,
@@ -361,7 +359,7 @@ impl Run {
         };
         begun.begins_anew = true;
         let id = begun.id.clone();
-        // Whichever agent process sees the end must not take it for that of its work.
+        // Record this first, so that no agent process takes the exit for the container's own.
         if !self.save().await {
             return Ok(false);
         }
@@ -378,7 +376,7 @@ impl Run {
         Ok(status.finished_at > 0)
     }
 
-    /// A container has ended: for good, or it begins anew after a pause.
+    /// Records a container's exit and applies its restart policy.
     async fn end_one(&mut self, step: &ContainerStep, status: &ContainerStatus) -> Way {
         self.probing.remove(&step.name);
         let fault = self.life(&step.name).fault.take();
@@ -422,8 +420,8 @@ impl Run {
     }
 }
 
-/// How long a container that has ended waits: not at all the first time, and after it has run well.
-/// How long another agent process has had it wait is seen by how often it has begun anew.
+/// The backoff before a restart: none the first time or after a long run. After an agent restart,
+/// `last` is unknown and follows from the restart count.
 fn pause_after(ran: Duration, last: Option<Duration>, restarts: u32) -> Duration {
     match last {
         _ if ran > SETTLED => Duration::ZERO,
@@ -444,7 +442,7 @@ fn longer(pause: Duration) -> Duration {
     }
 }
 
-/// The hook before the stop, then the stop itself, both until `force_at`.
+/// Runs the preStop hook and stops the container, both by `force_at`.
 pub(super) async fn stop(
     target: &Target,
     hook: Option<Action>,
@@ -465,7 +463,7 @@ pub(super) async fn stop(
     }
 }
 
-/// Why a container waits, in the words that people know from elsewhere.
+/// The kubelet's waiting reason for a failed start, and a message.
 fn reason_of(why: &Ending, is_first: bool) -> (&'static str, String) {
     let (stage, text) = match why {
         Ending::PrepareFailed { stage, text } | Ending::ExecFailed { stage, text, .. } => {
@@ -497,7 +495,6 @@ fn reason_of(why: &Ending, is_first: bool) -> (&'static str, String) {
     (reason, format!("{stage}: {text}"))
 }
 
-/// What is known of each container of a run.
 pub(super) type Lives = BTreeMap<String, Life>;
 
 #[cfg(test)]

@@ -26,10 +26,10 @@ use super::api::ContainerState;
 use super::client::{Client, Failed, SLOW};
 use super::heirs::Heirs;
 
-/// What a shim is told that is to be the holder.
+/// The shim's argument that selects the holder.
 pub(crate) const WORD: &str = "--hold";
 
-/// Between two questions of a holder whose agent is gone.
+/// The holder's poll interval once the agent is gone.
 const AGAIN: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 200_000_000,
@@ -41,8 +41,8 @@ pub(super) const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Prefix of the placeholder id of a create call.
 const UNNAMED: char = '*';
 
-/// The agent's side: it dials, and tells the holder in lines where the runtime is, and then `+ID`
-/// and `-ID` as a call begins and ends.
+/// The agent's connector. It sends the holder lines of text: the socket's path, then `+ID` and
+/// `-ID` as each call starts and ends.
 #[derive(Clone, Debug)]
 pub(super) struct Line {
     socket: PathBuf,
@@ -154,10 +154,10 @@ impl Service<Uri> for Line {
     }
 }
 
-/// The holder: returns when the agent is gone and no call of it can be under way any more.
+/// The holder's main loop. Returns when the agent is gone and its calls have finished.
 ///
 /// # Errors
-/// It cannot wait.
+/// It cannot create its client or poll the connection.
 pub(crate) fn hold(agent: UnixStream, runtime: BorrowedFd<'_>) -> io::Result<()> {
     let mut lines = BufReader::new(agent).lines().map_while(Result::ok);
     let socket = PathBuf::from(lines.next().unwrap_or_default());

@@ -1,8 +1,8 @@
-//! What the container runtime has of this agent's, asked again and again for all runs together.
+//! Polls the runtime for the states of all of this agent's containers, like the kubelet's PLEG, and
+//! removes orphaned sandboxes.
 //!
-//! Events of a runtime may be dropped or doubled, and older ones have none: the list decides. It is
-//! asked for often while something changes, and less and less often while nothing does. What is of
-//! runs that nobody knows any more is removed.
+//! The list is the source of truth, because CRI events can be lost, repeated or unsupported.
+//! Polling is fast while containers change and backs off while they do not.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,32 +18,32 @@ use super::plan::labels_of_agent;
 use super::record::run_of;
 use super::runtime::Shared;
 
-/// Between two lists, while something changes and while nothing does.
+/// Minimum and maximum poll interval.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(40), Duration::from_secs(1));
-/// So many times as long as a list has taken it is waited before the next one.
+/// The interval is at least this multiple of the last list's duration.
 const SHARE: u32 = 4;
-/// Between two tries to reach a runtime that is away.
+/// Poll interval while the runtime is unavailable.
 const AWAY: Duration = Duration::from_secs(1);
-/// Between two looks for what is nobody's.
+/// Interval between scans for orphaned sandboxes.
 const SWEEP: Duration = Duration::from_secs(30);
 
 /// All containers of this agent at one time, by id.
 pub(super) type Listing = Arc<BTreeMap<String, ContainerState>>;
 
-/// The container runtime, as it has answered.
+/// What the container runtime reports about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answering {
-    /// What it calls itself: "containerd".
+    /// For example "containerd".
     pub name: String,
     /// Its version.
     pub version: String,
-    /// Why no container can be run with it, if so: the fact, and behind a semicolon what to do.
+    /// Why it cannot run containers, if so, as "problem; remedy".
     pub unfit: Option<String>,
 }
 
 impl From<About> for Answering {
     fn from(about: About) -> Self {
-        // What else it says is no obstacle: of a network that few tasks want, and of old settings.
+        // The other conditions concern CNI, which few tasks need, and deprecated settings.
         let broken = about.not_ready.get_key_value("RuntimeReady");
         let unfit = if about.wants_scores {
             Some(
@@ -68,10 +68,10 @@ impl From<About> for Answering {
     }
 }
 
-/// Asks the container runtime at a socket who it is. Blocks for some seconds at the most.
+/// Asks the runtime at `socket` for its version and health. Blocks until it answers or times out.
 ///
 /// # Errors
-/// Why nobody answers, as a sentence.
+/// The runtime did not answer.
 pub fn look(socket: &Path) -> Result<Answering, String> {
     let ask = || {
         let threads = tokio::runtime::Builder::new_current_thread();
@@ -84,12 +84,12 @@ pub fn look(socket: &Path) -> Result<Answering, String> {
                 .map_err(|failed| failed.to_string())
         })
     };
-    // A thread of its own: whoever asks may be waited for by others.
+    // On its own thread, because the caller may be inside an async runtime.
     std::thread::scope(|scope| scope.spawn(ask).join())
         .unwrap_or_else(|_panic| Err("the look at it has failed".to_owned()))
 }
 
-/// Asks for as long as the runtime of this agent is there.
+/// Polls until the [`Shared`] state is dropped.
 pub(super) async fn for_ever(
     client: Client,
     shared: Weak<Shared>,
@@ -160,8 +160,8 @@ pub(super) async fn for_ever(
     }
 }
 
-/// The least pause after a list. One of many containers takes its time and wakes every run, and
-/// where many begin or end, the time is better spent on that.
+/// The minimum pause after a list. A long list is slow and wakes every run, which would delay a
+/// burst of starts or stops.
 fn rest_after(took: Duration, client: &Client) -> Duration {
     let crowd = PAUSE.0 * 2 * client.under_way().saturating_sub(1);
     (took * SHARE).max(crowd).min(PAUSE.1 / 2)
@@ -176,8 +176,7 @@ fn say_away(failed: &Failed, has_answered: bool) {
     }
 }
 
-/// Removes the sandboxes of this agent whose run has left no record: an agent was killed while it
-/// asked for them, or the machine was booted since.
+/// Removes this agent's sandboxes whose run has no record, as after a crash or a reboot.
 async fn sweep(client: &Client, shared: &Shared) -> Result<(), Failed> {
     let sandboxes = client.sandboxes(labels_of_agent(&shared.agent)).await?;
     for sandbox in sandboxes {

@@ -1,4 +1,5 @@
-//! Logs of containers: the container runtime writes them, and the agent puts full ones aside.
+//! Rotates container logs. The runtime writes them; the agent renames full files and has the
+//! runtime reopen them.
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +20,7 @@ impl Run {
         }
     }
 
-    /// Puts aside the logs that are full, and has the runtime begin new ones.
+    /// Rotates the logs that are full.
     pub(super) async fn put_logs_aside(&self) {
         let (limit, files) = (self.asked.log_file_bytes, self.asked.log_files.max(1));
         let writes = |name: &str| {
@@ -34,7 +35,7 @@ impl Run {
                 .await;
             match aside {
                 Some(Ok(true)) => {
-                    // It has ended, or is asked again with the next one: the file is made then.
+                    // On failure the container has exited, or the next check retries.
                     if let Err(failed) = self.client.reopen_log(&begun.id).await {
                         tracing::debug!(run = %self.name, %failed, "beginning a new log file");
                     }
@@ -48,8 +49,8 @@ impl Run {
     }
 }
 
-/// Renames the files of a log by one if the current one is full; says whether a new one is wanted,
-/// which may be owed since the last time.
+/// Rotates a log if it is full. Returns whether the runtime must reopen it, which includes a reopen
+/// that failed earlier.
 fn put_aside(directory: &Path, limit: u64, files: u32) -> std::io::Result<bool> {
     let current = directory.join(CURRENT);
     match std::fs::metadata(&current) {

@@ -1,31 +1,25 @@
-//! Tasks that are containers: run by the node's container runtime (containerd) through the
-//! published Container Runtime Interface, with the promises of any runtime of mete.
+//! Runs container tasks through the Container Runtime Interface (CRI v1) of the node's runtime.
 //!
-//! What each run is granted holds before the first instruction of its containers: they are created
-//! in control groups that the agent has made, with the run's limits. What is asked of the runtime
-//! is written down first, so a later agent process goes on where this one was, and a runtime that
-//! is away or begins anew ends nothing. Only what carries this agent's label is ever touched.
+//! Promises: containers are created inside cgroups that already hold the run's limits, so the grant
+//! is enforced from their first instruction. Every irreversible call is recorded first, so a
+//! restarted agent continues where the last one stopped. An unavailable or restarted runtime ends
+//! no run. Only sandboxes and containers with this agent's label are touched.
 //!
 //! ```text
-//! plan      a launch as what is asked of the container runtime
-//! record    what is written down of a run
-//! run       one run from beginning to end; ready, images, begin, watch, finish: its parts
-//! life      one container from beginning to end; probes, actions (tls): what is tried at it
-//! files     volumes, and what a container sees of them; supplies: those that the framework sends
-//! claims    devices that DRA drivers prepare for a run
-//! states    how containers are, as it is told; board: to whoever watches
-//! listing   what the runtime has, asked again and again for all runs together
-//! runtime   the verbs
-//! sessions  commands beside a container, its input and output, its ports; stream: their frames
-//! progress  how far the fetch of an image has come; retry: backoff for pulls and sandboxes
-//! clock     how long a run may take, also while no agent is there
-//! line      the connection for starts, which outlives the agent; heirs: who does
-//! guests    who joins a run that goes on, and how long it may take
-//! groups    what only groups of containers have: supplies, tunnels, use
-//! client    the calls, each with a deadline; api: their messages
+//! runtime     the entry point; sessions, groups, time_limit: its node API calls
+//! plan        translates a launch into CRI configs; cores: divides exclusive cores
+//! record      a run's files, for recovery
+//! run, watch  one async task per run
+//! begin       creates the sandbox and containers; ready, images, claims, retry: their inputs
+//! life        restarts and hooks; probes, actions, tls: health checks
+//! guests      ephemeral containers; resize: in-place resize; logs: rotation
+//! finish      stops a run and cleans up
+//! states      container states; board: their cache for watchers; progress: pull progress
+//! files       volumes and mounts; supplies: projected files
+//! listing     polls all containers; processes: finds them through cgroups
+//! clock       deadlines and their watchdog; line: the connection holder; heirs: spawns both
+//! client      CRI calls; api: generated types; stream: SPDY for exec and attach
 //! ```
-//!
-//! It does not know why a run has these cores, who owns it, or what a broker is.
 
 mod actions;
 mod api;
@@ -71,23 +65,22 @@ pub use self::groups::Uses;
 pub use self::listing::{Answering, look};
 pub use self::runtime::{CriConfig, CriRuntime};
 
-/// Where containerd listens unless it is told otherwise.
 const USUAL_SOCKET: &str = "/run/containerd/containerd.sock";
 
 /// Which container runtime runs tasks that are containers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Socket {
-    /// containerd's own, if the agent is root; it may begin later than the agent.
+    /// containerd's default socket, if the agent is root. containerd may start later.
     #[default]
     Usual,
     /// None.
     Off,
-    /// The one that listens there.
+    /// The runtime at this socket.
     At(PathBuf),
 }
 
 impl Socket {
-    /// Where to call it, if there is to be one.
+    /// The socket's path, unless containers are disabled.
     #[must_use]
     pub fn find(&self) -> Option<PathBuf> {
         match self {
@@ -100,7 +93,7 @@ impl Socket {
         }
     }
 
-    /// Says whether nothing listens there and nobody has said that something should.
+    /// Whether containers are off, or left at the default on a node without containerd.
     #[must_use]
     pub fn is_unused(&self) -> bool {
         match self {

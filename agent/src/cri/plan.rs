@@ -1,6 +1,6 @@
-//! From a launch to what is asked of the container runtime: one sandbox, and each container in it.
+//! Translates a launch into CRI configs: one sandbox and its containers.
 //!
-//! Pure but for looks at the node's files. It does not know when anything is done.
+//! Apart from checking host paths and reading `/etc/resolv.conf`, it does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -31,9 +31,9 @@ use crate::runtime::leftovers::MARK;
 use crate::runtime::records::held_to_wire;
 use crate::runtime::{Gate, Launch, RunName, contact, logs};
 
-/// Whose a sandbox or container is: the agent's own name, unlike any other on the machine.
+/// Label: the owning agent's name, which is unique on the machine.
 pub(super) const AGENT: &str = "mete/agent";
-/// Of which run.
+/// Label: the run's name.
 pub(super) const RUN: &str = "mete/run";
 
 /// Every sandbox of mete is in it.
@@ -43,7 +43,7 @@ const GRANT: &str = "/run/mete/grant.json";
 /// The period of CPU time, microseconds.
 const PERIOD: u64 = 100_000;
 
-/// Files of the kernel that tell of the machine, or change it, whoever asks.
+/// Kernel files that are hidden from unprivileged containers.
 const MASKED: [&str; 11] = [
     "/proc/acpi",
     "/proc/asound",
@@ -77,10 +77,10 @@ pub(super) fn labels_of_run(agent: &str, run: &str) -> BTreeMap<String, String> 
     labels
 }
 
-/// Everything but the control groups.
+/// Builds a run's spec, except for its cgroups.
 ///
 /// # Errors
-/// What no node can run, as a sentence.
+/// The group is invalid or a host path is missing.
 pub(super) fn plan(
     agent: &str,
     boot_id: &str,
@@ -165,11 +165,10 @@ fn step(
     })
 }
 
-/// Someone who joins a run that goes on. It is held by the limits of the whole, and has none of the
-/// run's devices.
+/// Plans an ephemeral container. It shares the run's limits and gets none of its devices.
 ///
 /// # Errors
-/// What this node cannot run, as a sentence.
+/// A host path is missing.
 pub(super) fn guest(
     agent: &str,
     (run, asked): (&RunName, &ContainerRun),
@@ -187,7 +186,7 @@ fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// What the control groups around all containers are to hold.
+/// The limits of the pod cgroup.
 pub(super) fn held(launch: &Launch, group: &ContainerGroup) -> Limits {
     let mut held = launch.limits.clone();
     // Devices are guarded for each container: the runtime is told which.
@@ -215,14 +214,14 @@ pub(super) fn cores_of(step: &ContainerStep) -> BTreeSet<u32> {
     parse_list(&resources_of(step).cpuset_cpus).unwrap_or_default()
 }
 
-/// What is asked for once a run has the size of this launch.
+/// The run's spec with the resources of `launch`.
 ///
 /// # Errors
-/// What no node can run, as a sentence.
+/// The recorded group is invalid, or the grant has too few cores.
 pub(super) fn resized(asked: &ContainerRun, launch: &Launch) -> Result<ContainerRun, String> {
     let wire = asked.group.clone().unwrap_or_default();
     let group = whole(|faults| read_group(wire, At::root("group"), faults));
-    // With its guests, of whom no launch knows.
+    // The recorded group includes ephemeral containers, which the launch lacks.
     let mut group = group.map_err(|faults| faults.to_string())?;
     if let Some(sized) = &launch.containers {
         GroupSize::of(sized).apply(&mut group);
@@ -262,7 +261,7 @@ fn own(cores: &Cores, container: &Container) -> Vec<u32> {
 fn sandbox(agent: &str, launch: &Launch, group: &ContainerGroup) -> PodSandboxConfig {
     let run = launch.run.as_str();
     PodSandboxConfig {
-        // By name, uid and attempt a runtime tells a call that is repeated.
+        // The runtime detects a repeated call by name, uid and attempt.
         metadata: Some(PodSandboxMetadata {
             name: run.to_owned(),
             uid: agent.to_owned(),
@@ -303,7 +302,7 @@ fn port(port: &HostPort) -> PortMapping {
     }
 }
 
-/// Whom a group asks for names; whom its node asks where nobody is named.
+/// The pod's DNS config. Without servers of its own it uses the node's.
 fn asked_for_names(resolver: &Resolver) -> DnsConfig {
     let mut wanted = DnsConfig {
         servers: resolver.servers.clone(),
@@ -364,7 +363,7 @@ fn config(
     };
     let has_stdin = container.stdin || (is_task && launch.stdin);
     let is_terminal = container.terminal || (is_task && launch.terminal);
-    // The end of what is sent is then the end of its input; a terminal has none.
+    // Closing the attached stream then closes stdin. A terminal has no EOF.
     let ends_with_first = is_task && launch.stdin && !launch.terminal;
     let edits = launch.edits.of(&container.name);
     Ok(ContainerConfig {
@@ -395,7 +394,7 @@ fn config(
 
 fn resources(launch: &Launch, container: &Container, cores: &[u32]) -> LinuxContainerResources {
     let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-    // Time is never limited on cores that are nobody else's.
+    // Exclusive cores get no CFS quota.
     let limit = container.cpu_limit.filter(|_| cores.is_empty());
     // v1 refuses more than the whole group has.
     let limit = limit.map(|own| own.0.min(launch.limits.cpu_limit_milli.unwrap_or(u64::MAX)));
@@ -417,7 +416,7 @@ fn resources(launch: &Launch, container: &Container, cores: &[u32]) -> LinuxCont
     }
 }
 
-/// Its rights and what it sees of the kernel.
+/// The container's security context.
 fn security(launch: &Launch, container: &Container) -> LinuxContainerSecurityContext {
     let group = launch.containers.as_deref().cloned().unwrap_or_default();
     let asked = &container.security;
@@ -478,7 +477,7 @@ fn user(launch: &Launch, container: &Container) -> LinuxContainerSecurityContext
     if !container.user.is_empty() {
         match container.user.parse() {
             Ok(value) => security.run_as_user = Some(Int64Value { value }),
-            // The image's own lists say who that is, also with a group behind a colon.
+            // The runtime resolves "user" or "user:group" in the image.
             Err(_) => security.run_as_username.clone_from(&container.user),
         }
     } else if let Some(user) = &launch.user {
@@ -504,7 +503,7 @@ fn environment(launch: &Launch, container: &Container) -> Vec<KeyValue> {
     all.into_iter().map(pair).collect()
 }
 
-/// Those that are there from the beginning; volumes follow when the container begins.
+/// The mounts that are known at launch. Volumes are added when the container is created.
 fn mounts(launch: &Launch, container: &Container) -> Result<Vec<Mount>, String> {
     let mut mounts = Vec::new();
     let mut add = |host_path: String, target: String, read_only: bool, through: Propagation| {

@@ -1,7 +1,7 @@
-//! Probes of running containers, each on its own, and what they have found.
+//! Runs startup, liveness and readiness probes, each in its own task.
 //!
-//! Only a change of the result is told, and what an earlier agent process has found stands until
-//! enough new ones in a row say otherwise: an agent that begins anew changes no result by itself.
+//! Only changes are reported. The result recorded by a previous agent process holds until a probe's
+//! threshold overturns it, so an agent restart changes no result.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -38,14 +38,14 @@ impl Kind {
 pub(super) struct Finding {
     /// The container's name.
     pub(super) name: String,
-    /// The container runtime's id: it may have begun anew since.
+    /// The container's id, which identifies the attempt.
     pub(super) id: String,
     pub(super) kind: Kind,
-    /// Why it is bad; `None` = it is good.
+    /// Why the probe failed; `None` if it passed.
     pub(super) fault: Option<String>,
 }
 
-/// The last result of each probe of a run that nobody has looked at.
+/// The latest unread result of each of a run's probes.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     found: Mutex<BTreeMap<(String, Kind), Finding>>,
@@ -68,33 +68,32 @@ impl Findings {
         std::mem::take(&mut *self.found()).into_values().collect()
     }
 
-    /// Waits for one. What came before is not missed.
+    /// Waits for a result. One that arrived earlier is not missed.
     pub(super) async fn changed(&self) {
         self.changed.notified().await;
     }
 }
 
-/// The probes of one attempt of a container; dropped, they end.
+/// The probe tasks of one container attempt. Dropping it stops them.
 #[derive(Debug)]
 pub(super) struct Probing {
     pub(super) id: String,
     tasks: JoinSet<()>,
 }
 
-/// What is known of a container when its probes begin.
+/// A container's state when its probes start.
 #[derive(Clone, Debug)]
 pub(super) struct Begun {
     pub(super) name: String,
     /// Unix milliseconds.
     pub(super) at_ms: u64,
-    /// Its startup probe was good, or it has none.
+    /// Its startup probe has passed, or it has none.
     pub(super) is_started: bool,
-    /// What was found of its readiness.
     pub(super) is_ready: bool,
 }
 
 impl Probing {
-    /// Begins those that are due: the one of the start, or the others.
+    /// Starts the startup probe or, once that has passed, the other two.
     pub(super) fn begin(
         probes: &Probes,
         begun: &Begun,
@@ -127,7 +126,6 @@ impl Probing {
         }
     }
 
-    /// Says whether any is under way.
     pub(super) fn is_idle(&self) -> bool {
         self.tasks.is_empty()
     }
@@ -154,7 +152,7 @@ async fn go_on(
             }
         };
         let is_good = fault.is_none();
-        // A start that has not come yet is told when there is no more patience for it.
+        // A startup probe begins as failed, so report when it reaches the failure threshold.
         let is_news = row.add(is_good) || (kind == Kind::Startup && row.is_out_of_patience());
         if is_news {
             findings.tell(Finding {
@@ -163,7 +161,7 @@ async fn go_on(
                 kind,
                 fault,
             });
-            // The others follow a start; whatever else is over ends the container.
+            // A startup result or a failed liveness probe is final.
             if kind == Kind::Startup || (kind == Kind::Liveness && !is_good) {
                 return;
             }
@@ -172,7 +170,7 @@ async fn go_on(
     }
 }
 
-/// Results in a row, and the one that holds.
+/// Applies the success and failure thresholds to consecutive results.
 #[derive(Clone, Copy, Debug)]
 struct Row {
     holds: bool,
@@ -193,7 +191,7 @@ impl Row {
         }
     }
 
-    /// Takes one more result; says whether another one holds now.
+    /// Adds a result; returns whether the effective result changed.
     fn add(&mut self, is_good: bool) -> bool {
         self.count = if is_good == self.last {
             self.count.saturating_add(1)

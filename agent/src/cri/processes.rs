@@ -1,5 +1,5 @@
-//! The processes of one container, by its control group: for signals, which the container runtime
-//! cannot send, and for a look whether any is left while it is away.
+//! Finds and signals a container's processes through its cgroup. CRI cannot send signals, and this
+//! also works while the runtime is unavailable.
 
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -13,12 +13,12 @@ use crate::isolate::Nest;
 use crate::runtime::identity::{self, ProcessStat, exit_of, open_same};
 
 const PROCFS: &str = "/proc";
-/// Between the end of a process's streams and its own.
+/// How long a process may take to exit after its streams have closed.
 const MOMENT: Duration = Duration::from_secs(1);
-/// How container runtimes write that a signal was the end: this and the signal's number.
+/// Runtimes report death by a signal as this plus the signal's number.
 pub(super) const BY_SIGNAL: u8 = 128;
 
-/// One process, which no other can be mistaken for.
+/// A process, identified by pid and start time to survive pid reuse.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Process {
     pid: u32,
@@ -26,23 +26,21 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Whether it is what was asked for, no longer the container runtime's own program that
-    /// prepares it. Neither once it has ended.
+    /// Whether it is alive and has executed its command, rather than still being `runc:[…]`.
     pub(super) fn is_set_up(&self) -> bool {
         let stat = ProcessStat::read(Path::new(PROCFS), self.pid);
         let same = stat.filter(|stat| stat.start_ticks == self.start_ticks);
         same.is_some_and(|stat| !stat.command.contains(":["))
     }
 
-    /// Holds on to it, if it is still there.
+    /// Opens a pidfd, if the process still exists.
     pub(super) fn hold(self) -> Option<Held> {
         let handle = open_same(Path::new(PROCFS), self.pid, self.start_ticks).ok()??;
         let process = self;
         Some(Held { process, handle })
     }
 
-    /// Sends a signal to it and to whatever it started that did not leave its group, if it is still
-    /// there.
+    /// Signals its process group, if the process still exists.
     pub(super) fn signal(&self, signal: Signal) {
         let same = open_same(Path::new(PROCFS), self.pid, self.start_ticks);
         let Ok(Some(handle)) = same else {
@@ -56,7 +54,7 @@ impl Process {
     }
 }
 
-/// A process of which the kernel tells how it ended, whatever becomes of the container runtime.
+/// A pidfd, which gives the exit status independently of the runtime.
 #[derive(Debug)]
 pub(super) struct Held {
     process: Process,
@@ -100,16 +98,15 @@ impl Held {
     }
 }
 
-/// See the module.
+/// The processes in one container's cgroup.
 #[derive(Clone, Debug)]
 pub(super) struct Processes {
     list: Option<PathBuf>,
-    /// They are numbered together with those of others.
+    /// The container shares its PID namespace.
     are_shared: bool,
 }
 
 impl Processes {
-    /// Those of a container in a nest, which may see processes beside its own.
     pub(super) fn of(nest: &Nest, container: &str, are_shared: bool) -> Self {
         let own = nest.leaf.owned_v1();
         let nest = nest.leaf.v2.as_deref().or(own.first().copied());
@@ -119,7 +116,7 @@ impl Processes {
         }
     }
 
-    /// The main one among these: number 1 of its own numbering, else the oldest.
+    /// The main process: PID 1 of the container's namespace, or the oldest in a shared one.
     fn main_of(&self, pids: &[u32]) -> Option<u32> {
         if !self.are_shared {
             return pids.iter().copied().find(|pid| is_main(*pid));
@@ -136,10 +133,10 @@ impl Processes {
         content.lines().filter_map(|pid| pid.parse().ok()).collect()
     }
 
-    /// Signals the main process: the first one of the container's own numbering.
+    /// Signals the main process.
     pub(super) fn signal(&self, signal: Signal) {
         for pid in self.pids() {
-            // The handle first: what is looked at afterwards is then what is signalled.
+            // Open the pidfd before the check, so that a reused pid is never signalled.
             let Ok(Some(handle)) = identity::open(pid) else {
                 continue;
             };
@@ -157,15 +154,14 @@ impl Processes {
         }
     }
 
-    /// The main process, held on to.
     pub(super) fn main(&self) -> Option<Held> {
         let pid = self.main_of(&self.pids())?;
         let start_ticks = ProcessStat::read(Path::new(PROCFS), pid)?.start_ticks;
         Process { pid, start_ticks }.hold()
     }
 
-    /// The commands that were begun beside the main process, from their set-up on: their parent is
-    /// in no container, and each is the first of a session, unlike what one has left behind.
+    /// The processes started by exec. They are session leaders whose parent is outside the
+    /// container, which sets them apart from orphans.
     pub(super) fn commands(&self) -> Vec<Process> {
         let pids = self.pids();
         let main = self.main_of(&pids);
@@ -181,7 +177,7 @@ impl Processes {
         commands.collect()
     }
 
-    /// Ends those commands by force.
+    /// Kills the processes started by exec.
     pub(super) fn end_commands(&self) {
         // Before there is a main process, what is here is about to become it.
         if self.main_of(&self.pids()).is_some() {

@@ -1,7 +1,7 @@
-//! How far the fetch of an image has come: told to whoever follows the task's log.
+//! Reports the progress of an image pull or sandbox creation in a file that log followers read.
 //!
-//! The runtime's interface says nothing of it; containerd's own does, on the same socket. With
-//! another runtime the stage and its beginning are told alone.
+//! CRI has no progress call, so byte counts come from containerd's content service. Other runtimes
+//! give only the stage and its start time.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,16 +15,16 @@ use super::client::{Client, Fetch};
 use crate::runtime::logs::PREPARING;
 use crate::runtime::records::now_ms;
 
-/// What takes less time is not told.
+/// Update interval. Shorter stages are not reported.
 const BETWEEN: Duration = Duration::from_secs(1);
 
-/// One fetch that is under way.
+/// The progress file of one stage. Dropping it removes the file.
 #[derive(Debug)]
 pub(super) struct Progress {
     stage: String,
     told: LogPreparing,
     file: PathBuf,
-    /// By their names in containerd: what is complete is listed no more.
+    /// By containerd's name. Kept here because containerd does not list finished layers.
     layers: BTreeMap<String, Fetch>,
 }
 
@@ -42,7 +42,7 @@ impl Progress {
         }
     }
 
-    /// Says how far it is, again and again, for ever.
+    /// Updates the file periodically, and never returns.
     pub(super) async fn follow(&mut self, client: &Client) {
         loop {
             sleep(BETWEEN).await;
@@ -62,7 +62,7 @@ impl Progress {
         self.write();
     }
 
-    /// What cannot be told is left out.
+    /// Ignores errors, since progress is only informative.
     fn write(&self) {
         let new = self.file.with_extension("new");
         let written = std::fs::write(&new, self.told.encode_to_vec());

@@ -1,5 +1,5 @@
-//! What has to be there before the first container of a run: its address, what the framework sends,
-//! its files; and what each container needs to know of its image.
+//! Prepares what containers need before they are created: the pod's IP addresses, the framework's
+//! secrets and projected files, volumes, and the image's user.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::runtime::Ending;
 use crate::runtime::records::now_ms;
 
 impl Run {
-    /// Asks where the ports of a group are that has a network of its own.
+    /// Records the sandbox's IP addresses, unless it uses the host's network.
     pub(super) async fn find_address(&mut self, sandbox: &str) -> Result<(), Halt> {
         if self.progress.sandbox_ms == 0 {
             if self.group.network == GroupNetwork::Own {
@@ -47,7 +47,7 @@ impl Run {
         })
     }
 
-    /// Waits for what belongs to the run and passes no master.
+    /// Waits for the framework's `Supply` call, if the run expects one.
     pub(super) async fn await_supplies(&mut self) -> Result<(), Halt> {
         if !self.awaits_supplies {
             return Ok(());
@@ -65,7 +65,7 @@ impl Run {
         self.find_images().await
     }
 
-    /// Makes the volumes that are empty in the beginning, and the list of hosts.
+    /// Creates the emptyDir volumes and `/etc/hosts`.
     pub(super) async fn make_files(&mut self) -> Result<(), Halt> {
         let (files, group) = (self.files.clone(), self.group.clone());
         let address = match group.network {
@@ -95,7 +95,7 @@ impl Run {
         found.cloned().unwrap_or_default()
     }
 
-    /// Adds what a container sees of the group's volumes.
+    /// Adds a container's volume mounts.
     pub(super) async fn see_files(
         &mut self,
         name: &str,
@@ -123,8 +123,8 @@ impl Run {
         Ok(())
     }
 
-    /// Fills in whom an image runs as, where that matters: for a group without a user, and for a
-    /// container that must not be user 0.
+    /// Resolves the image's user if only `runAsGroup` or `runAsNonRoot` is set, and enforces
+    /// `runAsNonRoot`.
     pub(super) async fn settle_user(
         &mut self,
         name: &str,

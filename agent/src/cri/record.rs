@@ -1,11 +1,11 @@
-//! What is written down of a run, so that a later agent process goes on with it.
+//! A run's records, from which a restarted agent continues it.
 //!
 //! ```text
 //! <directory of container runs>/<run name>/
-//!     asked      all that is asked of the container runtime (before it is first called)
-//!     progress   how far it has come (before each step that cannot be taken back)
-//!     end        how it ended (when nothing is left of it)
-//!     supplies   what its framework has sent (see files.rs, which has its place here too)
+//!     asked      the spec; written before the first CRI call
+//!     progress   written before each irreversible step
+//!     end        the outcome; written after cleanup
+//!     supplies   the framework's last `Supply` call, without its files
 //! ```
 
 use std::io;
@@ -45,7 +45,7 @@ impl Record {
         self.0.write(PROGRESS, progress)
     }
 
-    /// Nothing where nothing was begun.
+    /// Empty if none was written.
     pub(super) fn progress(&self) -> io::Result<ContainerProgress> {
         match self.0.read(PROGRESS) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -59,7 +59,6 @@ impl Record {
         self.0.write(SUPPLIES, supplies)
     }
 
-    /// Nothing where nothing has been sent.
     pub(super) fn supplies(&self) -> io::Result<Option<SupplyRequest>> {
         match self.0.read(SUPPLIES) {
             Ok(supplies) => Ok(Some(supplies)),
@@ -89,7 +88,7 @@ impl Record {
         }
     }
 
-    /// What the run is now, by what is written.
+    /// Derives the run's state from its records.
     pub(super) fn inspect(&self, run: RunName, boot_id: &str) -> FoundRun {
         let asked = self.asked();
         let reference = asked.as_ref().ok().map(|asked| asked.reference.to_vec());
@@ -111,7 +110,7 @@ impl Record {
     }
 }
 
-/// The control groups of a run, and what they are to hold.
+/// A run's pod cgroup and its limits.
 pub(super) fn nest(asked: &ContainerRun) -> (Nest, Limits) {
     let leaf = asked.cgroups.as_ref().map(leaf_from_wire);
     let mut leaf = leaf.unwrap_or_default();
@@ -175,7 +174,7 @@ pub(super) fn end_from_wire(end: &ContainerEnd) -> Ended {
     ended
 }
 
-/// Says whether a label is of one of an agent's runs, and which.
+/// The run that a sandbox's or container's labels name.
 pub(super) fn run_of(labels: &std::collections::BTreeMap<String, String>) -> Option<RunName> {
     RunName::parse(labels.get(plan::RUN)?)
 }

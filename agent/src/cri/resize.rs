@@ -1,6 +1,7 @@
-//! A run gets another size while it goes on: its nest is widened to hold the old and the new one,
-//! the containers change, and the nest is narrowed. Each step may be taken again, so whatever fails
-//! or is interrupted is tried anew from the beginning.
+//! Resizes a live run in place. The pod cgroup is widened to cover the old and the new size, the
+//! containers are updated, and the cgroup is narrowed.
+//!
+//! Every step is idempotent, so a failed or interrupted resize is retried from the beginning.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +20,9 @@ use crate::runtime::launch::write_grant;
 use crate::runtime::records::held_to_wire;
 use crate::runtime::{Resize, RuntimeEvent};
 
-/// After a try that has failed.
 const AGAIN: Duration = Duration::from_secs(2);
 
-/// A size that could not be given yet.
+/// A resize that failed and waits for its retry.
 #[derive(Debug)]
 pub(super) struct Stalled {
     resize: Box<Resize>,
@@ -30,7 +30,7 @@ pub(super) struct Stalled {
     until: Instant,
 }
 
-/// Why a try went no further.
+/// Why an attempt failed.
 enum Stop {
     Fault(String),
     Halt(Halt),
@@ -49,7 +49,7 @@ impl From<Halt> for Stop {
 }
 
 impl CriRuntime {
-    /// Gives a run another size; [`RuntimeEvent::Resized`] says when it is in force.
+    /// Requests a resize; [`RuntimeEvent::Resized`] reports when it is in force.
     pub fn resize(&self, resize: Resize) {
         if let Some(desk) = self.shared().desks.get(&resize.launch.run) {
             desk.resize(resize);
@@ -58,7 +58,7 @@ impl CriRuntime {
 }
 
 impl Run {
-    /// Tries the size that was asked for last, if it is not in force.
+    /// Applies the latest requested size, or retries a failed one that is due.
     pub(super) async fn see_to_size(&mut self) -> Result<(), Halt> {
         let due = self
             .stalled
@@ -108,7 +108,7 @@ impl Run {
         self.check_memory(&others).await?;
 
         self.hold(both(nest(&self.asked).1, &limits)).await?;
-        // Also those that are to be as they were: a size that was given up may have reached them.
+        // Update unchanged containers too: an abandoned resize may have reached them.
         for step in others {
             let Some(id) = self.begun(&step.name).map(|begun| begun.id.clone()) else {
                 continue;
@@ -141,7 +141,7 @@ impl Run {
         self.hold(limits).await
     }
 
-    /// A limit below what is in use would have the kernel kill: it waits until less is.
+    /// Refuses a memory limit below current usage, which would cause an OOM kill.
     async fn check_memory(&mut self, steps: &[&ContainerStep]) -> Result<(), Stop> {
         let (client, labels) = (
             self.client.clone(),
@@ -165,7 +165,7 @@ impl Run {
         Ok(())
     }
 
-    /// Has the nest hold these limits, also for the next agent process.
+    /// Applies limits to the pod cgroup and records them.
     async fn hold(&self, limits: Limits) -> Result<(), Stop> {
         let (isolation, leaf) = (Arc::clone(&self.shared.isolation), self.nest.leaf.clone());
         self.rewrite(move |asked| {
@@ -183,7 +183,7 @@ impl Run {
         .await
     }
 
-    /// Changes what is written down, in turn with what the framework sends.
+    /// Updates the recorded spec, under the lock that `Supply` calls take.
     async fn rewrite(
         &self,
         change: impl FnOnce(ContainerRun) -> Result<ContainerRun, String> + Send + 'static,
@@ -211,7 +211,7 @@ fn within(who: &str, used: Option<u64>, limit: Option<u64>) -> Result<(), String
     }
 }
 
-/// Limits within which there is room for either.
+/// Limits that cover both sizes.
 fn both(mut old: Limits, new: &Limits) -> Limits {
     old.cpu_milli = old.cpu_milli.max(new.cpu_milli);
     old.memory_bytes = old

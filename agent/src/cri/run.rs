@@ -1,7 +1,7 @@
-//! One run from its beginning to its end, as one async task.
+//! Drives one run from launch to end, as one async task.
 //!
-//! Each part looks at what is there before it does anything, so a run that an earlier agent process
-//! began goes the same way as a new one: what is done already is not done again.
+//! Each step checks what already exists, so a run adopted from a previous agent process takes the
+//! same path as a new one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,13 +33,13 @@ use crate::runtime::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent};
 
 /// A year: no deadline.
 const NEVER: Duration = Duration::from_secs(366 * 86_400);
-/// How long a call that is under way may take to come back when the run is to end.
+/// How long a call in flight may take to return once the run is stopping.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
-/// Between two tries of a call that nobody answered.
+/// Retry interval while the runtime is unavailable.
 pub(super) const AGAIN: Duration = Duration::from_millis(300);
 
-/// Why a run goes no further. `None`: it was stopped, or its task has ended; what is there says
-/// how.
+/// Why a run cannot continue. `None` means that it was stopped or its task exited, and the
+/// containers' statuses decide the outcome.
 pub(super) type Halt = Option<Ending>;
 
 /// One run's task.
@@ -86,7 +86,7 @@ pub(super) struct Run {
     pub(super) stalled: Option<super::resize::Stalled>,
 }
 
-/// A launch from the beginning.
+/// Runs a new launch to its end.
 pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launch) {
     let run = launch.run.clone();
     let work = {
@@ -101,7 +101,7 @@ pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launc
     over(&shared, &desk, run, ended).await;
 }
 
-/// A run that is written down: launched a moment ago, or by an earlier agent process.
+/// Runs a recorded run to its end, whichever agent process launched it.
 pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, run: RunName) {
     let record = shared.record(&run);
     let work = {
@@ -118,7 +118,7 @@ pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, run: RunName) 
             if let (FoundState::Alive, Ok(asked), Ok(progress)) = (&state, &asked, &progress) {
                 let nest = nest(asked).0;
                 for begun in &progress.begun {
-                    // Who wanted those was served by the agent process that is gone.
+                    // The exec sessions of the previous agent process have lost their clients.
                     Processes::of(&nest, &begun.id, shares_processes(asked)).end_commands();
                 }
             }
@@ -155,7 +155,7 @@ async fn over(shared: &Arc<Shared>, desk: &Desk, run: RunName, ended: Ended) {
     }
 }
 
-/// Says whether its containers see each other's processes, or the node's.
+/// Whether the containers share a PID namespace with each other or with the node.
 pub(super) fn shares_processes(asked: &ContainerRun) -> bool {
     let shared = asked.group.as_ref().and_then(|group| group.shared.as_ref());
     shared.is_some_and(|shared| shared.node_processes || shared.group_processes)
@@ -171,7 +171,7 @@ impl Run {
         let mut sandbox = PodSandboxConfig::decode(asked.sandbox.clone()).ok()?;
         sandbox.linux.get_or_insert_default().cgroup_parent = asked.cgroup_parent.clone();
         let group = asked.group.clone().unwrap_or_default();
-        // Read before it was written down; one of an earlier release has none.
+        // It was validated before it was recorded. Records of older releases have no group.
         let group = read_group(group, At::root("group"), &mut Faults::new()).unwrap_or_default();
         // A stop that an earlier agent process was asked for is under way.
         let left = Duration::from_millis(progress.force_at_ms.saturating_sub(clock::now(&asked)));
@@ -218,7 +218,7 @@ impl Run {
         self.finish(halt).await
     }
 
-    /// All the way until the task has ended, or something ends the way.
+    /// Starts and supervises the run until its task exits or it halts.
     async fn go(&mut self) -> Result<(), Halt> {
         if self.force_at.is_some() || self.progress.end.is_some() {
             return Err(None);
@@ -263,7 +263,7 @@ impl Run {
         self.save().await;
     }
 
-    /// Writes down how far it has come. What fails is written again with the next step.
+    /// Writes the progress record; returns whether that succeeded. The next save repairs a failure.
     pub(super) async fn save(&self) -> bool {
         let (record, mut progress) = (self.record.clone(), self.progress.clone());
         progress.states = self.states.values().cloned().collect();
@@ -281,7 +281,7 @@ impl Run {
         }
     }
 
-    /// Waits for `work`, hears what is asked of the run meanwhile, and gives up when it is to end.
+    /// Awaits `work` while handling requests and deadlines. Halts once the run is stopping.
     pub(super) async fn attend<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Halt> {
         let desk = Arc::clone(&self.desk);
         tokio::pin!(work);
@@ -296,8 +296,7 @@ impl Run {
         Err(None)
     }
 
-    /// One call that changes something. It is not given up half way: what it makes would come into
-    /// being behind the run's back.
+    /// Makes a mutating call. A stop waits for it for a while, so that cleanup sees what it made.
     pub(super) async fn carry_out<T: Send + 'static>(
         &mut self,
         call: impl Future<Output = Result<T, Failed>> + Send + 'static,
@@ -313,7 +312,7 @@ impl Run {
         }
     }
 
-    /// A call that may be repeated: until somebody answers.
+    /// Repeats an idempotent call until the runtime answers.
     pub(super) async fn ask<T, F: Future<Output = Result<T, Failed>>>(
         &mut self,
         call: impl Fn(Client) -> F,
@@ -326,7 +325,7 @@ impl Run {
         }
     }
 
-    /// Takes what has arrived on the desk.
+    /// Handles the pending start, signal and stop requests.
     pub(super) async fn hear(&mut self) {
         let orders = self.desk.take();
         if let Some(environment) = orders.go
@@ -366,7 +365,7 @@ impl Run {
         }
     }
 
-    /// Ends, in the time of [`clock::now`]: of the way to the gate, of the run, and of a silence.
+    /// The launch timeout, time limit and `stop_if_silent` deadline, by [`clock::now`].
     fn ends(&self) -> [Option<u64>; 3] {
         let ready = (!self.is_ready).then_some(self.asked.ready_by_ms);
         let contact = Some(&self.shared.contact);

@@ -1,4 +1,5 @@
-//! The verbs of the runtime for containers; each run has one task on the agent's async runtime.
+//! Implements [`Runtime`] for containers. Each run gets one async task, and requests reach it
+//! through its mailbox.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -29,26 +30,25 @@ use crate::runtime::{
     Ended, Ending, FoundRun, FoundState, Launch, RunName, Runtime, RuntimeError, RuntimeEvent, Stop,
 };
 
-/// Runs that block on the file system at one time.
+/// Maximum number of concurrent blocking file operations.
 const MOST_BLOCKED: usize = 64;
 
-/// Where the runtime keeps what, and whom it calls.
+/// The settings of a [`CriRuntime`].
 #[derive(Debug, Clone)]
 pub struct CriConfig {
-    /// For the records of runs: on a tmpfs, of this agent alone. Made when absent.
+    /// Holds the runs' records. It is on a tmpfs, private to this agent, and created if missing.
     pub run_directory: PathBuf,
     /// This boot's id.
     pub boot_id: String,
-    /// The agent's own name, unlike any other on this machine: the label of all that it makes.
+    /// The agent's name, unique on this machine. It labels every sandbox and container.
     pub agent: String,
-    /// Of the container runtime; `None`: there is none, and nothing can be launched.
+    /// The container runtime's socket. With `None`, launches are refused.
     pub socket: Option<PathBuf>,
     /// Says when a leader was last heard.
     pub contact: ContactFile,
-    /// The program that is a shim, and what it is told first: it ends runs in time while no agent
-    /// is there.
+    /// The shim's program and leading arguments, used to start the helper processes.
     pub shim: (PathBuf, Vec<OsString>),
-    /// Who prepares the ResourceClaims of runs.
+    /// The DRA drivers.
     pub drivers: Drivers,
 }
 
@@ -62,13 +62,12 @@ pub(super) struct Shared {
     pub(super) drivers: Drivers,
     pub(super) isolation: Arc<Isolation>,
     pub(super) listings: watch::Receiver<Listing>,
-    /// Something is about to change: the next list is wanted soon.
+    /// Requests an early poll of the container list.
     pub(super) hurry: Arc<Notify>,
-    /// In a container only one command begins at a time: its process is the one that is new.
+    /// Serializes exec per container, so that the one new process is the command's.
     pub(super) beginning: Turns,
-    /// How the containers of all runs are.
     pub(super) board: Arc<Board>,
-    /// Of runs, for what frameworks send them: each replaces what the one before has left.
+    /// Serializes updates of a run's recorded spec and supplies.
     pub(super) supplying: Turns,
     /// Of the container runtime.
     pub(super) socket: PathBuf,
@@ -84,8 +83,7 @@ impl Shared {
         Record(RunDirectory::of(&self.run_directory, run))
     }
 
-    /// Carries out something that may wait for the file system. `None` only when the async runtime
-    /// is going down.
+    /// Runs blocking file I/O. Returns `None` if the async runtime is shutting down or it panics.
     pub(super) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -94,13 +92,13 @@ impl Shared {
         tokio::task::spawn_blocking(work).await.ok()
     }
 
-    /// Passes an event on; waits where the agent is behind.
+    /// Sends an event to the agent, with backpressure.
     pub(super) async fn tell(&self, event: RuntimeEvent) {
-        // Nobody listens any more: the agent is going down, and the containers are not.
+        // The agent is shutting down; the containers keep running.
         let _going_down = self.events.send(event).await;
     }
 
-    /// Somebody has to end by force what is being stopped, whatever becomes of this agent.
+    /// Starts the watchdog, so that a stop is completed even if the agent dies.
     pub(super) async fn watch_stops(self: &Arc<Self>) {
         let inside = Arc::clone(self);
         let set = move || inside.presence.set_watch();
@@ -109,7 +107,7 @@ impl Shared {
         }
     }
 
-    /// A run whose time may be over while no agent is there has somebody else who ends it.
+    /// Starts the watchdog if the run has a deadline.
     pub(super) fn watch_over(&self, asked: &ContainerRun) -> io::Result<()> {
         if asked.time_limit_ms == 0 && asked.stop_if_silent_ms == 0 {
             return Ok(());
@@ -124,7 +122,7 @@ impl Shared {
             return;
         }
         if let Ok(asked) = record.asked() {
-            // One that would not go when the run ended.
+            // Its removal may have failed when the run ended.
             let _kept = self.isolation.remove_nest(&nest(&asked).0);
             // What is still mounted there may be the files of others.
             if let Err(error) = record.files(&asked).clear() {
@@ -149,7 +147,7 @@ pub struct CriRuntime {
     handle: Handle,
 }
 
-/// Where the runtime listens that has the runs of an earlier agent process which may still run.
+/// The socket of the runtime that has live runs of a previous agent process.
 fn socket_of_runs(directory: &Path, boot_id: &str) -> Option<PathBuf> {
     let mut runs = std::fs::read_dir(directory).ok()?;
     runs.find_map(|entry| {
@@ -160,7 +158,7 @@ fn socket_of_runs(directory: &Path, boot_id: &str) -> Option<PathBuf> {
     })
 }
 
-/// The runtime to call: what was begun with one goes on with it, whatever the settings say by now.
+/// Chooses the socket. Live runs keep their runtime, even if the settings have changed.
 fn choose(wanted: Option<PathBuf>, of_runs: Option<PathBuf>) -> Option<PathBuf> {
     match (wanted, of_runs) {
         (Some(wanted), Some(of_runs)) if wanted != of_runs && of_runs.exists() => {
@@ -187,7 +185,7 @@ fn client_of(socket: &Path, heirs: Heirs) -> Result<Client, RuntimeError> {
 }
 
 impl CriRuntime {
-    /// The cores that a container of a run is on, as it is written down; none = the shared ones.
+    /// A container's recorded cores; empty if it runs on the shared CPUs.
     pub(crate) fn cores_of(&self, run: &RunName, container: &str) -> mete_model::CpuSet {
         let asked = self.shared.record(run).asked().unwrap_or_default();
         let steps = asked.init.iter().chain(&asked.containers);
@@ -197,12 +195,12 @@ impl CriRuntime {
             .collect()
     }
 
-    /// Ready to work; what earlier agent processes have launched is found by [`Runtime::list`]. Its
-    /// events go to `events`, its tasks run on `handle`.
+    /// Creates the runtime, which sends events to `events` and spawns tasks on `handle`.
+    /// [`Runtime::list`] finds the runs of previous agent processes.
     ///
     /// # Errors
-    /// The directory of records cannot be made or others may write it, or the socket has a path
-    /// that cannot be called.
+    /// The run directory cannot be created or is writable by others, or the socket's path is
+    /// invalid.
     pub fn new(
         config: CriConfig,
         isolation: Arc<Isolation>,
@@ -210,7 +208,7 @@ impl CriRuntime {
         handle: Handle,
     ) -> Result<Self, RuntimeError> {
         let directory = config.run_directory;
-        // A client has a place among the tasks that it is made from.
+        // Creating a client spawns tasks.
         let _inside = handle.enter();
         private_directory(&directory)
             .map_err(|source| RuntimeError::new("make the run directory", &directory, source))?;
@@ -251,7 +249,7 @@ impl CriRuntime {
             let weak = Arc::downgrade(&shared);
             handle.spawn(listing::for_ever(client, weak, listings, answered));
         }
-        // Where nothing is to begin, nobody waits for its answer.
+        // A runtime that is only kept for old runs is not advertised.
         let answering = if is_open {
             answering
         } else {
@@ -269,13 +267,13 @@ impl CriRuntime {
         &self.shared
     }
 
-    /// The container runtime behind it, once it has answered.
+    /// The container runtime's version and health, once it has answered.
     #[must_use]
     pub fn answering(&self) -> watch::Receiver<Option<Answering>> {
         self.answering.clone()
     }
 
-    /// How many runs it watches now.
+    /// The number of supervised runs.
     #[must_use]
     pub fn watched(&self) -> usize {
         self.shared.desks.len()
@@ -287,7 +285,7 @@ impl CriRuntime {
         self.shared.desks.has(run) || self.shared.record(run).0.path().exists()
     }
 
-    /// This agent is going down and has no runs: what was there for them goes too.
+    /// Lets the helper processes exit. Call it when the agent shuts down without runs.
     pub fn leave(&self) {
         self.shared.presence.end();
         self.shared.client.iter().for_each(Client::leave);
@@ -346,7 +344,7 @@ impl Runtime for CriRuntime {
             let record = self.shared.record(&run);
             let run = record.inspect(run, &self.shared.boot_id);
             if let (FoundState::Alive, Ok(asked)) = (&run.state, record.asked()) {
-                // Before the first launch: what it holds is not given out again.
+                // Register its resources before any launch can take them.
                 let (nest, held) = nest(&asked);
                 for begun in record.progress().unwrap_or_default().begun {
                     let mut steps = asked

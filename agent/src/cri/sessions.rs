@@ -1,8 +1,7 @@
-//! People and programs at a container that runs: a command beside it, its own input and output, its
-//! ports.
+//! Exec, attach and port connections for running containers.
 //!
-//! The container runtime begins the command and carries its bytes. It cannot send a signal to it,
-//! nor end it when nobody listens any more: so its process is found, and both are done from here.
+//! The runtime starts an exec command and carries its streams, but can neither signal it nor kill
+//! it when the client leaves. The agent finds the command's process and does both itself.
 
 use std::io;
 use std::net::SocketAddr;
@@ -30,23 +29,21 @@ use crate::runtime::session::{
 };
 use crate::runtime::{RunName, listening};
 
-/// The protocol above the frames: the end of a command is told with its exit code.
+/// The Kubernetes remote command protocol, in the version that reports exit codes.
 const PROTOCOL: &str = "v4.channel.k8s.io";
-/// Until a command runs, or its failure is told.
+/// Timeout for a command to start or fail.
 const BEGIN: Duration = Duration::from_secs(20);
-/// Between two looks for a command that begins.
+/// Poll interval while a command starts.
 const GLANCE: Duration = Duration::from_millis(5);
-/// Between two looks whether a command is still there of which nothing is heard.
+/// Interval between checks that a silent command is still alive.
 const LOOK: Duration = Duration::from_millis(200);
-/// For the last output of a command that has ended. What it has left running may hold that open for
-/// ever, and containerd does not tell the end of one that has left much of its input unread.
+/// Timeout for the last output of an exited command. Its children may keep the streams open, and
+/// containerd does not report the exit of a command that left much input unread.
 const LAST_WORD: Duration = Duration::from_secs(5);
-/// To reach a port, or the streams of the runtime.
 const CONNECT: Duration = Duration::from_secs(10);
-/// Questions whether we are there that wait for their answer.
 const MOST_PINGS: usize = 4;
 
-/// A container that a session is for.
+/// The container of a session.
 pub(super) struct Place {
     pub(super) id: String,
     pub(super) processes: Processes,
@@ -60,7 +57,8 @@ impl Sessions for CriRuntime {
         Box::pin(async move {
             let (client, place) = find(&shared, &run, &exec.container).await?;
             let turn = shared.beginning.take(&place.id).await;
-            // Whoever leaves from here on gives up a session, and with that its command ends.
+            // Spawned, so that a cancelled caller drops a complete session, which kills the
+            // command.
             let begun = tokio::spawn(async move {
                 let _turn = turn;
                 begin_command(client, place, exec).await
@@ -129,7 +127,7 @@ impl Sessions for CriRuntime {
     }
 }
 
-/// The container of a run by its name, if it has begun.
+/// Finds a created container by name; an empty name means the task's.
 pub(super) async fn find(
     shared: &Arc<Shared>,
     run: &RunName,
@@ -183,7 +181,7 @@ pub(super) async fn find(
 }
 
 async fn begin_command(client: Client, place: Place, exec: Exec) -> Result<Session, NoSession> {
-    // The interface has no variables for a command: the image's own tool sets them.
+    // CRI's exec takes no variables, so use the image's `env`.
     let mut cmd = Vec::new();
     if !exec.environment.is_empty() {
         cmd.push("env".to_owned());
@@ -257,18 +255,18 @@ fn session() -> (Session, Ends) {
     (Session { input, output }, (from_client, to_client))
 }
 
-/// What a stream has said of the end.
+/// A command's result, from the error stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Verdict {
     Exit(u8),
     Failed(String),
 }
 
-/// Whose streams they are, and its process, if it was found.
+/// The process behind a session, if it was found.
 enum Whose {
-    /// It ends with the session.
+    /// An exec command, which is killed when the session ends.
     Command(Option<Held>),
-    /// It never does.
+    /// The container's main process, which outlives the session.
     Task(Option<Held>),
 }
 
@@ -279,27 +277,27 @@ impl Whose {
     }
 }
 
-/// The streams of one session. Both directions are carried at one time: whoever waits to be read
-/// does not read.
+/// The streams of one session. Both directions run concurrently, since a peer that is blocked on
+/// writing does not read.
 struct Line {
     hearing: Hearing,
     speaking: Speaking,
-    /// Heard before anybody could take it.
+    /// Output that arrived before the session was returned.
     early: Vec<SessionOutput>,
 }
 
-/// What comes in.
+/// The receiving half.
 struct Hearing {
     incoming: Incoming,
     errors: u32,
     stdout: u32,
     /// Streams of output that have not ended.
     open: u32,
-    /// What the stream of errors has said so far.
+    /// The bytes of the error stream so far.
     said: Vec<u8>,
 }
 
-/// What goes out.
+/// The sending half.
 struct Speaking {
     outgoing: Outgoing,
     stdin: Option<u32>,
@@ -310,7 +308,6 @@ struct Speaking {
     is_mid_line: bool,
 }
 
-/// One frame, read.
 enum Heard {
     Output(SessionOutput),
     Ping(Bytes),
@@ -361,7 +358,7 @@ impl Line {
         })
     }
 
-    /// Takes one frame and keeps what it says; false when the connection has ended.
+    /// Reads one frame and buffers its output. Returns `false` at the end of the connection.
     async fn hear(&mut self) -> io::Result<bool> {
         match self.hearing.next().await? {
             None => return Ok(false),
@@ -372,8 +369,8 @@ impl Line {
         Ok(true)
     }
 
-    /// Carries bytes until the command has ended or nobody wants it any more. Who does not read
-    /// what a command writes is waited for; a task does not wait.
+    /// Copies both directions until the process exits or the client leaves. A slow client blocks an
+    /// exec command, but only loses output of an attached task.
     async fn carry(self, (input, output): Ends, whose: Whose) {
         let Self {
             mut hearing,
@@ -413,7 +410,7 @@ impl Line {
 }
 
 impl Hearing {
-    /// The next frame; `None` when the connection has ended. May be dropped and called again.
+    /// The next frame; `None` at the end of the connection. Cancel-safe.
     async fn next(&mut self) -> io::Result<Option<Heard>> {
         let frame = self.incoming.next().await?;
         Ok(frame.map(|frame| self.read(frame)))
@@ -444,7 +441,7 @@ impl Hearing {
         }
     }
 
-    /// The end, if it was told: success, an exit code, or that nothing ever ran.
+    /// Parses the `Status` object on the error stream, once it is complete.
     fn verdict(&self) -> Option<Verdict> {
         let status: serde_json::Value = serde_json::from_slice(&self.said).ok()?;
         if status.get("status")? == "Success" {
@@ -471,7 +468,7 @@ impl Hearing {
         })
     }
 
-    /// Passes on what is written until the end is told; `None`: nobody will tell it.
+    /// Forwards output until the result is known; `None` if it never will be.
     async fn carry(
         &mut self,
         output: &mpsc::Sender<SessionOutput>,
@@ -537,7 +534,7 @@ impl Speaking {
         }
     }
 
-    /// Passes on what is wanted until the connection takes no more.
+    /// Forwards input and ping replies until a write fails.
     async fn carry(
         mut self,
         mut input: mpsc::Receiver<SessionInput>,
@@ -573,8 +570,8 @@ impl Speaking {
             (Some(SessionInput::EndOfStdin) | None, Some(stdin)) if !self.has_endless_input => {
                 self.stdin = None;
                 if self.sizes.is_some() {
-                    // A terminal has no end but this key, which within a line only hands that over.
-                    // With its stream the runtime would end the session, unread output included.
+                    // A terminal's EOF is Ctrl-D, which in mid-line only flushes the line. Closing
+                    // the stream would end the session and lose unread output.
                     let times = if self.is_mid_line { 2 } else { 1 };
                     let keys = [END_OF_TRANSMISSION].repeat(times);
                     return self.outgoing.send(stdin, &keys, false).await;
@@ -594,7 +591,7 @@ impl Speaking {
     }
 }
 
-/// Pieces are no longer than a session promises.
+/// Splits output into chunks of the maximum size.
 fn cut(output: SessionOutput) -> Vec<SessionOutput> {
     let (mut bytes, make): (Bytes, fn(Bytes) -> SessionOutput) = match output {
         SessionOutput::Stdout(bytes) => (bytes, SessionOutput::Stdout),
@@ -609,13 +606,13 @@ fn cut(output: SessionOutput) -> Vec<SessionOutput> {
     pieces
 }
 
-/// Connects to a port as a process sees it: from within its network.
+/// Connects from inside the network namespace of the process `member`.
 async fn connect_from(
     member: u32,
     addresses: Vec<SocketAddr>,
 ) -> io::Result<tokio::net::TcpStream> {
     let (sender, receiver) = oneshot::channel();
-    // A thread of its own: the network is the thread's, and it ends with it.
+    // A network namespace is per thread, so use a throwaway thread.
     let connect = move || {
         let connected = std::fs::File::open(format!("/proc/{member}/ns/net")).and_then(|network| {
             let kind = Some(LinkNameSpaceType::Network);

@@ -1,4 +1,4 @@
-//! How the containers of a run are, as it is told and written down.
+//! Tracks the state of a run's containers, records it, and publishes it to watchers.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use super::run::Run;
 use crate::runtime::logs::{Begin, LogReader};
 use crate::runtime::records::now_ms;
 
-/// Of a container that failed without a last word: so many lines of its output, and bytes.
+/// How much of the log stands in for a missing termination message.
 const LAST_LINES: usize = 80;
 const LAST_BYTES: usize = 2048;
-/// The code of an end that nobody saw.
+/// The kubelet's exit code for an exit that was not observed.
 const NOBODY_KNOWS: i32 = 137;
 
 fn milliseconds(nanoseconds: i64) -> u64 {
@@ -36,7 +36,7 @@ fn waiting(name: &str, reason: &str) -> ContainerState {
     }
 }
 
-/// The life before the one that follows this state.
+/// The previous attempt, for the state that replaces `state`.
 fn before(state: &mut ContainerState) -> Option<Box<ContainerState>> {
     let before = state.before.take();
     if state.phase() == ContainerPhase::Ended {
@@ -53,8 +53,7 @@ impl Run {
         self.states.entry(name.to_owned()).or_insert_with(new)
     }
 
-    /// Says whether it is written down that this attempt runs, or has ended: it may be the one
-    /// before, while the next waits.
+    /// Whether this attempt is recorded as running or ended.
     pub(super) fn is_told(&mut self, name: &str, id: &str) -> bool {
         let state = self.state(name);
         let is_now = state.id == id && state.phase() != ContainerPhase::Waiting;
@@ -115,7 +114,7 @@ impl Run {
         self.save().await;
     }
 
-    /// Takes note of an end; gives its code, and how long it ran.
+    /// Records an exit; returns the exit code and the run time.
     pub(super) async fn tell_ended(
         &mut self,
         name: &str,
@@ -174,7 +173,7 @@ impl Run {
         (code, Duration::from_millis(ran))
     }
 
-    /// What a container has said last: in its own file, or as the end of its output.
+    /// A container's termination message, from its file or from the end of its log.
     async fn last_word(&self, name: &str, code: i32, created_ns: i64) -> String {
         let container = self.group.all().find(|container| container.name == name);
         let Some(word) = container.map(|container| container.last_word.clone()) else {
@@ -204,7 +203,6 @@ impl Run {
         self.shared.blocking(read).await.unwrap_or_default()
     }
 
-    /// How the run is now.
     fn group_state(&self) -> GroupState {
         let own = self.asked.init.iter().chain(&self.asked.containers);
         let all = own.chain(&self.asked.guests);
@@ -230,13 +228,13 @@ impl Run {
         }
     }
 
-    /// Tells whoever watches.
+    /// Publishes the current state to watchers.
     pub(super) fn publish(&self) {
         let board = &self.shared.board;
         board.tell(&self.name, &self.reference, self.group_state());
     }
 
-    /// Leaves the last state beside the logs, for as long as those are there.
+    /// Publishes the final state and stores it beside the logs.
     pub(super) async fn publish_last(&self) {
         self.publish();
         let (path, state) = (

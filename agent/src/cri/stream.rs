@@ -1,8 +1,7 @@
-//! The stream behind a session: frames of SPDY/3.1 over the container runtime's own HTTP server.
+//! A minimal SPDY/3.1 client for the runtime's exec and attach streams.
 //!
-//! It is what every release speaks there and what ends a command's input. Only as much as that
-//! needs: headers that come in are passed over, those that go out are packed without compression,
-//! which its format permits. It does not know what the streams are for.
+//! Every containerd release speaks SPDY, and unlike its WebSocket protocol, SPDY can close stdin.
+//! Incoming headers are skipped. Outgoing headers use stored zlib blocks, so nothing is compressed.
 
 use std::io;
 
@@ -11,19 +10,19 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
-/// The answer to the first request is no longer.
+/// Maximum size of the upgrade response's head.
 const MOST_HEAD: usize = 16 << 10;
-/// Read at a time.
+/// Size of one read.
 const PIECE: usize = 64 << 10;
 
 const SYN_STREAM: u8 = 1;
 const RESET: u8 = 3;
 const PING: u8 = 6;
 const GO_AWAY: u8 = 7;
-/// A flag: nothing follows in this direction.
+/// The FIN flag.
 const LAST: u8 = 1;
 
-/// What has come in.
+/// A received frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Frame {
     /// Bytes of a stream, which may be the last.
@@ -55,10 +54,10 @@ pub(super) struct Outgoing {
     streams: u32,
 }
 
-/// Follows an address that the runtime has given, and agrees on a protocol above the frames.
+/// Upgrades a connection to the runtime's streaming URL to SPDY, with `protocol` on top.
 ///
 /// # Errors
-/// Nobody listens there, or the protocol is not spoken.
+/// The connection failed, or the server refused the upgrade.
 pub(super) async fn open(url: &str, protocol: &str) -> io::Result<(Incoming, Outgoing)> {
     let unlike = |what: &str| io::Error::new(io::ErrorKind::InvalidData, format!("{url}: {what}"));
     let address = url
@@ -102,8 +101,7 @@ pub(super) async fn open(url: &str, protocol: &str) -> io::Result<(Incoming, Out
 }
 
 impl Incoming {
-    /// The next frame that matters; `None` when the connection has ended. May be dropped and called
-    /// again.
+    /// The next relevant frame; `None` at the end of the connection. Cancel-safe.
     pub(super) async fn next(&mut self) -> io::Result<Option<Frame>> {
         loop {
             while let Some(found) = take(&mut self.bytes) {
@@ -119,7 +117,7 @@ impl Incoming {
     }
 }
 
-/// A whole frame out of what was read; inside `None` for one that says nothing of interest.
+/// Takes one complete frame from the buffer. The inner `None` is a frame that is ignored.
 fn take(bytes: &mut BytesMut) -> Option<Option<Frame>> {
     let (first, second) = (bytes.get(..4)?, bytes.get(4..8)?);
     let number = u32::from_be_bytes(first.try_into().ok()?);
@@ -150,7 +148,7 @@ fn take(bytes: &mut BytesMut) -> Option<Option<Frame>> {
 }
 
 impl Outgoing {
-    /// Begins a stream with these headers; gives its number.
+    /// Opens a stream and returns its id.
     pub(super) async fn begin(&mut self, headers: &[(&str, &str)]) -> io::Result<u32> {
         // Those of a client are odd.
         let stream = self.streams.saturating_mul(2).saturating_add(1);
@@ -198,8 +196,8 @@ fn length(bytes: &[u8], flags: u8) -> [u8; 4] {
     [flags, high, middle, low]
 }
 
-/// Headers as their format wants them: one zlib stream over all frames, of stored blocks, each
-/// followed by an empty one that has the reader give out what it has.
+/// Encodes a header block. All blocks form one zlib stream; the empty stored block after each is a
+/// sync flush.
 fn pack(headers: &[(&str, &str)], is_first: bool) -> Vec<u8> {
     let mut block = Vec::new();
     let number = |number: usize, block: &mut Vec<u8>| {

@@ -1,8 +1,8 @@
-//! What a framework sends to a run itself: files, variables, logins. They are kept in memory, and
-//! are gone with the run.
+//! Stores what a framework sends directly to a run: projected files, variables and registry logins.
+//! They stay on a tmpfs and are removed with the run.
 //!
-//! A volume is replaced as a whole: its files are links through `..data`, which is renamed to a new
-//! version. Whoever reads sees all of the old one or all of the new one.
+//! Volumes are updated like the kubelet's: files are symlinks through `..data`, which is swapped
+//! atomically, so a reader sees either the old version or the new one.
 
 use std::collections::BTreeSet;
 use std::fs::Permissions;
@@ -17,13 +17,12 @@ use super::files::Files;
 use super::record::Record;
 use crate::removal::remove_all;
 
-/// The link that names the version which is seen.
+/// The symlink to the current version.
 const DATA: &str = "..data";
 const NEXT: &str = "..next";
 const VERSION: &str = "..v";
-/// As of chmod, where a file does not say it.
+/// The default file mode.
 const USUAL: u32 = 0o644;
-/// Claims of one run at the most.
 const MOST_CLAIMS: usize = 256;
 
 /// Checks what was sent, as far as that can be done without the run.
@@ -62,7 +61,7 @@ pub(super) fn check(supplies: &SupplyRequest) -> Result<(), (String, &'static st
     Ok(())
 }
 
-/// Puts everything in place: files first, so that whoever finds the variables finds them all.
+/// Stores a `Supply` call. Files go first, because the record signals that all is there.
 pub(super) fn keep(record: &Record, files: &Files, mut supplies: SupplyRequest) -> io::Result<()> {
     for mut volume in std::mem::take(&mut supplies.volumes) {
         let place = files.supplied(&volume.volume);
@@ -141,7 +140,7 @@ fn replace(place: &Path, files: &[SuppliedFile], group: Option<u32>) -> io::Resu
         .iter()
         .filter_map(|file| file.path.split('/').next())
         .collect();
-    // They lead nowhere until the next step. After it nobody looks whether they are there.
+    // These links dangle until the swap. Creating them first means that a crash cannot skip them.
     for top in &tops {
         match symlink(Path::new(DATA).join(top), place.join(top)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -163,7 +162,7 @@ fn replace(place: &Path, files: &[SuppliedFile], group: Option<u32>) -> io::Resu
     Ok(())
 }
 
-/// The rights of a file. Whom its volume is for can read it, whatever else was asked.
+/// A file's mode. With an `fsGroup`, owner and group can always read.
 fn mode_of(file: &SuppliedFile, group: Option<u32>) -> u32 {
     let mode = if file.mode == 0 { USUAL } else { file.mode };
     let mode = if group.is_some() { mode | 0o440 } else { mode };

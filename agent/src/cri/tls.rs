@@ -1,5 +1,5 @@
-//! TLS to a container, whoever it says that it is: a probe asks whether somebody answers, and the
-//! node has no list of whom to trust in a container.
+//! A TLS client for HTTPS probes. Like the kubelet, it accepts any certificate: a probe tests
+//! liveness, and the node has no trust roots for containers.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio_rustls::rustls::crypto::{
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
-/// Takes every certificate, and holds its owner to it.
+/// Accepts every certificate, but still verifies the handshake's signature.
 #[derive(Debug)]
 struct Anybody(Arc<CryptoProvider>);
 

@@ -1,5 +1,5 @@
-//! The way of a run from its first container to its last: steps one after another, then all others,
-//! which are seen to whenever something may have changed.
+//! A run's supervision loop: runs the init containers in order, starts the main containers, and
+//! reconciles all of them whenever something may have changed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,17 +14,16 @@ use super::run::{Halt, Run};
 use crate::runtime::records::now_ms;
 use crate::runtime::{Ending, RuntimeEvent};
 
-/// Between two looks at the size of logs.
+/// Interval between checks of log sizes and device health.
 const LOGS: Duration = Duration::from_secs(2);
 
-/// Whether a step before the start runs beside the others from then on.
+/// Whether an init container is a sidecar.
 pub(super) fn stays(step: &ContainerStep) -> bool {
     step.restart() == ContainerRestart::Always
 }
 
 impl Run {
-    /// What is to be done before the containers begin: one after another, each to exit code 0, or
-    /// until it has started if it stays.
+    /// Runs the init containers in order: each until it exits with 0, a sidecar until it started.
     pub(super) async fn take_steps(&mut self, sandbox: &str) -> Result<(), Halt> {
         let is_past = |step: &ContainerStep| self.begun(&step.name).is_some();
         if self.asked.containers.iter().any(is_past) {
@@ -63,7 +62,7 @@ impl Run {
         }
     }
 
-    /// Begins all containers, the task first, and tells when that runs.
+    /// Starts the main containers in order.
     pub(super) async fn begin_all(&mut self, sandbox: &str) -> Result<(), Halt> {
         for step in self.asked.containers.clone() {
             self.see_to(sandbox, &step).await?;
@@ -72,7 +71,7 @@ impl Run {
         Ok(())
     }
 
-    /// Tells once that the task runs: as soon as any of its containers does.
+    /// Reports once that the task runs, as soon as any main container was created.
     async fn tell_started(&mut self) {
         let mut all = self.asked.containers.iter();
         if self.has_told_start || !all.any(|step| self.begun(&step.name).is_some()) {
@@ -101,7 +100,8 @@ impl Run {
         }
     }
 
-    /// Says whether the group has ended: with its first container, or with the last.
+    /// Reconciles every container. Returns whether the run has ended: with its first container or,
+    /// for a pod, with the last.
     async fn see_to_all(&mut self, sandbox: &str) -> Result<bool, Halt> {
         let ends_with_first = self.group.end == GroupEnd::First;
         let mut are_over = true;
@@ -131,7 +131,7 @@ impl Run {
         }
         let pauses = self.lives.values().filter_map(|life| life.until);
         let next = pauses.fold(self.logs_at, Instant::min);
-        // What has changed since the look that is over counts.
+        // A clone also sees changes since the last reconcile began.
         let mut listings = self.listings.clone();
         let (findings, desk) = (Arc::clone(&self.findings), Arc::clone(&self.desk));
         let turn = self.attend(async move {
@@ -149,7 +149,7 @@ impl Run {
         Ok(())
     }
 
-    /// By the last list, and asked once more before it counts.
+    /// Whether a container has exited. The polled list is confirmed with a status call.
     pub(super) async fn has_ended(&mut self, id: &str) -> Result<bool, Halt> {
         let listed = self.shared.listings.borrow().get(id).copied();
         if listed == Some(ContainerState::ContainerRunning) {
@@ -165,8 +165,7 @@ impl Run {
         Ok(left.is_some_and(|left| left.is_empty()))
     }
 
-    /// The container that is the task, if it has begun. Of a group that goes on without its first
-    /// one there is none.
+    /// The id of the container whose exit ends the run. A pod has none.
     fn task(&self) -> Option<String> {
         let is_task = self.group.end == GroupEnd::First;
         let task = self.asked.containers.first().filter(|_| is_task)?;

@@ -1,8 +1,8 @@
-//! Extended resources that somebody has written into the status of a node: no agent has them, the
-//! scheduler counts them, and they are no part of a grant.
+//! Tracks extended resources that others have advertised in a Node's status. No agent has them, so
+//! only the scheduler counts them and they are not part of a grant.
 //!
-//! A device whose plugin is away looks the same from a pod. Only the Node tells them apart, by who
-//! has written the field.
+//! To a pod they look like a device whose plugin is down. The Node's managed fields tell the two
+//! apart.
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, ResourceExt as _};
@@ -14,14 +14,14 @@ use crate::nodes::MANAGER;
 use crate::pod::class_of;
 use crate::shared::{Shared, locked};
 
-/// Says whether this is known to be one.
+/// Whether the request is for a known advertised resource.
 pub(crate) fn is_one(shared: &Shared, want: &DeviceWant) -> bool {
     let is_noted = locked(&shared.advertised).contains(&want.class);
     is_noted && !shared.places().has_class(&want.class)
 }
 
-/// Asks the node about what a pod wants and no agent has. Without an answer it stays a device, and
-/// the pod waits.
+/// Reads the Node if the pod requests a resource that no agent has. If that fails, the resource
+/// still counts as a device and the pod waits.
 pub(crate) async fn learn(shared: &Shared, pod: &Pod, node: &str) {
     let mut wants = own_shape(shared, pod).unwrap_or_default().devices;
     wants.retain(|want| !shared.places().has_class(&want.class));
@@ -34,7 +34,7 @@ pub(crate) async fn learn(shared: &Shared, pod: &Pod, node: &str) {
     }
 }
 
-/// Notes the ones that a node of ours has.
+/// Records the advertised resources of one of our nodes.
 pub(crate) fn note(shared: &Shared, node: &Node) {
     let others = node.managed_fields().iter();
     let others = others.filter(|it| it.manager.as_deref() != Some(MANAGER));

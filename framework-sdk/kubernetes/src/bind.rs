@@ -1,7 +1,7 @@
-//! Binds a pod: first the grant is committed in the broker, then the Binding is posted.
+//! Binds a pod: commits the grant in the broker, then posts the Binding.
 //!
-//! The kube-scheduler repeats a bind that took too long, so everything here is found again by the
-//! pod's UID, which is the name of its run. A grant whose Binding fails is given back.
+//! The kube-scheduler repeats a slow bind, so binding is idempotent: the run is named after the
+//! pod's UID. If the Binding is refused, the grant is released.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,31 +24,31 @@ use crate::shared::{Shared, locked};
 use crate::tell::write_with;
 use crate::{advertised, demand, pod};
 
-/// A grant that others take first is tried again so often.
+/// Attempts at a grant whose resources others take first.
 const TRIES: u32 = 4;
 
-/// How long a verdict is waited for; below the time that the scheduler waits for us.
+/// Timeout for the master's verdict. It is below the scheduler's timeout for the extender.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Grants that follow one another within this time leave together: one write of the masters, one
-/// round of their allocator. The scheduler does not wait for a bind before its next pod.
+/// Grants within this window are sent together, as one Raft write and one allocator round. The
+/// scheduler does not wait for a bind before it places the next pod.
 const TOGETHER: Duration = Duration::from_millis(100);
 
 /// The PriorityClass of pods that their node cannot do without.
 const NODE_CRITICAL: &str = "system-node-critical";
 
-/// Labels of a pod's run: where the pod is found.
+/// Labels of a run that name its pod.
 pub(crate) const NAMESPACE: &str = "namespace";
 pub(crate) const POD: &str = "pod";
 
-/// Annotations of a pod: what it was granted, and which run of it that is.
+/// Pod annotations: the granted resources and the run's attempt.
 const GRANTED: &str = "mete/granted";
 pub(crate) const ATTEMPT: &str = "mete/attempt";
 
-/// What becomes of a grant on its way; `None` = not known yet.
+/// The verdict on a grant in flight; `None` until it is known.
 pub(crate) type Granting = watch::Receiver<Option<Result<(), Reason>>>;
 
-/// A bind, as the scheduler asks for it.
+/// The scheduler's bind request.
 #[derive(Clone, Debug)]
 pub(crate) struct Asked {
     pub(crate) namespace: String,
@@ -60,8 +60,8 @@ pub(crate) struct Asked {
 /// Binds a pod to a node.
 ///
 /// # Errors
-/// Why not, beginning with a code. The same obstacle has the same words, so that the pod's event is
-/// counted up and not written anew.
+/// A message that starts with a reason code. It is the same for the same cause, so that Kubernetes
+/// aggregates the pod's events.
 pub(crate) async fn bind(shared: &Arc<Shared>, asked: &Asked) -> Result<(), String> {
     let _one_at_a_time = shared.door(&asked.uid).await;
     let pod = waiting(shared, asked).await?;
@@ -102,9 +102,9 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &Asked) -> Result<(), Stri
     }
 }
 
-/// The pod that is to be bound. One that waits as far as the watch knows, and for which nothing was
-/// ever launched, is not asked for again: a Binding names it by its UID, and one that comes too
-/// late is refused. Where there is a run the watch may be behind the Binding that it is for.
+/// The pod to bind. A pending pod that never had a run comes from the cache, which is safe because
+/// the API server refuses a stale Binding. Otherwise the cache may lag behind an earlier Binding,
+/// so the pod is read.
 async fn waiting(shared: &Shared, asked: &Asked) -> Result<Arc<Pod>, String> {
     let run = shared.run_of(&asked.uid);
     let is_first = run.is_ok_and(|(run, standing)| standing.is_none() && run.attempt == 1);
@@ -122,10 +122,10 @@ async fn waiting(shared: &Shared, asked: &Asked) -> Result<Arc<Pod>, String> {
         .ok_or_else(|| format!("{}: the pod is gone", Code::NotFound))
 }
 
-/// Why a Binding is not known to stand.
+/// Why a Binding failed.
 enum Unbound {
     Surely(String),
-    /// Nobody could be asked.
+    /// The outcome is unknown.
     Perhaps(String),
 }
 
@@ -136,11 +136,11 @@ impl Unbound {
     }
 }
 
-/// Writes on a pod what its run holds, if that is other than what stands there. A pod that others
-/// have bound has it written only if it was granted something by name.
+/// Updates the pod's grant annotations. A pod that was bound by others gets them only if it was
+/// granted cores or devices.
 ///
 /// # Errors
-/// The API server did not take it.
+/// The API server refused the patch.
 pub(crate) async fn show_grant(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
     let (granted, names) = (
         serde_json::to_string(&info.resources).unwrap_or_default(),
@@ -161,7 +161,7 @@ pub(crate) async fn show_grant(shared: &Shared, pod: &Pod, info: &RunInfo) -> Re
     Ok(())
 }
 
-/// What was granted by name, for people; `None` = nothing was.
+/// The event text for granted cores and devices; `None` if there are none.
 fn names_of(granted: &Resources) -> Option<String> {
     let cores = &granted.cores;
     let cores = (!cores.is_empty()).then(|| format!("cores {cores}"));
@@ -171,7 +171,7 @@ fn names_of(granted: &Resources) -> Option<String> {
     (!names.is_empty()).then(|| format!("Granted {}", names.join(", ")))
 }
 
-/// Has the pod's run hold a grant on this node: the one that it has, or a new one.
+/// Returns the pod's run on this node, committing a grant unless it already has one.
 ///
 /// # Errors
 /// As [`bind`].
@@ -215,7 +215,7 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
             ) => {
                 shared.look.notify_one();
                 if tried + 1 < TRIES {
-                    // In a large cluster the next picture takes longer, up to a second.
+                    // In a large cluster, the next refresh takes up to a second.
                     tokio::time::sleep(Duration::from_millis(200 << tried)).await;
                 }
             }
@@ -228,7 +228,7 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
     Err(last)
 }
 
-/// When a grant leaves that is wanted now: at once, unless others have just left.
+/// When to send a grant: at once, or with the next batch if one has just been sent.
 fn departure(last: &mut Option<Instant>, now: Instant) -> Instant {
     let next = match *last {
         Some(ahead) if ahead > now => ahead,
@@ -238,7 +238,7 @@ fn departure(last: &mut Option<Instant>, now: Instant) -> Instant {
     *last.insert(next)
 }
 
-/// Sends the grant on its way. Nobody who gives up waiting takes it back: whoever asks next finds
+/// Sends the grant in a background task. It survives a caller's timeout, and the next bind finds
 /// it.
 async fn begin(
     shared: &Arc<Shared>,
@@ -298,7 +298,7 @@ async fn begin(
     Ok(())
 }
 
-/// Which handler of the container runtime a pod's class names; empty = the usual one.
+/// The runtime handler of the pod's RuntimeClass; empty for the default.
 async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, String> {
     let class = pod
         .spec
@@ -314,10 +314,10 @@ async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, String> {
     Ok(class.ok_or_else(gone)?.handler)
 }
 
-/// What became of a run's grant.
+/// Waits for the verdict on a run's grant.
 ///
 /// # Errors
-/// Nobody knows yet.
+/// No master answered in time.
 async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, String> {
     let granting = locked(&shared.granting).get(run).cloned();
     let Some(mut granting) = granting else {
@@ -334,7 +334,7 @@ async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, Str
     }
 }
 
-/// Gives a run's grant back. From now on it is no pod's.
+/// Kills a run to release its grant. Its statuses are ignored from here on.
 pub(crate) async fn leave(shared: &Shared, run: &RunId, why: &str) {
     shared.left(run);
     let killed = shared
@@ -347,8 +347,8 @@ pub(crate) async fn leave(shared: &Shared, run: &RunId, why: &str) {
     }
 }
 
-/// Posts the Binding. One that stands already is as good.
-/// The annotations become the pod's.
+/// Posts the Binding, which adds the annotations to the pod. An existing Binding to the same node
+/// counts as success.
 async fn post(shared: &Shared, asked: &Asked, annotations: Value) -> Result<(), Unbound> {
     let pods = shared.pods_in(&asked.namespace);
     let binding = json!({
@@ -365,7 +365,7 @@ async fn post(shared: &Shared, asked: &Asked, annotations: Value) -> Result<(), 
         .create_subresource("binding", &asked.name, &params, &binding)
         .await;
     let Err(error) = posted else { return Ok(()) };
-    // An answer that was lost, or a bind that was repeated: the pod knows.
+    // The response may have been lost, or the bind repeated: check the pod.
     let pod = match pods.get_opt(&asked.name).await {
         Ok(pod) => pod,
         Err(silent) => {

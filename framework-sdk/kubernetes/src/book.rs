@@ -1,6 +1,6 @@
-//! The pods that concern us: those that wait for a node, and those on nodes of ours.
+//! An informer-style cache of all pods, fed by a watch, with the set of pods that changed.
 //!
-//! Fed by a watch. A list counts only once it is complete: before that nobody is missing.
+//! A relist replaces the cache only once it is complete, so a pod is never missing by mistake.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,6 @@ use kube::runtime::watcher::Event;
 /// Pods by their UID.
 type Pods = BTreeMap<String, Arc<Pod>>;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Book {
     pods: Pods,
@@ -24,7 +23,7 @@ pub(crate) struct Book {
 }
 
 impl Book {
-    /// Takes in what the watch says.
+    /// Applies a watch event.
     pub(crate) fn hear(&mut self, event: Event<Pod>) {
         match event {
             Event::Init => self.coming = Some(Pods::new()),
@@ -55,14 +54,14 @@ impl Book {
         }
     }
 
-    /// A pod that was read or written by itself: the watch may be behind.
+    /// Stores a pod from a direct read or write, which may be ahead of the watch.
     pub(crate) fn note(&mut self, pod: &Pod) {
         if let Some((uid, pod)) = entry(pod.clone()) {
             self.put(uid, pod);
         }
     }
 
-    /// What is older than what is here already changes nothing.
+    /// Stores a pod unless the cached version is newer.
     fn put(&mut self, uid: String, pod: Arc<Pod>) {
         let version =
             |pod: &Pod| -> Option<u64> { pod.metadata.resource_version.as_deref()?.parse().ok() };
@@ -72,7 +71,6 @@ impl Book {
         }
     }
 
-    /// All pods, once they are known.
     pub(crate) fn pods(&self) -> &Pods {
         &self.pods
     }
@@ -87,19 +85,19 @@ impl Book {
         std::mem::take(&mut self.changed)
     }
 
-    /// Looks at a pod again later.
+    /// Queues a pod for another reconcile.
     pub(crate) fn again(&mut self, uid: String) {
         self.changed.insert(uid);
     }
 }
 
 fn entry(mut pod: Pod) -> Option<(String, Arc<Pod>)> {
-    // Who wrote which field is most of an object and of no use here.
+    // Managed fields are most of the object and unused here.
     pod.metadata.managed_fields = None;
     Some((pod.metadata.uid.clone()?, Arc::new(pod)))
 }
 
-/// Says whether a pod waits for the scheduler that asks us.
+/// Whether a pod is ready to be scheduled: unbound, ungated, not deleted and not finished.
 pub(crate) fn is_waiting(pod: &Pod) -> bool {
     let Some(spec) = &pod.spec else { return false };
     let is_gated = spec
@@ -118,7 +116,7 @@ pub(crate) fn node_of(pod: &Pod) -> Option<&str> {
     spec.node_name.as_deref().filter(|name| !name.is_empty())
 }
 
-/// Says whether nothing of a pod runs any more, and never will.
+/// Whether a pod's phase is terminal.
 pub(crate) fn is_over(pod: &Pod) -> bool {
     let phase = pod
         .status
@@ -135,7 +133,7 @@ pub(crate) fn place_of(pod: &Pod) -> (&str, &str) {
     )
 }
 
-/// `namespace/name`, for people.
+/// `namespace/name`.
 pub(crate) fn name_of(pod: &Pod) -> String {
     let meta = &pod.metadata;
     let part = |text: &Option<String>| text.clone().unwrap_or_default();

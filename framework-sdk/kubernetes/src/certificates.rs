@@ -1,8 +1,8 @@
-//! Certificates of pods: a key for each `podCertificate` of a projected volume, a
-//! PodCertificateRequest for its signer, and both anew when the signer says.
+//! Issues pod certificates: generates a key for each `podCertificate` projection, files a
+//! PodCertificateRequest, and renews both at the time that the signer sets.
 //!
-//! Keys are in this process and in the pod's volume, nowhere else. A pod keeps the certificate that
-//! it has until the next one is issued.
+//! Keys exist only in this process and in the pod's volume. A pod keeps its certificate until the
+//! next one is issued.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ use crate::book::{node_of, place_of};
 use crate::pod::{Credential, algorithm_of, certificates_of};
 use crate::shared::{Shared, locked};
 
-/// Before a signer that has refused is asked again.
+/// Backoff after a signer has denied a request.
 const AFTER_REFUSAL: Duration = Duration::from_secs(300);
 
 type Fault = Box<dyn std::error::Error + Send + Sync>;
@@ -28,9 +28,9 @@ type Fault = Box<dyn std::error::Error + Send + Sync>;
 /// One certificate of a pod, from request to request.
 #[derive(Clone, Default)]
 pub(crate) struct Certificate {
-    /// What the pod has, and when the next is to be asked for.
+    /// The current credential, and when to renew it.
     issued: Option<(Credential, Timestamp)>,
-    /// The name of the request that is open, and its key.
+    /// The name and key of the pending request.
     asked: Option<(String, String)>,
     refused: Option<Instant>,
 }
@@ -42,7 +42,7 @@ impl Certificate {
         is_old && may_ask && self.asked.is_none()
     }
 
-    /// Takes in what has become of the open request; the error is the signer's refusal.
+    /// Applies the status of the pending request. The error is the signer's refusal.
     fn hear(&mut self, status: PodCertificateRequestStatus) -> Result<(), String> {
         let mut conditions = status.conditions.iter().flatten();
         if let Some(no) = conditions.find(|it| matches!(&*it.type_, "Denied" | "Failed")) {
@@ -58,8 +58,8 @@ impl Certificate {
     }
 }
 
-/// Does what is due for the certificates of a pod, and gives those that are issued. What goes wrong
-/// is an event of the pod.
+/// Requests or renews a pod's certificates, and returns those that are issued. Errors become events
+/// of the pod.
 pub(crate) async fn issued(
     shared: &Shared,
     pod: &Pod,
@@ -118,7 +118,7 @@ async fn request(
         .as_ref()
         .and_then(|spec| spec.service_account_name.as_deref());
     let account = accounts.get_metadata(account.unwrap_or("default")).await?;
-    // It shows that we have the key, and says nothing else.
+    // The CSR only proves possession of the key.
     let mut empty = CertificateParams::default();
     empty.distinguished_name = DistinguishedName::new();
     Ok(PodCertificateRequest {

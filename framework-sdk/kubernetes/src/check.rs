@@ -1,4 +1,5 @@
-//! Looks whether a cluster was told what it has to be: before the first start, and after upgrades.
+//! Implements `mete kube check`: verifies the Kubernetes version and the framework's RBAC
+//! permissions.
 
 use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
 use kube::api::PostParams;
@@ -8,15 +9,15 @@ use serde_json::json;
 use crate::error::Error;
 use crate::manifests::RIGHTS;
 
-/// The oldest minor release of Kubernetes 1 that the framework is made for.
+/// The oldest supported minor version of Kubernetes 1.
 const OLDEST: u32 = 34;
 
-/// One thing that was looked at.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// What.
+    /// What was checked.
     pub what: String,
-    /// What is wrong with it; `None` = nothing.
+    /// The problem; `None` if the check passed.
     pub fault: Option<String>,
 }
 

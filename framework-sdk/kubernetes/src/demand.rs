@@ -1,9 +1,9 @@
-//! Pods that wait, as claims: those of one namespace that want the same are one claim with a count.
+//! Declares pending pods as claims. Pods with the same namespace and requirements share one claim
+//! with a count, so quota, preemption and `mete why` apply to them as to any task.
 //!
-//! So quota, reclaim and `mete why` work for them as for all others. A claim is named after what it
-//! asks for: the next process of this framework finds it again, with the time that it has waited.
-//! It covers the nodes where the scheduler would put its pods if there were room, and it changes in
-//! place as those do. Pods without such a node have no claim, so nothing is preempted for them.
+//! A claim is named by a hash of its requirements, so it keeps its waiting time across framework
+//! restarts. It covers the nodes where the scheduler would put its pods if there were room, and is
+//! updated in place. Pods without such a node have no claim, so nothing is preempted for them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -23,16 +23,14 @@ use crate::placement::{self, Cluster, Pace, Rules, anti_affinity_terms, constrai
 use crate::pod::{resource_of, shape_of, unsupported};
 use crate::shared::{Shared, locked, rest};
 
-/// The scheduler that asks us, if a pod names none.
+/// The scheduler that calls the extender.
 const SCHEDULER: &str = "default-scheduler";
 
-/// Changes that come together go out together.
+/// Minimum time between two passes, which batches changes.
 const TOGETHER: Duration = Duration::from_millis(50);
 
-/// After a failure.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// All names of ours begin so.
 const NAME: &str = "pods-";
 
 /// What a pod asks for. Pods with the same `id` share a claim.
@@ -164,7 +162,7 @@ fn wanted(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Claim, u32)>
     claims.collect()
 }
 
-/// The pods that wait for the scheduler, or that somebody else has put on a node, by claim.
+/// Groups the pods that need a grant by claim: pending ones, and those bound by others.
 fn groups<'a>(
     shared: &Shared,
     pods: &'a [Arc<Pod>],
@@ -189,7 +187,7 @@ fn groups<'a>(
         let lasts = kept.is_some() || !has_claims(shared, pod);
         let request = match kept {
             Some((_, request)) => request,
-            // What can never run has its obstacle told by the extender.
+            // The extender reports why an unsupported pod cannot run.
             None => demand_of(shared, pod)
                 .filter(|_| unsupported(pod).is_none())
                 .map(|shape| Arc::new(request(shared, pod, &shape, &known.terms))),
@@ -214,7 +212,7 @@ fn claim_on(shared: &Shared, request: &Request, nodes: &BTreeSet<&str>) -> Optio
     Some(constraints.iter().fold(claim, |it, one| it.only_where(one)))
 }
 
-/// Says whether a pod waits for the scheduler that asks us.
+/// Whether a pod is pending for the scheduler that calls the extender.
 pub(crate) fn is_ours(pod: &Pod) -> bool {
     let scheduler = pod
         .spec
@@ -223,8 +221,8 @@ pub(crate) fn is_ours(pod: &Pod) -> bool {
     is_waiting(pod) && scheduler.is_none_or(|name| name == SCHEDULER)
 }
 
-/// The claim that a pod's launch counts for; declared now if it was not yet. `None` = it could not
-/// be: then the pod gets only what is due to nobody else.
+/// The claim that a pod's launch counts against, declared on demand. With `None`, the pod gets only
+/// resources that no other claim is due.
 pub(crate) async fn claim_of(
     shared: &Shared,
     pod: &Pod,
@@ -240,7 +238,7 @@ pub(crate) async fn claim_of(
         false => 1,
     };
     if usize::try_from(remaining(&id)).is_ok_and(|remaining| remaining < needed) {
-        // For all of its kind: many may be put on nodes at once.
+        // Count all equal pods, since many may be bound at once.
         let mut all = wanted(shared, Some(&id));
         if all.is_empty() {
             // That pass may have found new anti-affinity terms.

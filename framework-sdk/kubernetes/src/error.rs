@@ -1,4 +1,4 @@
-//! What ends the framework, or keeps it from beginning.
+//! The framework's fatal errors.
 
 use mete_sdk::Code;
 
@@ -9,7 +9,7 @@ pub enum Error {
     /// The session with the broker is over.
     #[error(transparent)]
     Session(#[from] mete_sdk::Error),
-    /// There is no way to the API server: no credentials, or none that can be read.
+    /// The API server is unreachable, or the credentials are missing or unreadable.
     #[error("the API server cannot be reached: {0}")]
     Credentials(String),
     /// The listener of the extender has failed.

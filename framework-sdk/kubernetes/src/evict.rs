@@ -1,4 +1,4 @@
-//! Pods that make room: others get back what pods of ours hold.
+//! Answers a preemption notice by evicting its pods through the Eviction API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use crate::book::{name_of, place_of};
 use crate::lives::only;
 use crate::shared::Shared;
 
-/// Between two tries to evict what a disruption budget keeps.
+/// Retry interval while a disruption budget blocks an eviction.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Evicts the pods that a notice names, as disruption budgets permit. What is still there at the
-/// deadline, the broker ends.
+/// Evicts the pods that a notice names, as disruption budgets permit. The broker kills whatever
+/// remains at the deadline.
 pub(crate) fn make_room(shared: &Arc<Shared>, notice: Reclaim) {
-    // Each by itself, and cut off at the deadline: a call that is refused may take long, and one
-    // that comes late would delete the pod that tells what has happened.
+    // One task per pod, cancelled at the deadline: a late eviction would delete the pod whose
+    // status records the preemption.
     for run in notice.runs {
         let shared = Arc::clone(shared);
         // The Eviction API writes its own message, so an event names the ticket and the rule.
@@ -40,8 +40,7 @@ pub(crate) fn make_room(shared: &Arc<Shared>, notice: Reclaim) {
     }
 }
 
-/// `false` = it is to be tried again: its budget permits no eviction for now, or nobody has
-/// answered.
+/// Returns `false` if the eviction must be retried.
 async fn evict(shared: &Shared, pod: &Pod) -> bool {
     let (namespace, name) = place_of(pod);
     let pods = shared.pods_in(namespace);

@@ -1,7 +1,7 @@
-//! What the kube-scheduler asks: which nodes have room, which are best, and to bind.
+//! The kube-scheduler's HTTP extender: filter, prioritize and bind.
 //!
-//! Its extender interface: one POST for each question, JSON with names as Go writes them. With
-//! `nodeCacheCapable` only names of nodes travel. Nodes that are not ours pass as they are.
+//! Requests are JSON with Go's field names. With `nodeCacheCapable`, they carry only node names.
+//! Nodes that are not ours always pass the filter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use crate::error::Error;
 use crate::shared::Shared;
 use crate::{advertised, pod, why};
 
-/// A pod, and the names of some ten thousand nodes.
+/// Enough for a pod and tens of thousands of node names.
 const MOST_BYTES: usize = 8 << 20;
 
 const NO_LEADER: &str = "NO_LEADER: no master says what is free";
 
-/// The scheduler stands still until it has the answer, so nothing is copied: names of nodes have no
-/// signs that JSON would escape.
+/// The scheduler's `ExtenderArgs`. The scheduler blocks on the call, so node names are borrowed;
+/// they never contain JSON escapes.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Question<'a, P> {
@@ -37,7 +37,7 @@ struct Question<'a, P> {
     node_names: Option<Vec<&'a str>>,
 }
 
-/// As much of a pod as it takes to find it in the book.
+/// Just enough of a pod to find it in the cache.
 #[derive(Debug, Deserialize)]
 struct Named {
     metadata: Version,
@@ -53,7 +53,7 @@ struct Version {
 type Answer<T> = Result<T, (StatusCode, String)>;
 
 impl<'a> Question<'a, Arc<Pod>> {
-    /// The pod is read only if the watch has not brought this very version.
+    /// Parses the whole pod only if the cache lacks this version.
     fn read(shared: &Shared, body: &'a [u8]) -> Answer<Self> {
         let bad = |error: serde_json::Error| (StatusCode::BAD_REQUEST, error.to_string());
         let Question::<Named> { pod, node_names } = serde_json::from_slice(body).map_err(bad)?;
@@ -163,7 +163,7 @@ async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Re
     let asked = Question::read(&shared, &body)?;
     let shape = own_shape(&shared, &asked.pod).unwrap_or_default();
     let names = asked.node_names.unwrap_or_default();
-    // The scheduler adds what it is told, and would take long to read of nodes that get nothing.
+    // Omit zero scores, which would only cost the scheduler parsing time.
     let scores = shared.places().scores(names, &shape).into_iter();
     let scored = scores.map(|(host, score)| Scored { host, score });
     Ok(Json(scored.collect::<Vec<_>>()).into_response())
@@ -180,7 +180,7 @@ async fn bound(State(shared): State<Arc<Shared>>, Json(asked): Json<Binding>) ->
         uid: asked.pod_uid,
         node: asked.node,
     };
-    // On its own: a scheduler that hangs up does not leave a pod half bound.
+    // Spawned, so that a scheduler that disconnects leaves no pod half bound.
     let bound = tokio::spawn(async move { bind(&shared, &asked).await });
     let error = match bound.await {
         Ok(Ok(())) => String::new(),

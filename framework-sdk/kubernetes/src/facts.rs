@@ -1,4 +1,4 @@
-//! What is known of nodes, for the pods on them.
+//! Collects the node properties that pod translation needs: addresses, capacity and DNS settings.
 
 use std::net::IpAddr;
 
@@ -7,7 +7,7 @@ use crate::places::Place;
 use crate::pod::NodeFacts;
 use crate::run::Config;
 
-/// The addresses behind `host:port`: as many as the host's name has.
+/// Resolves `host:port`.
 pub(crate) async fn addresses(address: &str) -> Vec<IpAddr> {
     let found = tokio::net::lookup_host(address).await;
     let mut found: Vec<IpAddr> = found
@@ -19,7 +19,6 @@ pub(crate) async fn addresses(address: &str) -> Vec<IpAddr> {
     found
 }
 
-/// What pods are told of their node.
 pub(crate) fn facts(
     (name, place): (&str, &Place),
     addresses: &[IpAddr],

@@ -1,5 +1,5 @@
-//! What stands behind a node for as long as its agent is there: how its groups of containers are is
-//! followed, and its own interface is served.
+//! The background tasks of one virtual node: a watch of its agent's container states, and its
+//! kubelet API server.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -16,30 +16,29 @@ use crate::server::{self, Access, Pods, Rules};
 use crate::serving::Serving;
 use crate::shared::Shared;
 
-/// After an agent has refused to tell of its groups.
+/// Retry interval after an agent refuses the watch.
 const AGAIN: Duration = Duration::from_secs(10);
 
-/// See the module. Both end with it.
+/// Dropping it stops both tasks.
 #[derive(Debug)]
 pub(crate) struct Front {
-    /// Its agent's own interface.
+    /// The address of the agent's node API.
     pub(crate) agent: String,
-    /// Where the agent is.
+    /// The agent's IP addresses.
     pub(crate) addresses: Vec<IpAddr>,
-    /// Where the API server reaches the node.
+    /// The address of the node's kubelet API.
     pub(crate) door: Option<SocketAddr>,
     _tasks: JoinSet<()>,
 }
 
 impl Front {
-    /// Begins both.
     pub(crate) async fn open(
         shared: &Arc<Shared>,
         serving: Option<&Serving>,
         (node, agent): (&str, &str),
     ) -> Self {
         let mut tasks = JoinSet::new();
-        // An imagined agent has no address.
+        // A simulated agent has no address.
         if !agent.is_empty() {
             tasks.spawn(follow(Arc::clone(shared), agent.to_owned()));
         }
@@ -85,7 +84,7 @@ async fn serve(
     Ok(address)
 }
 
-/// Hears from an agent how its groups are, until it is dropped.
+/// Watches an agent's container states until it is dropped.
 async fn follow(shared: Arc<Shared>, agent: String) {
     let framework = shared.session.framework_id().unwrap_or_default();
     let mut groups = shared.session.node(&agent).groups(&framework);

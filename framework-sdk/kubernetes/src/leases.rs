@@ -1,5 +1,5 @@
-//! Renews the leases of nodes whose agents are alive. Nothing else is waited for here: a lease that
-//! runs out costs a node its pods.
+//! Renews the node Leases of live agents. This loop waits for nothing else, because Kubernetes
+//! evicts the pods of a node whose Lease expires.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,22 +18,19 @@ use crate::demand::hash;
 use crate::nodes::MANAGER;
 use crate::shared::Shared;
 
-/// A lease lasts four times as long as until it is renewed.
+/// Renewal interval. A Lease lasts four times as long.
 pub(crate) const RENEW: Duration = Duration::from_secs(10);
 
-/// Without a renewal for so long, a cluster that is impatient may have called the node unreachable.
+/// After this long without a renewal, a cluster may have marked the node unreachable.
 pub(crate) const LATE: Duration = Duration::from_secs(20);
 
-/// Where they are.
 const LEASES: &str = "kube-node-lease";
 
-/// Leases renewed side by side.
 const AT_ONCE: usize = 64;
 
-/// Between two looks for those that are due.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// An agent of which nothing was heard for so long is not taken for alive.
+/// An agent counts as alive for this long after it was last seen.
 const HEARD: Duration = Duration::from_secs(60);
 
 /// The lease of one node.
@@ -45,15 +42,15 @@ pub(crate) struct Lease {
     /// Of the object as it was written last.
     version: Option<String>,
     own_uid: Option<String>,
-    /// It had to be made anew, as happens when its node is deleted.
+    /// The Lease had to be recreated, as happens when its node is deleted.
     was_gone: bool,
-    /// That it has run out.
+    /// Its expiry has been reported.
     is_told: bool,
 }
 
 impl Lease {
-    /// The agent is alive now; the node object has this UID. Says whether the lease has run out
-    /// or was taken away since the last time.
+    /// Records that the agent is alive and that its Node has this UID. Returns whether the Lease
+    /// expired or was deleted since the last call.
     pub(crate) fn lives(&mut self, uid: &str) -> bool {
         uid.clone_into(&mut self.uid);
         self.heard = Some(Instant::now());
@@ -62,8 +59,8 @@ impl Lease {
             || (has_lapsed && !std::mem::replace(&mut self.is_told, true))
     }
 
-    /// Each has a moment of its own within [`RENEW`], by its name: the leases of nodes that were
-    /// made together would otherwise all be written in the same second for ever.
+    /// Each Lease has its own phase within [`RENEW`], by a hash of its name, so that nodes created
+    /// together do not renew together.
     fn is_due(&self, name: &str, (begun, now): (Instant, Instant)) -> bool {
         let period = RENEW.as_millis();
         let turn = |at: Instant| ((at - begun).as_millis() + u128::from(hash(name))) / period;
@@ -72,7 +69,7 @@ impl Lease {
     }
 }
 
-/// See the module.
+/// Renews the Leases that are due, forever.
 pub(crate) async fn run(shared: &Arc<Shared>) {
     let begun = Instant::now();
     loop {
@@ -118,8 +115,7 @@ async fn renew(client: &Client, name: &str, last: &Lease) -> kube::Result<LeaseO
             "renewTime": format!("{:.6}", Timestamp::now()),
         },
     });
-    // To apply costs the API server several times as much, and so does a list of whose each field
-    // is.
+    // An update without managed fields costs the API server a fraction of a server-side apply.
     if last.version.is_some()
         && let Ok(mut whole) = LeaseObject::deserialize(&lease)
     {

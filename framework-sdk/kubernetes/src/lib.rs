@@ -1,30 +1,27 @@
-//! The Kubernetes framework: pods of a real kube-apiserver run on mete's agents.
+//! The Kubernetes framework: runs the pods of a real kube-apiserver on mete's agents.
 //!
-//! One virtual node stands for each agent. The stock kube-scheduler places pods; its extender here
-//! commits the grant before it binds. The kubelet is neither linked nor run.
+//! Each agent with a container runtime appears as a virtual node. The stock kube-scheduler places
+//! pods, and the framework's extender commits a grant before it binds. No kubelet is involved.
 //!
-//! | room | what |
+//! | Module | Purpose |
 //! |---|---|
-//! | `places` | agents as nodes, and what is free there for us |
-//! | `book` | the pods that concern us |
-//! | `node`, `nodes`, `leases` | Node objects and their leases |
-//! | `demand` | pods that wait, as claims |
-//! | `placement`, `reflect` | the nodes where the scheduler would put a pod; watched objects |
-//! | `extender`, `bind` | what the kube-scheduler asks, and the commit before each binding |
-//! | `lives`, `looks`, `tell` | from a run to its pod's status, from a pod's end to its run's |
-//! | `resize`, `reboot` | pods that get another size, or another run on the same node |
-//! | `standby` | which of several processes is at work |
-//! | `supply`, `certificates` | files, variables and logins for pods, sent to their nodes |
-//! | `dra` | ResourceClaims of pods, and devices of agents as ResourceSlices |
-//! | `quota` | what the role of a namespace may have, as a ResourceQuota there |
-//! | `evict` | pods that make room for others |
-//! | `front`, `serving`, `facts` | what stands behind a node: its agent's word, its own interface |
-//! | [`why`] | what holds a pod back, for `mete why pod` |
-//! | [`manifests`], [`check`] | what a cluster has to be told, and whether it was |
-//! | [`pod`], [`server`] | a pod as a task; the node's own interface |
+//! | `run`, `shared` | Starts the loops; the state that they share |
+//! | `places`, `book` | Free resources per node; the pod cache |
+//! | `nodes`, `node`, `leases` | Maintains Node objects and their Leases |
+//! | `demand`, `placement` | Declares pending pods as claims on their eligible nodes |
+//! | `extender`, `bind` | Answers the kube-scheduler; commits the grant and binds |
+//! | `lives`, `looks`, `tell` | Reconciles each pod with its run, and writes its status |
+//! | `resize`, `reboot`, `evict` | In-place resize, restart after a reboot, and preemption |
+//! | `supply`, `certificates` | Sends secrets and projected files to agents |
+//! | `dra`, `advertised` | Dynamic Resource Allocation; extended resources |
+//! | `quota` | Mirrors a role's quota as a ResourceQuota |
+//! | `standby` | Leader election among framework processes |
+//! | [`server`], `serving`, `front` | Each node's kubelet API |
+//! | [`pod`] | Translates pods to tasks, and task statuses to pod statuses |
+//! | [`why`], [`manifests`], [`check`] | `mete why pod`, `mete kube manifests` and `mete kube check` |
 //!
-//! It keeps nothing on disk: the pods are in the API server, the grants in the broker, and a run is
-//! named after its pod's UID. Whatever ends here goes on with the next process of the same name.
+//! The framework keeps nothing on disk. Pods are in the API server, grants are in the broker, and a
+//! run is named after its pod's UID, so a new process with the same name takes over everything.
 
 #![forbid(unsafe_code)]
 

@@ -1,8 +1,8 @@
-//! Keeps pods and runs in step: a run's status becomes the pod's, a pod that is deleted has its run
-//! ended first, a pod that somebody else has put on a node of ours gets its run late, and a run
-//! without a pod is ended.
+//! The pod controller: reconciles each pod with its run.
 //!
-//! Each pod is looked at when something about it changes, and again until it is as it should be.
+//! A run's status becomes the pod's. A deleted pod's run is killed before the object is removed. A
+//! pod that others bound to one of our nodes is admitted or failed, and a run without a pod is
+//! killed. A pod is reconciled whenever it or its run changes, and again after an error.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,16 +22,16 @@ use crate::supply::{due, supply};
 use crate::tell::{tell, write};
 use crate::{looks, reboot};
 
-/// Between looks for runs without a pod and for supplies that are old.
+/// Interval between scans for orphaned runs and for supplies that need a refresh.
 const ORPHANS: Duration = Duration::from_secs(15);
 
-/// A pod that was put on a node has failed once there has been no room for so long.
+/// A pod that was bound by others fails after this long without room.
 const SURELY: Duration = Duration::from_secs(5);
 
-/// While the end of a run is on its way from the broker, or its acknowledgement to the broker.
+/// Poll interval while a run's end or its acknowledgement is in flight.
 const RECHECK: Duration = Duration::from_secs(1);
 
-/// Looks after all of them.
+/// Runs the controller.
 pub(crate) async fn run(shared: &Arc<Shared>) {
     // Until runs, pods and nodes are all known, a pod's run or node would seem to be missing.
     shared.until_begun().await;
@@ -58,10 +58,10 @@ async fn old_supplies(shared: &Arc<Shared>) {
     }
 }
 
-/// Brings one pod and its run into step.
+/// Reconciles one pod with its run.
 ///
 /// # Errors
-/// What was in the way: it is to be looked at again.
+/// The caller retries with backoff.
 pub(crate) async fn look_at(shared: &Arc<Shared>, uid: &str) -> Result<(), String> {
     let Some(pod) = shared.pod(uid) else {
         return without_pod(shared, uid).await;
@@ -97,7 +97,7 @@ pub(crate) async fn look_at(shared: &Arc<Shared>, uid: &str) -> Result<(), Strin
     keep_up(shared, &pod, node, update.as_ref()).await
 }
 
-/// What follows for a pod on a node of ours, once its status is written.
+/// Handles deletion, supplies and admission for a pod on one of our nodes.
 async fn keep_up(
     shared: &Arc<Shared>,
     pod: &Pod,
@@ -133,7 +133,7 @@ async fn keep_up(
     }
     if let Some(info) = standing {
         show_grant(shared, pod, &info).await?;
-        // An imagined agent takes nothing.
+        // A simulated agent takes no supplies.
         let is_served = !shared.agent_of(&info).is_empty();
         return if is_served {
             supply(shared, pod, &info).await
@@ -155,21 +155,20 @@ async fn keep_up(
     if found.is_none_or(|found| is_over(&found)) {
         return Ok(());
     }
-    // Nothing is run a second time because nobody knows of the first.
+    // The outcome is unknown, and a pod must not run twice.
     let message = "the broker has no run of this pod any more";
     let status = json!({ "phase": "Failed", "reason": "Lost", "message": message });
     write(shared, pod, status).await
 }
 
-/// Says whether somebody else has put the pod on a node of ours that has never had it, or it
-/// is to begin anew there.
+/// Whether a pod on one of our nodes needs a grant: others bound it, or its node rebooted.
 pub(crate) fn is_to_admit(shared: &Shared, pod: &Pod) -> bool {
     let is_here = node_of(pod).is_some_and(|node| shared.is_ours(node));
     let is_leaving = pod.metadata.deletion_timestamp.is_some() || is_over(pod);
     is_here && !is_leaving && (!has_run(pod) || reboot::ended_attempt(pod).is_some())
 }
 
-/// Says whether a node has ever had this pod, as far as the API server knows.
+/// Whether the pod's object shows that it has had a run.
 fn has_run(pod: &Pod) -> bool {
     let notes = pod.metadata.annotations.as_ref();
     let status = pod.status.as_ref();
@@ -177,10 +176,10 @@ fn has_run(pod: &Pod) -> bool {
         || status.is_some_and(|status| status.start_time.is_some())
 }
 
-/// A grant has ended before its pod was bound, as far as the watch knows: the pod waits on, and has
-/// another run next time.
+/// Handles a status for a pod that the cache shows as unbound. The pod stays pending and gets a new
+/// run with its next bind.
 async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), String> {
-    // Whoever binds it now is done before it is said that it waits on.
+    // Wait for a bind in progress.
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let _one_at_a_time = shared.door(uid).await;
     let is_here = |pod: &Pod| shared.own_node_of(pod).is_some();
@@ -202,7 +201,7 @@ async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), 
     Ok(())
 }
 
-/// The pod is gone from the API server: so goes what ran for it.
+/// Kills the run of a deleted pod.
 async fn without_pod(shared: &Shared, uid: &str) -> Result<(), String> {
     if let Some(update) = shared.reported(uid) {
         if let Some(info) = shared.session.unacknowledged_run(&update.run())
@@ -222,8 +221,7 @@ async fn without_pod(shared: &Shared, uid: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Asks the API server itself whether a run's pod is there: the watch may be behind, and nothing is
-/// ended because it is not known.
+/// Asks the API server whether a run's pod exists. A stale cache must never kill a run.
 async fn is_there(shared: &Shared, info: &RunInfo) -> Result<bool, String> {
     let Some((namespace, name)) = info.labels.get(NAMESPACE).zip(info.labels.get(POD)) else {
         return Ok(false);
@@ -237,7 +235,7 @@ async fn is_there(shared: &Shared, info: &RunInfo) -> Result<bool, String> {
     Ok(pod.is_some())
 }
 
-/// Ends the run of a pod that is being deleted, in the time that the pod has for it.
+/// Kills the run of a terminating pod with the pod's grace period.
 async fn end(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
     let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
     // The time runs since it was asked first; a later deletion may shorten it.
@@ -257,7 +255,7 @@ async fn end(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
     })
 }
 
-/// Deletes this object and no other of its name.
+/// Delete options with a UID precondition.
 pub(crate) fn only(uid: Option<String>) -> DeleteParams {
     DeleteParams {
         preconditions: Some(Preconditions {
@@ -268,7 +266,7 @@ pub(crate) fn only(uid: Option<String>) -> DeleteParams {
     }
 }
 
-/// Nothing of the pod runs any more: the object may go.
+/// Deletes a terminating pod whose run has ended.
 async fn remove(shared: &Shared, pod: &Pod) -> Result<(), String> {
     let (namespace, name) = place_of(pod);
     let params = DeleteParams {
@@ -281,8 +279,8 @@ async fn remove(shared: &Shared, pod: &Pod) -> Result<(), String> {
     }
 }
 
-/// Its machine was booted: it waits for its next grant for as long as it takes, since devices come
-/// back when their plugins do, which may be pods themselves.
+/// Grants a pod a new run after a reboot. It waits indefinitely, since devices return only with
+/// their plugins, which may be pods themselves.
 async fn readmit(shared: &Arc<Shared>, pod: &Pod, node: &str, ended: &RunId) -> Result<(), String> {
     let _one_at_a_time = shared.door(ended.task.as_str()).await;
     shared.attempted(ended);
@@ -297,12 +295,12 @@ async fn readmit(shared: &Arc<Shared>, pod: &Pod, node: &str, ended: &RunId) -> 
     Err(why)
 }
 
-/// Says whether no node would ever take a pod that was refused so.
+/// Whether a refusal is permanent.
 fn is_for_good(why: &str) -> bool {
     matches!(why.split(':').next(), Some("UNSUPPORTED" | "INVALID"))
 }
 
-/// A port of its node that a pod wants, and another has or has wanted before.
+/// A host port of the pod that a running or older pod on its node also uses.
 fn taken_port(shared: &Shared, pod: &Pod) -> Option<u16> {
     let own = pod
         .spec
@@ -328,7 +326,7 @@ fn taken_port(shared: &Shared, pod: &Pod) -> Option<u16> {
         .map(|it| it.host_port)
 }
 
-/// Somebody else has put the pod there: it gets its grant now, or fails.
+/// Commits a grant for a pod that others bound, or fails the pod as the kubelet would.
 async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let _one_at_a_time = shared.door(uid).await;
@@ -347,7 +345,7 @@ async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String
         code,
         "BUSY" | "NO_LEADER" | "AGENT_UNAVAILABLE" | "UNKNOWN" | "NOT_OFFERED"
     );
-    // What has just become free, or is on offer to others, is not in the picture yet.
+    // The view may not yet show resources that were just freed or are offered to others.
     let is_early = || !shared.is_fresh() || shared.refused_for(uid) < SURELY;
     if is_temporary || (!is_final && is_early()) {
         shared.look.notify_one();
@@ -375,8 +373,8 @@ fn is_a_pods(info: &RunInfo, is_newest: bool, pod: Option<&Pod>) -> bool {
     is_newest && node.is_some() && pod.and_then(node_of) == node.as_deref()
 }
 
-/// Ends runs that have had no pod for three looks: a Binding that came to nothing, or a pod that
-/// was deleted while nobody watched. Earlier attempts that still stand are nobody's.
+/// Kills runs that had no pod in three scans: the Binding failed, the pod was deleted while the
+/// framework was down, or a newer attempt exists.
 async fn end_orphans(shared: &Shared, alone: &mut BTreeMap<RunId, u32>) {
     if !shared.book().is_complete() {
         return;
@@ -401,7 +399,7 @@ async fn end_orphans(shared: &Shared, alone: &mut BTreeMap<RunId, u32>) {
         if looks <= 2 {
             continue;
         }
-        // Nobody binds it now, and what the watch says may be old.
+        // Exclude a concurrent bind, and do not trust the cache.
         let _one_at_a_time = shared.door(uid).await;
         match is_there(shared, &info).await {
             Ok(true) if has_pod() => {}

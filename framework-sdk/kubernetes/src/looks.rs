@@ -1,5 +1,5 @@
-//! Looks at pods whenever something about them has changed, several side by side and each by one at
-//! a time. One that hangs, since its agent does not answer, holds up no other.
+//! The pod controller's work queue. Pods are reconciled concurrently, but each by one task at a
+//! time, with a timeout and exponential backoff. A pod whose agent hangs delays no other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,16 +10,14 @@ use tokio::task::JoinSet;
 use crate::lives::look_at;
 use crate::shared::Shared;
 
-/// Pods looked at side by side.
 const AT_ONCE: usize = 256;
 
-/// The longest that one look takes.
 const LONGEST: Duration = Duration::from_secs(30);
 
-/// After a failure, at first and at most: each further one doubles it.
+/// Initial and maximum backoff after a failure.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
-/// See the module.
+/// Reconciles changed pods, forever.
 pub(crate) async fn run(shared: &Arc<Shared>) {
     let mut waiting: BTreeSet<String> = BTreeSet::new();
     let mut failures: BTreeMap<String, u32> = BTreeMap::new();

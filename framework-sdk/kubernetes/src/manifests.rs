@@ -1,13 +1,12 @@
-//! What a cluster is told before the framework can work there: its account with its rights, and the
-//! scheduler's configuration.
+//! Generates the manifests that a cluster needs: the framework's ServiceAccount and RBAC rules, and
+//! the kube-scheduler's configuration.
 
 use serde_json::{Value, json};
 
-/// Whose account it is, and where.
 const ACCOUNT: &str = "mete";
 pub(crate) const NAMESPACE: &str = "kube-system";
 
-/// What the framework does in the API server: group, resource, verbs.
+/// The framework's RBAC rules: API group, resource and verbs.
 pub(crate) const RIGHTS: &[(&str, &str, &[&str])] = &[
     (
         "",
@@ -108,7 +107,7 @@ pub fn scheduler(extender: &str, kubeconfig: &str) -> Value {
             "bindVerb": "bind",
             "weight": 1,
             "nodeCacheCapable": true,
-            // A pod that nobody was asked about would be one without a grant.
+            // Skipping the extender would bind pods without a grant.
             "ignorable": false,
             "httpTimeout": "30s",
         }],

@@ -1,7 +1,7 @@
-//! An agent as a Node object: the fields that are ours, as the API server takes them.
+//! Builds the Node object of an agent: labels, annotations, taints and status.
 //!
-//! Applied with a field manager of our own, so that labels, taints, conditions and resources that
-//! others write there stay.
+//! The framework writes these with server-side apply under its own field manager, so labels,
+//! taints, conditions and resources from others are kept.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,27 +16,27 @@ use serde_json::{Map, Value, json};
 use crate::places::Place;
 use crate::pod::resource_of;
 
-/// The label and annotations of ours begin so.
+/// Prefix of mete's labels, annotations and taints.
 pub(crate) const PREFIX: &str = "mete/";
 
 /// Names the agent behind a node; a node without it is not ours.
 pub(crate) const AGENT: &str = "mete/agent";
 
-/// A node label of mete that keeps tasks away begins so.
+/// Prefix of the agent labels that are taints.
 const TAINT: &str = "taint/";
 
 /// What all nodes of one framework have in common.
 #[derive(Clone, Debug)]
 pub(crate) struct Common {
-    /// Whom pods ask for names of the cluster; none = whom their node asks.
+    /// The cluster's DNS servers. If empty, pods use the node's.
     pub(crate) dns: Vec<String>,
-    /// The most pods on one node.
+    /// Maximum number of pods per node.
     pub(crate) most_pods: u32,
     /// What `kubectl get nodes` shows: a version that the API server's checks permit.
     pub(crate) version: String,
 }
 
-/// The object as it is made first.
+/// The object for the create call.
 pub(crate) fn created(name: &str, place: &Place) -> Value {
     let mut node = applied(name, place);
     let provider = format!("mete://{}", place.agent.agent);
@@ -44,7 +44,7 @@ pub(crate) fn created(name: &str, place: &Place) -> Value {
     node
 }
 
-/// Those that its agent has.
+/// The agent's taints.
 pub(crate) fn taints(place: &Place) -> Vec<Taint> {
     let taints = place.agent.labels.iter().filter_map(|(label, value)| {
         let key = format!("{PREFIX}{}", label.strip_prefix(TAINT)?);
@@ -125,8 +125,8 @@ fn annotations(place: &Place) -> BTreeMap<String, String> {
     all
 }
 
-/// What a node has, and what pods may ask of it: what is free for us, and what is ours already.
-/// `held` is granted to this framework there.
+/// A node's `capacity` and `allocatable`. Allocatable is what is free for this framework plus
+/// `held`, which it has been granted there.
 pub(crate) fn amounts(place: &Place, held: &Resources, common: &Common) -> Value {
     let mut ours = place.room.clone();
     ours.add(held);
@@ -161,8 +161,7 @@ fn list(resources: &Resources, common: &Common) -> Map<String, Value> {
     list
 }
 
-/// The parts of the status that do not follow from what is free.
-/// `door` is where the API server reaches the node's own interface.
+/// The status without the resource amounts. `door` is the address of the node's kubelet API.
 pub(crate) fn status(
     (name, place): (&str, &Place),
     (since, now): (&str, &str),

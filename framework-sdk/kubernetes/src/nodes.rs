@@ -1,9 +1,10 @@
-//! Keeps one Node object for each agent, and says which agents are alive.
+//! The node controller: maintains one Node object per agent, and reports live agents for Lease
+//! renewal.
 //!
-//! A node is written when something about it has changed, at most once a second, since each write
-//! has the scheduler try again what did not fit; and every few minutes in any case. An agent that
-//! is away has its lease run out: what follows from that, Kubernetes decides. Only when it has been
-//! away for long, and no pod is on it any more, the object goes too.
+//! A Node is written when it changes, and every four minutes otherwise. Writes are at least a
+//! second apart, because each makes the scheduler retry unschedulable pods. An absent agent's Lease
+//! expires, and Kubernetes decides what follows. Its Node is deleted after ten minutes, once it has
+//! no pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,26 +30,25 @@ use crate::places::Place;
 use crate::serving::Serving;
 use crate::shared::{Shared, rest};
 
-/// Whose fields they are.
+/// The field manager for server-side apply.
 pub(crate) const MANAGER: &str = "mete";
 
-/// The service that answers for names of the cluster, in nearly all of them.
+/// The Service of the cluster's DNS, by convention.
 const DNS: (&str, &str) = ("kube-system", "kube-dns");
 
-/// Objects written side by side.
 const AT_ONCE: usize = 32;
 
-/// Between writes of the same node, at least and at most.
+/// Minimum and maximum interval between writes of a node.
 const WRITE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(240));
 
-/// The rest between two looks at all nodes grows by this with each.
+/// The pause between two passes grows by this much per node.
 const PER_NODE: Duration = Duration::from_millis(1);
 
-/// While a grant is on its way, what is free and what is held on its node do not add up. So long is
-/// waited for that to pass, before the node is written as it seems.
+/// Free and held resources do not add up while a grant is in flight. A write waits this long for
+/// them to settle.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// An agent that has been away for so long does not come back by itself.
+/// How long an agent may be absent before its Node is deleted.
 const FORGET: Duration = Duration::from_secs(600);
 
 /// A node as it was written last.
@@ -58,23 +58,22 @@ struct Kept {
     place: Option<Place>,
     object: Value,
     amounts: Value,
-    /// Of what both were made last: the place, and what we held there.
+    /// The capacity and held resources from which `object` and `amounts` were built.
     shown: Option<(Place, Resources)>,
     /// Those of its taints that are ours.
     taints: Vec<Taint>,
     /// Since when it has been ready without a break.
     since: String,
-    /// Its status, and any part of it.
+    /// When its status was last written; `touched` is the last write of any part.
     written: Option<Instant>,
     touched: Option<Instant>,
     /// Since when grants have been on their way there without a break.
     unsettled: Option<Instant>,
     alive: Instant,
-    /// What stands behind it while its agent is there.
     front: Option<Front>,
 }
 
-/// What one look has found out of a node.
+/// The input for syncing one node.
 struct Look {
     name: String,
     place: Option<Place>,
@@ -83,7 +82,7 @@ struct Look {
     kept: Option<Kept>,
 }
 
-/// Keeps the nodes.
+/// Runs the controller.
 pub(crate) async fn run(shared: &Arc<Shared>) {
     let mut kept = BTreeMap::new();
     let common = begin(shared, &mut kept).await;
@@ -109,7 +108,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
     }
 }
 
-/// Finds the nodes of earlier processes, and what they have in common.
+/// Adopts the Nodes of previous processes, and reads the cluster's version and DNS address.
 async fn begin(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Common {
     let nodes: Api<Node> = Api::all(shared.client.clone());
     loop {
@@ -136,7 +135,7 @@ async fn begin(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Common {
     }
 }
 
-/// Whom pods ask for names: who was named, else the cluster's own service.
+/// The configured DNS servers, or else the address of the `kube-dns` Service.
 async fn dns(shared: &Shared) -> Vec<String> {
     if !shared.config.cluster_dns.is_empty() {
         return shared.config.cluster_dns.clone();
@@ -156,7 +155,7 @@ async fn dns(shared: &Shared) -> Vec<String> {
     }
 }
 
-/// What nodes are served with; `None` = they are not.
+/// Sets up the kubelet API's address and certificates; `None` if it is disabled.
 async fn serving(shared: &Shared) -> Option<Serving> {
     let interface = shared.config.interface.as_ref()?;
     loop {
@@ -169,7 +168,7 @@ async fn serving(shared: &Shared) -> Option<Serving> {
 }
 
 impl Kept {
-    /// Its agent is there now.
+    /// Records that the agent is alive.
     fn lives(&mut self, shared: &Shared, name: &str) {
         let was_away = self.alive.elapsed() > LATE;
         self.alive = Instant::now();
@@ -185,7 +184,7 @@ impl Kept {
         }
     }
 
-    /// Says whether there is nothing to write, which holds for most nodes at most times.
+    /// Whether the Node is up to date.
     fn shows(&self, place: &Place, held: &Resources) -> bool {
         let is_recent = self.written.is_some_and(|at| at.elapsed() < WRITE.1);
         is_recent
@@ -195,7 +194,7 @@ impl Kept {
                 .is_some_and(|it| it.0 == *place && it.1 == *held)
     }
 
-    /// Says whether it is better written a moment later.
+    /// Whether the write should wait for grants in flight.
     fn settles(&mut self, is_settled: bool) -> bool {
         self.unsettled = (!is_settled).then(|| self.unsettled.unwrap_or_else(Instant::now));
         self.written.is_some() && self.unsettled.is_some_and(|at| at.elapsed() < SETTLE)
@@ -219,7 +218,7 @@ impl Kept {
     }
 }
 
-/// Everything that there may be to write.
+/// Collects the input for every current or former node.
 fn looks(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Vec<Look> {
     let mut held: BTreeMap<AgentId, Resources> = BTreeMap::new();
     let mut alive = BTreeSet::new();
@@ -237,7 +236,7 @@ fn looks(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Vec<Look> {
     let unsettled = places.unsettled();
     let looks = names.into_iter().map(|name| {
         let kept = kept.remove(&name);
-        // An agent on which nothing may be started is alive all the same: its runs tell.
+        // An agent that takes no new tasks is missing from the view, but its runs show it alive.
         let last = || {
             let mut place = kept
                 .as_ref()?
@@ -264,7 +263,7 @@ fn looks(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Vec<Look> {
     looks.collect()
 }
 
-/// Writes what has changed of one node; `None` = there is no such node any more.
+/// Syncs one node. Returns `None` if it does not exist afterwards.
 async fn one(
     shared: &Arc<Shared>,
     (common, serving): (&Common, Option<&Serving>),
@@ -306,7 +305,7 @@ async fn one(
     let front = match kept.front.take().filter(|front| front.agent == *agent) {
         Some(front) => front,
         None => {
-            // Its door is another one.
+            // The kubelet API gets a new port.
             kept.written = None;
             Front::open(shared, serving, (&name, agent)).await
         }
@@ -355,14 +354,14 @@ async fn create(shared: &Shared, name: &str, place: &Place) -> Result<Node, Stri
     Ok(made)
 }
 
-/// Ours, and those of others.
+/// Splits a node's taints into ours and others'.
 fn taints_of(node: &Node) -> (Vec<Taint>, Vec<Taint>) {
     let all = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
     all.cloned()
         .partition(|taint| taint.key.starts_with(PREFIX))
 }
 
-/// Taints are one field for all who write them: it is read, and written unless it has changed.
+/// Taints are one atomic list, so this is a read-modify-write with a version check.
 async fn write_taints(nodes: &Api<Node>, name: &str, ours: &[Taint]) -> kube::Result<()> {
     let node = nodes.get(name).await?;
     let (version, all) = (
@@ -443,7 +442,7 @@ async fn forget(shared: &Shared, name: &str, uid: &str) -> kube::Result<()> {
     Ok(())
 }
 
-/// The framework is no more: its nodes go, and Kubernetes removes their leases and pods.
+/// Deletes all our Nodes after a teardown. Kubernetes then removes their Leases and pods.
 pub(crate) async fn remove_all(shared: &Shared) {
     let nodes: &Api<Node> = &Api::all(shared.client.clone());
     let remove = |node: String| async move {

@@ -1,9 +1,8 @@
-//! Where pods can be: agents with a container runtime, and what is free there for us.
+//! The framework's view of free resources on each agent that has a container runtime.
 //!
-//! Plain data without a clock or a connection. Fed with views of what is free and with offers; the
-//! extender asks it what fits, and takes names out of it for as long as a grant is on its way. What
-//! is on offer to this framework is free for it, whichever pod it was offered for: a grant that
-//! names it is the accept, and the broker takes the offer back.
+//! It is plain data, fed with the master's free view and with offers. The extender asks it what
+//! fits, and reserves resources in it while a grant is in flight. Offered resources count as free
+//! for any pod, because a grant that names them acts as the accept.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
@@ -16,16 +15,15 @@ use mete_sdk::model::resources::Shortage;
 use mete_sdk::model::{AgentId, ClassPath, DeviceShare, Miss, OfferId, fit_on};
 use mete_sdk::{FreeAgent, Offer, Resources, RunId, Shape, Spot};
 
-/// Longest name of a node.
 const LONGEST_NAME: usize = 253;
 
 /// One agent as a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) agent: Arc<FreeAgent>,
-    /// What the next pod may have: free or on offer to us, and not on its way to another pod.
+    /// Free or offered to this framework, and not reserved for a pod.
     pub(crate) room: Resources,
-    /// Tasks that are on offer to us there.
+    /// The number of task slots on offer.
     pub(crate) offered: u32,
 }
 
@@ -50,22 +48,21 @@ impl fmt::Display for Obstacle {
     }
 }
 
-/// Names that a grant on its way will have, or has since a certain look.
+/// Resources reserved for a grant that the view may not show yet.
 #[derive(Debug)]
 struct Taken {
     agent: AgentId,
     resources: Resources,
-    /// The look that was the last to begin when it was granted; `None` = it is on its way.
+    /// The number of the latest refresh when the grant was committed; `None` while in flight.
     granted: Option<u64>,
 }
 
-/// Nodes on which the shape that was asked about last is known to fit. The scheduler asks about
-/// hundreds of nodes for each pod and waits for the answer; to read each of them from memory again
-/// is most of that time.
+/// Caches the nodes on which the last shape fits. The scheduler blocks on a filter call for
+/// hundreds of nodes per pod, and cache misses on their data would dominate it.
 #[derive(Debug, Default)]
 struct Fitting {
     shape: Shape,
-    /// Hashes of their names, which lie together. Two that are equal cost a bind that is refused.
+    /// Hashes of the node names, for locality. A collision only costs a refused bind.
     nodes: HashSet<u64>,
 }
 
@@ -80,7 +77,6 @@ impl Fitting {
     }
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Places {
     nodes: HashMap<String, Place>,
@@ -92,12 +88,12 @@ pub(crate) struct Places {
 }
 
 impl Places {
-    /// A look at what is free begins: what is granted from here on may be missing in it.
+    /// Marks the start of a refresh. Later grants may be missing from its result.
     pub(crate) fn look(&mut self) {
         self.looks = self.looks.saturating_add(1);
     }
 
-    /// The look is over, and this is what it saw. Returns whether a node came or went.
+    /// Applies the result of a refresh. Returns whether a node came or went.
     pub(crate) fn seen<'a>(&mut self, agents: impl IntoIterator<Item = &'a FreeAgent>) -> bool {
         let looks = self.looks;
         self.taken
@@ -137,7 +133,7 @@ impl Places {
         before.len() != self.nodes.len() || before.keys().any(|it| !self.nodes.contains_key(it))
     }
 
-    /// Offers came in. What they hold is in no view of what is free.
+    /// Adds offers, whose resources the master's view does not count as free.
     pub(crate) fn offer(&mut self, offers: impl IntoIterator<Item = Offer>) {
         for offer in offers {
             if let Some(place) = self.place_of(offer.agent) {
@@ -148,7 +144,7 @@ impl Places {
         }
     }
 
-    /// Offers do not stand any more.
+    /// Removes offers.
     pub(crate) fn withdraw(&mut self, offers: &[OfferId]) {
         for id in offers {
             let Some(offer) = self.offers.remove(id) else {
@@ -161,14 +157,14 @@ impl Places {
         }
     }
 
-    /// The stream is lost, and every offer with it.
+    /// Removes all offers, after a disconnect.
     pub(crate) fn withdraw_all(&mut self) {
         let all: Vec<OfferId> = self.offers.keys().copied().collect();
         self.withdraw(&all);
     }
 
-    /// Takes out the offers that end within this time. To let them lapse would be taken for
-    /// silence.
+    /// Removes the offers that expire within this time, to be declined. The master takes an expired
+    /// offer as a sign of an unresponsive framework.
     pub(crate) fn take_lapsing(&mut self, within: Duration) -> Vec<OfferId> {
         let offers = self.offers.values();
         let ends = offers.filter(|offer| offer.expires_in() < within);
@@ -177,14 +173,14 @@ impl Places {
         ends
     }
 
-    /// To change it.
+    /// A node for modification. Invalidates its cached fit.
     fn place_of(&mut self, agent: AgentId) -> Option<&mut Place> {
         let name = self.names.get(&agent)?;
         self.fitting.forget(name);
         self.nodes.get_mut(name)
     }
 
-    /// Agents of which room is taken for a grant that no look has seen yet.
+    /// The agents with reservations that no refresh has confirmed yet.
     pub(crate) fn unsettled(&self) -> BTreeSet<AgentId> {
         self.taken.values().map(|taken| taken.agent).collect()
     }
@@ -207,7 +203,7 @@ impl Places {
         fit_on(shape, &place.room, topology).map_err(Obstacle::Short)
     }
 
-    /// Those of these nodes on which a pod of this shape cannot be now, each with why not.
+    /// The nodes on which a shape does not fit, each with the reason.
     pub(crate) fn misfits<'a>(
         &mut self,
         nodes: &[&'a str],
@@ -231,9 +227,8 @@ impl Places {
         misfits
     }
 
-    /// How well a pod of this shape lies on these nodes, 1 to 10; those with 0 are left out. Best
-    /// is where there is an offer, and where the fewest cores are left beside it, so that large
-    /// holes stay large.
+    /// Scores nodes from 1 to 10, omitting zeros. Nodes with an offer rank higher, and so do those
+    /// with the fewest cores left over (best fit).
     pub(crate) fn scores<'a>(&self, mut nodes: Vec<&'a str>, shape: &Shape) -> Vec<(&'a str, u32)> {
         if shape.cores == 0 {
             // Offers alone count, and they are on few nodes.
@@ -262,8 +257,8 @@ impl Places {
         offered + 5_u32.saturating_sub(empty)
     }
 
-    /// Takes room for a pod, by name, until [`Places::granted`] or [`Places::put_back`]:
-    /// exactly these devices, and any that will do for the shape.
+    /// Reserves exactly `devices`, plus resources for `shape`, until [`Places::granted`] or
+    /// [`Places::put_back`].
     pub(crate) fn take(
         &mut self,
         run: &RunId,
@@ -306,14 +301,14 @@ impl Places {
         })
     }
 
-    /// What was taken is granted: the next look that begins will know.
+    /// Marks a reservation as committed. The next refresh drops it.
     pub(crate) fn granted(&mut self, run: &RunId) {
         if let Some(taken) = self.taken.get_mut(run) {
             taken.granted = Some(self.looks);
         }
     }
 
-    /// What was taken is not granted.
+    /// Releases a reservation.
     pub(crate) fn put_back(&mut self, run: &RunId) {
         if let Some(taken) = self.taken.remove(run)
             && let Some(place) = self.place_of(taken.agent)
@@ -323,8 +318,8 @@ impl Places {
     }
 }
 
-/// The name of an agent's node in Kubernetes, which takes fewer signs than mete does. A name that
-/// had to be changed ends with a part of the agent's id, so that no two become one.
+/// An agent's Node name. A name that Kubernetes would refuse is sanitized and gets part of the
+/// agent's id, which keeps it unique.
 pub(crate) fn node_name(node: &str, agent: AgentId) -> String {
     let is_plain = |sign: char| sign.is_ascii_lowercase() || sign.is_ascii_digit();
     let is_part = |part: &str| {

@@ -1,8 +1,7 @@
-//! What the role of a namespace may have, as ordinary tools read it: a ResourceQuota whose `hard`
-//! is the limit, and whose annotations tell what is the role's at this moment.
+//! Mirrors the quota of each namespace's role as a ResourceQuota. `hard` is the role's limit, and
+//! annotations show its guarantee, target and usage.
 //!
-//! `hard` is the limit and not the target: a pod that has to wait can be made, and counts as
-//! demand.
+//! `hard` is not the target, because pods beyond the target must be admitted to count as demand.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,14 +21,13 @@ use crate::nodes::MANAGER;
 use crate::pod::resource_of;
 use crate::shared::Shared;
 
-/// The object in each of the namespaces.
 const NAME: &str = "mete";
 
-/// Between two looks at what has changed, and after a stream that broke.
+/// Interval between two syncs.
 const LOOK: Duration = Duration::from_secs(1);
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// After this all are written again: somebody may have changed or deleted one.
+/// Interval between full rewrites, which repair edits and deletions.
 const ANEW: Duration = Duration::from_secs(60);
 
 /// Keeps the quotas of all namespaces that have a role of their own.
@@ -45,7 +43,7 @@ pub(crate) async fn run(shared: &Shared) {
     }
 }
 
-/// Follows the roles at the leader until it is another one.
+/// Watches the roles on the current leader until the stream ends.
 async fn follow(shared: &Shared) -> Result<(), String> {
     let Connection::Connected { address } = shared.session.connection().borrow().clone() else {
         return Ok(());
@@ -96,7 +94,7 @@ async fn write(shared: &Shared, namespace: &str, mut quota: Value, revision: u64
     written.is_ok()
 }
 
-/// A kind of resource and an amount of it, in the words of Kubernetes; `None` = it has none.
+/// Converts a resource kind and amount to Kubernetes' notation, if it has one.
 fn amount(kind: &str, amount: u64) -> Option<(String, String)> {
     match kind {
         "cpu" => Some(("cpu".to_owned(), format!("{amount}m"))),

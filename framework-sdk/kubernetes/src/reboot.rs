@@ -1,7 +1,7 @@
-//! Pods whose machine was booted begin anew on it, as their restart policy says.
+//! Restarts pods after their node has rebooted, as their restart policy requires.
 //!
-//! That one is to begin anew is written on the pod before the end of its run is acknowledged, and
-//! taken off when the next run stands: whichever process comes next knows both.
+//! A pod condition records the pending restart before the run's end is acknowledged, and is removed
+//! once the next run is granted. The restart therefore survives a framework crash.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,11 @@ use crate::pod::RESTARTS;
 use crate::shared::Shared;
 use crate::tell::write_with;
 
-/// A condition, which a pod's owner cannot write: a reboot has ended the attempt that its message
-/// names, and there is no later one.
+/// The condition for a pending restart; its message is the attempt that ended. Unlike an
+/// annotation, a pod's owner cannot write it.
 pub(crate) const REBOOTED: &str = "mete/Rebooted";
 
-/// The attempt after which a pod is to have another.
+/// The attempt that a reboot ended, if the pod waits for a restart.
 pub(crate) fn ended_attempt(pod: &Pod) -> Option<u32> {
     let mut all = pod.status.as_ref()?.conditions.iter().flatten();
     all.find(|it| it.type_ == REBOOTED)?
@@ -48,7 +48,7 @@ pub(crate) fn as_it_ran(pod: &Pod) -> Pod {
     pod
 }
 
-/// Says whether this status is the end of a run and not that of its pod.
+/// Whether the pod is restarted after this terminal status.
 pub(crate) fn outlives(pod: &Pod, update: &TaskUpdate) -> bool {
     let policy = pod
         .spec
@@ -58,10 +58,10 @@ pub(crate) fn outlives(pod: &Pod, update: &TaskUpdate) -> bool {
     update.reason == Some(Code::NodeRebooted) && policy != Some("Never") && !is_leaving
 }
 
-/// Writes down that the pod's containers have ended with their machine, and wait to begin anew.
+/// Records in the pod's status that its containers wait for a restart.
 ///
 /// # Errors
-/// The API server did not take it.
+/// The API server refused the patch.
 pub(crate) async fn mark(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), String> {
     let status = pod.status.clone().unwrap_or_default();
     let steps = status.init_container_statuses.unwrap_or_default();

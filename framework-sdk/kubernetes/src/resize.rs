@@ -1,5 +1,5 @@
-//! Gives the run of a pod the size that the pod asks for now: somebody has resized it, or the steps
-//! before its containers are over and had needed more cores.
+//! Resizes a pod's grant in place: after a user's resize, or when init containers that needed more
+//! cores have finished.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use crate::places::{Obstacle, Place};
 use crate::pod::{Sizing, Wanted, wanted};
 use crate::shared::{Shared, locked};
 
-/// For a master's answer; the pod's status waits meanwhile.
+/// Timeout for the master's answer. The pod's status waits meanwhile.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Until a size for which there was no room is asked for again.
+/// Retry interval of a deferred resize.
 const AGAIN: Duration = Duration::from_secs(2);
 
-/// Asks for what is due, and says how far it is; `None` = nothing can be said yet.
+/// Requests a resize if one is needed, and returns its state; `None` if that is not known yet.
 pub(crate) async fn resize(shared: &Arc<Shared>, pod: &Pod, info: &RunInfo) -> Option<Sizing> {
     let (uid, node) = (info.run.task.as_str(), node_of(pod)?);
     let group = shared.group(&info.run)?;
@@ -96,9 +96,8 @@ async fn ask(shared: &Shared, node: &str, info: &RunInfo, wanted: Wanted) -> Res
     }
 }
 
-/// The grant of this shape for a run that has `grant`: it keeps its cores where it can, and its
-/// NUMA nodes. Whether there is enough of what has no names is left to the master, who knows what
-/// the run still holds of an earlier size.
+/// Fits a new shape around an existing grant, keeping its NUMA nodes and, where possible, its
+/// cores. The master checks CPU and memory amounts, since only it knows what the run still holds.
 fn refit(shape: &Shape, grant: &Resources, place: &Place) -> Result<Resources, Miss> {
     let total = &place.agent.total;
     let topology = place.agent.topology.as_deref();
@@ -154,7 +153,8 @@ fn refit(shape: &Shape, grant: &Resources, place: &Place) -> Result<Resources, M
     })
 }
 
-/// So much memory on the NUMA nodes of a grant, divided as it is there; huge pages as they are.
+/// Distributes `memory` over the grant's NUMA nodes in their current proportions. Huge pages are
+/// unchanged.
 fn in_proportion(grant: &Resources, memory: Bytes) -> Local {
     let (mut old, mut new) = (grant.memory.0, memory.0);
     let parts = grant.local.iter().map(|(of, amount)| {

@@ -1,4 +1,5 @@
-//! Runs the framework: its session with the broker, its watch of the pods, and all that follows.
+//! The framework's entry point: opens the broker session and the API server clients, and runs all
+//! loops until one of them ends.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,43 +21,41 @@ use crate::serving::Interface;
 use crate::shared::{Shared, rest};
 use crate::{demand, dra, evict, extender, leases, lives, nodes, quota, standby, why};
 
-/// How often it is asked what is free, at least and at most; only what has changed is sent.
+/// Minimum and maximum interval between refreshes of the free view, which are incremental.
 const LOOK: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 
-/// The API server answers a call within this time, or the call has failed: a connection may hang.
+/// Connect and read timeout for the API server.
 const SILENCE: Duration = Duration::from_secs(8);
 
-/// After an offer that no pod was put on, before the next.
+/// How long the master should not repeat a declined offer.
 const REST: Duration = Duration::from_secs(5);
 
-/// What the framework is told.
+/// The framework's settings.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// How it presents itself to the broker. Its first role is charged for pods of namespaces that
-    /// have none of their own.
+    /// The broker session. Its first role is charged for namespaces without a role of their own.
     pub session: SessionConfig,
     /// Roles of namespaces.
     pub namespaces: BTreeMap<String, String>,
     /// Bands of PriorityClasses; pods of all others are ordinary work.
     pub bands: BTreeMap<String, Band>,
-    /// The file with the credentials; `None` = `KUBECONFIG`, else the user's, else those that a pod
-    /// finds where it runs.
+    /// The kubeconfig file. The default is `KUBECONFIG`, then the user's file, then the in-cluster
+    /// credentials.
     pub kubeconfig: Option<PathBuf>,
     /// Which context of the file; `None` = its current one.
     pub context: Option<String>,
-    /// The nodes' own interface, for logs and sessions; `None` = it is not served.
+    /// The nodes' kubelet API, for logs and exec; `None` disables it.
     pub interface: Option<Interface>,
-    /// Whom pods ask for names of the cluster; none = its service `kube-dns`, else whom their node
-    /// asks.
+    /// The pods' DNS servers. The default is the `kube-dns` Service, then the node's resolver.
     pub cluster_dns: Vec<String>,
-    /// What names of the cluster end with; empty = `cluster.local`.
+    /// The cluster's DNS domain; empty means `cluster.local`.
     pub cluster_domain: String,
-    /// The most pods on one node.
+    /// Maximum number of pods per node.
     pub most_pods: u32,
 }
 
 impl Config {
-    /// For the masters and one role; everything else as it is usually.
+    /// The default settings for these masters and this role.
     #[must_use]
     pub fn new(masters: Vec<String>, role: &str) -> Self {
         Self {
@@ -80,8 +79,8 @@ impl Config {
         Ok(self.reach(Some(SILENCE)).await?.0)
     }
 
-    /// The client, and the API server's `host:port`. A call fails after this silence; a watch has
-    /// ways of its own to notice one.
+    /// Returns a client with this read timeout, and the API server's `host:port`. Watches need no
+    /// read timeout, since they detect a dead connection themselves.
     async fn reach(&self, silence: Option<Duration>) -> Result<(Client, String), Error> {
         let options = KubeConfigOptions {
             context: self.context.clone(),
@@ -169,7 +168,7 @@ async fn run_until(
         ready();
         std::future::pending::<Result<(), Error>>().await
     };
-    // On their own: a walk over all pods or nodes holds them up only while it has what they read.
+    // Separate tasks, so that a pass over all pods or nodes delays them only by its locks.
     let mut beside = tokio::task::JoinSet::new();
     let own = Arc::clone(&shared);
     beside.spawn(async move {
@@ -203,7 +202,7 @@ async fn run_until(
     ended
 }
 
-/// Takes in what the broker says.
+/// Handles the broker's events.
 async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
     while let Some(event) = events.next().await {
         match event {
@@ -234,7 +233,7 @@ async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
     Ok(())
 }
 
-/// Keeps the picture of what is free.
+/// Refreshes the view of free resources, and declines offers that are about to expire.
 async fn look(shared: &Shared) {
     let mut view = mete_sdk::FreeView::default();
     loop {
@@ -254,13 +253,13 @@ async fn look(shared: &Shared) {
         }
         let asked = tokio::time::timeout(LOOK.1, shared.look.notified());
         if asked.await.is_ok() {
-            // Who asks never waits longer than if he had not.
+            // A requested refresh is never later than a periodic one.
             let _rested = tokio::time::timeout(LOOK.1, rest(took, LOOK.0)).await;
         }
     }
 }
 
-/// Keeps the book of pods.
+/// Fills the pod cache.
 async fn watch(shared: &Shared, client: Client) {
     let pods: Api<Pod> = Api::all(client);
     let events = watcher(pods, watcher::Config::default()).default_backoff();

@@ -1,7 +1,7 @@
-//! What the nodes' own interface is served with: an address, certificates, and whose word is taken.
+//! Chooses the address and TLS certificates of the nodes' kubelet API.
 //!
-//! All of it is found where it is not said. The address is the one from which this machine reaches
-//! the API server; the authority for callers is the cluster's own, which the API server publishes.
+//! The defaults are the local address that routes to the API server, a self-signed certificate, and
+//! the client CA that the API server publishes.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use crate::error::Error;
 use crate::server::Certificates;
 
-/// Where the API server publishes whom it trusts.
+/// The namespace, ConfigMap and key of the cluster's client CA.
 const PUBLISHED: (&str, &str, &str) = (
     "kube-system",
     "extension-apiserver-authentication",
@@ -24,21 +24,19 @@ const PUBLISHED: (&str, &str, &str) = (
 /// Ports after the first that are tried for a node.
 const MOST_PORTS: u16 = 10_000;
 
-/// What is said of the nodes' own interface; all of it may be left out.
+/// The settings of the nodes' kubelet API. All are optional.
 #[derive(Clone, Debug, Default)]
 pub struct Interface {
-    /// Where the API server reaches it. Each node has a port of its own, from this one on; with 0
-    /// any free one. `None` = on the address from which the API server is reached.
+    /// The listen address. Each node takes the next free port from this one, or any with port 0.
+    /// The default is the local address that routes to the API server.
     pub listen: Option<SocketAddr>,
-    /// Files with a certificate for that address and with its key, as PEM; `None` = one that is
-    /// made for this process.
+    /// PEM files with the server's certificate and key. The default is self-signed.
     pub certificate: Option<(PathBuf, PathBuf)>,
-    /// File with the authority whose certificates callers have; `None` = the one that the API
-    /// server publishes.
+    /// PEM file with the client CA. The default is the one that the API server publishes.
     pub client_authority: Option<PathBuf>,
 }
 
-/// What each node's server begins with.
+/// The resolved [`Interface`].
 #[derive(Clone, Debug)]
 pub(crate) struct Serving {
     pub(crate) address: IpAddr,
@@ -53,10 +51,10 @@ fn read(path: &PathBuf) -> Result<Vec<u8>, Error> {
 }
 
 impl Interface {
-    /// Finds what was not said.
+    /// Fills in the defaults.
     ///
     /// # Errors
-    /// A file cannot be read, or the API server does not tell.
+    /// A file or the cluster's client CA cannot be read.
     pub(crate) async fn find(&self, client: &Client, api_server: &str) -> Result<Serving, Error> {
         let listen = match self.listen {
             Some(listen) => listen,
@@ -82,7 +80,7 @@ impl Interface {
     }
 }
 
-/// The address from which the API server is reached. Nothing is sent for that.
+/// The local address that routes to the API server. No packet is sent.
 async fn own_address(api_server: &str) -> Result<IpAddr, Error> {
     let failed = |error: io::Error| Error::Credentials(format!("{api_server}: {error}"));
     let mut found = tokio::net::lookup_host(api_server).await.map_err(failed)?;
@@ -111,7 +109,7 @@ async fn published(client: &Client) -> Result<Vec<u8>, Error> {
     Ok(authority.into_bytes())
 }
 
-/// A certificate that nobody vouches for: API servers look at it only when they are told to.
+/// A self-signed certificate. API servers verify it only if configured to.
 fn made(address: IpAddr) -> Result<(Vec<u8>, Vec<u8>), Error> {
     let made = rcgen::generate_simple_self_signed([address.to_string()]);
     let made = made.map_err(|error| Error::Credentials(error.to_string()))?;

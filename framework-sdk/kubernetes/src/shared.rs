@@ -1,5 +1,5 @@
-//! What the parts of the framework share: the session, the client, what is free, which pods there
-//! are, and which run is whose.
+//! The state that the framework's loops share: the broker session, the API client, free resources,
+//! the pod cache, and the mapping from pods to runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};

@@ -1,8 +1,8 @@
-//! One process works, others stand by: the one at work renews a Lease in the API server, and who
-//! sees it unchanged for a while takes over.
+//! Active/standby failover through a Kubernetes Lease. The active process renews it, and a standby
+//! takes over when it stays unchanged.
 //!
-//! The Lease only says when. That no two work at once is the broker's doing, which fences the older
-//! incarnation; so clocks need not agree, and a process that is started to work just begins.
+//! The Lease decides only when. The broker fences the older incarnation, so safety does not depend
+//! on clocks, and a process that is not started as a standby begins at once.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use crate::nodes::MANAGER;
 use crate::run::Config;
 use crate::shared::Shared;
 
-/// Between two renewals, and two looks.
+/// Interval between renewals, and between a standby's polls.
 const RENEW: Duration = Duration::from_secs(2);
 
 /// Well within the 40 s that the leases of nodes last.
@@ -63,8 +63,8 @@ impl Seat {
     }
 }
 
-/// Says that this process is at work. One that has lost all masters leaves its place to a standby,
-/// which may have a way to them.
+/// Renews the Lease. A process that has lost all masters stops renewing, since a standby may still
+/// reach them.
 pub(crate) async fn hold(shared: &Shared) {
     let seat = Seat::of(shared.client.clone(), &shared.config);
     let begun = Instant::now();
@@ -80,7 +80,7 @@ pub(crate) async fn hold(shared: &Shared) {
     }
 }
 
-/// Returns when no process of this framework has been at work for 12 s, and this one is to.
+/// Waits until the Lease has been unchanged for 12 s, then takes it.
 ///
 /// # Errors
 /// [`Error::Credentials`], with what is wrong.
@@ -97,7 +97,7 @@ pub async fn stand_by(config: &Config) -> Result<(), Error> {
                 Err(error) => tracing::warn!(%error, "the framework's lease is not taken"),
             },
             Err(error) => {
-                // Who is at work could not renew it either.
+                // The active process could not renew it either.
                 tracing::warn!(%error, "nobody says whether another process is at work");
                 since = Instant::now();
             }

@@ -1,9 +1,9 @@
-//! Sends pods what belongs to them and passes no master: files of volumes, variables, logins for
-//! images. Nothing of a pod begins before that, and nothing is sent before the pod is bound.
+//! Sends a pod's secrets, projected files and variables directly to its agent, bypassing the
+//! masters. They are sent only after the bind, and no container starts without them.
 //!
-//! What was sent is made anew when a token comes to its end, and every minute for pods that name
-//! ConfigMaps or Secrets: files in them follow their objects. Once a pod has started, each source
-//! is refreshed by itself, and the agent keeps the last content of one that is missing.
+//! They are refreshed when a token is due, and every minute for pods that use ConfigMaps or
+//! Secrets. Once a pod has started, each source is refreshed independently, and the agent keeps the
+//! last content of one that is missing.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::pod::{AUTHORITY, Missing, Token, TokenWanted, supplies_of, wants_of};
 use crate::shared::{Shared, locked};
 use crate::{certificates, dra};
 
-/// How old files out of ConfigMaps and Secrets become.
+/// Refresh interval of ConfigMaps and Secrets.
 const OLDEST: Duration = Duration::from_secs(60);
 
 /// What a run was sent last.
@@ -27,21 +27,21 @@ pub(crate) struct Sent {
     supplies: Supplies,
     /// The pod's own addresses, as far as they were known.
     addresses: Vec<String>,
-    /// When it is looked at again.
+    /// When to refresh.
     again: Instant,
     tokens: BTreeMap<TokenWanted, Token>,
     asked: Asked,
 }
 
-/// What of a pod itself may become different while it runs, and is sent.
+/// The mutable pod fields that affect its supplies.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Asked {
-    /// Who has joined it, by number.
+    /// The number of ephemeral containers.
     guests: usize,
     images: Vec<String>,
-    /// How long it may take, in seconds.
+    /// `activeDeadlineSeconds`.
     deadline: Option<i64>,
-    /// What is written on it, where that is in its files.
+    /// Labels and annotations, if a downward API volume may show them.
     notes: Vec<BTreeMap<String, String>>,
 }
 
@@ -69,10 +69,10 @@ fn asked(pod: &Pod) -> Asked {
     }
 }
 
-/// Sends a pod's run what it needs, unless it has it.
+/// Sends a run its supplies unless they are up to date.
 ///
 /// # Errors
-/// What is missing, or who does not answer: it is tried again.
+/// An object is missing or a call failed. The caller retries.
 pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let wants = wants_of(pod);
@@ -158,7 +158,7 @@ fn warn(shared: &Shared, pod: &Pod, missing: &Missing) {
     shared.say(pod, (reason, &missing.why), true);
 }
 
-/// Pods whose supplies are to be looked at again.
+/// The pods whose supplies need a refresh.
 pub(crate) fn due(shared: &Shared) -> Vec<String> {
     let now = Instant::now();
     let sent = locked(&shared.sent);

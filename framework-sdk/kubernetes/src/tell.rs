@@ -1,5 +1,7 @@
-//! Writes what became of a run into the status of its pod: only what a node answers for, and only
-//! what is new.
+//! Writes a run's state into its pod's status, as a minimal strategic merge patch.
+//!
+//! Changes that others wait for are written at once, and the rest is batched. A broker status is
+//! acknowledged only after it is written.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -21,15 +23,13 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// For an agent that is restarting. After that, the broker's status alone decides the pod's.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What nobody acts upon is written after this time, together with what has come meanwhile: each
-/// write is told to everybody who watches pods.
+/// Delay for changes that are not urgent. Every write is sent to all watchers of pods.
 const TOGETHER: Duration = Duration::from_secs(3);
 
-/// Lists of which the API server keeps what a patch does not name, unless it is told.
+/// Lists that a strategic merge patch merges unless told to replace them.
 const KEPT: [&str; 2] = ["podIPs", "hostIPs"];
 
-/// Brings the pod's status up to what is known, and acknowledges that. Steps on the way to a pod
-/// that runs are told a moment later.
+/// Updates the pod's status and acknowledges the broker's status.
 ///
 /// # Errors
 /// The API server did not take it, or the agent does not yet say how the containers ended.
@@ -53,7 +53,7 @@ pub(crate) async fn tell(
             Err(why) => tracing::warn!(%run, why, "recording a pod's end without its agent"),
         }
     }
-    // Why it is over comes through the masters, a moment later.
+    // The reason for the end arrives from the masters shortly after.
     let waits = !is_end && group.as_ref().is_some_and(|group| group.over);
     let is_heard_of = update.is_some() || group.is_some();
     // What is over stays as it ended.
@@ -127,8 +127,7 @@ async fn last_state(shared: &Shared, run: &RunId) -> Result<Option<GroupState>, 
     answer.map_err(|why| format!("agent {address} does not say how the pod ended: {why}"))
 }
 
-/// Says whether others wait for what has changed: the pod's phase, whether it can be reached, and
-/// containers that have ended or begun anew.
+/// Whether others wait for this change: the phase, readiness, or a container's exit or restart.
 fn is_urgent(before: Option<&PodStatus>, status: &PodStatus) -> bool {
     let ready = |status: &PodStatus| {
         let mut all = status.conditions.iter().flatten();
@@ -153,7 +152,7 @@ fn is_urgent(before: Option<&PodStatus>, status: &PodStatus) -> bool {
         all.collect::<Vec<_>>()
     };
     let Some(before) = before else { return true };
-    // So does who has changed one that runs: a condition comes or goes, or it has what it asks for.
+    // So does whoever updated a running pod, for its generation or a resize condition.
     let answers = |status: &PodStatus| {
         (
             status.observed_generation,
@@ -167,7 +166,7 @@ fn is_urgent(before: Option<&PodStatus>, status: &PodStatus) -> bool {
     before.phase != status.phase || ready(before) != ready(status) || ends(before) != ends(status)
 }
 
-/// What of a status is new, as a patch; `None` = nothing.
+/// The patch from `before` to `status`; `None` if it is empty.
 fn changes(before: Option<&PodStatus>, status: &PodStatus) -> Option<Value> {
     let before = serde_json::to_value(before).ok()?;
     let Value::Object(status) = serde_json::to_value(status).ok()? else {
@@ -193,7 +192,7 @@ fn changes(before: Option<&PodStatus>, status: &PodStatus) -> Option<Value> {
     (!changes.is_empty()).then(|| changes.into())
 }
 
-/// What of a list is written.
+/// The patch for one list.
 fn part_of(key: &str, old: &Value, mut new: Vec<Value>) -> Value {
     if key == "conditions" {
         // Others have conditions of their own there.
@@ -218,10 +217,10 @@ fn part_of(key: &str, old: &Value, mut new: Vec<Value>) -> Value {
     new.into()
 }
 
-/// Writes a part of a pod's status, if it is still this pod.
+/// Patches a pod's status, unless the pod was deleted or replaced.
 ///
 /// # Errors
-/// The API server did not take it.
+/// The API server refused the patch.
 pub(crate) async fn write(shared: &Shared, pod: &Pod, status: Value) -> Result<(), String> {
     write_with(shared, pod, json!({}), status).await
 }

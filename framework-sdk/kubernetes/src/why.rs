@@ -1,7 +1,7 @@
-//! What holds a pod back, as far as it is known here: its own fields, the scheduler's words, and
-//! the claim that it is part of. The masters know the rest: `mete why pod` puts both together.
+//! The framework's part of `mete why pod`: a pod's unsupported fields, the scheduler's message, and
+//! the name of its claim. The command combines this with the masters' answer.
 //!
-//! Served beside the extender's calls, as `GET /pods/NAMESPACE/NAME`; [`ask`] is its client.
+//! The extender's listener serves it as `GET /pods/NAMESPACE/NAME`, and [`ask`] is the client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,28 +23,26 @@ use crate::dra::demand_of;
 use crate::pod::{NodeFacts, shape_of, task_of};
 use crate::shared::Shared;
 
-/// A framework's label that says that it serves this.
+/// The label of a framework that serves this endpoint.
 pub const SERVES: (&str, &str) = ("serves", "pods");
 
-/// For an answer.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// One pod's answer.
 const MOST_BYTES: usize = 1 << 20;
 
-/// What is known of a pod beside the masters.
+/// What the framework knows about a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Known {
     /// "Pending", "Running", "Succeeded", "Failed".
     pub phase: String,
     /// The node that it is bound to; none = it waits.
     pub node: Option<String>,
-    /// That node is no agent's.
+    /// The node does not belong to mete.
     #[serde(default)]
     pub is_elsewhere: bool,
-    /// The claim of this framework that stands for it and its equals while they wait.
+    /// The claim that counts the pod while it is pending.
     pub claim: Option<String>,
-    /// What is in its way, the most telling first.
+    /// Why it is not running, most relevant first.
     pub obstacles: Vec<Obstacle>,
 }
 
@@ -57,7 +55,7 @@ pub struct Obstacle {
     pub detail: String,
 }
 
-/// Why nobody could say.
+/// Why [`ask`] failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unknown {
     /// There is no such pod.
@@ -103,7 +101,7 @@ fn obstacle(code: Code, detail: impl Into<String>) -> Obstacle {
     }
 }
 
-/// What is in the way of a pod by its own fields and the scheduler's words.
+/// The obstacles that follow from a pod's spec and status.
 fn obstacles(pod: &Pod, framework: &str) -> Vec<Obstacle> {
     let mut all = troubles(pod);
     let (Some(spec), false) = (&pod.spec, is_over(pod)) else {
@@ -138,7 +136,7 @@ fn obstacles(pod: &Pod, framework: &str) -> Vec<Obstacle> {
     all
 }
 
-/// What its node has written of a pod that it has refused, or whose containers do not begin.
+/// The reasons in a pod's status why it failed or its containers wait.
 fn troubles(pod: &Pod) -> Vec<Obstacle> {
     let Some(status) = &pod.status else {
         return Vec::new();
@@ -168,8 +166,8 @@ fn troubles(pod: &Pod) -> Vec<Obstacle> {
         .collect()
 }
 
-/// The scheduler's own words. The first code of ours in them is what the extender has answered;
-/// without one the rules of the scheduler itself were in the way.
+/// The scheduler's message. Its first reason code is the extender's answer; without one, the
+/// scheduler's own filters rejected the pod.
 fn said(pod: &Pod) -> Option<Obstacle> {
     let conditions = pod.status.as_ref()?.conditions.as_ref()?;
     let scheduled = conditions.iter().find(|it| it.type_ == "PodScheduled")?;

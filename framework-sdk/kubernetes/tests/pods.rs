@@ -1,5 +1,5 @@
-//! Pods as people write them: what is asked for, launched and sent for them, and the status that
-//! comes of it.
+//! Tests the translation of pod manifests into shapes, tasks and supplies, and of task states into
+//! pod statuses.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -1,5 +1,5 @@
-//! A whole agent with a container runtime: what its node tells, and tasks from a leader's word to
-//! their last status.
+//! Tests a whole agent with a container runtime: the node's labels, and tasks from the leader's
+//! launch to their final status.
 
 use std::path::Path;
 use std::process::{Child, Command};

@@ -1,5 +1,5 @@
-//! A whole agent with all that it works with: commands, containers, cores, a device plugin. Agent,
-//! plugin and container runtime are killed again and again, at any moment.
+//! A crash test of a whole agent with processes, containers, exclusive cores and a device plugin.
+//! The agent, the plugin and the container runtime are killed repeatedly at random moments.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;

@@ -1,4 +1,4 @@
-//! Groups of containers: steps before the start, those beside the task, gates, stops.
+//! Tests container groups: init containers, sidecars, start gates and stops.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Agents and container runtimes that are killed, hang and come back while tasks begin and end.
+//! Kills, freezes and restarts the agent and the container runtime while tasks start and end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

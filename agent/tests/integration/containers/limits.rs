@@ -1,5 +1,5 @@
-//! What a group is granted holds before the first instruction of its containers, and nobody else's
-//! is ever theirs.
+//! Tests that a group's limits hold from its first instruction, and that it cannot use the
+//! resources of others.
 
 use std::path::{Path, PathBuf};
 

@@ -1,7 +1,7 @@
-//! Tasks that are containers, with a real containerd of two releases: exact ends, groups, limits,
-//! sessions, and whatever is killed at any moment.
+//! Tests container tasks against two releases of a real containerd: exit statuses, groups, limits,
+//! sessions and crashes.
 //!
-//! What the host lacks is reported as a skip.
+//! A test is reported as skipped if the host lacks what it needs.
 
 mod agent;
 mod everything;

@@ -1,4 +1,4 @@
-//! One agent's runtime for containers beside a container runtime of the test's own.
+//! The test fixture: one `CriRuntime` and a private containerd.
 
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};

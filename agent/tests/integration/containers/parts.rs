@@ -1,5 +1,5 @@
-//! Each container keeps its part of what its group was granted: when it is killed, when others
-//! write there, and when its size changes while agents die.
+//! Tests that each container keeps its share of the grant across kills, outside writes to its
+//! cgroup, and resizes during agent crashes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

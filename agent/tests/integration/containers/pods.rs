@@ -1,5 +1,5 @@
-//! Groups that go on until all of them have ended: files that come from elsewhere, steps that stay,
-//! probes and hooks.
+//! Tests pods, which run until all containers have exited: supplied files, sidecars, probes and
+//! hooks.
 
 use std::time::Duration;
 

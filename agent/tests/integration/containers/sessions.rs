@@ -1,4 +1,4 @@
-//! Commands beside a container, its own input and output, its ports.
+//! Tests exec, attach and port connections.
 
 use std::time::Duration;
 

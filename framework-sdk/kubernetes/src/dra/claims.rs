@@ -1,5 +1,5 @@
-//! The ResourceClaims of one pod: as demand while it waits, as names for its grant, and as what its
-//! agent has other drivers prepare.
+//! Translates a pod's ResourceClaims into demand while it is pending, into device names for its
+//! grant, and into the claims that other DRA drivers prepare on the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,14 +26,14 @@ const IMPLICIT: &str = "deviceclass.resource.kubernetes.io/";
 /// A ResourceClaim as a pod names it.
 #[derive(Debug)]
 pub(super) struct Named {
-    /// What containers call it.
+    /// The name in the pod's spec.
     pub(super) alias: String,
-    /// The object; `None` = it is not made yet.
+    /// The object's name; `None` until it is created.
     pub(super) name: Option<String>,
     pub(super) uses: Vec<ClaimUse>,
 }
 
-/// Those of its spec, and the one that the scheduler has made for its extended resources.
+/// A pod's claims: those in its spec, and the scheduler's claim for its extended resources.
 pub(super) fn named(pod: &Pod) -> Vec<Named> {
     let (mut all, status) = (Vec::new(), pod.status.as_ref());
     let Some(spec) = &pod.spec else { return all };
@@ -96,8 +96,7 @@ pub(super) fn device_of(shared: &Shared, result: &DeviceRequestAllocationResult)
         .cloned()
 }
 
-/// Says whether the scheduler makes a claim of this extended resource: a DeviceClass stands for it,
-/// and no agent has it.
+/// Whether an extended resource is backed by DRA: a DeviceClass maps to it and no agent has it.
 fn is_bridged(shared: &Shared, want: &DeviceWant) -> bool {
     let resource = resource_of(&want.class);
     let classes = shared.dra.get().map(|known| known.classes.state());
@@ -107,14 +106,14 @@ fn is_bridged(shared: &Shared, want: &DeviceWant) -> bool {
             && !shared.places().has_class(&want.class))
 }
 
-/// Those of a pod.
+/// A pod's DRA-backed extended resources.
 fn bridged(shared: &Shared, pod: &Pod) -> Vec<DeviceWant> {
     let mut wants = shape_of(pod).unwrap_or_default().devices;
     wants.retain(|want| is_bridged(shared, want));
     wants
 }
 
-/// The class of agents' devices behind one of them, if there is one.
+/// The mete device class of a DRA-backed extended resource.
 fn class_behind(shared: &Shared, want: &DeviceWant) -> Option<ClassPath> {
     let resource = resource_of(&want.class);
     let class = shared.dra.get()?.classes.find(|class| {
@@ -139,7 +138,7 @@ fn is_made(pod: &Pod) -> bool {
         .is_some_and(|it| it.extended_resource_claim_status.is_some())
 }
 
-/// What a pod needs beside the devices that the scheduler chooses.
+/// A pod's shape without DRA devices and advertised resources.
 pub(crate) fn own_shape(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
     let mut shape = shape_of(pod)?;
     shape
@@ -166,7 +165,7 @@ pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Option<Shape> {
     }
     for name in &names {
         let claim = watched(shared, pod, name)?;
-        // What another pod has by the same claim, nobody else can give back.
+        // Preemption cannot free devices that another pod holds through the same claim.
         if users(&claim).all(|uid| Some(uid) == pod.metadata.uid.as_deref()) {
             add_wants(shared, &claim, &mut shape);
         }
@@ -174,11 +173,11 @@ pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Option<Shape> {
     Some(shape)
 }
 
-/// The DeviceClass of a request and its count: of the alternative that was chosen, else of the
-/// last, which is the least that it will do with.
+/// The DeviceClass and count of a request. Among alternatives, it is the chosen one, or else the
+/// last, which is the pod's minimum.
 fn asked<'a>(request: &'a DeviceRequest, chosen: Option<&str>) -> Option<(&'a str, i64)> {
     if let Some(exact) = &request.exactly {
-        // Nobody leaves for what would be refused.
+        // Preempt nothing for a request that would be refused.
         let takes = exact.admin_access != Some(true);
         return takes.then_some((&exact.device_class_name, exact.count.unwrap_or(1)));
     }
@@ -187,8 +186,8 @@ fn asked<'a>(request: &'a DeviceRequest, chosen: Option<&str>) -> Option<(&'a st
     Some((&one.device_class_name, one.count.unwrap_or(1)))
 }
 
-/// A request counts the same before and after the scheduler's choice, where that can be: so the
-/// launch is for the claim that has waited.
+/// Adds a claim's devices to a shape. Where possible a request counts the same before and after
+/// allocation, so that the launch matches the claim that has waited.
 fn add_wants(shared: &Shared, claim: &ResourceClaim, shape: &mut Shape) {
     let class_of = |name: &str| {
         let class = shared.dra.get()?.classes.get(&ObjectRef::new(name))?;
@@ -230,8 +229,8 @@ fn add(wants: impl IntoIterator<Item = (ClassPath, i64)>, shape: &mut Shape) {
     shape.devices.sort();
 }
 
-/// The claims of a pod from the API server itself, each once: the scheduler has written them a
-/// moment ago. One that is not reserved for the pod is not its to use.
+/// Reads a pod's claims from the API server, since the scheduler has only just written them. Each
+/// must be reserved for the pod.
 async fn read(shared: &Shared, pod: &Pod) -> Result<Vec<(ResourceClaim, Vec<ClaimUse>)>, String> {
     let waits = |name: &str, why: &str| format!("{}: ResourceClaim {name} {why}", Code::Busy);
     let mut uses: BTreeMap<String, Vec<ClaimUse>> = BTreeMap::new();
@@ -265,18 +264,18 @@ async fn read_or_say(
 /// What a pod is to be granted on a node.
 #[derive(Debug)]
 pub(crate) struct Chosen {
-    /// What any names will do for.
+    /// The resources that need no particular names.
     pub(crate) shape: Shape,
-    /// Exactly these beside it.
+    /// The devices that the scheduler allocated.
     pub(crate) devices: Vec<DeviceShare>,
-    /// Both, as its claim with the broker has them.
+    /// Both together, as the broker's claim counts them.
     pub(crate) demand: Shape,
 }
 
-/// Reads what the scheduler has chosen.
+/// Reads the scheduler's allocation.
 ///
 /// # Errors
-/// Why the pod cannot have that, beginning with a code.
+/// A message that starts with a reason code.
 pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Chosen, String> {
     let shape = own_shape(shared, pod).map_err(|error| format!("{}: {error}", Code::Invalid))?;
     let (mut devices, mut demand) = (Vec::new(), shape.clone());

@@ -1,5 +1,4 @@
-//! The devices of a pod's ResourceClaims and their health, in the status of each container that
-//! names them.
+//! Reports the health of a pod's DRA devices in each container's `allocatedResourcesStatus`.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +10,7 @@ use super::claims::{device_of, named, watched};
 use super::{DRIVER, results};
 use crate::shared::Shared;
 
-/// Adds them to a status; `group` has what drivers have told the agent.
+/// Adds device health to a status. `group` has the reports of other drivers.
 pub(crate) fn show(shared: &Shared, pod: &Pod, group: Option<&GroupState>, status: &mut PodStatus) {
     let mut of_containers: BTreeMap<String, Vec<ResourceStatus>> = BTreeMap::new();
     for one in named(pod) {

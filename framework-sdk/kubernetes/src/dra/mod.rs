@@ -1,13 +1,13 @@
-//! Dynamic Resource Allocation: ResourceClaims of pods, for devices of agents and of other drivers.
+//! Dynamic Resource Allocation (DRA), for the agents' own devices and those of other drivers.
 //!
 //! ```text
-//! slices    devices of agents that pods may have now, as ResourceSlices and DeviceClasses
-//! claims    what the ResourceClaims of a pod ask for, and what the scheduler has chosen
-//! health    their devices in the status of the pod
+//! slices    publishes available devices as ResourceSlices and DeviceClasses
+//! claims    reads a pod's ResourceClaims and the scheduler's allocation
+//! health    reports device health in the pod's status
 //! ```
 //!
-//! A slice is a hint, like an offer: the scheduler chooses from it, and the bind commits exactly
-//! these names. Where that fails the scheduler would keep its choice for ever, so it is taken back.
+//! A slice is only a hint: the scheduler chooses from it, and the bind commits exactly those
+//! devices. If that fails, the allocation is cleared, or the scheduler would retry it forever.
 
 mod claims;
 mod health;
@@ -32,14 +32,14 @@ use crate::shared::Shared;
 /// The driver of the devices of agents.
 const DRIVER: &str = "devices.mete";
 
-/// On a DeviceClass: the class of mete that a request for it counts as while its pod waits.
+/// DeviceClass annotation: the mete class that a pending request counts as.
 const CLASS: &str = "mete/class";
 
-/// Between two looks at what is to be written, and after a write that failed.
+/// Interval between two syncs.
 const LOOK: Duration = Duration::from_millis(500);
 const AGAIN: Duration = Duration::from_secs(2);
 
-/// What the API server has, as far as its watches have told.
+/// The watched DRA objects.
 #[derive(Debug)]
 pub(crate) struct Known {
     claims: Store<ResourceClaim>,
@@ -47,7 +47,7 @@ pub(crate) struct Known {
     slices: Store<ResourceSlice>,
 }
 
-/// Watches with `client`, and keeps what is ours to write.
+/// Watches DRA objects with `client`, publishes slices and clears unused allocations.
 pub(crate) async fn run(shared: &Shared, client: Client) {
     let all = watcher::Config::default;
     let (claims, of_claims) = follow(
@@ -94,7 +94,7 @@ async fn keep(shared: &Shared, known: &Known) {
     }
 }
 
-/// Takes devices of agents out of claims that are reserved for nobody: their bind has failed.
+/// Clears allocations of agents' devices that are reserved for no pod, as after a failed bind.
 async fn take_back(shared: &Shared, known: &Known) -> kube::Result<()> {
     let mut outcome = Ok(());
     for claim in known.claims.state() {
@@ -115,7 +115,7 @@ async fn take_back(shared: &Shared, known: &Known) -> kube::Result<()> {
     outcome
 }
 
-/// A write that comes too late is no failure: the watch tells what is there instead.
+/// Ignores 404 and 409: the watch will deliver the newer state.
 fn unless_overtaken<T>(written: kube::Result<T>) -> kube::Result<()> {
     match written {
         Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(()),
@@ -130,7 +130,7 @@ fn results(claim: &ResourceClaim) -> impl Iterator<Item = &DeviceRequestAllocati
     devices.into_iter().flat_map(|it| &it.results).flatten()
 }
 
-/// The UIDs of those for whom a claim is reserved.
+/// The UIDs of the pods for which a claim is reserved.
 fn users(claim: &ResourceClaim) -> impl Iterator<Item = &str> {
     let all = claim.status.iter().flat_map(|it| &it.reserved_for);
     all.flatten().map(|user| user.uid.as_str())

@@ -1,7 +1,9 @@
-//! Devices of agents as ResourceSlices, one pool for each node, and their classes as DeviceClasses.
+//! Publishes the agents' devices as ResourceSlices, one pool per node, and their classes as
+//! DeviceClasses.
 //!
-//! The scheduler takes every listed device for free that no ResourceClaim has. So a pool lists what
-//! is free or on offer to us, and what pods hold by a ResourceClaim; not what others hold.
+//! The scheduler assumes that a listed device is free unless a ResourceClaim has it. A pool
+//! therefore lists the devices that are free, offered to this framework, or held through a
+//! ResourceClaim.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -22,14 +24,12 @@ use crate::nodes::MANAGER;
 use crate::places::Place;
 use crate::shared::Shared;
 
-/// What the API server takes: devices of a slice, attributes of a device, bytes of an attribute's
-/// name and of its text.
+/// The API server's limits on a slice and on a device's attributes.
 const MOST_DEVICES: usize = 128;
 const MOST_ATTRIBUTES: usize = 32;
 const LONGEST_NAME: usize = 32;
 const LONGEST_TEXT: usize = 64;
 
-/// Pools written side by side.
 const AT_ONCE: usize = 16;
 
 /// On a slice: a digest of its whole pool, to tell whether that has changed.
@@ -38,7 +38,7 @@ const DIGEST: &str = "mete/digest";
 /// A device, and its NUMA node if that is one.
 type Listed<'a> = (&'a Device, Option<u32>);
 
-/// A pool that is not as it should be.
+/// A pool that must be rewritten.
 #[derive(Debug)]
 struct Change {
     node: String,
@@ -47,7 +47,7 @@ struct Change {
     after: BTreeMap<String, Value>,
 }
 
-/// Writes what has changed; one write that fails keeps no other back.
+/// Writes the pools that changed. One failed write does not stop the others.
 pub(super) async fn publish(shared: &Shared, known: &Known) -> kube::Result<()> {
     if !shared.is_fresh() {
         return Ok(());
@@ -215,7 +215,7 @@ async fn write(shared: &Shared, change: Change) -> kube::Result<()> {
     Ok(())
 }
 
-/// Classes of devices and those above them that have no DeviceClass yet, by its name.
+/// The device classes and their ancestors that lack a DeviceClass, by its name.
 fn missing_classes(shared: &Shared, known: &Known) -> BTreeMap<String, String> {
     let places = shared.places();
     let devices = places.nodes().values().flat_map(|it| &it.agent.devices);

@@ -1,4 +1,5 @@
-//! One answer of the API server for the pods of a namespace that ask the same at about one time.
+//! Coalesces identical API server reads per namespace (single flight), with an optional short
+//! cache.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -6,22 +7,21 @@ use std::time::{Duration, Instant};
 
 use crate::shared::locked;
 
-/// The oldest that an answer may be.
+/// Maximum age of a cached result.
 pub(super) const LATELY: Duration = Duration::from_secs(1);
 
-/// The last answer, and when it was asked for. Whoever asks anew holds it.
+/// The last result and when its fetch started. Locked during a fetch.
 type Last<T> = Arc<tokio::sync::Mutex<Option<(Instant, T)>>>;
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct Answers<T>(Mutex<BTreeMap<String, Last<T>>>);
 
 impl<T: Clone> Answers<T> {
-    /// An answer that was asked for at most `age` before this call, up to [`LATELY`]; else what
-    /// `fetch` gives.
+    /// Returns a result whose fetch started at most `age` (up to [`LATELY`]) before this call, or
+    /// else runs `fetch`.
     ///
     /// # Errors
-    /// That of `fetch`, which serves nobody else.
+    /// The error of `fetch`, which is not shared.
     pub(super) async fn get<E>(
         &self,
         namespace: &str,

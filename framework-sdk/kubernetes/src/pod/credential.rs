@@ -1,4 +1,4 @@
-//! A pod's own key and certificate, as files of a projected volume.
+//! Renders a pod certificate and its key as files of a projected volume.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use super::{Missing, Objects};
 pub struct Credential {
     /// The private key, PKCS #8.
     pub key: String,
-    /// Its certificate, and those above it.
+    /// The certificate chain.
     pub chain: String,
 }
 
@@ -22,7 +22,7 @@ impl fmt::Debug for Credential {
     }
 }
 
-/// All that a pod asks for.
+/// A pod's `podCertificate` projections.
 pub(crate) fn certificates_of(pod: &Pod) -> Vec<&PodCertificateProjection> {
     let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
     let sources = volumes.filter_map(|volume| volume.projected.as_ref()?.sources.as_ref());
@@ -30,7 +30,7 @@ pub(crate) fn certificates_of(pod: &Pod) -> Vec<&PodCertificateProjection> {
     all.collect()
 }
 
-/// What makes keys of a type; else which types there are.
+/// The algorithm for a key type. The error lists the supported types.
 pub(crate) fn algorithm_of(key_type: &str) -> Result<&'static SignatureAlgorithm, String> {
     match key_type {
         "ECDSAP256" => Ok(&rcgen::PKCS_ECDSA_P256_SHA256),

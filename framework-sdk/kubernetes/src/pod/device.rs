@@ -1,4 +1,4 @@
-//! Devices: resources in the words of Kubernetes, classes in ours.
+//! Maps between Kubernetes extended resource names and mete device classes.
 
 use mete_sdk::model::ClassPath;
 
@@ -16,7 +16,7 @@ pub(crate) fn resource_of(class: &ClassPath) -> String {
     }
 }
 
-/// The class of a resource; else why no node has such a one.
+/// The device class of a resource name.
 pub(crate) fn class_of(resource: &str) -> Result<ClassPath, String> {
     let class = match resource.split_once('/') {
         Some((OWN, class)) => class.replace('.', "/"),

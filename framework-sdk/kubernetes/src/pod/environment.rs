@@ -1,5 +1,5 @@
-//! Variables of a pod's containers: from services, from other objects, from the pod itself, and
-//! from each other.
+//! Computes a container's environment as the kubelet does: service links, ConfigMaps, Secrets, the
+//! downward API and `$(NAME)` expansion.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +17,12 @@ pub(super) type Variables = BTreeMap<String, String>;
 /// The service by which every pod finds the API server, and where it is.
 const API: (&str, &str) = ("default", "kubernetes");
 
-/// What all variables of a pod are made from.
+/// The inputs for a pod's variables and files.
 pub(super) struct Ground<'a> {
     pub(super) pod: &'a Pod,
     pub(super) node: &'a NodeFacts,
     pub(super) objects: &'a Objects,
-    /// Of the pod, as far as the node has told them.
+    /// The pod's IP addresses, once the agent has reported them.
     pub(super) addresses: &'a [String],
 }
 
@@ -123,7 +123,7 @@ fn add_service(service: &Service, variables: &mut Variables) {
     }
 }
 
-/// A field of the pod as text; `None` for one that there is not.
+/// Evaluates a `fieldRef`; `None` for an unknown path.
 pub(super) fn field(ground: &Ground<'_>, path: &str) -> Option<String> {
     let metadata = &ground.pod.metadata;
     let spec = ground.pod.spec.as_ref();
@@ -169,7 +169,7 @@ pub(super) fn field(ground: &Ground<'_>, path: &str) -> Option<String> {
     }
 }
 
-/// An amount of a container as text: what the node has where the container has no limit.
+/// Evaluates a `resourceFieldRef`. A missing limit defaults to the node's capacity.
 pub(super) fn amount(
     ground: &Ground<'_>,
     own: &str,

@@ -1,4 +1,5 @@
-//! Fetches what a pod needs beside itself. Tokens are asked for as the pod's own: they end with it.
+//! Fetches the objects that a pod refers to: ConfigMaps, Secrets, Services, trust bundles and
+//! service account tokens. Tokens are bound to the pod and expire with it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use kube::{Api, Client};
 use super::answers::{Answers, LATELY};
 use super::objects::{Objects, Source, Token, TokenWanted, wants_of};
 
-/// Whom pods believe that the API server is who it says.
+/// The ConfigMap with the API server's CA certificate.
 pub(crate) const AUTHORITY: &str = "kube-root-ca.crt";
 
 /// The longest that a token is used.
@@ -32,7 +33,7 @@ impl std::fmt::Debug for Gatherer {
 }
 
 impl Gatherer {
-    /// With the rights of this client.
+    /// Creates a gatherer that reads with this client's permissions.
     #[must_use]
     pub fn new(client: Client) -> Self {
         Self {
@@ -42,7 +43,7 @@ impl Gatherer {
         }
     }
 
-    /// Every pod has it, and it hardly ever changes: what was fetched a moment ago will do.
+    /// Fetches the CA ConfigMap. Every pod needs it and it rarely changes, so it is cached briefly.
     async fn authority(&self, maps: &Api<ConfigMap>, namespace: &str) -> Option<ConfigMap> {
         let from_memory = GetParams::any();
         let fetch = Box::pin(maps.get_with(AUTHORITY, &from_memory));

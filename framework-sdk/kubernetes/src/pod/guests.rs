@@ -1,17 +1,14 @@
-//! Containers that join a pod which runs, to look at it: what `kubectl debug` makes.
+//! Reads a pod's ephemeral containers, which `kubectl debug` adds.
 
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, PodSpec};
 
-/// One of them.
 #[derive(Clone, Debug)]
 pub(super) struct Guest {
-    /// As any other container.
     pub(super) container: Container,
-    /// Whose processes it sees; empty = those of its own.
+    /// The container whose PID namespace it joins; empty for its own.
     pub(super) beside: String,
 }
 
-/// All that a pod has.
 pub(super) fn guests(spec: &PodSpec) -> impl Iterator<Item = Guest> {
     let all = spec.ephemeral_containers.iter().flatten();
     all.map(|guest| Guest {

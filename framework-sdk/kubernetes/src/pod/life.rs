@@ -1,4 +1,4 @@
-//! Probes and hooks of a pod's container.
+//! Translates a container's probes and lifecycle hooks.
 
 use k8s_openapi::api::core::v1::{
     Container, ExecAction, HTTPGetAction, LifecycleHandler, Probe as PodProbe, TCPSocketAction,
@@ -10,7 +10,7 @@ use mete_sdk::model::container::{Action, Hooks, HttpGet, Probe, Probes};
 use super::Obstacle;
 use super::task::Obstacles;
 
-/// As what requests to containers come.
+/// The kubelet's user agent for HTTP probes.
 const CALLER: (&str, &str) = ("User-Agent", "kube-probe/1.37");
 
 /// A port by its number, or by the name that the container gives it.
@@ -106,7 +106,7 @@ fn probe(probe: &PodProbe, container: &Container) -> Result<Probe, String> {
     })
 }
 
-/// What is told of one that cannot be done.
+/// Records an error as an obstacle of `field`.
 fn told<T>(read: Result<T, String>, field: String, obstacles: &mut Obstacles) -> Option<T> {
     match read {
         Ok(read) => Some(read),

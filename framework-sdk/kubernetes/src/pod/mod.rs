@@ -1,14 +1,14 @@
-//! A pod as a task: what an agent is asked to run, and what it says of it as a status.
+//! Translates a pod into a task, and the task's state back into a pod status.
 //!
 //! ```text
-//! shape_of      what its claim asks for
-//! task_of       what is launched: nothing in it is secret, for it passes the master and its log
-//! wants_of      the objects that the rest needs; [`gather`] fetches them
-//! supplies_of   files, variables and logins, sent to the node itself before anything begins
-//! status_of     what the node and the master say of the run, as a status of the pod
+//! shape_of      the resources that the pod's claim asks for
+//! task_of       the task to launch; it holds no secrets, since it enters the Raft log
+//! wants_of      the objects that the pod refers to; Gatherer fetches them
+//! supplies_of   files, variables and registry logins, sent directly to the agent
+//! status_of     the pod's status, from the agent's and the master's reports
 //! ```
 //!
-//! All of it is a function of what it is given, but for `gather`.
+//! Everything except [`Gatherer`] is a pure function.
 
 mod answers;
 mod credential;
@@ -58,20 +58,19 @@ pub struct NodeFacts {
     pub name: String,
     /// Its addresses; the first is the main one.
     pub addresses: Vec<String>,
-    /// What pods may use of it: thousandths of a CPU, bytes of memory and of disk. They stand for
-    /// limits that a container does not have.
+    /// The node's capacity, which the downward API reports for a container without limits.
     pub cpu_milli: u64,
     /// See `cpu_milli`.
     pub memory_bytes: u64,
     /// See `cpu_milli`.
     pub disk_bytes: u64,
-    /// Servers for names of the cluster; none = pods ask whom the node asks.
+    /// The cluster's DNS servers. If empty, pods use the node's.
     pub cluster_dns: Vec<String>,
-    /// What names of the cluster end with; empty = `cluster.local`.
+    /// The cluster's DNS domain; empty means `cluster.local`.
     pub cluster_domain: String,
 }
 
-/// Something in a pod that cannot be done.
+/// A pod field that is invalid or unsupported.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {why}")]
 pub struct Obstacle {

@@ -1,15 +1,14 @@
-//! Names: what a pod is called, whom it knows, whom it asks.
+//! Translates a pod's network settings: hostname, `/etc/hosts`, DNS and host ports.
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use mete_sdk::model::container::{HostPort, Resolver};
 
 use super::NodeFacts;
 
-/// A hostname is no longer.
 const LONGEST: usize = 63;
-/// By these words others know who looks after the file.
+/// The kubelet's header, which some programs look for.
 const MANAGED: &str = "# Kubernetes-managed hosts file.";
-/// Names that every machine knows of itself.
+/// The kubelet's standard entries.
 const OWN: [(&str, &str); 6] = [
     ("127.0.0.1", "localhost"),
     ("::1", "localhost ip6-localhost ip6-loopback"),
@@ -22,7 +21,7 @@ const OWN: [(&str, &str); 6] = [
 /// What a pod is called.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Hostname {
-    /// What its processes are told.
+    /// The hostname that the kernel reports.
     pub(super) short: String,
     /// With the domain, if it has one.
     full: Option<String>,
@@ -82,7 +81,7 @@ pub(super) fn hosts(spec: &PodSpec, name: &Hostname) -> String {
     }
 }
 
-/// Ports of its node that lead to it. On the node's network it has them by itself.
+/// The pod's port mappings. A pod on the host's network needs none.
 pub(super) fn ports(spec: &PodSpec) -> Vec<HostPort> {
     if spec.host_network == Some(true) {
         return Vec::new();
@@ -90,7 +89,7 @@ pub(super) fn ports(spec: &PodSpec) -> Vec<HostPort> {
     host_ports(spec)
 }
 
-/// Says whether two cannot be on one node.
+/// Whether two host ports conflict.
 pub(crate) fn collide(one: &HostPort, other: &HostPort) -> bool {
     let is_any = |it: &HostPort| matches!(it.host_address.as_str(), "" | "0.0.0.0");
     (one.host_port, &one.protocol) == (other.host_port, &other.protocol)
@@ -115,7 +114,7 @@ pub(crate) fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
     led.collect()
 }
 
-/// Whom the pod asks for names; `None` = whom the node asks.
+/// The pod's DNS config; `None` means the node's.
 pub(super) fn resolver(pod: &Pod, spec: &PodSpec, node: &NodeFacts) -> Option<Resolver> {
     let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
     let on_host = spec.host_network == Some(true);
@@ -140,7 +139,7 @@ pub(super) fn resolver(pod: &Pod, spec: &PodSpec, node: &NodeFacts) -> Option<Re
     } else if policy != "None" && spec.dns_config.is_none() {
         return None;
     } else {
-        // Its node puts in whom it asks itself.
+        // The agent fills in the node's servers.
         Resolver::default()
     };
     if let Some(more) = &spec.dns_config {

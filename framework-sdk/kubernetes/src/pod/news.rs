@@ -1,5 +1,4 @@
-//! What is new of a pod's containers, as events for people: in the words that they know from
-//! elsewhere.
+//! Derives Kubernetes events from changes in a pod's container statuses, in the kubelet's wording.
 
 use k8s_openapi::api::core::v1::{ContainerStateWaiting, ContainerStatus, PodStatus};
 
@@ -11,9 +10,9 @@ const NO_SANDBOX: &str = "FailedCreatePodSandBox";
 pub struct News {
     /// `Started`, `BackOff`, `Failed` or `FailedCreatePodSandBox`.
     pub reason: &'static str,
-    /// A sentence.
+    /// The event's message.
     pub text: String,
-    /// Something is wrong.
+    /// Whether its type is `Warning`.
     pub is_warning: bool,
 }
 

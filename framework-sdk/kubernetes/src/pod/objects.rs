@@ -1,4 +1,4 @@
-//! The objects of a cluster that a pod needs beside itself, by name.
+//! Lists the API objects that a pod refers to, and holds them once they are fetched.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -11,15 +11,15 @@ use k8s_openapi::api::core::v1::{
 use super::guests::guests;
 use super::{Credential, Missing};
 
-/// How long a token is good for, where the pod does not say, in seconds.
+/// A token's default lifetime in seconds.
 const TOKEN: i64 = 3600;
 
 /// A token of the pod's service account.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TokenWanted {
-    /// For whom; empty = the API server.
+    /// Its audience; empty means the API server.
     pub audience: String,
-    /// In seconds.
+    /// Its lifetime in seconds.
     pub good_for: i64,
 }
 
@@ -58,10 +58,9 @@ pub struct Wants {
     pub tokens: BTreeSet<TokenWanted>,
     /// Services of the pod's namespace become variables.
     pub services: bool,
-    /// Certificates that the cluster tells its pods to trust.
+    /// The pod projects ClusterTrustBundles.
     pub trust: bool,
-    /// The pod's own address is among its variables: supplies can only be made when the node has
-    /// told it.
+    /// A variable needs the pod's IP address, so the supplies must wait for the sandbox.
     pub address: bool,
 }
 
@@ -127,7 +126,7 @@ pub(super) fn token_wanted(
     }
 }
 
-/// All containers of a pod, steps before the start first.
+/// A pod's init containers, then its main containers.
 pub(super) fn all(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     spec.init_containers
         .iter()
@@ -135,7 +134,7 @@ pub(super) fn all(spec: &PodSpec) -> impl Iterator<Item = &Container> {
         .chain(&spec.containers)
 }
 
-/// What a pod needs beside itself.
+/// The objects that a pod refers to.
 #[must_use]
 pub fn wants_of(pod: &Pod) -> Wants {
     let mut wants = Wants::default();

@@ -1,5 +1,5 @@
-//! Which containers of a pod have cores of their own, and how these lie on the machine: by the rule
-//! that people know from the kubelet, or as the pod's annotations say.
+//! Decides which containers get exclusive cores, and their NUMA and SMT layout. The default is the
+//! kubelet's static CPU manager policy; pod annotations override it.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -35,7 +35,8 @@ pub(super) fn whole_cpus(container: &Container) -> Option<u32> {
     (milli > 0 && milli % 1000 == 0).then(|| u32::try_from(milli / 1000).unwrap_or(u32::MAX))
 }
 
-/// Those that the pod names; else all that ask for whole CPUs, if the pod is promised them.
+/// The containers that the annotation names, or else those of a Guaranteed pod that request whole
+/// CPUs.
 pub(super) fn own_cores(pod: &Pod, spec: &PodSpec) -> Result<OwnCores, Obstacle> {
     let whole = |container: &Container| Some((container.name.clone(), whole_cpus(container)?));
     let Some(named) = note(pod, EXCLUSIVE) else {
@@ -59,7 +60,7 @@ pub(super) fn own_cores(pod: &Pod, spec: &PodSpec) -> Result<OwnCores, Obstacle>
         .collect()
 }
 
-/// How what the pod gets shall lie on its machine.
+/// The layout that the pod's annotations ask for.
 pub(super) fn layout(pod: &Pod, has_cores: bool) -> Result<Layout, Obstacle> {
     let layout = Layout {
         whole_cores: match note(pod, SMT) {

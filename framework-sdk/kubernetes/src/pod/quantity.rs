@@ -1,8 +1,8 @@
-//! Amounts as Kubernetes writes them: `500m`, `1.5`, `128Mi`, `1e3`.
+//! Parses Kubernetes quantities such as `500m`, `1.5`, `128Mi` and `1e3`.
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-/// Digits behind the point that count; an amount has no more.
+/// Significant digits after the decimal point.
 const MOST_DIGITS: usize = 9;
 
 /// In thousandths, rounded up; `None` for what is no amount.
@@ -10,7 +10,7 @@ pub(super) fn milli(quantity: &Quantity) -> Option<u64> {
     read(&quantity.0, 1000)
 }
 
-/// In whole ones, rounded up.
+/// In whole units, rounded up.
 pub(crate) fn whole(quantity: &Quantity) -> Option<u64> {
     read(&quantity.0, 1)
 }

@@ -1,4 +1,5 @@
-//! What a pod asks for: summed as the stock scheduler sums it, so that both count the same.
+//! Sums a pod's requests and limits exactly as the kube-scheduler does, and derives its QoS class
+//! and its shape.
 
 use std::collections::BTreeMap;
 
@@ -20,21 +21,20 @@ const PAGES: &str = "hugepages-";
 /// Amounts by resource: CPU in thousandths, all else in whole ones.
 pub(super) type Amounts = BTreeMap<String, u64>;
 
-/// What a pod is promised, by what it asks for.
+/// A pod's quality-of-service class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Qos {
-    /// Limits for CPU and memory, and as much asked for.
+    /// CPU and memory requests equal their limits.
     Guaranteed,
     /// Something in between.
     Burstable,
-    /// Nothing.
+    /// No CPU or memory requests or limits.
     BestEffort,
 }
 
-/// Which of the two lists of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Of {
-    /// What it asks for; its limit where it does not say.
+    /// A missing request defaults to the limit.
     Requests,
     Limits,
 }
@@ -87,12 +87,12 @@ fn raise(most: &mut Amounts, other: &Amounts) {
     }
 }
 
-/// Whether a step before the start runs beside the others from then on.
+/// Whether an init container is a sidecar.
 pub(super) fn stays(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
-/// The pod as a whole: all containers together, or more where a step before them needs it.
+/// The pod's total: the sum of its containers, or an init container's peak if that is higher.
 pub(super) fn of_pod(spec: &PodSpec, of: Of) -> Amounts {
     let mut all = Amounts::new();
     for container in &spec.containers {
@@ -133,8 +133,7 @@ pub(crate) fn requests_of(spec: &PodSpec) -> BTreeMap<String, u64> {
     of_pod(spec, Of::Requests)
 }
 
-/// What a pod is promised. The API server says it of a pod that it has; this is for one that it
-/// does not say it of.
+/// A pod's QoS class, from its status or else computed from its spec.
 #[must_use]
 pub fn qos_of(pod: &Pod) -> Qos {
     let told = pod
@@ -178,7 +177,7 @@ pub fn qos_of(pod: &Pod) -> Qos {
     }
 }
 
-/// Those that run side by side: its containers, then the steps that stay beside them.
+/// The long-running containers: main containers, then sidecars.
 pub(super) fn lasting(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     let steps = spec.init_containers.iter().flatten();
     spec.containers
@@ -210,11 +209,10 @@ fn cpus(spec: &PodSpec, own: &OwnCores) -> (u32, MilliCpu) {
     )
 }
 
-/// What a claim for a pod asks for: requests summed as the stock scheduler does. A pod that is
-/// promised whole CPUs gets cores by name.
+/// The shape of a pod's claim. A Guaranteed pod with whole CPUs gets exclusive cores.
 ///
 /// # Errors
-/// The first thing that no node has.
+/// The first invalid resource or annotation.
 pub fn shape_of(pod: &Pod) -> Result<Shape, Obstacle> {
     let Some(spec) = &pod.spec else {
         return Err(Obstacle::new("spec", "is missing"));
@@ -230,7 +228,7 @@ pub fn shape_of(pod: &Pod) -> Result<Shape, Obstacle> {
     Ok(shape)
 }
 
-/// What a pod needs while its containers run, of which these have cores of their own.
+/// A pod's shape, given which containers have exclusive cores.
 pub(super) fn shape_with(spec: &PodSpec, own: &OwnCores) -> Result<Shape, Obstacle> {
     let asked = of_pod(spec, Of::Requests);
     let amount = |name: &str| asked.get(name).copied().unwrap_or(0);

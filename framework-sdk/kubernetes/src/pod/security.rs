@@ -1,5 +1,4 @@
-//! As whom, and with which rights, a pod's container runs: what it says itself stands above what
-//! the pod says.
+//! Translates security contexts. A container's settings override the pod's.
 
 use k8s_openapi::api::core::v1::{Container, PodSpec, SeccompProfile, SecurityContext};
 use mete_sdk::model::container::Security;

@@ -1,4 +1,4 @@
-//! The size that a pod asks for while it runs, and what its status says of that.
+//! Computes the target of an in-place pod resize, and reports its progress in the pod's status.
 
 use std::collections::BTreeSet;
 
@@ -20,24 +20,24 @@ const IN_PROGRESS: &str = "PodResizeInProgress";
 pub(crate) struct Wanted {
     pub(crate) shape: Shape,
     pub(crate) group: GroupSize,
-    /// Containers that begin anew for it.
+    /// The containers that must restart for it.
     pub(crate) restart: BTreeSet<String>,
 }
 
-/// How far that is.
+/// The state of a resize.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Sizing {
     InForce,
-    /// It is granted; with what is in the node's way, if anything is.
+    /// Granted. Holds the agent's error, if there is one.
     InProgress(String),
     /// There is no room now.
     Deferred(String),
-    /// There will never be.
+    /// It can never fit on this node, or is invalid.
     Infeasible(String),
 }
 
-/// What a pod asks for whose run has this grant and these limits. Who has cores of its own was
-/// settled when it began.
+/// The target size of a pod whose run has this grant and these limits. Which containers have
+/// exclusive cores was fixed at launch.
 pub(crate) fn wanted(
     pod: &Pod,
     node: &NodeFacts,
@@ -62,7 +62,7 @@ pub(crate) fn wanted(
         let common = u32::try_from(shape.cpu.0.div_ceil(1000)).unwrap_or(u32::MAX);
         (shape.cores, shape.cpu) = (shape.cores.saturating_add(common), MilliCpu::ZERO);
     }
-    // An annotation that was spoilt since the start holds no pod at its size.
+    // An annotation that became invalid after the launch does not block a resize.
     shape.layout = layout(pod, shape.cores > 0).unwrap_or_default();
     let mut group = GroupSize::of(&task::group(pod, spec, node, qos_of(pod), &mut Vec::new()));
     for size in &mut group.containers {
@@ -76,7 +76,7 @@ pub(crate) fn wanted(
     })
 }
 
-/// Those whose policy says that they cannot go on with what changes.
+/// The containers whose `resizePolicy` requires a restart for this change.
 fn restarts(spec: &PodSpec, old: &GroupSize, new: &GroupSize) -> BTreeSet<String> {
     let begins_anew = |container: &&Container| {
         let Some((old, new)) = old

@@ -1,7 +1,6 @@
-//! What node and master say of a run, as a status of its pod.
+//! Computes a pod's status from the agent's container states and the master's task status.
 //!
-//! Only what a node answers for is written: what others have put into a status stays as it is. A
-//! phase that is an end never changes again.
+//! Only the fields that a kubelet owns are changed. A terminal phase is final.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +22,7 @@ use super::{Missing, NodeFacts, note};
 /// An annotation: how often each container had begun before the pod's present run, in JSON.
 pub(crate) const RESTARTS: &str = "mete/restarts";
 
-/// A condition of pods under which a device has ever failed.
+/// A pod condition that appears once one of its devices has failed.
 const DEVICES: &str = "mete/DevicesHealthy";
 
 /// A condition of pods that have to leave.
@@ -32,17 +31,17 @@ const DISRUPTED: &str = "DisruptionTarget";
 /// How container runtimes write that a signal was the end.
 pub(super) const BY_SIGNAL: i32 = 128;
 
-/// Why a container waits of which nothing else is known.
+/// The default waiting reason.
 const CREATING: &str = "ContainerCreating";
 
-/// What is known of a pod's run.
+/// The inputs of [`status_of`].
 #[derive(Clone, Copy, Debug)]
 pub struct Told<'a> {
-    /// How its containers are, by the node; `None` = it has not said anything yet.
+    /// The agent's container states, once it has reported them.
     pub group: Option<&'a GroupState>,
-    /// The last word on the run as a whole.
+    /// The master's latest task status.
     pub update: Option<&'a TaskUpdate>,
-    /// What it waits for before it can begin.
+    /// The missing object that keeps the pod from starting.
     pub lacks: Option<&'a Missing>,
     /// Where it runs.
     pub node: &'a NodeFacts,
@@ -127,7 +126,7 @@ fn count_earlier_runs<'a>(pod: &Pod, statuses: impl Iterator<Item = &'a mut Cont
     }
 }
 
-/// How steps, containers and guests are.
+/// The statuses of the init, main and ephemeral containers.
 fn statuses(
     spec: &PodSpec,
     told: &Told<'_>,
@@ -259,8 +258,8 @@ fn container_status(
     }
 }
 
-/// Who has not begun yet lacks something, or waits for the steps before the containers: in the
-/// words that people know from elsewhere.
+/// Refines `ContainerCreating` to the kubelet's reason for a missing object or pending init
+/// containers.
 fn say_why_it_waits(status: &mut ContainerStatus, has_steps: bool, lacks: Option<&Missing>) {
     let state = status.state.as_mut();
     let waiting = state.and_then(|state| state.waiting.as_mut());
@@ -343,7 +342,7 @@ fn phase(
     }
 }
 
-/// Why a run has failed, in the words that people know from elsewhere.
+/// The reason and message of a failed pod.
 fn why(ending: &TaskUpdate) -> (Option<String>, Option<String>) {
     let reason = match ending.reason {
         Some(Code::TimeLimit) => "DeadlineExceeded",
@@ -385,7 +384,7 @@ fn unready(spec: &PodSpec, (steps, containers, phase): Statuses<'_>) -> Option<F
     (!unready.is_empty()).then_some(("ContainersNotReady", text))
 }
 
-/// Conditions of others that have to be true before the pod is ready, and are not.
+/// Why the pod's readiness gates are not satisfied, if so.
 fn gated(spec: &PodSpec, known: &[PodCondition]) -> Option<Fault> {
     let is_open = |gate: &&String| {
         let mut known = known.iter().filter(|condition| condition.type_ == **gate);

@@ -1,5 +1,5 @@
-//! What is sent to the node itself before a pod begins, and again when any of it has changed: files
-//! of volumes, variables, and logins for images.
+//! Builds a pod's supplies: the volume files, variables and registry logins that go directly to its
+//! agent, before the start and whenever they change.
 
 use std::collections::BTreeMap;
 
@@ -21,19 +21,19 @@ use super::resources::{own_user, qos_of};
 use super::trust::anchors;
 use super::{credential, task};
 
-/// The rights of a file where nobody says them; those of a token are stricter.
+/// The default file mode. Tokens get a stricter one.
 const USUAL: u32 = 0o644;
 const OF_TOKEN: u32 = 0o600;
 /// In a secret for images: logins by registry, and the older form without the outer level.
 const LOGINS: [&str; 2] = [".dockerconfigjson", ".dockercfg"];
 
-/// What a pod waits for, in the words that people know from elsewhere.
+/// An object or key that a pod needs and lacks.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub struct Missing {
-    /// What.
+    /// The message, in the kubelet's wording where it has one.
     pub why: String,
-    /// The container that cannot begin without it; `None` = none can.
+    /// The container that needs it; `None` if the whole pod does.
     pub container: Option<String>,
 }
 
@@ -125,7 +125,7 @@ pub fn supplies_of(
     (supplies, missing)
 }
 
-/// Someone who joins the pod, and what he is given.
+/// Translates an ephemeral container and computes its supplies.
 fn join(
     ground: &Ground<'_>,
     spec: &PodSpec,
@@ -166,7 +166,7 @@ fn container_supplies(
     })
 }
 
-/// Parts of volumes whose names are made of variables.
+/// Expands `subPathExpr`, by mount path.
 fn paths(
     container: &Container,
     environment: &Variables,
@@ -194,7 +194,7 @@ fn paths(
     Ok(paths)
 }
 
-/// How files are to be where nobody says more of one.
+/// A volume's default file mode and owner.
 #[derive(Clone, Copy, Debug)]
 struct Usual {
     mode: Option<i32>,
@@ -382,7 +382,7 @@ fn projected(ground: &Ground<'_>, source: &VolumeProjection, usual: Usual) -> Fi
     Ok(files)
 }
 
-/// One login, as the tools for images write it.
+/// One entry of a Docker config file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Login {

@@ -1,4 +1,5 @@
-//! What is launched for a pod. Nothing secret is in it, and nothing that is known only later.
+//! Translates a pod's spec into the task to launch. The task holds no secrets and nothing that is
+//! known only later; those follow as supplies.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,6 @@ use super::{NodeFacts, Obstacle, life, network, security, volumes};
 const GRACE: u64 = 30;
 /// A year, since a launch timeout cannot be turned off.
 const NO_TIMEOUT: Span = Span::minutes(365 * 24 * 60);
-/// Where a container says why it has ended.
 const LAST_WORD: &str = "/dev/termination-log";
 
 /// Collects everything that stands in the way of a pod.
@@ -71,7 +71,7 @@ pub(crate) fn refusal(obstacles: Obstacles) -> String {
     format!("{}: {}", mete_sdk::Code::Unsupported, all.join("; "))
 }
 
-/// What a pod as a whole asks for that is not there.
+/// The unsupported pod-level fields.
 fn obstacles_of(spec: &PodSpec) -> Obstacles {
     let set = |is_set: bool, field: &str, why: &str| {
         is_set.then(|| Obstacle::new(format!("spec.{field}"), why))
@@ -198,7 +198,7 @@ fn memory_limit(spec: &PodSpec) -> Bytes {
     }
 }
 
-/// Who goes first when the node has no memory left: those that were promised the least of it.
+/// The kubelet's `oom_score_adj`: the smaller the memory request, the earlier the kill.
 fn oom_score(asked: u64, node: &NodeFacts, qos: Qos) -> u32 {
     match qos {
         Qos::Guaranteed => 0,

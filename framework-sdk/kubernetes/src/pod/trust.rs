@@ -1,4 +1,4 @@
-//! Certificates that a cluster tells its pods to trust, out of its ClusterTrustBundles.
+//! Renders a `clusterTrustBundle` projection as a PEM file.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +10,12 @@ use super::Missing;
 
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
-/// Letters in a line.
 const LINE: usize = 64;
 
-/// The text of the file that a pod asks for: each certificate once, and nothing but certificates.
+/// Concatenates the selected bundles' certificates, without duplicates or comments.
 ///
 /// # Errors
-/// No bundle is meant, and one has to be there.
+/// No bundle matches and the projection is not optional.
 pub(super) fn anchors(
     wanted: &ClusterTrustBundleProjection,
     all: &[ClusterTrustBundle],
@@ -50,7 +49,7 @@ pub(super) fn anchors(
     Ok(certificates.iter().map(|one| written(one)).collect())
 }
 
-/// The letters of each certificate of a text.
+/// The base64 body of each certificate in a PEM text.
 fn certificates(text: &str) -> impl Iterator<Item = String> {
     let parts = text.split(BEGIN).skip(1);
     let bodies = parts.filter_map(|part| part.split_once(END).map(|(body, _)| body));

@@ -1,4 +1,5 @@
-//! Volumes of a pod: which the node makes by itself, and which get their files from here.
+//! Translates a pod's volumes and mounts. The agent creates emptyDir and hostPath volumes; the
+//! framework supplies the files of the others.
 
 use k8s_openapi::api::core::v1::{
     Container, EmptyDirVolumeSource, PodSpec, ProjectedVolumeSource, Volume as PodVolume,
@@ -59,7 +60,7 @@ fn source(spec: &PodSpec, volume: &PodVolume) -> Result<Source, Refused> {
     }
 }
 
-/// What a volume is that no node of ours can mount yet.
+/// The field of an unsupported volume, and the advice for it.
 fn foreign(volume: &PodVolume) -> (&'static str, &'static str) {
     let drivers = "volumes of storage drivers are not mounted yet";
     let removed = "this kind of volume has left Kubernetes; use a storage driver";

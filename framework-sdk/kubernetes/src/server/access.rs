@@ -1,5 +1,5 @@
-//! Who may ask a node: whoever has a certificate of the authority that signs for the apiserver, and
-//! then whom the cluster's own rules let in, since others may have such a certificate too.
+//! Authenticates and authorizes kubelet API requests, like a kubelet in webhook mode: a client
+//! certificate from the cluster's client CA, then a cached SubjectAccessReview.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,19 +22,19 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::server::TlsStream;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// How long the cluster's word is remembered: a yes, and a no.
+/// How long an allowed and a denied review are cached.
 const REMEMBERED: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(30));
-/// Answers that are remembered before all are forgotten.
+/// The cache is cleared at this size.
 const MOST_ANSWERS: usize = 4_096;
 
-/// What a node shows, and whose word it takes; each as PEM.
+/// The server's TLS material, as PEM.
 #[derive(Clone)]
 pub struct Certificates {
-    /// The node's own certificate, then those above it. It names the address that the node tells.
+    /// The server's certificate chain, for the node's address.
     pub chain: Vec<u8>,
     /// Its key.
     pub key: Vec<u8>,
-    /// The authority that signs for the apiserver's calls to nodes.
+    /// The CA of the API server's client certificate.
     pub client_authority: Vec<u8>,
 }
 
@@ -54,12 +54,12 @@ pub struct BadFiles {
     pub why: String,
 }
 
-/// Who of those with a good certificate is let in.
+/// How authenticated clients are authorized.
 #[derive(Clone)]
 pub enum Rules {
-    /// Whom the cluster's own rules allow it (`nodes/proxy` and its kin), by asking the apiserver.
+    /// By a SubjectAccessReview for `nodes/proxy` or a related subresource.
     Cluster(Client),
-    /// These common names alone.
+    /// By this list of common names.
     Names(Vec<String>),
 }
 
@@ -72,7 +72,7 @@ impl std::fmt::Debug for Rules {
     }
 }
 
-/// Who asks, by the certificate.
+/// The user and groups of a client certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Subject {
     pub(super) name: String,
@@ -81,7 +81,7 @@ pub(super) struct Subject {
 
 type Question = (Subject, &'static str, &'static str);
 
-/// The door of a node.
+/// A node's TLS acceptor and authorizer.
 #[derive(Clone)]
 pub struct Access {
     acceptor: TlsAcceptor,
@@ -149,7 +149,7 @@ impl Access {
         })
     }
 
-    /// Opens TLS, and reads who it is.
+    /// Performs the TLS handshake and identifies the client.
     pub(super) async fn greet(
         &self,
         stream: TcpStream,
@@ -161,7 +161,7 @@ impl Access {
         Ok((stream, who))
     }
 
-    /// Says why somebody may not ask this.
+    /// Authorizes a request. The error is the message for the client.
     pub(super) async fn check(
         &self,
         who: &Subject,
@@ -226,7 +226,7 @@ impl Access {
     }
 }
 
-/// The cluster's word for a method.
+/// The RBAC verb of an HTTP method.
 fn verb(method: &Method) -> &'static str {
     match method.as_str() {
         "POST" => "create",
@@ -237,7 +237,7 @@ fn verb(method: &Method) -> &'static str {
     }
 }
 
-/// Which part of a node a path belongs to, by the cluster's own division.
+/// The `nodes` subresource of a path.
 fn part(path: &str) -> &'static str {
     match path.trim_start_matches('/').split('/').next() {
         Some("stats") => "stats",

@@ -1,4 +1,5 @@
-//! `/containerLogs`: what one life of a container has written, by the logs of its agent.
+//! Serves `/containerLogs`. The agent keeps one log across a container's restarts, so an attempt's
+//! lines are selected by time.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,19 +17,19 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{Answer, Found, Query, Refusal, Server};
 
-/// Pieces on their way to one reader.
+/// Chunks buffered per reader.
 const MOST_PIECES: usize = 16;
-/// Lines of an earlier life that are kept to count them from the end.
+/// Maximum `tailLines` for a previous attempt.
 const MOST_LINES: usize = 1_000_000;
-/// Between the last piece and the end: an API server that passes a log on over WebSockets forgets a
-/// piece that comes together with it.
+/// Delay before closing: an API server that relays over WebSockets drops a chunk that arrives
+/// together with the end.
 const BEFORE_END: Duration = Duration::from_millis(20);
-/// For the agent to say how a group is.
+/// Timeout for the agent's container state.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 type Pieces = mpsc::Sender<Result<Frame<Bytes>, io::Error>>;
 
-/// What the reader wants of it.
+/// The request's options.
 #[derive(Clone, Debug, Default)]
 struct Wanted {
     follow: bool,
@@ -36,9 +37,9 @@ struct Wanted {
     tail: Option<u64>,
     bytes_left: Option<u64>,
     stream: Option<LogStream>,
-    /// Unix nanoseconds: the life that is meant, and what was asked for.
+    /// The earliest line, in Unix nanoseconds.
     from_ns: u64,
-    /// The next life begins here.
+    /// The start of the next attempt.
     until_ns: Option<u64>,
 }
 
@@ -100,7 +101,7 @@ impl Wanted {
 struct Writer {
     wanted: Wanted,
     pieces: Pieces,
-    /// The next line is no rest of one.
+    /// The next chunk starts a line.
     begins: bool,
 }
 
@@ -218,8 +219,8 @@ impl Server {
     }
 }
 
-/// From when on the log is of this life, in Unix milliseconds: a container writes a little before
-/// it is known to have started, and what it wrote last comes a little after its end.
+/// Where an attempt's log starts, in Unix milliseconds. Output can precede the recorded start and
+/// follow the recorded exit slightly.
 fn begin(earlier: Option<&ContainerState>, life: &ContainerState) -> u64 {
     match earlier {
         Some(earlier) => earlier.ended_ms.midpoint(life.started_ms),
@@ -228,7 +229,7 @@ fn begin(earlier: Option<&ContainerState>, life: &ContainerState) -> u64 {
     }
 }
 
-/// An earlier life: its last lines are known when all have been read.
+/// Streams a previous attempt. Its tail is known only after reading all of it.
 async fn earlier(mut logs: Logs, mut writer: Writer) {
     let most = writer
         .wanted
@@ -253,7 +254,7 @@ async fn earlier(mut logs: Logs, mut writer: Writer) {
     writer.write(kept).await;
 }
 
-/// Waits until this life of a container is over, by its agent.
+/// Waits until the agent reports that this attempt has exited.
 async fn until_over(mut groups: Groups, state: &ContainerState) {
     loop {
         let told = match groups.next().await {
@@ -269,7 +270,7 @@ async fn until_over(mut groups: Groups, state: &ContainerState) {
     }
 }
 
-/// The present life, until it ends if that is wanted: the log itself goes on with the next one.
+/// Streams the current attempt. Following stops at its exit, though the log continues.
 async fn present(
     open: impl Fn(LogOptions) -> Logs,
     (mut logs, options): (Logs, LogOptions),

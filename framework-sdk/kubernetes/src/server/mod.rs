@@ -1,14 +1,13 @@
-//! The node's own HTTPS interface: what kubectl asks a node for, through the apiserver.
+//! The kubelet's HTTPS API for a virtual node, which the API server calls for kubectl and metrics.
 //!
 //! ```text
-//! access    who may ask: a certificate of the apiserver's own authority, then its own rules
+//! access    authentication and authorization
 //! logs      /containerLogs
-//! streams   /exec, /attach, /portForward: passed on to the container runtime as they come
+//! streams   /exec, /attach, /portForward
 //! stats     /stats/summary, /metrics/resource, /metrics/cadvisor
 //! ```
 //!
-//! Each virtual node has a port of its own. Bytes come from its agent; the runtime's streams are
-//! neither read nor changed on the way.
+//! Each node has its own port in the framework's process. All data comes from the node's agent.
 
 mod access;
 mod logs;
@@ -43,9 +42,9 @@ use self::stats::Samples;
 
 /// Connections to one node at one time.
 const MOST_CONNECTIONS: usize = 1_000;
-/// For the handshake, and for the head of a request.
+/// Timeout for the TLS handshake and for a request's head.
 const GREETING: Duration = Duration::from_secs(10);
-/// After a connection that could not be accepted: usually there are no descriptors left.
+/// Backoff after a failed accept, usually for lack of file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
 type Body = BoxBody<Bytes, io::Error>;
@@ -91,7 +90,7 @@ struct Server {
     samples: Samples,
 }
 
-/// Why a request gets nothing: what the caller reads.
+/// An error response.
 #[derive(Debug)]
 struct Refusal(StatusCode, String);
 
@@ -246,7 +245,7 @@ impl Server {
         }
     }
 
-    /// Whoever may not ask hears that and nothing else.
+    /// Authorizes a request, then answers it.
     async fn reply(&self, who: &Subject, request: Request<Incoming>) -> Answer {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         let answered = match self
@@ -274,7 +273,7 @@ pub async fn serve(listener: TcpListener, node: Node, access: Access) -> Infalli
     });
     let room = Arc::new(Semaphore::new(MOST_CONNECTIONS));
     loop {
-        // Who comes when there is no room waits at the door.
+        // At the limit, new connections wait in the listen queue.
         let place = Arc::clone(&room).acquire_owned().await;
         match (listener.accept().await, place) {
             (Ok((stream, _from)), Ok(place)) => {

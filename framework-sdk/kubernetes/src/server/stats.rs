@@ -1,4 +1,4 @@
-//! What a node and its pods use, in the forms in which Kubernetes' own tools ask for it.
+//! Serves resource usage in the kubelet's formats: the Summary API and Prometheus metrics.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 
 use super::{Answer, Refusal, Server, whole};
 
-/// CPU time of the last look, by what it is of: rates need two of them.
+/// The previous time and CPU counter of each node, pod and container, for computing rates.
 #[derive(Debug, Default)]
 pub(super) struct Samples(Mutex<BTreeMap<String, (u64, u64)>>);
 
 impl Samples {
-    /// Billionths of a CPU that were used since the last look; none at the first one.
+    /// Nanocores used since the previous sample; 0 for the first.
     fn rate(&self, of: String, at_ms: u64, cpu_ns: u64) -> u64 {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (before_ms, before_ns) = all.insert(of, (at_ms, cpu_ns)).unwrap_or((at_ms, cpu_ns));
@@ -26,7 +26,7 @@ impl Samples {
             .unwrap_or(0)
     }
 
-    /// Forgets what has not been looked at now.
+    /// Drops the samples that were not updated at `at_ms`.
     fn keep(&self, at_ms: u64) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, (seen_ms, _)| *seen_ms == at_ms);
@@ -202,7 +202,7 @@ fn scraped(all: impl IntoIterator<Item = Family>) -> Answer {
     whole(StatusCode::OK, "text/plain; version=0.0.4", text)
 }
 
-/// A container's image by the pod's spec, where any text may stand: without what no name has.
+/// A container's image name, reduced to printable ASCII for use as a label.
 fn image(pod: &Pod, container: &str) -> String {
     let spec = pod.spec.iter();
     let mut all = spec.flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers));
@@ -224,7 +224,7 @@ fn started(pod: &Pod, container: &str) -> Option<i64> {
     Some(running.started_at.as_ref()?.0.as_second())
 }
 
-/// One name with all its values, as text.
+/// A Prometheus metric family in text format.
 struct Family(String, &'static str);
 
 impl Family {

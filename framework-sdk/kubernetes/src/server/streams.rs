@@ -1,6 +1,5 @@
-//! Sessions at containers: the caller's request to take over the connection is passed on to the
-//! container runtime's own server, and after that the bytes of both. What they speak, SPDY or
-//! WebSockets, is their business.
+//! Proxies exec, attach and port-forward. The client's upgrade request goes through the agent to
+//! the runtime's streaming server, and bytes are then copied unchanged, whether SPDY or WebSocket.
 
 use http_body_util::{BodyExt, Empty};
 use hyper::body::{Bytes, Incoming};
@@ -112,7 +111,7 @@ impl Server {
     }
 }
 
-/// Asks the container runtime's server what the caller asks, for the address that it has given.
+/// Forwards the client's request to the runtime's streaming URL.
 async fn ask(request: &Request<Incoming>, opened: Opened) -> Result<Response<Incoming>, Refusal> {
     let url: Uri = opened.url.parse().map_err(broken)?;
     let stream = TokioIo::new(opened.stream);
