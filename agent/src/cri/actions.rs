@@ -71,7 +71,7 @@ impl Target {
         match tried.await {
             Ok(Ok(())) => Outcome::Good,
             Ok(Err(why)) => Outcome::Bad(why),
-            Err(_late) => Outcome::Bad(format!("no answer within {limit:?}")),
+            Err(_late) => Outcome::Bad(format!("timed out after {limit:?}")),
         }
     }
 
@@ -87,7 +87,7 @@ impl Target {
             }
             // The status code of a timeout differs between containerd releases.
             Ok(Err(failed)) if failed.to_string().contains("exceeded") => {
-                Outcome::Bad(format!("the command did not end within {limit:?}"))
+                Outcome::Bad(format!("the command timed out after {limit:?}"))
             }
             Ok(Err(Failed::Away(_))) => Outcome::Unknown,
             Ok(Err(failed)) => Outcome::Bad(failed.to_string()),
@@ -110,7 +110,7 @@ async fn http(get: &HttpGet, host: &str) -> Result<(), String> {
     for _ in 0..=MOST_TURNS {
         let head = ask(get, host, &path);
         let head = head.await.map_err(|error| error.to_string())?;
-        let (status, location) = read_head(&head).ok_or("the answer is not HTTP")?;
+        let (status, location) = read_head(&head).ok_or("the response is not HTTP")?;
         match (status, location) {
             (300..=399, Some(next)) if next.starts_with('/') && !next.starts_with("//") => {
                 path = next;
@@ -119,7 +119,7 @@ async fn http(get: &HttpGet, host: &str) -> Result<(), String> {
             _ => return Err(format!("HTTP status {status}")),
         }
     }
-    Err(format!("more than {MOST_TURNS} redirections"))
+    Err(format!("more than {MOST_TURNS} redirects"))
 }
 
 /// The head of the answer to a GET.
@@ -199,7 +199,7 @@ async fn grpc(host: &str, port: u16, service: &str) -> Result<(), String> {
     match status {
         ServingStatus::Serving => Ok(()),
         ServingStatus::Unknown | ServingStatus::NotServing | ServingStatus::ServiceUnknown => {
-            Err(format!("its health is {}", status.as_str_name()))
+            Err(format!("gRPC health status {}", status.as_str_name()))
         }
     }
 }

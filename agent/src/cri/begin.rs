@@ -36,7 +36,7 @@ const NEST: &str = "containers";
 /// The runtime's reason for a container that failed to start.
 pub(super) const NOT_STARTED: &str = "StartError";
 /// The stage in which the sandbox is created.
-const MAKE_SANDBOX: &str = "make the sandbox";
+const MAKE_SANDBOX: &str = "create the sandbox";
 /// Why the first container waits while its sandbox cannot be made; the kubelet's event reason.
 const NO_SANDBOX: &str = "FailedCreatePodSandBox";
 /// Retries of a create call that collides with an earlier call for the same name.
@@ -72,11 +72,11 @@ pub(super) fn begin(shared: &Shared, launch: &Launch) -> Result<(), Ending> {
     record.0.create().map_err(|error| {
         let path = record.0.path().display();
         let text = if error.kind() == io::ErrorKind::AlreadyExists {
-            format!("{path} is there already: this run was prepared before and is not done twice")
+            format!("{path} already exists: the run was prepared before and cannot start twice")
         } else {
             format!("{path}: {error}")
         };
-        at("make the run directory")(text)
+        at("create the run directory")(text)
     })?;
     let written = write_down(shared, launch, &record);
     if written.is_err() {
@@ -88,10 +88,10 @@ pub(super) fn begin(shared: &Shared, launch: &Launch) -> Result<(), Ending> {
 fn write_down(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), Ending> {
     // Before anything is in its directory.
     if let Some(disk) = &launch.limits.disk {
-        limit_disk(disk).map_err(at("limit its disk"))?;
+        limit_disk(disk).map_err(at("set the disk quota"))?;
     }
     if let Some(grant) = &launch.grant {
-        write_grant(grant).map_err(at("write the file of its grant"))?;
+        write_grant(grant).map_err(at("write the grant file"))?;
     }
     let group = launch.containers.as_deref().cloned().unwrap_or_default();
     let planned = plan(
@@ -106,14 +106,14 @@ fn write_down(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), E
         errno: 0,
         text,
     })?;
-    make_logs(launch, &group).map_err(at("make the directory of logs"))?;
+    make_logs(launch, &group).map_err(at("create the log directory"))?;
     let held = held(launch, &group);
     let name = LeafName {
         group: launch.run.as_str(),
         run: NEST,
     };
     let nest = shared.isolation.create_nest(name, &held);
-    let nest = nest.map_err(at("make the control groups"))?;
+    let nest = nest.map_err(at("create the cgroups"))?;
     asked.cgroups = Some(leaf_to_wire(&nest.leaf));
     asked.cgroup_parent.clone_from(&nest.parent);
     asked.held = Some(held_to_wire(&held));
@@ -125,7 +125,7 @@ fn write_down(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), E
     if written.is_err() {
         let _best_effort = shared.isolation.remove_nest(&nest);
     }
-    written.map_err(at("write down what is asked for"))
+    written.map_err(at("write the run's record"))
 }
 
 /// Creates the log directory. The first container's directory links to the task's own log.
@@ -247,7 +247,7 @@ impl Run {
             // Never reuse a name: containerd may keep both sandboxes and then fail to restart.
             self.progress.sandbox = self.progress.sandbox.saturating_add(1);
             if !self.save().await {
-                let text = "it cannot be written down which it is; see the agent's log".to_owned();
+                let text = "cannot record the sandbox attempt; see the agent's log".to_owned();
                 return Err(self.failed(&Failed::Refused(text)));
             }
             let mut config = self.sandbox.clone();
@@ -276,7 +276,7 @@ impl Run {
             }
         }
         Err(self.failed(&Failed::Refused(
-            "it is never ready; see the runtime's log".to_owned(),
+            "the sandbox never became ready; see the container runtime's log".to_owned(),
         )))
     }
 
@@ -304,10 +304,10 @@ impl Run {
         match self.shared.isolation.populated(&self.nest.leaf) {
             Ok(Some(true)) => Ok(()),
             Ok(_) | Err(_) => Err(Some(Ending::PrepareFailed {
-                stage: "find the containers' control groups".to_owned(),
+                stage: "find the containers' cgroups".to_owned(),
                 text: format!(
-                    "the container runtime does not use {} as this agent sees it; run both on the \
-                     host itself, neither in a container",
+                    "the container runtime did not put the sandbox in cgroup {}; run the agent \
+                     and the runtime directly on the host, not in containers",
                     self.nest.parent
                 ),
             })),
@@ -342,7 +342,7 @@ impl Run {
             };
             if start == Start::Wanted {
                 let seated = self.seat(step, &id).await?;
-                seated.map_err(at("give it its cores and pages"))?;
+                seated.map_err(at("assign the container's cores and huge pages"))?;
                 start = self.start(&id).await?;
             }
             if start == Start::Done {
@@ -350,7 +350,7 @@ impl Run {
             }
         }
         Err(self.failed(&Failed::Refused(
-            "its start was given up again and again; see the runtime's log".to_owned(),
+            "the start was cancelled repeatedly; see the container runtime's log".to_owned(),
         )))
     }
 
@@ -405,7 +405,7 @@ impl Run {
             image: step.image.clone(),
         });
         if !self.save().await {
-            let text = "it cannot be written down that it begins; see the agent's log".to_owned();
+            let text = "cannot record the container's start; see the agent's log".to_owned();
             return Err(self.failed(&Failed::Refused(text)));
         }
         Ok(id)
@@ -446,7 +446,7 @@ impl Run {
         if let Some(directory) = Path::new(&wanted.log_path).parent() {
             let directory = Path::new(&self.asked.log_directory).join(directory);
             let made = std::fs::create_dir_all(&directory);
-            made.map_err(|error| Some(at("make the directory of its log")(error)))?;
+            made.map_err(|error| Some(at("create the container's log directory")(error)))?;
         }
         let labels = labels_of_run(&self.shared.agent, self.name.as_str());
         let mut refusals = 0;
@@ -478,7 +478,7 @@ impl Run {
             }
         }
         Err(self.failed(&Failed::Refused(
-            "it is never there; see the runtime's log".to_owned(),
+            "the container was never created; see the container runtime's log".to_owned(),
         )))
     }
 
@@ -494,9 +494,9 @@ impl Run {
         if about.has_cdi {
             return Ok(());
         }
-        Err(Some(at("check its devices")(format!(
-            "{} has hooks or groups, and {} {} has no CDI; use containerd 2, or 1.7 with \
-             enable_cdi = true",
+        Err(Some(at("check the container's devices")(format!(
+            "CDI device {} needs hooks or groups, but {} {} has no CDI support; use containerd 2, \
+             or 1.7 with enable_cdi = true",
             device.name, about.name, about.version
         ))))
     }
@@ -572,7 +572,7 @@ impl Run {
                 Err(Failed::Unknown(_)) => return Err(None),
                 Err(Failed::Refused(why) | Failed::Away(why)) => {
                     if pause == AGAIN {
-                        tracing::warn!(run = %self.name, why, "asking for a container again");
+                        tracing::warn!(run = %self.name, why, "retrying a failed status call");
                     }
                     self.attend(sleep(pause)).await?;
                     pause = (pause * 2).min(PATIENCE);

@@ -49,7 +49,7 @@ impl Run {
         let (drivers, name) = (self.shared.drivers.clone(), name.to_owned());
         let edits = self.shared.blocking(move || drivers.edits(&claims, &name));
         let edits = edits.await.ok_or(None)?.map_err(|text| {
-            let stage = "find the devices of its claims".to_owned();
+            let stage = "resolve the devices of the ResourceClaims".to_owned();
             Some(Ending::PrepareFailed { stage, text })
         })?;
         wanted.devices.extend(plan::devices(&edits));

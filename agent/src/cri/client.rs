@@ -126,7 +126,10 @@ async fn within<T>(
     match timeout(limit, call).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
         Ok(Err(status)) => Err(status.into()),
-        Err(_) => Err(Failed::Away(format!("nothing in {} s", limit.as_secs()))),
+        Err(_) => Err(Failed::Away(format!(
+            "timed out after {} s",
+            limit.as_secs()
+        ))),
     }
 }
 
@@ -176,7 +179,7 @@ impl Client {
 
     /// The connection for create and start calls, and a client on it.
     fn line(&self) -> Result<(Arc<Line>, RuntimeServiceClient<Channel>), Failed> {
-        let only_looks = || Failed::Refused("this client only looks".to_owned());
+        let only_looks = || Failed::Refused("this CRI client is read-only".to_owned());
         self.line.clone().ok_or_else(only_looks)
     }
 
@@ -400,7 +403,7 @@ impl Client {
         let mut line = self.runtime.clone();
         let status = line.container_status(ContainerStatusRequest { container_id });
         let status = within(QUICK, status).await?.status;
-        status.ok_or_else(|| Failed::Refused("a container without a status".to_owned()))
+        status.ok_or_else(|| Failed::Refused("the runtime returned no container status".to_owned()))
     }
 
     pub(super) async fn reopen_log(&self, id: &str) -> Result<(), Failed> {

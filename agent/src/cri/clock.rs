@@ -113,7 +113,7 @@ impl Presence {
             }
             if Instant::now() > until {
                 let directory = directory.display();
-                tracing::warn!(%directory, "another process looks after these runs still");
+                tracing::warn!(%directory, "another process still locks the run directory");
                 // Take the lock once it is free: two processes must not write the records.
                 let later = here.try_clone()?;
                 let take = move || retry_on_intr(|| flock(&later, FlockOperation::LockExclusive));

@@ -33,12 +33,12 @@ pub(super) fn divide(
     let has = cores.len();
     if sum > has || (needs_common && sum == has) {
         let rest = if needs_common {
-            ", and one at least for those that name none"
+            ", plus at least one for the other containers"
         } else {
             ""
         };
         return Err(format!(
-            "its containers ask for {sum} cores of their own{rest}, and it was granted {has}"
+            "the containers need {sum} exclusive cores{rest}, but the grant has {has}"
         ));
     }
     let all: BTreeSet<u32> = cores.iter().copied().collect();

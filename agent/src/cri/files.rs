@@ -144,7 +144,7 @@ impl Files {
         container: &Container,
     ) -> Result<Vec<Mount>, String> {
         let name = &container.name;
-        let told = |error: io::Error| format!("container {name} is to see {error}");
+        let told = |error: io::Error| format!("container {name} cannot mount {error}");
         // Those of the attempt before, which has ended.
         let parts = self.run.join("parts").join(name);
         clear(&parts).map_err(told)?;
@@ -300,7 +300,7 @@ fn find(path: &Path, kind: HostKind) -> io::Result<()> {
     if is_it {
         return Ok(());
     }
-    let text = format!("{}, which is no {}", path.display(), kind.word());
+    let text = format!("{}: expected type {}", path.display(), kind.word());
     Err(io::Error::other(text))
 }
 

@@ -71,7 +71,7 @@ impl Run {
             .blocking(move || record.write_end(&written))
             .await;
         if let Some(Err(error)) = written {
-            tracing::warn!(run = %self.name, %error, "writing down how a run ended");
+            tracing::warn!(run = %self.name, %error, "cannot record the run's end");
         }
         ended
     }
@@ -239,7 +239,7 @@ impl Run {
             .blocking(move || shared.isolation.kill(&leaf))
             .await;
         if let Some(Err(error)) = killed {
-            tracing::warn!(run = %self.name, %error, "ending what is left of a run by force");
+            tracing::warn!(run = %self.name, %error, "cannot kill the run's remaining processes");
         }
     }
 
@@ -282,12 +282,12 @@ impl Run {
             };
             if let Some(failed) = failed {
                 if !std::mem::replace(&mut told, true) {
-                    tracing::warn!(run = %self.name, %failed, "removing a sandbox; trying again");
+                    tracing::warn!(run = %self.name, %failed, "retrying sandbox removal");
                 }
                 sleep(AGAIN).await;
             }
         }
-        tracing::warn!(run = %self.name, "the container runtime keeps something of it until later");
+        tracing::warn!(run = %self.name, "sandbox removal timed out; it will be retried later");
     }
 
     /// Removes the volumes. A failure is retried before the run is forgotten.
@@ -295,7 +295,7 @@ impl Run {
         let files = self.files.clone();
         let cleared = self.shared.blocking(move || files.clear()).await;
         if let Some(Err(error)) = cleared {
-            tracing::warn!(run = %self.name, %error, "removing the volumes of a run");
+            tracing::warn!(run = %self.name, %error, "cannot remove the run's volumes");
         }
     }
 

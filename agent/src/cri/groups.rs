@@ -98,14 +98,14 @@ impl CriRuntime {
                 Ok(None) | Err(_) => kept,
             };
             written.map_err(|error| {
-                let detail = format!("write what was sent for run {name}: {error}");
+                let detail = format!("cannot store the supplies of run {name}: {error}");
                 NoSession::new(Code::PrepareFailed, detail)
             })?;
             // An invalid ephemeral container must not block new tokens and files.
             let refused = |why| NoSession::new(Code::Invalid, why);
             changed.map(drop).map_err(refused)
         });
-        let going_down = || NoSession::new(Code::Busy, "the agent is stopping; ask again later");
+        let going_down = || NoSession::new(Code::Busy, "the agent is stopping; try again later");
         kept.await.ok_or_else(going_down)??;
         desk.supply();
         Ok(())
@@ -218,7 +218,7 @@ async fn forward(shared: &Shared, run: &RunName, ports: &[u32]) -> Result<String
     let ports: Result<Vec<i32>, _> = ports.iter().map(|port| i32::try_from(*port)).collect();
     let request = PortForwardRequest {
         pod_sandbox_id: ready.ok_or_else(|| none(run))?.id,
-        port: ports.map_err(|_| NoSession::new(Code::Invalid, "ports: 1 to 65535"))?,
+        port: ports.map_err(|_| NoSession::new(Code::Invalid, "ports must be from 1 to 65535"))?,
     };
     client.forward(request).await.map_err(refused)
 }

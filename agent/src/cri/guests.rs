@@ -48,7 +48,7 @@ pub(super) fn changed(
         for (container, beside) in group.init.iter().skip(known).zip(beside) {
             let is_there = group.all().any(|other| other.name == beside);
             if !beside.is_empty() && !is_there {
-                return Err(format!("guests: there is no container {beside}"));
+                return Err(format!("guests: target container {beside} does not exist"));
             }
             let step = guest(agent, (run, asked), &group, container)?;
             now.guests.push(ContainerStep { beside, ..step });

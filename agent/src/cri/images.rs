@@ -91,7 +91,9 @@ impl Run {
         let fetched = match fetching.fetched.try_recv() {
             Ok(fetched) => fetched,
             Err(oneshot::error::TryRecvError::Empty) => return Ok(false),
-            Err(oneshot::error::TryRecvError::Closed) => Err(Failed::Away("it ended".to_owned())),
+            Err(oneshot::error::TryRecvError::Closed) => {
+                Err(Failed::Away("pull aborted".to_owned()))
+            }
         };
         self.fetching.remove(image);
         match fetched {
@@ -155,8 +157,8 @@ impl Run {
             ) => Ok(Some(id)),
             (None, ContainerPull::Never) => Err(Some(Ending::PrepareFailed {
                 stage: std::mem::take(&mut self.stage),
-                text: "it is not on this node, and the task says that it is never to be pulled; \
-                       import it there, or let it be pulled"
+                text: "the image is not on this node and its pull policy is never; import the \
+                 image or change the policy"
                     .to_owned(),
             })),
             (None | Some(_), _) => Ok(None),

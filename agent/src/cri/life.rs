@@ -176,7 +176,7 @@ impl Run {
             {
                 Err(Some(Ending::PrepareFailed {
                     stage: self.stage.clone(),
-                    text: "its sandbox has ended; the group has to be launched anew".to_owned(),
+                    text: "the sandbox has stopped; launch the task again".to_owned(),
                 }))
             }
             Err(Some(why)) => self.not_begun(step, life, &why).await,
@@ -191,7 +191,7 @@ impl Run {
         why: &Ending,
     ) -> Result<Way, Halt> {
         let container = &step.name;
-        tracing::warn!(run = %self.name, container, ?why, "does not begin yet");
+        tracing::warn!(run = %self.name, container, ?why, "container failed to start");
         // Resolve the tag again next time.
         self.images.remove(&step.image);
         let begun = self.begun(&step.name).cloned();
@@ -234,7 +234,7 @@ impl Run {
                 let target = self.target(&begun.id);
                 let outcome = self.attend(target.act(hook, MOST_HOOK)).await?;
                 if let Outcome::Bad(why) = outcome {
-                    let why = format!("the hook after its start has failed: {why}");
+                    let why = format!("postStart hook failed: {why}");
                     self.stop_one(&step.name, None, why).await?;
                 }
             }
@@ -309,7 +309,7 @@ impl Run {
             }
             (Kind::Readiness, fault) => {
                 let container = &name;
-                tracing::info!(run = %self.name, container, ?fault, "readiness");
+                tracing::info!(run = %self.name, container, ?fault, "readiness changed");
                 self.state(&name).ready = fault.is_none();
             }
             (Kind::Liveness, None) => {}
@@ -320,7 +320,7 @@ impl Run {
                     Kind::Liveness | Kind::Readiness => &probes.liveness,
                 };
                 let grace = probe.as_ref().and_then(|probe| probe.grace);
-                let why = format!("its {} probe has failed: {fault}", kind.word());
+                let why = format!("{} probe failed: {fault}", kind.word());
                 return self.stop_one(&name, grace, why).await;
             }
         }
@@ -331,7 +331,7 @@ impl Run {
 
     /// Stops one container while the run goes on. A later reconcile sees its exit.
     async fn stop_one(&mut self, name: &str, grace: Option<Span>, why: String) -> Result<(), Halt> {
-        tracing::info!(run = %self.name, container = name, why, "a container is ended");
+        tracing::info!(run = %self.name, container = name, why, "stopping a container");
         self.probing.remove(name);
         self.life(name).fault = Some(why);
         let Some(id) = self.begun(name).map(|begun| begun.id.clone()) else {
@@ -366,7 +366,7 @@ impl Run {
         self.stop_one(
             &step.name,
             None,
-            format!("it begins anew with its new {new}"),
+            format!("restarting to apply the new {new}"),
         )
         .await?;
         let status = self.status(&id).await?;
@@ -412,7 +412,7 @@ impl Run {
             ..Life::default()
         };
         if !left.is_zero() {
-            let text = format!("begins anew after a pause of {pause:?}");
+            let text = format!("restarting after a backoff of {pause:?}");
             self.tell_waiting(&step.name, "CrashLoopBackOff", &text)
                 .await;
         }
@@ -457,9 +457,7 @@ pub(super) async fn stop(
     let stopped = target.client.stop(&target.container, grace);
     match timeout(grace.saturating_add(PATIENCE), stopped).await {
         Ok(stopped) => stopped,
-        Err(_late) => Err(super::client::Failed::Away(
-            "the stop takes too long".into(),
-        )),
+        Err(_late) => Err(super::client::Failed::Away("the stop timed out".into())),
     }
 }
 

@@ -145,7 +145,7 @@ impl Service<Uri> for Line {
             let stream = tokio::net::UnixStream::connect(&line.socket).await?;
             let handed = tokio::task::spawn_blocking(move || {
                 if let Err(error) = line.hand_over(stream.as_fd()) {
-                    tracing::warn!(%error, "starting containers would end with this agent");
+                    tracing::warn!(%error, "cannot start the CRI connection holder");
                 }
                 TokioIo::new(stream)
             });

@@ -47,18 +47,18 @@ impl From<About> for Answering {
         let broken = about.not_ready.get_key_value("RuntimeReady");
         let unfit = if about.wants_scores {
             Some(
-                "this host refuses the negative OOM scores that it gives; set \
-                 restrict_oom_score_adj = true in its settings"
+                "the runtime sets negative OOM scores, which this host refuses; set \
+                 restrict_oom_score_adj = true in its configuration"
                     .to_owned(),
             )
         } else if about.is_systemd {
             Some(
-                "it has the service manager make control groups, and containers would leave those \
-                 of their task; set SystemdCgroup = false in its settings"
+                "the runtime uses the systemd cgroup driver, so containers would escape their \
+                 task's limits; set SystemdCgroup = false in its configuration"
                     .to_owned(),
             )
         } else {
-            broken.map(|(what, why)| format!("{what} is false: {why}; see its log"))
+            broken.map(|(what, why)| format!("{what} is false: {why}; see the runtime's log"))
         };
         Self {
             name: about.name,
@@ -86,7 +86,7 @@ pub fn look(socket: &Path) -> Result<Answering, String> {
     };
     // On its own thread, because the caller may be inside an async runtime.
     std::thread::scope(|scope| scope.spawn(ask).join())
-        .unwrap_or_else(|_panic| Err("the look at it has failed".to_owned()))
+        .unwrap_or_else(|_panic| Err("the runtime check panicked".to_owned()))
 }
 
 /// Polls until the [`Shared`] state is dropped.
@@ -120,7 +120,7 @@ pub(super) async fn for_ever(
         match listed {
             Ok(containers) => {
                 if std::mem::take(&mut is_away) {
-                    tracing::info!("the container runtime answers");
+                    tracing::info!("the container runtime is available");
                 }
                 let states = containers
                     .into_iter()
@@ -146,7 +146,7 @@ pub(super) async fn for_ever(
             if let Some(shared) = shared.upgrade()
                 && let Err(failed) = sweep(&client, &shared).await
             {
-                tracing::debug!(%failed, "looking for containers that are nobody's");
+                tracing::debug!(%failed, "cannot remove orphaned sandboxes");
             }
         }
         let Some(hurry) = shared.upgrade().map(|shared| Arc::clone(&shared.hurry)) else {
@@ -169,10 +169,10 @@ fn rest_after(took: Duration, client: &Client) -> Duration {
 
 fn say_away(failed: &Failed, has_answered: bool) {
     if has_answered {
-        tracing::warn!(%failed, "containers go on, and none begins or is ended");
+        tracing::warn!(%failed, "lost the container runtime; containers keep running");
     } else {
         // Many nodes have none.
-        tracing::info!(%failed, "no containers run here until their runtime answers");
+        tracing::info!(%failed, "waiting for a container runtime");
     }
 }
 
@@ -185,7 +185,7 @@ async fn sweep(client: &Client, shared: &Shared) -> Result<(), Failed> {
         if run.is_some_and(|run| shared.record(&run).0.path().exists()) {
             continue;
         }
-        tracing::info!(sandbox = sandbox.id, "removing a sandbox of no run");
+        tracing::info!(sandbox = sandbox.id, "removing an orphaned sandbox");
         client.remove_sandbox(&sandbox.id).await?;
     }
     Ok(())

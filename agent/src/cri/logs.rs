@@ -37,11 +37,11 @@ impl Run {
                 Some(Ok(true)) => {
                     // On failure the container has exited, or the next check retries.
                     if let Err(failed) = self.client.reopen_log(&begun.id).await {
-                        tracing::debug!(run = %self.name, %failed, "beginning a new log file");
+                        tracing::debug!(run = %self.name, %failed, "cannot reopen a container log");
                     }
                 }
                 Some(Err(error)) => {
-                    tracing::warn!(run = %self.name, %error, "putting a full log file aside");
+                    tracing::warn!(run = %self.name, %error, "cannot rotate a container log");
                 }
                 Some(Ok(false)) | None => {}
             }

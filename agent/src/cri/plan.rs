@@ -95,7 +95,7 @@ pub(super) fn plan(
         .all()
         .any(|it| !launch.edits.of(&it.name).slices.is_empty())
     {
-        return Err("only tasks that are processes can have ways of a cache".to_owned());
+        return Err("cache ways are supported only for process tasks".to_owned());
     }
     let cores = divide(&launch.cores, launch.limits.cpu_milli, group, &Cores::new())?;
     let sandbox = sandbox(agent, launch, group);
@@ -510,7 +510,7 @@ fn mounts(launch: &Launch, container: &Container) -> Result<Vec<Mount>, String> 
         if !Path::new(&host_path).exists() {
             // The runtime would make an empty directory of that name on the node.
             return Err(format!(
-                "container {} is to see {host_path}, which is not on this node",
+                "container {} cannot mount {host_path}: the path is not on this node",
                 container.name
             ));
         }

@@ -41,7 +41,7 @@ impl Run {
         let read = self.shared.blocking(move || record.supplies()).await;
         read.ok_or(None)?.map_err(|error| {
             Some(Ending::PrepareFailed {
-                stage: "read what the framework has sent".to_owned(),
+                stage: "read the framework's supplies".to_owned(),
                 text: error.to_string(),
             })
         })
@@ -84,7 +84,7 @@ impl Run {
         });
         made.await.ok_or(None)?.map_err(|error| {
             Some(Ending::PrepareFailed {
-                stage: "make its volumes".to_owned(),
+                stage: "create the volumes".to_owned(),
                 text: error.to_string(),
             })
         })
@@ -115,7 +115,7 @@ impl Run {
             .await;
         let mounts = mounts.ok_or(None)?.map_err(|text| {
             Some(Ending::PrepareFailed {
-                stage: "check its volumes".to_owned(),
+                stage: "check the container's volumes".to_owned(),
                 text,
             })
         })?;
@@ -150,15 +150,15 @@ impl Run {
         }
         let text = match &security.run_as_user {
             _ if !non_root => return Ok(()),
-            Some(Int64Value { value: 0 }) => "it must not run as user 0, and would".to_owned(),
+            Some(Int64Value { value: 0 }) => "runAsNonRoot is set, but the user is root".to_owned(),
             Some(_) => return Ok(()),
             None => format!(
-                "it must not run as user 0, and nobody knows the number of {:?}; name a number",
+                "runAsNonRoot is set, but user {:?} is not numeric; set a numeric user",
                 security.run_as_username
             ),
         };
         Err(Some(Ending::ExecFailed {
-            stage: "check its user".to_owned(),
+            stage: "check the container's user".to_owned(),
             errno: 0,
             text,
         }))

@@ -81,7 +81,7 @@ impl Run {
             }
             Err(Stop::Fault(why)) => {
                 if self.stalled.is_none() {
-                    tracing::warn!(run = %self.name, why, "a new size is not in force yet");
+                    tracing::warn!(run = %self.name, why, "resize failed; retrying");
                 }
                 let until = Instant::now() + AGAIN;
                 self.stalled = Some(Stalled { resize, why, until });
@@ -129,7 +129,7 @@ impl Run {
         self.rewrite(move |asked| {
             if let Some(grant) = &launch.grant {
                 write_grant(grant)
-                    .map_err(|error| format!("write the file of its grant: {error}"))?;
+                    .map_err(|error| format!("cannot write the grant file: {error}"))?;
             }
             let held = asked.held.clone();
             Ok(ContainerRun {
@@ -150,7 +150,8 @@ impl Run {
         let stats = self
             .attend(async move { client.stats(labels).await })
             .await?;
-        let stats = stats.map_err(|failed| format!("ask what its containers use: {failed}"))?;
+        let stats =
+            stats.map_err(|failed| format!("cannot read container memory usage: {failed}"))?;
         let used = |step: &&ContainerStep| {
             let id = &self.begun(&step.name)?.id;
             let own = stats
@@ -191,7 +192,7 @@ impl Run {
         let _turn = self.shared.supplying.take(self.name.as_str()).await;
         let record = self.record.clone();
         let written = self.shared.blocking(move || {
-            let told = |error: std::io::Error| format!("write down its size: {error}");
+            let told = |error: std::io::Error| format!("cannot record the new size: {error}");
             let asked = change(record.asked().map_err(told)?)?;
             record.write_asked(&asked).map_err(told)
         });

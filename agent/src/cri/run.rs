@@ -113,7 +113,7 @@ pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, run: RunName) 
             if let (FoundState::Alive, Ok(asked)) = (&state, &asked)
                 && let Err(error) = inside.watch_over(asked)
             {
-                tracing::warn!(%error, "nobody ends runs in time when this agent is gone");
+                tracing::warn!(%error, "no watchdog: time limits need a running agent");
             }
             if let (FoundState::Alive, Ok(asked), Ok(progress)) = (&state, &asked, &progress) {
                 let nest = nest(asked).0;
@@ -274,7 +274,7 @@ impl Run {
         match written {
             Some(Ok(())) => true,
             Some(Err(error)) => {
-                tracing::warn!(run = %self.name, %error, "writing down how far a run has come");
+                tracing::warn!(run = %self.name, %error, "cannot record the run's progress");
                 false
             }
             None => false,

@@ -103,7 +103,7 @@ impl Shared {
         let inside = Arc::clone(self);
         let set = move || inside.presence.set_watch();
         if let Some(Err(error)) = self.blocking(set).await {
-            tracing::warn!(%error, "nobody ends containers by force when this agent is gone");
+            tracing::warn!(%error, "cannot start the watchdog: stops need a running agent");
         }
     }
 
@@ -126,13 +126,13 @@ impl Shared {
             let _kept = self.isolation.remove_nest(&nest(&asked).0);
             // What is still mounted there may be the files of others.
             if let Err(error) = record.files(&asked).clear() {
-                tracing::warn!(%run, %error, "records of a run are kept: volumes are in use");
+                tracing::warn!(%run, %error, "cannot remove volumes; keeping the run's records");
                 return;
             }
         }
         if let Err(error) = record.0.remove() {
             let path = record.0.path().display();
-            tracing::warn!(%path, %error, "records of a run not removed");
+            tracing::warn!(%path, %error, "cannot remove the run's records");
         }
     }
 }
@@ -164,8 +164,8 @@ fn choose(wanted: Option<PathBuf>, of_runs: Option<PathBuf>) -> Option<PathBuf> 
         (Some(wanted), Some(of_runs)) if wanted != of_runs && of_runs.exists() => {
             tracing::warn!(
                 wanted = %wanted.display(), used = %of_runs.display(),
-                "tasks run with another container runtime, which stays in use; start the agent \
-                 again when they have ended"
+                "keeping the previous container runtime because tasks still use it; restart the \
+                 agent after they end"
             );
             Some(of_runs)
         }
@@ -176,7 +176,7 @@ fn choose(wanted: Option<PathBuf>, of_runs: Option<PathBuf>) -> Option<PathBuf> 
 fn client_of(socket: &Path, heirs: Heirs) -> Result<Client, RuntimeError> {
     let client = Client::new(socket).map_err(|error| {
         RuntimeError::new(
-            "call the container runtime at",
+            "connect to the container runtime at",
             socket,
             io::Error::other(error),
         )
@@ -211,7 +211,7 @@ impl CriRuntime {
         // Creating a client spawns tasks.
         let _inside = handle.enter();
         private_directory(&directory)
-            .map_err(|source| RuntimeError::new("make the run directory", &directory, source))?;
+            .map_err(|source| RuntimeError::new("create the run directory", &directory, source))?;
         let heirs = Heirs {
             shim: config.shim,
             isolation: Arc::clone(&isolation),
@@ -292,8 +292,8 @@ impl CriRuntime {
     }
 
     fn refuse(&self, launch: &Launch) {
-        let text = "this node has no container runtime, and the task is made of containers; \
-                    launch it on a node with the label container-runtime";
+        let text = "this node has no container runtime; launch the task on a node with the label \
+         container-runtime";
         let ended = Ended::bare(Ending::PrepareFailed {
             stage: "find a container runtime".to_owned(),
             text: text.to_owned(),

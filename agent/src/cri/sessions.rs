@@ -114,11 +114,11 @@ impl Sessions for CriRuntime {
             let Some(Some((member, addresses))) = shared.blocking(look).await else {
                 return Err(NoSession::new(
                     Code::AlreadyTerminal,
-                    format!("run {run} has no process here; look at mete task show"),
+                    format!("run {run} has no process on this node; see `mete task show`"),
                 ));
             };
             let stream = connect_from(member, addresses).await.map_err(|error| {
-                let detail = format!("nothing answers at port {port} of the task: {error}");
+                let detail = format!("cannot connect to port {port} of the task: {error}");
                 NoSession::new(Code::Unreachable, detail)
             })?;
             let pipe: Box<dyn Pipe> = Box::new(stream);
@@ -138,7 +138,7 @@ pub(super) async fn find(
     let (Some((Ok(asked), Ok(progress), Ok(end))), Some(client)) =
         (shared.blocking(read).await, shared.client.clone())
     else {
-        let detail = format!("no containers of run {run} are here");
+        let detail = format!("run {run} has no containers on this node");
         return Err(NoSession::new(Code::NotFound, detail));
     };
     if end.is_some() {
@@ -164,7 +164,7 @@ pub(super) async fn find(
     };
     let Some(begun) = progress.begun.iter().find(|begun| begun.name == step.name) else {
         let detail = format!(
-            "container {} of run {run} has not begun; try again",
+            "container {} of run {run} has not started; try again",
             step.name
         );
         return Err(NoSession::new(Code::NotFound, detail));
@@ -239,11 +239,11 @@ pub(super) fn refused(failed: Failed) -> NoSession {
     } else {
         Code::AlreadyTerminal
     };
-    NoSession::new(code, format!("ask the container runtime: {failed}"))
+    NoSession::new(code, format!("CRI call failed: {failed}"))
 }
 
 pub(super) fn broken(error: io::Error) -> NoSession {
-    let detail = format!("open a stream to the container runtime: {error}; see its log");
+    let detail = format!("cannot open a stream to the container runtime: {error}; see its log");
     NoSession::new(Code::PrepareFailed, detail)
 }
 
@@ -463,7 +463,7 @@ impl Hearing {
             Some(code) => Verdict::Exit(code),
             None => {
                 let message = status.get("message").and_then(serde_json::Value::as_str);
-                Verdict::Failed(message.unwrap_or("it did not begin").to_owned())
+                Verdict::Failed(message.unwrap_or("the command did not start").to_owned())
             }
         })
     }
@@ -617,7 +617,7 @@ async fn connect_from(
         let connected = std::fs::File::open(format!("/proc/{member}/ns/net")).and_then(|network| {
             let kind = Some(LinkNameSpaceType::Network);
             move_into_link_name_space(network.as_fd(), kind)?;
-            let mut last = io::Error::other("none of its processes listens there");
+            let mut last = io::Error::other("no process of the task listens on it");
             for address in &addresses {
                 match std::net::TcpStream::connect_timeout(address, CONNECT) {
                     Ok(stream) => return Ok(stream),

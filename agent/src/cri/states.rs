@@ -243,7 +243,7 @@ impl Run {
         );
         let write = move || std::fs::write(path, state.encode_to_vec());
         if let Some(Err(error)) = self.shared.blocking(write).await {
-            tracing::warn!(run = %self.name, %error, "keeping how the containers ended");
+            tracing::warn!(run = %self.name, %error, "cannot store the final container states");
         }
     }
 }

@@ -62,10 +62,10 @@ pub(super) async fn open(url: &str, protocol: &str) -> io::Result<(Incoming, Out
     let unlike = |what: &str| io::Error::new(io::ErrorKind::InvalidData, format!("{url}: {what}"));
     let address = url
         .strip_prefix("http://")
-        .ok_or_else(|| unlike("is not http"))?;
+        .ok_or_else(|| unlike("not an http URL"))?;
     let (host, path) = address
         .split_once('/')
-        .ok_or_else(|| unlike("has no path"))?;
+        .ok_or_else(|| unlike("the URL has no path"))?;
     let mut socket = TcpStream::connect(host).await?;
     socket.set_nodelay(true)?;
     let request = format!(
@@ -79,14 +79,14 @@ pub(super) async fn open(url: &str, protocol: &str) -> io::Result<(Incoming, Out
             break end;
         }
         if bytes.len() > MOST_HEAD || socket.read_buf(&mut bytes).await? == 0 {
-            return Err(unlike("no answer to the request for a stream"));
+            return Err(unlike("no response to the upgrade request"));
         }
     };
     let head = bytes.split_to(end.saturating_add(4));
     if !head.starts_with(b"HTTP/1.1 101") {
         let head = String::from_utf8_lossy(&head).into_owned();
         let first = head.lines().next().unwrap_or_default();
-        return Err(unlike(&format!("the answer is {first:?}")));
+        return Err(unlike(&format!("upgrade refused: {first:?}")));
     }
     let (read, write) = socket.into_split();
     let incoming = Incoming {

@@ -43,7 +43,7 @@ pub(super) fn check(supplies: &SupplyRequest) -> Result<(), (String, &'static st
         }
     }
     if supplies.claims.len() > MOST_CLAIMS {
-        return Err(("claims".to_owned(), "must be at most 256"));
+        return Err(("claims".to_owned(), "must have at most 256 entries"));
     }
     for (index, claim) in supplies.claims.iter().enumerate() {
         if claim.driver.is_empty() || claim.uid.is_empty() {

@@ -28,7 +28,7 @@ pub(super) async fn set(shared: Arc<Shared>, run: RunName, limit_ms: u64) -> Res
         inside.watch_over(&asked).map_err(failed)?;
         record.write_asked(&asked).map_err(failed)
     });
-    let going_down = || NoSession::new(Code::Busy, "the agent is stopping; ask again later");
+    let going_down = || NoSession::new(Code::Busy, "the agent is stopping; try again later");
     written.await.ok_or_else(going_down)??;
     desk.supply();
     Ok(())

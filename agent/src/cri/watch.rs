@@ -50,13 +50,9 @@ impl Run {
 
     fn step_failed(&mut self, name: &str, code: i32) -> Ending {
         let for_memory = self.state(name).reason == super::finish::KILLED_FOR_MEMORY;
-        let why = if for_memory {
-            ", killed for want of memory"
-        } else {
-            ""
-        };
+        let why = if for_memory { ", out of memory" } else { "" };
         Ending::ExecFailed {
-            stage: format!("step {name}"),
+            stage: format!("init container {name}"),
             errno: 0,
             text: format!("exit code {code}{why}"),
         }

@@ -67,7 +67,7 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &Asked) -> Result<(), Stri
     let pod = waiting(shared, asked).await?;
     match node_of(&pod) {
         Some(node) if node == asked.node => return Ok(()),
-        Some(node) => return Err(format!("{}: it is bound to {node}", Code::Conflict)),
+        Some(node) => return Err(format!("{}: the pod is bound to {node}", Code::Conflict)),
         None => {}
     }
     if !shared.is_ours(&asked.node) {
@@ -115,11 +115,11 @@ async fn waiting(shared: &Shared, asked: &Asked) -> Result<Arc<Pod>, String> {
     }
     let found = shared.pods_in(&asked.namespace).get_opt(&asked.name).await;
     found
-        .map_err(|error| format!("{}: the pod cannot be read: {error}", Code::Busy))?
+        .map_err(|error| format!("{}: cannot read the pod: {error}", Code::Busy))?
         .filter(|pod| pod.metadata.uid.as_deref() == Some(&asked.uid))
         .inspect(|pod| shared.book().note(pod))
         .map(Arc::new)
-        .ok_or_else(|| format!("{}: the pod is gone", Code::NotFound))
+        .ok_or_else(|| format!("{}: the pod was deleted", Code::NotFound))
 }
 
 /// Why a Binding failed.
@@ -180,7 +180,10 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
     let _binding = demand::Binding::new(shared, uid, node);
     advertised::learn(shared, pod, node).await;
     let chosen = dra::chosen(shared, pod, node).await?;
-    let mut last = format!("{}: others were quicker on this node", Code::NamesTaken);
+    let mut last = format!(
+        "{}: other tasks took the node's resources first",
+        Code::NamesTaken
+    );
     for tried in 0..TRIES {
         let (mut run, standing) = shared.run_of(uid).map_err(|error| error.to_string())?;
         if let Some(info) = standing {
@@ -194,7 +197,7 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
                         Err(_refused) => continue,
                     }
                 }
-                leave(shared, &run, "the scheduler has chosen anew").await;
+                leave(shared, &run, "the scheduler placed the pod again").await;
             }
             run.attempt = run.attempt.saturating_add(1);
         }
@@ -274,7 +277,12 @@ async fn begin(
         sleep_until(leaves).await;
         let granted = match shared.session.grant(grant).await {
             Ok(verdicts) => verdicts.into_iter().next().map_or_else(
-                || Err(Reason::new(Code::Internal, "no verdict came")),
+                || {
+                    Err(Reason::new(
+                        Code::Internal,
+                        "the master returned no verdict",
+                    ))
+                },
                 |verdict| verdict.outcome.map(drop),
             ),
             Err(error) => {
@@ -310,7 +318,7 @@ async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, String> {
     let classes: Api<RuntimeClass> = Api::all(shared.client.clone());
     let class = classes.get_opt(name).await;
     let class = class.map_err(|error| format!("{}: RuntimeClass {name}: {error}", Code::Busy))?;
-    let gone = || format!("{}: there is no RuntimeClass {name}", Code::NotFound);
+    let gone = || format!("{}: RuntimeClass {name} not found", Code::NotFound);
     Ok(class.ok_or_else(gone)?.handler)
 }
 
@@ -321,14 +329,14 @@ async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, String> {
 async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, String> {
     let granting = locked(&shared.granting).get(run).cloned();
     let Some(mut granting) = granting else {
-        let gone = Reason::new(Code::AlreadyTerminal, "the run is over");
+        let gone = Reason::new(Code::AlreadyTerminal, "the run has ended");
         return Ok(shared.session.run(run).map(drop).ok_or(gone));
     };
     let known = tokio::time::timeout(PATIENCE, granting.wait_for(Option::is_some)).await;
     match known {
         Ok(Ok(known)) => Ok(known.clone().unwrap_or(Ok(()))),
         Ok(Err(_)) | Err(_) => Err(format!(
-            "{}: no master has answered yet whether the pod has its grant",
+            "{}: no master has confirmed the pod's grant yet",
             Code::NoLeader
         )),
     }
@@ -343,7 +351,7 @@ pub(crate) async fn leave(shared: &Shared, run: &RunId, why: &str) {
         .await;
     if let Err(error) = killed {
         // It repeats itself until a master has answered: the session is over.
-        tracing::warn!(%error, %run, "a grant was not given back");
+        tracing::warn!(%error, %run, "cannot release a grant");
     }
 }
 
@@ -370,7 +378,7 @@ async fn post(shared: &Shared, asked: &Asked, annotations: Value) -> Result<(), 
         Ok(pod) => pod,
         Err(silent) => {
             let why = format!(
-                "{}: nobody says whether the pod is bound: {silent}",
+                "{}: cannot check whether the pod is bound: {silent}",
                 Code::Busy
             );
             return Err(Unbound::Perhaps(why));

@@ -70,7 +70,10 @@ pub(crate) async fn issued(
         let known = locked(&shared.certificates).get(&key).cloned();
         let mut one = known.unwrap_or_default();
         if let Err(why) = advance(shared, pod, wanted, &mut one).await {
-            let why = format!("no certificate of {}: {why}", wanted.signer_name);
+            let why = format!(
+                "cannot get a certificate from signer {}: {why}",
+                wanted.signer_name
+            );
             shared.say(pod, ("FailedCertificate", &why), true);
         }
         all.extend(one.issued.clone().map(|(it, _)| (wanted.clone(), it)));

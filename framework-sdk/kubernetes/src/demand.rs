@@ -94,7 +94,7 @@ async fn keep(shared: &Shared) {
         match declare(shared, &wanted).await {
             Ok(()) => shared.demand_changed.notified().await,
             Err(error) => {
-                tracing::warn!(%error, "pods that wait are not declared");
+                tracing::warn!(%error, "cannot declare claims for pending pods; retrying");
                 tokio::time::sleep(AGAIN).await;
             }
         }
@@ -113,7 +113,7 @@ async fn declare(shared: &Shared, wanted: &BTreeMap<String, (Claim, u32)>) -> Re
                 return Err(error);
             }
             // The others are not to wait for one that cannot be.
-            tracing::warn!(%error, id, "pods cannot be declared");
+            tracing::warn!(%error, id, "the claim for pending pods was rejected");
         }
     }
     let stands = shared.session.claims();
@@ -248,7 +248,7 @@ pub(crate) async fn claim_of(
         let alone = || Some((claim_on(shared, &request, &[node].into())?, 1));
         let (claim, count) = all.remove(&id).or_else(alone)?;
         if let Err(error) = shared.session.want_remaining(&id, claim, count).await {
-            tracing::warn!(%error, id, "a pod cannot be declared");
+            tracing::warn!(%error, id, "cannot declare the claim for a pod");
         }
     }
     ClaimId::new(&id).ok().filter(|_| remaining(&id) > 0)

@@ -13,7 +13,7 @@ pub enum Error {
     #[error("the API server cannot be reached: {0}")]
     Credentials(String),
     /// The listener of the extender has failed.
-    #[error("the scheduler cannot be served any more: {0}")]
+    #[error("the scheduler extender's listener failed: {0}")]
     Listener(String),
 }
 

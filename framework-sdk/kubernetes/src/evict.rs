@@ -53,7 +53,7 @@ async fn evict(shared: &Shared, pod: &Pod) -> bool {
         Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => true,
         Err(kube::Error::Api(answer)) if answer.code == 429 => false,
         Err(error) => {
-            tracing::warn!(%error, pod = name_of(pod), "a pod is not evicted; trying again");
+            tracing::warn!(%error, pod = name_of(pod), "cannot evict a pod; retrying");
             false
         }
     }

@@ -25,7 +25,7 @@ use crate::{advertised, pod, why};
 /// Enough for a pod and tens of thousands of node names.
 const MOST_BYTES: usize = 8 << 20;
 
-const NO_LEADER: &str = "NO_LEADER: no master says what is free";
+const NO_LEADER: &str = "NO_LEADER: no master has reported free resources recently";
 
 /// The scheduler's `ExtenderArgs`. The scheduler blocks on the call, so node names are borrowed;
 /// they never contain JSON escapes.
@@ -128,12 +128,11 @@ async fn filter(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Respon
 async fn filtered<'a>(shared: &Shared, asked: Question<'a, Arc<Pod>>) -> Filtered<'a> {
     let mut answer = Filtered::default();
     if !shared.has_begun() {
-        "BUSY: the framework is beginning".clone_into(&mut answer.error);
+        "BUSY: the framework is starting".clone_into(&mut answer.error);
         return answer;
     }
     let Some(names) = asked.node_names else {
-        "the extender has to be configured with nodeCacheCapable: true"
-            .clone_into(&mut answer.error);
+        "the extender must be configured with nodeCacheCapable: true".clone_into(&mut answer.error);
         return answer;
     };
     if let Some(node) = names.iter().find(|name| shared.is_ours(name)) {
@@ -171,7 +170,7 @@ async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Re
 
 async fn bound(State(shared): State<Arc<Shared>>, Json(asked): Json<Binding>) -> Json<Bound> {
     if !shared.has_begun() {
-        let error = "BUSY: the framework is beginning".to_owned();
+        let error = "BUSY: the framework is starting".to_owned();
         return Json(Bound { error });
     }
     let asked = Asked {

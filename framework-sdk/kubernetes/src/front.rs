@@ -46,7 +46,7 @@ impl Front {
         if let Some(serving) = serving {
             match serve(shared, serving, (node, agent), &mut tasks).await {
                 Ok(address) => door = Some(address),
-                Err(why) => tracing::warn!(node, why, "there are no logs and sessions for a node"),
+                Err(why) => tracing::warn!(node, why, "cannot serve logs and exec for a node"),
             }
         }
         Self {
@@ -94,7 +94,7 @@ async fn follow(shared: Arc<Shared>, agent: String) {
             // It has waited already.
             Ok(None) | Err(Error::Unavailable(_)) => {}
             Err(error) => {
-                tracing::warn!(%error, agent, "an agent does not tell how its containers are");
+                tracing::warn!(%error, agent, "cannot watch an agent's containers; retrying");
                 tokio::time::sleep(AGAIN).await;
             }
         }

@@ -86,7 +86,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
                         lease.version = written.metadata.resource_version;
                     }
                 }
-                Err(error) => tracing::warn!(%error, node = name, "a lease is not renewed"),
+                Err(error) => tracing::warn!(%error, node = name, "cannot renew a node's Lease"),
             }
         });
         let renewed = futures_util::stream::iter(renewed).buffer_unordered(AT_ONCE);

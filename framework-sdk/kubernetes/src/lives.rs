@@ -156,7 +156,7 @@ async fn keep_up(
         return Ok(());
     }
     // The outcome is unknown, and a pod must not run twice.
-    let message = "the broker has no run of this pod any more";
+    let message = "the broker has no record of this pod's run";
     let status = json!({ "phase": "Failed", "reason": "Lost", "message": message });
     write(shared, pod, status).await
 }
@@ -194,7 +194,7 @@ async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), 
         let found = found.filter(|found| found.metadata.uid == pod.metadata.uid);
         if let Some(found) = found.filter(is_here) {
             shared.book().note(&found);
-            return Err("it was bound meanwhile".to_owned());
+            return Err("the pod was bound in the meantime".to_owned());
         }
     }
     shared.told(update);
@@ -207,7 +207,7 @@ async fn without_pod(shared: &Shared, uid: &str) -> Result<(), String> {
         if let Some(info) = shared.session.unacknowledged_run(&update.run())
             && is_there(shared, &info).await?
         {
-            return Err("the watch does not know it yet".to_owned());
+            return Err("the pod is not in the cache yet".to_owned());
         }
         shared.told(&update);
     }
@@ -243,7 +243,7 @@ async fn end(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
         return Ok(());
     }
     let grace = Duration::from_secs(u64::try_from(grace).unwrap_or(0));
-    shared.say(pod, ("Killing", "Stopping its containers"), false);
+    shared.say(pod, ("Killing", "Stopping the pod's containers"), false);
     let run = std::slice::from_ref(&info.run);
     let killed = shared
         .session
@@ -331,7 +331,7 @@ async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let _one_at_a_time = shared.door(uid).await;
     let granted = match taken_port(shared, pod) {
-        Some(port) => Err(format!("CONFLICT: another pod has port {port} of {node}")),
+        Some(port) => Err(format!("CONFLICT: another pod uses port {port} on {node}")),
         None => commit(shared, pod, node).await.map(drop),
     };
     let Err(why) = granted else {
@@ -354,7 +354,7 @@ async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String
     tracing::warn!(
         pod = name_of(pod),
         why,
-        "a pod that was put on its node has no room there"
+        "cannot admit a pod that was bound without the extender"
     );
     let reason = match code {
         "CPU_SHORT" | "CORES_SHORT" => "OutOfcpu",
@@ -404,7 +404,7 @@ async fn end_orphans(shared: &Shared, alone: &mut BTreeMap<RunId, u32>) {
         match is_there(shared, &info).await {
             Ok(true) if has_pod() => {}
             Ok(_) => leave(shared, &info.run, "no pod is bound to it").await,
-            Err(why) => tracing::debug!(why, run = %info.run, "nobody says whether it has a pod"),
+            Err(why) => tracing::debug!(why, run = %info.run, "cannot look up the run's pod"),
         }
     }
     *alone = now;

@@ -37,7 +37,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
             let uid: String = busy.remove(&id).unwrap_or_default();
             looked_at.remove(&uid);
             if let Err(why) = done {
-                tracing::warn!(uid, why, "a pod is looked at again");
+                tracing::warn!(uid, why, "cannot reconcile a pod; retrying");
                 let before = failures.entry(uid.clone()).or_default();
                 shared.again_in(
                     &uid,
@@ -64,7 +64,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
             let (shared, pod) = (Arc::clone(shared), uid.clone());
             let look = async move {
                 let looked = tokio::time::timeout(LONGEST, look_at(&shared, &pod)).await;
-                looked.unwrap_or_else(|_late| Err("nobody has answered in time".to_owned()))
+                looked.unwrap_or_else(|_late| Err("the reconcile timed out".to_owned()))
             };
             busy.insert(looks.spawn(look).id(), uid);
         }

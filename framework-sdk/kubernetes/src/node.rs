@@ -181,8 +181,8 @@ pub(crate) fn status(
             condition("Ready", "True", "AgentReady", "the agent is connected to its master"),
             condition("MemoryPressure", "False", "AgentReady", "memory is never overcommitted"),
             condition("DiskPressure", "False", "AgentReady", "disk is never overcommitted"),
-            condition("PIDPressure", "False", "AgentReady", "each pod has a limit of its own"),
-            condition("NetworkUnavailable", "False", "AgentReady", "its runtime has a network"),
+            condition("PIDPressure", "False", "AgentReady", "each pod has its own PID limit"),
+            condition("NetworkUnavailable", "False", "AgentReady", "the runtime has a network"),
         ],
         "nodeInfo": {
             "machineID": id, "systemUUID": id, "bootID": "", "kernelVersion": "", "osImage": "mete",

@@ -129,7 +129,7 @@ async fn begin(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Common {
                     version: format!("{}+mete.{release}", plain.unwrap_or("v0.0.0")),
                 };
             }
-            Err(error) => tracing::warn!(%error, "the API server does not answer"),
+            Err(error) => tracing::warn!(%error, "the API server does not answer; retrying"),
         }
         tokio::time::sleep(WRITE.0).await;
     }
@@ -149,7 +149,7 @@ async fn dns(shared: &Shared) -> Vec<String> {
             address.filter(|it| it != "None").into_iter().collect()
         }
         Err(error) => {
-            tracing::warn!(%error, "pods ask for names whom their node asks");
+            tracing::warn!(%error, "cannot read the kube-dns Service; pods use their node's DNS");
             Vec::new()
         }
     }
@@ -161,7 +161,7 @@ async fn serving(shared: &Shared) -> Option<Serving> {
     loop {
         match interface.find(&shared.client, &shared.api_server).await {
             Ok(serving) => return Some(serving),
-            Err(error) => tracing::warn!(%error, "nodes cannot be served: no logs, no sessions"),
+            Err(error) => tracing::warn!(%error, "cannot set up the kubelet API; retrying"),
         }
         tokio::time::sleep(RENEW).await;
     }
@@ -292,7 +292,7 @@ async fn one(
         None => match create(shared, &name, &place).await {
             Ok(node) => Kept::found(node),
             Err(why) => {
-                tracing::warn!(node = name, why, "there is no node for an agent");
+                tracing::warn!(node = name, why, "cannot create the Node for an agent");
                 return None;
             }
         },
@@ -321,7 +321,7 @@ async fn one(
             shared.own(&name, false);
             return None;
         }
-        tracing::warn!(%error, node = name, "a node is not written");
+        tracing::warn!(%error, node = name, "cannot update a Node");
     }
     kept.place = Some(place);
     Some((name, kept))
@@ -349,7 +349,7 @@ async fn create(shared: &Shared, name: &str, place: &Place) -> Result<Node, Stri
         .all(|(label, _)| label != AGENT)
     {
         shared.own(name, false);
-        return Err("a node of this name is there already, and it is not ours".to_owned());
+        return Err("a Node with this name exists and does not belong to mete".to_owned());
     }
     Ok(made)
 }
@@ -447,7 +447,7 @@ pub(crate) async fn remove_all(shared: &Shared) {
     let nodes: &Api<Node> = &Api::all(shared.client.clone());
     let remove = |node: String| async move {
         if let Err(error) = nodes.delete(&node, &only(None)).await {
-            tracing::warn!(%error, node, "a node stays; kubectl delete node removes it");
+            tracing::warn!(%error, node, "cannot delete a Node; use `kubectl delete node`");
         }
     };
     futures_util::stream::iter(shared.own_nodes())

@@ -41,7 +41,7 @@ pub(crate) enum Obstacle {
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Away => f.write_str("AGENT_UNAVAILABLE: nothing can be started there"),
+            Self::Away => f.write_str("AGENT_UNAVAILABLE: the node's agent is not accepting tasks"),
             Self::Short(miss) => write!(f, "{}: {miss}", miss.code()),
             Self::Taken(shortage) => write!(f, "NAMES_TAKEN: {shortage}"),
         }

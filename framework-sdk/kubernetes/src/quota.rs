@@ -37,7 +37,7 @@ pub(crate) async fn run(shared: &Shared) {
     }
     loop {
         if let Err(why) = follow(shared).await {
-            tracing::warn!(why, "quotas of namespaces stay as they are for the moment");
+            tracing::warn!(why, "cannot watch roles to update ResourceQuotas; retrying");
         }
         tokio::time::sleep(AGAIN).await;
     }
@@ -61,7 +61,7 @@ async fn follow(shared: &Shared) -> Result<(), String> {
         tokio::select! {
             told = stream.message() => {
                 let told = told.map_err(|status| status.to_string())?;
-                let told = told.ok_or("the master has ended the list of roles")?;
+                let told = told.ok_or("the master closed the role watch")?;
                 revision = told.targets_revision;
                 roles.extend(told.put.into_iter().map(|role| (role.path.clone(), role)));
                 told.removed.iter().for_each(|path| drop(roles.remove(path)));
@@ -89,7 +89,7 @@ async fn write(shared: &Shared, namespace: &str, mut quota: Value, revision: u64
     let written = quotas.patch(NAME, &params, &Patch::Apply(&quota)).await;
     if let Err(error) = &written {
         // Most often there is no such namespace yet.
-        tracing::debug!(%error, namespace, "a quota is not written");
+        tracing::debug!(%error, namespace, "cannot write a ResourceQuota");
     }
     written.is_ok()
 }

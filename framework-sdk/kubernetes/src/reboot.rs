@@ -82,7 +82,7 @@ pub(crate) async fn mark(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Res
         "conditions": [unready("Ready"), unready("ContainersReady"), marked],
     });
     write_with(shared, pod, notes, status).await?;
-    shared.say(pod, ("NodeRebooted", "Its containers begin anew"), true);
+    shared.say(pod, ("NodeRebooted", "Restarting containers"), true);
     Ok(())
 }
 

@@ -45,7 +45,7 @@ pub(crate) async fn resize(shared: &Arc<Shared>, pod: &Pod, info: &RunInfo) -> O
     }
     if !runs {
         return Some(Sizing::Deferred(
-            "its containers are not running".to_owned(),
+            "the pod's containers are not running".to_owned(),
         ));
     }
     let sizing = match ask(shared, node, info, wanted).await {

@@ -222,7 +222,7 @@ async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
             Event::Reclaim(notice) => evict::make_room(shared, notice),
             Event::Disconnected(why) => {
                 shared.places().withdraw_all();
-                tracing::warn!(why, "no master is heard from; pods go on");
+                tracing::warn!(why, "disconnected from the master; pods keep running");
             }
             Event::AgentChanged(_) => shared.nodes_changed.notify_one(),
             Event::Closed(error) => return Err(error.into()),
@@ -242,14 +242,14 @@ async fn look(shared: &Shared) {
         let begun = Instant::now();
         match refreshed {
             Ok(()) => shared.seen(&view),
-            Err(error) => tracing::warn!(%error, "what is free is not known for the moment"),
+            Err(error) => tracing::warn!(%error, "cannot refresh free resources; retrying"),
         }
         let took = begun.elapsed();
         let lapsing = shared.places().take_lapsing(LOOK.1 * 2);
-        let why = "the scheduler has put no pod there";
+        let why = "the scheduler placed no pod on this node";
         let declined = shared.session.decline(&lapsing, why, Refuse::For(REST));
         if let Err(error) = declined.await {
-            tracing::debug!(%error, "offers are not given back; they lapse");
+            tracing::debug!(%error, "cannot decline offers; they will expire");
         }
         let asked = tokio::time::timeout(LOOK.1, shared.look.notified());
         if asked.await.is_ok() {
@@ -264,7 +264,7 @@ async fn watch(shared: &Shared, client: Client) {
     let pods: Api<Pod> = Api::all(client);
     let events = watcher(pods, watcher::Config::default()).default_backoff();
     let mut events = events
-        .inspect_err(|error| tracing::warn!(%error, "pods are not heard of for the moment"))
+        .inspect_err(|error| tracing::warn!(%error, "cannot watch pods; retrying"))
         .boxed();
     while let Some(event) = events.next().await {
         if let Ok(event) = event {

@@ -103,7 +103,7 @@ async fn published(client: &Client) -> Result<Vec<u8>, Error> {
     let map = maps.get(name).await.map_err(failed)?;
     let authority = map.data.and_then(|mut data| data.remove(key));
     let authority = authority.ok_or_else(|| {
-        let text = "the API server has no authority for clients: name the one that signs for it";
+        let text = "the API server publishes no client CA; set nodes.client_authority";
         Error::Credentials(text.to_owned())
     })?;
     Ok(authority.into_bytes())

@@ -374,7 +374,7 @@ impl Shared {
         let (recorder, pod) = (self.recorder.clone(), pod.object_ref(&()));
         tokio::spawn(async move {
             if let Err(error) = recorder.publish(&event, &pod).await {
-                tracing::debug!(%error, reason = event.reason, "an event is not told");
+                tracing::debug!(%error, reason = event.reason, "cannot publish an event");
             }
         });
     }

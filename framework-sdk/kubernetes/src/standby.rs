@@ -74,7 +74,7 @@ pub(crate) async fn hold(shared: &Shared) {
                 .take(&shared.config.session.service_address, None)
                 .await
         {
-            tracing::warn!(%error, "the framework's lease is not renewed: a standby may take over");
+            tracing::warn!(%error, "cannot renew the framework's Lease; a standby may take over");
         }
         tokio::time::sleep(RENEW).await;
     }
@@ -94,11 +94,11 @@ pub async fn stand_by(config: &Config) -> Result<(), Error> {
             Ok(_) if since.elapsed() < LASTS => {}
             Ok(version) => match seat.take("a standby", version.as_deref()).await {
                 Ok(()) => return Ok(()),
-                Err(error) => tracing::warn!(%error, "the framework's lease is not taken"),
+                Err(error) => tracing::warn!(%error, "cannot acquire the framework's Lease"),
             },
             Err(error) => {
                 // The active process could not renew it either.
-                tracing::warn!(%error, "nobody says whether another process is at work");
+                tracing::warn!(%error, "cannot read the framework's Lease; retrying");
                 since = Instant::now();
             }
         }

@@ -77,7 +77,9 @@ pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let wants = wants_of(pod);
     let node = node_of(pod).unwrap_or_default();
-    let facts = shared.facts(node).ok_or("its node is not there")?;
+    let facts = shared
+        .facts(node)
+        .ok_or("the pod's node is not known yet")?;
     let on_host = pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
     let group = shared.group(&info.run).unwrap_or_default();
     let addresses = match on_host {
@@ -120,7 +122,10 @@ pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result
         .get(uid)
         .is_some_and(|sent| sent.run == info.run && sent.supplies == supplies);
     if !is_known {
-        let framework = shared.session.framework_id().ok_or("no session")?;
+        let framework = shared
+            .session
+            .framework_id()
+            .ok_or("the framework has no id yet")?;
         let agent = shared.session.node(&shared.agent_of(info));
         let sent = agent.supply(&framework, &info.run, supplies.clone()).await;
         sent.map_err(|error| error.to_string())?;

@@ -110,7 +110,10 @@ async fn last_state(shared: &Shared, run: &RunId) -> Result<Option<GroupState>, 
     if info.agent_condition == AgentCondition::Gone || address.is_empty() {
         return Ok(None);
     }
-    let framework = shared.session.framework_id().ok_or("no session")?;
+    let framework = shared
+        .session
+        .framework_id()
+        .ok_or("the framework has no id yet")?;
     let mut groups = shared.session.node(&address).group(&framework, run);
     let last = async {
         loop {
@@ -124,7 +127,7 @@ async fn last_state(shared: &Shared, run: &RunId) -> Result<Option<GroupState>, 
     };
     let answer = tokio::time::timeout(CALL_TIMEOUT, last).await;
     let answer = answer.unwrap_or_else(|late| Err(late.to_string()));
-    answer.map_err(|why| format!("agent {address} does not say how the pod ended: {why}"))
+    answer.map_err(|why| format!("agent {address} did not report the pod's final state: {why}"))
 }
 
 /// Whether others wait for this change: the phase, readiness, or a container's exit or restart.

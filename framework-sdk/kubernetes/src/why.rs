@@ -108,7 +108,7 @@ fn obstacles(pod: &Pod, framework: &str) -> Vec<Obstacle> {
         return all;
     };
     if pod.metadata.deletion_timestamp.is_some() {
-        all.push(obstacle(Code::Ending, "it is being deleted"));
+        all.push(obstacle(Code::Ending, "the pod is being deleted"));
     }
     if node_of(pod).is_some() {
         return all;
@@ -116,12 +116,12 @@ fn obstacles(pod: &Pod, framework: &str) -> Vec<Obstacle> {
     let gates = spec.scheduling_gates.iter().flatten();
     let gates: Vec<&str> = gates.map(|gate| gate.name.as_str()).collect();
     if !gates.is_empty() {
-        let text = format!("scheduling gates hold it back: {}", gates.join(", "));
+        let text = format!("the pod has scheduling gates: {}", gates.join(", "));
         all.push(obstacle(Code::Held, text));
     }
     if is_waiting(pod) && !is_ours(pod) {
         let other = spec.scheduler_name.as_deref().unwrap_or_default();
-        let text = format!("it waits for the scheduler {other}, which does not ask {framework}");
+        let text = format!("the pod uses scheduler {other}, which does not call {framework}");
         all.push(obstacle(Code::Unsupported, text));
     }
     match shape_of(pod) {
@@ -209,7 +209,7 @@ pub async fn ask(address: &str, namespace: &str, name: &str) -> Result<Known, Un
         serde_json::from_slice(&body).map_err(|error| away(&error))
     };
     let answered = tokio::time::timeout(PATIENCE, asked).await;
-    answered.unwrap_or_else(|_late| Err(away(&"no answer")))
+    answered.unwrap_or_else(|_late| Err(away(&"timed out")))
 }
 
 #[cfg(test)]

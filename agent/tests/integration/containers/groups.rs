@@ -46,7 +46,7 @@ fn steps_run_one_after_another_before_the_containers_and_a_failed_one_ends_the_r
         };
         assert_eq!(
             (stage.as_str(), text.as_str()),
-            ("step second", "exit code 5")
+            ("init container second", "exit code 5")
         );
         let order = std::fs::read_to_string(shared.join("order")).expect("written");
         assert_eq!(order, "1\n2\n3\n1\n", "the container never began");
@@ -213,7 +213,7 @@ fn what_no_node_and_what_this_node_cannot_run_is_told_apart() {
         let Ending::PrepareFailed { stage, text } = &ended.ending else {
             panic!("{ended:?}")
         };
-        assert!(stage.contains("mete.test/absent:1") && text.contains("never to be pulled"));
+        assert!(stage.contains("mete.test/absent:1") && text.contains("pull policy is never"));
     });
 }
 

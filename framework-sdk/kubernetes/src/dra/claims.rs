@@ -237,7 +237,7 @@ async fn read(shared: &Shared, pod: &Pod) -> Result<Vec<(ResourceClaim, Vec<Clai
     for one in named(pod) {
         let name = one
             .name
-            .ok_or_else(|| waits(&one.alias, "is not made yet"))?;
+            .ok_or_else(|| waits(&one.alias, "has not been created yet"))?;
         uses.entry(name).or_default().extend(one.uses);
     }
     let mut all = Vec::new();
@@ -281,7 +281,7 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
     let (mut devices, mut demand) = (Vec::new(), shape.clone());
     let claims = read_or_say(shared, pod).await?;
     if !is_made(pod) && !bridged(shared, pod).is_empty() {
-        let why = "only the scheduler gives out extended resources of a DeviceClass";
+        let why = "only the scheduler can allocate a DeviceClass's extended resources";
         return Err(format!("{}: {why}", Code::Unsupported));
     }
     for (claim, _) in claims {
@@ -289,7 +289,7 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
             |code: Code, why: &str| format!("{code}: ResourceClaim {}: {why}", claim.name_any());
         for result in results(&claim).filter(|result| result.driver == DRIVER) {
             if result.admin_access == Some(true) {
-                let why = format!("devices of {DRIVER} are not had with adminAccess");
+                let why = format!("driver {DRIVER} does not support adminAccess");
                 return Err(no(Code::Unsupported, &why));
             }
             if !shared.places().nodes().contains_key(node) {
@@ -299,7 +299,7 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
             let gone = || {
                 no(
                     Code::DeviceGone,
-                    &format!("{node} has no {}", result.device),
+                    &format!("{node} has no device {}", result.device),
                 )
             };
             let Device { id, class, .. } = device.ok_or_else(gone)?;

@@ -87,7 +87,7 @@ async fn keep(shared: &Shared, known: &Known) {
         // Slices first: the next choice is to be made from what is there now.
         let published = slices::publish(shared, known).await;
         if let Err(error) = published.and(take_back(shared, known).await) {
-            tracing::warn!(%error, "what the scheduler knows of devices is old for the moment");
+            tracing::warn!(%error, "cannot update ResourceSlices or ResourceClaims; retrying");
             tokio::time::sleep(AGAIN).await;
         }
         tokio::time::sleep(LOOK).await;

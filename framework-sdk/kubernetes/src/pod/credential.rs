@@ -37,7 +37,7 @@ pub(crate) fn algorithm_of(key_type: &str) -> Result<&'static SignatureAlgorithm
         "ECDSAP384" => Ok(&rcgen::PKCS_ECDSA_P384_SHA384),
         "ED25519" => Ok(&rcgen::PKCS_ED25519),
         other => Err(format!(
-            "no keys of {other} are made; use ECDSAP256, ECDSAP384 or ED25519"
+            "key type {other} is not supported; use ECDSAP256, ECDSAP384 or ED25519"
         )),
     }
 }

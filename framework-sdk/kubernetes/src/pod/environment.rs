@@ -250,15 +250,15 @@ fn from_source(
         let value = field(ground, path);
         value
             .map(Some)
-            .ok_or_else(|| unknown(&format!("there is no field {path}")))
+            .ok_or_else(|| unknown(&format!("unsupported fieldRef {path}")))
     } else if let Some(wanted) = &from.resource_field_ref {
         let value = amount(ground, container, wanted);
         let resource = &wanted.resource;
         value
             .map(Some)
-            .ok_or_else(|| unknown(&format!("there is no amount {resource}")))
+            .ok_or_else(|| unknown(&format!("unsupported resourceFieldRef {resource}")))
     } else {
-        Err(unknown("its source is none that is known here"))
+        Err(unknown("unsupported valueFrom source"))
     }
 }
 

@@ -30,8 +30,8 @@ fn port(port: &IntOrString, container: &Container) -> Result<u16, String> {
     number
         .filter(|number| *number != 0)
         .ok_or_else(|| match port {
-            IntOrString::Int(number) => format!("{number} is no port"),
-            IntOrString::String(name) => format!("the container names no port {name:?}"),
+            IntOrString::Int(number) => format!("{number} is not a valid port"),
+            IntOrString::String(name) => format!("the container has no port named {name:?}"),
         })
 }
 
@@ -79,7 +79,7 @@ fn action(probe: &PodProbe, container: &Container) -> Result<Action, String> {
             service: wanted.service.clone().unwrap_or_default(),
         })
     } else {
-        Err("says not what is tried".to_owned())
+        Err("the probe has no action".to_owned())
     }
 }
 
@@ -140,7 +140,7 @@ fn hook(hook: &LifecycleHandler, container: &Container) -> Result<Action, String
         let seconds = u64::try_from(wanted.seconds).unwrap_or(0);
         Ok(Action::Sleep(Span::seconds(seconds)))
     } else {
-        Err("says not what is done".to_owned())
+        Err("the hook has no action".to_owned())
     }
 }
 
@@ -149,7 +149,7 @@ pub(super) fn hooks(at: &str, container: &Container, obstacles: &mut Obstacles) 
         return Hooks::default();
     };
     if lifecycle.stop_signal.is_some() {
-        let why = "a container is stopped by the signal that its image names";
+        let why = "not supported; set STOPSIGNAL in the image";
         obstacles.push(Obstacle::new(format!("{at}.lifecycle.stopSignal"), why));
     }
     let mut read = |wanted: &Option<LifecycleHandler>, field: &str| {

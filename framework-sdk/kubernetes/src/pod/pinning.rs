@@ -49,8 +49,8 @@ pub(super) fn own_cores(pod: &Pod, spec: &PodSpec) -> Result<OwnCores, Obstacle>
     let one = |name: &str| {
         let found = lasting(spec).find(|container| container.name == name);
         let found =
-            found.ok_or_else(|| wrong(EXCLUSIVE, format!("there is no container {name}")))?;
-        whole(found).ok_or_else(|| wrong(EXCLUSIVE, format!("{name} has to request whole CPUs")))
+            found.ok_or_else(|| wrong(EXCLUSIVE, format!("the pod has no container {name}")))?;
+        whole(found).ok_or_else(|| wrong(EXCLUSIVE, format!("{name} must request whole CPUs")))
     };
     named
         .split(',')
@@ -66,7 +66,7 @@ pub(super) fn layout(pod: &Pod, has_cores: bool) -> Result<Layout, Obstacle> {
         whole_cores: match note(pod, SMT) {
             Some("whole") => true,
             Some("allow-sibling") | None => false,
-            Some(_) => return Err(wrong(SMT, "is whole or allow-sibling")),
+            Some(_) => return Err(wrong(SMT, "must be whole or allow-sibling")),
         },
         align: parsed(pod, ALIGN)?,
         spread: parsed(pod, SPREAD)?,
@@ -75,7 +75,7 @@ pub(super) fn layout(pod: &Pod, has_cores: bool) -> Result<Layout, Obstacle> {
         let key = if layout.whole_cores { SMT } else { SPREAD };
         return Err(wrong(
             key,
-            format!("no container has cores of its own; see {EXCLUSIVE}"),
+            format!("no container has exclusive cores; see {EXCLUSIVE}"),
         ));
     }
     Ok(layout)

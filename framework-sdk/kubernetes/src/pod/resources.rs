@@ -259,7 +259,7 @@ pub(super) fn devices_of(amounts: &Amounts) -> Result<Vec<DeviceWant>, Obstacle>
     for (name, count) in others {
         let missing = |why: String| Obstacle::new("spec.containers[].resources", why);
         if name.starts_with(PAGES) {
-            page_size(name).ok_or_else(|| missing(format!("{name} names no size of pages")))?;
+            page_size(name).ok_or_else(|| missing(format!("{name} has an invalid page size")))?;
         } else {
             devices.push(DeviceWant {
                 class: class_of(name).map_err(missing)?,

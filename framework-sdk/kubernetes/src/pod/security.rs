@@ -24,11 +24,11 @@ fn obstacles_of(at: &str, spec: &PodSpec, own: &SecurityContext) -> Obstacles {
     // Labels for SELinux are passed over, as by every node that has none.
     let windows = own.windows_options.is_some() || whole.windows_options.is_some();
     let all = [
-        (windows, "windowsOptions", "the nodes run linux"),
+        (windows, "windowsOptions", "only Linux is supported"),
         (
             strict,
             "supplementalGroupsPolicy",
-            "groups that the image names count too; leave it out",
+            "Strict is not supported; the image's groups are always merged",
         ),
     ];
     let set = all.into_iter().filter(|(is_set, ..)| *is_set);

@@ -51,7 +51,7 @@ pub(crate) fn wanted(
     let has_cores = |it: &&Container| now.container(&it.name).is_some_and(|now| now.cores > 0);
     let own = lasting(spec).filter(has_cores).map(|container| {
         let name = container.name.clone();
-        let why = "has cores of its own, and has to go on asking for whole CPUs";
+        let why = "the container has exclusive cores and must keep requesting whole CPUs";
         let cores = whole_cpus(container).ok_or_else(|| Obstacle::new(&name, why))?;
         Ok((name, cores))
     });

@@ -181,8 +181,7 @@ fn paths(
         // What nobody knows would become a directory of that name.
         if path.contains("$(") && !text.contains("$$") {
             let name = &container.name;
-            let text =
-                format!("container {name}: nobody knows all variables of subPathExpr {text}");
+            let text = format!("container {name}: undefined variable in subPathExpr {text}");
             return Err(Missing::new(text));
         }
         if !mete_sdk::model::container::is_inside(&path) {
@@ -287,7 +286,7 @@ fn of_pod(
         let value = of_field.or_else(|| amount(ground, "", of_amount?));
         let absent = || {
             Missing::new(format!(
-                "there is no field or amount for the file {}",
+                "downward API file {} refers to an unsupported field or resource",
                 item.path
             ))
         };

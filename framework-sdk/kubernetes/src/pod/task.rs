@@ -90,19 +90,19 @@ fn obstacles_of(spec: &PodSpec) -> Obstacles {
         set(
             spec.host_users == Some(false),
             "hostUsers",
-            "users of a pod's own are not made yet",
+            "user namespaces are not supported",
         ),
-        set(windows, "os", "the nodes run linux"),
+        set(windows, "os", "only Linux is supported"),
         set(
             all.iter().any(|container| has_rules(container)),
             "containers.restartPolicyRules",
-            "a container begins anew by its policy alone",
+            "restart rules are not supported; use restartPolicy",
         ),
         set(
             all.iter()
                 .any(|it| it.volume_devices.as_ref().is_some_and(|it| !it.is_empty())),
             "containers.volumeDevices",
-            "volumes are mounted, not given as devices",
+            "raw block volumes are not supported",
         ),
     ]
     .into_iter()

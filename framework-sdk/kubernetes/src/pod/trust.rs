@@ -41,7 +41,7 @@ pub(super) fn anchors(
         let name = wanted.name.as_ref().or(wanted.signer_name.as_ref());
         let name = name.map_or("", String::as_str);
         return Err(Missing::new(format!(
-            "no ClusterTrustBundle of {name} is there"
+            "no ClusterTrustBundle matches {name}"
         )));
     }
     let texts = meant.iter().map(|bundle| bundle.spec.trust_bundle.as_str());

@@ -49,7 +49,7 @@ fn source(spec: &PodSpec, volume: &PodVolume) -> Result<Source, Refused> {
     } else if let Some(host) = &volume.host_path {
         let word = host.type_.as_deref().unwrap_or_default();
         let kind = HostKind::named(word);
-        let none = || ("hostPath.type", format!("there is no type {word:?}"));
+        let none = || ("hostPath.type", format!("unknown type {word:?}"));
         Ok(Source::Host {
             path: host.path.clone(),
             kind: kind.ok_or_else(none)?,
@@ -62,8 +62,8 @@ fn source(spec: &PodSpec, volume: &PodVolume) -> Result<Source, Refused> {
 
 /// The field of an unsupported volume, and the advice for it.
 fn foreign(volume: &PodVolume) -> (&'static str, &'static str) {
-    let drivers = "volumes of storage drivers are not mounted yet";
-    let removed = "this kind of volume has left Kubernetes; use a storage driver";
+    let drivers = "CSI and persistent volumes are not supported";
+    let removed = "in-tree volume plugins are not supported";
     let all = [
         (
             volume.persistent_volume_claim.is_some(),
@@ -75,27 +75,27 @@ fn foreign(volume: &PodVolume) -> (&'static str, &'static str) {
         (
             volume.nfs.is_some(),
             "nfs",
-            "mount it on the nodes and use hostPath",
+            "not supported; mount it on the nodes and use hostPath",
         ),
         (
             volume.iscsi.is_some(),
             "iscsi",
-            "mount it on the nodes and use hostPath",
+            "not supported; mount it on the nodes and use hostPath",
         ),
         (
             volume.fc.is_some(),
             "fc",
-            "mount it on the nodes and use hostPath",
+            "not supported; mount it on the nodes and use hostPath",
         ),
         (
             volume.image.is_some(),
             "image",
-            "images are not mounted as volumes yet",
+            "image volumes are not supported",
         ),
         (
             volume.git_repo.is_some(),
             "gitRepo",
-            "clone it in an init container",
+            "not supported; clone the repository in an init container",
         ),
     ];
     let found = all.into_iter().find(|(is_it, ..)| *is_it);
@@ -141,7 +141,7 @@ fn page_size(text: &str) -> Option<u64> {
 }
 
 fn no_pages() -> Refused {
-    let why = "is none of Memory, HugePages and HugePages-SIZE, or the pod asks for no huge pages";
+    let why = "must be Memory, HugePages-SIZE, or HugePages in a pod that requests huge pages";
     ("emptyDir.medium", why.to_owned())
 }
 

@@ -126,7 +126,7 @@ impl Access {
         let chain = read_all("the node's certificate", &certificates.chain)?;
         let key = PrivateKeyDer::from_pem_slice(&certificates.key);
         let key = key.map_err(bad("the node's key"))?;
-        let what = "the authority for clients";
+        let what = "the client CA";
         let mut roots = RootCertStore::empty();
         for root in read_all(what, &certificates.client_authority)? {
             roots.add(root).map_err(bad(what))?;
@@ -210,7 +210,7 @@ impl Access {
         };
         let reviews: Api<SubjectAccessReview> = Api::all(client.clone());
         let answer = reviews.create(&PostParams::default(), &review).await;
-        let answer = answer.map_err(|error| format!("ask the cluster who may do this: {error}"))?;
+        let answer = answer.map_err(|error| format!("SubjectAccessReview failed: {error}"))?;
         let is_allowed = answer.status.is_some_and(|status| status.allowed);
         let time = if is_allowed {
             REMEMBERED.0

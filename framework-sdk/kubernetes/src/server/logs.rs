@@ -69,7 +69,7 @@ impl Wanted {
                 Some("Stdout") => Some(LogStream::Stdout),
                 Some("Stderr") => Some(LogStream::Stderr),
                 Some(other) => {
-                    let text = format!("stream: {other:?} is none of All, Stdout, Stderr");
+                    let text = format!("stream: {other:?} is not All, Stdout or Stderr");
                     return Err(Refusal::bad(text));
                 }
             },
@@ -135,7 +135,7 @@ impl Server {
         let late = |_| {
             Refusal(
                 StatusCode::GATEWAY_TIMEOUT,
-                "the agent says nothing".to_owned(),
+                "the agent did not answer in time".to_owned(),
             )
         };
         let group = told.map_err(late)??.unwrap_or_default();

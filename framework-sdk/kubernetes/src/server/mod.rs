@@ -164,7 +164,7 @@ impl Query {
 
     fn number(&self, name: &str) -> Result<Option<u64>, Refusal> {
         let read = |text: &str| {
-            let wrong = |_| Refusal::bad(format!("{name}: {text:?} is no number from 0"));
+            let wrong = |_| Refusal::bad(format!("{name}: {text:?} is not a non-negative integer"));
             text.parse().map_err(wrong)
         };
         self.get(name).map(read).transpose()
@@ -257,7 +257,7 @@ impl Server {
             Err(why) => Err(Refusal(StatusCode::FORBIDDEN, why)),
         };
         answered.unwrap_or_else(|Refusal(status, text)| {
-            tracing::debug!(node = self.node.name, %method, path, %status, text, "refused");
+            tracing::debug!(node = self.node.name, %method, path, %status, text, "request refused");
             whole(status, "text/plain", text)
         })
     }
@@ -280,7 +280,7 @@ pub async fn serve(listener: TcpListener, node: Node, access: Access) -> Infalli
                 tokio::spawn(greet(Arc::clone(&server), stream, place));
             }
             (Err(error), _) => {
-                tracing::warn!(node = server.node.name, %error, "accepting a connection");
+                tracing::warn!(node = server.node.name, %error, "cannot accept a connection");
                 tokio::time::sleep(PAUSE).await;
             }
             // Nobody closes it.
@@ -295,7 +295,7 @@ async fn greet(server: Arc<Server>, stream: TcpStream, place: OwnedSemaphorePerm
     let (stream, who) = match timeout(GREETING, server.access.greet(stream)).await {
         Ok(Ok(known)) => known,
         Ok(Err(error)) => {
-            tracing::debug!(node = server.node.name, %error, "a caller without a certificate");
+            tracing::debug!(node = server.node.name, %error, "TLS handshake failed");
             return;
         }
         Err(_late) => return,
@@ -311,6 +311,6 @@ async fn greet(server: Arc<Server>, stream: TcpStream, place: OwnedSemaphorePerm
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
     if let Err(error) = connection.await {
-        tracing::debug!(%error, "a connection has broken");
+        tracing::debug!(%error, "kubelet API connection failed");
     }
 }

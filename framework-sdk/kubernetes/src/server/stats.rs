@@ -131,7 +131,7 @@ impl Server {
     pub(super) async fn cadvisor(&self) -> Result<Answer, Refusal> {
         let (usage, uses) = self.uses().await?;
         let mut cpu = Family::counter("container_cpu_usage_seconds_total", "CPU time");
-        let mut memory = Family::gauge("container_memory_usage_bytes", "Memory, caches too");
+        let mut memory = Family::gauge("container_memory_usage_bytes", "Memory including caches");
         let mut working = Family::gauge("container_memory_working_set_bytes", "Memory in use");
         for (pod, group) in &uses {
             let [namespace, name, _] = names(pod);
@@ -181,7 +181,7 @@ impl Server {
         node_cpu.add("", &seconds(node.cpu_ns), at);
         let mut node_memory = Family::gauge("node_memory_working_set_bytes", "Memory in use");
         node_memory.add("", &node.working_set_bytes.to_string(), at);
-        let mut errors = Family::gauge("scrape_error", "1 if anything is missing here");
+        let mut errors = Family::gauge("scrape_error", "1 if the scrape is incomplete");
         errors.add("", "0", at);
         let all = [
             cpu,

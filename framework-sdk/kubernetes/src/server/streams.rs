@@ -12,7 +12,7 @@ use tokio::io::copy_bidirectional;
 use super::{Answer, Found, Query, Refusal, Server};
 
 fn broken(error: impl std::fmt::Display) -> Refusal {
-    let text = format!("the stream to the container: {error}");
+    let text = format!("cannot open a stream to the container: {error}");
     Refusal(StatusCode::BAD_GATEWAY, text)
 }
 
@@ -39,7 +39,7 @@ impl Server {
         let to = if is_exec {
             let command = query.all("command").to_vec();
             if command.is_empty() {
-                return Err(Refusal::bad("command: names no program"));
+                return Err(Refusal::bad("command is missing"));
             }
             Tunnel::Exec(TunnelExec {
                 container,
@@ -71,7 +71,7 @@ impl Server {
         let ports = query.all("port").iter().chain(query.all("ports"));
         let ports = ports.flat_map(|ports| ports.split(','));
         let ports: Result<Vec<u16>, _> = ports.map(str::parse).collect();
-        let ports = ports.map_err(|_| Refusal::bad("port: is none from 1 to 65535"))?;
+        let ports = ports.map_err(|_| Refusal::bad("port must be from 1 to 65535"))?;
         self.pass_on(request, &found, Tunnel::Ports(ports)).await
     }
 
@@ -82,9 +82,7 @@ impl Server {
         to: Tunnel,
     ) -> Result<Answer, Refusal> {
         if !request.headers().contains_key(header::UPGRADE) {
-            return Err(Refusal::bad(
-                "the request has to ask for an upgrade of the connection",
-            ));
+            return Err(Refusal::bad("the request must have an Upgrade header"));
         }
         let agent = &self.node.agent;
         let opened = agent
