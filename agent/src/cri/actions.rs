@@ -13,17 +13,17 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::client::{Client, Failed};
+use super::client::{Client, CriError};
 use super::tls;
 
 /// Extra time for the runtime to kill a command that timed out and report it.
-const AFTER: Duration = Duration::from_secs(3);
+const EXEC_SLACK: Duration = Duration::from_secs(3);
 /// Maximum size of a response head.
-const MOST_HEAD: usize = 16 << 10;
+const MAX_HEAD_LEN: usize = 16 << 10;
 /// Maximum number of same-host redirects.
-const MOST_TURNS: usize = 10;
+const MAX_REDIRECTS: usize = 10;
 /// Characters of a failed command's output that are reported.
-const LONGEST_SAID: usize = 1024;
+const MAX_OUTPUT_LEN: usize = 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
@@ -77,19 +77,19 @@ impl Target {
 
     async fn exec(&self, command: &[String], limit: Duration) -> Outcome {
         let call = self.client.exec_sync(&self.container, command, limit);
-        match timeout(limit.saturating_add(AFTER), call).await {
+        match timeout(limit.saturating_add(EXEC_SLACK), call).await {
             Ok(Ok(answer)) if answer.exit_code == 0 => Outcome::Good,
             Ok(Ok(answer)) => {
                 let output = [answer.stdout, answer.stderr].concat();
                 let output = String::from_utf8_lossy(&output);
-                let said: String = output.trim().chars().take(LONGEST_SAID).collect();
+                let said: String = output.trim().chars().take(MAX_OUTPUT_LEN).collect();
                 Outcome::Bad(format!("exit code {}: {said}", answer.exit_code))
             }
             // The status code of a timeout differs between containerd releases.
             Ok(Err(failed)) if failed.to_string().contains("exceeded") => {
                 Outcome::Bad(format!("the command timed out after {limit:?}"))
             }
-            Ok(Err(Failed::Away(_))) => Outcome::Unknown,
+            Ok(Err(CriError::Unavailable(_))) => Outcome::Unknown,
             Ok(Err(failed)) => Outcome::Bad(failed.to_string()),
             Err(_late) => Outcome::Unknown,
         }
@@ -107,7 +107,7 @@ fn authority(host: &str, port: u16) -> String {
 
 async fn http(get: &HttpGet, host: &str) -> Result<(), String> {
     let mut path = get.path.clone();
-    for _ in 0..=MOST_TURNS {
+    for _ in 0..=MAX_REDIRECTS {
         let head = ask(get, host, &path);
         let head = head.await.map_err(|error| error.to_string())?;
         let (status, location) = read_head(&head).ok_or("the response is not HTTP")?;
@@ -119,7 +119,7 @@ async fn http(get: &HttpGet, host: &str) -> Result<(), String> {
             _ => return Err(format!("HTTP status {status}")),
         }
     }
-    Err(format!("more than {MOST_TURNS} redirects"))
+    Err(format!("more than {MAX_REDIRECTS} redirects"))
 }
 
 /// The head of the answer to a GET.
@@ -162,7 +162,7 @@ async fn exchange(
     stream.flush().await?;
     let mut head = Vec::new();
     let mut piece = [0; 1024];
-    while !head.windows(4).any(|four| four == b"\r\n\r\n") && head.len() < MOST_HEAD {
+    while !head.windows(4).any(|four| four == b"\r\n\r\n") && head.len() < MAX_HEAD_LEN {
         let read = stream.read(&mut piece).await?;
         if read == 0 {
             break;

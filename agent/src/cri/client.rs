@@ -28,52 +28,52 @@ use super::api::{
     StartContainerRequest, StatusRequest, StopContainerRequest, StopPodSandboxRequest,
     UpdateContainerResourcesRequest, VersionRequest,
 };
-use super::line::Line;
+use super::connection::HeldConnector;
 
 /// Timeout for connecting, and for calls that the runtime answers from memory.
-const QUICK: Duration = Duration::from_secs(10);
+const QUICK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for calls that create, start or remove something.
-pub(super) const SLOW: Duration = Duration::from_secs(120);
+pub(super) const SLOW_TIMEOUT: Duration = Duration::from_secs(120);
 /// Concurrent slow calls. More only make the runtime slower.
-const MOST_SLOW: usize = 16;
+const MAX_SLOW_CALLS: usize = 16;
 /// Concurrent sandbox creations. The lower limit lets the first pods of a burst finish early
 /// instead of all at the end.
-const MOST_SANDBOXES: usize = 6;
+const MAX_SANDBOX_CREATIONS: usize = 6;
 /// The containerd namespace of CRI images.
 const NAMESPACE: &str = "k8s.io";
 /// Large enough for a list of all containers of a node.
-const MOST_ANSWER: usize = 64 << 20;
+const MAX_RESPONSE_LEN: usize = 64 << 20;
 
 /// Why a CRI call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Failed {
+pub(super) enum CriError {
     /// The runtime did not answer; the call may or may not have taken effect.
     #[error("the container runtime does not answer: {0}")]
-    Away(String),
+    Unavailable(String),
     /// The runtime returned an error.
     #[error("{0}")]
     Refused(String),
     /// The sandbox, container or image does not exist.
     #[error("{0}")]
-    Unknown(String),
+    NotFound(String),
 }
 
-impl Failed {
-    pub(super) fn is_away(&self) -> bool {
-        matches!(self, Self::Away(_))
+impl CriError {
+    pub(super) fn is_unavailable(&self) -> bool {
+        matches!(self, Self::Unavailable(_))
     }
 }
 
-impl From<Status> for Failed {
+impl From<Status> for CriError {
     fn from(status: Status) -> Self {
         let text = status.message().to_owned();
         let is_starting = text.contains("server is not initialized yet");
         let away = [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled];
         let is_broken = text.contains("transport error");
         if is_starting || is_broken || away.contains(&status.code()) {
-            Self::Away(text)
+            Self::Unavailable(text)
         } else if status.code() == Code::NotFound {
-            Self::Unknown(text)
+            Self::NotFound(text)
         } else {
             Self::Refused(text)
         }
@@ -82,7 +82,7 @@ impl From<Status> for Failed {
 
 /// The runtime's version and configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct About {
+pub(super) struct RuntimeInfo {
     /// "containerd".
     pub(super) name: String,
     pub(super) version: String,
@@ -98,7 +98,7 @@ pub(super) struct About {
 
 /// The download of one image layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Fetch {
+pub(super) struct LayerDownload {
     /// containerd's name for it.
     pub(super) name: String,
     /// Bytes.
@@ -114,7 +114,7 @@ pub(super) struct Client {
     images: ImageServiceClient<Channel>,
     content: ContentClient<Channel>,
     /// For create and start calls; a read-only client has none.
-    line: Option<(Arc<Line>, RuntimeServiceClient<Channel>)>,
+    line: Option<(Arc<HeldConnector>, RuntimeServiceClient<Channel>)>,
     turns: Arc<Semaphore>,
     sandboxes: Arc<Semaphore>,
 }
@@ -122,11 +122,11 @@ pub(super) struct Client {
 async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<T, Failed> {
+) -> Result<T, CriError> {
     match timeout(limit, call).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
         Ok(Err(status)) => Err(status.into()),
-        Err(_) => Err(Failed::Away(format!(
+        Err(_) => Err(CriError::Unavailable(format!(
             "timed out after {} s",
             limit.as_secs()
         ))),
@@ -144,22 +144,22 @@ impl Client {
         let origin = Uri::from_static("http://localhost");
         let channel = endpoint
             .origin(origin)
-            .connect_timeout(QUICK)
+            .connect_timeout(QUICK_TIMEOUT)
             .connect_lazy();
         Ok(Self {
             runtime: RuntimeServiceClient::new(channel.clone())
-                .max_decoding_message_size(MOST_ANSWER),
+                .max_decoding_message_size(MAX_RESPONSE_LEN),
             images: ImageServiceClient::new(channel.clone()),
             content: ContentClient::new(channel),
             line: None,
-            turns: Arc::new(Semaphore::new(MOST_SLOW)),
-            sandboxes: Arc::new(Semaphore::new(MOST_SANDBOXES)),
+            turns: Arc::new(Semaphore::new(MAX_SLOW_CALLS)),
+            sandboxes: Arc::new(Semaphore::new(MAX_SANDBOX_CREATIONS)),
         })
     }
 
     /// Sends create and start calls over this connection.
-    pub(super) fn starting_on(mut self, line: Line) -> Self {
-        let endpoint = Endpoint::from_static("http://localhost").connect_timeout(QUICK);
+    pub(super) fn starting_on(mut self, line: HeldConnector) -> Self {
+        let endpoint = Endpoint::from_static("http://localhost").connect_timeout(QUICK_TIMEOUT);
         let channel = endpoint.connect_with_connector_lazy(line.clone());
         self.line = Some((Arc::new(line), RuntimeServiceClient::new(channel)));
         self
@@ -167,7 +167,7 @@ impl Client {
 
     /// The number of slow calls in flight.
     pub(super) fn under_way(&self) -> u32 {
-        u32::try_from(MOST_SLOW.saturating_sub(self.turns.available_permits())).unwrap_or(0)
+        u32::try_from(MAX_SLOW_CALLS.saturating_sub(self.turns.available_permits())).unwrap_or(0)
     }
 
     /// Stops the process that holds the connection for starts.
@@ -178,40 +178,41 @@ impl Client {
     }
 
     /// The connection for create and start calls, and a client on it.
-    fn line(&self) -> Result<(Arc<Line>, RuntimeServiceClient<Channel>), Failed> {
-        let only_looks = || Failed::Refused("this CRI client is read-only".to_owned());
+    fn line(&self) -> Result<(Arc<HeldConnector>, RuntimeServiceClient<Channel>), CriError> {
+        let only_looks = || CriError::Refused("this CRI client is read-only".to_owned());
         self.line.clone().ok_or_else(only_looks)
     }
 
     /// Makes a slow call within the concurrency limit.
-    fn in_turn<'a, T: 'a>(
+    fn slow_call<'a, T: 'a>(
         &'a self,
         call: impl Future<Output = Result<Response<T>, Status>> + Send + 'a,
-    ) -> Pin<Box<dyn Future<Output = Result<T, Failed>> + Send + 'a>> {
+    ) -> Pin<Box<dyn Future<Output = Result<T, CriError>> + Send + 'a>> {
         Box::pin(async move {
             // Never closed.
             let _turn = self.turns.acquire().await;
-            within(SLOW, call).await
+            within(SLOW_TIMEOUT, call).await
         })
     }
 
-    pub(super) async fn about(&self) -> Result<About, Failed> {
+    pub(super) async fn about(&self) -> Result<RuntimeInfo, CriError> {
         let mut line = self.runtime.clone();
-        let version = within(QUICK, line.version(VersionRequest::default())).await?;
-        let status = within(QUICK, line.status(StatusRequest { verbose: true })).await?;
+        let version = within(QUICK_TIMEOUT, line.version(VersionRequest::default())).await?;
+        let status = within(QUICK_TIMEOUT, line.status(StatusRequest { verbose: true })).await?;
         let conditions = status.status.unwrap_or_default().conditions;
         let not_ready = conditions.into_iter().filter(|condition| !condition.status);
-        let is_systemd = match within(QUICK, line.runtime_config(RuntimeConfigRequest {})).await {
-            Ok(config) => config
-                .linux
-                .is_some_and(|linux| linux.cgroup_driver() == CgroupDriver::Systemd),
-            Err(failed) if failed.is_away() => return Err(failed),
-            // Older releases say it among their settings only.
-            Err(_) => status
-                .info
-                .get("config")
-                .is_some_and(|config| config.contains("\"SystemdCgroup\":true")),
-        };
+        let is_systemd =
+            match within(QUICK_TIMEOUT, line.runtime_config(RuntimeConfigRequest {})).await {
+                Ok(config) => config
+                    .linux
+                    .is_some_and(|linux| linux.cgroup_driver() == CgroupDriver::Systemd),
+                Err(failed) if failed.is_unavailable() => return Err(failed),
+                // Older releases say it among their settings only.
+                Err(_) => status
+                    .info
+                    .get("config")
+                    .is_some_and(|config| config.contains("\"SystemdCgroup\":true")),
+            };
         let config = status.info.get("config").map(String::as_str);
         let lowers = config.is_some_and(|config| config.contains("\"restrictOOMScoreAdj\":false"));
         let says = |text: &str| config.is_some_and(|config| config.contains(text));
@@ -220,7 +221,7 @@ impl Client {
                 .runtime_version
                 .trim_start_matches('v')
                 .starts_with("1.");
-        Ok(About {
+        Ok(RuntimeInfo {
             has_cdi: says("\"enableCDI\":true") || !(is_old || says("\"enableCDI\":false")),
             wants_scores: lowers && !can_lower_score(),
             name: version.runtime_name,
@@ -233,12 +234,16 @@ impl Client {
     }
 
     /// Looks up a local image.
-    pub(super) async fn image(&self, name: &str) -> Result<Option<Image>, Failed> {
+    pub(super) async fn image(&self, name: &str) -> Result<Option<Image>, CriError> {
         let image = Some(ImageSpec {
             image: name.to_owned(),
         });
         let mut line = self.images.clone();
-        let answer = within(QUICK, line.image_status(ImageStatusRequest { image })).await?;
+        let answer = within(
+            QUICK_TIMEOUT,
+            line.image_status(ImageStatusRequest { image }),
+        )
+        .await?;
         Ok(answer.image)
     }
 
@@ -248,7 +253,7 @@ impl Client {
         name: &str,
         auth: Option<AuthConfig>,
         sandbox: &PodSandboxConfig,
-    ) -> Result<String, Failed> {
+    ) -> Result<String, CriError> {
         let request = PullImageRequest {
             auth,
             image: Some(ImageSpec {
@@ -261,12 +266,12 @@ impl Client {
     }
 
     /// The layer downloads that started since `since_ms`. Only containerd supports this.
-    pub(super) async fn fetches(&self, since_ms: u64) -> Result<Vec<Fetch>, Failed> {
+    pub(super) async fn fetches(&self, since_ms: u64) -> Result<Vec<LayerDownload>, CriError> {
         let mut request = tonic::Request::new(ListStatusesRequest::default());
         let space = tonic::metadata::MetadataValue::from_static(NAMESPACE);
         request.metadata_mut().insert("containerd-namespace", space);
         let mut line = self.content.clone();
-        let listed = within(QUICK, line.list_statuses(request)).await?;
+        let listed = within(QUICK_TIMEOUT, line.list_statuses(request)).await?;
         let is_new = |status: &content::Status| {
             let begun = status.started_at.as_ref();
             let begun = begun.and_then(|at| u64::try_from(at.seconds).ok());
@@ -275,7 +280,7 @@ impl Client {
         };
         let new = listed.statuses.into_iter().filter(is_new);
         let number = |number: i64| u64::try_from(number).unwrap_or(0);
-        let fetches = new.map(|status| Fetch {
+        let fetches = new.map(|status| LayerDownload {
             name: status.r#ref,
             done: number(status.offset),
             total: number(status.total),
@@ -287,30 +292,30 @@ impl Client {
     pub(super) async fn sandboxes(
         &self,
         labels: BTreeMap<String, String>,
-    ) -> Result<Vec<PodSandbox>, Failed> {
+    ) -> Result<Vec<PodSandbox>, CriError> {
         let filter = Some(PodSandboxFilter {
             label_selector: labels,
         });
         let mut line = self.runtime.clone();
         let listed = line.list_pod_sandbox(ListPodSandboxRequest { filter });
-        Ok(within(QUICK, listed).await?.items)
+        Ok(within(QUICK_TIMEOUT, listed).await?.items)
     }
 
     /// The containers with these labels, in any state.
     pub(super) async fn containers(
         &self,
         labels: BTreeMap<String, String>,
-    ) -> Result<Vec<Container>, Failed> {
+    ) -> Result<Vec<Container>, CriError> {
         let filter = Some(ContainerFilter {
             label_selector: labels,
         });
         let mut line = self.runtime.clone();
         let listed = line.list_containers(ListContainersRequest { filter });
-        Ok(within(QUICK, listed).await?.containers)
+        Ok(within(QUICK_TIMEOUT, listed).await?.containers)
     }
 
     /// A permit to create a sandbox with its own network. Waiting for it is cancel-safe.
-    pub(super) async fn place_for_sandbox(&self) -> Option<OwnedSemaphorePermit> {
+    pub(super) async fn sandbox_permit(&self) -> Option<OwnedSemaphorePermit> {
         // Never closed.
         Arc::clone(&self.sandboxes).acquire_owned().await.ok()
     }
@@ -319,25 +324,25 @@ impl Client {
         &self,
         config: PodSandboxConfig,
         runtime_handler: String,
-    ) -> Result<String, Failed> {
+    ) -> Result<String, CriError> {
         let (line, mut runtime) = self.line()?;
         let run = runtime.run_pod_sandbox(RunPodSandboxRequest {
             config: Some(config),
             runtime_handler,
         });
-        Ok(line.during(None, self.in_turn(run)).await?.pod_sandbox_id)
+        Ok(line.during(None, self.slow_call(run)).await?.pod_sandbox_id)
     }
 
     /// Stops and removes a sandbox and its containers. Succeeds if it is already gone.
-    pub(super) async fn remove_sandbox(&self, id: &str) -> Result<(), Failed> {
+    pub(super) async fn remove_sandbox(&self, id: &str) -> Result<(), CriError> {
         let pod_sandbox_id = id.to_owned();
         let mut line = self.runtime.clone();
         let stop = line.stop_pod_sandbox(StopPodSandboxRequest {
             pod_sandbox_id: pod_sandbox_id.clone(),
         });
-        there(self.in_turn(stop).await)?;
+        ignore_missing(self.slow_call(stop).await)?;
         let remove = line.remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id });
-        there(self.in_turn(remove).await)
+        ignore_missing(self.slow_call(remove).await)
     }
 
     pub(super) async fn create(
@@ -345,22 +350,22 @@ impl Client {
         sandbox: &str,
         config: ContainerConfig,
         sandbox_config: PodSandboxConfig,
-    ) -> Result<String, Failed> {
+    ) -> Result<String, CriError> {
         let request = CreateContainerRequest {
             pod_sandbox_id: sandbox.to_owned(),
             config: Some(config),
             sandbox_config: Some(sandbox_config),
         };
         let (line, mut runtime) = self.line()?;
-        let create = self.in_turn(runtime.create_container(request));
+        let create = self.slow_call(runtime.create_container(request));
         Ok(line.during(None, create).await?.container_id)
     }
 
-    pub(super) async fn start(&self, id: &str) -> Result<(), Failed> {
+    pub(super) async fn start(&self, id: &str) -> Result<(), CriError> {
         let container_id = id.to_owned();
         let (line, mut runtime) = self.line()?;
         let start = runtime.start_container(StartContainerRequest { container_id });
-        line.during(Some(id), self.in_turn(start)).await.map(drop)
+        line.during(Some(id), self.slow_call(start)).await.map(drop)
     }
 
     /// Changes the limits of a running container.
@@ -368,70 +373,74 @@ impl Client {
         &self,
         id: &str,
         linux: LinuxContainerResources,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), CriError> {
         let request = UpdateContainerResourcesRequest {
             container_id: id.to_owned(),
             linux: Some(linux),
         };
         let mut line = self.runtime.clone();
-        self.in_turn(line.update_container_resources(request))
+        self.slow_call(line.update_container_resources(request))
             .await
             .map(drop)
     }
 
     /// Sends the stop signal, and SIGKILL after the grace. Succeeds if the container is gone.
-    pub(super) async fn stop(&self, id: &str, grace: Duration) -> Result<(), Failed> {
+    pub(super) async fn stop(&self, id: &str, grace: Duration) -> Result<(), CriError> {
         let whole = grace.as_secs() + u64::from(grace.subsec_nanos() > 0);
         let request = StopContainerRequest {
             container_id: id.to_owned(),
             timeout: i64::try_from(whole).unwrap_or(i64::MAX),
         };
         let mut line = self.runtime.clone();
-        let limit = grace.saturating_add(SLOW);
-        there(within(limit, line.stop_container(request)).await)
+        let limit = grace.saturating_add(SLOW_TIMEOUT);
+        ignore_missing(within(limit, line.stop_container(request)).await)
     }
 
-    pub(super) async fn remove(&self, id: &str) -> Result<(), Failed> {
+    pub(super) async fn remove(&self, id: &str) -> Result<(), CriError> {
         let container_id = id.to_owned();
         let mut line = self.runtime.clone();
         let remove = line.remove_container(RemoveContainerRequest { container_id });
-        there(self.in_turn(remove).await)
+        ignore_missing(self.slow_call(remove).await)
     }
 
-    pub(super) async fn status(&self, id: &str) -> Result<ContainerStatus, Failed> {
+    pub(super) async fn status(&self, id: &str) -> Result<ContainerStatus, CriError> {
         let container_id = id.to_owned();
         let mut line = self.runtime.clone();
         let status = line.container_status(ContainerStatusRequest { container_id });
-        let status = within(QUICK, status).await?.status;
-        status.ok_or_else(|| Failed::Refused("the runtime returned no container status".to_owned()))
+        let status = within(QUICK_TIMEOUT, status).await?.status;
+        status
+            .ok_or_else(|| CriError::Refused("the runtime returned no container status".to_owned()))
     }
 
-    pub(super) async fn reopen_log(&self, id: &str) -> Result<(), Failed> {
+    pub(super) async fn reopen_log(&self, id: &str) -> Result<(), CriError> {
         let container_id = id.to_owned();
         let mut line = self.runtime.clone();
         let reopen = line.reopen_container_log(ReopenContainerLogRequest { container_id });
-        within(QUICK, reopen).await.map(drop)
+        within(QUICK_TIMEOUT, reopen).await.map(drop)
     }
 
     /// What the containers with these labels use.
     pub(super) async fn stats(
         &self,
         labels: BTreeMap<String, String>,
-    ) -> Result<Vec<ContainerStats>, Failed> {
+    ) -> Result<Vec<ContainerStats>, CriError> {
         let filter = Some(ContainerStatsFilter {
             label_selector: labels,
         });
         let mut line = self.runtime.clone();
         let listed = line.list_container_stats(ListContainerStatsRequest { filter });
-        Ok(within(QUICK, listed).await?.stats)
+        Ok(within(QUICK_TIMEOUT, listed).await?.stats)
     }
 
     /// A sandbox with its network.
-    pub(super) async fn sandbox_status(&self, id: &str) -> Result<PodSandboxStatus, Failed> {
+    pub(super) async fn sandbox_status(&self, id: &str) -> Result<PodSandboxStatus, CriError> {
         let pod_sandbox_id = id.to_owned();
         let mut line = self.runtime.clone();
         let status = line.pod_sandbox_status(PodSandboxStatusRequest { pod_sandbox_id });
-        Ok(within(QUICK, status).await?.status.unwrap_or_default())
+        Ok(within(QUICK_TIMEOUT, status)
+            .await?
+            .status
+            .unwrap_or_default())
     }
 
     /// Runs a command in a container to its end. The runtime ends one that takes longer than
@@ -441,7 +450,7 @@ impl Client {
         id: &str,
         command: &[String],
         limit: Duration,
-    ) -> Result<ExecSyncResponse, Failed> {
+    ) -> Result<ExecSyncResponse, CriError> {
         let whole = limit.as_secs() + u64::from(limit.subsec_nanos() > 0);
         let request = ExecSyncRequest {
             container_id: id.to_owned(),
@@ -453,21 +462,21 @@ impl Client {
     }
 
     /// Returns the streaming URL for port forwarding.
-    pub(super) async fn forward(&self, request: PortForwardRequest) -> Result<String, Failed> {
+    pub(super) async fn forward(&self, request: PortForwardRequest) -> Result<String, CriError> {
         let mut line = self.runtime.clone();
-        Ok(within(QUICK, line.port_forward(request)).await?.url)
+        Ok(within(QUICK_TIMEOUT, line.port_forward(request)).await?.url)
     }
 
     /// Returns the streaming URL for a new command.
-    pub(super) async fn exec(&self, request: ExecRequest) -> Result<String, Failed> {
+    pub(super) async fn exec(&self, request: ExecRequest) -> Result<String, CriError> {
         let mut line = self.runtime.clone();
-        Ok(within(QUICK, line.exec(request)).await?.url)
+        Ok(within(QUICK_TIMEOUT, line.exec(request)).await?.url)
     }
 
     /// Returns the streaming URL for a container's own stdio.
-    pub(super) async fn attach(&self, request: AttachRequest) -> Result<String, Failed> {
+    pub(super) async fn attach(&self, request: AttachRequest) -> Result<String, CriError> {
         let mut line = self.runtime.clone();
-        Ok(within(QUICK, line.attach(request)).await?.url)
+        Ok(within(QUICK_TIMEOUT, line.attach(request)).await?.url)
     }
 }
 
@@ -481,9 +490,9 @@ fn can_lower_score() -> bool {
 }
 
 /// Treats "not found" as success.
-fn there<T>(answer: Result<T, Failed>) -> Result<(), Failed> {
+fn ignore_missing<T>(answer: Result<T, CriError>) -> Result<(), CriError> {
     match answer {
-        Ok(_) | Err(Failed::Unknown(_)) => Ok(()),
+        Ok(_) | Err(CriError::NotFound(_)) => Ok(()),
         Err(failed) => Err(failed),
     }
 }

@@ -14,35 +14,35 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::api::{ContainerState, ContainerStatus};
-use super::begin::{NOT_STARTED, may_have_run};
-use super::clock;
-use super::life::stop;
+use super::containers::stop;
 use super::plan::labels_of_run;
-use super::processes::{BY_SIGNAL, Held, Processes};
+use super::processes::{HeldProcess, Processes, SIGNAL_EXIT_BASE};
 use super::record::{end_from_wire, end_to_wire};
-use super::run::{AGAIN, Halt, PATIENCE, Run, shares_processes};
-use super::watch::stays;
+use super::run::{CALL_TIMEOUT, Halt, RETRY_INTERVAL, Run, shares_processes};
+use super::start::{NOT_STARTED, may_have_run};
+use super::supervisor::is_sidecar;
+use super::watchdog;
 use crate::isolate::{Facts, OutOfMemory};
 use crate::runtime::identity::describe;
 use crate::runtime::records::now_ms;
 use crate::runtime::{Ended, Ending, RuntimeEvent, StuckProcess};
 
 /// The runtime's reason for an out-of-memory kill.
-pub(super) const KILLED_FOR_MEMORY: &str = "OOMKilled";
+pub(super) const OOM_KILLED: &str = "OOMKilled";
 /// The runtime's reason for an exit that it did not observe.
-pub(super) const UNSEEN: &str = "Unknown";
+pub(super) const EXIT_UNSEEN: &str = "Unknown";
 /// Default grace of the other containers after the first has exited.
-const REST: Duration = Duration::from_secs(2);
+const DEFAULT_REST_GRACE: Duration = Duration::from_secs(2);
 /// Time for the runtime's own SIGKILL, before the agent kills the cgroup.
-const AFTER_FORCE: Duration = Duration::from_millis(1500);
+const KILL_DELAY: Duration = Duration::from_millis(1500);
 /// Timeout for removing the sandbox, and for removing the cgroups.
-const REMOVE: Duration = Duration::from_secs(60);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between reports of processes that survive SIGKILL.
-const STUCK: Duration = Duration::from_secs(10);
+const STUCK_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for collecting the containers' exit statuses.
-const MOMENT: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of stuck processes in a report.
-const MOST_NAMED: usize = 32;
+const MAX_STUCK_REPORTED: usize = 32;
 
 impl Run {
     /// Ends what is left, removes it, and says how the run ended.
@@ -81,13 +81,13 @@ impl Run {
         self.probing.clear();
         let rest = match self.asked.rest_grace_ms {
             // A pod's sidecars get the full grace.
-            _ if self.is_patient() => Duration::from_millis(self.asked.kill_grace_ms),
-            0 => REST,
+            _ if self.is_pod() => Duration::from_millis(self.asked.kill_grace_ms),
+            0 => DEFAULT_REST_GRACE,
             grace => Duration::from_millis(grace),
         };
         let force_at = self.force_at.unwrap_or_else(|| Instant::now() + rest);
         let forced = self.end_containers(force_at).await;
-        self.tell_ends().await;
+        self.record_exits().await;
         let task = self.deciding();
         let task = task.and_then(|name| self.begun(&name).map(|begun| begun.id.clone()));
         let status = match &task {
@@ -110,15 +110,15 @@ impl Run {
         let all = || self.asked.containers.iter();
         let has_failed = |name: &&String| {
             let state = self.states.get(*name);
-            self.is_patient() && state.is_some_and(|state| state.exit_code != 0)
+            self.is_pod() && state.is_some_and(|state| state.exit_code != 0)
         };
         let failed = all().map(|step| &step.name).find(has_failed);
         failed.or(all().map(|step| &step.name).next()).cloned()
     }
 
     /// Records the exit of each container that was still running.
-    async fn tell_ends(&mut self) {
-        let until = Instant::now() + MOMENT;
+    async fn record_exits(&mut self) {
+        let until = Instant::now() + STATUS_TIMEOUT;
         for begun in self.progress.begun.clone() {
             let is_known = self.state(&begun.name).phase() == ContainerPhase::Ended;
             if is_known && self.state(&begun.name).id == begun.id {
@@ -132,7 +132,7 @@ impl Run {
                 };
                 match status.state() {
                     ContainerState::ContainerExited => {
-                        self.tell_ended(&begun.name, &status, None).await;
+                        self.set_ended(&begun.name, &status, None).await;
                         break;
                     }
                     // One that was never started has not ended either.
@@ -149,7 +149,7 @@ impl Run {
     /// Stops every container within its grace. Returns whether any had to be killed.
     async fn end_containers(&mut self, mut force_at: Instant) -> bool {
         let labels = labels_of_run(&self.shared.agent, self.name.as_str());
-        let listed = timeout(PATIENCE, self.client.containers(labels)).await;
+        let listed = timeout(CALL_TIMEOUT, self.client.containers(labels)).await;
         let is_away = !matches!(listed, Ok(Ok(_)));
         let known = self.progress.begun.iter().map(|begun| begun.id.clone());
         let running: BTreeSet<String> = match listed {
@@ -175,7 +175,7 @@ impl Run {
 
     /// The stop order: all other containers together, then the sidecars in reverse.
     fn in_order(&self, mut running: BTreeSet<String>) -> Vec<Vec<String>> {
-        let steps = self.asked.init.iter().rev().filter(|step| stays(step));
+        let steps = self.asked.init.iter().rev().filter(|step| is_sidecar(step));
         let ids = steps.filter_map(|step| self.begun(&step.name).map(|begun| begun.id.clone()));
         let last: Vec<Vec<String>> = ids
             .filter(|id| running.remove(id))
@@ -196,7 +196,7 @@ impl Run {
         for id in containers {
             let (target, run) = (self.target(&id), self.processes_of(&id));
             let hook = self.hook_before_stop(&id);
-            if hook.is_none() && !self.is_patient() {
+            if hook.is_none() && !self.is_pod() {
                 // The runtime signals only the main process. Pods expect just that, and so does a
                 // container with a hook that stops it.
                 let run = run.clone();
@@ -211,7 +211,7 @@ impl Run {
                 // Without the runtime: send the same signal and poll the cgroup.
                 run.signal(Signal::TERM);
                 while !run.pids().is_empty() {
-                    sleep(AGAIN).await;
+                    sleep(RETRY_INTERVAL).await;
                 }
             });
         }
@@ -220,10 +220,10 @@ impl Run {
             tokio::select! {
                 _ended = stops.join_next() => {}
                 () = desk.changed() => {
-                    self.hear().await;
+                    self.handle_requests().await;
                     *force_at = self.force_at.map_or(*force_at, |at| at.min(*force_at));
                 }
-                () = sleep_until(*force_at + AFTER_FORCE) => {
+                () = sleep_until(*force_at + KILL_DELAY) => {
                     self.kill().await;
                     return true;
                 }
@@ -245,13 +245,13 @@ impl Run {
 
     /// The status of an exited container, if the runtime reports it in time.
     async fn last_status(&self, id: &str) -> Option<ContainerStatus> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + CALL_TIMEOUT;
         loop {
-            match timeout(PATIENCE, self.client.status(id)).await {
+            match timeout(CALL_TIMEOUT, self.client.status(id)).await {
                 Ok(Ok(status)) if status.state() == ContainerState::ContainerExited => {
                     return Some(status);
                 }
-                Ok(Err(failed)) if !failed.is_away() => return None,
+                Ok(Err(failed)) if !failed.is_unavailable() => return None,
                 Ok(_) | Err(_) if Instant::now() > until => return None,
                 Ok(_) | Err(_) => sleep(Duration::from_millis(50)).await,
             }
@@ -261,7 +261,7 @@ impl Run {
     /// Removes the run's sandboxes with all that is in them, until none is listed.
     async fn remove_sandboxes(&self) {
         let labels = labels_of_run(&self.shared.agent, self.name.as_str());
-        let until = Instant::now() + REMOVE;
+        let until = Instant::now() + REMOVE_TIMEOUT;
         let mut told = false;
         while Instant::now() < until {
             let failed = match self.client.sandboxes(labels.clone()).await {
@@ -284,7 +284,7 @@ impl Run {
                 if !std::mem::replace(&mut told, true) {
                     tracing::warn!(run = %self.name, %failed, "retrying sandbox removal");
                 }
-                sleep(AGAIN).await;
+                sleep(RETRY_INTERVAL).await;
             }
         }
         tracing::warn!(run = %self.name, "sandbox removal timed out; it will be retried later");
@@ -311,8 +311,8 @@ impl Run {
         while !self.is_empty() {
             self.kill().await;
             let is_due = match &told {
-                None => begun.elapsed() > STUCK,
-                Some((at, _)) => at.elapsed() > STUCK,
+                None => begun.elapsed() > STUCK_INTERVAL,
+                Some((at, _)) => at.elapsed() > STUCK_INTERVAL,
             };
             if is_due {
                 let pids = self.shared.isolation.processes(&self.nest.leaf);
@@ -327,7 +327,7 @@ impl Run {
                     let stuck = RuntimeEvent::Stuck {
                         run: self.name.clone(),
                         total: u32::try_from(left.len()).unwrap_or(u32::MAX),
-                        processes: left.iter().take(MOST_NAMED).cloned().collect(),
+                        processes: left.iter().take(MAX_STUCK_REPORTED).cloned().collect(),
                     };
                     self.shared.tell(stuck).await;
                 }
@@ -339,7 +339,7 @@ impl Run {
 
     /// Removes the cgroups, or returns the error after a timeout.
     async fn remove_groups(&self) -> Option<String> {
-        let until = Instant::now() + REMOVE;
+        let until = Instant::now() + REMOVE_TIMEOUT;
         loop {
             let (shared, nest) = (std::sync::Arc::clone(&self.shared), self.nest.clone());
             let removed = self
@@ -362,16 +362,16 @@ impl Run {
     ) -> Ended {
         let ended_ms = status.map_or(0, |status| milliseconds(status.finished_at));
         let stop_ms = self.progress.stop_ms;
-        let after_stop = || clock::of_wall(&self.asked, ended_ms) >= stop_ms;
+        let after_stop = || watchdog::of_wall(&self.asked, ended_ms) >= stop_ms;
         let stop_asked = stop_ms != 0 && (ended_ms == 0 || after_stop());
         let for_memory = status.is_some_and(|status| {
-            let by_kill = status.exit_code == i32::from(BY_SIGNAL) + 9;
-            by_kill && (status.reason == KILLED_FOR_MEMORY || facts.oom_kills > 0) && !stop_asked
+            let by_kill = status.exit_code == i32::from(SIGNAL_EXIT_BASE) + 9;
+            by_kill && (status.reason == OOM_KILLED || facts.oom_kills > 0) && !stop_asked
         });
         let mut reasons = self.states.values().map(|state| &state.reason);
-        let lost_a_process = status.is_some_and(|status| status.reason == KILLED_FOR_MEMORY)
-            || reasons.any(|reason| reason == KILLED_FOR_MEMORY);
-        if !for_memory && self.is_patient() {
+        let lost_a_process = status.is_some_and(|status| status.reason == OOM_KILLED)
+            || reasons.any(|reason| reason == OOM_KILLED);
+        if !for_memory && self.is_pod() {
             // A pod's phase follows its containers' exit codes; their states carry the reason.
             facts.oom_kills = 0;
         } else if (for_memory || lost_a_process)
@@ -387,8 +387,8 @@ impl Run {
         let held = task.and_then(|task| self.held.get(&task));
         // A runtime that was killed during a start SIGKILLs the container before its first
         // instruction, so an unrequested kill says nothing about the task.
-        let is_telling = |code: &u8| stop_asked || *code != BY_SIGNAL + 9;
-        let seen = held.and_then(Held::exit_code).filter(is_telling);
+        let is_telling = |code: &u8| stop_asked || *code != SIGNAL_EXIT_BASE + 9;
+        let seen = held.and_then(HeldProcess::exit_code).filter(is_telling);
         let ending = match (halt, status) {
             _ if self.is_late => Ending::PrepareTimeout {
                 stage: self.stage.clone(),
@@ -404,7 +404,7 @@ impl Run {
                 }
             }
             // It ended while the runtime was away.
-            (None, Some(status)) if status.reason == UNSEEN => {
+            (None, Some(status)) if status.reason == EXIT_UNSEEN => {
                 seen.map_or(Ending::Unknown, Ending::Code)
             }
             (None, Some(status)) => {

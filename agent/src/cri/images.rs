@@ -9,11 +9,11 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::api::AuthConfig;
-use super::client::Failed;
-use super::clock;
-use super::progress::Progress;
+use super::client::CriError;
+use super::progress::ProgressFile;
 use super::retry::is_temporary;
-use super::run::{AGAIN, Halt, Run};
+use super::run::{Halt, RETRY_INTERVAL, Run};
+use super::watchdog;
 use crate::runtime::Ending;
 
 /// The login with the longest prefix of the image's name.
@@ -41,15 +41,15 @@ fn login_for(image: &str, logins: &[RegistryLogin]) -> Option<AuthConfig> {
 }
 
 /// A background pull. Dropping it cancels the pull.
-pub(super) struct Fetching {
-    fetched: oneshot::Receiver<Result<String, Failed>>,
+pub(super) struct BackgroundPull {
+    fetched: oneshot::Receiver<Result<String, CriError>>,
     _task: JoinSet<()>,
 }
 
 impl Run {
     /// Resolves the image of every container that has not started.
     pub(super) async fn find_images(&mut self) -> Result<(), Halt> {
-        if self.is_patient() {
+        if self.is_pod() {
             // Each container waits for its own.
             return Ok(());
         }
@@ -92,7 +92,7 @@ impl Run {
             Ok(fetched) => fetched,
             Err(oneshot::error::TryRecvError::Empty) => return Ok(false),
             Err(oneshot::error::TryRecvError::Closed) => {
-                Err(Failed::Away("pull aborted".to_owned()))
+                Err(CriError::Unavailable("pull aborted".to_owned()))
             }
         };
         self.fetching.remove(image);
@@ -122,7 +122,7 @@ impl Run {
             // Wake the run.
             desk.supply();
         });
-        let fetching = Fetching {
+        let fetching = BackgroundPull {
             fetched,
             _task: task,
         };
@@ -169,14 +169,14 @@ impl Run {
     async fn pull(&mut self, name: &str) -> Result<String, Halt> {
         self.stage = format!("pull the image {name}");
         let (client, sandbox) = (self.client.clone(), self.sandbox.clone());
-        let mut progress = Progress::new(&self.stage, self.asked.log_directory.as_ref());
+        let mut progress = ProgressFile::new(&self.stage, self.asked.log_directory.as_ref());
         let supplies = self.supplies().await?.unwrap_or_default();
         let login = login_for(name, &supplies.logins);
         let mut failures = 0_u32;
         loop {
             let task_left = self.task_left();
             // A cancelled pull leaves layers that the next one reuses.
-            let pulled = self.attend(Box::pin(async {
+            let pulled = self.interruptible(Box::pin(async {
                 tokio::select! {
                     pulled = client.pull(name, login.clone(), &sandbox) => Some(pulled),
                     () = task_left => None,
@@ -186,10 +186,10 @@ impl Run {
             match pulled.await? {
                 Some(Ok(id)) => return Ok(id),
                 Some(Err(failed)) => {
-                    let has_time = clock::now(&self.asked) < self.asked.ready_by_ms;
-                    let may_pass = failed.is_away() || (has_time && is_temporary(&failed));
+                    let has_time = watchdog::now(&self.asked) < self.asked.ready_by_ms;
+                    let may_pass = failed.is_unavailable() || (has_time && is_temporary(&failed));
                     // A pod's container backs off by itself, so that the others are looked after.
-                    if self.is_patient() || !may_pass {
+                    if self.is_pod() || !may_pass {
                         return Err(self.failed(&failed));
                     }
                     failures = failures.saturating_add(1);
@@ -200,14 +200,14 @@ impl Run {
                     if self.has_task_ended().await? {
                         return Err(None);
                     }
-                    self.attend(sleep(AGAIN)).await?;
+                    self.interruptible(sleep(RETRY_INTERVAL)).await?;
                 }
             }
         }
     }
 
     /// Turns a runtime error into a failure of the current stage.
-    pub(super) fn failed(&self, failed: &Failed) -> Halt {
+    pub(super) fn failed(&self, failed: &CriError) -> Halt {
         Some(Ending::PrepareFailed {
             stage: self.stage.clone(),
             text: failed.to_string(),

@@ -13,26 +13,26 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::api::ContainerState;
-use super::client::{About, Client, Failed};
+use super::client::{Client, CriError, RuntimeInfo};
 use super::plan::labels_of_agent;
 use super::record::run_of;
 use super::runtime::Shared;
 
 /// Minimum and maximum poll interval.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(40), Duration::from_secs(1));
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(40), Duration::from_secs(1));
 /// The interval is at least this multiple of the last list's duration.
-const SHARE: u32 = 4;
+const IDLE_FACTOR: u32 = 4;
 /// Poll interval while the runtime is unavailable.
-const AWAY: Duration = Duration::from_secs(1);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between scans for orphaned sandboxes.
-const SWEEP: Duration = Duration::from_secs(30);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// All containers of this agent at one time, by id.
 pub(super) type Listing = Arc<BTreeMap<String, ContainerState>>;
 
 /// What the container runtime reports about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answering {
+pub struct RuntimeHealth {
     /// For example "containerd".
     pub name: String,
     /// Its version.
@@ -41,8 +41,8 @@ pub struct Answering {
     pub unfit: Option<String>,
 }
 
-impl From<About> for Answering {
-    fn from(about: About) -> Self {
+impl From<RuntimeInfo> for RuntimeHealth {
+    fn from(about: RuntimeInfo) -> Self {
         // The other conditions concern CNI, which few tasks need, and deprecated settings.
         let broken = about.not_ready.get_key_value("RuntimeReady");
         let unfit = if about.wants_scores {
@@ -72,7 +72,7 @@ impl From<About> for Answering {
 ///
 /// # Errors
 /// The runtime did not answer.
-pub fn look(socket: &Path) -> Result<Answering, String> {
+pub fn look(socket: &Path) -> Result<RuntimeHealth, String> {
     let ask = || {
         let threads = tokio::runtime::Builder::new_current_thread();
         let threads = { threads }.enable_all().build();
@@ -80,7 +80,7 @@ pub fn look(socket: &Path) -> Result<Answering, String> {
             let client = Client::new(socket).map_err(|error| error.to_string())?;
             let about = client.about().await;
             about
-                .map(Answering::from)
+                .map(RuntimeHealth::from)
                 .map_err(|failed| failed.to_string())
         })
     };
@@ -90,13 +90,13 @@ pub fn look(socket: &Path) -> Result<Answering, String> {
 }
 
 /// Polls until the [`Shared`] state is dropped.
-pub(super) async fn for_ever(
+pub(super) async fn poll(
     client: Client,
     shared: Weak<Shared>,
     listings: watch::Sender<Listing>,
-    answering: watch::Sender<Option<Answering>>,
+    answering: watch::Sender<Option<RuntimeHealth>>,
 ) {
-    let (mut pause, mut swept) = (PAUSE.0, None::<Instant>);
+    let (mut pause, mut swept) = (POLL_INTERVAL.0, None::<Instant>);
     let mut is_away = false;
     loop {
         let Some(agent) = shared.upgrade().map(|shared| shared.agent.clone()) else {
@@ -128,9 +128,9 @@ pub(super) async fn for_ever(
                 let listing: Listing = Arc::new(states.collect());
                 let is_same = *listings.borrow() == listing;
                 pause = if is_same {
-                    (pause * 2).min(PAUSE.1)
+                    (pause * 2).min(POLL_INTERVAL.1)
                 } else {
-                    PAUSE.0
+                    POLL_INTERVAL.0
                 };
                 listings.send_replace(listing);
             }
@@ -138,10 +138,10 @@ pub(super) async fn for_ever(
                 if !std::mem::replace(&mut is_away, true) {
                     say_away(&failed, answering.borrow().is_some());
                 }
-                pause = AWAY;
+                pause = RECONNECT_INTERVAL;
             }
         }
-        if !is_away && swept.is_none_or(|at| at.elapsed() > SWEEP) {
+        if !is_away && swept.is_none_or(|at| at.elapsed() > SWEEP_INTERVAL) {
             swept = Some(Instant::now());
             if let Some(shared) = shared.upgrade()
                 && let Err(failed) = sweep(&client, &shared).await
@@ -149,12 +149,12 @@ pub(super) async fn for_ever(
                 tracing::debug!(%failed, "cannot remove orphaned sandboxes");
             }
         }
-        let Some(hurry) = shared.upgrade().map(|shared| Arc::clone(&shared.hurry)) else {
+        let Some(poll_soon) = shared.upgrade().map(|shared| Arc::clone(&shared.poll_soon)) else {
             return;
         };
         let rest = rest_after(took, &client);
-        if timeout(pause.max(rest), hurry.notified()).await.is_ok() {
-            pause = PAUSE.0;
+        if timeout(pause.max(rest), poll_soon.notified()).await.is_ok() {
+            pause = POLL_INTERVAL.0;
             sleep(pause.max(rest)).await;
         }
     }
@@ -163,11 +163,11 @@ pub(super) async fn for_ever(
 /// The minimum pause after a list. A long list is slow and wakes every run, which would delay a
 /// burst of starts or stops.
 fn rest_after(took: Duration, client: &Client) -> Duration {
-    let crowd = PAUSE.0 * 2 * client.under_way().saturating_sub(1);
-    (took * SHARE).max(crowd).min(PAUSE.1 / 2)
+    let crowd = POLL_INTERVAL.0 * 2 * client.under_way().saturating_sub(1);
+    (took * IDLE_FACTOR).max(crowd).min(POLL_INTERVAL.1 / 2)
 }
 
-fn say_away(failed: &Failed, has_answered: bool) {
+fn say_away(failed: &CriError, has_answered: bool) {
     if has_answered {
         tracing::warn!(%failed, "lost the container runtime; containers keep running");
     } else {
@@ -177,7 +177,7 @@ fn say_away(failed: &Failed, has_answered: bool) {
 }
 
 /// Removes this agent's sandboxes whose run has no record, as after a crash or a reboot.
-async fn sweep(client: &Client, shared: &Shared) -> Result<(), Failed> {
+async fn sweep(client: &Client, shared: &Shared) -> Result<(), CriError> {
     let sandboxes = client.sandboxes(labels_of_agent(&shared.agent)).await?;
     for sandbox in sandboxes {
         let run = run_of(&sandbox.labels);

@@ -21,7 +21,7 @@ impl Run {
     }
 
     /// Rotates the logs that are full.
-    pub(super) async fn put_logs_aside(&self) {
+    pub(super) async fn rotate_logs(&self) {
         let (limit, files) = (self.asked.log_file_bytes, self.asked.log_files.max(1));
         let writes = |name: &str| {
             let state = self.states.get(name);
@@ -31,7 +31,7 @@ impl Run {
             let directory = self.log_directory(&begun.name);
             let aside = self
                 .shared
-                .blocking(move || put_aside(&directory, limit, files))
+                .blocking(move || rotate(&directory, limit, files))
                 .await;
             match aside {
                 Some(Ok(true)) => {
@@ -51,7 +51,7 @@ impl Run {
 
 /// Rotates a log if it is full. Returns whether the runtime must reopen it, which includes a reopen
 /// that failed earlier.
-fn put_aside(directory: &Path, limit: u64, files: u32) -> std::io::Result<bool> {
+fn rotate(directory: &Path, limit: u64, files: u32) -> std::io::Result<bool> {
     let current = directory.join(CURRENT);
     match std::fs::metadata(&current) {
         Ok(found) if found.len() >= limit => {}
@@ -85,17 +85,11 @@ mod tests {
         let read = |number| std::fs::read_to_string(file_path(home.path(), number)).ok();
         for text in ["first", "second", "third"] {
             write(text);
-            assert!(
-                !put_aside(home.path(), 100, 3).expect("readable"),
-                "not full"
-            );
-            assert!(put_aside(home.path(), 5, 3).expect("readable"));
+            assert!(!rotate(home.path(), 100, 3).expect("readable"), "not full");
+            assert!(rotate(home.path(), 5, 3).expect("readable"));
         }
         assert_eq!(read(0), None);
-        assert!(
-            put_aside(home.path(), 5, 3).expect("readable"),
-            "still owed"
-        );
+        assert!(rotate(home.path(), 5, 3).expect("readable"), "still owed");
         assert_eq!(read(1).as_deref(), Some("third"));
         assert_eq!(read(2).as_deref(), Some("second"));
         assert_eq!(read(3), None);

@@ -6,66 +6,66 @@
 //! no run. Only sandboxes and containers with this agent's label are touched.
 //!
 //! ```text
-//! runtime     the entry point; sessions, groups, time_limit: its node API calls
-//! plan        translates a launch into CRI configs; cores: divides exclusive cores
-//! record      a run's files, for recovery
-//! run, watch  one async task per run
-//! begin       creates the sandbox and containers; ready, images, claims, retry: their inputs
-//! life        restarts and hooks; probes, actions, tls: health checks
-//! guests      ephemeral containers; resize: in-place resize; logs: rotation
-//! finish      stops a run and cleans up
-//! states      container states; board: their cache for watchers; progress: pull progress
-//! files       volumes and mounts; supplies: projected files
-//! listing     polls all containers; processes: finds them through cgroups
-//! clock       deadlines and their watchdog; line: the connection holder; heirs: spawns both
-//! client      CRI calls; api: generated types; stream: SPDY for exec and attach
+//! runtime      the entry point; sessions, group_api, time_limit: its node API calls
+//! plan         translates a launch into CRI configs; cores: divides exclusive cores
+//! record       a run's files, for recovery
+//! supervisor   one async task per run; run: its requests and deadlines
+//! start        creates the sandbox and containers; prepare, images, dra, retry: their inputs
+//! containers   restarts and hooks; probes, actions, tls: health checks
+//! ephemeral    ephemeral containers; resize: in-place resize; logs: rotation
+//! finish       stops a run and cleans up
+//! state        container states; status_cache: for watchers; progress: pull progress
+//! volumes      volumes and mounts; supplies: projected files
+//! listing      polls all containers; processes: finds them through cgroups
+//! helpers      spawns the deadline watchdog and the connection holder
+//! client       CRI calls; api: generated types; spdy: streams for exec and attach
 //! ```
 
 mod actions;
 mod api;
-mod begin;
-mod board;
-mod claims;
 mod client;
-pub(crate) mod clock;
+pub(crate) mod connection;
+mod containers;
 mod cores;
-mod files;
+mod dra;
+mod ephemeral;
 mod finish;
-mod groups;
-mod guests;
-mod heirs;
+mod group_api;
+mod helpers;
 mod images;
-mod life;
-pub(crate) mod line;
+mod keyed_lock;
 mod listing;
 mod logs;
 mod plan;
+mod prepare;
 mod probes;
 mod processes;
 mod progress;
-mod ready;
 mod record;
 mod resize;
 mod retry;
 mod run;
 mod runtime;
 mod sessions;
-mod states;
-mod stream;
+mod spdy;
+mod start;
+mod state;
+mod status_cache;
+mod supervisor;
 mod supplies;
 mod time_limit;
 mod tls;
-mod turns;
-mod watch;
+mod volumes;
+pub(crate) mod watchdog;
 
 use std::path::{Path, PathBuf};
 
-pub use self::board::{Board, Entry, last_state};
-pub use self::groups::Uses;
-pub use self::listing::{Answering, look};
+pub use self::group_api::Uses;
+pub use self::listing::{RuntimeHealth, look};
 pub use self::runtime::{CriConfig, CriRuntime};
+pub use self::status_cache::{Entry, StatusCache, last_state};
 
-const USUAL_SOCKET: &str = "/run/containerd/containerd.sock";
+const DEFAULT_SOCKET: &str = "/run/containerd/containerd.sock";
 
 /// Which container runtime runs tasks that are containers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -88,7 +88,7 @@ impl Socket {
             Self::At(socket) => Some(socket.clone()),
             Self::Usual => {
                 let is_root = rustix::process::geteuid().is_root();
-                is_root.then(|| USUAL_SOCKET.into())
+                is_root.then(|| DEFAULT_SOCKET.into())
             }
         }
     }
@@ -99,7 +99,7 @@ impl Socket {
         match self {
             Self::Off => true,
             Self::At(_) => false,
-            Self::Usual => !Path::new(USUAL_SOCKET).exists(),
+            Self::Usual => !Path::new(DEFAULT_SOCKET).exists(),
         }
     }
 }

@@ -21,8 +21,8 @@ use super::api::{
     PodSandboxConfig, PodSandboxMetadata, PortMapping, SecurityProfile,
 };
 use super::cores::{Cores, also_shares, divide};
-use super::files::seen;
 use super::record::nest;
+use super::volumes::cri_mount;
 use crate::device::Edits;
 use crate::discover::cpu::{format_list, parse_list};
 use crate::isolate::Limits;
@@ -274,7 +274,7 @@ fn sandbox(agent: &str, launch: &Launch, group: &ContainerGroup) -> PodSandboxCo
             GroupNetwork::Own => group.hostname.clone(),
         },
         log_directory: text(&launch.log_directory),
-        dns_config: group.resolver.as_ref().map(asked_for_names),
+        dns_config: group.resolver.as_ref().map(dns_config),
         port_mappings: group.ports.iter().map(port).collect(),
         labels: labels_of_run(agent, run),
         linux: Some(LinuxPodSandboxConfig {
@@ -303,7 +303,7 @@ fn port(port: &HostPort) -> PortMapping {
 }
 
 /// The pod's DNS config. Without servers of its own it uses the node's.
-fn asked_for_names(resolver: &Resolver) -> DnsConfig {
+fn dns_config(resolver: &Resolver) -> DnsConfig {
     let mut wanted = DnsConfig {
         servers: resolver.servers.clone(),
         searches: resolver.searches.clone(),
@@ -514,7 +514,7 @@ fn mounts(launch: &Launch, container: &Container) -> Result<Vec<Mount>, String> 
                 container.name
             ));
         }
-        mounts.push(seen(host_path, target, read_only, through));
+        mounts.push(cri_mount(host_path, target, read_only, through));
         Ok(())
     };
     let none = Propagation::None;

@@ -35,7 +35,7 @@ impl Kind {
 
 /// A result that has changed.
 #[derive(Clone, Debug)]
-pub(super) struct Finding {
+pub(super) struct ProbeResult {
     /// The container's name.
     pub(super) name: String,
     /// The container's id, which identifies the attempt.
@@ -47,24 +47,24 @@ pub(super) struct Finding {
 
 /// The latest unread result of each of a run's probes.
 #[derive(Debug, Default)]
-pub(super) struct Findings {
-    found: Mutex<BTreeMap<(String, Kind), Finding>>,
+pub(super) struct ProbeResults {
+    found: Mutex<BTreeMap<(String, Kind), ProbeResult>>,
     changed: Notify,
 }
 
-impl Findings {
-    fn found(&self) -> MutexGuard<'_, BTreeMap<(String, Kind), Finding>> {
+impl ProbeResults {
+    fn found(&self) -> MutexGuard<'_, BTreeMap<(String, Kind), ProbeResult>> {
         // A map of plain values has no half states.
         self.found.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tell(&self, finding: Finding) {
+    fn tell(&self, finding: ProbeResult) {
         self.found()
             .insert((finding.name.clone(), finding.kind), finding);
         self.changed.notify_one();
     }
 
-    pub(super) fn take(&self) -> Vec<Finding> {
+    pub(super) fn take(&self) -> Vec<ProbeResult> {
         std::mem::take(&mut *self.found()).into_values().collect()
     }
 
@@ -76,14 +76,14 @@ impl Findings {
 
 /// The probe tasks of one container attempt. Dropping it stops them.
 #[derive(Debug)]
-pub(super) struct Probing {
+pub(super) struct ProbeTasks {
     pub(super) id: String,
     tasks: JoinSet<()>,
 }
 
 /// A container's state when its probes start.
 #[derive(Clone, Debug)]
-pub(super) struct Begun {
+pub(super) struct ProbeStart {
     pub(super) name: String,
     /// Unix milliseconds.
     pub(super) at_ms: u64,
@@ -92,13 +92,13 @@ pub(super) struct Begun {
     pub(super) is_ready: bool,
 }
 
-impl Probing {
+impl ProbeTasks {
     /// Starts the startup probe or, once that has passed, the other two.
     pub(super) fn begin(
         probes: &Probes,
-        begun: &Begun,
+        begun: &ProbeStart,
         target: &Target,
-        findings: &Arc<Findings>,
+        findings: &Arc<ProbeResults>,
     ) -> Self {
         let all = [
             (Kind::Startup, &probes.startup, !begun.is_started, false),
@@ -116,7 +116,7 @@ impl Probing {
                 let (probe, findings) = (probe.clone(), Arc::clone(findings));
                 let (begun, target) = (begun.clone(), target.clone());
                 tasks.spawn(async move {
-                    Box::pin(go_on(kind, &probe, (&begun, known), &target, &findings)).await;
+                    Box::pin(run_probe(kind, &probe, (&begun, known), &target, &findings)).await;
                 });
             }
         }
@@ -131,16 +131,16 @@ impl Probing {
     }
 }
 
-async fn go_on(
+async fn run_probe(
     kind: Kind,
     probe: &Probe,
-    (begun, known): (&Begun, bool),
+    (begun, known): (&ProbeStart, bool),
     target: &Target,
-    findings: &Findings,
+    findings: &ProbeResults,
 ) {
     let since = now_ms().saturating_sub(begun.at_ms);
     sleep(Duration::from_millis(probe.delay.0.saturating_sub(since))).await;
-    let mut row = Row::new(probe, known);
+    let mut row = Threshold::new(probe, known);
     loop {
         let outcome = target.act(&probe.action, probe.timeout.into()).await;
         let fault = match outcome {
@@ -153,9 +153,9 @@ async fn go_on(
         };
         let is_good = fault.is_none();
         // A startup probe begins as failed, so report when it reaches the failure threshold.
-        let is_news = row.add(is_good) || (kind == Kind::Startup && row.is_out_of_patience());
+        let is_news = row.add(is_good) || (kind == Kind::Startup && row.has_failed());
         if is_news {
-            findings.tell(Finding {
+            findings.tell(ProbeResult {
                 name: begun.name.clone(),
                 id: target.container.clone(),
                 kind,
@@ -172,7 +172,7 @@ async fn go_on(
 
 /// Applies the success and failure thresholds to consecutive results.
 #[derive(Clone, Copy, Debug)]
-struct Row {
+struct Threshold {
     holds: bool,
     last: bool,
     count: u32,
@@ -180,7 +180,7 @@ struct Row {
     failures: u32,
 }
 
-impl Row {
+impl Threshold {
     fn new(probe: &Probe, holds: bool) -> Self {
         Self {
             holds,
@@ -211,7 +211,7 @@ impl Row {
         changes
     }
 
-    fn is_out_of_patience(&self) -> bool {
+    fn has_failed(&self) -> bool {
         !self.last && self.count >= self.failures
     }
 }
@@ -229,7 +229,7 @@ mod tests {
             failures: 3,
             ..Probe::new(Action::Exec(vec!["true".to_owned()]))
         };
-        let mut row = Row::new(&probe, true);
+        let mut row = Threshold::new(&probe, true);
         let told: Vec<bool> = [false, false, true, false, false, false, false, true, true]
             .into_iter()
             .map(|is_good| row.add(is_good))
@@ -237,10 +237,10 @@ mod tests {
         let wanted = [false, false, false, false, false, true, false, false, true];
         assert_eq!(told, wanted);
 
-        let mut start = Row::new(&probe, false);
+        let mut start = Threshold::new(&probe, false);
         let told = [false, false, false].map(|is_good| {
             assert!(!start.add(is_good), "it has not been good yet");
-            start.is_out_of_patience()
+            start.has_failed()
         });
         assert_eq!(told, [false, false, true]);
     }

@@ -14,9 +14,9 @@ use crate::runtime::identity::{self, ProcessStat, exit_of, open_same};
 
 const PROCFS: &str = "/proc";
 /// How long a process may take to exit after its streams have closed.
-const MOMENT: Duration = Duration::from_secs(1);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Runtimes report death by a signal as this plus the signal's number.
-pub(super) const BY_SIGNAL: u8 = 128;
+pub(super) const SIGNAL_EXIT_BASE: u8 = 128;
 
 /// A process, identified by pid and start time to survive pid reuse.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,10 +34,10 @@ impl Process {
     }
 
     /// Opens a pidfd, if the process still exists.
-    pub(super) fn hold(self) -> Option<Held> {
+    pub(super) fn hold(self) -> Option<HeldProcess> {
         let handle = open_same(Path::new(PROCFS), self.pid, self.start_ticks).ok()??;
         let process = self;
-        Some(Held { process, handle })
+        Some(HeldProcess { process, handle })
     }
 
     /// Signals its process group, if the process still exists.
@@ -56,12 +56,12 @@ impl Process {
 
 /// A pidfd, which gives the exit status independently of the runtime.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct HeldProcess {
     process: Process,
     handle: OwnedFd,
 }
 
-impl Held {
+impl HeldProcess {
     pub(super) fn is_there(&self) -> bool {
         let Process { pid, start_ticks } = self.process;
         !matches!(open_same(Path::new(PROCFS), pid, start_ticks), Ok(None))
@@ -78,8 +78,8 @@ impl Held {
     }
 
     /// Its exit code, if it ends within a moment.
-    pub(super) async fn last_word(&self) -> Option<u8> {
-        let until = Instant::now() + MOMENT;
+    pub(super) async fn await_exit_code(&self) -> Option<u8> {
+        let until = Instant::now() + EXIT_TIMEOUT;
         loop {
             let code = self.exit_code();
             if code.is_some() || Instant::now() > until {
@@ -93,7 +93,7 @@ impl Held {
     pub(super) fn exit_code(&self) -> Option<u8> {
         match exit_of(&self.handle)? {
             Exit::Code(code) => Some(code),
-            Exit::Signal(signal) => signal.checked_add(BY_SIGNAL),
+            Exit::Signal(signal) => signal.checked_add(SIGNAL_EXIT_BASE),
         }
     }
 }
@@ -154,7 +154,7 @@ impl Processes {
         }
     }
 
-    pub(super) fn main(&self) -> Option<Held> {
+    pub(super) fn main(&self) -> Option<HeldProcess> {
         let pid = self.main_of(&self.pids())?;
         let start_ticks = ProcessStat::read(Path::new(PROCFS), pid)?.start_ticks;
         Process { pid, start_ticks }.hold()

@@ -11,24 +11,24 @@ use mete_proto::node::v1::LogPreparing;
 use prost::Message;
 use tokio::time::sleep;
 
-use super::client::{Client, Fetch};
+use super::client::{Client, LayerDownload};
 use crate::runtime::logs::PREPARING;
 use crate::runtime::records::now_ms;
 
 /// Update interval. Shorter stages are not reported.
-const BETWEEN: Duration = Duration::from_secs(1);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The progress file of one stage. Dropping it removes the file.
 #[derive(Debug)]
-pub(super) struct Progress {
+pub(super) struct ProgressFile {
     stage: String,
     told: LogPreparing,
     file: PathBuf,
     /// By containerd's name. Kept here because containerd does not list finished layers.
-    layers: BTreeMap<String, Fetch>,
+    layers: BTreeMap<String, LayerDownload>,
 }
 
-impl Progress {
+impl ProgressFile {
     pub(super) fn new(stage: &str, log_directory: &Path) -> Self {
         Self {
             stage: stage.to_owned(),
@@ -45,7 +45,7 @@ impl Progress {
     /// Updates the file periodically, and never returns.
     pub(super) async fn follow(&mut self, client: &Client) {
         loop {
-            sleep(BETWEEN).await;
+            sleep(UPDATE_INTERVAL).await;
             self.look(client).await;
         }
     }
@@ -69,7 +69,7 @@ impl Progress {
         let _untold = written.and_then(|()| std::fs::rename(&new, &self.file));
     }
 
-    fn add(&mut self, now: Vec<Fetch>) {
+    fn add(&mut self, now: Vec<LayerDownload>) {
         for layer in self.layers.values_mut() {
             if now.iter().all(|fetch| fetch.name != layer.name) {
                 layer.done = layer.total;
@@ -82,7 +82,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressFile {
     fn drop(&mut self) {
         let _never_told = std::fs::remove_file(&self.file);
     }
@@ -94,14 +94,14 @@ mod tests {
 
     #[test]
     fn layers_that_are_complete_go_on_counting() {
-        let mut progress = Progress::new("pull", Path::new("/nowhere"));
-        let fetch = |name: &str, done, total| Fetch {
+        let mut progress = ProgressFile::new("pull", Path::new("/nowhere"));
+        let fetch = |name: &str, done, total| LayerDownload {
             name: name.to_owned(),
             done,
             total,
         };
         progress.add(vec![fetch("a", 10, 100), fetch("b", 0, 50)]);
-        let told = |progress: &Progress| (progress.told.done_bytes, progress.told.total_bytes);
+        let told = |progress: &ProgressFile| (progress.told.done_bytes, progress.told.total_bytes);
         assert_eq!(told(&progress), (10, 150));
         progress.add(vec![fetch("b", 20, 50), fetch("c", 1, 7)]);
         assert_eq!(told(&progress), (121, 157));

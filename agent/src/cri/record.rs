@@ -15,8 +15,8 @@ use mete_proto::internal::v1::{
 };
 use mete_proto::node::v1::SupplyRequest;
 
-use super::files::Files;
 use super::plan;
+use super::volumes::Volumes;
 use crate::isolate::{Limits, Nest};
 use crate::runtime::records::{
     RunDirectory, ended_from_wire, facts_to_wire, held_from_wire, leaf_from_wire,
@@ -68,8 +68,8 @@ impl Record {
     }
 
     /// Where the files of its containers are.
-    pub(super) fn files(&self, asked: &ContainerRun) -> Files {
-        Files {
+    pub(super) fn files(&self, asked: &ContainerRun) -> Volumes {
+        Volumes {
             run: self.0.path().to_owned(),
             disk: (&asked.volume_directory).into(),
             group: asked.group.as_ref().and_then(|group| group.files_group),

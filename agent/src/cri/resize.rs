@@ -20,7 +20,7 @@ use crate::runtime::launch::write_grant;
 use crate::runtime::records::held_to_wire;
 use crate::runtime::{Resize, RuntimeEvent};
 
-const AGAIN: Duration = Duration::from_secs(2);
+const RESIZE_RETRY: Duration = Duration::from_secs(2);
 
 /// A resize that failed and waits for its retry.
 #[derive(Debug)]
@@ -59,7 +59,7 @@ impl CriRuntime {
 
 impl Run {
     /// Applies the latest requested size, or retries a failed one that is due.
-    pub(super) async fn see_to_size(&mut self) -> Result<(), Halt> {
+    pub(super) async fn reconcile_size(&mut self) -> Result<(), Halt> {
         let due = self
             .stalled
             .as_ref()
@@ -83,12 +83,12 @@ impl Run {
                 if self.stalled.is_none() {
                     tracing::warn!(run = %self.name, why, "resize failed; retrying");
                 }
-                let until = Instant::now() + AGAIN;
+                let until = Instant::now() + RESIZE_RETRY;
                 self.stalled = Some(Stalled { resize, why, until });
             }
             Err(Stop::Halt(halt)) => return Err(halt),
         }
-        self.hear_changes().await;
+        self.reload().await;
         Ok(())
     }
 
@@ -116,12 +116,12 @@ impl Run {
             self.seat(step, &id).await??;
             let (client, linux) = (self.client.clone(), resources_of(step));
             let updated = self
-                .carry_out(async move { client.update(&id, linux).await })
+                .mutate(async move { client.update(&id, linux).await })
                 .await?;
             updated.map_err(|failed| format!("container {}: {failed}", step.name))?;
         }
         for step in anew {
-            if !self.end_to_begin_anew(step, "size").await? {
+            if !self.restart_for(step, "size").await? {
                 return Err(format!("container {} has not stopped", step.name).into());
             }
         }
@@ -148,7 +148,7 @@ impl Run {
             labels_of_run(&self.shared.agent, self.name.as_str()),
         );
         let stats = self
-            .attend(async move { client.stats(labels).await })
+            .interruptible(async move { client.stats(labels).await })
             .await?;
         let stats =
             stats.map_err(|failed| format!("cannot read container memory usage: {failed}"))?;
@@ -189,7 +189,7 @@ impl Run {
         &self,
         change: impl FnOnce(ContainerRun) -> Result<ContainerRun, String> + Send + 'static,
     ) -> Result<(), Stop> {
-        let _turn = self.shared.supplying.take(self.name.as_str()).await;
+        let _turn = self.shared.spec_locks.take(self.name.as_str()).await;
         let record = self.record.clone();
         let written = self.shared.blocking(move || {
             let told = |error: std::io::Error| format!("cannot record the new size: {error}");

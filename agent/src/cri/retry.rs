@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::client::Failed;
-use super::progress::Progress;
-use super::run::{AGAIN, Halt, Run};
+use super::client::CriError;
+use super::progress::ProgressFile;
+use super::run::{Halt, RETRY_INTERVAL, Run};
 
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Whether an error may pass by itself. CRI has no codes for this, so the text decides.
-pub(super) fn is_temporary(failed: &Failed) -> bool {
+pub(super) fn is_temporary(failed: &CriError) -> bool {
     const SIGNS: [&str; 19] = [
         // The registry's HTTP status.
         "408 request timeout",
@@ -47,15 +47,15 @@ impl Run {
     /// its end if the launch times out.
     pub(super) async fn back_off(
         &mut self,
-        progress: &mut Progress,
-        failed: &Failed,
+        progress: &mut ProgressFile,
+        failed: &CriError,
         failures: u32,
     ) -> Result<(), Halt> {
-        let pause = AGAIN.saturating_mul(2_u32.saturating_pow(failures));
+        let pause = RETRY_INTERVAL.saturating_mul(2_u32.saturating_pow(failures));
         let pause = pause.min(MAX_BACKOFF);
         self.stage = progress.retry(&failed.to_string());
         tracing::warn!(run = %self.name, stage = self.stage, ?pause, "backing off");
-        self.attend(sleep(pause)).await
+        self.interruptible(sleep(pause)).await
     }
 }
 
@@ -78,7 +78,7 @@ mod tests {
             ("pull access denied: 401 Unauthorized", false),
             ("dial tcp: lookup dockr.io: no such host", false),
         ] {
-            let failed = Failed::Refused(text.to_owned());
+            let failed = CriError::Refused(text.to_owned());
             assert_eq!(is_temporary(&failed), expected, "{text}");
         }
     }

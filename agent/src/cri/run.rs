@@ -16,17 +16,17 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::api::PodSandboxConfig;
-use super::begin;
-use super::client::{Client, Failed};
-use super::clock;
-use super::files::Files;
-use super::images::Fetching;
-use super::life::Lives;
+use super::client::{Client, CriError};
+use super::containers::RestartStates;
+use super::images::BackgroundPull;
 use super::listing::Listing;
-use super::probes::{Findings, Probing};
-use super::processes::{Held, Processes};
+use super::probes::{ProbeResults, ProbeTasks};
+use super::processes::{HeldProcess, Processes};
 use super::record::{Record, nest};
 use super::runtime::Shared;
+use super::start;
+use super::volumes::Volumes;
+use super::watchdog;
 use crate::isolate::Nest;
 use crate::runtime::desk::Desk;
 use crate::runtime::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent};
@@ -34,9 +34,9 @@ use crate::runtime::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent};
 /// A year: no deadline.
 const NEVER: Duration = Duration::from_secs(366 * 86_400);
 /// How long a call in flight may take to return once the run is stopping.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Retry interval while the runtime is unavailable.
-pub(super) const AGAIN: Duration = Duration::from_millis(300);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Why a run cannot continue. `None` means that it was stopped or its task exited, and the
 /// containers' statuses decide the outcome.
@@ -56,7 +56,7 @@ pub(super) struct Run {
     /// The ids of images by their names.
     pub(super) images: BTreeMap<String, String>,
     /// Images that are being fetched beside everything else, by name.
-    pub(super) fetching: BTreeMap<String, Fetching>,
+    pub(super) fetching: BTreeMap<String, BackgroundPull>,
     /// When all that is left is ended by force; set with the first stop.
     pub(super) force_at: Option<Instant>,
     /// The gate was reached.
@@ -66,17 +66,17 @@ pub(super) struct Run {
     /// What is under way, for people.
     pub(super) stage: String,
     /// The main process of each container that runs: it may end while the runtime is away.
-    pub(super) held: BTreeMap<String, Held>,
+    pub(super) held: BTreeMap<String, HeldProcess>,
     /// As it was asked for; with no containers for a run that an earlier release began.
     pub(super) group: ContainerGroup,
     /// The run's reference, for those who are told of its containers.
     pub(super) reference: Arc<[u8]>,
-    pub(super) files: Files,
+    pub(super) files: Volumes,
     /// How each container is, by name.
     pub(super) states: BTreeMap<String, ContainerState>,
-    pub(super) lives: Lives,
-    pub(super) probing: BTreeMap<String, Probing>,
-    pub(super) findings: Arc<Findings>,
+    pub(super) lives: RestartStates,
+    pub(super) probing: BTreeMap<String, ProbeTasks>,
+    pub(super) findings: Arc<ProbeResults>,
     pub(super) awaits_supplies: bool,
     /// The list of containers that was looked at last.
     pub(super) listings: watch::Receiver<Listing>,
@@ -91,7 +91,7 @@ pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launc
     let run = launch.run.clone();
     let work = {
         let shared = Arc::clone(&shared);
-        move || begin::begin(&shared, &launch)
+        move || start::begin(&shared, &launch)
     };
     let ended = match shared.blocking(work).await {
         Some(Ok(())) => return adopted(shared, desk, run).await,
@@ -111,7 +111,7 @@ pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, run: RunName) 
             let state = record.inspect(run, &boot).state;
             let (asked, progress) = (record.asked(), record.progress());
             if let (FoundState::Alive, Ok(asked)) = (&state, &asked)
-                && let Err(error) = inside.watch_over(asked)
+                && let Err(error) = inside.guard_deadlines(asked)
             {
                 tracing::warn!(%error, "no watchdog: time limits need a running agent");
             }
@@ -174,7 +174,8 @@ impl Run {
         // It was validated before it was recorded. Records of older releases have no group.
         let group = read_group(group, At::root("group"), &mut Faults::new()).unwrap_or_default();
         // A stop that an earlier agent process was asked for is under way.
-        let left = Duration::from_millis(progress.force_at_ms.saturating_sub(clock::now(&asked)));
+        let left =
+            Duration::from_millis(progress.force_at_ms.saturating_sub(watchdog::now(&asked)));
         let force_at = (progress.stop_ms != 0).then(|| Instant::now() + left.min(NEVER));
         Some(Self {
             client: shared.client.clone()?,
@@ -193,7 +194,7 @@ impl Run {
                 .iter()
                 .map(|state| (state.name.clone(), state.clone()))
                 .collect(),
-            lives: Lives::default(),
+            lives: RestartStates::default(),
             probing: BTreeMap::new(),
             findings: Arc::default(),
             awaits_supplies: group.awaits_supplies,
@@ -235,7 +236,7 @@ impl Run {
         self.await_supplies().await?;
         self.prepare_claims().await?;
         self.make_files().await?;
-        self.take_steps(&sandbox).await?;
+        self.run_init_containers(&sandbox).await?;
         self.begin_all(&sandbox).await?;
         self.watch(&sandbox).await
     }
@@ -247,8 +248,8 @@ impl Run {
         while self.progress.opened_ms == 0 {
             let (desk, deadline) = (Arc::clone(&self.desk), self.next_deadline());
             tokio::select! {
-                () = desk.changed() => self.hear().await,
-                () = sleep_until(deadline) => self.look_at_clock().await,
+                () = desk.changed() => self.handle_requests().await,
+                () = sleep_until(deadline) => self.check_deadlines().await,
             }
             if self.force_at.is_some() {
                 return Err(None);
@@ -258,7 +259,7 @@ impl Run {
     }
 
     async fn open(&mut self, environment: BTreeMap<String, String>) {
-        self.progress.opened_ms = clock::now(&self.asked);
+        self.progress.opened_ms = watchdog::now(&self.asked);
         self.progress.environment = environment;
         self.save().await;
     }
@@ -282,51 +283,56 @@ impl Run {
     }
 
     /// Awaits `work` while handling requests and deadlines. Halts once the run is stopping.
-    pub(super) async fn attend<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Halt> {
+    pub(super) async fn interruptible<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Halt> {
         let desk = Arc::clone(&self.desk);
         tokio::pin!(work);
         while self.force_at.is_none() {
             let deadline = self.next_deadline();
             tokio::select! {
                 done = &mut work => return Ok(done),
-                () = desk.changed() => self.hear().await,
-                () = sleep_until(deadline) => self.look_at_clock().await,
+                () = desk.changed() => self.handle_requests().await,
+                () = sleep_until(deadline) => self.check_deadlines().await,
             }
         }
         Err(None)
     }
 
     /// Makes a mutating call. A stop waits for it for a while, so that cleanup sees what it made.
-    pub(super) async fn carry_out<T: Send + 'static>(
+    pub(super) async fn mutate<T: Send + 'static>(
         &mut self,
-        call: impl Future<Output = Result<T, Failed>> + Send + 'static,
-    ) -> Result<Result<T, Failed>, Halt> {
+        call: impl Future<Output = Result<T, CriError>> + Send + 'static,
+    ) -> Result<Result<T, CriError>, Halt> {
         let mut call = tokio::spawn(call);
-        match self.attend(&mut call).await {
+        match self.interruptible(&mut call).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(_going_down)) => Err(None),
             Err(halt) => {
-                let _given_up = timeout(PATIENCE, call).await;
+                let _given_up = timeout(CALL_TIMEOUT, call).await;
                 Err(halt)
             }
         }
     }
 
     /// Repeats an idempotent call until the runtime answers.
-    pub(super) async fn ask<T, F: Future<Output = Result<T, Failed>>>(
+    pub(super) async fn ask<T, F: Future<Output = Result<T, CriError>>>(
         &mut self,
         call: impl Fn(Client) -> F,
-    ) -> Result<Result<T, Failed>, Halt> {
+    ) -> Result<Result<T, CriError>, Halt> {
         loop {
-            match self.attend(call(self.client.clone())).await? {
-                Err(failed) if failed.is_away() => self.attend(sleep(AGAIN)).await?,
+            match self.interruptible(call(self.client.clone())).await? {
+                Err(failed) if failed.is_unavailable() => {
+                    self.interruptible(sleep(RETRY_INTERVAL)).await?
+                }
                 answer => return Ok(answer),
             }
         }
     }
 
     /// Handles the pending start, signal and stop requests.
-    pub(super) async fn hear(&mut self) {
+    pub(super) async fn handle_requests(&mut self) {
         let orders = self.desk.take();
         if let Some(environment) = orders.go
             && self.progress.opened_ms == 0
@@ -350,12 +356,12 @@ impl Run {
             return;
         }
         self.force_at = Some(force_at);
-        let now = clock::now(&self.asked);
+        let now = watchdog::now(&self.asked);
         let force_at_ms = now.saturating_add(u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
         self.progress.force_at_ms = force_at_ms;
         if is_first {
             self.progress.stop_ms = now;
-            self.shared.watch_stops().await;
+            self.shared.guard_stops().await;
         }
         self.save().await;
         if is_first {
@@ -365,25 +371,27 @@ impl Run {
         }
     }
 
-    /// The launch timeout, time limit and `stop_if_silent` deadline, by [`clock::now`].
-    fn ends(&self) -> [Option<u64>; 3] {
+    /// The launch timeout, time limit and `stop_if_silent` deadline, by [`watchdog::now`].
+    fn deadlines(&self) -> [Option<u64>; 3] {
         let ready = (!self.is_ready).then_some(self.asked.ready_by_ms);
         let contact = Some(&self.shared.contact);
-        let [limit, silent] = clock::ends(&self.asked, &self.progress, contact);
+        let [limit, silent] = watchdog::deadlines(&self.asked, &self.progress, contact);
         [ready, limit, silent]
     }
 
     fn next_deadline(&self) -> Instant {
-        let next = self.ends().into_iter().flatten().min();
+        let next = self.deadlines().into_iter().flatten().min();
         let left = next.map_or(NEVER, |at| {
-            Duration::from_millis(at.saturating_sub(clock::now(&self.asked)))
+            Duration::from_millis(at.saturating_sub(watchdog::now(&self.asked)))
         });
         Instant::now() + left.min(NEVER)
     }
 
-    async fn look_at_clock(&mut self) {
-        let now = clock::now(&self.asked);
-        let [ready, limit, silent] = self.ends().map(|end| end.is_some_and(|end| end <= now));
+    async fn check_deadlines(&mut self) {
+        let now = watchdog::now(&self.asked);
+        let [ready, limit, silent] = self
+            .deadlines()
+            .map(|end| end.is_some_and(|end| end <= now));
         if ready {
             self.is_late = true;
             self.stop(Duration::ZERO).await;
@@ -393,7 +401,7 @@ impl Run {
             self.stop(Duration::from_millis(grace)).await;
         } else if silent {
             self.progress.out_of_contact = true;
-            let grace = clock::silent_grace(&self.asked);
+            let grace = watchdog::silent_grace(&self.asked);
             self.stop(Duration::from_millis(grace)).await;
         }
     }

@@ -11,15 +11,15 @@ use mete_proto::internal::v1::ContainerRun;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
-use super::board::Board;
 use super::client::Client;
-use super::clock::Presence;
-use super::heirs::Heirs;
-use super::line::Line;
-use super::listing::{self, Answering, Listing};
+use super::connection::HeldConnector;
+use super::helpers::HelperSpawner;
+use super::keyed_lock::KeyedLock;
+use super::listing::{self, Listing, RuntimeHealth};
 use super::record::{Record, nest};
 use super::run;
-use super::turns::Turns;
+use super::status_cache::StatusCache;
+use super::watchdog::AgentLock;
 use crate::device::Drivers;
 use crate::discover::part::private_directory;
 use crate::isolate::Isolation;
@@ -31,7 +31,7 @@ use crate::runtime::{
 };
 
 /// Maximum number of concurrent blocking file operations.
-const MOST_BLOCKED: usize = 64;
+const MAX_BLOCKING: usize = 64;
 
 /// The settings of a [`CriRuntime`].
 #[derive(Debug, Clone)]
@@ -63,15 +63,15 @@ pub(super) struct Shared {
     pub(super) isolation: Arc<Isolation>,
     pub(super) listings: watch::Receiver<Listing>,
     /// Requests an early poll of the container list.
-    pub(super) hurry: Arc<Notify>,
+    pub(super) poll_soon: Arc<Notify>,
     /// Serializes exec per container, so that the one new process is the command's.
-    pub(super) beginning: Turns,
-    pub(super) board: Arc<Board>,
+    pub(super) exec_locks: KeyedLock,
+    pub(super) board: Arc<StatusCache>,
     /// Serializes updates of a run's recorded spec and supplies.
-    pub(super) supplying: Turns,
+    pub(super) spec_locks: KeyedLock,
     /// Of the container runtime.
     pub(super) socket: PathBuf,
-    presence: Presence,
+    presence: AgentLock,
     turns: Semaphore,
     run_directory: PathBuf,
     events: mpsc::Sender<RuntimeEvent>,
@@ -99,20 +99,20 @@ impl Shared {
     }
 
     /// Starts the watchdog, so that a stop is completed even if the agent dies.
-    pub(super) async fn watch_stops(self: &Arc<Self>) {
+    pub(super) async fn guard_stops(self: &Arc<Self>) {
         let inside = Arc::clone(self);
-        let set = move || inside.presence.set_watch();
+        let set = move || inside.presence.start_watchdog();
         if let Some(Err(error)) = self.blocking(set).await {
             tracing::warn!(%error, "cannot start the watchdog: stops need a running agent");
         }
     }
 
     /// Starts the watchdog if the run has a deadline.
-    pub(super) fn watch_over(&self, asked: &ContainerRun) -> io::Result<()> {
+    pub(super) fn guard_deadlines(&self, asked: &ContainerRun) -> io::Result<()> {
         if asked.time_limit_ms == 0 && asked.stop_if_silent_ms == 0 {
             return Ok(());
         }
-        self.presence.set_watch()
+        self.presence.start_watchdog()
     }
 
     /// Removes the records of a run that is over, and of no other.
@@ -141,7 +141,7 @@ impl Shared {
 #[derive(Debug, Clone)]
 pub struct CriRuntime {
     shared: Arc<Shared>,
-    answering: watch::Receiver<Option<Answering>>,
+    answering: watch::Receiver<Option<RuntimeHealth>>,
     /// Takes launches.
     is_open: bool,
     handle: Handle,
@@ -173,7 +173,7 @@ fn choose(wanted: Option<PathBuf>, of_runs: Option<PathBuf>) -> Option<PathBuf> 
     }
 }
 
-fn client_of(socket: &Path, heirs: Heirs) -> Result<Client, RuntimeError> {
+fn client_of(socket: &Path, helpers: HelperSpawner) -> Result<Client, RuntimeError> {
     let client = Client::new(socket).map_err(|error| {
         RuntimeError::new(
             "connect to the container runtime at",
@@ -181,7 +181,7 @@ fn client_of(socket: &Path, heirs: Heirs) -> Result<Client, RuntimeError> {
             io::Error::other(error),
         )
     })?;
-    Ok(client.starting_on(Line::new(socket.to_owned(), heirs)))
+    Ok(client.starting_on(HeldConnector::new(socket.to_owned(), helpers)))
 }
 
 impl CriRuntime {
@@ -212,16 +212,16 @@ impl CriRuntime {
         let _inside = handle.enter();
         private_directory(&directory)
             .map_err(|source| RuntimeError::new("create the run directory", &directory, source))?;
-        let heirs = Heirs {
+        let helpers = HelperSpawner {
             shim: config.shim,
             isolation: Arc::clone(&isolation),
         };
-        let presence = Presence::begin(&directory, heirs.clone())
+        let presence = AgentLock::begin(&directory, helpers.clone())
             .map_err(|source| RuntimeError::new("lock the run directory", &directory, source))?;
         let is_open = config.socket.is_some();
         let socket = choose(config.socket, socket_of_runs(&directory, &config.boot_id));
         let client = match &socket {
-            Some(socket) => Some(client_of(socket, heirs)?),
+            Some(socket) => Some(client_of(socket, helpers)?),
             None => None,
         };
         let (listings, listed) = watch::channel(Listing::default());
@@ -234,20 +234,20 @@ impl CriRuntime {
             drivers: config.drivers,
             isolation,
             listings: listed,
-            hurry: Arc::default(),
-            beginning: Turns::default(),
+            poll_soon: Arc::default(),
+            exec_locks: KeyedLock::default(),
             board: Arc::default(),
-            supplying: Turns::default(),
+            spec_locks: KeyedLock::default(),
             socket: socket.clone().unwrap_or_default(),
             presence,
-            turns: Semaphore::new(MOST_BLOCKED),
+            turns: Semaphore::new(MAX_BLOCKING),
             run_directory: directory,
             events,
             desks: Desks::default(),
         });
         if let Some(client) = client {
             let weak = Arc::downgrade(&shared);
-            handle.spawn(listing::for_ever(client, weak, listings, answered));
+            handle.spawn(listing::poll(client, weak, listings, answered));
         }
         // A runtime that is only kept for old runs is not advertised.
         let answering = if is_open {
@@ -269,7 +269,7 @@ impl CriRuntime {
 
     /// The container runtime's version and health, once it has answered.
     #[must_use]
-    pub fn answering(&self) -> watch::Receiver<Option<Answering>> {
+    pub fn answering(&self) -> watch::Receiver<Option<RuntimeHealth>> {
         self.answering.clone()
     }
 
@@ -355,7 +355,7 @@ impl Runtime for CriRuntime {
                     if let Some(step) = steps.find(|step| step.name == begun.name) {
                         self.shared
                             .isolation
-                            .know_seat(&nest, super::begin::seat_of(step, &begun.id));
+                            .know_seat(&nest, super::start::seat_of(step, &begun.id));
                     }
                 }
                 self.shared.isolation.know(&nest.leaf, &held);

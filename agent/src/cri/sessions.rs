@@ -17,12 +17,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::api::{AttachRequest, ExecRequest};
-use super::client::{Client, Failed};
-use super::processes::{Held, Process, Processes};
+use super::client::{Client, CriError};
+use super::processes::{HeldProcess, Process, Processes};
 use super::record::nest;
 use super::run::shares_processes;
 use super::runtime::{CriRuntime, Shared};
-use super::stream::{self, Frame, Incoming, Outgoing};
+use super::spdy::{self, Frame, Incoming, Outgoing};
 use crate::runtime::session::{
     END_OF_TRANSMISSION, Exec, LONGEST_PIECE, MOST_PIECES, NoSession, Opening, Pipe, Session,
     SessionInput, SessionOutput, Sessions, WindowSize,
@@ -32,19 +32,19 @@ use crate::runtime::{RunName, listening};
 /// The Kubernetes remote command protocol, in the version that reports exit codes.
 const PROTOCOL: &str = "v4.channel.k8s.io";
 /// Timeout for a command to start or fail.
-const BEGIN: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Poll interval while a command starts.
-const GLANCE: Duration = Duration::from_millis(5);
+const START_POLL: Duration = Duration::from_millis(5);
 /// Interval between checks that a silent command is still alive.
-const LOOK: Duration = Duration::from_millis(200);
+const EXIT_POLL: Duration = Duration::from_millis(200);
 /// Timeout for the last output of an exited command. Its children may keep the streams open, and
 /// containerd does not report the exit of a command that left much input unread.
-const LAST_WORD: Duration = Duration::from_secs(5);
-const CONNECT: Duration = Duration::from_secs(10);
-const MOST_PINGS: usize = 4;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_PINGS: usize = 4;
 
 /// The container of a session.
-pub(super) struct Place {
+pub(super) struct SessionTarget {
     pub(super) id: String,
     pub(super) processes: Processes,
     has_stdin: bool,
@@ -56,7 +56,7 @@ impl Sessions for CriRuntime {
         let (shared, run) = (Arc::clone(self.shared()), run.clone());
         Box::pin(async move {
             let (client, place) = find(&shared, &run, &exec.container).await?;
-            let turn = shared.beginning.take(&place.id).await;
+            let turn = shared.exec_locks.take(&place.id).await;
             // Spawned, so that a cancelled caller drops a complete session, which kills the
             // command.
             let begun = tokio::spawn(async move {
@@ -84,12 +84,12 @@ impl Sessions for CriRuntime {
             };
             let url = client.attach(request).await.map_err(refused)?;
             let wants = (place.has_stdin, place.is_terminal);
-            let mut line = Line::open(&url, wants).await.map_err(broken)?;
+            let mut line = Streams::open(&url, wants).await.map_err(broken)?;
             // With the end of a terminal's input the runtime would end this session.
-            line.speaking.has_endless_input = place.is_terminal;
+            line.writer.has_endless_input = place.is_terminal;
             let (session, ends) = session();
             let main = shared.blocking(move || place.processes.main()).await;
-            tokio::spawn(line.carry(ends, Whose::Task(main.flatten())));
+            tokio::spawn(line.carry(ends, Peer::Task(main.flatten())));
             Ok(session)
         })
     }
@@ -132,7 +132,7 @@ pub(super) async fn find(
     shared: &Arc<Shared>,
     run: &RunName,
     name: &str,
-) -> Result<(Client, Place), NoSession> {
+) -> Result<(Client, SessionTarget), NoSession> {
     let record = shared.record(run);
     let read = move || (record.asked(), record.progress(), record.end());
     let (Some((Ok(asked), Ok(progress), Ok(end))), Some(client)) =
@@ -171,7 +171,7 @@ pub(super) async fn find(
     };
     let config = <super::api::ContainerConfig as prost::Message>::decode(step.config.clone());
     let config = config.unwrap_or_default();
-    let place = Place {
+    let place = SessionTarget {
         id: begun.id.clone(),
         processes: Processes::of(&nest(&asked).0, &begun.id, shares_processes(&asked)),
         has_stdin: config.stdin,
@@ -180,7 +180,11 @@ pub(super) async fn find(
     Ok((client, place))
 }
 
-async fn begin_command(client: Client, place: Place, exec: Exec) -> Result<Session, NoSession> {
+async fn begin_command(
+    client: Client,
+    place: SessionTarget,
+    exec: Exec,
+) -> Result<Session, NoSession> {
     // CRI's exec takes no variables, so use the image's `env`.
     let mut cmd = Vec::new();
     if !exec.environment.is_empty() {
@@ -200,14 +204,14 @@ async fn begin_command(client: Client, place: Place, exec: Exec) -> Result<Sessi
     };
     let before = place.processes.commands();
     let url = client.exec(request).await.map_err(refused)?;
-    let line = Line::open(&url, (exec.stdin, is_terminal)).await;
+    let line = Streams::open(&url, (exec.stdin, is_terminal)).await;
     let mut line = line.map_err(broken)?;
     if let Some(size) = exec.terminal {
-        line.speaking.resize(size).await.map_err(broken)?;
+        line.writer.resize(size).await.map_err(broken)?;
     }
-    let mut until = Instant::now() + BEGIN;
-    let mut process: Option<Held> = None;
-    while line.hearing.verdict().is_none() && Instant::now() < until {
+    let mut until = Instant::now() + START_TIMEOUT;
+    let mut process: Option<HeldProcess> = None;
+    while line.reader.verdict().is_none() && Instant::now() < until {
         // Held from its set-up on: it may be over before the next look.
         if process.is_none() {
             let mut now = place.processes.commands().into_iter();
@@ -217,24 +221,26 @@ async fn begin_command(client: Client, place: Place, exec: Exec) -> Result<Sessi
         match &process {
             Some(process) if process.is_set_up() => break,
             // Whether it ran at all is told by its frames.
-            Some(process) if !process.is_there() => until = until.min(Instant::now() + LAST_WORD),
+            Some(process) if !process.is_there() => {
+                until = until.min(Instant::now() + DRAIN_TIMEOUT)
+            }
             Some(_) | None => {}
         }
-        match timeout(GLANCE, line.hear()).await {
+        match timeout(START_POLL, line.hear()).await {
             Ok(Ok(true)) | Err(_) => {}
             Ok(Ok(false) | Err(_)) => break,
         }
     }
-    if let Some(Verdict::Failed(why)) = line.hearing.verdict() {
+    if let Some(ExecResult::CriError(why)) = line.reader.verdict() {
         return Err(NoSession::new(Code::ExecFailed, why));
     }
     let (session, ends) = session();
-    tokio::spawn(line.carry(ends, Whose::Command(process)));
+    tokio::spawn(line.carry(ends, Peer::Command(process)));
     Ok(session)
 }
 
-pub(super) fn refused(failed: Failed) -> NoSession {
-    let code = if failed.is_away() {
+pub(super) fn refused(failed: CriError) -> NoSession {
+    let code = if failed.is_unavailable() {
         Code::PrepareFailed
     } else {
         Code::AlreadyTerminal
@@ -257,21 +263,21 @@ fn session() -> (Session, Ends) {
 
 /// A command's result, from the error stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Verdict {
+enum ExecResult {
     Exit(u8),
-    Failed(String),
+    CriError(String),
 }
 
 /// The process behind a session, if it was found.
-enum Whose {
+enum Peer {
     /// An exec command, which is killed when the session ends.
-    Command(Option<Held>),
+    Command(Option<HeldProcess>),
     /// The container's main process, which outlives the session.
-    Task(Option<Held>),
+    Task(Option<HeldProcess>),
 }
 
-impl Whose {
-    fn process(&self) -> Option<&Held> {
+impl Peer {
+    fn process(&self) -> Option<&HeldProcess> {
         let (Self::Command(process) | Self::Task(process)) = self;
         process.as_ref()
     }
@@ -279,15 +285,15 @@ impl Whose {
 
 /// The streams of one session. Both directions run concurrently, since a peer that is blocked on
 /// writing does not read.
-struct Line {
-    hearing: Hearing,
-    speaking: Speaking,
+struct Streams {
+    reader: Reader,
+    writer: Writer,
     /// Output that arrived before the session was returned.
     early: Vec<SessionOutput>,
 }
 
 /// The receiving half.
-struct Hearing {
+struct Reader {
     incoming: Incoming,
     errors: u32,
     stdout: u32,
@@ -298,7 +304,7 @@ struct Hearing {
 }
 
 /// The sending half.
-struct Speaking {
+struct Writer {
     outgoing: Outgoing,
     stdin: Option<u32>,
     sizes: Option<u32>,
@@ -308,23 +314,23 @@ struct Speaking {
     is_mid_line: bool,
 }
 
-enum Heard {
+enum Received {
     Output(SessionOutput),
     Ping(Bytes),
     Nothing,
 }
 
-impl Line {
-    /// As [`Line::open_ever`], or an error when nobody answers in time.
+impl Streams {
+    /// As [`Streams::open_ever`], or an error when nobody answers in time.
     async fn open(url: &str, wants: (bool, bool)) -> io::Result<Self> {
-        match timeout(CONNECT, Self::open_ever(url, wants)).await {
+        match timeout(CONNECT_TIMEOUT, Self::open_ever(url, wants)).await {
             Ok(opened) => opened,
             Err(late) => Err(io::Error::new(io::ErrorKind::TimedOut, late)),
         }
     }
 
     async fn open_ever(url: &str, (has_stdin, is_terminal): (bool, bool)) -> io::Result<Self> {
-        let (incoming, mut outgoing) = stream::open(url, PROTOCOL).await?;
+        let (incoming, mut outgoing) = spdy::open(url, PROTOCOL).await?;
         let errors = outgoing.begin(&[("streamtype", "error")]).await?;
         let mut begin = async |kind: &str, is_wanted: bool| -> io::Result<Option<u32>> {
             match is_wanted {
@@ -337,14 +343,14 @@ impl Line {
         // Whatever is of no other stream is of this one.
         let _stderr = begin("stderr", !is_terminal).await?;
         let sizes = begin("resize", is_terminal).await?;
-        let hearing = Hearing {
+        let reader = Reader {
             incoming,
             errors,
             stdout,
             open: if is_terminal { 1 } else { 2 },
             said: Vec::new(),
         };
-        let speaking = Speaking {
+        let writer = Writer {
             outgoing,
             stdin,
             sizes,
@@ -352,46 +358,46 @@ impl Line {
             is_mid_line: false,
         };
         Ok(Self {
-            hearing,
-            speaking,
+            reader,
+            writer,
             early: Vec::new(),
         })
     }
 
     /// Reads one frame and buffers its output. Returns `false` at the end of the connection.
     async fn hear(&mut self) -> io::Result<bool> {
-        match self.hearing.next().await? {
+        match self.reader.next().await? {
             None => return Ok(false),
-            Some(Heard::Output(output)) => self.early.push(output),
-            Some(Heard::Ping(ping)) => self.speaking.outgoing.answer(&ping).await?,
-            Some(Heard::Nothing) => {}
+            Some(Received::Output(output)) => self.early.push(output),
+            Some(Received::Ping(ping)) => self.writer.outgoing.answer(&ping).await?,
+            Some(Received::Nothing) => {}
         }
         Ok(true)
     }
 
     /// Copies both directions until the process exits or the client leaves. A slow client blocks an
     /// exec command, but only loses output of an attached task.
-    async fn carry(self, (input, output): Ends, whose: Whose) {
+    async fn carry(self, (input, output): Ends, whose: Peer) {
         let Self {
-            mut hearing,
-            speaking,
+            mut reader,
+            writer,
             early,
         } = self;
         for early in early.into_iter().flat_map(cut) {
             let _gone = output.send(early).await;
         }
-        let (pings, asked) = mpsc::channel(MOST_PINGS);
-        let speaking = speaking.carry(input, asked, whose.process());
-        let hearing = hearing.carry(&output, pings, &whose);
-        tokio::pin!(speaking, hearing);
+        let (pings, asked) = mpsc::channel(MAX_PINGS);
+        let writer = writer.carry(input, asked, whose.process());
+        let reader = reader.carry(&output, pings, &whose);
+        tokio::pin!(writer, reader);
         let mut speaks = true;
         let verdict = loop {
             tokio::select! {
-                verdict = &mut hearing => break verdict,
+                verdict = &mut reader => break verdict,
                 // It reads no more, and how it ends is still to be heard.
-                () = &mut speaking, if speaks => speaks = false,
+                () = &mut writer, if speaks => speaks = false,
                 () = output.closed() => {
-                    if let Whose::Command(Some(process)) = &whose {
+                    if let Peer::Command(Some(process)) = &whose {
                         process.signal(Signal::KILL);
                     }
                     return;
@@ -399,24 +405,26 @@ impl Line {
             }
         };
         let code = match (verdict, &whose) {
-            (Some(Verdict::Exit(code)), Whose::Command(_)) => Some(code),
+            (Some(ExecResult::Exit(code)), Peer::Command(_)) => Some(code),
             // Of a task's streams the runtime says only that they are over.
-            (_, Whose::Task(Some(process))) => process.last_word().await,
-            (Some(Verdict::Failed(_)) | None, Whose::Command(_)) | (_, Whose::Task(None)) => None,
+            (_, Peer::Task(Some(process))) => process.await_exit_code().await,
+            (Some(ExecResult::CriError(_)) | None, Peer::Command(_)) | (_, Peer::Task(None)) => {
+                None
+            }
         };
         let ended = SessionOutput::Ended(code.map(Exit::Code));
         let _gone = output.send(ended).await;
     }
 }
 
-impl Hearing {
+impl Reader {
     /// The next frame; `None` at the end of the connection. Cancel-safe.
-    async fn next(&mut self) -> io::Result<Option<Heard>> {
+    async fn next(&mut self) -> io::Result<Option<Received>> {
         let frame = self.incoming.next().await?;
         Ok(frame.map(|frame| self.read(frame)))
     }
 
-    fn read(&mut self, frame: Frame) -> Heard {
+    fn read(&mut self, frame: Frame) -> Received {
         if let Frame::Data {
             stream,
             is_last: true,
@@ -429,23 +437,23 @@ impl Hearing {
         match frame {
             Frame::Data { stream, bytes, .. } if stream == self.errors => {
                 self.said.extend(bytes);
-                Heard::Nothing
+                Received::Nothing
             }
-            Frame::Data { bytes, .. } if bytes.is_empty() => Heard::Nothing,
+            Frame::Data { bytes, .. } if bytes.is_empty() => Received::Nothing,
             Frame::Data { stream, bytes, .. } if stream == self.stdout => {
-                Heard::Output(SessionOutput::Stdout(bytes))
+                Received::Output(SessionOutput::Stdout(bytes))
             }
-            Frame::Data { bytes, .. } => Heard::Output(SessionOutput::Stderr(bytes)),
-            Frame::Ping(ping) => Heard::Ping(ping),
-            Frame::Reset(_) | Frame::GoAway => Heard::Nothing,
+            Frame::Data { bytes, .. } => Received::Output(SessionOutput::Stderr(bytes)),
+            Frame::Ping(ping) => Received::Ping(ping),
+            Frame::Reset(_) | Frame::GoAway => Received::Nothing,
         }
     }
 
     /// Parses the `Status` object on the error stream, once it is complete.
-    fn verdict(&self) -> Option<Verdict> {
+    fn verdict(&self) -> Option<ExecResult> {
         let status: serde_json::Value = serde_json::from_slice(&self.said).ok()?;
         if status.get("status")? == "Success" {
-            return Some(Verdict::Exit(0));
+            return Some(ExecResult::Exit(0));
         }
         let causes = status
             .get("details")
@@ -460,10 +468,10 @@ impl Hearing {
             .next()
             .and_then(|cause| cause.get("message")?.as_str()?.parse().ok());
         Some(match code {
-            Some(code) => Verdict::Exit(code),
+            Some(code) => ExecResult::Exit(code),
             None => {
                 let message = status.get("message").and_then(serde_json::Value::as_str);
-                Verdict::Failed(message.unwrap_or("the command did not start").to_owned())
+                ExecResult::CriError(message.unwrap_or("the command did not start").to_owned())
             }
         })
     }
@@ -473,25 +481,27 @@ impl Hearing {
         &mut self,
         output: &mpsc::Sender<SessionOutput>,
         pings: mpsc::Sender<Bytes>,
-        whose: &Whose,
-    ) -> Option<Verdict> {
+        whose: &Peer,
+    ) -> Option<ExecResult> {
         let process = whose.process();
-        let waits = matches!(whose, Whose::Command(_));
+        let waits = matches!(whose, Peer::Command(_));
         let mut heard_at = Instant::now();
         loop {
             if let Some(verdict) = self.verdict() {
                 return Some(verdict);
             }
-            let heard = match timeout(LOOK, self.next()).await {
+            let heard = match timeout(EXIT_POLL, self.next()).await {
                 Ok(heard) => heard,
                 // The end of a task's own streams is the runtime's to tell.
-                Err(_) if !waits || process.is_some_and(Held::is_there) => {
+                Err(_) if !waits || process.is_some_and(HeldProcess::is_there) => {
                     heard_at = Instant::now();
                     continue;
                 }
                 Err(_) => {
-                    let code = process.and_then(Held::exit_code).map(Verdict::Exit);
-                    let is_late = heard_at.elapsed() > LAST_WORD;
+                    let code = process
+                        .and_then(HeldProcess::exit_code)
+                        .map(ExecResult::Exit);
+                    let is_late = heard_at.elapsed() > DRAIN_TIMEOUT;
                     match (code, self.open) {
                         (Some(code), 0) => return Some(code),
                         (Some(code), _) if is_late => return Some(code),
@@ -504,7 +514,7 @@ impl Hearing {
             };
             heard_at = Instant::now();
             match heard {
-                Ok(Some(Heard::Output(piece))) => {
+                Ok(Some(Received::Output(piece))) => {
                     for piece in cut(piece) {
                         if waits {
                             // One that is gone is seen to by the caller.
@@ -514,18 +524,18 @@ impl Hearing {
                         }
                     }
                 }
-                Ok(Some(Heard::Ping(ping))) => {
+                Ok(Some(Received::Ping(ping))) => {
                     // Whoever hears nothing asks again.
                     let _missed = pings.try_send(ping);
                 }
-                Ok(Some(Heard::Nothing)) => {}
+                Ok(Some(Received::Nothing)) => {}
                 Ok(None) | Err(_) => return None,
             }
         }
     }
 }
 
-impl Speaking {
+impl Writer {
     async fn resize(&mut self, size: WindowSize) -> io::Result<()> {
         let text = format!("{{\"Width\":{},\"Height\":{}}}\n", size.columns, size.rows);
         match self.sizes {
@@ -539,7 +549,7 @@ impl Speaking {
         mut self,
         mut input: mpsc::Receiver<SessionInput>,
         mut pings: mpsc::Receiver<Bytes>,
-        process: Option<&Held>,
+        process: Option<&HeldProcess>,
     ) {
         let mut has_input = true;
         loop {
@@ -560,7 +570,7 @@ impl Speaking {
     async fn pass_on(
         &mut self,
         wanted: Option<SessionInput>,
-        process: Option<&Held>,
+        process: Option<&HeldProcess>,
     ) -> io::Result<()> {
         match (wanted, self.stdin) {
             (Some(SessionInput::Stdin(bytes)), Some(stdin)) => {
@@ -619,7 +629,7 @@ async fn connect_from(
             move_into_link_name_space(network.as_fd(), kind)?;
             let mut last = io::Error::other("no process of the task listens on it");
             for address in &addresses {
-                match std::net::TcpStream::connect_timeout(address, CONNECT) {
+                match std::net::TcpStream::connect_timeout(address, CONNECT_TIMEOUT) {
                     Ok(stream) => return Ok(stream),
                     Err(error) => last = error,
                 }

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use mete_model::container::is_inside;
 use mete_proto::node::v1::{SuppliedFile, SupplyRequest};
 
-use super::files::Files;
 use super::record::Record;
+use super::volumes::Volumes;
 use crate::removal::remove_all;
 
 /// The symlink to the current version.
@@ -22,8 +22,8 @@ const DATA: &str = "..data";
 const NEXT: &str = "..next";
 const VERSION: &str = "..v";
 /// The default file mode.
-const USUAL: u32 = 0o644;
-const MOST_CLAIMS: usize = 256;
+const DEFAULT_MODE: u32 = 0o644;
+const MAX_CLAIMS: usize = 256;
 
 /// Checks what was sent, as far as that can be done without the run.
 ///
@@ -42,7 +42,7 @@ pub(super) fn check(supplies: &SupplyRequest) -> Result<(), (String, &'static st
             }
         }
     }
-    if supplies.claims.len() > MOST_CLAIMS {
+    if supplies.claims.len() > MAX_CLAIMS {
         return Err(("claims".to_owned(), "must have at most 256 entries"));
     }
     for (index, claim) in supplies.claims.iter().enumerate() {
@@ -62,7 +62,11 @@ pub(super) fn check(supplies: &SupplyRequest) -> Result<(), (String, &'static st
 }
 
 /// Stores a `Supply` call. Files go first, because the record signals that all is there.
-pub(super) fn keep(record: &Record, files: &Files, mut supplies: SupplyRequest) -> io::Result<()> {
+pub(super) fn keep(
+    record: &Record,
+    files: &Volumes,
+    mut supplies: SupplyRequest,
+) -> io::Result<()> {
     for mut volume in std::mem::take(&mut supplies.volumes) {
         let place = files.supplied(&volume.volume);
         if volume.partial {
@@ -164,7 +168,11 @@ fn replace(place: &Path, files: &[SuppliedFile], group: Option<u32>) -> io::Resu
 
 /// A file's mode. With an `fsGroup`, owner and group can always read.
 fn mode_of(file: &SuppliedFile, group: Option<u32>) -> u32 {
-    let mode = if file.mode == 0 { USUAL } else { file.mode };
+    let mode = if file.mode == 0 {
+        DEFAULT_MODE
+    } else {
+        file.mode
+    };
     let mode = if group.is_some() { mode | 0o440 } else { mode };
     mode & 0o777
 }

@@ -13,7 +13,7 @@ use crate::runtime::session::NoSession;
 pub(super) async fn set(shared: Arc<Shared>, run: RunName, limit_ms: u64) -> Result<(), NoSession> {
     let desk = shared.desks.get(&run);
     let desk = desk.ok_or_else(|| NoSession::stopping(false))?;
-    let _turn = shared.supplying.take(run.as_str()).await;
+    let _turn = shared.spec_locks.take(run.as_str()).await;
     let (record, inside) = (shared.record(&run), Arc::clone(&shared));
     let written = shared.blocking(move || {
         let failed = |error: io::Error| {
@@ -25,7 +25,7 @@ pub(super) async fn set(shared: Arc<Shared>, run: RunName, limit_ms: u64) -> Res
         }
         let mut asked = record.asked().map_err(failed)?;
         asked.time_limit_ms = limit_ms;
-        inside.watch_over(&asked).map_err(failed)?;
+        inside.guard_deadlines(&asked).map_err(failed)?;
         record.write_asked(&asked).map_err(failed)
     });
     let going_down = || NoSession::new(Code::Busy, "the agent is stopping; try again later");

@@ -16,23 +16,23 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use crate::book::{is_waiting, node_of};
+use crate::capacity::Obstacle;
 use crate::dra::{self, Chosen};
-use crate::places::Obstacle;
+use crate::pod_cache::{is_waiting, node_of};
 use crate::reboot::{REBOOTED, ended_attempt};
 use crate::shared::{Shared, locked};
-use crate::tell::write_with;
+use crate::status_writer::write_with;
 use crate::{advertised, demand, pod};
 
 /// Attempts at a grant whose resources others take first.
-const TRIES: u32 = 4;
+const MAX_TRIES: u32 = 4;
 
 /// Timeout for the master's verdict. It is below the scheduler's timeout for the extender.
-const PATIENCE: Duration = Duration::from_secs(10);
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Grants within this window are sent together, as one Raft write and one allocator round. The
 /// scheduler does not wait for a bind before it places the next pod.
-const TOGETHER: Duration = Duration::from_millis(100);
+const BATCH_WINDOW: Duration = Duration::from_millis(100);
 
 /// The PriorityClass of pods that their node cannot do without.
 const NODE_CRITICAL: &str = "system-node-critical";
@@ -50,7 +50,7 @@ pub(crate) type Granting = watch::Receiver<Option<Result<(), Reason>>>;
 
 /// The scheduler's bind request.
 #[derive(Clone, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct BindRequest {
     pub(crate) namespace: String,
     pub(crate) name: String,
     pub(crate) uid: String,
@@ -62,7 +62,7 @@ pub(crate) struct Asked {
 /// # Errors
 /// A message that starts with a reason code. It is the same for the same cause, so that Kubernetes
 /// aggregates the pod's events.
-pub(crate) async fn bind(shared: &Arc<Shared>, asked: &Asked) -> Result<(), String> {
+pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<(), String> {
     let _one_at_a_time = shared.door(&asked.uid).await;
     let pod = waiting(shared, asked).await?;
     match node_of(&pod) {
@@ -71,7 +71,7 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &Asked) -> Result<(), Stri
         None => {}
     }
     if !shared.is_ours(&asked.node) {
-        return post(shared, asked, json!({})).await.map_err(Unbound::why);
+        return post(shared, asked, json!({})).await.map_err(BindError::why);
     }
     let run = commit(shared, &pod, &asked.node).await?;
     let granted = shared.session.run(&run).map(|info| info.resources);
@@ -89,23 +89,23 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &Asked) -> Result<(), Stri
                 .insert(GRANTED.to_owned(), text);
             shared.book().note(&bound);
             if let Some(names) = names_of(&granted) {
-                shared.say(&pod, ("Granted", &names), false);
+                shared.publish_event(&pod, ("Granted", &names), false);
             }
             Ok(())
         }
-        Err(Unbound::Surely(why)) => {
-            leave(shared, &run, "the pod could not be bound").await;
+        Err(BindError::Refused(why)) => {
+            release(shared, &run, "the pod could not be bound").await;
             Err(why)
         }
         // The next bind of this pod finds the run, and so does the pod if it is bound.
-        Err(Unbound::Perhaps(why)) => Err(why),
+        Err(BindError::Unknown(why)) => Err(why),
     }
 }
 
 /// The pod to bind. A pending pod that never had a run comes from the cache, which is safe because
 /// the API server refuses a stale Binding. Otherwise the cache may lag behind an earlier Binding,
 /// so the pod is read.
-async fn waiting(shared: &Shared, asked: &Asked) -> Result<Arc<Pod>, String> {
+async fn waiting(shared: &Shared, asked: &BindRequest) -> Result<Arc<Pod>, String> {
     let run = shared.run_of(&asked.uid);
     let is_first = run.is_ok_and(|(run, standing)| standing.is_none() && run.attempt == 1);
     let known = shared.pod(&asked.uid).filter(|pod| is_waiting(pod));
@@ -123,15 +123,15 @@ async fn waiting(shared: &Shared, asked: &Asked) -> Result<Arc<Pod>, String> {
 }
 
 /// Why a Binding failed.
-enum Unbound {
-    Surely(String),
+enum BindError {
+    Refused(String),
     /// The outcome is unknown.
-    Perhaps(String),
+    Unknown(String),
 }
 
-impl Unbound {
+impl BindError {
     fn why(self) -> String {
-        let (Self::Surely(why) | Self::Perhaps(why)) = self;
+        let (Self::Refused(why) | Self::Unknown(why)) = self;
         why
     }
 }
@@ -156,7 +156,7 @@ pub(crate) async fn show_grant(shared: &Shared, pod: &Pod, info: &RunInfo) -> Re
     let status = begun.map_or(json!({}), |begun| json!({ "conditions": [begun] }));
     write_with(shared, pod, notes, status).await?;
     if let Some(names) = names {
-        shared.say(pod, ("Granted", &names), false);
+        shared.publish_event(pod, ("Granted", &names), false);
     }
     Ok(())
 }
@@ -184,7 +184,7 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
         "{}: other tasks took the node's resources first",
         Code::NamesTaken
     );
-    for tried in 0..TRIES {
+    for tried in 0..MAX_TRIES {
         let (mut run, standing) = shared.run_of(uid).map_err(|error| error.to_string())?;
         if let Some(info) = standing {
             let is_ending = info.phase == TaskPhase::Finishing || shared.is_left(&run);
@@ -197,7 +197,7 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
                         Err(_refused) => continue,
                     }
                 }
-                leave(shared, &run, "the scheduler placed the pod again").await;
+                release(shared, &run, "the scheduler placed the pod again").await;
             }
             run.attempt = run.attempt.saturating_add(1);
         }
@@ -217,7 +217,7 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
                 | Code::NotOffered,
             ) => {
                 shared.look.notify_one();
-                if tried + 1 < TRIES {
+                if tried + 1 < MAX_TRIES {
                     // In a large cluster, the next refresh takes up to a second.
                     tokio::time::sleep(Duration::from_millis(200 << tried)).await;
                 }
@@ -235,7 +235,7 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
 fn departure(last: &mut Option<Instant>, now: Instant) -> Instant {
     let next = match *last {
         Some(ahead) if ahead > now => ahead,
-        Some(past) => now.max(past + TOGETHER),
+        Some(past) => now.max(past + BATCH_WINDOW),
         None => now,
     };
     *last.insert(next)
@@ -332,7 +332,7 @@ async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, Str
         let gone = Reason::new(Code::AlreadyTerminal, "the run has ended");
         return Ok(shared.session.run(run).map(drop).ok_or(gone));
     };
-    let known = tokio::time::timeout(PATIENCE, granting.wait_for(Option::is_some)).await;
+    let known = tokio::time::timeout(VERDICT_TIMEOUT, granting.wait_for(Option::is_some)).await;
     match known {
         Ok(Ok(known)) => Ok(known.clone().unwrap_or(Ok(()))),
         Ok(Err(_)) | Err(_) => Err(format!(
@@ -343,7 +343,7 @@ async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, Str
 }
 
 /// Kills a run to release its grant. Its statuses are ignored from here on.
-pub(crate) async fn leave(shared: &Shared, run: &RunId, why: &str) {
+pub(crate) async fn release(shared: &Shared, run: &RunId, why: &str) {
     shared.left(run);
     let killed = shared
         .session
@@ -357,7 +357,7 @@ pub(crate) async fn leave(shared: &Shared, run: &RunId, why: &str) {
 
 /// Posts the Binding, which adds the annotations to the pod. An existing Binding to the same node
 /// counts as success.
-async fn post(shared: &Shared, asked: &Asked, annotations: Value) -> Result<(), Unbound> {
+async fn post(shared: &Shared, asked: &BindRequest, annotations: Value) -> Result<(), BindError> {
     let pods = shared.pods_in(&asked.namespace);
     let binding = json!({
         "apiVersion": "v1",
@@ -381,7 +381,7 @@ async fn post(shared: &Shared, asked: &Asked, annotations: Value) -> Result<(), 
                 "{}: cannot check whether the pod is bound: {silent}",
                 Code::Busy
             );
-            return Err(Unbound::Perhaps(why));
+            return Err(BindError::Unknown(why));
         }
     };
     let is_same = |pod: &Pod| pod.metadata.uid.as_deref() == Some(&asked.uid);
@@ -393,8 +393,8 @@ async fn post(shared: &Shared, asked: &Asked, annotations: Value) -> Result<(), 
     // One that was not answered may still be carried out.
     let is_refused = matches!(&error, kube::Error::Api(answer) if answer.code < 500);
     Err(match is_refused {
-        true => Unbound::Surely(why),
-        false => Unbound::Perhaps(why),
+        true => BindError::Refused(why),
+        false => BindError::Unknown(why),
     })
 }
 

@@ -16,12 +16,12 @@ use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Resource as _, ResourceExt as _};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 
-use crate::book::{node_of, place_of};
 use crate::pod::{Credential, algorithm_of, certificates_of};
+use crate::pod_cache::{namespace_and_name, node_of};
 use crate::shared::{Shared, locked};
 
 /// Backoff after a signer has denied a request.
-const AFTER_REFUSAL: Duration = Duration::from_secs(300);
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(300);
 
 type Fault = Box<dyn std::error::Error + Send + Sync>;
 
@@ -38,7 +38,7 @@ pub(crate) struct Certificate {
 impl Certificate {
     fn is_due(&self, now: Timestamp) -> bool {
         let is_old = self.issued.as_ref().is_none_or(|(_, at)| *at <= now);
-        let may_ask = self.refused.is_none_or(|at| at.elapsed() > AFTER_REFUSAL);
+        let may_ask = self.refused.is_none_or(|at| at.elapsed() > REFUSAL_BACKOFF);
         is_old && may_ask && self.asked.is_none()
     }
 
@@ -74,7 +74,7 @@ pub(crate) async fn issued(
                 "cannot get a certificate from signer {}: {why}",
                 wanted.signer_name
             );
-            shared.say(pod, ("FailedCertificate", &why), true);
+            shared.publish_event(pod, ("FailedCertificate", &why), true);
         }
         all.extend(one.issued.clone().map(|(it, _)| (wanted.clone(), it)));
         locked(&shared.certificates).insert(key, one);
@@ -89,7 +89,7 @@ async fn advance(
     one: &mut Certificate,
 ) -> Result<(), Fault> {
     let requests: Api<PodCertificateRequest> =
-        Api::namespaced(shared.client.clone(), place_of(pod).0);
+        Api::namespaced(shared.client.clone(), namespace_and_name(pod).0);
     if let Some((name, _)) = &one.asked {
         match requests.get_opt(name).await? {
             Some(request) => one.hear(request.status.unwrap_or_default())?,
@@ -112,7 +112,7 @@ async fn request(
     wanted: &PodCertificateProjection,
     key: &KeyPair,
 ) -> Result<PodCertificateRequest, Fault> {
-    let (namespace, name) = place_of(pod);
+    let (namespace, name) = namespace_and_name(pod);
     let nodes: Api<Node> = Api::all(shared.client.clone());
     let node = nodes.get_metadata(node_of(pod).unwrap_or_default()).await?;
     let accounts: Api<ServiceAccount> = Api::namespaced(shared.client.clone(), namespace);

@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::manifests::RIGHTS;
 
 /// The oldest supported minor version of Kubernetes 1.
-const OLDEST: u32 = 34;
+const MIN_MINOR_VERSION: u32 = 34;
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,10 +33,12 @@ pub async fn all(client: &Client) -> Result<Vec<Finding>, Error> {
         .chars()
         .take_while(char::is_ascii_digit)
         .collect();
-    let is_known = minor.parse::<u32>().is_ok_and(|minor| minor >= OLDEST);
+    let is_known = minor
+        .parse::<u32>()
+        .is_ok_and(|minor| minor >= MIN_MINOR_VERSION);
     let mut findings = vec![Finding {
         what: format!("Kubernetes {}", version.git_version),
-        fault: (!is_known).then(|| format!("1.{OLDEST} or later is needed")),
+        fault: (!is_known).then(|| format!("1.{MIN_MINOR_VERSION} or later is needed")),
     }];
     let reviews: Api<SelfSubjectAccessReview> = Api::all(client.clone());
     for &(group, resource, verbs) in RIGHTS {

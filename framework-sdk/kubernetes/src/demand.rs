@@ -16,22 +16,22 @@ use mete_sdk::model::container::RUNTIME;
 use mete_sdk::{Claim, Result, Shape};
 
 use crate::advertised;
-use crate::book::{is_over, is_waiting};
 use crate::dra::{demand_of, has_claims};
-use crate::lives::is_to_admit;
 use crate::placement::{self, Cluster, Pace, Rules, anti_affinity_terms, constraints};
 use crate::pod::{resource_of, shape_of, unsupported};
+use crate::pod_cache::{is_over, is_waiting};
+use crate::reconcile::is_to_admit;
 use crate::shared::{Shared, locked, rest};
 
 /// The scheduler that calls the extender.
 const SCHEDULER: &str = "default-scheduler";
 
 /// Minimum time between two passes, which batches changes.
-const TOGETHER: Duration = Duration::from_millis(50);
+const BATCH_WINDOW: Duration = Duration::from_millis(50);
 
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-const NAME: &str = "pods-";
+const CLAIM_PREFIX: &str = "pods-";
 
 /// What a pod asks for. Pods with the same `id` share a claim.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ struct Request {
 
 /// What is remembered between passes over the pods.
 #[derive(Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct RequestCache {
     /// By UID, with the pod as it was when its request was computed.
     requests: HashMap<String, (Arc<Pod>, Option<Arc<Request>>)>,
     /// The distinct anti-affinity terms of all pods, which the requests depend on.
@@ -95,10 +95,10 @@ async fn keep(shared: &Shared) {
             Ok(()) => shared.demand_changed.notified().await,
             Err(error) => {
                 tracing::warn!(%error, "cannot declare claims for pending pods; retrying");
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
-        rest(took, TOGETHER).await;
+        rest(took, BATCH_WINDOW).await;
     }
 }
 
@@ -118,7 +118,7 @@ async fn declare(shared: &Shared, wanted: &BTreeMap<String, (Claim, u32)>) -> Re
     }
     let stands = shared.session.claims();
     let names = stands.iter().map(|info| info.claim.id.as_str());
-    let over = names.filter(|id| id.starts_with(NAME) && !wanted.contains_key(*id));
+    let over = names.filter(|id| id.starts_with(CLAIM_PREFIX) && !wanted.contains_key(*id));
     let over: Vec<&str> = over.collect();
     if over.is_empty() {
         return Ok(());
@@ -284,7 +284,10 @@ fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm])
         claim = claim.band(*band);
     }
     let key = serde_json::to_string(&(role, namespace, priority, band, shape, &rules));
-    let id = format!("{NAME}{namespace}-{:016x}", hash(&key.unwrap_or_default()));
+    let id = format!(
+        "{CLAIM_PREFIX}{namespace}-{:016x}",
+        hash(&key.unwrap_or_default())
+    );
     Request { id, claim, rules }
 }
 

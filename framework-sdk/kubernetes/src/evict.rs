@@ -7,16 +7,16 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::EvictParams;
 use mete_sdk::Reclaim;
 
-use crate::book::{name_of, place_of};
-use crate::lives::only;
+use crate::pod_cache::{name_of, namespace_and_name};
+use crate::reconcile::delete_params;
 use crate::shared::Shared;
 
 /// Retry interval while a disruption budget blocks an eviction.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Evicts the pods that a notice names, as disruption budgets permit. The broker kills whatever
 /// remains at the deadline.
-pub(crate) fn make_room(shared: &Arc<Shared>, notice: Reclaim) {
+pub(crate) fn evict_for(shared: &Arc<Shared>, notice: Reclaim) {
     // One task per pod, cancelled at the deadline: a late eviction would delete the pod whose
     // status records the preemption.
     for run in notice.runs {
@@ -24,7 +24,7 @@ pub(crate) fn make_room(shared: &Arc<Shared>, notice: Reclaim) {
         // The Eviction API writes its own message, so an event names the ticket and the rule.
         if let Some(pod) = shared.pod(run.task.as_str()) {
             let text = format!("preempted by {}", notice.because);
-            shared.say(&pod, ("Preempted", &text), false);
+            shared.publish_event(&pod, ("Preempted", &text), false);
         }
         tokio::spawn(tokio::time::timeout_at(notice.deadline, async move {
             loop {
@@ -34,7 +34,7 @@ pub(crate) fn make_room(shared: &Arc<Shared>, notice: Reclaim) {
                 {
                     return;
                 }
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }));
     }
@@ -42,10 +42,10 @@ pub(crate) fn make_room(shared: &Arc<Shared>, notice: Reclaim) {
 
 /// Returns `false` if the eviction must be retried.
 async fn evict(shared: &Shared, pod: &Pod) -> bool {
-    let (namespace, name) = place_of(pod);
+    let (namespace, name) = namespace_and_name(pod);
     let pods = shared.pods_in(namespace);
     let params = EvictParams {
-        delete_options: Some(only(pod.metadata.uid.clone())),
+        delete_options: Some(delete_params(pod.metadata.uid.clone())),
         ..EvictParams::default()
     };
     match pods.evict(name, &params).await {

@@ -16,14 +16,14 @@ use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
-use crate::bind::{Asked, bind};
+use crate::bind::{BindRequest, bind};
 use crate::dra::own_shape;
 use crate::error::Error;
 use crate::shared::Shared;
 use crate::{advertised, pod, why};
 
 /// Enough for a pod and tens of thousands of node names.
-const MOST_BYTES: usize = 8 << 20;
+const MAX_BODY_LEN: usize = 8 << 20;
 
 const NO_LEADER: &str = "NO_LEADER: no master has reported free resources recently";
 
@@ -31,7 +31,7 @@ const NO_LEADER: &str = "NO_LEADER: no master has reported free resources recent
 /// they never contain JSON escapes.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Question<'a, P> {
+struct ExtenderArgs<'a, P> {
     pod: P,
     #[serde(borrow)]
     node_names: Option<Vec<&'a str>>,
@@ -52,11 +52,12 @@ struct Version {
 
 type Answer<T> = Result<T, (StatusCode, String)>;
 
-impl<'a> Question<'a, Arc<Pod>> {
+impl<'a> ExtenderArgs<'a, Arc<Pod>> {
     /// Parses the whole pod only if the cache lacks this version.
     fn read(shared: &Shared, body: &'a [u8]) -> Answer<Self> {
         let bad = |error: serde_json::Error| (StatusCode::BAD_REQUEST, error.to_string());
-        let Question::<Named> { pod, node_names } = serde_json::from_slice(body).map_err(bad)?;
+        let ExtenderArgs::<Named> { pod, node_names } =
+            serde_json::from_slice(body).map_err(bad)?;
         let Version {
             uid,
             resource_version,
@@ -65,7 +66,7 @@ impl<'a> Question<'a, Arc<Pod>> {
         let pod = match known.filter(|it| it.metadata.resource_version == resource_version) {
             Some(pod) => pod,
             None => Arc::new(
-                serde_json::from_slice::<Question<'_, Pod>>(body)
+                serde_json::from_slice::<ExtenderArgs<'_, Pod>>(body)
                     .map_err(bad)?
                     .pod,
             ),
@@ -114,18 +115,18 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) -> Result<
         .route("/bind", post(bound))
         .route("/pods/{namespace}/{name}", get(why::pod))
         .route("/healthz", get(|| async { "ok" }))
-        .layer(DefaultBodyLimit::max(MOST_BYTES))
+        .layer(DefaultBodyLimit::max(MAX_BODY_LEN))
         .with_state(shared);
     let served = axum::serve(listener, routes).await;
     served.map_err(|error| Error::Listener(error.to_string()))
 }
 
 async fn filter(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Response> {
-    let asked = Question::read(&shared, &body)?;
+    let asked = ExtenderArgs::read(&shared, &body)?;
     Ok(Json(filtered(&shared, asked).await).into_response())
 }
 
-async fn filtered<'a>(shared: &Shared, asked: Question<'a, Arc<Pod>>) -> Filtered<'a> {
+async fn filtered<'a>(shared: &Shared, asked: ExtenderArgs<'a, Arc<Pod>>) -> Filtered<'a> {
     let mut answer = Filtered::default();
     if !shared.has_begun() {
         "BUSY: the framework is starting".clone_into(&mut answer.error);
@@ -159,7 +160,7 @@ async fn filtered<'a>(shared: &Shared, asked: Question<'a, Arc<Pod>>) -> Filtere
 }
 
 async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Response> {
-    let asked = Question::read(&shared, &body)?;
+    let asked = ExtenderArgs::read(&shared, &body)?;
     let shape = own_shape(&shared, &asked.pod).unwrap_or_default();
     let names = asked.node_names.unwrap_or_default();
     // Omit zero scores, which would only cost the scheduler parsing time.
@@ -173,7 +174,7 @@ async fn bound(State(shared): State<Arc<Shared>>, Json(asked): Json<Binding>) ->
         let error = "BUSY: the framework is starting".to_owned();
         return Json(Bound { error });
     }
-    let asked = Asked {
+    let asked = BindRequest {
         namespace: asked.pod_namespace,
         name: asked.pod_name,
         uid: asked.pod_uid,
@@ -196,7 +197,7 @@ mod tests {
     #[test]
     fn the_words_are_those_of_the_scheduler() {
         let asked = r#"{"Pod":{"metadata":{"name":"a"}},"Nodes":null,"NodeNames":["n1"]}"#;
-        let asked: Question<'_, Pod> = serde_json::from_str(asked).expect("a question");
+        let asked: ExtenderArgs<'_, Pod> = serde_json::from_str(asked).expect("a question");
         assert_eq!(asked.node_names.as_deref(), Some(&["n1"][..]));
         let asked = r#"{"PodName":"a","PodNamespace":"b","PodUID":"c","Node":"d"}"#;
         let asked: Binding = serde_json::from_str(asked).expect("a binding");

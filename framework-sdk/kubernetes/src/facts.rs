@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::node::Common;
-use crate::places::Place;
+use crate::capacity::NodeCapacity;
+use crate::node_object::NodeDefaults;
 use crate::pod::NodeFacts;
 use crate::run::Config;
 
@@ -20,9 +20,9 @@ pub(crate) async fn addresses(address: &str) -> Vec<IpAddr> {
 }
 
 pub(crate) fn facts(
-    (name, place): (&str, &Place),
+    (name, place): (&str, &NodeCapacity),
     addresses: &[IpAddr],
-    common: &Common,
+    common: &NodeDefaults,
     config: &Config,
 ) -> NodeFacts {
     let total = &place.agent.total;

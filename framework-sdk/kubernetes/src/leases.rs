@@ -19,19 +19,19 @@ use crate::nodes::MANAGER;
 use crate::shared::Shared;
 
 /// Renewal interval. A Lease lasts four times as long.
-pub(crate) const RENEW: Duration = Duration::from_secs(10);
+pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// After this long without a renewal, a cluster may have marked the node unreachable.
-pub(crate) const LATE: Duration = Duration::from_secs(20);
+pub(crate) const LAPSE_AFTER: Duration = Duration::from_secs(20);
 
-const LEASES: &str = "kube-node-lease";
+const NAMESPACE: &str = "kube-node-lease";
 
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT: usize = 64;
 
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An agent counts as alive for this long after it was last seen.
-const HEARD: Duration = Duration::from_secs(60);
+const ALIVE_FOR: Duration = Duration::from_secs(60);
 
 /// The lease of one node.
 #[derive(Clone, Debug, Default)]
@@ -51,20 +51,20 @@ pub(crate) struct Lease {
 impl Lease {
     /// Records that the agent is alive and that its Node has this UID. Returns whether the Lease
     /// expired or was deleted since the last call.
-    pub(crate) fn lives(&mut self, uid: &str) -> bool {
+    pub(crate) fn mark_alive(&mut self, uid: &str) -> bool {
         uid.clone_into(&mut self.uid);
         self.heard = Some(Instant::now());
-        let has_lapsed = self.renewed.is_some_and(|at| at.elapsed() > LATE);
+        let has_lapsed = self.renewed.is_some_and(|at| at.elapsed() > LAPSE_AFTER);
         std::mem::take(&mut self.was_gone)
             || (has_lapsed && !std::mem::replace(&mut self.is_told, true))
     }
 
-    /// Each Lease has its own phase within [`RENEW`], by a hash of its name, so that nodes created
-    /// together do not renew together.
+    /// Each Lease has its own phase within [`RENEW_INTERVAL`], by a hash of its name, so that nodes
+    /// created together do not renew together.
     fn is_due(&self, name: &str, (begun, now): (Instant, Instant)) -> bool {
-        let period = RENEW.as_millis();
+        let period = RENEW_INTERVAL.as_millis();
         let turn = |at: Instant| ((at - begun).as_millis() + u128::from(hash(name))) / period;
-        let is_heard = self.heard.is_some_and(|at| now - at < HEARD);
+        let is_heard = self.heard.is_some_and(|at| now - at < ALIVE_FOR);
         is_heard && self.renewed.is_none_or(|at| turn(at) < turn(now))
     }
 }
@@ -89,9 +89,9 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
                 Err(error) => tracing::warn!(%error, node = name, "cannot renew a node's Lease"),
             }
         });
-        let renewed = futures_util::stream::iter(renewed).buffer_unordered(AT_ONCE);
+        let renewed = futures_util::stream::iter(renewed).buffer_unordered(MAX_CONCURRENT);
         renewed.collect::<Vec<()>>().await;
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -102,16 +102,16 @@ fn due(all: &BTreeMap<String, Lease>, times: (Instant, Instant)) -> Vec<(String,
 
 async fn renew(client: &Client, name: &str, last: &Lease) -> kube::Result<LeaseObject> {
     let uid = &last.uid;
-    let leases: Api<LeaseObject> = Api::namespaced(client.clone(), LEASES);
+    let leases: Api<LeaseObject> = Api::namespaced(client.clone(), NAMESPACE);
     let lease = json!({
         "apiVersion": "coordination.k8s.io/v1",
         "kind": "Lease",
-        "metadata": { "name": name, "namespace": LEASES, "ownerReferences": [
+        "metadata": { "name": name, "namespace": NAMESPACE, "ownerReferences": [
             { "apiVersion": "v1", "kind": "Node", "name": name, "uid": uid },
         ]},
         "spec": {
             "holderIdentity": name,
-            "leaseDurationSeconds": RENEW.as_secs() * 4,
+            "leaseDurationSeconds": RENEW_INTERVAL.as_secs() * 4,
             "renewTime": format!("{:.6}", Timestamp::now()),
         },
     });
@@ -144,14 +144,14 @@ mod tests {
         let names = (0..1_000).map(|number| format!("node-{number}"));
         let mut all: BTreeMap<_, _> = names.map(|name| (name, lease.clone())).collect();
         for look in 1..40 {
-            let now = begun + LOOK * look;
+            let now = begun + POLL_INTERVAL * look;
             let due = due(&all, (begun, now));
             assert!(due.len() < 200, "{} at once", due.len());
             for (name, _) in due {
                 all.entry(name).or_default().renewed = Some(now);
             }
             let oldest = all.values().filter_map(|it| it.renewed).min();
-            assert!(now - oldest.expect("renewed") <= RENEW);
+            assert!(now - oldest.expect("renewed") <= RENEW_INTERVAL);
         }
     }
 }

@@ -6,17 +6,17 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `run`, `shared` | Starts the loops; the state that they share |
-//! | `places`, `book` | Free resources per node; the pod cache |
-//! | `nodes`, `node`, `leases` | Maintains Node objects and their Leases |
+//! | `capacity`, `pod_cache` | Free resources per node; the pod cache |
+//! | `nodes`, `node_object`, `leases` | Maintains Node objects and their Leases |
 //! | `demand`, `placement` | Declares pending pods as claims on their eligible nodes |
 //! | `extender`, `bind` | Answers the kube-scheduler; commits the grant and binds |
-//! | `lives`, `looks`, `tell` | Reconciles each pod with its run, and writes its status |
+//! | `reconcile`, `work_queue`, `status_writer` | Reconciles each pod with its run |
 //! | `resize`, `reboot`, `evict` | In-place resize, restart after a reboot, and preemption |
 //! | `supply`, `certificates` | Sends secrets and projected files to agents |
 //! | `dra`, `advertised` | Dynamic Resource Allocation; extended resources |
 //! | `quota` | Mirrors a role's quota as a ResourceQuota |
 //! | `standby` | Leader election among framework processes |
-//! | [`server`], `serving`, `front` | Each node's kubelet API |
+//! | [`server`], `endpoint`, `node_tasks` | Each node's kubelet API |
 //! | [`pod`] | Translates pods to tasks, and task statuses to pod statuses |
 //! | [`why`], [`manifests`], [`check`] | `mete why pod`, `mete kube manifests` and `mete kube check` |
 //!
@@ -27,39 +27,39 @@
 
 mod advertised;
 mod bind;
-mod book;
+mod capacity;
 mod certificates;
 pub mod check;
 mod demand;
 mod dra;
+mod endpoint;
 mod error;
 mod evict;
 mod extender;
 mod facts;
-mod front;
 mod leases;
-mod lives;
-mod looks;
 pub mod manifests;
-mod node;
+mod node_object;
+mod node_tasks;
 mod nodes;
 mod placement;
-mod places;
 pub mod pod;
+mod pod_cache;
 mod quota;
 mod reboot;
+mod reconcile;
 mod reflect;
 mod resize;
 mod run;
 pub mod server;
-mod serving;
 mod shared;
 mod standby;
+mod status_writer;
 mod supply;
-mod tell;
 pub mod why;
+mod work_queue;
 
+pub use endpoint::Interface;
 pub use error::Error;
 pub use run::{Config, run};
-pub use serving::Interface;
 pub use standby::stand_by;

@@ -20,14 +20,16 @@ use mete_sdk::model::constraints::TAINT;
 use mete_sdk::{AgentCondition, Resources};
 use serde_json::{Value, json};
 
-use crate::book::node_of;
+use crate::capacity::NodeCapacity;
+use crate::endpoint::Endpoint;
 use crate::facts::facts;
-use crate::front::Front;
-use crate::leases::{LATE, RENEW};
-use crate::lives::only;
-use crate::node::{AGENT, Common, PREFIX, amounts, applied, created, second, status, taints};
-use crate::places::Place;
-use crate::serving::Serving;
+use crate::leases::{LAPSE_AFTER, RENEW_INTERVAL};
+use crate::node_object::{
+    AGENT, NodeDefaults, PREFIX, amounts, applied, created, second, status, taints,
+};
+use crate::node_tasks::NodeTasks;
+use crate::pod_cache::node_of;
+use crate::reconcile::delete_params;
 use crate::shared::{Shared, rest};
 
 /// The field manager for server-side apply.
@@ -36,30 +38,30 @@ pub(crate) const MANAGER: &str = "mete";
 /// The Service of the cluster's DNS, by convention.
 const DNS: (&str, &str) = ("kube-system", "kube-dns");
 
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT: usize = 32;
 
 /// Minimum and maximum interval between writes of a node.
-const WRITE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(240));
+const WRITE_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(240));
 
 /// The pause between two passes grows by this much per node.
-const PER_NODE: Duration = Duration::from_millis(1);
+const PAUSE_PER_NODE: Duration = Duration::from_millis(1);
 
 /// Free and held resources do not add up while a grant is in flight. A write waits this long for
 /// them to settle.
-const SETTLE: Duration = Duration::from_secs(2);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long an agent may be absent before its Node is deleted.
-const FORGET: Duration = Duration::from_secs(600);
+const DELETE_AFTER: Duration = Duration::from_secs(600);
 
 /// A node as it was written last.
 #[derive(Debug)]
-struct Kept {
+struct SyncedNode {
     uid: String,
-    place: Option<Place>,
+    place: Option<NodeCapacity>,
     object: Value,
     amounts: Value,
     /// The capacity and held resources from which `object` and `amounts` were built.
-    shown: Option<(Place, Resources)>,
+    shown: Option<(NodeCapacity, Resources)>,
     /// Those of its taints that are ours.
     taints: Vec<Taint>,
     /// Since when it has been ready without a break.
@@ -70,16 +72,16 @@ struct Kept {
     /// Since when grants have been on their way there without a break.
     unsettled: Option<Instant>,
     alive: Instant,
-    front: Option<Front>,
+    front: Option<NodeTasks>,
 }
 
 /// The input for syncing one node.
-struct Look {
+struct SyncInput {
     name: String,
-    place: Option<Place>,
+    place: Option<NodeCapacity>,
     held: Resources,
     is_settled: bool,
-    kept: Option<Kept>,
+    kept: Option<SyncedNode>,
 }
 
 /// Runs the controller.
@@ -89,27 +91,27 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
     let serving = serving(shared).await;
     let basis = (&common, serving.as_ref());
     loop {
-        let asked = tokio::time::timeout(WRITE.0, shared.nodes_changed.notified());
+        let asked = tokio::time::timeout(WRITE_INTERVAL.0, shared.nodes_changed.notified());
         let _either_way = asked.await.is_ok();
         if !shared.is_fresh() {
             continue;
         }
         let begun = Instant::now();
-        let looks = looks(shared, &mut kept);
+        let looks = sync_inputs(shared, &mut kept);
         let took = begun.elapsed();
-        let written = looks.into_iter().map(|look| one(shared, basis, look));
-        let written = futures_util::stream::iter(written).buffer_unordered(AT_ONCE);
+        let written = looks.into_iter().map(|look| sync_node(shared, basis, look));
+        let written = futures_util::stream::iter(written).buffer_unordered(MAX_CONCURRENT);
         let written: Vec<_> = written.collect().await;
         kept.extend(written.into_iter().flatten());
         shared.begin();
         // Each write lets the scheduler try again: what changes together is written together.
-        let for_all = PER_NODE.saturating_mul(u32::try_from(kept.len()).unwrap_or(u32::MAX));
-        rest(took, for_all.clamp(WRITE.0 / 10, WRITE.0)).await;
+        let for_all = PAUSE_PER_NODE.saturating_mul(u32::try_from(kept.len()).unwrap_or(u32::MAX));
+        rest(took, for_all.clamp(WRITE_INTERVAL.0 / 10, WRITE_INTERVAL.0)).await;
     }
 }
 
 /// Adopts the Nodes of previous processes, and reads the cluster's version and DNS address.
-async fn begin(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Common {
+async fn begin(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> NodeDefaults {
     let nodes: Api<Node> = Api::all(shared.client.clone());
     loop {
         let version = shared.client.apiserver_version().await;
@@ -119,11 +121,11 @@ async fn begin(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Common {
                 for node in ours {
                     let name = node.metadata.name.clone().unwrap_or_default();
                     shared.own(&name, true);
-                    kept.insert(name, Kept::found(node));
+                    kept.insert(name, SyncedNode::found(node));
                 }
                 let plain = version.git_version.split(['+', '-']).next();
                 let release = env!("CARGO_PKG_VERSION");
-                return Common {
+                return NodeDefaults {
                     dns: dns(shared).await,
                     most_pods: shared.config.most_pods,
                     version: format!("{}+mete.{release}", plain.unwrap_or("v0.0.0")),
@@ -131,7 +133,7 @@ async fn begin(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Common {
             }
             Err(error) => tracing::warn!(%error, "the API server does not answer; retrying"),
         }
-        tokio::time::sleep(WRITE.0).await;
+        tokio::time::sleep(WRITE_INTERVAL.0).await;
     }
 }
 
@@ -156,27 +158,27 @@ async fn dns(shared: &Shared) -> Vec<String> {
 }
 
 /// Sets up the kubelet API's address and certificates; `None` if it is disabled.
-async fn serving(shared: &Shared) -> Option<Serving> {
+async fn serving(shared: &Shared) -> Option<Endpoint> {
     let interface = shared.config.interface.as_ref()?;
     loop {
         match interface.find(&shared.client, &shared.api_server).await {
             Ok(serving) => return Some(serving),
             Err(error) => tracing::warn!(%error, "cannot set up the kubelet API; retrying"),
         }
-        tokio::time::sleep(RENEW).await;
+        tokio::time::sleep(RENEW_INTERVAL).await;
     }
 }
 
-impl Kept {
+impl SyncedNode {
     /// Records that the agent is alive.
-    fn lives(&mut self, shared: &Shared, name: &str) {
-        let was_away = self.alive.elapsed() > LATE;
+    fn mark_alive(&mut self, shared: &Shared, name: &str) {
+        let was_away = self.alive.elapsed() > LAPSE_AFTER;
         self.alive = Instant::now();
         let has_lapsed = shared
             .leases()
             .entry(name.to_owned())
             .or_default()
-            .lives(&self.uid);
+            .mark_alive(&self.uid);
         if was_away || has_lapsed {
             // Others may have said meanwhile that it is not ready, or have deleted it.
             self.since = second(Timestamp::now());
@@ -185,8 +187,10 @@ impl Kept {
     }
 
     /// Whether the Node is up to date.
-    fn shows(&self, place: &Place, held: &Resources) -> bool {
-        let is_recent = self.written.is_some_and(|at| at.elapsed() < WRITE.1);
+    fn shows(&self, place: &NodeCapacity, held: &Resources) -> bool {
+        let is_recent = self
+            .written
+            .is_some_and(|at| at.elapsed() < WRITE_INTERVAL.1);
         is_recent
             && self
                 .shown
@@ -197,7 +201,10 @@ impl Kept {
     /// Whether the write should wait for grants in flight.
     fn settles(&mut self, is_settled: bool) -> bool {
         self.unsettled = (!is_settled).then(|| self.unsettled.unwrap_or_else(Instant::now));
-        self.written.is_some() && self.unsettled.is_some_and(|at| at.elapsed() < SETTLE)
+        self.written.is_some()
+            && self
+                .unsettled
+                .is_some_and(|at| at.elapsed() < SETTLE_TIMEOUT)
     }
 
     fn found(node: Node) -> Self {
@@ -219,7 +226,7 @@ impl Kept {
 }
 
 /// Collects the input for every current or former node.
-fn looks(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Vec<Look> {
+fn sync_inputs(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> Vec<SyncInput> {
     let mut held: BTreeMap<AgentId, Resources> = BTreeMap::new();
     let mut alive = BTreeSet::new();
     shared.session.for_each_run(|info| {
@@ -249,7 +256,7 @@ fn looks(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Vec<Look> {
             Some(place)
         };
         let place = places.nodes().get(&name).cloned().or_else(last);
-        Look {
+        SyncInput {
             held: place
                 .as_ref()
                 .and_then(|it| held.remove(&it.agent.agent))
@@ -264,12 +271,12 @@ fn looks(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Vec<Look> {
 }
 
 /// Syncs one node. Returns `None` if it does not exist afterwards.
-async fn one(
+async fn sync_node(
     shared: &Arc<Shared>,
-    (common, serving): (&Common, Option<&Serving>),
-    look: Look,
-) -> Option<(String, Kept)> {
-    let Look {
+    (common, serving): (&NodeDefaults, Option<&Endpoint>),
+    look: SyncInput,
+) -> Option<(String, SyncedNode)> {
+    let SyncInput {
         name,
         place,
         held,
@@ -279,7 +286,7 @@ async fn one(
     let Some(place) = place else {
         shared.leases().remove(&name);
         let kept = kept?;
-        if kept.alive.elapsed() > FORGET && !has_pods(shared, &name) {
+        if kept.alive.elapsed() > DELETE_AFTER && !has_pods(shared, &name) {
             return match forget(shared, &name, &kept.uid).await {
                 Ok(()) => None,
                 Err(_) => Some((name, kept)),
@@ -290,14 +297,14 @@ async fn one(
     let mut kept = match kept {
         Some(kept) => kept,
         None => match create(shared, &name, &place).await {
-            Ok(node) => Kept::found(node),
+            Ok(node) => SyncedNode::found(node),
             Err(why) => {
                 tracing::warn!(node = name, why, "cannot create the Node for an agent");
                 return None;
             }
         },
     };
-    kept.lives(shared, &name);
+    kept.mark_alive(shared, &name);
     if kept.settles(is_settled) || kept.shows(&place, &held) {
         return Some((name, kept));
     }
@@ -307,7 +314,7 @@ async fn one(
         None => {
             // The kubelet API gets a new port.
             kept.written = None;
-            Front::open(shared, serving, (&name, agent)).await
+            NodeTasks::open(shared, serving, (&name, agent)).await
         }
     };
     let known = facts((&name, &place), &front.addresses, common, &shared.config);
@@ -327,7 +334,7 @@ async fn one(
     Some((name, kept))
 }
 
-async fn create(shared: &Shared, name: &str, place: &Place) -> Result<Node, String> {
+async fn create(shared: &Shared, name: &str, place: &NodeCapacity) -> Result<Node, String> {
     let nodes: Api<Node> = Api::all(shared.client.clone());
     let node = serde_json::from_value(created(name, place)).map_err(|error| error.to_string())?;
     let params = PostParams {
@@ -377,16 +384,20 @@ async fn write_taints(nodes: &Api<Node>, name: &str, ours: &[Taint]) -> kube::Re
 
 async fn write(
     client: &Client,
-    common: &Common,
-    (name, place, held): (&str, &Place, &Resources),
-    kept: &mut Kept,
+    common: &NodeDefaults,
+    (name, place, held): (&str, &NodeCapacity, &Resources),
+    kept: &mut SyncedNode,
 ) -> kube::Result<()> {
     let nodes: Api<Node> = Api::all(client.clone());
     let params = PatchParams::apply(MANAGER).force();
 
     kept.shown = None;
     let last = kept.written.map(|at| at.elapsed());
-    if last.is_some() && kept.touched.is_some_and(|at| at.elapsed() < WRITE.0) {
+    if last.is_some()
+        && kept
+            .touched
+            .is_some_and(|at| at.elapsed() < WRITE_INTERVAL.0)
+    {
         return Ok(());
     }
     let taints = taints(place);
@@ -399,19 +410,19 @@ async fn write(
         let node = nodes.patch(name, &params, &Patch::Apply(&object)).await?;
         if node.metadata.uid.as_ref() != Some(&kept.uid) {
             // It had been deleted, and this has made it anew: all else of it is written next time.
-            *kept = Kept::found(node);
+            *kept = SyncedNode::found(node);
             return Ok(());
         }
         kept.object = object;
         kept.touched = Some(Instant::now());
     }
-    if amounts == kept.amounts && last.is_some_and(|last| last < WRITE.1) {
+    if amounts == kept.amounts && last.is_some_and(|last| last < WRITE_INTERVAL.1) {
         kept.shown = Some((place.clone(), held.clone()));
         return Ok(());
     }
-    let door = kept.front.as_ref().and_then(|front| front.door);
+    let kubelet_address = kept.front.as_ref().and_then(|front| front.kubelet_address);
     let now = second(Timestamp::now());
-    let mut status = status((name, place), (&kept.since, &now), door, common);
+    let mut status = status((name, place), (&kept.since, &now), kubelet_address, common);
     for list in ["capacity", "allocatable"] {
         status[list] = amounts[list].clone();
     }
@@ -434,7 +445,10 @@ fn has_pods(shared: &Shared, node: &str) -> bool {
 
 async fn forget(shared: &Shared, name: &str, uid: &str) -> kube::Result<()> {
     let nodes: Api<Node> = Api::all(shared.client.clone());
-    match nodes.delete(name, &only(Some(uid.to_owned()))).await {
+    match nodes
+        .delete(name, &delete_params(Some(uid.to_owned())))
+        .await
+    {
         Err(kube::Error::Api(answer)) if answer.code == 404 => {}
         deleted => drop(deleted?),
     }
@@ -446,11 +460,11 @@ async fn forget(shared: &Shared, name: &str, uid: &str) -> kube::Result<()> {
 pub(crate) async fn remove_all(shared: &Shared) {
     let nodes: &Api<Node> = &Api::all(shared.client.clone());
     let remove = |node: String| async move {
-        if let Err(error) = nodes.delete(&node, &only(None)).await {
+        if let Err(error) = nodes.delete(&node, &delete_params(None)).await {
             tracing::warn!(%error, node, "cannot delete a Node; use `kubectl delete node`");
         }
     };
     futures_util::stream::iter(shared.own_nodes())
-        .for_each_concurrent(AT_ONCE, remove)
+        .for_each_concurrent(MAX_CONCURRENT, remove)
         .await;
 }

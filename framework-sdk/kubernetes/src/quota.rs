@@ -16,7 +16,7 @@ use mete_sdk::client::{Dial as _, TcpDial};
 use mete_sdk::model::ClassPath;
 use serde_json::{Map, Value, json};
 
-use crate::node::PREFIX;
+use crate::node_object::PREFIX;
 use crate::nodes::MANAGER;
 use crate::pod::resource_of;
 use crate::shared::Shared;
@@ -24,11 +24,11 @@ use crate::shared::Shared;
 const NAME: &str = "mete";
 
 /// Interval between two syncs.
-const LOOK: Duration = Duration::from_secs(1);
-const AGAIN: Duration = Duration::from_secs(5);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Interval between full rewrites, which repair edits and deletions.
-const ANEW: Duration = Duration::from_secs(60);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps the quotas of all namespaces that have a role of their own.
 pub(crate) async fn run(shared: &Shared) {
@@ -39,7 +39,7 @@ pub(crate) async fn run(shared: &Shared) {
         if let Err(why) = follow(shared).await {
             tracing::warn!(why, "cannot watch roles to update ResourceQuotas; retrying");
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -55,8 +55,8 @@ async fn follow(shared: &Shared) -> Result<(), String> {
     let mut roles: BTreeMap<String, Role> = BTreeMap::new();
     let mut written: BTreeMap<&str, Value> = BTreeMap::new();
     let mut revision = 0;
-    let mut look = tokio::time::interval(LOOK);
-    let mut anew = tokio::time::interval(ANEW);
+    let mut look = tokio::time::interval(SYNC_INTERVAL);
+    let mut anew = tokio::time::interval(RESYNC_INTERVAL);
     loop {
         tokio::select! {
             told = stream.message() => {

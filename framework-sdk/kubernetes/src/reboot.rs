@@ -9,10 +9,10 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use mete_sdk::{Code, TaskUpdate};
 use serde_json::{Value, json};
 
-use crate::book::is_over;
 use crate::pod::RESTARTS;
+use crate::pod_cache::is_over;
 use crate::shared::Shared;
-use crate::tell::write_with;
+use crate::status_writer::write_with;
 
 /// The condition for a pending restart; its message is the attempt that ended. Unlike an
 /// annotation, a pod's owner cannot write it.
@@ -82,7 +82,7 @@ pub(crate) async fn mark(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Res
         "conditions": [unready("Ready"), unready("ContainersReady"), marked],
     });
     write_with(shared, pod, notes, status).await?;
-    shared.say(pod, ("NodeRebooted", "Restarting containers"), true);
+    shared.publish_event(pod, ("NodeRebooted", "Restarting containers"), true);
     Ok(())
 }
 

@@ -9,25 +9,25 @@ use mete_sdk::model::{Bytes, CpuSet, Local, Miss, Size, fit_on};
 use mete_sdk::node::groups::size_of;
 use mete_sdk::{Code, Resources, RunInfo, Shape, TaskPhase};
 
-use crate::book::node_of;
-use crate::places::{Obstacle, Place};
-use crate::pod::{Sizing, Wanted, wanted};
+use crate::capacity::{NodeCapacity, Obstacle};
+use crate::pod::{ResizeState, TargetSize, wanted};
+use crate::pod_cache::node_of;
 use crate::shared::{Shared, locked};
 
 /// Timeout for the master's answer. The pod's status waits meanwhile.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Retry interval of a deferred resize.
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Requests a resize if one is needed, and returns its state; `None` if that is not known yet.
-pub(crate) async fn resize(shared: &Arc<Shared>, pod: &Pod, info: &RunInfo) -> Option<Sizing> {
+pub(crate) async fn resize(shared: &Arc<Shared>, pod: &Pod, info: &RunInfo) -> Option<ResizeState> {
     let (uid, node) = (info.run.task.as_str(), node_of(pod)?);
     let group = shared.group(&info.run)?;
     let now = size_of(&group)?;
     let wanted = match wanted(pod, &shared.facts(node)?, &info.resources, &now) {
         Ok(wanted) => wanted,
-        Err(why) => return Some(Sizing::Infeasible(why.to_string())),
+        Err(why) => return Some(ResizeState::Infeasible(why.to_string())),
     };
     let (shape, grant) = (&wanted.shape, &info.resources);
     let is_granted = (shape.cores, shape.cpu, shape.memory)
@@ -38,47 +38,52 @@ pub(crate) async fn resize(shared: &Arc<Shared>, pod: &Pod, info: &RunInfo) -> O
     let has_it = wanted.group == now && group.resize_fault.is_empty() && asked != Some(false);
     let runs = info.phase == TaskPhase::Running;
     if has_it && (is_granted || !runs) {
-        return Some(Sizing::InForce);
+        return Some(ResizeState::InForce);
     }
     if is_granted && asked == Some(true) {
-        return Some(Sizing::InProgress(group.resize_fault));
+        return Some(ResizeState::InProgress(group.resize_fault));
     }
     if !runs {
-        return Some(Sizing::Deferred(
+        return Some(ResizeState::Deferred(
             "the pod's containers are not running".to_owned(),
         ));
     }
     let sizing = match ask(shared, node, info, wanted).await {
-        Ok(()) if has_it => Sizing::InForce,
-        Ok(()) => Sizing::InProgress(String::new()),
+        Ok(()) if has_it => ResizeState::InForce,
+        Ok(()) => ResizeState::InProgress(String::new()),
         Err(refused) => refused,
     };
-    if matches!(sizing, Sizing::Deferred(_)) {
-        shared.again_in(uid, AGAIN);
+    if matches!(sizing, ResizeState::Deferred(_)) {
+        shared.again_in(uid, RETRY_INTERVAL);
     }
     Some(sizing)
 }
 
 /// Commits a size.
-async fn ask(shared: &Shared, node: &str, info: &RunInfo, wanted: Wanted) -> Result<(), Sizing> {
+async fn ask(
+    shared: &Shared,
+    node: &str,
+    info: &RunInfo,
+    wanted: TargetSize,
+) -> Result<(), ResizeState> {
     let place = shared.places().nodes().get(node).cloned();
-    let place = place.ok_or_else(|| Sizing::Deferred(Obstacle::Away.to_string()))?;
+    let place = place.ok_or_else(|| ResizeState::Deferred(Obstacle::Away.to_string()))?;
     let short = |miss| Obstacle::Short(miss).to_string();
     let shape = Shape {
         devices: Vec::new(),
         ..wanted.shape
     };
     fit_on(&shape, &place.agent.total, place.agent.topology.as_deref())
-        .map_err(|miss| Sizing::Infeasible(short(miss)))?;
+        .map_err(|miss| ResizeState::Infeasible(short(miss)))?;
     let size = Size {
         resources: refit(&shape, &info.resources, &place)
-            .map_err(|miss| Sizing::Deferred(short(miss)))?,
+            .map_err(|miss| ResizeState::Deferred(short(miss)))?,
         group: wanted.group,
         restart: wanted.restart,
     };
     // Without an answer it may be committed all the same.
     locked(&shared.sizes).remove(&info.run);
-    let answer = tokio::time::timeout(PATIENCE, shared.session.resize(&info.run, &size)).await;
+    let answer = tokio::time::timeout(CALL_TIMEOUT, shared.session.resize(&info.run, &size)).await;
     shared.look.notify_one();
     match answer {
         Ok(Ok(())) => {
@@ -86,10 +91,10 @@ async fn ask(shared: &Shared, node: &str, info: &RunInfo, wanted: Wanted) -> Res
             Ok(())
         }
         Ok(Err(error)) if error.code() == Some(Code::Invalid) => {
-            Err(Sizing::Infeasible(error.to_string()))
+            Err(ResizeState::Infeasible(error.to_string()))
         }
-        Ok(Err(error)) => Err(Sizing::Deferred(error.to_string())),
-        Err(_late) => Err(Sizing::Deferred(format!(
+        Ok(Err(error)) => Err(ResizeState::Deferred(error.to_string())),
+        Err(_late) => Err(ResizeState::Deferred(format!(
             "{}: no master has answered yet",
             Code::NoLeader
         ))),
@@ -98,7 +103,7 @@ async fn ask(shared: &Shared, node: &str, info: &RunInfo, wanted: Wanted) -> Res
 
 /// Fits a new shape around an existing grant, keeping its NUMA nodes and, where possible, its
 /// cores. The master checks CPU and memory amounts, since only it knows what the run still holds.
-fn refit(shape: &Shape, grant: &Resources, place: &Place) -> Result<Resources, Miss> {
+fn refit(shape: &Shape, grant: &Resources, place: &NodeCapacity) -> Result<Resources, Miss> {
     let total = &place.agent.total;
     let topology = place.agent.topology.as_deref();
     if topology.is_some_and(|topology| !topology.isolated().is_empty()) {

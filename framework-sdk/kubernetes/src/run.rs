@@ -16,19 +16,19 @@ use mete_sdk::model::quota::Band;
 use mete_sdk::{Code, Event, Events, Refuse, Session, SessionConfig};
 use tokio::net::TcpListener;
 
+use crate::endpoint::Interface;
 use crate::error::Error;
-use crate::serving::Interface;
 use crate::shared::{Shared, rest};
-use crate::{demand, dra, evict, extender, leases, lives, nodes, quota, standby, why};
+use crate::{demand, dra, evict, extender, leases, nodes, quota, reconcile, standby, why};
 
 /// Minimum and maximum interval between refreshes of the free view, which are incremental.
-const LOOK: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+const REFRESH_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 
 /// Connect and read timeout for the API server.
-const SILENCE: Duration = Duration::from_secs(8);
+const API_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long the master should not repeat a declined offer.
-const REST: Duration = Duration::from_secs(5);
+const DECLINE_FOR: Duration = Duration::from_secs(5);
 
 /// The framework's settings.
 #[derive(Clone, Debug)]
@@ -76,7 +76,7 @@ impl Config {
     /// # Errors
     /// [`Error::Credentials`], with what is wrong.
     pub async fn client(&self) -> Result<Client, Error> {
-        Ok(self.reach(Some(SILENCE)).await?.0)
+        Ok(self.reach(Some(API_TIMEOUT)).await?.0)
     }
 
     /// Returns a client with this read timeout, and the API server's `host:port`. Watches need no
@@ -110,7 +110,7 @@ impl Config {
         };
         let port = url.port_u16().unwrap_or(usual);
         let address = format!("{}:{port}", url.host().unwrap_or_default());
-        config.connect_timeout = Some(SILENCE);
+        config.connect_timeout = Some(API_TIMEOUT);
         config.read_timeout = silence;
         config.reset_reader_on_write = true;
         let client = Client::try_from(config).map_err(|error| failed(error.to_string()))?;
@@ -149,7 +149,7 @@ async fn run_until(
     ready: impl FnOnce() + Send,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    let reached = config.reach(Some(SILENCE)).await?;
+    let reached = config.reach(Some(API_TIMEOUT)).await?;
     let (watching, _) = config.reach(None).await?;
     if config.session.service_address.is_empty() {
         let address = listener.local_addr();
@@ -179,14 +179,14 @@ async fn run_until(
     let ended = tokio::select! {
         () = stop => Ok(()),
         ended = listen(&shared, events) => ended,
-        () = look(&shared) => Ok(()),
+        () = refresh_capacity(&shared) => Ok(()),
         () = Box::pin(dra::run(&shared, watching.clone())) => Ok(()),
         () = Box::pin(demand::run(&shared, watching.clone())) => Ok(()),
         () = watch(&shared, watching) => Ok(()),
         Some(ended) = beside.join_next() => ended.unwrap_or(Err(mete_sdk::Error::Closed.into())),
         () = Box::pin(quota::run(&shared)) => Ok(()),
         () = Box::pin(nodes::run(&shared)) => Ok(()),
-        () = Box::pin(lives::run(&shared)) => Ok(()),
+        () = Box::pin(reconcile::run(&shared)) => Ok(()),
         ended = begun => ended,
     };
     beside.shutdown().await;
@@ -219,7 +219,7 @@ async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
                 shared.look.notify_one();
             }
             Event::Update(update) => shared.report(update),
-            Event::Reclaim(notice) => evict::make_room(shared, notice),
+            Event::Reclaim(notice) => evict::evict_for(shared, notice),
             Event::Disconnected(why) => {
                 shared.places().withdraw_all();
                 tracing::warn!(why, "disconnected from the master; pods keep running");
@@ -234,10 +234,10 @@ async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
 }
 
 /// Refreshes the view of free resources, and declines offers that are about to expire.
-async fn look(shared: &Shared) {
+async fn refresh_capacity(shared: &Shared) {
     let mut view = mete_sdk::FreeView::default();
     loop {
-        shared.places().look();
+        shared.places().start_refresh();
         let refreshed = shared.session.refresh(&mut view).await;
         let begun = Instant::now();
         match refreshed {
@@ -245,16 +245,19 @@ async fn look(shared: &Shared) {
             Err(error) => tracing::warn!(%error, "cannot refresh free resources; retrying"),
         }
         let took = begun.elapsed();
-        let lapsing = shared.places().take_lapsing(LOOK.1 * 2);
+        let lapsing = shared.places().take_lapsing(REFRESH_INTERVAL.1 * 2);
         let why = "the scheduler placed no pod on this node";
-        let declined = shared.session.decline(&lapsing, why, Refuse::For(REST));
+        let declined = shared
+            .session
+            .decline(&lapsing, why, Refuse::For(DECLINE_FOR));
         if let Err(error) = declined.await {
             tracing::debug!(%error, "cannot decline offers; they will expire");
         }
-        let asked = tokio::time::timeout(LOOK.1, shared.look.notified());
+        let asked = tokio::time::timeout(REFRESH_INTERVAL.1, shared.look.notified());
         if asked.await.is_ok() {
             // A requested refresh is never later than a periodic one.
-            let _rested = tokio::time::timeout(LOOK.1, rest(took, LOOK.0)).await;
+            let _rested =
+                tokio::time::timeout(REFRESH_INTERVAL.1, rest(took, REFRESH_INTERVAL.0)).await;
         }
     }
 }
@@ -268,7 +271,7 @@ async fn watch(shared: &Shared, client: Client) {
         .boxed();
     while let Some(event) = events.next().await {
         if let Ok(event) = event {
-            shared.book().hear(event);
+            shared.book().apply(event);
             shared.pods_changed.notify_one();
             shared.demand_changed.notify_one();
         }

@@ -14,11 +14,11 @@ use mete_sdk::{FreeView, RunId, RunInfo, Session, Snapshot, TaskId, TaskUpdate};
 use tokio::sync::{Notify, watch};
 
 use crate::bind::{ATTEMPT, Granting};
-use crate::book::{Book, node_of};
+use crate::capacity::{Capacity, node_name};
 use crate::certificates::Certificate;
 use crate::leases::Lease;
-use crate::places::{Places, node_name};
 use crate::pod::{Gatherer, Missing, NodeFacts};
+use crate::pod_cache::{PodCache, node_of};
 use crate::run::Config;
 use crate::supply::Sent;
 use crate::{demand, dra, placement};
@@ -40,11 +40,11 @@ pub(crate) struct Shared {
     /// Its `host:port`.
     pub(crate) api_server: String,
     /// ResourceClaims and what goes with them, once they are watched.
-    pub(crate) dra: OnceLock<dra::Known>,
+    pub(crate) dra: OnceLock<dra::DraStores>,
     recorder: Recorder,
     pub(crate) gatherer: Gatherer,
-    places: Mutex<Places>,
-    book: Mutex<Book>,
+    places: Mutex<Capacity>,
+    book: Mutex<PodCache>,
     /// When the picture of what is free was taken last.
     seen: Mutex<Option<Instant>>,
     /// The newest attempt of each pod that has ever had a run here.
@@ -78,7 +78,7 @@ pub(crate) struct Shared {
     /// Pods that are looked at again after a pause.
     paused: Mutex<BTreeSet<String>>,
     /// The claims of pods that wait.
-    pub(crate) claims: Mutex<demand::Known>,
+    pub(crate) claims: Mutex<demand::RequestCache>,
     /// Nodes and namespaces, once they are watched.
     pub(crate) watched: OnceLock<placement::Watched>,
     /// Pods whose grant is being committed, with their nodes.
@@ -160,11 +160,11 @@ impl Shared {
         }
     }
 
-    pub(crate) fn places(&self) -> MutexGuard<'_, Places> {
+    pub(crate) fn places(&self) -> MutexGuard<'_, Capacity> {
         locked(&self.places)
     }
 
-    pub(crate) fn book(&self) -> MutexGuard<'_, Book> {
+    pub(crate) fn book(&self) -> MutexGuard<'_, PodCache> {
         locked(&self.book)
     }
 
@@ -358,7 +358,7 @@ impl Shared {
     }
 
     /// Tells people of a pod, as an event; who repeats it has it counted up.
-    pub(crate) fn say(&self, pod: &Pod, (reason, text): (&str, &str), is_warning: bool) {
+    pub(crate) fn publish_event(&self, pod: &Pod, (reason, text): (&str, &str), is_warning: bool) {
         let event = Event {
             type_: match is_warning {
                 true => EventType::Warning,

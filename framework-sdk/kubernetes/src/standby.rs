@@ -20,18 +20,18 @@ use crate::run::Config;
 use crate::shared::Shared;
 
 /// Interval between renewals, and between a standby's polls.
-const RENEW: Duration = Duration::from_secs(2);
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Well within the 40 s that the leases of nodes last.
-const LASTS: Duration = Duration::from_secs(12);
+const LEASE_DURATION: Duration = Duration::from_secs(12);
 
 /// The Lease of one framework.
-struct Seat {
+struct LeaderLease {
     leases: Api<Lease>,
     name: String,
 }
 
-impl Seat {
+impl LeaderLease {
     fn of(client: Client, config: &Config) -> Self {
         Self {
             leases: Api::namespaced(client, NAMESPACE),
@@ -48,7 +48,7 @@ impl Seat {
             "metadata": { "name": self.name },
             "spec": {
                 "holderIdentity": holder,
-                "leaseDurationSeconds": LASTS.as_secs(),
+                "leaseDurationSeconds": LEASE_DURATION.as_secs(),
                 "renewTime": format!("{:.6}", Timestamp::now()),
             },
         });
@@ -66,17 +66,17 @@ impl Seat {
 /// Renews the Lease. A process that has lost all masters stops renewing, since a standby may still
 /// reach them.
 pub(crate) async fn hold(shared: &Shared) {
-    let seat = Seat::of(shared.client.clone(), &shared.config);
+    let lease = LeaderLease::of(shared.client.clone(), &shared.config);
     let begun = Instant::now();
     loop {
-        if (shared.is_fresh() || begun.elapsed() < LASTS)
-            && let Err(error) = seat
+        if (shared.is_fresh() || begun.elapsed() < LEASE_DURATION)
+            && let Err(error) = lease
                 .take(&shared.config.session.service_address, None)
                 .await
         {
             tracing::warn!(%error, "cannot renew the framework's Lease; a standby may take over");
         }
-        tokio::time::sleep(RENEW).await;
+        tokio::time::sleep(RENEW_INTERVAL).await;
     }
 }
 
@@ -85,14 +85,14 @@ pub(crate) async fn hold(shared: &Shared) {
 /// # Errors
 /// [`Error::Credentials`], with what is wrong.
 pub async fn stand_by(config: &Config) -> Result<(), Error> {
-    let seat = Seat::of(config.client().await?, config);
+    let lease = LeaderLease::of(config.client().await?, config);
     let (mut seen, mut since) = (None, Instant::now());
     loop {
-        let found = seat.leases.get_opt(&seat.name).await;
-        match found.map(|lease| lease?.metadata.resource_version) {
+        let found = lease.leases.get_opt(&lease.name).await;
+        match found.map(|found| found?.metadata.resource_version) {
             Ok(version) if version != seen => (seen, since) = (version, Instant::now()),
-            Ok(_) if since.elapsed() < LASTS => {}
-            Ok(version) => match seat.take("a standby", version.as_deref()).await {
+            Ok(_) if since.elapsed() < LEASE_DURATION => {}
+            Ok(version) => match lease.take("a standby", version.as_deref()).await {
                 Ok(()) => return Ok(()),
                 Err(error) => tracing::warn!(%error, "cannot acquire the framework's Lease"),
             },
@@ -102,6 +102,6 @@ pub async fn stand_by(config: &Config) -> Result<(), Error> {
                 since = Instant::now();
             }
         }
-        tokio::time::sleep(RENEW).await;
+        tokio::time::sleep(RENEW_INTERVAL).await;
     }
 }

@@ -12,13 +12,13 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 use mete_sdk::node::groups::Supplies;
 use mete_sdk::{RunId, RunInfo};
 
-use crate::book::node_of;
 use crate::pod::{AUTHORITY, Missing, Token, TokenWanted, supplies_of, wants_of};
+use crate::pod_cache::node_of;
 use crate::shared::{Shared, locked};
 use crate::{certificates, dra};
 
 /// Refresh interval of ConfigMaps and Secrets.
-const OLDEST: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What a run was sent last.
 #[derive(Debug)]
@@ -30,12 +30,12 @@ pub(crate) struct Sent {
     /// When to refresh.
     again: Instant,
     tokens: BTreeMap<TokenWanted, Token>,
-    asked: Asked,
+    asked: MutableFields,
 }
 
 /// The mutable pod fields that affect its supplies.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Asked {
+struct MutableFields {
     /// The number of ephemeral containers.
     guests: usize,
     images: Vec<String>,
@@ -45,9 +45,9 @@ struct Asked {
     notes: Vec<BTreeMap<String, String>>,
 }
 
-fn asked(pod: &Pod) -> Asked {
+fn asked(pod: &Pod) -> MutableFields {
     let Some(spec) = &pod.spec else {
-        return Asked::default();
+        return MutableFields::default();
     };
     let tells_itself = |volume: &Volume| {
         let sources = volume.projected.iter().flat_map(|it| &it.sources).flatten();
@@ -61,7 +61,7 @@ fn asked(pod: &Pod) -> Asked {
         .iter()
         .flatten()
         .chain(&spec.containers);
-    Asked {
+    MutableFields {
         images: containers.filter_map(|it| it.image.clone()).collect(),
         guests: spec.ephemeral_containers.as_ref().map_or(0, Vec::len),
         deadline: spec.active_deadline_seconds,
@@ -138,7 +138,7 @@ pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result
     let failure = objects.failed.into_values().next();
     let renewals = objects.tokens.values().map(|token| token.renew_at);
     let again = renewals
-        .chain(follows.then(|| now + OLDEST))
+        .chain(follows.then(|| now + REFRESH_INTERVAL))
         .chain(failure.is_some().then_some(now))
         .min();
     let sent = Sent {
@@ -160,7 +160,7 @@ fn warn(shared: &Shared, pod: &Pod, missing: &Missing) {
         Some(_) => "Failed",
         None => "FailedMount",
     };
-    shared.say(pod, (reason, &missing.why), true);
+    shared.publish_event(pod, (reason, &missing.why), true);
 }
 
 /// The pods whose supplies need a refresh.

@@ -17,18 +17,18 @@ use mete_sdk::Code;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
-use crate::book::{is_over, is_waiting, node_of, place_of};
 use crate::demand::{claim_name, is_ours};
 use crate::dra::demand_of;
 use crate::pod::{NodeFacts, shape_of, task_of};
+use crate::pod_cache::{is_over, is_waiting, namespace_and_name, node_of};
 use crate::shared::Shared;
 
 /// The label of a framework that serves this endpoint.
 pub const SERVES: (&str, &str) = ("serves", "pods");
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BODY_LEN: usize = 1 << 20;
 
 /// What the framework knows about a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +77,7 @@ pub(crate) async fn pod(
             return Err(StatusCode::SERVICE_UNAVAILABLE);
         }
         let mut pods = book.pods().values();
-        pods.find(|pod| place_of(pod) == (namespace.as_str(), name.as_str()))
+        pods.find(|pod| namespace_and_name(pod) == (namespace.as_str(), name.as_str()))
             .cloned()
     };
     let pod = found.ok_or(StatusCode::NOT_FOUND)?;
@@ -204,11 +204,13 @@ pub async fn ask(address: &str, namespace: &str, name: &str) -> Result<Known, Un
             status if !status.is_success() => return Err(away(&status)),
             _ => {}
         }
-        let body = Limited::new(answer.into_body(), MOST_BYTES).collect().await;
+        let body = Limited::new(answer.into_body(), MAX_BODY_LEN)
+            .collect()
+            .await;
         let body = body.map_err(|error| away(&error))?.to_bytes();
         serde_json::from_slice(&body).map_err(|error| away(&error))
     };
-    let answered = tokio::time::timeout(PATIENCE, asked).await;
+    let answered = tokio::time::timeout(CALL_TIMEOUT, asked).await;
     answered.unwrap_or_else(|_late| Err(away(&"timed out")))
 }
 

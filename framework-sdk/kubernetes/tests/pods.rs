@@ -6,12 +6,12 @@ use std::time::Instant;
 
 use k8s_openapi::api::core::v1::{ConfigMap, ContainerState, Pod, PodStatus, Secret, Service};
 use mete_kubernetes::pod::{
-    NodeFacts, Objects, Qos, Source as Fetched, Token, Told, news_of, qos_of, shape_of, status_of,
-    supplies_of, task_of, wants_of,
+    NodeFacts, Objects, Qos, Source as Fetched, StatusInputs, Token, events_of, qos_of, shape_of,
+    status_of, supplies_of, task_of, wants_of,
 };
 use mete_sdk::model::container::{GroupNetwork, Restart, Source};
 use mete_sdk::model::{Bytes, ContainerGroup, MilliCpu, Span, StatusSource, Timestamp};
-use mete_sdk::node::groups::{ContainerPhase, ContainerState as Heard, GroupState};
+use mete_sdk::node::groups::{ContainerPhase, ContainerState as AgentState, GroupState};
 use mete_sdk::{Exit, TaskId, TaskPhase, TaskUpdate};
 
 fn pod(text: &str) -> Pod {
@@ -367,8 +367,8 @@ ephemeralContainers:
     assert!(runs(0) && !runs(1), "{guests:?}");
 }
 
-fn heard(name: &str, phase: ContainerPhase, exit_code: i32) -> Heard {
-    Heard {
+fn heard(name: &str, phase: ContainerPhase, exit_code: i32) -> AgentState {
+    AgentState {
         name: name.to_owned(),
         phase: phase.into(),
         exit_code,
@@ -376,11 +376,11 @@ fn heard(name: &str, phase: ContainerPhase, exit_code: i32) -> Heard {
         ready: phase == ContainerPhase::Running,
         started_ms: 1_000_000,
         id: "c1".to_owned(),
-        ..Heard::default()
+        ..AgentState::default()
     }
 }
 
-fn status(pod: &Pod, containers: Vec<Heard>, over: bool, now_ms: u64) -> PodStatus {
+fn status(pod: &Pod, containers: Vec<AgentState>, over: bool, now_ms: u64) -> PodStatus {
     let group = GroupState {
         addresses: vec!["10.9.0.2".to_owned()],
         containers,
@@ -388,7 +388,7 @@ fn status(pod: &Pod, containers: Vec<Heard>, over: bool, now_ms: u64) -> PodStat
         over,
         ..GroupState::default()
     };
-    let told = Told {
+    let told = StatusInputs {
         group: Some(&group),
         update: None,
         lacks: None,
@@ -399,11 +399,11 @@ fn status(pod: &Pod, containers: Vec<Heard>, over: bool, now_ms: u64) -> PodStat
 }
 
 /// A container in short: it waits, waits to begin anew, runs or has ended; and with which code.
-fn short(name: &str, text: &str) -> Heard {
+fn short(name: &str, text: &str) -> AgentState {
     let code = |text: &str| text.parse().expect("a code");
     match text.split_at(1) {
         ("w", _) => heard(name, ContainerPhase::Waiting, 0),
-        ("a", exit) => Heard {
+        ("a", exit) => AgentState {
             before: Some(Box::new(heard("", ContainerPhase::Ended, code(exit)))),
             ..heard(name, ContainerPhase::Waiting, 0)
         },
@@ -415,21 +415,21 @@ fn short(name: &str, text: &str) -> Heard {
 #[test]
 fn what_happens_to_containers_is_told_once() {
     let pod = with_spec("containers: [{name: a}]");
-    let at = |heard: Heard| status(&pod, vec![heard], false, 2_000_000);
-    let crashed = Heard {
+    let at = |heard: AgentState| status(&pod, vec![heard], false, 2_000_000);
+    let crashed = AgentState {
         reason: "CrashLoopBackOff".to_owned(),
         ..short("a", "a1")
     };
     let told = |before: &PodStatus, now: &PodStatus| -> Vec<&str> {
-        let news = news_of(Some(before), now);
+        let news = events_of(Some(before), now);
         news.iter().map(|news| news.reason).collect()
     };
-    let unmade = Heard {
+    let unmade = AgentState {
         id: String::new(),
         ..short("a", "w")
     };
     let (new, runs, crashed) = (at(unmade), at(short("a", "r")), at(crashed));
-    assert_eq!(news_of(None, &new), []);
+    assert_eq!(events_of(None, &new), []);
     assert_eq!(told(&new, &runs), ["Started"]);
     assert_eq!(told(&runs, &runs), [""; 0]);
     assert_eq!(told(&runs, &crashed), ["BackOff"]);
@@ -572,7 +572,7 @@ fn without_the_agent_only_exit_codes_that_follow_from_the_end_are_reported() {
             agent: None,
             claim: None,
         };
-        let told = Told {
+        let told = StatusInputs {
             group: None,
             update: Some(&update),
             lacks: None,

@@ -16,8 +16,8 @@ use mete_sdk::{Code, Shape};
 use super::slices::device_name;
 use super::{CLASS, DRIVER, results, users};
 use crate::advertised;
-use crate::book::place_of;
 use crate::pod::{Obstacle, resource_of, shape_of};
+use crate::pod_cache::namespace_and_name;
 use crate::shared::Shared;
 
 /// Each DeviceClass is an extended resource of this prefix and its name.
@@ -25,7 +25,7 @@ const IMPLICIT: &str = "deviceclass.resource.kubernetes.io/";
 
 /// A ResourceClaim as a pod names it.
 #[derive(Debug)]
-pub(super) struct Named {
+pub(super) struct PodClaim {
     /// The name in the pod's spec.
     pub(super) alias: String,
     /// The object's name; `None` until it is created.
@@ -34,7 +34,7 @@ pub(super) struct Named {
 }
 
 /// A pod's claims: those in its spec, and the scheduler's claim for its extended resources.
-pub(super) fn named(pod: &Pod) -> Vec<Named> {
+pub(super) fn named(pod: &Pod) -> Vec<PodClaim> {
     let (mut all, status) = (Vec::new(), pod.status.as_ref());
     let Some(spec) = &pod.spec else { return all };
     for claim in spec.resource_claims.iter().flatten() {
@@ -61,7 +61,7 @@ pub(super) fn named(pod: &Pod) -> Vec<Named> {
                 request: used.request.clone().unwrap_or_default(),
             })
         });
-        all.push(Named {
+        all.push(PodClaim {
             alias: claim.name.clone(),
             name: name.clone(),
             uses: uses.collect(),
@@ -72,7 +72,7 @@ pub(super) fn named(pod: &Pod) -> Vec<Named> {
             container: used.container_name.clone(),
             request: used.request_name.clone(),
         });
-        all.push(Named {
+        all.push(PodClaim {
             alias: made.resource_claim_name.clone(),
             name: Some(made.resource_claim_name.clone()),
             uses: uses.collect(),
@@ -83,7 +83,7 @@ pub(super) fn named(pod: &Pod) -> Vec<Named> {
 
 /// A claim of a pod as the watch knows it.
 pub(super) fn watched(shared: &Shared, pod: &Pod, name: &str) -> Option<Arc<ResourceClaim>> {
-    let name = ObjectRef::new(name).within(place_of(pod).0);
+    let name = ObjectRef::new(name).within(namespace_and_name(pod).0);
     shared.dra.get()?.claims.get(&name)
 }
 
@@ -242,7 +242,8 @@ async fn read(shared: &Shared, pod: &Pod) -> Result<Vec<(ResourceClaim, Vec<Clai
     }
     let mut all = Vec::new();
     for (name, uses) in uses {
-        let claims: Api<ResourceClaim> = Api::namespaced(shared.client.clone(), place_of(pod).0);
+        let claims: Api<ResourceClaim> =
+            Api::namespaced(shared.client.clone(), namespace_and_name(pod).0);
         let claim = claims.get(&name).await;
         let claim = claim.map_err(|error| waits(&name, &format!("cannot be read: {error}")))?;
         if !users(&claim).any(|uid| Some(uid) == pod.metadata.uid.as_deref()) {
@@ -257,7 +258,8 @@ async fn read_or_say(
     shared: &Shared,
     pod: &Pod,
 ) -> Result<Vec<(ResourceClaim, Vec<ClaimUse>)>, String> {
-    let say = |why: &String| shared.say(pod, ("FailedPrepareDynamicResources", why), true);
+    let say =
+        |why: &String| shared.publish_event(pod, ("FailedPrepareDynamicResources", why), true);
     read(shared, pod).await.inspect_err(say)
 }
 
@@ -293,7 +295,7 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
                 return Err(no(Code::Unsupported, &why));
             }
             if !shared.places().nodes().contains_key(node) {
-                return Err(crate::places::Obstacle::Away.to_string());
+                return Err(crate::capacity::Obstacle::Away.to_string());
             }
             let device = device_of(shared, result).filter(|_| result.pool == node);
             let gone = || {
@@ -333,7 +335,7 @@ pub(crate) async fn for_drivers(shared: &Shared, pod: &Pod) -> Result<Vec<Driver
             results(&claim).any(|it| it.admin_access == Some(true) || it.share_id.is_some());
         all.extend(devices.into_iter().map(|(driver, devices)| DriverClaim {
             driver: driver.to_owned(),
-            namespace: place_of(pod).0.to_owned(),
+            namespace: namespace_and_name(pod).0.to_owned(),
             name: claim.name_any(),
             uid: claim.uid().unwrap_or_default(),
             devices,

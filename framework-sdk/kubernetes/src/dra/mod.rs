@@ -36,12 +36,12 @@ const DRIVER: &str = "devices.mete";
 const CLASS: &str = "mete/class";
 
 /// Interval between two syncs.
-const LOOK: Duration = Duration::from_millis(500);
-const AGAIN: Duration = Duration::from_secs(2);
+const SYNC_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The watched DRA objects.
 #[derive(Debug)]
-pub(crate) struct Known {
+pub(crate) struct DraStores {
     claims: Store<ResourceClaim>,
     classes: Store<DeviceClass>,
     slices: Store<ResourceSlice>,
@@ -55,7 +55,7 @@ pub(crate) async fn run(shared: &Shared, client: Client) {
         all(),
         |_| (),
         |claim| {
-            look_at_pods(shared, claim);
+            requeue_users(shared, claim);
             shared.demand_changed.notify_one();
         },
     );
@@ -67,7 +67,7 @@ pub(crate) async fn run(shared: &Shared, client: Client) {
     );
     let ours = all().fields(&format!("spec.driver={DRIVER}"));
     let (slices, of_slices) = follow(&client, ours, |_| (), |_| ());
-    let known = shared.dra.get_or_init(|| Known {
+    let known = shared.dra.get_or_init(|| DraStores {
         claims,
         classes,
         slices,
@@ -75,7 +75,7 @@ pub(crate) async fn run(shared: &Shared, client: Client) {
     tokio::join!(of_claims, of_classes, of_slices, keep(shared, known));
 }
 
-async fn keep(shared: &Shared, known: &Known) {
+async fn keep(shared: &Shared, known: &DraStores) {
     shared.until_begun().await;
     // Their writers are there for as long as this runs.
     let _never = tokio::join!(
@@ -86,16 +86,16 @@ async fn keep(shared: &Shared, known: &Known) {
     loop {
         // Slices first: the next choice is to be made from what is there now.
         let published = slices::publish(shared, known).await;
-        if let Err(error) = published.and(take_back(shared, known).await) {
+        if let Err(error) = published.and(clear_unused_allocations(shared, known).await) {
             tracing::warn!(%error, "cannot update ResourceSlices or ResourceClaims; retrying");
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(SYNC_INTERVAL).await;
     }
 }
 
 /// Clears allocations of agents' devices that are reserved for no pod, as after a failed bind.
-async fn take_back(shared: &Shared, known: &Known) -> kube::Result<()> {
+async fn clear_unused_allocations(shared: &Shared, known: &DraStores) -> kube::Result<()> {
     let mut outcome = Ok(());
     for claim in known.claims.state() {
         if users(&claim).next().is_some() || !results(&claim).any(|it| it.driver == DRIVER) {
@@ -110,13 +110,13 @@ async fn take_back(shared: &Shared, known: &Known) -> kube::Result<()> {
         let written = claims
             .patch_status(&name, &PatchParams::default(), &patch)
             .await;
-        outcome = outcome.and(unless_overtaken(written));
+        outcome = outcome.and(ignore_stale(written));
     }
     outcome
 }
 
 /// Ignores 404 and 409: the watch will deliver the newer state.
-fn unless_overtaken<T>(written: kube::Result<T>) -> kube::Result<()> {
+fn ignore_stale<T>(written: kube::Result<T>) -> kube::Result<()> {
     match written {
         Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(()),
         written => written.map(drop),
@@ -136,7 +136,7 @@ fn users(claim: &ResourceClaim) -> impl Iterator<Item = &str> {
     all.flatten().map(|user| user.uid.as_str())
 }
 
-fn look_at_pods(shared: &Shared, claim: &ResourceClaim) {
+fn requeue_users(shared: &Shared, claim: &ResourceClaim) {
     for uid in users(claim).filter(|uid| shared.pod(uid).is_some()) {
         shared.book().again(uid.to_owned());
         shared.pods_changed.notify_one();

@@ -18,19 +18,19 @@ use mete_sdk::model::device::WHOLE;
 use mete_sdk::model::{ClassPath, Device, DeviceId};
 use serde_json::{Map, Value, json};
 
-use super::{CLASS, DRIVER, Known, look_at_pods, results, unless_overtaken, users};
+use super::{CLASS, DRIVER, DraStores, ignore_stale, requeue_users, results, users};
+use crate::capacity::NodeCapacity;
 use crate::demand::hash;
 use crate::nodes::MANAGER;
-use crate::places::Place;
 use crate::shared::Shared;
 
 /// The API server's limits on a slice and on a device's attributes.
-const MOST_DEVICES: usize = 128;
-const MOST_ATTRIBUTES: usize = 32;
-const LONGEST_NAME: usize = 32;
-const LONGEST_TEXT: usize = 64;
+const MAX_DEVICES: usize = 128;
+const MAX_ATTRIBUTES: usize = 32;
+const MAX_NAME_LEN: usize = 32;
+const MAX_VALUE_LEN: usize = 64;
 
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT: usize = 16;
 
 /// On a slice: a digest of its whole pool, to tell whether that has changed.
 const DIGEST: &str = "mete/digest";
@@ -48,7 +48,7 @@ struct Change {
 }
 
 /// Writes the pools that changed. One failed write does not stop the others.
-pub(super) async fn publish(shared: &Shared, known: &Known) -> kube::Result<()> {
+pub(super) async fn publish(shared: &Shared, known: &DraStores) -> kube::Result<()> {
     if !shared.is_fresh() {
         return Ok(());
     }
@@ -57,22 +57,22 @@ pub(super) async fn publish(shared: &Shared, known: &Known) -> kube::Result<()> 
     for claim in known.claims.state() {
         // A device of theirs may have failed.
         if results(&claim).any(|it| it.driver == DRIVER && nodes.contains(&*it.pool)) {
-            look_at_pods(shared, &claim);
+            requeue_users(shared, &claim);
         }
     }
     let written = futures_util::stream::iter(changes).map(|change| write(shared, change));
-    let mut written: Vec<_> = written.buffer_unordered(AT_ONCE).collect().await;
+    let mut written: Vec<_> = written.buffer_unordered(MAX_CONCURRENT).collect().await;
     let classes: Api<DeviceClass> = Api::all(shared.client.clone());
     for (name, class) in missing_classes(shared, known) {
         let (params, object) = (PatchParams::apply(MANAGER), device_class(&name, &class));
         let made = classes.patch(&name, &params, &Patch::Apply(object)).await;
-        written.push(unless_overtaken(made));
+        written.push(ignore_stale(made));
     }
     written.into_iter().collect()
 }
 
 /// By node, what pods were granted by way of a ResourceClaim.
-fn held(shared: &Shared, known: &Known) -> BTreeMap<String, BTreeSet<DeviceId>> {
+fn held(shared: &Shared, known: &DraStores) -> BTreeMap<String, BTreeSet<DeviceId>> {
     let mut held: BTreeMap<String, BTreeSet<DeviceId>> = BTreeMap::new();
     for claim in known.claims.state() {
         for result in results(&claim).filter(|result| result.driver == DRIVER) {
@@ -85,7 +85,7 @@ fn held(shared: &Shared, known: &Known) -> BTreeMap<String, BTreeSet<DeviceId>> 
     held
 }
 
-fn listed<'a>(place: &'a Place, held: Option<&BTreeSet<DeviceId>>) -> Vec<Listed<'a>> {
+fn listed<'a>(place: &'a NodeCapacity, held: Option<&BTreeSet<DeviceId>>) -> Vec<Listed<'a>> {
     let numa = |id: &DeviceId| match place.agent.topology.as_ref()?.devices.get(id)?[..] {
         [node] => Some(node),
         _ => None,
@@ -97,12 +97,14 @@ fn listed<'a>(place: &'a Place, held: Option<&BTreeSet<DeviceId>>) -> Vec<Listed
         .collect();
     let devices = place.agent.devices.iter();
     devices
-        .filter(|it| it.healthy && it.class.as_str().len() <= LONGEST_TEXT && ours.contains(&it.id))
+        .filter(|it| {
+            it.healthy && it.class.as_str().len() <= MAX_VALUE_LEN && ours.contains(&it.id)
+        })
         .map(|device| (device, numa(&device.id)))
         .collect()
 }
 
-fn changes(shared: &Shared, known: &Known) -> Vec<Change> {
+fn changes(shared: &Shared, known: &DraStores) -> Vec<Change> {
     let mut pools: BTreeMap<String, Vec<Arc<ResourceSlice>>> = BTreeMap::new();
     for slice in known.slices.state() {
         pools
@@ -143,7 +145,7 @@ fn pool(
     let mut digest = DefaultHasher::new();
     devices.hash(&mut digest);
     let digest = format!("{:016x}", digest.finish());
-    let count = devices.len().div_ceil(MOST_DEVICES);
+    let count = devices.len().div_ceil(MAX_DEVICES);
     let newest = before
         .iter()
         .map(|it| it.spec.pool.generation)
@@ -157,7 +159,7 @@ fn pool(
     }
     let generation = newest.saturating_add(1);
     let slices = devices
-        .chunks(MOST_DEVICES)
+        .chunks(MAX_DEVICES)
         .enumerate()
         .map(|(index, part)| {
             let name = format!("{}-{index}.{DRIVER}", label(node));
@@ -177,13 +179,13 @@ fn pool(
 
 /// Attributes that Kubernetes would refuse are left out.
 fn device((device, numa): &Listed<'_>) -> Value {
-    let text = |text: &str| (text.len() <= LONGEST_TEXT).then(|| json!({ "string": text }));
+    let text = |text: &str| (text.len() <= MAX_VALUE_LEN).then(|| json!({ "string": text }));
     let own = device.attributes.iter().filter_map(|(name, value)| {
         let name = name.replace(|sign: char| !sign.is_ascii_alphanumeric(), "_");
         let begins_well = name.starts_with(|sign: char| !sign.is_ascii_digit());
         let number = value.parse::<i64>().ok().map(|it| json!({ "int": it }));
         let value = number.or_else(|| text(value))?;
-        (begins_well && name.len() <= LONGEST_NAME).then_some((name, value))
+        (begins_well && name.len() <= MAX_NAME_LEN).then_some((name, value))
     });
     let usual = [
         ("id", text(device.id.as_str())),
@@ -193,7 +195,7 @@ fn device((device, numa): &Listed<'_>) -> Value {
             numa.map(|node| json!({ "int": node })),
         ),
     ];
-    let mut attributes: Map<String, Value> = own.take(MOST_ATTRIBUTES - usual.len()).collect();
+    let mut attributes: Map<String, Value> = own.take(MAX_ATTRIBUTES - usual.len()).collect();
     for (name, value) in usual {
         attributes.extend(value.map(|value| (name.to_owned(), value)));
     }
@@ -209,20 +211,20 @@ async fn write(shared: &Shared, change: Change) -> kube::Result<()> {
     for slice in &change.before {
         let name = slice.name_any();
         if !change.after.contains_key(&name) {
-            unless_overtaken(slices.delete(&name, &DeleteParams::default()).await)?;
+            ignore_stale(slices.delete(&name, &DeleteParams::default()).await)?;
         }
     }
     Ok(())
 }
 
 /// The device classes and their ancestors that lack a DeviceClass, by its name.
-fn missing_classes(shared: &Shared, known: &Known) -> BTreeMap<String, String> {
+fn missing_classes(shared: &Shared, known: &DraStores) -> BTreeMap<String, String> {
     let places = shared.places();
     let devices = places.nodes().values().flat_map(|it| &it.agent.devices);
     let classes: BTreeSet<&ClassPath> = devices.map(|device| &device.class).collect();
     let classes = classes.into_iter().map(ClassPath::as_str);
     let all = classes
-        .filter(|it| it.len() <= LONGEST_TEXT)
+        .filter(|it| it.len() <= MAX_VALUE_LEN)
         .flat_map(|class| {
             std::iter::successors(Some(class), |class| Some(class.rsplit_once('/')?.0))
         });

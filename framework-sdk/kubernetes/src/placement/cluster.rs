@@ -12,9 +12,9 @@ use kube::core::SelectorExt as _;
 use super::Labels;
 use super::pod_filter::{Matcher, anti_affinity_of, selector};
 use super::rules::Rules;
-use crate::book::{node_of, place_of};
-use crate::node::AGENT;
+use crate::node_object::AGENT;
 use crate::pod::{collide, host_ports, requests_of, whole};
+use crate::pod_cache::{namespace_and_name, node_of};
 
 /// How many pods with the same rules the eligible nodes can take together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,7 +134,7 @@ impl<'a> Cluster<'a> {
     }
 
     fn matches(&self, matcher: &Matcher<'_>, pod: &Pod) -> bool {
-        matcher.matches(pod, self.namespaces.get(place_of(pod).0))
+        matcher.matches(pod, self.namespaces.get(namespace_and_name(pod).0))
     }
 
     /// The domains of a key that hold a pod for which `test` holds.
@@ -176,7 +176,7 @@ impl<'a> Cluster<'a> {
         let selector = selector(spread.label_selector.as_ref()).filter(|it| !it.selects_all());
         let is_counted = |pod: &&&Pod| {
             pod.metadata.deletion_timestamp.is_none()
-                && place_of(pod).0 == rules.namespace
+                && namespace_and_name(pod).0 == rules.namespace
                 && selector.as_ref().is_some_and(|it| it.matches(pod.labels()))
         };
         let ignores_affinity = spread.node_affinity_policy.as_deref() == Some("Ignore");

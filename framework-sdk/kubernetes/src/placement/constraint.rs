@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use mete_sdk::model::constraints::NODE;
 use mete_sdk::model::text::is_word;
 
-use crate::places::Place;
+use crate::capacity::NodeCapacity;
 
 /// The masters accept 16 KiB of constraints in a claim; the rest is left for labels and taints.
 const MAX_NAMES_LEN: usize = 12 << 10;
@@ -16,11 +16,11 @@ const MAX_LABELS: usize = 16;
 /// Constraints that admit the `eligible` nodes among `places`; `None` if there are none. If no
 /// exact form is short enough, they admit only some of them.
 pub(crate) fn constraints(
-    places: &HashMap<String, Place>,
+    places: &HashMap<String, NodeCapacity>,
     eligible: &BTreeSet<&str>,
 ) -> Option<Vec<String>> {
     let wanted = eligible.iter().filter_map(|name| places.get(*name));
-    let wanted: Vec<&Place> = wanted.collect();
+    let wanted: Vec<&NodeCapacity> = wanted.collect();
     let first = wanted.first()?;
     if wanted.len() == places.len() {
         return Some(Vec::new());
@@ -32,7 +32,7 @@ pub(crate) fn constraints(
         return Some(only_listed);
     }
     // Name the others instead, after ruling out as many as possible by the agents' labels.
-    let has = |place: &Place, (key, value): (&String, &String)| {
+    let has = |place: &NodeCapacity, (key, value): (&String, &String)| {
         place.agent.labels.get(key) == Some(value)
     };
     let common = first.agent.labels.iter().filter(|label| {
@@ -45,7 +45,7 @@ pub(crate) fn constraints(
     let others = places.iter().filter(|(name, place)| {
         !eligible.contains(name.as_str()) && common.iter().all(|label| has(place, *label))
     });
-    let others: Vec<&Place> = others.map(|(_, place)| place).collect();
+    let others: Vec<&NodeCapacity> = others.map(|(_, place)| place).collect();
     let excluded = fitting(others.iter().copied());
     if excluded.len() < others.len() {
         return Some(only_listed);
@@ -56,7 +56,7 @@ pub(crate) fn constraints(
 }
 
 /// The agents' names in order, as far as they fit into a claim.
-fn fitting<'a>(places: impl Iterator<Item = &'a Place>) -> Vec<&'a str> {
+fn fitting<'a>(places: impl Iterator<Item = &'a NodeCapacity>) -> Vec<&'a str> {
     let names: BTreeSet<&str> = places.map(|place| place.agent.node.as_str()).collect();
     let mut length = 0;
     let fits = |name: &&str| {

@@ -24,7 +24,7 @@ pub(crate) use self::cluster::{Cluster, Pace};
 pub(crate) use self::constraint::constraints;
 pub(crate) use self::pod_filter::anti_affinity_terms;
 pub(crate) use self::rules::Rules;
-use crate::node::AGENT;
+use crate::node_object::AGENT;
 use crate::reflect::follow;
 use crate::shared::Shared;
 use crate::{advertised, demand};

@@ -9,7 +9,7 @@ use kube::ResourceExt as _;
 use kube::core::{Selector, SelectorExt as _};
 
 use super::Labels;
-use crate::book::place_of;
+use crate::pod_cache::namespace_and_name;
 
 /// `None` matches nothing.
 pub(super) fn selector(selector: Option<&LabelSelector>) -> Option<Selector> {
@@ -36,7 +36,10 @@ impl<'a> Matcher<'a> {
         let selects = |selector: &Option<Selector>, labels: &Labels| {
             selector.as_ref().is_some_and(|it| it.matches(labels))
         };
-        let is_in_scope = self.namespaces.iter().any(|it| it == place_of(pod).0)
+        let is_in_scope = self
+            .namespaces
+            .iter()
+            .any(|it| it == namespace_and_name(pod).0)
             || selects(
                 &self.namespace_selector,
                 namespace_labels.unwrap_or(&Labels::new()),
@@ -63,7 +66,7 @@ pub(super) fn anti_affinity_of(pod: &Pod) -> Vec<PodAffinityTerm> {
 fn scoped(term: &PodAffinityTerm, pod: &Pod) -> PodAffinityTerm {
     let mut term = term.clone();
     if term.namespace_selector.is_none() && term.namespaces.as_ref().is_none_or(Vec::is_empty) {
-        term.namespaces = Some(vec![place_of(pod).0.to_owned()]);
+        term.namespaces = Some(vec![namespace_and_name(pod).0.to_owned()]);
     }
     term
 }

@@ -12,9 +12,9 @@ use serde::Serialize;
 use super::Labels;
 use super::node_filter::NodeRules;
 use super::pod_filter::{Matcher, affinity_of, anti_affinity_of, selector};
-use crate::book::{node_of, place_of};
-use crate::node::PREFIX;
+use crate::node_object::PREFIX;
 use crate::pod::host_ports;
+use crate::pod_cache::{namespace_and_name, node_of};
 
 /// Two pods with equal rules are eligible for the same nodes. The pod's own labels are reduced to
 /// what they match, so that the pods of a StatefulSet or an indexed Job stay equal.
@@ -58,7 +58,7 @@ impl Rules {
         let affinity = affinity_of(pod);
         Self {
             bound_to: None,
-            namespace: place_of(pod).0.to_owned(),
+            namespace: namespace_and_name(pod).0.to_owned(),
             node: NodeRules::of(spec),
             ports: host_ports(spec),
             extended,

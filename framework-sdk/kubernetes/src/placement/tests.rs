@@ -8,7 +8,7 @@ use mete_sdk::model::{AgentId, Constraints};
 use mete_sdk::{FreeAgent, Resources};
 
 use super::{Cluster, Pace, Rules, anti_affinity_terms, constraints};
-use crate::places::Place;
+use crate::capacity::NodeCapacity;
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const HOST: &str = "kubernetes.io/hostname";
@@ -219,14 +219,14 @@ fn constraints_are_exact_while_they_fit_and_never_admit_too_much() {
                 .map(|(key, value)| (key.to_owned(), value))
                 .into(),
         };
-        let place = Place {
+        let place = NodeCapacity {
             agent: Arc::new(agent),
             room: Resources::default(),
             offered: 0,
         };
         (name(index), place)
     };
-    let places: HashMap<String, Place> = (0..3000).map(place).collect();
+    let places: HashMap<String, NodeCapacity> = (0..3000).map(place).collect();
     type IsEligible = fn(usize) -> bool;
     let cases: [(IsEligible, bool); 5] = [
         (|_| true, true),

@@ -18,7 +18,7 @@ pub(super) type Variables = BTreeMap<String, String>;
 const API: (&str, &str) = ("default", "kubernetes");
 
 /// The inputs for a pod's variables and files.
-pub(super) struct Ground<'a> {
+pub(super) struct PodContext<'a> {
     pub(super) pod: &'a Pod,
     pub(super) node: &'a NodeFacts,
     pub(super) objects: &'a Objects,
@@ -54,10 +54,10 @@ pub(super) fn expand(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Stri
 }
 
 /// Variables by which a pod finds services: those of its namespace, and always the API server.
-fn services(ground: &Ground<'_>) -> Variables {
-    let spec = ground.pod.spec.as_ref();
+fn services(context: &PodContext<'_>) -> Variables {
+    let spec = context.pod.spec.as_ref();
     let links = spec.and_then(|spec| spec.enable_service_links) != Some(false);
-    let namespace = ground
+    let namespace = context
         .pod
         .metadata
         .namespace
@@ -69,12 +69,12 @@ fn services(ground: &Ground<'_>) -> Variables {
         let metadata = &service.metadata;
         (metadata.namespace.as_deref(), metadata.name.as_deref()) == (Some(API.0), Some(API.1))
     };
-    let api = ground
+    let api = context
         .objects
         .services
         .iter()
         .filter(|service| is_api(service));
-    let own = ground
+    let own = context
         .objects
         .services
         .iter()
@@ -124,9 +124,9 @@ fn add_service(service: &Service, variables: &mut Variables) {
 }
 
 /// Evaluates a `fieldRef`; `None` for an unknown path.
-pub(super) fn field(ground: &Ground<'_>, path: &str) -> Option<String> {
-    let metadata = &ground.pod.metadata;
-    let spec = ground.pod.spec.as_ref();
+pub(super) fn field(context: &PodContext<'_>, path: &str) -> Option<String> {
+    let metadata = &context.pod.metadata;
+    let spec = context.pod.spec.as_ref();
     let text = |text: &Option<String>| Some(text.clone().unwrap_or_default());
     let entry = |map: &Option<BTreeMap<String, String>>, key: &str| {
         let key = key.strip_suffix("']")?;
@@ -141,8 +141,8 @@ pub(super) fn field(ground: &Ground<'_>, path: &str) -> Option<String> {
     let first = |all: &[String]| Some(all.first().cloned().unwrap_or_default());
     let on_host = spec.and_then(|spec| spec.host_network) == Some(true);
     let addresses = match on_host {
-        true => &ground.node.addresses,
-        false => ground.addresses,
+        true => &context.node.addresses,
+        false => context.addresses,
     };
     match path {
         "metadata.name" => text(&metadata.name),
@@ -150,10 +150,10 @@ pub(super) fn field(ground: &Ground<'_>, path: &str) -> Option<String> {
         "metadata.uid" => text(&metadata.uid),
         "metadata.labels" => all(&metadata.labels),
         "metadata.annotations" => all(&metadata.annotations),
-        "spec.nodeName" => Some(ground.node.name.clone()),
+        "spec.nodeName" => Some(context.node.name.clone()),
         "spec.serviceAccountName" => text(&spec?.service_account_name),
-        "status.hostIP" => first(&ground.node.addresses),
-        "status.hostIPs" => Some(ground.node.addresses.join(",")),
+        "status.hostIP" => first(&context.node.addresses),
+        "status.hostIPs" => Some(context.node.addresses.join(",")),
         "status.podIP" => first(addresses),
         "status.podIPs" => Some(addresses.join(",")),
         other => {
@@ -171,7 +171,7 @@ pub(super) fn field(ground: &Ground<'_>, path: &str) -> Option<String> {
 
 /// Evaluates a `resourceFieldRef`. A missing limit defaults to the node's capacity.
 pub(super) fn amount(
-    ground: &Ground<'_>,
+    context: &PodContext<'_>,
     own: &str,
     wanted: &ResourceFieldSelector,
 ) -> Option<String> {
@@ -179,7 +179,7 @@ pub(super) fn amount(
         .container_name
         .as_deref()
         .filter(|name| !name.is_empty());
-    let spec = ground.pod.spec.as_ref()?;
+    let spec = context.pod.spec.as_ref()?;
     let mut all = super::objects::all(spec);
     let container = all.find(|container| container.name == name.unwrap_or(own))?;
     let (list, resource) = wanted.resource.split_once('.')?;
@@ -191,9 +191,9 @@ pub(super) fn amount(
     let said = of_container(container, of).get(resource).copied();
     let is_cpu = resource == "cpu";
     let known = said.or(match (of, resource) {
-        (Of::Limits, "cpu") => Some(ground.node.cpu_milli),
-        (Of::Limits, "memory") => Some(ground.node.memory_bytes),
-        (Of::Limits, "ephemeral-storage") => Some(ground.node.disk_bytes),
+        (Of::Limits, "cpu") => Some(context.node.cpu_milli),
+        (Of::Limits, "memory") => Some(context.node.memory_bytes),
+        (Of::Limits, "ephemeral-storage") => Some(context.node.disk_bytes),
         (Of::Requests | Of::Limits, _) => None,
     });
     let divisor = wanted.divisor.as_ref();
@@ -205,12 +205,12 @@ pub(super) fn amount(
 }
 
 fn from_source(
-    ground: &Ground<'_>,
+    context: &PodContext<'_>,
     container: &str,
     variable: &EnvVar,
     from: &EnvVarSource,
 ) -> Result<Option<String>, Missing> {
-    let objects = ground.objects;
+    let objects = context.objects;
     let absent = |is_optional: Option<bool>, what: String| match is_optional {
         Some(true) => Ok(None),
         Some(false) | None => Err(Missing::new(what)),
@@ -247,12 +247,12 @@ fn from_source(
         }
     } else if let Some(wanted) = &from.field_ref {
         let path = &wanted.field_path;
-        let value = field(ground, path);
+        let value = field(context, path);
         value
             .map(Some)
             .ok_or_else(|| unknown(&format!("unsupported fieldRef {path}")))
     } else if let Some(wanted) = &from.resource_field_ref {
-        let value = amount(ground, container, wanted);
+        let value = amount(context, container, wanted);
         let resource = &wanted.resource;
         value
             .map(Some)
@@ -263,14 +263,17 @@ fn from_source(
 }
 
 /// All variables of a container.
-pub(super) fn variables(ground: &Ground<'_>, container: &Container) -> Result<Variables, Missing> {
-    ground.objects.check(&Source::Services)?;
-    let of_services = services(ground);
+pub(super) fn variables(
+    context: &PodContext<'_>,
+    container: &Container,
+) -> Result<Variables, Missing> {
+    context.objects.check(&Source::Services)?;
+    let of_services = services(context);
     let mut own = Variables::new();
     for from in container.env_from.iter().flatten() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
         if let Some(wanted) = &from.config_map_ref {
-            match ground.objects.config_map(&wanted.name)? {
+            match context.objects.config_map(&wanted.name)? {
                 Some(map) => own.extend(
                     map.data
                         .iter()
@@ -287,7 +290,7 @@ pub(super) fn variables(ground: &Ground<'_>, container: &Container) -> Result<Va
             }
         }
         if let Some(wanted) = &from.secret_ref {
-            match ground.objects.secret(&wanted.name)? {
+            match context.objects.secret(&wanted.name)? {
                 Some(secret) => own.extend(secret.data.iter().flatten().map(|(key, value)| {
                     let value = String::from_utf8_lossy(&value.0).into_owned();
                     (format!("{prefix}{key}"), value)
@@ -304,7 +307,7 @@ pub(super) fn variables(ground: &Ground<'_>, container: &Container) -> Result<Va
     }
     for variable in container.env.iter().flatten() {
         let value = match &variable.value_from {
-            Some(from) => from_source(ground, &container.name, variable, from)?,
+            Some(from) => from_source(context, &container.name, variable, from)?,
             None => {
                 let known = |name: &str| own.get(name).or(of_services.get(name)).cloned();
                 Some(expand(

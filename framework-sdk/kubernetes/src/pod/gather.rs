@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, Service, ServiceAccount
 use kube::api::{GetParams, ListParams, PostParams};
 use kube::{Api, Client};
 
-use super::answers::{Answers, LATELY};
 use super::objects::{Objects, Source, Token, TokenWanted, wants_of};
+use super::single_flight::{MAX_AGE, SingleFlight};
 
 /// The ConfigMap with the API server's CA certificate.
 pub(crate) const AUTHORITY: &str = "kube-root-ca.crt";
@@ -22,8 +22,8 @@ const MAX_TOKEN_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Fetches the objects of pods.
 pub struct Gatherer {
     client: Client,
-    authorities: Answers<ConfigMap>,
-    services: Answers<Vec<Service>>,
+    authorities: SingleFlight<ConfigMap>,
+    services: SingleFlight<Vec<Service>>,
 }
 
 impl std::fmt::Debug for Gatherer {
@@ -38,8 +38,8 @@ impl Gatherer {
     pub fn new(client: Client) -> Self {
         Self {
             client,
-            authorities: Answers::default(),
-            services: Answers::default(),
+            authorities: SingleFlight::default(),
+            services: SingleFlight::default(),
         }
     }
 
@@ -47,7 +47,7 @@ impl Gatherer {
     async fn authority(&self, maps: &Api<ConfigMap>, namespace: &str) -> Option<ConfigMap> {
         let from_memory = GetParams::any();
         let fetch = Box::pin(maps.get_with(AUTHORITY, &from_memory));
-        self.authorities.get(namespace, LATELY, fetch).await.ok()
+        self.authorities.get(namespace, MAX_AGE, fetch).await.ok()
     }
 
     /// Everything that a pod wants, as it is now. A fetch that fails is noted in the result and

@@ -10,21 +10,21 @@
 //!
 //! Everything except [`Gatherer`] is a pure function.
 
-mod answers;
 mod credential;
 mod device;
 mod environment;
+mod ephemeral;
+mod events;
 mod gather;
-mod guests;
-mod life;
 mod network;
-mod news;
 mod objects;
 mod outcome;
 mod pinning;
+mod probes;
 mod quantity;
 mod resources;
 mod security;
+mod single_flight;
 mod size;
 mod status;
 mod supplies;
@@ -35,18 +35,18 @@ mod volumes;
 pub use self::credential::Credential;
 pub(crate) use self::credential::{algorithm_of, certificates_of};
 pub(crate) use self::device::{class_of, resource_of};
+pub use self::events::{PodEvent, events_of};
 pub(crate) use self::gather::AUTHORITY;
 pub use self::gather::Gatherer;
 pub(crate) use self::network::{collide, host_ports};
-pub use self::news::{News, news_of};
 pub use self::objects::{Objects, Source, Token, TokenWanted, Wants, wants_of};
 pub(crate) use self::pinning::note;
 pub(crate) use self::quantity::whole;
 pub(crate) use self::resources::requests_of;
 pub use self::resources::{Qos, qos_of, shape_of};
-pub(crate) use self::size::{Sizing, Wanted, wanted};
+pub(crate) use self::size::{ResizeState, TargetSize, wanted};
 pub(crate) use self::status::RESTARTS;
-pub use self::status::{Told, status_of};
+pub use self::status::{StatusInputs, status_of};
 pub use self::supplies::{Missing, supplies_of};
 pub use self::task::task_of;
 pub(crate) use self::task::{refusal, unsupported};

@@ -5,7 +5,7 @@ use mete_sdk::model::container::{HostPort, Resolver};
 
 use super::NodeFacts;
 
-const LONGEST: usize = 63;
+const MAX_HOSTNAME_LEN: usize = 63;
 /// The kubelet's header, which some programs look for.
 const MANAGED: &str = "# Kubernetes-managed hosts file.";
 /// The kubelet's standard entries.
@@ -38,7 +38,7 @@ pub(super) fn hostname(pod: &Pod, spec: &PodSpec, node: &NodeFacts) -> Hostname 
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let given = spec.hostname.as_deref().filter(|name| !name.is_empty());
     let short = given.unwrap_or(name);
-    let short = short.get(..LONGEST).unwrap_or(short);
+    let short = short.get(..MAX_HOSTNAME_LEN).unwrap_or(short);
     let short = short.trim_end_matches(['-', '.']).to_owned();
     if let Some(name) = &spec.hostname_override {
         return Hostname {
@@ -100,7 +100,7 @@ pub(crate) fn collide(one: &HostPort, other: &HostPort) -> bool {
 pub(crate) fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
     let steps = spec.init_containers.iter().flatten();
     let all = steps
-        .filter(|it| super::resources::stays(it))
+        .filter(|it| super::resources::is_sidecar(it))
         .chain(&spec.containers);
     let all = all.flat_map(|it| &it.ports).flatten();
     let led = all.filter_map(|port| {

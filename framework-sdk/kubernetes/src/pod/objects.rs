@@ -8,11 +8,11 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Container, Pod, PodCertificateProjection, PodSpec, Secret, Service, VolumeProjection,
 };
 
-use super::guests::guests;
+use super::ephemeral::guests;
 use super::{Credential, Missing};
 
 /// A token's default lifetime in seconds.
-const TOKEN: i64 = 3600;
+const DEFAULT_TOKEN_SECONDS: i64 = 3600;
 
 /// A token of the pod's service account.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -122,7 +122,7 @@ pub(super) fn token_wanted(
 ) -> TokenWanted {
     TokenWanted {
         audience: token.audience.clone().unwrap_or_default(),
-        good_for: token.expiration_seconds.unwrap_or(TOKEN),
+        good_for: token.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS),
     }
 }
 

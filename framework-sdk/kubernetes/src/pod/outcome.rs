@@ -8,8 +8,8 @@ use k8s_openapi::api::core::v1::{
 };
 use mete_sdk::{Code, Exit, TaskPhase, TaskUpdate};
 
-use super::resources::stays;
-use super::status::{BY_SIGNAL, time};
+use super::resources::is_sidecar;
+use super::status::{SIGNAL_EXIT_BASE, time};
 
 /// The kubelet's exit code and reason for a container whose end it did not see.
 const UNKNOWN: (i32, &str) = (137, "ContainerStatusUnknown");
@@ -32,12 +32,12 @@ impl Outcome<'_> {
         let exit = match self.update.exit {
             _ if self.update.phase == TaskPhase::Finished => Some(0),
             Some(Exit::Code(code)) => Some(i32::from(code)),
-            Some(Exit::Signal(signal)) => Some(BY_SIGNAL + i32::from(signal)),
+            Some(Exit::Signal(signal)) => Some(SIGNAL_EXIT_BASE + i32::from(signal)),
             None => None,
         };
         for (container, status) in spec.init_containers.iter().flatten().zip(init) {
             // Only a main container gives an exit code, and it starts after the init containers.
-            let code = exit.filter(|_| !stays(container)).map(|_| 0);
+            let code = exit.filter(|_| !is_sidecar(container)).map(|_| 0);
             self.end(status, code);
             status.ready |= code.is_some();
         }

@@ -3,7 +3,7 @@
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 /// Significant digits after the decimal point.
-const MOST_DIGITS: usize = 9;
+const MAX_DIGITS: usize = 9;
 
 /// In thousandths, rounded up; `None` for what is no amount.
 pub(super) fn milli(quantity: &Quantity) -> Option<u64> {
@@ -24,7 +24,7 @@ fn read(text: &str, times: u128) -> Option<u64> {
     if units.is_empty() && behind.is_empty() {
         return None;
     }
-    let behind: String = behind.chars().take(MOST_DIGITS).collect();
+    let behind: String = behind.chars().take(MAX_DIGITS).collect();
     let digits: u128 = format!("0{units}{behind}").parse().ok()?;
     let (up, down) = unit_of(unit)?;
     let down = down.checked_mul(10_u128.checked_pow(u32::try_from(behind.len()).ok()?)?)?;

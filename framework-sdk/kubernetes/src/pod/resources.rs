@@ -88,7 +88,7 @@ fn raise(most: &mut Amounts, other: &Amounts) {
 }
 
 /// Whether an init container is a sidecar.
-pub(super) fn stays(container: &Container) -> bool {
+pub(super) fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
@@ -101,7 +101,7 @@ pub(super) fn of_pod(spec: &PodSpec, of: Of) -> Amounts {
     let (mut beside, mut most) = (Amounts::new(), Amounts::new());
     for step in spec.init_containers.iter().flatten() {
         let own = of_container(step, of);
-        if stays(step) {
+        if is_sidecar(step) {
             add(&mut beside, &own);
             add(&mut all, &own);
             raise(&mut most, &beside);
@@ -182,7 +182,7 @@ pub(super) fn lasting(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     let steps = spec.init_containers.iter().flatten();
     spec.containers
         .iter()
-        .chain(steps.filter(|step| stays(step)))
+        .chain(steps.filter(|step| is_sidecar(step)))
 }
 
 /// The cores and the shared CPU of a pod whose containers run.

@@ -17,7 +17,7 @@ const IN_PROGRESS: &str = "PodResizeInProgress";
 
 /// The size that a pod's spec asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct TargetSize {
     pub(crate) shape: Shape,
     pub(crate) group: GroupSize,
     /// The containers that must restart for it.
@@ -26,7 +26,7 @@ pub(crate) struct Wanted {
 
 /// The state of a resize.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Sizing {
+pub(crate) enum ResizeState {
     InForce,
     /// Granted. Holds the agent's error, if there is one.
     InProgress(String),
@@ -43,7 +43,7 @@ pub(crate) fn wanted(
     node: &NodeFacts,
     grant: &Resources,
     now: &GroupSize,
-) -> Result<Wanted, Obstacle> {
+) -> Result<TargetSize, Obstacle> {
     let spec = pod
         .spec
         .as_ref()
@@ -69,7 +69,7 @@ pub(crate) fn wanted(
         size.cores = own.get(&size.name).copied().unwrap_or(0);
     }
     let restart = restarts(spec, now, &group);
-    Ok(Wanted {
+    Ok(TargetSize {
         shape,
         group,
         restart,
@@ -98,9 +98,9 @@ fn restarts(spec: &PodSpec, old: &GroupSize, new: &GroupSize) -> BTreeSet<String
         .collect()
 }
 
-impl Sizing {
+impl ResizeState {
     /// Writes it into a status: what containers are granted, what they have, and the conditions.
-    pub(crate) fn tell(&self, pod: &Pod, status: &mut PodStatus, now_ms: u64) {
+    pub(crate) fn write_into(&self, pod: &Pod, status: &mut PodStatus, now_ms: u64) {
         let Some(spec) = &pod.spec else { return };
         let steps = status
             .init_container_statuses

@@ -12,11 +12,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use mete_sdk::TaskUpdate;
 use mete_sdk::model::{Code, TaskPhase};
-use mete_sdk::node::groups::{ContainerPhase, ContainerState as Heard, GroupState};
+use mete_sdk::node::groups::{ContainerPhase, ContainerState as AgentState, GroupState};
 
-use super::guests::guests;
+use super::ephemeral::guests;
 use super::outcome::Outcome;
-use super::resources::stays;
+use super::resources::is_sidecar;
 use super::{Missing, NodeFacts, note};
 
 /// An annotation: how often each container had begun before the pod's present run, in JSON.
@@ -29,14 +29,14 @@ const DEVICES: &str = "mete/DevicesHealthy";
 const DISRUPTED: &str = "DisruptionTarget";
 
 /// How container runtimes write that a signal was the end.
-pub(super) const BY_SIGNAL: i32 = 128;
+pub(super) const SIGNAL_EXIT_BASE: i32 = 128;
 
 /// The default waiting reason.
 const CREATING: &str = "ContainerCreating";
 
 /// The inputs of [`status_of`].
 #[derive(Clone, Copy, Debug)]
-pub struct Told<'a> {
+pub struct StatusInputs<'a> {
     /// The agent's container states, once it has reported them.
     pub group: Option<&'a GroupState>,
     /// The master's latest task status.
@@ -57,7 +57,7 @@ pub(super) fn time(ms: u64) -> Option<Time> {
 
 /// The status of a pod by what is known of its run.
 #[must_use]
-pub fn status_of(pod: &Pod, told: &Told<'_>) -> PodStatus {
+pub fn status_of(pod: &Pod, told: &StatusInputs<'_>) -> PodStatus {
     let before = pod.status.clone().unwrap_or_default();
     let Some(spec) = &pod.spec else {
         return before;
@@ -129,7 +129,7 @@ fn count_earlier_runs<'a>(pod: &Pod, statuses: impl Iterator<Item = &'a mut Cont
 /// The statuses of the init, main and ephemeral containers.
 fn statuses(
     spec: &PodSpec,
-    told: &Told<'_>,
+    told: &StatusInputs<'_>,
     before: &PodStatus,
 ) -> (
     Vec<ContainerStatus>,
@@ -145,7 +145,7 @@ fn statuses(
             // One that has done its work is ready.
             let is_done = ended(&status).is_some_and(|end| end.exit_code == 0);
             ContainerStatus {
-                ready: status.ready || (is_done && !stays(step)),
+                ready: status.ready || (is_done && !is_sidecar(step)),
                 ..status
             }
         })
@@ -168,8 +168,8 @@ fn statuses(
     (steps, containers, guests)
 }
 
-fn terminated(heard: &Heard) -> ContainerStateTerminated {
-    let signal = heard.exit_code - BY_SIGNAL;
+fn terminated(heard: &AgentState) -> ContainerStateTerminated {
+    let signal = heard.exit_code - SIGNAL_EXIT_BASE;
     ContainerStateTerminated {
         container_id: id(heard),
         exit_code: heard.exit_code,
@@ -185,11 +185,11 @@ fn text(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-fn id(heard: &Heard) -> Option<String> {
+fn id(heard: &AgentState) -> Option<String> {
     text(&heard.id).map(|id| format!("containerd://{id}"))
 }
 
-fn state(heard: &Heard) -> ContainerState {
+fn state(heard: &AgentState) -> ContainerState {
     match heard.phase() {
         ContainerPhase::Running => ContainerState {
             running: Some(ContainerStateRunning {
@@ -213,7 +213,7 @@ fn state(heard: &Heard) -> ContainerState {
 
 fn container_status(
     container: &Container,
-    told: &Told<'_>,
+    told: &StatusInputs<'_>,
     before: Option<&[ContainerStatus]>,
 ) -> ContainerStatus {
     let all = told.group.map(|group| group.containers.as_slice());
@@ -289,7 +289,7 @@ fn runs(status: &ContainerStatus) -> bool {
 fn is_initialized(spec: &PodSpec, steps: &[ContainerStatus]) -> bool {
     let all = spec.init_containers.iter().flatten().zip(steps);
     all.into_iter().all(|(step, status)| {
-        if stays(step) {
+        if is_sidecar(step) {
             status.started == Some(true)
         } else {
             ended(status).is_some_and(|end| end.exit_code == 0)
@@ -324,7 +324,7 @@ fn phase(
     let never = spec.restart_policy.as_deref() == Some("Never");
     // A sidecar is restarted, or stopped at the end; its exit code decides nothing.
     let mut init = spec.init_containers.iter().flatten().zip(steps);
-    if never && init.any(|(step, status)| !stays(step) && has_failed(status)) {
+    if never && init.any(|(step, status)| !is_sidecar(step) && has_failed(status)) {
         return "Failed";
     }
     let was_there = |status: &&ContainerStatus| {
@@ -370,7 +370,7 @@ fn unready(spec: &PodSpec, (steps, containers, phase): Statuses<'_>) -> Option<F
     }
     let beside = spec.init_containers.iter().flatten().zip(steps);
     let beside = beside
-        .filter(|(step, _)| stays(step))
+        .filter(|(step, _)| is_sidecar(step))
         .map(|(_, status)| status);
     let unready: Vec<&ContainerStatus> = containers
         .iter()
@@ -401,7 +401,12 @@ fn gated(spec: &PodSpec, known: &[PodCondition]) -> Option<Fault> {
 
 type Statuses<'a> = (&'a [ContainerStatus], &'a [ContainerStatus], &'a str);
 
-fn conditions(pod: &Pod, spec: &PodSpec, told: &Told<'_>, all: Statuses<'_>) -> Vec<PodCondition> {
+fn conditions(
+    pod: &Pod,
+    spec: &PodSpec,
+    told: &StatusInputs<'_>,
+    all: Statuses<'_>,
+) -> Vec<PodCondition> {
     let (steps, _, phase) = all;
     let before = pod
         .status
@@ -461,7 +466,7 @@ fn set(
     all: &mut Vec<PodCondition>,
     kind: &str,
     fault: Option<Fault>,
-    (told, pod): (&Told<'_>, &Pod),
+    (told, pod): (&StatusInputs<'_>, &Pod),
 ) {
     let status = if fault.is_none() { "True" } else { "False" };
     let (reason, message) = fault.unwrap_or_default();

@@ -14,16 +14,16 @@ use mete_sdk::node::groups::{
 use serde::Deserialize;
 
 use super::NodeFacts;
-use super::environment::{Ground, Variables, amount, expand, field, variables};
-use super::guests::{Guest, guests};
+use super::environment::{PodContext, Variables, amount, expand, field, variables};
+use super::ephemeral::{Guest, guests};
 use super::objects::{Objects, Source, all, token_wanted};
 use super::resources::{own_user, qos_of};
 use super::trust::anchors;
 use super::{credential, task};
 
 /// The default file mode. Tokens get a stricter one.
-const USUAL: u32 = 0o644;
-const OF_TOKEN: u32 = 0o600;
+const DEFAULT_MODE: u32 = 0o644;
+const TOKEN_MODE: u32 = 0o600;
 /// In a secret for images: logins by registry, and the older form without the outer level.
 const LOGINS: [&str; 2] = [".dockerconfigjson", ".dockercfg"];
 
@@ -56,7 +56,7 @@ pub fn supplies_of(
     objects: &Objects,
     addresses: &[String],
 ) -> (Supplies, Vec<Missing>) {
-    let ground = Ground {
+    let context = PodContext {
         pod,
         node,
         objects,
@@ -75,7 +75,7 @@ pub fn supplies_of(
                 .clone()
                 .map(|image| (container.name.clone(), image)),
         );
-        let own = container_supplies(&ground, container).unwrap_or_else(|lacks| {
+        let own = container_supplies(&context, container).unwrap_or_else(|lacks| {
             let container = Some(container.name.clone());
             missing.push(Missing { container, ..lacks });
             ContainerSupplies {
@@ -87,7 +87,7 @@ pub fn supplies_of(
     }
     for guest in guests(spec) {
         // One that lacks something joins when that is there; the pod itself does not wait for it.
-        if let Ok((own, guest)) = join(&ground, spec, guest) {
+        if let Ok((own, guest)) = join(&context, spec, guest) {
             supplies
                 .containers
                 .insert(guest.container.name.clone(), own);
@@ -95,7 +95,7 @@ pub fn supplies_of(
         }
     }
     for volume in spec.volumes.iter().flatten() {
-        let Some(sources) = sources(&ground, volume) else {
+        let Some(sources) = sources(&context, volume) else {
             continue;
         };
         let (mut files, mut partial) = (BTreeMap::new(), false);
@@ -127,14 +127,14 @@ pub fn supplies_of(
 
 /// Translates an ephemeral container and computes its supplies.
 fn join(
-    ground: &Ground<'_>,
+    context: &PodContext<'_>,
     spec: &PodSpec,
     guest: Guest,
 ) -> Result<(ContainerSupplies, groups::Guest), Missing> {
     let Guest { container, beside } = guest;
-    let own = container_supplies(ground, &container)?;
+    let own = container_supplies(context, &container)?;
     let mut obstacles = Vec::new();
-    let about = (ground.node, qos_of(ground.pod));
+    let about = (context.node, qos_of(context.pod));
     let at = format!("spec.ephemeralContainers[{}]", container.name);
     let container = task::container(&at, spec, &container, about, &mut obstacles);
     match obstacles.first() {
@@ -144,10 +144,10 @@ fn join(
 }
 
 fn container_supplies(
-    ground: &Ground<'_>,
+    context: &PodContext<'_>,
     container: &Container,
 ) -> Result<ContainerSupplies, Missing> {
-    let environment = variables(ground, container)?;
+    let environment = variables(context, container)?;
     let known = |name: &str| environment.get(name).cloned();
     let words = |words: &Option<Vec<String>>| -> Vec<String> {
         let words = words.as_deref().unwrap_or_default();
@@ -195,12 +195,12 @@ fn paths(
 
 /// A volume's default file mode and owner.
 #[derive(Clone, Copy, Debug)]
-struct Usual {
+struct FileDefaults {
     mode: Option<i32>,
     user: Option<i64>,
 }
 
-impl Usual {
+impl FileDefaults {
     fn file(
         self,
         path: &str,
@@ -213,7 +213,7 @@ impl Usual {
         SuppliedFile {
             path: path.to_owned(),
             content: content.into(),
-            mode: mode.unwrap_or(USUAL),
+            mode: mode.unwrap_or(DEFAULT_MODE),
             user,
         }
     }
@@ -242,7 +242,7 @@ fn of_object(
     data: Option<Data>,
     items: Option<&Vec<KeyToPath>>,
     is_optional: Option<bool>,
-    usual: Usual,
+    usual: FileDefaults,
 ) -> Result<Vec<SuppliedFile>, Missing> {
     let is_optional = is_optional == Some(true);
     let Some(data) = data else {
@@ -275,15 +275,15 @@ fn of_object(
 }
 
 fn of_pod(
-    ground: &Ground<'_>,
+    context: &PodContext<'_>,
     items: Option<&Vec<DownwardAPIVolumeFile>>,
-    usual: Usual,
+    usual: FileDefaults,
 ) -> Result<Vec<SuppliedFile>, Missing> {
     let one = |item: &DownwardAPIVolumeFile| {
         let of_field = item.field_ref.as_ref();
-        let of_field = of_field.and_then(|wanted| field(ground, &wanted.field_path));
+        let of_field = of_field.and_then(|wanted| field(context, &wanted.field_path));
         let of_amount = item.resource_field_ref.as_ref();
-        let value = of_field.or_else(|| amount(ground, "", of_amount?));
+        let value = of_field.or_else(|| amount(context, "", of_amount?));
         let absent = || {
             Missing::new(format!(
                 "downward API file {} refers to an unsupported field or resource",
@@ -301,7 +301,11 @@ type Files = Result<Vec<SuppliedFile>, Missing>;
 /// Which files of an object are wanted: its name, the keys, and whether it is optional.
 type Selection<'a> = (&'a str, Option<&'a Vec<KeyToPath>>, Option<bool>);
 
-fn of_config_map(objects: &Objects, (name, items, optional): Selection<'_>, usual: Usual) -> Files {
+fn of_config_map(
+    objects: &Objects,
+    (name, items, optional): Selection<'_>,
+    usual: FileDefaults,
+) -> Files {
     let data = objects.config_map(name)?.map(data_of_map);
     of_object(
         &format!("configmap \"{name}\""),
@@ -312,37 +316,41 @@ fn of_config_map(objects: &Objects, (name, items, optional): Selection<'_>, usua
     )
 }
 
-fn of_secret(objects: &Objects, (name, items, optional): Selection<'_>, usual: Usual) -> Files {
+fn of_secret(
+    objects: &Objects,
+    (name, items, optional): Selection<'_>,
+    usual: FileDefaults,
+) -> Files {
     let data = objects.secret(name)?.map(data_of_secret);
     of_object(&format!("secret \"{name}\""), data, items, optional, usual)
 }
 
 /// The files of each source of a volume; `None` for a volume that the node makes by itself.
-fn sources(ground: &Ground<'_>, volume: &Volume) -> Option<Vec<Files>> {
+fn sources(context: &PodContext<'_>, volume: &Volume) -> Option<Vec<Files>> {
     let only = if let Some(from) = &volume.config_map {
         let (mode, user) = (from.default_mode, from.default_user);
         let selection = (&*from.name, from.items.as_ref(), from.optional);
-        of_config_map(ground.objects, selection, Usual { mode, user })
+        of_config_map(context.objects, selection, FileDefaults { mode, user })
     } else if let Some(from) = &volume.secret {
         let (mode, user) = (from.default_mode, from.default_user);
         let name = from.secret_name.as_deref().unwrap_or_default();
         let selection = (name, from.items.as_ref(), from.optional);
-        of_secret(ground.objects, selection, Usual { mode, user })
+        of_secret(context.objects, selection, FileDefaults { mode, user })
     } else if let Some(from) = &volume.downward_api {
         let (mode, user) = (from.default_mode, from.default_user);
-        of_pod(ground, from.items.as_ref(), Usual { mode, user })
+        of_pod(context, from.items.as_ref(), FileDefaults { mode, user })
     } else {
         let from = volume.projected.as_ref()?;
         let (mode, user) = (from.default_mode, from.default_user);
         let all = from.sources.iter().flatten();
-        let all = all.map(|source| projected(ground, source, Usual { mode, user }));
+        let all = all.map(|source| projected(context, source, FileDefaults { mode, user }));
         return Some(all.collect());
     };
     Some(vec![only])
 }
 
-fn projected(ground: &Ground<'_>, source: &VolumeProjection, usual: Usual) -> Files {
-    let objects = ground.objects;
+fn projected(context: &PodContext<'_>, source: &VolumeProjection, usual: FileDefaults) -> Files {
+    let objects = context.objects;
     let mut files = Vec::new();
     if let Some(from) = &source.config_map {
         let selection = (&*from.name, from.items.as_ref(), from.optional);
@@ -353,7 +361,7 @@ fn projected(ground: &Ground<'_>, source: &VolumeProjection, usual: Usual) -> Fi
         files.extend(of_secret(objects, selection, usual)?);
     }
     if let Some(from) = &source.downward_api {
-        files.extend(of_pod(ground, from.items.as_ref(), usual)?);
+        files.extend(of_pod(context, from.items.as_ref(), usual)?);
     }
     if let Some(from) = &source.cluster_trust_bundle {
         objects.check(&Source::TrustBundles)?;
@@ -361,8 +369,8 @@ fn projected(ground: &Ground<'_>, source: &VolumeProjection, usual: Usual) -> Fi
         files.push(usual.file(&from.path, text, None, from.user));
     }
     if let Some(from) = &source.pod_certificate {
-        let user = from.user.or(usual.user).or_else(|| own_user(ground.pod));
-        let mode = user.and_then(|_| i32::try_from(OF_TOKEN).ok());
+        let user = from.user.or(usual.user).or_else(|| own_user(context.pod));
+        let mode = user.and_then(|_| i32::try_from(TOKEN_MODE).ok());
         for (path, text) in credential::files(from, objects)? {
             files.push(usual.file(path, text.into_bytes(), mode, user));
         }
@@ -372,9 +380,13 @@ fn projected(ground: &Ground<'_>, source: &VolumeProjection, usual: Usual) -> Fi
         let token = objects.tokens.get(&token_wanted(from));
         let absent = || Missing::new("the pod's service account has no token yet".to_owned());
         let token = token.ok_or_else(absent)?.text.clone().into_bytes();
-        let user = from.user.or(usual.user).or_else(|| own_user(ground.pod));
+        let user = from.user.or(usual.user).or_else(|| own_user(context.pod));
         // Whoever the pod runs as can read it; where that is not one user, everybody in it.
-        let mode = if user.is_some() { OF_TOKEN } else { USUAL };
+        let mode = if user.is_some() {
+            TOKEN_MODE
+        } else {
+            DEFAULT_MODE
+        };
         let mode = i32::try_from(mode).ok();
         files.push(usual.file(&from.path, token, mode, user));
     }

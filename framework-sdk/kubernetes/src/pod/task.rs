@@ -10,14 +10,14 @@ use mete_sdk::model::task::LAUNCH_TIMEOUT;
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu, Span};
 
 use super::pinning::own_cores;
-use super::resources::{Of, Qos, devices_of, of_container, of_pod, pages_of, qos_of, stays};
-use super::{NodeFacts, Obstacle, life, network, security, volumes};
+use super::resources::{Of, Qos, devices_of, is_sidecar, of_container, of_pod, pages_of, qos_of};
+use super::{NodeFacts, Obstacle, network, probes, security, volumes};
 
 /// The time that Kubernetes gives a pod to stop, where it does not say.
-const GRACE: u64 = 30;
+const DEFAULT_GRACE_SECONDS: u64 = 30;
 /// A year, since a launch timeout cannot be turned off.
 const NO_TIMEOUT: Span = Span::minutes(365 * 24 * 60);
-const LAST_WORD: &str = "/dev/termination-log";
+const TERMINATION_LOG: &str = "/dev/termination-log";
 
 /// Collects everything that stands in the way of a pod.
 pub(super) type Obstacles = Vec<Obstacle>;
@@ -48,7 +48,7 @@ pub fn task_of(pod: &Pod, node: &NodeFacts) -> Result<TaskSpec, Vec<Obstacle>> {
     let mut task = TaskSpec::containers(&name, group);
     let seconds = |seconds: i64| Span::seconds(u64::try_from(seconds).unwrap_or(0));
     let grace = spec.termination_grace_period_seconds;
-    task.run.kill_grace = Some(grace.map_or(Span::seconds(GRACE), seconds));
+    task.run.kill_grace = Some(grace.map_or(Span::seconds(DEFAULT_GRACE_SECONDS), seconds));
     task.run.time_limit = spec.active_deadline_seconds.map(seconds);
     // A pod waits for its sandbox for as long as it may live.
     let limit = task.run.time_limit.unwrap_or(NO_TIMEOUT);
@@ -114,7 +114,7 @@ fn steps(spec: &PodSpec, about: (&NodeFacts, Qos), obstacles: &mut Obstacles) ->
     let steps = spec.init_containers.iter().flatten().enumerate();
     let made = steps.map(|(index, step)| {
         let at = format!("spec.initContainers[{index}]");
-        let restart = match (stays(step), spec.restart_policy.as_deref()) {
+        let restart = match (is_sidecar(step), spec.restart_policy.as_deref()) {
             (true, _) => Restart::Always,
             (false, Some("Never")) => Restart::Never,
             (false, _) => Restart::OnFailure,
@@ -252,12 +252,12 @@ pub(super) fn container(
         mounts: volumes::mounts(at, one, obstacles),
         restart: Restart::Never,
         security: rights,
-        probes: life::probes(at, one, obstacles),
-        hooks: life::hooks(at, one, obstacles),
+        probes: probes::probes(at, one, obstacles),
+        hooks: probes::hooks(at, one, obstacles),
         last_word: LastWord {
             path: match &one.termination_message_path {
                 Some(path) if !path.is_empty() => path.clone(),
-                Some(_) | None => LAST_WORD.to_owned(),
+                Some(_) | None => TERMINATION_LOG.to_owned(),
             },
             or_output: one.termination_message_policy.as_deref() == Some("FallbackToLogsOnError"),
         },

@@ -23,9 +23,9 @@ use tokio_rustls::server::TlsStream;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// How long an allowed and a denied review are cached.
-const REMEMBERED: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(30));
+const CACHE_TTL: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(30));
 /// The cache is cleared at this size.
-const MOST_ANSWERS: usize = 4_096;
+const MAX_CACHED: usize = 4_096;
 
 /// The server's TLS material, as PEM.
 #[derive(Clone)]
@@ -47,7 +47,7 @@ impl std::fmt::Debug for Certificates {
 /// Why certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}: {why}")]
-pub struct BadFiles {
+pub struct CertificateError {
     /// Which of them.
     pub what: &'static str,
     /// What is wrong.
@@ -97,14 +97,17 @@ impl std::fmt::Debug for Access {
     }
 }
 
-fn bad<E: std::fmt::Display>(what: &'static str) -> impl FnOnce(E) -> BadFiles {
-    move |error| BadFiles {
+fn bad<E: std::fmt::Display>(what: &'static str) -> impl FnOnce(E) -> CertificateError {
+    move |error| CertificateError {
         what,
         why: error.to_string(),
     }
 }
 
-fn read_all(what: &'static str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, BadFiles> {
+fn read_all(
+    what: &'static str,
+    text: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
     let all = all.map_err(bad(what))?;
     if all.is_empty() {
@@ -122,7 +125,7 @@ impl Access {
         deprecated,
         reason = "its successor compiles a C library; the apiserver speaks what this one does"
     )]
-    pub fn new(certificates: &Certificates, rules: Rules) -> Result<Self, BadFiles> {
+    pub fn new(certificates: &Certificates, rules: Rules) -> Result<Self, CertificateError> {
         let chain = read_all("the node's certificate", &certificates.chain)?;
         let key = PrivateKeyDer::from_pem_slice(&certificates.key);
         let key = key.map_err(bad("the node's key"))?;
@@ -150,7 +153,7 @@ impl Access {
     }
 
     /// Performs the TLS handshake and identifies the client.
-    pub(super) async fn greet(
+    pub(super) async fn accept(
         &self,
         stream: TcpStream,
     ) -> io::Result<(TlsStream<TcpStream>, Subject)> {
@@ -212,13 +215,9 @@ impl Access {
         let answer = reviews.create(&PostParams::default(), &review).await;
         let answer = answer.map_err(|error| format!("SubjectAccessReview failed: {error}"))?;
         let is_allowed = answer.status.is_some_and(|status| status.allowed);
-        let time = if is_allowed {
-            REMEMBERED.0
-        } else {
-            REMEMBERED.1
-        };
+        let time = if is_allowed { CACHE_TTL.0 } else { CACHE_TTL.1 };
         let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
-        if answers.len() >= MOST_ANSWERS {
+        if answers.len() >= MAX_CACHED {
             answers.clear();
         }
         answers.insert(question, (is_allowed, Instant::now() + time));

@@ -18,14 +18,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{Answer, Found, Query, Refusal, Server};
 
 /// Chunks buffered per reader.
-const MOST_PIECES: usize = 16;
+const MAX_CHUNKS: usize = 16;
 /// Maximum `tailLines` for a previous attempt.
-const MOST_LINES: usize = 1_000_000;
+const MAX_TAIL_LINES: usize = 1_000_000;
 /// Delay before closing: an API server that relays over WebSockets drops a chunk that arrives
 /// together with the end.
-const BEFORE_END: Duration = Duration::from_millis(20);
+const CLOSE_DELAY: Duration = Duration::from_millis(20);
 /// Timeout for the agent's container state.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Pieces = mpsc::Sender<Result<Frame<Bytes>, io::Error>>;
 
@@ -131,7 +131,7 @@ impl Server {
     /// How a container is now, by its agent.
     async fn state(&self, found: &Found, name: &str) -> Result<(ContainerState, Groups), Refusal> {
         let mut groups = self.node.agent.group(&self.node.framework_id, &found.run);
-        let told = tokio::time::timeout(PATIENCE, groups.next()).await;
+        let told = tokio::time::timeout(CALL_TIMEOUT, groups.next()).await;
         let late = |_| {
             Refusal(
                 StatusCode::GATEWAY_TIMEOUT,
@@ -194,7 +194,7 @@ impl Server {
         let agent = self.node.agent.clone();
         let framework = self.node.framework_id.clone();
         let open = move |options| agent.logs(&framework, &found.run, options);
-        let (pieces, receiver) = mpsc::channel(MOST_PIECES);
+        let (pieces, receiver) = mpsc::channel(MAX_CHUNKS);
         let end = pieces.clone();
         let writer = Writer {
             wanted,
@@ -208,7 +208,7 @@ impl Server {
             } else {
                 present(open, (logs, options), writer, (groups, state)).await;
             }
-            tokio::time::sleep(BEFORE_END).await;
+            tokio::time::sleep(CLOSE_DELAY).await;
             drop(end);
         });
         let body = StreamBody::new(ReceiverStream::new(receiver)).boxed();
@@ -246,7 +246,7 @@ async fn earlier(mut logs: Logs, mut writer: Writer) {
         };
         for line in lines {
             kept.push_back(line);
-            if kept.len() > most.min(MOST_LINES) {
+            if kept.len() > most.min(MAX_TAIL_LINES) {
                 kept.pop_front();
             }
         }

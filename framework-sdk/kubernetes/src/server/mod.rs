@@ -37,15 +37,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use self::access::Subject;
-pub use self::access::{Access, BadFiles, Certificates, Rules};
+pub use self::access::{Access, CertificateError, Certificates, Rules};
 use self::stats::Samples;
 
 /// Connections to one node at one time.
-const MOST_CONNECTIONS: usize = 1_000;
+const MAX_CONNECTIONS: usize = 1_000;
 /// Timeout for the TLS handshake and for a request's head.
-const GREETING: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Backoff after a failed accept, usually for lack of file descriptors.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 type Body = BoxBody<Bytes, io::Error>;
 type Answer = Response<Body>;
@@ -271,17 +271,17 @@ pub async fn serve(listener: TcpListener, node: Node, access: Access) -> Infalli
         access,
         samples: Samples::default(),
     });
-    let room = Arc::new(Semaphore::new(MOST_CONNECTIONS));
+    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         // At the limit, new connections wait in the listen queue.
         let place = Arc::clone(&room).acquire_owned().await;
         match (listener.accept().await, place) {
             (Ok((stream, _from)), Ok(place)) => {
-                tokio::spawn(greet(Arc::clone(&server), stream, place));
+                tokio::spawn(accept(Arc::clone(&server), stream, place));
             }
             (Err(error), _) => {
                 tracing::warn!(node = server.node.name, %error, "cannot accept a connection");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
             // Nobody closes it.
             (Ok(_), Err(_)) => {}
@@ -289,10 +289,10 @@ pub async fn serve(listener: TcpListener, node: Node, access: Access) -> Infalli
     }
 }
 
-async fn greet(server: Arc<Server>, stream: TcpStream, place: OwnedSemaphorePermit) {
+async fn accept(server: Arc<Server>, stream: TcpStream, place: OwnedSemaphorePermit) {
     // Small pieces of a terminal are not held back.
     let _slower = stream.set_nodelay(true);
-    let (stream, who) = match timeout(GREETING, server.access.greet(stream)).await {
+    let (stream, who) = match timeout(HANDSHAKE_TIMEOUT, server.access.accept(stream)).await {
         Ok(Ok(known)) => known,
         Ok(Err(error)) => {
             tracing::debug!(node = server.node.name, %error, "TLS handshake failed");
@@ -307,7 +307,7 @@ async fn greet(server: Arc<Server>, stream: TcpStream, place: OwnedSemaphorePerm
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(GREETING)
+        .header_read_timeout(HANDSHAKE_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
     if let Err(error) = connection.await {

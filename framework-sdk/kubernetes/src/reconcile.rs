@@ -13,35 +13,39 @@ use kube::api::{DeleteParams, Preconditions};
 use mete_sdk::{RunId, RunInfo, TaskUpdate};
 use serde_json::json;
 
-use crate::bind::{ATTEMPT, NAMESPACE, POD, commit, leave, show_grant};
-use crate::book::{is_over, name_of, node_of, place_of};
+use crate::bind::{ATTEMPT, NAMESPACE, POD, commit, release, show_grant};
 use crate::pod::{collide, host_ports};
+use crate::pod_cache::{is_over, name_of, namespace_and_name, node_of};
 use crate::resize::resize;
 use crate::shared::Shared;
+use crate::status_writer::{sync_status, write};
 use crate::supply::{due, supply};
-use crate::tell::{tell, write};
-use crate::{looks, reboot};
+use crate::{reboot, work_queue};
 
 /// Interval between scans for orphaned runs and for supplies that need a refresh.
-const ORPHANS: Duration = Duration::from_secs(15);
+const SCAN_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A pod that was bound by others fails after this long without room.
-const SURELY: Duration = Duration::from_secs(5);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Poll interval while a run's end or its acknowledgement is in flight.
-const RECHECK: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the controller.
 pub(crate) async fn run(shared: &Arc<Shared>) {
     // Until runs, pods and nodes are all known, a pod's run or node would seem to be missing.
     shared.until_begun().await;
-    tokio::join!(looks::run(shared), orphans(shared), old_supplies(shared));
+    tokio::join!(
+        work_queue::run(shared),
+        orphans(shared),
+        old_supplies(shared)
+    );
 }
 
 async fn orphans(shared: &Arc<Shared>) {
     let mut alone = BTreeMap::new();
     loop {
-        tokio::time::sleep(ORPHANS).await;
+        tokio::time::sleep(SCAN_INTERVAL).await;
         // This may wait for a master.
         end_orphans(shared, &mut alone).await;
     }
@@ -49,7 +53,7 @@ async fn orphans(shared: &Arc<Shared>) {
 
 async fn old_supplies(shared: &Arc<Shared>) {
     loop {
-        tokio::time::sleep(ORPHANS).await;
+        tokio::time::sleep(SCAN_INTERVAL).await;
         let due = due(shared);
         let mut book = shared.book();
         due.into_iter().for_each(|uid| book.again(uid));
@@ -62,7 +66,7 @@ async fn old_supplies(shared: &Arc<Shared>) {
 ///
 /// # Errors
 /// The caller retries with backoff.
-pub(crate) async fn look_at(shared: &Arc<Shared>, uid: &str) -> Result<(), String> {
+pub(crate) async fn reconcile(shared: &Arc<Shared>, uid: &str) -> Result<(), String> {
     let Some(pod) = shared.pod(uid) else {
         return without_pod(shared, uid).await;
     };
@@ -93,7 +97,7 @@ pub(crate) async fn look_at(shared: &Arc<Shared>, uid: &str) -> Result<(), Strin
         Some(info) => resize(shared, &pod, info).await,
         None => None,
     };
-    tell(shared, &pod, update.as_ref(), sizing).await?;
+    sync_status(shared, &pod, update.as_ref(), sizing).await?;
     keep_up(shared, &pod, node, update.as_ref()).await
 }
 
@@ -111,7 +115,7 @@ async fn keep_up(
         let has_end = update.is_some_and(TaskUpdate::is_terminal) || is_over(pod);
         let is_unrecorded = !has_end && shared.is_ending(uid);
         if is_unrecorded {
-            shared.again_in(uid, RECHECK);
+            shared.again_in(uid, RECHECK_INTERVAL);
         }
         is_unrecorded
     };
@@ -149,7 +153,7 @@ async fn keep_up(
         return admit(shared, pod, node).await;
     }
     // The watch may be behind what was written of its end a moment ago.
-    let (namespace, name) = place_of(pod);
+    let (namespace, name) = namespace_and_name(pod);
     let found = shared.pods_in(namespace).get_opt(name).await;
     let found = found.map_err(|error| error.to_string())?;
     if found.is_none_or(|found| is_over(&found)) {
@@ -188,7 +192,7 @@ async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), 
         return Ok(());
     }
     if update.is_terminal() {
-        let (namespace, name) = place_of(pod);
+        let (namespace, name) = namespace_and_name(pod);
         let found = shared.pods_in(namespace).get_opt(name).await;
         let found = found.map_err(|error| error.to_string())?;
         let found = found.filter(|found| found.metadata.uid == pod.metadata.uid);
@@ -216,7 +220,7 @@ async fn without_pod(shared: &Shared, uid: &str) -> Result<(), String> {
         return Ok(());
     };
     if !is_there(shared, &info).await? {
-        leave(shared, &run, "its pod is gone").await;
+        release(shared, &run, "its pod is gone").await;
     }
     Ok(())
 }
@@ -243,7 +247,7 @@ async fn end(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
         return Ok(());
     }
     let grace = Duration::from_secs(u64::try_from(grace).unwrap_or(0));
-    shared.say(pod, ("Killing", "Stopping the pod's containers"), false);
+    shared.publish_event(pod, ("Killing", "Stopping the pod's containers"), false);
     let run = std::slice::from_ref(&info.run);
     let killed = shared
         .session
@@ -256,7 +260,7 @@ async fn end(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
 }
 
 /// Delete options with a UID precondition.
-pub(crate) fn only(uid: Option<String>) -> DeleteParams {
+pub(crate) fn delete_params(uid: Option<String>) -> DeleteParams {
     DeleteParams {
         preconditions: Some(Preconditions {
             uid,
@@ -268,10 +272,10 @@ pub(crate) fn only(uid: Option<String>) -> DeleteParams {
 
 /// Deletes a terminating pod whose run has ended.
 async fn remove(shared: &Shared, pod: &Pod) -> Result<(), String> {
-    let (namespace, name) = place_of(pod);
+    let (namespace, name) = namespace_and_name(pod);
     let params = DeleteParams {
         grace_period_seconds: Some(0),
-        ..only(pod.metadata.uid.clone())
+        ..delete_params(pod.metadata.uid.clone())
     };
     match shared.pods_in(namespace).delete(name, &params).await {
         Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(()),
@@ -291,7 +295,7 @@ async fn readmit(shared: &Arc<Shared>, pod: &Pod, node: &str, ended: &RunId) -> 
         let status = json!({ "phase": "Failed", "reason": "NODE_REBOOTED", "message": why });
         return write(shared, pod, status).await;
     }
-    shared.say(pod, ("AwaitingResources", &why), true);
+    shared.publish_event(pod, ("AwaitingResources", &why), true);
     Err(why)
 }
 
@@ -346,7 +350,7 @@ async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String
         "BUSY" | "NO_LEADER" | "AGENT_UNAVAILABLE" | "UNKNOWN" | "NOT_OFFERED"
     );
     // The view may not yet show resources that were just freed or are offered to others.
-    let is_early = || !shared.is_fresh() || shared.refused_for(uid) < SURELY;
+    let is_early = || !shared.is_fresh() || shared.refused_for(uid) < ADMISSION_TIMEOUT;
     if is_temporary || (!is_final && is_early()) {
         shared.look.notify_one();
         return Err(why);
@@ -403,7 +407,7 @@ async fn end_orphans(shared: &Shared, alone: &mut BTreeMap<RunId, u32>) {
         let _one_at_a_time = shared.door(uid).await;
         match is_there(shared, &info).await {
             Ok(true) if has_pod() => {}
-            Ok(_) => leave(shared, &info.run, "no pod is bound to it").await,
+            Ok(_) => release(shared, &info.run, "no pod is bound to it").await,
             Err(why) => tracing::debug!(why, run = %info.run, "cannot look up the run's pod"),
         }
     }

@@ -17,22 +17,22 @@ use super::api::{
     ContainerConfig, ContainerState, ContainerStatus, ImageSpec, KeyValue, PodSandbox,
     PodSandboxState,
 };
-use super::client::Failed;
-use super::clock;
-use super::line::CREATE_TIMEOUT;
+use super::client::CriError;
+use super::connection::CREATE_TIMEOUT;
 use super::plan::{cores_of, held, labels_of_run, plan};
-use super::progress::Progress;
+use super::progress::ProgressFile;
 use super::record::Record;
 use super::retry::is_temporary;
-use super::run::{AGAIN, Halt, PATIENCE, Run};
+use super::run::{CALL_TIMEOUT, Halt, RETRY_INTERVAL, Run};
 use super::runtime::Shared;
+use super::watchdog;
 use crate::isolate::{LeafName, Seat, limit_disk};
 use crate::runtime::launch::write_grant;
 use crate::runtime::records::{held_to_wire, leaf_to_wire};
 use crate::runtime::{Ending, Launch, logs};
 
 /// Name of the pod cgroup below the run's group.
-const NEST: &str = "containers";
+const POD_CGROUP: &str = "containers";
 /// The runtime's reason for a container that failed to start.
 pub(super) const NOT_STARTED: &str = "StartError";
 /// The stage in which the sandbox is created.
@@ -40,22 +40,22 @@ const MAKE_SANDBOX: &str = "create the sandbox";
 /// Why the first container waits while its sandbox cannot be made; the kubelet's event reason.
 const NO_SANDBOX: &str = "FailedCreatePodSandBox";
 /// Retries of a create call that collides with an earlier call for the same name.
-const MOST_TRIES: u32 = 100;
+const MAX_TRIES: u32 = 100;
 /// Unexplained errors after which a create call fails. A runtime that was killed refuses calls
 /// until it has cleaned up, some time after its restart.
-const MOST_REFUSALS: u32 = 4;
+const MAX_REFUSALS: u32 = 4;
 /// Cancelled starts of one container after which it fails.
-const MOST_STARTS: u32 = 5;
+const MAX_STARTS: u32 = 5;
 
 /// The state of a container's start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Start {
     /// The container was created but not started.
-    Wanted,
+    Pending,
     /// The container runs, or has run.
     Done,
     /// The start was cancelled before the first instruction. The container cannot be reused.
-    GivenUp,
+    Cancelled,
 }
 
 fn at<E: std::fmt::Display>(stage: &str) -> impl FnOnce(E) -> Ending {
@@ -78,14 +78,14 @@ pub(super) fn begin(shared: &Shared, launch: &Launch) -> Result<(), Ending> {
         };
         at("create the run directory")(text)
     })?;
-    let written = write_down(shared, launch, &record);
+    let written = create_records(shared, launch, &record);
     if written.is_err() {
         let _best_effort = record.0.remove();
     }
     written
 }
 
-fn write_down(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), Ending> {
+fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), Ending> {
     // Before anything is in its directory.
     if let Some(disk) = &launch.limits.disk {
         limit_disk(disk).map_err(at("set the disk quota"))?;
@@ -99,7 +99,7 @@ fn write_down(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), E
         &shared.boot_id,
         launch,
         &group,
-        clock::booted_ms(),
+        watchdog::booted_ms(),
     );
     let mut asked = planned.map_err(|text| Ending::ExecFailed {
         stage: "check the containers".to_owned(),
@@ -110,7 +110,7 @@ fn write_down(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), E
     let held = held(launch, &group);
     let name = LeafName {
         group: launch.run.as_str(),
-        run: NEST,
+        run: POD_CGROUP,
     };
     let nest = shared.isolation.create_nest(name, &held);
     let nest = nest.map_err(at("create the cgroups"))?;
@@ -121,7 +121,7 @@ fn write_down(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), E
     asked.volume_directory = launch.volumes.to_string_lossy().into_owned();
     asked.contact_file = shared.contact.path().to_string_lossy().into_owned();
     let written = record.write_asked(&asked);
-    let written = written.and_then(|()| shared.watch_over(&asked));
+    let written = written.and_then(|()| shared.guard_deadlines(&asked));
     if written.is_err() {
         let _best_effort = shared.isolation.remove_nest(&nest);
     }
@@ -152,7 +152,7 @@ fn with_user(config: &ContainerConfig, text: String) -> String {
 }
 
 /// Whether the error blames the task's command, working directory or user.
-fn is_asked_wrong(text: &str) -> bool {
+fn is_task_error(text: &str) -> bool {
     let signs = [
         "exec: ",
         "exec /",
@@ -164,7 +164,7 @@ fn is_asked_wrong(text: &str) -> bool {
 }
 
 /// Whether a start failed because the call was cancelled.
-fn is_given_up(text: &str) -> bool {
+fn is_cancelled(text: &str) -> bool {
     let signs = ["context canceled", "context deadline exceeded"];
     // containerd kills its shim when the call is cancelled.
     let is_shims = text.contains("failed to start shim") && text.contains("signal: killed");
@@ -192,7 +192,7 @@ impl Run {
         };
         let listed = async {
             while !is_listed().await {
-                sleep(AGAIN).await;
+                sleep(RETRY_INTERVAL).await;
             }
         };
         let _none_will_come = timeout(CREATE_TIMEOUT, listed).await;
@@ -208,10 +208,10 @@ impl Run {
     pub(super) async fn make_sandbox(&mut self) -> Result<String, Halt> {
         MAKE_SANDBOX.clone_into(&mut self.stage);
         let labels = labels_of_run(&self.shared.agent, self.name.as_str());
-        let mut progress = Progress::new(&self.stage, self.asked.log_directory.as_ref());
+        let mut progress = ProgressFile::new(&self.stage, self.asked.log_directory.as_ref());
         let first = self.first_container();
         let (mut tries, mut refusals) = (0, 0_u32);
-        while tries < MOST_TRIES.saturating_add(refusals) {
+        while tries < MAX_TRIES.saturating_add(refusals) {
             tries = tries.saturating_add(1);
             let found = self.ask(|client| {
                 let labels = labels.clone();
@@ -222,7 +222,7 @@ impl Run {
                 self.is_last(sandbox) && sandbox.state() == PodSandboxState::SandboxReady
             };
             if let Some(ready) = found.iter().find(is_it) {
-                self.check_place()?;
+                self.check_cgroup()?;
                 self.stop_waiting_for(&first, NO_SANDBOX).await;
                 return Ok(ready.id.clone());
             }
@@ -233,14 +233,14 @@ impl Run {
             for sandbox in found {
                 let client = self.client.clone();
                 let remove = async move { client.remove_sandbox(&sandbox.id).await };
-                let _again_below = self.carry_out(remove).await?;
+                let _again_below = self.mutate(remove).await?;
             }
             // A host-network sandbox needs no CNI plugin, and may be the plugin's own pod.
             let place = match self.group.network {
                 GroupNetwork::Own => {
                     let client = self.client.clone();
-                    let place = async move { client.place_for_sandbox().await };
-                    self.attend(place).await?
+                    let place = async move { client.sandbox_permit().await };
+                    self.interruptible(place).await?
                 }
                 GroupNetwork::Host => None,
             };
@@ -248,7 +248,7 @@ impl Run {
             self.progress.sandbox = self.progress.sandbox.saturating_add(1);
             if !self.save().await {
                 let text = "cannot record the sandbox attempt; see the agent's log".to_owned();
-                return Err(self.failed(&Failed::Refused(text)));
+                return Err(self.failed(&CriError::Refused(text)));
             }
             let mut config = self.sandbox.clone();
             config.metadata.get_or_insert_default().attempt = self.progress.sandbox;
@@ -257,25 +257,25 @@ impl Run {
                 let _place = place;
                 client.run_sandbox(config, handler).await
             };
-            match self.carry_out(made).await? {
+            match self.mutate(made).await? {
                 Ok(_id) => {}
                 // For a pod, a network plugin that hangs is a failure like any other.
-                Err(failed) if failed.is_away() && !self.is_patient() => {
-                    self.attend(sleep(AGAIN)).await?;
+                Err(failed) if failed.is_unavailable() && !self.is_pod() => {
+                    self.interruptible(sleep(RETRY_INTERVAL)).await?;
                 }
                 Err(failed) => {
                     refusals = refusals.saturating_add(1);
-                    if !self.is_patient() && !is_temporary(&failed) && refusals >= MOST_REFUSALS {
+                    if !self.is_pod() && !is_temporary(&failed) && refusals >= MAX_REFUSALS {
                         MAKE_SANDBOX.clone_into(&mut self.stage);
                         return Err(self.failed(&failed));
                     }
-                    self.tell_waiting(&first, NO_SANDBOX, &failed.to_string())
+                    self.set_waiting(&first, NO_SANDBOX, &failed.to_string())
                         .await;
                     self.back_off(&mut progress, &failed, refusals).await?;
                 }
             }
         }
-        Err(self.failed(&Failed::Refused(
+        Err(self.failed(&CriError::Refused(
             "the sandbox never became ready; see the container runtime's log".to_owned(),
         )))
     }
@@ -291,16 +291,16 @@ impl Run {
     /// Backs off after an error; returns `false` when the retries are used up.
     async fn may_try_again(&mut self, refusals: &mut u32) -> Result<bool, Halt> {
         *refusals = refusals.saturating_add(1);
-        let is_one_more = *refusals < MOST_REFUSALS;
+        let is_one_more = *refusals < MAX_REFUSALS;
         if is_one_more {
-            self.attend(sleep(AGAIN.saturating_mul(1 << *refusals)))
+            self.interruptible(sleep(RETRY_INTERVAL.saturating_mul(1 << *refusals)))
                 .await?;
         }
         Ok(is_one_more)
     }
 
     /// Checks that the sandbox's processes are in the pod cgroup, which holds the limits.
-    fn check_place(&self) -> Result<(), Halt> {
+    fn check_cgroup(&self) -> Result<(), Halt> {
         match self.shared.isolation.populated(&self.nest.leaf) {
             Ok(Some(true)) => Ok(()),
             Ok(_) | Err(_) => Err(Some(Ending::PrepareFailed {
@@ -321,13 +321,13 @@ impl Run {
 
     /// Creates and starts an attempt of a container, and returns its id. After a cancelled start it
     /// goes on with the next attempt.
-    pub(super) async fn begin_container(
+    pub(super) async fn start_container(
         &mut self,
         sandbox: &str,
         step: &ContainerStep,
         attempt: u32,
     ) -> Result<String, Halt> {
-        for attempt in attempt..attempt.saturating_add(MOST_STARTS) {
+        for attempt in attempt..attempt.saturating_add(MAX_STARTS) {
             self.stage = format!("start the container {}", step.name);
             let known = self
                 .begun(&step.name)
@@ -338,9 +338,9 @@ impl Run {
                     let start = self.start_of(&id, &status)?;
                     (id, start)
                 }
-                None => (self.make(sandbox, step, attempt).await?, Start::Wanted),
+                None => (self.make(sandbox, step, attempt).await?, Start::Pending),
             };
-            if start == Start::Wanted {
+            if start == Start::Pending {
                 let seated = self.seat(step, &id).await?;
                 seated.map_err(at("assign the container's cores and huge pages"))?;
                 start = self.start(&id).await?;
@@ -349,7 +349,7 @@ impl Run {
                 return Ok(id);
             }
         }
-        Err(self.failed(&Failed::Refused(
+        Err(self.failed(&CriError::Refused(
             "the start was cancelled repeatedly; see the container runtime's log".to_owned(),
         )))
     }
@@ -400,13 +400,13 @@ impl Run {
             name: step.name.clone(),
             attempt,
             id: id.clone(),
-            life: life_behind(&self.shared.socket),
+            life: runtime_instance(&self.shared.socket),
             begins_anew: false,
             image: step.image.clone(),
         });
         if !self.save().await {
             let text = "cannot record the container's start; see the agent's log".to_owned();
-            return Err(self.failed(&Failed::Refused(text)));
+            return Err(self.failed(&CriError::Refused(text)));
         }
         Ok(id)
     }
@@ -437,12 +437,12 @@ impl Run {
         if !supplied.arguments.is_empty() {
             wanted.args = supplied.arguments;
         }
-        self.see_files(&step.name, supplied.paths, &mut wanted)
+        self.add_mounts(&step.name, supplied.paths, &mut wanted)
             .await?;
-        self.see_claims(&step.name, supplies.claims, &mut wanted)
+        self.add_claims(&step.name, supplies.claims, &mut wanted)
             .await?;
         self.check_cdi(&wanted).await?;
-        self.see_processes(step, &mut wanted);
+        self.join_pid_namespace(step, &mut wanted);
         if let Some(directory) = Path::new(&wanted.log_path).parent() {
             let directory = Path::new(&self.asked.log_directory).join(directory);
             let made = std::fs::create_dir_all(&directory);
@@ -450,7 +450,7 @@ impl Run {
         }
         let labels = labels_of_run(&self.shared.agent, self.name.as_str());
         let mut refusals = 0;
-        for _ in 0..MOST_TRIES {
+        for _ in 0..MAX_TRIES {
             let found = self.ask(|client| {
                 let labels = labels.clone();
                 async move { client.containers(labels).await }
@@ -463,21 +463,23 @@ impl Run {
             let (client, sandbox) = (self.client.clone(), sandbox.to_owned());
             let (config, of) = (wanted.clone(), self.sandbox.clone());
             let create = async move { client.create(&sandbox, config, of).await };
-            match self.carry_out(create).await? {
+            match self.mutate(create).await? {
                 Ok(id) => return Ok(id),
-                Err(Failed::Refused(text)) if text.contains("reserve") => {
-                    self.attend(sleep(AGAIN)).await?;
+                Err(CriError::Refused(text)) if text.contains("reserve") => {
+                    self.interruptible(sleep(RETRY_INTERVAL)).await?;
                 }
-                Err(failed) if failed.is_away() => self.attend(sleep(AGAIN)).await?,
+                Err(failed) if failed.is_unavailable() => {
+                    self.interruptible(sleep(RETRY_INTERVAL)).await?
+                }
                 Err(failed) => {
                     let text = with_user(&wanted, failed.to_string());
-                    if is_asked_wrong(&text) || !self.may_try_again(&mut refusals).await? {
+                    if is_task_error(&text) || !self.may_try_again(&mut refusals).await? {
                         return Err(Some(self.not_started(&text)));
                     }
                 }
             }
         }
-        Err(self.failed(&Failed::Refused(
+        Err(self.failed(&CriError::Refused(
             "the container was never created; see the container runtime's log".to_owned(),
         )))
     }
@@ -502,27 +504,25 @@ impl Run {
     }
 
     async fn start(&mut self, id: &str) -> Result<Start, Halt> {
-        self.shared.hurry.notify_one();
+        self.shared.poll_soon.notify_one();
         loop {
             let (client, own) = (self.client.clone(), id.to_owned());
-            let started = self
-                .carry_out(async move { client.start(&own).await })
-                .await?;
+            let started = self.mutate(async move { client.start(&own).await }).await?;
             let Err(failed) = started else {
                 return Ok(Start::Done);
             };
             // A start call of a killed agent may still be running.
             let is_busy = failed.to_string().contains("already in starting state");
-            let is_open = is_busy || failed.is_away();
+            let is_open = is_busy || failed.is_unavailable();
             if is_open {
-                self.attend(sleep(AGAIN)).await?;
+                self.interruptible(sleep(RETRY_INTERVAL)).await?;
             }
             let status = self.status(id).await?;
             match self.start_of(id, &status)? {
                 // The call never arrived.
-                Start::Wanted if is_open => {}
-                Start::Wanted => return Err(Some(self.not_started(&failed.to_string()))),
-                start @ (Start::Done | Start::GivenUp) => return Ok(start),
+                Start::Pending if is_open => {}
+                Start::Pending => return Err(Some(self.not_started(&failed.to_string()))),
+                start @ (Start::Done | Start::Cancelled) => return Ok(start),
             }
         }
     }
@@ -533,13 +533,13 @@ impl Run {
         let begun = self.progress.begun.iter().find(|begun| begun.id == id);
         let life = begun.map_or(0, |begun| begun.life);
         // Records of older releases have 0 here.
-        let is_same_life = || life == 0 || life == life_behind(&self.shared.socket);
+        let is_same_life = || life == 0 || life == runtime_instance(&self.shared.socket);
         match status.reason == NOT_STARTED {
-            true if is_given_up(text) && may_have_run(text) => Err(Some(Ending::Unknown)),
-            true if is_given_up(text) => Ok(Start::GivenUp),
+            true if is_cancelled(text) && may_have_run(text) => Err(Some(Ending::Unknown)),
+            true if is_cancelled(text) => Ok(Start::Cancelled),
             true => Err(Some(self.not_started(text))),
             false if status.state() != ContainerState::ContainerCreated => Ok(Start::Done),
-            false if is_same_life() => Ok(Start::Wanted),
+            false if is_same_life() => Ok(Start::Pending),
             // A runtime that was killed during a start reports `Created` even for a container that
             // has since run and exited.
             false => Err(Some(Ending::Unknown)),
@@ -551,7 +551,7 @@ impl Run {
         let (stage, text) = (self.stage.clone(), text.to_owned());
         if text.contains("OOM-killed") {
             Ending::MemoryTooSmall { text }
-        } else if is_asked_wrong(&text) {
+        } else if is_task_error(&text) {
             let errno = 0;
             Ending::ExecFailed { stage, errno, text }
         } else {
@@ -561,7 +561,7 @@ impl Run {
 
     /// A container's status. Retries every error, but halts the run if the container is gone.
     pub(super) async fn status(&mut self, id: &str) -> Result<ContainerStatus, Halt> {
-        let mut pause = AGAIN;
+        let mut pause = RETRY_INTERVAL;
         loop {
             let status = self.ask(|client| {
                 let id = id.to_owned();
@@ -569,13 +569,13 @@ impl Run {
             });
             match status.await? {
                 Ok(status) => return Ok(status),
-                Err(Failed::Unknown(_)) => return Err(None),
-                Err(Failed::Refused(why) | Failed::Away(why)) => {
-                    if pause == AGAIN {
+                Err(CriError::NotFound(_)) => return Err(None),
+                Err(CriError::Refused(why) | CriError::Unavailable(why)) => {
+                    if pause == RETRY_INTERVAL {
                         tracing::warn!(run = %self.name, why, "retrying a failed status call");
                     }
-                    self.attend(sleep(pause)).await?;
-                    pause = (pause * 2).min(PATIENCE);
+                    self.interruptible(sleep(pause)).await?;
+                    pause = (pause * 2).min(CALL_TIMEOUT);
                 }
             }
         }
@@ -592,7 +592,7 @@ pub(super) fn seat_of(step: &ContainerStep, id: &str) -> Seat {
 }
 
 /// Identifies the runtime's process by the mtime of its socket, which each start recreates.
-fn life_behind(socket: &Path) -> u64 {
+fn runtime_instance(socket: &Path) -> u64 {
     let made = std::fs::metadata(socket).and_then(|socket| socket.modified());
     let since = made
         .ok()
@@ -608,13 +608,13 @@ mod tests {
     fn a_start_that_nobody_waited_for_is_no_refusal_and_one_that_came_far_is_not_repeated() {
         let text = |stage: &str, why: &str| format!("failed to {stage} containerd task: {why}");
         let given_up = text("create", "failed to create shim task: context canceled");
-        assert!(is_given_up(&given_up) && !may_have_run(&given_up));
+        assert!(is_cancelled(&given_up) && !may_have_run(&given_up));
         let shim = "failed to start shim: start failed: : signal: killed: unknown";
         let early = text("create", shim);
-        assert!(is_given_up(&early) && !may_have_run(&early));
+        assert!(is_cancelled(&early) && !may_have_run(&early));
         let far = text("start", "context canceled");
-        assert!(is_given_up(&far) && may_have_run(&far));
+        assert!(is_cancelled(&far) && may_have_run(&far));
         let refused = text("create", "exec: \"x\": executable file not found in $PATH");
-        assert!(!is_given_up(&refused) && is_asked_wrong(&refused));
+        assert!(!is_cancelled(&refused) && is_task_error(&refused));
     }
 }

@@ -15,20 +15,20 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::api::{AttachRequest, ExecRequest, PodSandboxState, PortForwardRequest};
-use super::board::Board;
-use super::guests::changed;
+use super::ephemeral::changed;
 use super::plan::{RUN, labels_of_agent, labels_of_run};
 use super::runtime::{CriRuntime, Shared};
 use super::sessions::{broken, find, refused};
+use super::status_cache::StatusCache;
 use super::supplies;
 use crate::runtime::RunName;
 use crate::runtime::session::{NoSession, Pipe};
 
 /// How long `supply` waits for the run's launch to arrive.
-const LAUNCH: Duration = Duration::from_secs(10);
-const GLANCE: Duration = Duration::from_millis(10);
+const LAUNCH_WAIT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long the client of an exec tunnel gets to start its command.
-const BEGIN: Duration = Duration::from_secs(2);
+const EXEC_START_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Resource usage by run and container name.
 pub type Uses = BTreeMap<RunName, BTreeMap<String, ResourceUse>>;
@@ -59,7 +59,7 @@ fn check_volumes(asked: &ContainerRun, supplies: &SupplyRequest) -> Result<(), N
 impl CriRuntime {
     /// The container states of all runs.
     #[must_use]
-    pub fn board(&self) -> Arc<Board> {
+    pub fn board(&self) -> Arc<StatusCache> {
         Arc::clone(&self.shared().board)
     }
 
@@ -72,7 +72,7 @@ impl CriRuntime {
         supplies::check(&supplies)
             .map_err(|(field, rule)| NoSession::new(Code::Invalid, format!("{field} {rule}")))?;
         let shared = self.shared();
-        let until = Instant::now() + LAUNCH;
+        let until = Instant::now() + LAUNCH_WAIT;
         let (desk, asked) = loop {
             let record = shared.record(run);
             let asked = shared.blocking(move || record.asked()).await;
@@ -82,11 +82,11 @@ impl CriRuntime {
             if Instant::now() > until {
                 return Err(none(run));
             }
-            sleep(GLANCE).await;
+            sleep(POLL_INTERVAL).await;
         };
         check_volumes(&asked, &supplies)?;
         let record = shared.record(run);
-        let _turn = shared.supplying.take(run.as_str()).await;
+        let _turn = shared.spec_locks.take(run.as_str()).await;
         let (agent, name) = (shared.agent.clone(), run.clone());
         let kept = shared.blocking(move || {
             // Another call may have changed it meanwhile.
@@ -134,7 +134,7 @@ impl CriRuntime {
                 };
                 let url = client.exec(request).await.map_err(refused)?;
                 // Other sessions find their process by comparing lists, so hold them off.
-                let turn = shared.beginning.take(&place.id).await;
+                let turn = shared.exec_locks.take(&place.id).await;
                 let before = place.processes.commands();
                 tokio::spawn(async move {
                     let _turn = turn;
@@ -145,10 +145,10 @@ impl CriRuntime {
                             .iter()
                             .all(|it| before.contains(it))
                         {
-                            sleep(GLANCE).await;
+                            sleep(POLL_INTERVAL).await;
                         }
                     };
-                    let _never = timeout(BEGIN, begun).await;
+                    let _never = timeout(EXEC_START_TIMEOUT, begun).await;
                 });
                 url
             }

@@ -22,7 +22,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::Signal;
 
-use super::heirs::Heirs;
+use super::helpers::HelperSpawner;
 use super::processes::Processes;
 use super::record::{Record, nest};
 use super::run::shares_processes;
@@ -31,17 +31,17 @@ use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::{RunDirectory, now_ms};
 
 /// The shim's argument that selects the watchdog; the run directory follows.
-const WORD: &str = "--watch=";
+const WATCHDOG_FLAG: &str = "--watch=";
 /// Locked by the agent for its lifetime, and briefly by the watchdog.
-const HERE: &str = ".agent";
+const AGENT_LOCK: &str = ".agent";
 /// Locked by the watchdog.
-const WATCH: &str = ".watch";
+const WATCHDOG_LOCK: &str = ".watch";
 /// How long a starting agent waits for the watchdog to release the lock.
-const PATIENCE: Duration = Duration::from_secs(1);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time between two scans, since the contact file can change.
-const LOOK: Duration = Duration::from_secs(1);
+const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two attempts to kill what is left.
-const AGAIN_MS: u64 = 50;
+const KILL_RETRY_MS: u64 = 50;
 
 /// The run's clock, in Unix milliseconds. It ignores changes of the wall clock since the launch.
 pub(super) fn now(asked: &ContainerRun) -> u64 {
@@ -62,7 +62,7 @@ pub(super) fn booted_ms() -> u64 {
 }
 
 /// The deadlines of the time limit and of `stop_if_silent`, on the clock of [`now`].
-pub(super) fn ends(
+pub(super) fn deadlines(
     asked: &ContainerRun,
     progress: &ContainerProgress,
     contact: Option<&ContactFile>,
@@ -97,16 +97,16 @@ fn open(path: &Path) -> io::Result<File> {
 
 /// The agent's lock on the run directory. The watchdog is idle while it is held.
 #[derive(Debug)]
-pub(super) struct Presence {
+pub(super) struct AgentLock {
     directory: PathBuf,
-    heirs: Heirs,
+    helpers: HelperSpawner,
     here: File,
 }
 
-impl Presence {
-    pub(super) fn begin(directory: &Path, heirs: Heirs) -> io::Result<Self> {
-        let here = open(&directory.join(HERE))?;
-        let until = Instant::now() + PATIENCE;
+impl AgentLock {
+    pub(super) fn begin(directory: &Path, helpers: HelperSpawner) -> io::Result<Self> {
+        let here = open(&directory.join(AGENT_LOCK))?;
+        let until = Instant::now() + LOCK_TIMEOUT;
         while let Err(errno) = flock(&here, FlockOperation::NonBlockingLockExclusive) {
             if errno != Errno::WOULDBLOCK {
                 return Err(errno.into());
@@ -126,7 +126,7 @@ impl Presence {
         }
         Ok(Self {
             directory: directory.to_owned(),
-            heirs,
+            helpers,
             here,
         })
     }
@@ -137,23 +137,23 @@ impl Presence {
     }
 
     /// Starts the watchdog unless it is running.
-    pub(super) fn set_watch(&self) -> io::Result<()> {
-        let lock = open(&self.directory.join(WATCH))?;
+    pub(super) fn start_watchdog(&self) -> io::Result<()> {
+        let lock = open(&self.directory.join(WATCHDOG_LOCK))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Ok(()),
             taken => taken?,
         }
-        let mut last = OsString::from(WORD);
+        let mut last = OsString::from(WATCHDOG_FLAG);
         last.push(&self.directory);
-        self.heirs
+        self.helpers
             .start(("mete-watch", &last), None, lock.as_fd())?;
         Ok(())
     }
 }
 
 /// The run directory, if this shim argument selects the watchdog.
-pub(crate) fn is_meant(argument: &OsStr) -> Option<PathBuf> {
-    let directory = argument.as_bytes().strip_prefix(WORD.as_bytes())?;
+pub(crate) fn parse_flag(argument: &OsStr) -> Option<PathBuf> {
+    let directory = argument.as_bytes().strip_prefix(WATCHDOG_FLAG.as_bytes())?;
     Some(OsString::from_vec(directory.to_vec()).into())
 }
 
@@ -161,22 +161,24 @@ pub(crate) fn is_meant(argument: &OsStr) -> Option<PathBuf> {
 ///
 /// # Errors
 /// The lock or the directory cannot be opened.
-pub(crate) fn keep(directory: &Path) -> io::Result<()> {
-    let here = open(&directory.join(HERE))?;
+pub(crate) fn enforce_deadlines(directory: &Path) -> io::Result<()> {
+    let here = open(&directory.join(AGENT_LOCK))?;
     let isolation = Isolation::detached();
     loop {
         // Blocks while an agent is alive.
         retry_on_intr(|| flock(&here, FlockOperation::LockExclusive))?;
         let runs = std::fs::read_dir(directory)?.flatten();
         let records = runs.map(|entry| Record(RunDirectory::at(entry.path())));
-        let next = records.filter_map(|record| see_to(&record, &isolation));
+        let next = records.filter_map(|record| enforce(&record, &isolation));
         let Some(next) = next.min() else {
             // Release both locks together, at exit, so that a new agent finds no watchdog.
             let _until_then = Box::leak(Box::new(here));
             return Ok(());
         };
         flock(&here, FlockOperation::Unlock)?;
-        std::thread::sleep(Duration::from_millis(next).clamp(Duration::from_millis(1), LOOK));
+        std::thread::sleep(
+            Duration::from_millis(next).clamp(Duration::from_millis(1), MAX_SCAN_INTERVAL),
+        );
     }
 }
 
@@ -202,7 +204,7 @@ fn containers(
 }
 
 /// Enforces a run's deadlines; returns the milliseconds until the next check.
-fn see_to(record: &Record, isolation: &Isolation) -> Option<u64> {
+fn enforce(record: &Record, isolation: &Isolation) -> Option<u64> {
     let (asked, mut progress) = (record.asked().ok()?, record.progress().ok()?);
     if progress.end.is_some() || !matches!(record.end(), Ok(None)) {
         return None;
@@ -220,10 +222,10 @@ fn see_to(record: &Record, isolation: &Isolation) -> Option<u64> {
             return Some(progress.force_at_ms.saturating_sub(now));
         }
         let _again = isolation.kill(&nest(&asked).0.leaf);
-        return Some(AGAIN_MS);
+        return Some(KILL_RETRY_MS);
     }
     let contact = ContactFile::at(Path::new(&asked.contact_file), asked.boot_id.clone());
-    let [limit, silent] = ends(&asked, &progress, contact.as_ref());
+    let [limit, silent] = deadlines(&asked, &progress, contact.as_ref());
     let next = limit.into_iter().chain(silent).min()?;
     if now < next {
         return Some(next.saturating_sub(now));
@@ -247,5 +249,5 @@ fn see_to(record: &Record, isolation: &Isolation) -> Option<u64> {
             }
         }
     }
-    Some(AGAIN_MS)
+    Some(KILL_RETRY_MS)
 }

@@ -29,15 +29,15 @@ use crate::isolate::mounted_below;
 use crate::removal::remove_all;
 
 /// Maximum size of a termination message.
-const LONGEST_WORD: u64 = 4096;
+const MAX_MESSAGE_LEN: u64 = 4096;
 /// Mode of an emptyDir.
-const EMPTY: u32 = 0o777;
+const EMPTY_DIR_MODE: u32 = 0o777;
 /// The setgid bit.
-const OF_GROUP: u32 = 0o2000;
+const SETGID: u32 = 0o2000;
 
 /// Where the files of one run are.
 #[derive(Clone, Debug)]
-pub(super) struct Files {
+pub(super) struct Volumes {
     /// In memory.
     pub(super) run: PathBuf,
     /// On the disk.
@@ -53,7 +53,7 @@ fn failed<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> io::Error {
     }
 }
 
-impl Files {
+impl Volumes {
     /// Creates the emptyDir volumes. Idempotent.
     pub(super) fn make(&self, group: &ContainerGroup) -> io::Result<()> {
         for volume in &group.volumes {
@@ -77,7 +77,7 @@ impl Files {
                     let flags = MountFlags::NOSUID | MountFlags::NODEV;
                     mount(kind, &path, kind, flags, options.as_c_str()).map_err(failed(&path))?;
                 }
-                self.give(&path, EMPTY).map_err(failed(&path))?;
+                self.give(&path, EMPTY_DIR_MODE).map_err(failed(&path))?;
             }
         }
         Ok(())
@@ -88,7 +88,7 @@ impl Files {
         let mode = match self.group {
             Some(group) => {
                 chown(path, None, Some(group))?;
-                mode | OF_GROUP
+                mode | SETGID
             }
             None => mode,
         };
@@ -112,7 +112,7 @@ impl Files {
         self.run.join("files").join(volume)
     }
 
-    fn word(&self, container: &str) -> PathBuf {
+    fn message_file(&self, container: &str) -> PathBuf {
         self.run.join("words").join(container)
     }
 
@@ -168,29 +168,34 @@ impl Files {
             let target = wanted.target.clone();
             // Root rewrites projected volumes, so a container must not plant symlinks there.
             let read_only = wanted.read_only || matches!(volume.source, Source::Supplied);
-            mounts.push(seen(host_path, target, read_only, wanted.propagation));
+            mounts.push(cri_mount(host_path, target, read_only, wanted.propagation));
         }
         let is_free = |target: &str| !container.mounts.iter().any(|mount| mount.target == target);
         let hosts = self.run.join("hosts");
         if is_free("/etc/hosts") && hosts.exists() {
             let path = hosts.to_string_lossy().into_owned();
-            mounts.push(seen(path, "/etc/hosts".into(), false, Propagation::None));
+            mounts.push(cri_mount(
+                path,
+                "/etc/hosts".into(),
+                false,
+                Propagation::None,
+            ));
         }
         let word = &container.last_word.path;
         if !word.is_empty() && is_free(word) {
-            let path = self.word(name);
-            make_word(&path).map_err(told)?;
+            let path = self.message_file(name);
+            create_message_file(&path).map_err(told)?;
             let path = path.to_string_lossy().into_owned();
-            mounts.push(seen(path, word.clone(), false, Propagation::None));
+            mounts.push(cri_mount(path, word.clone(), false, Propagation::None));
         }
         Ok(mounts)
     }
 
     /// Reads a container's termination message.
-    pub(super) fn last_word(&self, container: &str) -> String {
+    pub(super) fn termination_message(&self, container: &str) -> String {
         let mut bytes = Vec::new();
-        let file = File::open(self.word(container));
-        let _nothing = file.and_then(|file| file.take(LONGEST_WORD).read_to_end(&mut bytes));
+        let file = File::open(self.message_file(container));
+        let _nothing = file.and_then(|file| file.take(MAX_MESSAGE_LEN).read_to_end(&mut bytes));
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
@@ -208,7 +213,7 @@ impl Files {
 }
 
 /// Builds a CRI mount.
-pub(super) fn seen(
+pub(super) fn cri_mount(
     host_path: String,
     container_path: String,
     readonly: bool,
@@ -228,7 +233,7 @@ pub(super) fn seen(
 }
 
 /// Creates an empty, world-writable file.
-fn make_word(path: &Path) -> io::Result<()> {
+fn create_message_file(path: &Path) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         std::fs::create_dir_all(directory)?;
     }

@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 use crate::shared::locked;
 
 /// Maximum age of a cached result.
-pub(super) const LATELY: Duration = Duration::from_secs(1);
+pub(super) const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// The last result and when its fetch started. Locked during a fetch.
 type Last<T> = Arc<tokio::sync::Mutex<Option<(Instant, T)>>>;
 
 #[derive(Default)]
-pub(super) struct Answers<T>(Mutex<BTreeMap<String, Last<T>>>);
+pub(super) struct SingleFlight<T>(Mutex<BTreeMap<String, Last<T>>>);
 
-impl<T: Clone> Answers<T> {
-    /// Returns a result whose fetch started at most `age` (up to [`LATELY`]) before this call, or
+impl<T: Clone> SingleFlight<T> {
+    /// Returns a result whose fetch started at most `age` (up to [`MAX_AGE`]) before this call, or
     /// else runs `fetch`.
     ///
     /// # Errors
@@ -31,7 +31,7 @@ impl<T: Clone> Answers<T> {
         let wanted = Instant::now();
         let last = self.of(namespace);
         // A call that hangs holds up no other for long.
-        let Ok(mut last) = tokio::time::timeout(LATELY, last.lock()).await else {
+        let Ok(mut last) = tokio::time::timeout(MAX_AGE, last.lock()).await else {
             return fetch.await;
         };
         if let Some((asked, answer)) = &*last
@@ -44,7 +44,7 @@ impl<T: Clone> Answers<T> {
     }
 
     fn of(&self, namespace: &str) -> Last<T> {
-        let is_old = |last: &Option<(Instant, T)>| last.iter().all(|it| it.0.elapsed() > LATELY);
+        let is_old = |last: &Option<(Instant, T)>| last.iter().all(|it| it.0.elapsed() > MAX_AGE);
         let mut all = locked(&self.0);
         all.retain(|_, it| Arc::strong_count(it) > 1 || !it.try_lock().is_ok_and(|it| is_old(&it)));
         Arc::clone(all.entry(namespace.to_owned()).or_default())
@@ -61,7 +61,7 @@ mod tests {
 
     #[tokio::test]
     async fn who_comes_while_another_asks_shares_the_next_answer_and_never_gets_an_older_one() {
-        let (answers, calls) = (Answers::default(), Cell::new(0));
+        let (answers, calls) = (SingleFlight::default(), Cell::new(0));
         let fetch = async || {
             calls.set(calls.get() + 1);
             tokio::task::yield_now().await;
@@ -73,6 +73,6 @@ mod tests {
 
         assert_eq!(together, [Ok(1), Ok(2), Ok(2), Ok(2)]);
         assert_eq!(get("a", Duration::ZERO).await, Ok(3));
-        assert_eq!(get("b", LATELY).await, Ok(4));
+        assert_eq!(get("b", MAX_AGE).await, Ok(4));
     }
 }

@@ -6,9 +6,9 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// Keys share 32 mutexes, so no state is kept per key.
 #[derive(Debug, Default)]
-pub(super) struct Turns([Arc<Mutex<()>>; 32]);
+pub(super) struct KeyedLock([Arc<Mutex<()>>; 32]);
 
-impl Turns {
+impl KeyedLock {
     /// Locks the key until the guard is dropped.
     pub(super) async fn take(&self, name: &str) -> Option<OwnedMutexGuard<()>> {
         let sum: usize = name.bytes().map(usize::from).sum();

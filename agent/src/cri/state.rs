@@ -10,10 +10,10 @@ use mete_proto::types::v1::{ContainerPhase, ContainerState};
 use prost::Message;
 
 use super::api::ContainerStatus;
-use super::board::last_state;
-use super::finish::{KILLED_FOR_MEMORY, UNSEEN};
-use super::processes::Held;
+use super::finish::{EXIT_UNSEEN, OOM_KILLED};
+use super::processes::HeldProcess;
 use super::run::Run;
+use super::status_cache::last_state;
 use crate::runtime::logs::{Begin, LogReader};
 use crate::runtime::records::now_ms;
 
@@ -21,7 +21,7 @@ use crate::runtime::records::now_ms;
 const LAST_LINES: usize = 80;
 const LAST_BYTES: usize = 2048;
 /// The kubelet's exit code for an exit that was not observed.
-const NOBODY_KNOWS: i32 = 137;
+const UNKNOWN_EXIT_CODE: i32 = 137;
 
 fn milliseconds(nanoseconds: i64) -> u64 {
     u64::try_from(nanoseconds / 1_000_000).unwrap_or(0)
@@ -54,13 +54,13 @@ impl Run {
     }
 
     /// Whether this attempt is recorded as running or ended.
-    pub(super) fn is_told(&mut self, name: &str, id: &str) -> bool {
+    pub(super) fn is_recorded(&mut self, name: &str, id: &str) -> bool {
         let state = self.state(name);
         let is_now = state.id == id && state.phase() != ContainerPhase::Waiting;
         is_now || state.before.as_ref().is_some_and(|before| before.id == id)
     }
 
-    pub(super) async fn tell_waiting(&mut self, name: &str, reason: &str, text: &str) {
+    pub(super) async fn set_waiting(&mut self, name: &str, reason: &str, text: &str) {
         let state = self.state(name);
         *state = ContainerState {
             message: text.to_owned(),
@@ -76,7 +76,7 @@ impl Run {
     /// Clears the reason why a container waits, if it is this one.
     pub(super) async fn stop_waiting_for(&mut self, name: &str, reason: &str) {
         if self.states.get(name).is_some_and(|it| it.reason == reason) {
-            self.tell_waiting(name, "ContainerCreating", "").await;
+            self.set_waiting(name, "ContainerCreating", "").await;
         }
     }
 
@@ -86,7 +86,7 @@ impl Run {
         all.next().map(|step| step.name.clone()).unwrap_or_default()
     }
 
-    pub(super) async fn tell_running(
+    pub(super) async fn set_running(
         &mut self,
         container: &Container,
         begun: &ContainerBegun,
@@ -115,27 +115,29 @@ impl Run {
     }
 
     /// Records an exit; returns the exit code and the run time.
-    pub(super) async fn tell_ended(
+    pub(super) async fn set_ended(
         &mut self,
         name: &str,
         status: &ContainerStatus,
         fault: Option<String>,
     ) -> (i32, Duration) {
-        let seen = self.held.get(name).and_then(Held::exit_code);
-        let is_seen = status.reason != UNSEEN && status.finished_at > 0;
+        let seen = self.held.get(name).and_then(HeldProcess::exit_code);
+        let is_seen = status.reason != EXIT_UNSEEN && status.finished_at > 0;
         let code = match (is_seen, seen) {
             (true, _) => status.exit_code,
             (false, Some(code)) => code.into(),
-            (false, None) => NOBODY_KNOWS,
+            (false, None) => UNKNOWN_EXIT_CODE,
         };
         let reason = match code {
-            _ if status.reason == KILLED_FOR_MEMORY => KILLED_FOR_MEMORY,
+            _ if status.reason == OOM_KILLED => OOM_KILLED,
             _ if !is_seen && seen.is_none() => "ContainerStatusUnknown",
             _ if status.reason == "StartError" => "StartError",
             0 => "Completed",
             _ => "Error",
         };
-        let mut message = self.last_word(name, code, status.created_at).await;
+        let mut message = self
+            .termination_message(name, code, status.created_at)
+            .await;
         if message.is_empty() {
             message = fault.unwrap_or_else(|| status.message.clone());
         }
@@ -174,7 +176,7 @@ impl Run {
     }
 
     /// A container's termination message, from its file or from the end of its log.
-    async fn last_word(&self, name: &str, code: i32, created_ns: i64) -> String {
+    async fn termination_message(&self, name: &str, code: i32, created_ns: i64) -> String {
         let container = self.group.all().find(|container| container.name == name);
         let Some(word) = container.map(|container| container.last_word.clone()) else {
             return String::new();
@@ -182,7 +184,7 @@ impl Run {
         let (files, name) = (self.files.clone(), name.to_owned());
         let log = self.log_directory(&name);
         let read = move || {
-            let said = files.last_word(&name);
+            let said = files.termination_message(&name);
             if !said.is_empty() || code == 0 || !word.or_output {
                 return said;
             }
@@ -231,7 +233,7 @@ impl Run {
     /// Publishes the current state to watchers.
     pub(super) fn publish(&self) {
         let board = &self.shared.board;
-        board.tell(&self.name, &self.reference, self.group_state());
+        board.put(&self.name, &self.reference, self.group_state());
     }
 
     /// Publishes the final state and stores it beside the logs.

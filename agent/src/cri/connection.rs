@@ -23,19 +23,20 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::Uri;
 
 use super::api::ContainerState;
-use super::client::{Client, Failed, SLOW};
-use super::heirs::Heirs;
+use super::client::{Client, CriError, SLOW_TIMEOUT};
+use super::helpers::HelperSpawner;
 
 /// The shim's argument that selects the holder.
-pub(crate) const WORD: &str = "--hold";
+pub(crate) const HOLDER_FLAG: &str = "--hold";
 
 /// The holder's poll interval once the agent is gone.
-const AGAIN: Timespec = Timespec {
+const POLL_INTERVAL: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 200_000_000,
 };
 
-/// How long a create call may outlive its agent. It has no id yet, so its progress cannot be polled.
+/// How long a create call may outlive its agent. It has no id yet, so its progress cannot be
+/// polled.
 pub(super) const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Prefix of the placeholder id of a create call.
@@ -44,15 +45,15 @@ const UNNAMED: char = '*';
 /// The agent's connector. It sends the holder lines of text: the socket's path, then `+ID` and
 /// `-ID` as each call starts and ends.
 #[derive(Clone, Debug)]
-pub(super) struct Line {
+pub(super) struct HeldConnector {
     socket: PathBuf,
-    heirs: Heirs,
-    held: Arc<Mutex<Held>>,
+    helpers: HelperSpawner,
+    held: Arc<Mutex<Calls>>,
     unnamed: Arc<AtomicU64>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct Calls {
     calls: BTreeSet<String>,
     holder: Option<Holder>,
 }
@@ -63,7 +64,7 @@ struct Holder {
     connection: UnixStream,
 }
 
-impl Held {
+impl Calls {
     fn say(&self, line: &str) {
         if let Some(holder) = &self.holder {
             let _gone = (&holder.connection).write_all(format!("{line}\n").as_bytes());
@@ -71,11 +72,11 @@ impl Held {
     }
 }
 
-impl Line {
-    pub(super) fn new(socket: PathBuf, heirs: Heirs) -> Self {
+impl HeldConnector {
+    pub(super) fn new(socket: PathBuf, helpers: HelperSpawner) -> Self {
         Self {
             socket,
-            heirs,
+            helpers,
             held: Arc::default(),
             unnamed: Arc::default(),
         }
@@ -101,7 +102,7 @@ impl Line {
         }
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
+    fn held(&self) -> MutexGuard<'_, Calls> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -120,8 +121,8 @@ impl Line {
         self.end();
         let (connection, theirs) = UnixStream::pair()?;
         connection.set_nonblocking(true)?;
-        let names = ("mete-hold", OsStr::new(WORD));
-        let handle = self.heirs.start(names, Some(theirs.as_fd()), stream)?;
+        let names = ("mete-hold", OsStr::new(HOLDER_FLAG));
+        let handle = self.helpers.start(names, Some(theirs.as_fd()), stream)?;
         let mut held = self.held();
         held.holder = Some(Holder { handle, connection });
         held.say(&self.socket.to_string_lossy());
@@ -130,7 +131,7 @@ impl Line {
     }
 }
 
-impl Service<Uri> for Line {
+impl Service<Uri> for HeldConnector {
     type Response = TokioIo<tokio::net::UnixStream>;
     type Error = io::Error;
     type Future = BoxFuture<Self::Response, io::Error>;
@@ -177,15 +178,19 @@ pub(crate) fn hold(agent: UnixStream, runtime: BorrowedFd<'_>) -> io::Result<()>
         .map_err(io::Error::other)?;
     let is_starting = |id: &str| match threads.block_on(client.status(id)) {
         Ok(status) => status.state() == ContainerState::ContainerCreated,
-        Err(failed) => !matches!(failed, Failed::Unknown(_)),
+        Err(failed) => !matches!(failed, CriError::NotFound(_)),
     };
     let is_under_way = |id: &str| match id.starts_with(UNNAMED) {
         true => alone.elapsed() < CREATE_TIMEOUT,
-        false => alone.elapsed() < SLOW && is_starting(id),
+        false => alone.elapsed() < SLOW_TIMEOUT && is_starting(id),
     };
     for id in calls {
         while is_under_way(&id) {
-            if poll(&mut [PollFd::new(&runtime, PollFlags::RDHUP)], Some(&AGAIN))? > 0 {
+            if poll(
+                &mut [PollFd::new(&runtime, PollFlags::RDHUP)],
+                Some(&POLL_INTERVAL),
+            )? > 0
+            {
                 return Ok(());
             }
         }

@@ -26,8 +26,11 @@ impl Run {
         let (drivers, run) = (self.shared.drivers.clone(), self.name.clone());
         drivers.hold(run.as_str(), claims);
         let mut known = String::new();
-        while let Err(why) = self.attend(drivers.prepared(run.as_str(), &known)).await? {
-            self.tell_waiting(name, NOT_PREPARED, &why).await;
+        while let Err(why) = self
+            .interruptible(drivers.prepared(run.as_str(), &known))
+            .await?
+        {
+            self.set_waiting(name, NOT_PREPARED, &why).await;
             known = why;
         }
         self.stop_waiting_for(name, NOT_PREPARED).await;
@@ -35,7 +38,7 @@ impl Run {
     }
 
     /// Adds the claims' devices, mounts and variables. The container's own variables win.
-    pub(super) async fn see_claims(
+    pub(super) async fn add_claims(
         &mut self,
         name: &str,
         claims: Vec<DriverClaim>,
@@ -71,7 +74,7 @@ impl Run {
     }
 
     /// Publishes the current health of the claims' devices.
-    pub(super) fn tell_health(&self) {
+    pub(super) fn publish_health(&self) {
         if self.shared.drivers.serves(self.name.as_str()) {
             self.publish();
         }

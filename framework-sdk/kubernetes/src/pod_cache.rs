@@ -12,7 +12,7 @@ use kube::runtime::watcher::Event;
 type Pods = BTreeMap<String, Arc<Pod>>;
 
 #[derive(Debug, Default)]
-pub(crate) struct Book {
+pub(crate) struct PodCache {
     pods: Pods,
     /// A list that is still coming in.
     coming: Option<Pods>,
@@ -22,9 +22,9 @@ pub(crate) struct Book {
     changed: BTreeSet<String>,
 }
 
-impl Book {
+impl PodCache {
     /// Applies a watch event.
-    pub(crate) fn hear(&mut self, event: Event<Pod>) {
+    pub(crate) fn apply(&mut self, event: Event<Pod>) {
         match event {
             Event::Init => self.coming = Some(Pods::new()),
             Event::InitApply(pod) => {
@@ -126,7 +126,7 @@ pub(crate) fn is_over(pod: &Pod) -> bool {
 }
 
 /// Namespace and name.
-pub(crate) fn place_of(pod: &Pod) -> (&str, &str) {
+pub(crate) fn namespace_and_name(pod: &Pod) -> (&str, &str) {
     (
         pod.metadata.namespace.as_deref().unwrap_or_default(),
         pod.metadata.name.as_deref().unwrap_or_default(),
@@ -152,16 +152,16 @@ mod tests {
 
     #[test]
     fn a_list_that_is_not_complete_loses_nobody() {
-        let mut book = Book::default();
-        book.hear(Event::Init);
-        book.hear(Event::InitApply(pod("a")));
+        let mut book = PodCache::default();
+        book.apply(Event::Init);
+        book.apply(Event::InitApply(pod("a")));
         assert!(!book.is_complete() && book.pods().is_empty());
-        book.hear(Event::InitDone);
+        book.apply(Event::InitDone);
         assert!(book.is_complete() && book.pods().contains_key("a"));
-        book.hear(Event::Init);
-        book.hear(Event::InitApply(pod("b")));
+        book.apply(Event::Init);
+        book.apply(Event::InitApply(pod("b")));
         assert!(book.pods().contains_key("a"), "the list is not over");
-        book.hear(Event::InitDone);
+        book.apply(Event::InitDone);
         assert_eq!(book.pods().keys().collect::<Vec<_>>(), ["b"]);
         assert_eq!(book.take_changed().len(), 2, "one came, one went");
         assert!(book.take_changed().is_empty());

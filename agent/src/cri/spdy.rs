@@ -11,16 +11,16 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 /// Maximum size of the upgrade response's head.
-const MOST_HEAD: usize = 16 << 10;
+const MAX_HEAD_LEN: usize = 16 << 10;
 /// Size of one read.
-const PIECE: usize = 64 << 10;
+const READ_SIZE: usize = 64 << 10;
 
 const SYN_STREAM: u8 = 1;
 const RESET: u8 = 3;
 const PING: u8 = 6;
 const GO_AWAY: u8 = 7;
 /// The FIN flag.
-const LAST: u8 = 1;
+const FIN: u8 = 1;
 
 /// A received frame.
 #[derive(Debug, PartialEq, Eq)]
@@ -73,12 +73,12 @@ pub(super) async fn open(url: &str, protocol: &str) -> io::Result<(Incoming, Out
          X-Stream-Protocol-Version: {protocol}\r\nContent-Length: 0\r\n\r\n"
     );
     socket.write_all(request.as_bytes()).await?;
-    let mut bytes = BytesMut::with_capacity(PIECE);
+    let mut bytes = BytesMut::with_capacity(READ_SIZE);
     let end = loop {
         if let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n") {
             break end;
         }
-        if bytes.len() > MOST_HEAD || socket.read_buf(&mut bytes).await? == 0 {
+        if bytes.len() > MAX_HEAD_LEN || socket.read_buf(&mut bytes).await? == 0 {
             return Err(unlike("no response to the upgrade request"));
         }
     };
@@ -109,7 +109,7 @@ impl Incoming {
                     return Ok(Some(frame));
                 }
             }
-            self.bytes.reserve(PIECE);
+            self.bytes.reserve(READ_SIZE);
             if self.socket.read_buf(&mut self.bytes).await? == 0 {
                 return Ok(None);
             }
@@ -135,7 +135,7 @@ fn take(bytes: &mut BytesMut) -> Option<Option<Frame>> {
         return Some(Some(Frame::Data {
             stream: number,
             bytes: frame,
-            is_last: flags & LAST != 0,
+            is_last: flags & FIN != 0,
         }));
     }
     let [.., kind] = number.to_be_bytes();
@@ -171,7 +171,7 @@ impl Outgoing {
     ) -> io::Result<()> {
         let mut head = Vec::with_capacity(8);
         head.extend(stream.to_be_bytes());
-        head.extend(length(bytes, if is_last { LAST } else { 0 }));
+        head.extend(length(bytes, if is_last { FIN } else { 0 }));
         self.socket.write_all(&head).await?;
         self.socket.write_all(bytes).await
     }
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn frames_are_taken_whole_and_what_says_nothing_is_passed_over() {
-        let data = [0, 0, 0, 5, LAST, 0, 0, 2, b'o', b'k'];
+        let data = [0, 0, 0, 5, FIN, 0, 0, 2, b'o', b'k'];
         // An answer to a stream, with headers that nobody reads.
         let reply = [0x80, 3, 0, 2, 0, 0, 0, 5, 0, 0, 0, 5, 9];
         let reset = [0x80, 3, 0, RESET, 0, 0, 0, 8, 0, 0, 0, 7, 0, 0, 0, 1];

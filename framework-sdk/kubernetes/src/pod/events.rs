@@ -7,7 +7,7 @@ const NO_SANDBOX: &str = "FailedCreatePodSandBox";
 
 /// One event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct News {
+pub struct PodEvent {
     /// `Started`, `BackOff`, `Failed` or `FailedCreatePodSandBox`.
     pub reason: &'static str,
     /// The event's message.
@@ -26,16 +26,16 @@ fn statuses(status: &PodStatus) -> impl Iterator<Item = &ContainerStatus> {
 
 /// What has happened between two states of a pod.
 #[must_use]
-pub fn news_of(before: Option<&PodStatus>, now: &PodStatus) -> Vec<News> {
+pub fn events_of(before: Option<&PodStatus>, now: &PodStatus) -> Vec<PodEvent> {
     let news = |now: &ContainerStatus| {
         let mut known = before.into_iter().flat_map(statuses);
         let before = known.find(|status| status.name == now.name);
-        news_of_one(before, now)
+        event_of(before, now)
     };
     statuses(now).filter_map(news).collect()
 }
 
-fn news_of_one(before: Option<&ContainerStatus>, now: &ContainerStatus) -> Option<News> {
+fn event_of(before: Option<&ContainerStatus>, now: &ContainerStatus) -> Option<PodEvent> {
     let name = &now.name;
     let state = now.state.as_ref()?;
     if let Some(waiting) = &state.waiting {
@@ -60,7 +60,7 @@ fn news_of_one(before: Option<&ContainerStatus>, now: &ContainerStatus) -> Optio
             "ImagePullBackOff" => ("BackOff", format!("Back-off pulling image: {text}")),
             reason => ("Failed", format!("Container {name}: {reason}: {text}")),
         };
-        return Some(News {
+        return Some(PodEvent {
             reason,
             text,
             is_warning: true,
@@ -68,7 +68,7 @@ fn news_of_one(before: Option<&ContainerStatus>, now: &ContainerStatus) -> Optio
     }
     let id = now.container_id.as_ref()?;
     let is_known = before.and_then(|before| before.container_id.as_ref()) == Some(id);
-    (!is_known).then(|| News {
+    (!is_known).then(|| PodEvent {
         reason: "Started",
         text: format!("Started container {name}"),
         is_warning: false,

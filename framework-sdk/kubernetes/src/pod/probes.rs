@@ -11,7 +11,7 @@ use super::Obstacle;
 use super::task::Obstacles;
 
 /// The kubelet's user agent for HTTP probes.
-const CALLER: (&str, &str) = ("User-Agent", "kube-probe/1.37");
+const USER_AGENT: (&str, &str) = ("User-Agent", "kube-probe/1.37");
 
 /// A port by its number, or by the name that the container gives it.
 fn port(port: &IntOrString, container: &Container) -> Result<u16, String> {
@@ -46,9 +46,9 @@ fn http(get: &HTTPGetAction, container: &Container) -> Result<Action, String> {
         .collect();
     if !headers
         .iter()
-        .any(|(name, _)| name.eq_ignore_ascii_case(CALLER.0))
+        .any(|(name, _)| name.eq_ignore_ascii_case(USER_AGENT.0))
     {
-        headers.push((CALLER.0.to_owned(), CALLER.1.to_owned()));
+        headers.push((USER_AGENT.0.to_owned(), USER_AGENT.1.to_owned()));
     }
     Ok(Action::Http(HttpGet {
         host: get.host.clone().unwrap_or_default(),

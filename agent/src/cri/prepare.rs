@@ -54,11 +54,12 @@ impl Run {
         }
         while self.supplies().await?.is_none() {
             let desk = Arc::clone(&self.desk);
-            self.attend(async move { desk.supplied().await }).await?;
+            self.interruptible(async move { desk.supplied().await })
+                .await?;
         }
         self.awaits_supplies = false;
-        self.hear_changes().await;
-        if self.is_patient() {
+        self.reload().await;
+        if self.is_pod() {
             return Ok(());
         }
         // Not before: they may need a login.
@@ -96,7 +97,7 @@ impl Run {
     }
 
     /// Adds a container's volume mounts.
-    pub(super) async fn see_files(
+    pub(super) async fn add_mounts(
         &mut self,
         name: &str,
         paths: BTreeMap<String, String>,

@@ -6,7 +6,7 @@ use mete_proto::internal::v1::{ContainerRun, ContainerStep};
 use mete_proto::node::v1::SupplyRequest;
 
 use super::api::{ContainerConfig, NamespaceMode};
-use super::client::Failed;
+use super::client::CriError;
 use super::plan::guest;
 use super::run::{Halt, Run};
 use crate::runtime::RunName;
@@ -60,7 +60,7 @@ pub(super) fn changed(
 
 impl Run {
     /// Reloads the run's spec from its record.
-    pub(super) async fn hear_changes(&mut self) {
+    pub(super) async fn reload(&mut self) {
         let record = self.record.clone();
         let Some(Ok(asked)) = self.shared.blocking(move || record.asked()).await else {
             return;
@@ -84,12 +84,12 @@ impl Run {
     }
 
     /// Starts and supervises ephemeral containers. They neither delay nor end the run.
-    pub(super) async fn see_to_guests(&mut self, sandbox: &str) -> Result<(), Halt> {
+    pub(super) async fn reconcile_ephemeral(&mut self, sandbox: &str) -> Result<(), Halt> {
         for step in self.asked.guests.clone() {
             if self.is_lost(&step).await? {
                 self.end_lost(&step).await;
             } else if self.is_fetched(&step).await? {
-                self.see_to(sandbox, &step).await?;
+                self.reconcile(sandbox, &step).await?;
             }
         }
         Ok(())
@@ -108,15 +108,15 @@ impl Run {
             let id = id.clone();
             async move { client.status(&id).await }
         });
-        Ok(matches!(status.await?, Err(Failed::Unknown(_))))
+        Ok(matches!(status.await?, Err(CriError::NotFound(_))))
     }
 
-    pub(super) fn is_guest(&self, name: &str) -> bool {
+    pub(super) fn is_ephemeral(&self, name: &str) -> bool {
         self.asked.guests.iter().any(|step| step.name == name)
     }
 
     /// Joins the PID namespace of the target container, if there is one.
-    pub(super) fn see_processes(&self, step: &ContainerStep, wanted: &mut ContainerConfig) {
+    pub(super) fn join_pid_namespace(&self, step: &ContainerStep, wanted: &mut ContainerConfig) {
         let Some(beside) = self.begun(&step.beside).map(|begun| begun.id.clone()) else {
             return;
         };

@@ -12,9 +12,9 @@ use mete_sdk::node::groups::GroupState;
 use mete_sdk::{AgentCondition, Code, RunId, TaskUpdate};
 use serde_json::{Map, Value, json};
 
-use crate::book::{is_over, node_of, place_of};
 use crate::dra;
-use crate::pod::{NodeFacts, Sizing, Told, news_of, status_of};
+use crate::pod::{NodeFacts, ResizeState, StatusInputs, events_of, status_of};
+use crate::pod_cache::{is_over, namespace_and_name, node_of};
 use crate::shared::{Shared, locked};
 
 /// For an agent to say how the containers of a group have ended.
@@ -24,20 +24,20 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Delay for changes that are not urgent. Every write is sent to all watchers of pods.
-const TOGETHER: Duration = Duration::from_secs(3);
+const BATCH_WINDOW: Duration = Duration::from_secs(3);
 
 /// Lists that a strategic merge patch merges unless told to replace them.
-const KEPT: [&str; 2] = ["podIPs", "hostIPs"];
+const MERGED_LISTS: [&str; 2] = ["podIPs", "hostIPs"];
 
 /// Updates the pod's status and acknowledges the broker's status.
 ///
 /// # Errors
 /// The API server did not take it, or the agent does not yet say how the containers ended.
-pub(crate) async fn tell(
+pub(crate) async fn sync_status(
     shared: &Arc<Shared>,
     pod: &Pod,
     update: Option<&TaskUpdate>,
-    sizing: Option<Sizing>,
+    sizing: Option<ResizeState>,
 ) -> Result<(), String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let run = update.map(TaskUpdate::run);
@@ -68,7 +68,7 @@ pub(crate) async fn tell(
         let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);
         let mut status = status_of(
             pod,
-            &Told {
+            &StatusInputs {
                 group: group.as_ref(),
                 update,
                 lacks: lacks.as_ref(),
@@ -77,17 +77,17 @@ pub(crate) async fn tell(
             },
         );
         if let Some(sizing) = sizing {
-            sizing.tell(pod, &mut status, now_ms);
+            sizing.write_into(pod, &mut status, now_ms);
         }
         dra::show(shared, pod, group.as_ref(), &mut status);
         if let Some(changes) = changes(pod.status.as_ref(), &status) {
             let can_wait = !is_end && !is_urgent(pod.status.as_ref(), &status);
-            if can_wait && shared.is_early(uid, TOGETHER) {
+            if can_wait && shared.is_early(uid, BATCH_WINDOW) {
                 return Ok(());
             }
             write(shared, pod, changes).await?;
-            for news in news_of(pod.status.as_ref(), &status) {
-                shared.say(pod, (news.reason, &news.text), news.is_warning);
+            for news in events_of(pod.status.as_ref(), &status) {
+                shared.publish_event(pod, (news.reason, &news.text), news.is_warning);
             }
         }
         shared.not_early(uid);
@@ -214,7 +214,7 @@ fn part_of(key: &str, old: &Value, mut new: Vec<Value>) -> Value {
             }
         }
         new.extend(gone);
-    } else if KEPT.contains(&key) && !old.is_null() {
+    } else if MERGED_LISTS.contains(&key) && !old.is_null() {
         new.insert(0, json!({ "$patch": "replace" }));
     }
     new.into()
@@ -235,7 +235,7 @@ pub(crate) async fn write_with(
     notes: Value,
     status: Value,
 ) -> Result<(), String> {
-    let (namespace, name) = place_of(pod);
+    let (namespace, name) = namespace_and_name(pod);
     let metadata = json!({ "uid": pod.metadata.uid, "annotations": notes });
     let patch = json!({ "metadata": metadata, "status": status });
     let pods = shared.pods_in(namespace);

@@ -1,5 +1,5 @@
-//! Spawns the helper processes that outlive the agent: the deadline [watchdog](super::clock) and
-//! the holder of the CRI [connection](super::line).
+//! Spawns the helper processes that outlive the agent: the deadline [watchdog](super::watchdog) and
+//! the holder of the CRI [connection](super::connection).
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
@@ -13,13 +13,13 @@ use crate::isolate::Isolation;
 use crate::runtime::spawn::{self, Detached};
 
 #[derive(Clone, Debug)]
-pub(super) struct Heirs {
+pub(super) struct HelperSpawner {
     /// The shim's program and leading arguments.
     pub(super) shim: (PathBuf, Vec<OsString>),
     pub(super) isolation: Arc<Isolation>,
 }
 
-impl Heirs {
+impl HelperSpawner {
     /// Starts a helper with the process name `name` and the argument `word`, and returns its pidfd.
     /// It inherits `connection` as descriptor 3 and `kept` as 4.
     pub(super) fn start(

@@ -9,22 +9,22 @@ use mete_proto::internal::v1::{ContainerRestart, ContainerStep};
 use tokio::time::{Instant, sleep_until};
 
 use super::api::ContainerState;
-use super::life::Way;
+use super::containers::Phase;
 use super::run::{Halt, Run};
 use crate::runtime::records::now_ms;
 use crate::runtime::{Ending, RuntimeEvent};
 
 /// Interval between checks of log sizes and device health.
-const LOGS: Duration = Duration::from_secs(2);
+const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Whether an init container is a sidecar.
-pub(super) fn stays(step: &ContainerStep) -> bool {
+pub(super) fn is_sidecar(step: &ContainerStep) -> bool {
     step.restart() == ContainerRestart::Always
 }
 
 impl Run {
     /// Runs the init containers in order: each until it exits with 0, a sidecar until it started.
-    pub(super) async fn take_steps(&mut self, sandbox: &str) -> Result<(), Halt> {
+    pub(super) async fn run_init_containers(&mut self, sandbox: &str) -> Result<(), Halt> {
         let is_past = |step: &ContainerStep| self.begun(&step.name).is_some();
         if self.asked.containers.iter().any(is_past) {
             return Ok(());
@@ -33,15 +33,15 @@ impl Run {
         for (index, step) in steps.iter().enumerate() {
             loop {
                 self.listings.mark_unchanged();
-                self.hear_findings().await?;
-                for beside in steps.iter().take(index).filter(|step| stays(step)) {
-                    self.see_to(sandbox, beside).await?;
+                self.apply_probe_results().await?;
+                for beside in steps.iter().take(index).filter(|step| is_sidecar(step)) {
+                    self.reconcile(sandbox, beside).await?;
                 }
-                match self.see_to(sandbox, step).await? {
-                    Way::Over(0) => break,
-                    Way::Over(code) => return Err(Some(self.step_failed(&step.name, code))),
-                    Way::Runs if stays(step) => break,
-                    Way::Waits | Way::Begins | Way::Runs => self.next_turn().await?,
+                match self.reconcile(sandbox, step).await? {
+                    Phase::Exited(0) => break,
+                    Phase::Exited(code) => return Err(Some(self.step_failed(&step.name, code))),
+                    Phase::Running if is_sidecar(step) => break,
+                    Phase::Waiting | Phase::Starting | Phase::Running => self.next_turn().await?,
                 }
             }
         }
@@ -49,7 +49,7 @@ impl Run {
     }
 
     fn step_failed(&mut self, name: &str, code: i32) -> Ending {
-        let for_memory = self.state(name).reason == super::finish::KILLED_FOR_MEMORY;
+        let for_memory = self.state(name).reason == super::finish::OOM_KILLED;
         let why = if for_memory { ", out of memory" } else { "" };
         Ending::ExecFailed {
             stage: format!("init container {name}"),
@@ -61,14 +61,14 @@ impl Run {
     /// Starts the main containers in order.
     pub(super) async fn begin_all(&mut self, sandbox: &str) -> Result<(), Halt> {
         for step in self.asked.containers.clone() {
-            self.see_to(sandbox, &step).await?;
-            self.tell_started().await;
+            self.reconcile(sandbox, &step).await?;
+            self.report_started().await;
         }
         Ok(())
     }
 
     /// Reports once that the task runs, as soon as any main container was created.
-    async fn tell_started(&mut self) {
+    async fn report_started(&mut self) {
         let mut all = self.asked.containers.iter();
         if self.has_told_start || !all.any(|step| self.begun(&step.name).is_some()) {
             return;
@@ -86,23 +86,23 @@ impl Run {
     pub(super) async fn watch(&mut self, sandbox: &str) -> Result<(), Halt> {
         loop {
             self.listings.mark_unchanged();
-            self.hear_findings().await?;
-            Box::pin(self.see_to_size()).await?;
-            if self.see_to_all(sandbox).await? {
+            self.apply_probe_results().await?;
+            Box::pin(self.reconcile_size()).await?;
+            if self.reconcile_all(sandbox).await? {
                 return Ok(());
             }
-            self.tell_started().await;
+            self.report_started().await;
             self.next_turn().await?;
         }
     }
 
     /// Reconciles every container. Returns whether the run has ended: with its first container or,
     /// for a pod, with the last.
-    async fn see_to_all(&mut self, sandbox: &str) -> Result<bool, Halt> {
+    async fn reconcile_all(&mut self, sandbox: &str) -> Result<bool, Halt> {
         let ends_with_first = self.group.end == GroupEnd::First;
         let mut are_over = true;
         for (index, step) in self.asked.containers.clone().iter().enumerate() {
-            let is_over = matches!(self.see_to(sandbox, step).await?, Way::Over(_));
+            let is_over = matches!(self.reconcile(sandbox, step).await?, Phase::Exited(_));
             if ends_with_first && index == 0 && is_over {
                 return Ok(true);
             }
@@ -111,26 +111,32 @@ impl Run {
         if are_over && !ends_with_first {
             return Ok(true);
         }
-        for step in self.asked.init.clone().iter().filter(|step| stays(step)) {
-            self.see_to(sandbox, step).await?;
+        for step in self
+            .asked
+            .init
+            .clone()
+            .iter()
+            .filter(|step| is_sidecar(step))
+        {
+            self.reconcile(sandbox, step).await?;
         }
-        self.see_to_guests(sandbox).await?;
+        self.reconcile_ephemeral(sandbox).await?;
         Ok(false)
     }
 
     /// Waits until something may have changed, and looks after the logs meanwhile.
     async fn next_turn(&mut self) -> Result<(), Halt> {
         if self.logs_at <= Instant::now() {
-            self.put_logs_aside().await;
-            self.tell_health();
-            self.logs_at = Instant::now() + LOGS;
+            self.rotate_logs().await;
+            self.publish_health();
+            self.logs_at = Instant::now() + LOG_CHECK_INTERVAL;
         }
         let pauses = self.lives.values().filter_map(|life| life.until);
         let next = pauses.fold(self.logs_at, Instant::min);
         // A clone also sees changes since the last reconcile began.
         let mut listings = self.listings.clone();
         let (findings, desk) = (Arc::clone(&self.findings), Arc::clone(&self.desk));
-        let turn = self.attend(async move {
+        let turn = self.interruptible(async move {
             tokio::select! {
                 // The lists end with the agent only.
                 _ = listings.changed() => false,
@@ -140,7 +146,7 @@ impl Run {
             }
         });
         if turn.await? {
-            self.hear_changes().await;
+            self.reload().await;
         }
         Ok(())
     }

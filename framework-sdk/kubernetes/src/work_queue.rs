@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use crate::lives::look_at;
+use crate::reconcile::reconcile;
 use crate::shared::Shared;
 
-const AT_ONCE: usize = 256;
+const MAX_CONCURRENT: usize = 256;
 
-const LONGEST: Duration = Duration::from_secs(30);
+const RECONCILE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Initial and maximum backoff after a failure.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
 /// Reconciles changed pods, forever.
 pub(crate) async fn run(shared: &Arc<Shared>) {
@@ -41,7 +41,10 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
                 let before = failures.entry(uid.clone()).or_default();
                 shared.again_in(
                     &uid,
-                    AGAIN.0.saturating_mul(1 << (*before).min(5)).min(AGAIN.1),
+                    BACKOFF
+                        .0
+                        .saturating_mul(1 << (*before).min(5))
+                        .min(BACKOFF.1),
                 );
                 *before = before.saturating_add(1);
             } else {
@@ -52,7 +55,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
             continue;
         }
         waiting.extend(shared.book().take_changed());
-        let free = AT_ONCE.saturating_sub(busy.len());
+        let free = MAX_CONCURRENT.saturating_sub(busy.len());
 
         let next = waiting
             .iter()
@@ -63,7 +66,8 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
             looked_at.extend(waiting.take(&uid));
             let (shared, pod) = (Arc::clone(shared), uid.clone());
             let look = async move {
-                let looked = tokio::time::timeout(LONGEST, look_at(&shared, &pod)).await;
+                let looked =
+                    tokio::time::timeout(RECONCILE_TIMEOUT, reconcile(&shared, &pod)).await;
                 looked.unwrap_or_else(|_late| Err("the reconcile timed out".to_owned()))
             };
             busy.insert(looks.spawn(look).id(), uid);

@@ -15,11 +15,11 @@ use mete_sdk::model::resources::Shortage;
 use mete_sdk::model::{AgentId, ClassPath, DeviceShare, Miss, OfferId, fit_on};
 use mete_sdk::{FreeAgent, Offer, Resources, RunId, Shape, Spot};
 
-const LONGEST_NAME: usize = 253;
+const MAX_NAME_LEN: usize = 253;
 
 /// One agent as a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct NodeCapacity {
     pub(crate) agent: Arc<FreeAgent>,
     /// Free or offered to this framework, and not reserved for a pod.
     pub(crate) room: Resources,
@@ -50,7 +50,7 @@ impl fmt::Display for Obstacle {
 
 /// Resources reserved for a grant that the view may not show yet.
 #[derive(Debug)]
-struct Taken {
+struct Reserved {
     agent: AgentId,
     resources: Resources,
     /// The number of the latest refresh when the grant was committed; `None` while in flight.
@@ -60,13 +60,13 @@ struct Taken {
 /// Caches the nodes on which the last shape fits. The scheduler blocks on a filter call for
 /// hundreds of nodes per pod, and cache misses on their data would dominate it.
 #[derive(Debug, Default)]
-struct Fitting {
+struct FitCache {
     shape: Shape,
     /// Hashes of the node names, for locality. A collision only costs a refused bind.
     nodes: HashSet<u64>,
 }
 
-impl Fitting {
+impl FitCache {
     fn key(&self, node: &str) -> u64 {
         self.nodes.hasher().hash_one(node)
     }
@@ -78,18 +78,18 @@ impl Fitting {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Places {
-    nodes: HashMap<String, Place>,
+pub(crate) struct Capacity {
+    nodes: HashMap<String, NodeCapacity>,
     names: BTreeMap<AgentId, String>,
     offers: BTreeMap<OfferId, Offer>,
-    taken: BTreeMap<RunId, Taken>,
+    taken: BTreeMap<RunId, Reserved>,
     looks: u64,
-    fitting: Fitting,
+    fitting: FitCache,
 }
 
-impl Places {
+impl Capacity {
     /// Marks the start of a refresh. Later grants may be missing from its result.
-    pub(crate) fn look(&mut self) {
+    pub(crate) fn start_refresh(&mut self) {
         self.looks = self.looks.saturating_add(1);
     }
 
@@ -108,7 +108,7 @@ impl Places {
             self.names.insert(agent.agent, name.clone());
             let same = before.get(&name).map(|it| &it.agent);
             let same = same.filter(|it| ***it == *agent).cloned();
-            let place = Place {
+            let place = NodeCapacity {
                 room: agent.free.clone(),
                 agent: same.unwrap_or_else(|| Arc::new(agent.clone())),
                 offered: 0,
@@ -125,7 +125,8 @@ impl Places {
             }
         }
         for (name, old) in &before {
-            let is_same = |new: &Place| Arc::ptr_eq(&new.agent, &old.agent) && new.room == old.room;
+            let is_same =
+                |new: &NodeCapacity| Arc::ptr_eq(&new.agent, &old.agent) && new.room == old.room;
             if !self.nodes.get(name).is_some_and(is_same) {
                 self.fitting.forget(name);
             }
@@ -136,7 +137,7 @@ impl Places {
     /// Adds offers, whose resources the master's view does not count as free.
     pub(crate) fn offer(&mut self, offers: impl IntoIterator<Item = Offer>) {
         for offer in offers {
-            if let Some(place) = self.place_of(offer.agent) {
+            if let Some(place) = self.node_mut(offer.agent) {
                 place.room.add(&offer.resources);
                 place.offered = place.offered.saturating_add(offer.slots);
             }
@@ -150,7 +151,7 @@ impl Places {
             let Some(offer) = self.offers.remove(id) else {
                 continue;
             };
-            if let Some(place) = self.place_of(offer.agent) {
+            if let Some(place) = self.node_mut(offer.agent) {
                 place.room.saturating_subtract(&offer.resources);
                 place.offered = place.offered.saturating_sub(offer.slots);
             }
@@ -174,7 +175,7 @@ impl Places {
     }
 
     /// A node for modification. Invalidates its cached fit.
-    fn place_of(&mut self, agent: AgentId) -> Option<&mut Place> {
+    fn node_mut(&mut self, agent: AgentId) -> Option<&mut NodeCapacity> {
         let name = self.names.get(&agent)?;
         self.fitting.forget(name);
         self.nodes.get_mut(name)
@@ -186,7 +187,7 @@ impl Places {
     }
 
     /// All nodes by name.
-    pub(crate) fn nodes(&self) -> &HashMap<String, Place> {
+    pub(crate) fn nodes(&self) -> &HashMap<String, NodeCapacity> {
         &self.nodes
     }
 
@@ -257,8 +258,8 @@ impl Places {
         offered + 5_u32.saturating_sub(empty)
     }
 
-    /// Reserves exactly `devices`, plus resources for `shape`, until [`Places::granted`] or
-    /// [`Places::put_back`].
+    /// Reserves exactly `devices`, plus resources for `shape`, until [`Capacity::granted`] or
+    /// [`Capacity::put_back`].
     pub(crate) fn take(
         &mut self,
         run: &RunId,
@@ -286,7 +287,7 @@ impl Places {
         let agent = &place.agent;
         self.taken.insert(
             run.clone(),
-            Taken {
+            Reserved {
                 agent: agent.agent,
                 resources: resources.clone(),
                 granted: None,
@@ -311,7 +312,7 @@ impl Places {
     /// Releases a reservation.
     pub(crate) fn put_back(&mut self, run: &RunId) {
         if let Some(taken) = self.taken.remove(run)
-            && let Some(place) = self.place_of(taken.agent)
+            && let Some(place) = self.node_mut(taken.agent)
         {
             place.room.add(&taken.resources);
         }
@@ -327,13 +328,13 @@ pub(crate) fn node_name(node: &str, agent: AgentId) -> String {
             && part.ends_with(is_plain)
             && part.chars().all(|sign| is_plain(sign) || sign == '-')
     };
-    if node.len() <= LONGEST_NAME && node.split('.').all(is_part) {
+    if node.len() <= MAX_NAME_LEN && node.split('.').all(is_part) {
         return node.to_owned();
     }
     let lower = node.chars().map(|sign| sign.to_ascii_lowercase());
     let plain: String = lower
         .map(|sign| if is_plain(sign) { sign } else { '-' })
-        .take(LONGEST_NAME - 10)
+        .take(MAX_NAME_LEN - 10)
         .collect();
     let id: String = agent.0.simple().to_string().chars().take(8).collect();
     match plain.trim_matches('-') {
@@ -376,8 +377,8 @@ mod tests {
             ..Shape::default()
         });
         let run = RunId::new(TaskId::new("pod").expect("a name"), 1);
-        let fits = |places: &mut Places, shape| places.misfits(&["a"], shape).is_empty();
-        let mut places = Places::default();
+        let fits = |places: &mut Capacity, shape| places.misfits(&["a"], shape).is_empty();
+        let mut places = Capacity::default();
         places.seen([&agent(1_000)]);
 
         assert!(fits(&mut places, &small) && !fits(&mut places, &large));

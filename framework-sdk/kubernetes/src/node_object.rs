@@ -13,7 +13,7 @@ use mete_sdk::model::device::WHOLE;
 use mete_sdk::{Resources, model::Bytes};
 use serde_json::{Map, Value, json};
 
-use crate::places::Place;
+use crate::capacity::NodeCapacity;
 use crate::pod::resource_of;
 
 /// Prefix of mete's labels, annotations and taints.
@@ -27,7 +27,7 @@ const TAINT: &str = "taint/";
 
 /// What all nodes of one framework have in common.
 #[derive(Clone, Debug)]
-pub(crate) struct Common {
+pub(crate) struct NodeDefaults {
     /// The cluster's DNS servers. If empty, pods use the node's.
     pub(crate) dns: Vec<String>,
     /// Maximum number of pods per node.
@@ -37,7 +37,7 @@ pub(crate) struct Common {
 }
 
 /// The object for the create call.
-pub(crate) fn created(name: &str, place: &Place) -> Value {
+pub(crate) fn created(name: &str, place: &NodeCapacity) -> Value {
     let mut node = applied(name, place);
     let provider = format!("mete://{}", place.agent.agent);
     node["spec"] = json!({ "taints": taints(place), "providerID": provider });
@@ -45,7 +45,7 @@ pub(crate) fn created(name: &str, place: &Place) -> Value {
 }
 
 /// The agent's taints.
-pub(crate) fn taints(place: &Place) -> Vec<Taint> {
+pub(crate) fn taints(place: &NodeCapacity) -> Vec<Taint> {
     let taints = place.agent.labels.iter().filter_map(|(label, value)| {
         let key = format!("{PREFIX}{}", label.strip_prefix(TAINT)?);
         is_label(&key, value).then(|| Taint {
@@ -59,7 +59,7 @@ pub(crate) fn taints(place: &Place) -> Vec<Taint> {
 }
 
 /// Labels and annotations.
-pub(crate) fn applied(name: &str, place: &Place) -> Value {
+pub(crate) fn applied(name: &str, place: &NodeCapacity) -> Value {
     let agent = &place.agent;
     let arch = match agent
         .labels
@@ -101,7 +101,7 @@ pub(crate) fn applied(name: &str, place: &Place) -> Value {
     })
 }
 
-fn annotations(place: &Place) -> BTreeMap<String, String> {
+fn annotations(place: &NodeCapacity) -> BTreeMap<String, String> {
     let mut all = BTreeMap::from([
         (
             format!("{PREFIX}topology-epoch"),
@@ -127,7 +127,7 @@ fn annotations(place: &Place) -> BTreeMap<String, String> {
 
 /// A node's `capacity` and `allocatable`. Allocatable is what is free for this framework plus
 /// `held`, which it has been granted there.
-pub(crate) fn amounts(place: &Place, held: &Resources, common: &Common) -> Value {
+pub(crate) fn amounts(place: &NodeCapacity, held: &Resources, common: &NodeDefaults) -> Value {
     let mut ours = place.room.clone();
     ours.add(held);
     json!({
@@ -136,7 +136,7 @@ pub(crate) fn amounts(place: &Place, held: &Resources, common: &Common) -> Value
     })
 }
 
-fn list(resources: &Resources, common: &Common) -> Map<String, Value> {
+fn list(resources: &Resources, common: &NodeDefaults) -> Map<String, Value> {
     let mut list = Map::new();
     let mut put = |name: String, amount: String| list.insert(name, amount.into());
     put("cpu".to_owned(), format!("{}m", resources.cpu.0));
@@ -163,10 +163,10 @@ fn list(resources: &Resources, common: &Common) -> Map<String, Value> {
 
 /// The status without the resource amounts. `door` is the address of the node's kubelet API.
 pub(crate) fn status(
-    (name, place): (&str, &Place),
+    (name, place): (&str, &NodeCapacity),
     (since, now): (&str, &str),
-    door: Option<SocketAddr>,
-    common: &Common,
+    kubelet_address: Option<SocketAddr>,
+    common: &NodeDefaults,
 ) -> Value {
     let condition = |kind: &str, holds: &str, reason: &str, message: &str| {
         json!({
@@ -192,7 +192,7 @@ pub(crate) fn status(
         },
     });
     let mut addresses = vec![json!({ "type": "Hostname", "address": name })];
-    if let Some(address) = door {
+    if let Some(address) = kubelet_address {
         addresses.push(json!({ "type": "InternalIP", "address": address.ip().to_string() }));
         status["daemonEndpoints"] = json!({ "kubeletEndpoint": { "Port": address.port() } });
     }

@@ -15,14 +15,14 @@ use crate::error::Error;
 use crate::server::Certificates;
 
 /// The namespace, ConfigMap and key of the cluster's client CA.
-const PUBLISHED: (&str, &str, &str) = (
+const CLIENT_CA: (&str, &str, &str) = (
     "kube-system",
     "extension-apiserver-authentication",
     "client-ca-file",
 );
 
 /// Ports after the first that are tried for a node.
-const MOST_PORTS: u16 = 10_000;
+const MAX_PORTS: u16 = 10_000;
 
 /// The settings of the nodes' kubelet API. All are optional.
 #[derive(Clone, Debug, Default)]
@@ -38,7 +38,7 @@ pub struct Interface {
 
 /// The resolved [`Interface`].
 #[derive(Clone, Debug)]
-pub(crate) struct Serving {
+pub(crate) struct Endpoint {
     pub(crate) address: IpAddr,
     /// 0 = any free one.
     first_port: u16,
@@ -55,7 +55,7 @@ impl Interface {
     ///
     /// # Errors
     /// A file or the cluster's client CA cannot be read.
-    pub(crate) async fn find(&self, client: &Client, api_server: &str) -> Result<Serving, Error> {
+    pub(crate) async fn find(&self, client: &Client, api_server: &str) -> Result<Endpoint, Error> {
         let listen = match self.listen {
             Some(listen) => listen,
             None => SocketAddr::new(own_address(api_server).await?, 0),
@@ -68,7 +68,7 @@ impl Interface {
             Some((chain, key)) => (read(chain)?, read(key)?),
             None => made(listen.ip())?,
         };
-        Ok(Serving {
+        Ok(Endpoint {
             address: listen.ip(),
             first_port: listen.port(),
             certificates: Certificates {
@@ -97,7 +97,7 @@ async fn own_address(api_server: &str) -> Result<IpAddr, Error> {
 }
 
 async fn published(client: &Client) -> Result<Vec<u8>, Error> {
-    let (namespace, name, key) = PUBLISHED;
+    let (namespace, name, key) = CLIENT_CA;
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
     let failed = |error: kube::Error| Error::Credentials(format!("{namespace}/{name}: {error}"));
     let map = maps.get(name).await.map_err(failed)?;
@@ -117,7 +117,7 @@ fn made(address: IpAddr) -> Result<(Vec<u8>, Vec<u8>), Error> {
     Ok((made.cert.pem().into_bytes(), key.into_bytes()))
 }
 
-impl Serving {
+impl Endpoint {
     /// Opens the port of one more node.
     ///
     /// # Errors
@@ -125,7 +125,7 @@ impl Serving {
     pub(crate) async fn open(&self) -> io::Result<TcpListener> {
         let last = match self.first_port {
             0 => 0,
-            first => first.saturating_add(MOST_PORTS),
+            first => first.saturating_add(MAX_PORTS),
         };
         let mut refused = io::Error::from(io::ErrorKind::AddrInUse);
         for port in self.first_port..=last {

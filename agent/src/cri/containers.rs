@@ -12,32 +12,32 @@ use tokio::time::{Instant, timeout};
 
 use super::actions::{Outcome, Target};
 use super::api::ContainerStatus;
-use super::probes::{Begun, Finding, Kind, Probing};
-use super::run::{Halt, PATIENCE, Run};
+use super::probes::{Kind, ProbeResult, ProbeStart, ProbeTasks};
+use super::run::{CALL_TIMEOUT, Halt, Run};
 use crate::runtime::Ending;
 use crate::runtime::records::now_ms;
 
 /// Initial and maximum restart backoff. The first restart is immediate.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
 /// Run time after which the backoff is reset.
-const SETTLED: Duration = Duration::from_secs(600);
+const BACKOFF_RESET: Duration = Duration::from_secs(600);
 /// Timeout of a postStart hook.
-const MOST_HOOK: Duration = Duration::from_secs(3_600);
+const HOOK_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// A container's phase after a reconcile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
-    Waits,
+pub(super) enum Phase {
+    Waiting,
     /// Running, but its startup probe has not passed.
-    Begins,
-    Runs,
+    Starting,
+    Running,
     /// Exited with this code, and will not restart.
-    Over(i32),
+    Exited(i32),
 }
 
 /// The in-memory restart state of a container.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Life {
+pub(super) struct RestartState {
     /// The runtime has said that it runs or has run.
     has_begun: bool,
     over: Option<i32>,
@@ -58,7 +58,7 @@ impl Run {
         found.cloned().unwrap_or_default()
     }
 
-    fn life(&mut self, name: &str) -> &mut Life {
+    fn life(&mut self, name: &str) -> &mut RestartState {
         self.lives.entry(name.to_owned()).or_default()
     }
 
@@ -78,9 +78,9 @@ impl Run {
         let state = self.state(&step.name);
         if state.phase() == ContainerPhase::Ended {
             let over = Some(state.exit_code);
-            *self.life(&step.name) = Life {
+            *self.life(&step.name) = RestartState {
                 over,
-                ..Life::default()
+                ..RestartState::default()
             };
             return;
         }
@@ -94,22 +94,22 @@ impl Run {
     }
 
     /// Whether the run is a pod: a container that fails to start is retried and ends nothing.
-    pub(super) fn is_patient(&self) -> bool {
+    pub(super) fn is_pod(&self) -> bool {
         self.group.end == GroupEnd::All
     }
 
     /// Takes the next step for one container, and returns its phase.
-    pub(super) async fn see_to(
+    pub(super) async fn reconcile(
         &mut self,
         sandbox: &str,
         step: &ContainerStep,
-    ) -> Result<Way, Halt> {
+    ) -> Result<Phase, Halt> {
         let life = self.life(&step.name).clone();
         if let Some(code) = life.over {
-            return Ok(Way::Over(code));
+            return Ok(Phase::Exited(code));
         }
         if life.until.is_some_and(|until| until > Instant::now()) {
-            return Ok(Way::Waits);
+            return Ok(Phase::Waiting);
         }
         let begun = self.begun(&step.name).map(|begun| begun.id.clone());
         let has_other_image = self
@@ -122,11 +122,11 @@ impl Run {
                 Ok(self.end_one(step, &status).await)
             }
             Some(_) if has_other_image => {
-                Box::pin(self.end_to_begin_anew(step, "image")).await?;
-                Ok(Way::Waits)
+                Box::pin(self.restart_for(step, "image")).await?;
+                Ok(Phase::Waiting)
             }
-            Some(_) if self.state(&step.name).started => Ok(Way::Runs),
-            Some(_) => Ok(Way::Begins),
+            Some(_) if self.state(&step.name).started => Ok(Phase::Running),
+            Some(_) => Ok(Phase::Starting),
         }
     }
 
@@ -135,12 +135,12 @@ impl Run {
         &mut self,
         sandbox: &str,
         step: &ContainerStep,
-        life: Life,
-    ) -> Result<Way, Halt> {
+        life: RestartState,
+    ) -> Result<Phase, Halt> {
         let before = self.begun(&step.name).cloned();
         let last = before.as_ref().map_or(0, |before| before.attempt);
         let attempt = life.next.unwrap_or(last);
-        let begun = self.begin_container(sandbox, step, attempt).await;
+        let begun = self.start_container(sandbox, step, attempt).await;
         let now = self.begun(&step.name).map(|begun| begun.id.clone());
         let old = before
             .clone()
@@ -150,28 +150,28 @@ impl Run {
             let client = self.client.clone();
             let remove = async move { client.remove(&old.id).await };
             // At the latest it is removed with the sandbox.
-            let _kept = self.carry_out(remove).await?;
+            let _kept = self.mutate(remove).await?;
         }
         let is_task = self
             .asked
             .containers
             .first()
             .is_some_and(|task| task.name == step.name);
-        let ends = !self.is_patient() && !self.is_guest(&step.name);
+        let ends = !self.is_pod() && !self.is_ephemeral(&step.name);
         match begun {
             Ok(_id) => {
-                *self.life(&step.name) = Life {
+                *self.life(&step.name) = RestartState {
                     has_begun: true,
                     pause: life.pause,
-                    ..Life::default()
+                    ..RestartState::default()
                 };
                 self.has_begun(step).await
             }
             Err(None) => Err(None),
             Err(Some(why)) if ends && (before.is_none() || is_task) => Err(Some(why)),
             Err(Some(_))
-                if self.is_patient()
-                    && !self.is_guest(&step.name)
+                if self.is_pod()
+                    && !self.is_ephemeral(&step.name)
                     && self.has_sandbox_ended(sandbox).await =>
             {
                 Err(Some(Ending::PrepareFailed {
@@ -187,9 +187,9 @@ impl Run {
     async fn not_begun(
         &mut self,
         step: &ContainerStep,
-        life: Life,
+        life: RestartState,
         why: &Ending,
-    ) -> Result<Way, Halt> {
+    ) -> Result<Phase, Halt> {
         let container = &step.name;
         tracing::warn!(run = %self.name, container, ?why, "container failed to start");
         // Resolve the tag again next time.
@@ -205,21 +205,21 @@ impl Run {
             return Ok(self.end_one(step, &status).await);
         }
         let pause = longer(life.pause.unwrap_or_default());
-        *self.life(&step.name) = Life {
+        *self.life(&step.name) = RestartState {
             until: Some(Instant::now() + pause),
             next: life.next,
             pause: Some(pause),
-            ..Life::default()
+            ..RestartState::default()
         };
         let (reason, text) = reason_of(why, life.pause.is_none_or(|pause| pause.is_zero()));
-        self.tell_waiting(&step.name, reason, &text).await;
-        Ok(Way::Waits)
+        self.set_waiting(&step.name, reason, &text).await;
+        Ok(Phase::Waiting)
     }
 
     /// Runs the postStart hook of a started container, then starts its probes.
-    async fn has_begun(&mut self, step: &ContainerStep) -> Result<Way, Halt> {
+    async fn has_begun(&mut self, step: &ContainerStep) -> Result<Phase, Halt> {
         let Some(begun) = self.begun(&step.name).cloned() else {
-            return Ok(Way::Waits);
+            return Ok(Phase::Waiting);
         };
         let container = self.container(&step.name);
         let processes = self.processes_of(&begun.id);
@@ -229,22 +229,22 @@ impl Run {
             None => drop(self.held.remove(&step.name)),
         }
         // An earlier agent process may have come as far.
-        if !self.is_told(&step.name, &begun.id) {
+        if !self.is_recorded(&step.name, &begun.id) {
             if let Some(hook) = &container.hooks.post_start {
                 let target = self.target(&begun.id);
-                let outcome = self.attend(target.act(hook, MOST_HOOK)).await?;
+                let outcome = self.interruptible(target.act(hook, HOOK_TIMEOUT)).await?;
                 if let Outcome::Bad(why) = outcome {
                     let why = format!("postStart hook failed: {why}");
                     self.stop_one(&step.name, None, why).await?;
                 }
             }
             let status = self.status(&begun.id).await?;
-            self.tell_running(&container, &begun, &status).await;
+            self.set_running(&container, &begun, &status).await;
         }
         self.begin_probes(&container, &begun.id);
         Ok(match self.state(&step.name).started {
-            true => Way::Runs,
-            false => Way::Begins,
+            true => Phase::Running,
+            false => Phase::Starting,
         })
     }
 
@@ -267,13 +267,13 @@ impl Run {
     fn begin_probes(&mut self, container: &Container, id: &str) {
         let target = self.target(id);
         let state = self.state(&container.name);
-        let begun = Begun {
+        let begun = ProbeStart {
             name: container.name.clone(),
             at_ms: state.started_ms,
             is_started: state.started,
             is_ready: state.ready,
         };
-        let probing = Probing::begin(&container.probes, &begun, &target, &self.findings);
+        let probing = ProbeTasks::begin(&container.probes, &begun, &target, &self.findings);
         if probing.is_idle() {
             self.probing.remove(&container.name);
         } else {
@@ -282,18 +282,18 @@ impl Run {
     }
 
     /// Applies the probe results that arrived since the last call.
-    pub(super) async fn hear_findings(&mut self) -> Result<(), Halt> {
+    pub(super) async fn apply_probe_results(&mut self) -> Result<(), Halt> {
         for finding in self.findings.take() {
             let probing = self.probing.get(&finding.name);
             if probing.is_some_and(|probing| probing.id == finding.id) {
-                self.hear_finding(finding).await?;
+                self.apply_probe_result(finding).await?;
             }
         }
         Ok(())
     }
 
-    async fn hear_finding(&mut self, finding: Finding) -> Result<(), Halt> {
-        let Finding {
+    async fn apply_probe_result(&mut self, finding: ProbeResult) -> Result<(), Halt> {
+        let ProbeResult {
             name,
             id,
             kind,
@@ -342,13 +342,13 @@ impl Run {
         let hook = self.container(name).hooks.pre_stop;
         let (target, force_at) = (self.target(&id), Instant::now() + grace);
         let stop = async move { stop(&target, hook, force_at).await };
-        let _seen_later = self.carry_out(stop).await?;
-        self.shared.hurry.notify_one();
+        let _seen_later = self.mutate(stop).await?;
+        self.shared.poll_soon.notify_one();
         Ok(())
     }
 
     /// Stops a container to restart it at once, whatever its policy. Returns whether it exited.
-    pub(super) async fn end_to_begin_anew(
+    pub(super) async fn restart_for(
         &mut self,
         step: &ContainerStep,
         new: &str,
@@ -377,16 +377,16 @@ impl Run {
     }
 
     /// Records a container's exit and applies its restart policy.
-    async fn end_one(&mut self, step: &ContainerStep, status: &ContainerStatus) -> Way {
+    async fn end_one(&mut self, step: &ContainerStep, status: &ContainerStatus) -> Phase {
         self.probing.remove(&step.name);
         let fault = self.life(&step.name).fault.take();
-        let (code, ran) = self.tell_ended(&step.name, status, fault).await;
+        let (code, ran) = self.set_ended(&step.name, status, fault).await;
         if let Some(begun) = self.begun(&step.name).filter(|begun| begun.begins_anew) {
-            *self.life(&step.name) = Life {
+            *self.life(&step.name) = RestartState {
                 next: Some(begun.attempt.saturating_add(1)),
-                ..Life::default()
+                ..RestartState::default()
             };
-            return Way::Waits;
+            return Phase::Waiting;
         }
         let begins_anew = match step.restart() {
             ContainerRestart::Unspecified => false,
@@ -394,29 +394,29 @@ impl Run {
             ContainerRestart::Always => true,
         };
         if !begins_anew {
-            *self.life(&step.name) = Life {
+            *self.life(&step.name) = RestartState {
                 over: Some(code),
-                ..Life::default()
+                ..RestartState::default()
             };
-            return Way::Over(code);
+            return Phase::Exited(code);
         }
         let attempt = self.begun(&step.name).map_or(0, |begun| begun.attempt);
         let last = self.life(&step.name).pause;
         let pause = pause_after(ran, last, self.state(&step.name).restarts);
         let since = now_ms().saturating_sub(self.state(&step.name).ended_ms);
         let left = pause.saturating_sub(Duration::from_millis(since));
-        *self.life(&step.name) = Life {
+        *self.life(&step.name) = RestartState {
             until: Some(Instant::now() + left),
             next: Some(attempt.saturating_add(1)),
             pause: Some(pause),
-            ..Life::default()
+            ..RestartState::default()
         };
         if !left.is_zero() {
             let text = format!("restarting after a backoff of {pause:?}");
-            self.tell_waiting(&step.name, "CrashLoopBackOff", &text)
+            self.set_waiting(&step.name, "CrashLoopBackOff", &text)
                 .await;
         }
-        Way::Waits
+        Phase::Waiting
     }
 }
 
@@ -424,11 +424,11 @@ impl Run {
 /// `last` is unknown and follows from the restart count.
 fn pause_after(ran: Duration, last: Option<Duration>, restarts: u32) -> Duration {
     match last {
-        _ if ran > SETTLED => Duration::ZERO,
+        _ if ran > BACKOFF_RESET => Duration::ZERO,
         Some(last) => longer(last),
         None if restarts > 0 => {
-            let doubled = PAUSE.0.saturating_mul(1 << (restarts - 1).min(5));
-            doubled.min(PAUSE.1)
+            let doubled = BACKOFF.0.saturating_mul(1 << (restarts - 1).min(5));
+            doubled.min(BACKOFF.1)
         }
         None => Duration::ZERO,
     }
@@ -436,9 +436,9 @@ fn pause_after(ran: Duration, last: Option<Duration>, restarts: u32) -> Duration
 
 fn longer(pause: Duration) -> Duration {
     if pause.is_zero() {
-        PAUSE.0
+        BACKOFF.0
     } else {
-        pause.saturating_mul(2).min(PAUSE.1)
+        pause.saturating_mul(2).min(BACKOFF.1)
     }
 }
 
@@ -447,7 +447,7 @@ pub(super) async fn stop(
     target: &Target,
     hook: Option<Action>,
     force_at: Instant,
-) -> Result<(), super::client::Failed> {
+) -> Result<(), super::client::CriError> {
     let left = || force_at.saturating_duration_since(Instant::now());
     if let Some(hook) = hook {
         // Whatever comes of it, the container is to end.
@@ -455,9 +455,11 @@ pub(super) async fn stop(
     }
     let grace = left();
     let stopped = target.client.stop(&target.container, grace);
-    match timeout(grace.saturating_add(PATIENCE), stopped).await {
+    match timeout(grace.saturating_add(CALL_TIMEOUT), stopped).await {
         Ok(stopped) => stopped,
-        Err(_late) => Err(super::client::Failed::Away("the stop timed out".into())),
+        Err(_late) => Err(super::client::CriError::Unavailable(
+            "the stop timed out".into(),
+        )),
     }
 }
 
@@ -493,7 +495,7 @@ fn reason_of(why: &Ending, is_first: bool) -> (&'static str, String) {
     (reason, format!("{stage}: {text}"))
 }
 
-pub(super) type Lives = BTreeMap<String, Life>;
+pub(super) type RestartStates = BTreeMap<String, RestartState>;
 
 #[cfg(test)]
 mod tests {
@@ -513,8 +515,8 @@ mod tests {
         }
         assert_eq!(all, [0, 10, 20, 40, 80, 160, 300, 300]);
 
-        let settled = pause_after(SETTLED + short, last, 8);
+        let settled = pause_after(BACKOFF_RESET + short, last, 8);
         assert_eq!(settled, Duration::ZERO);
-        assert_eq!(pause_after(short, Some(settled), 9), PAUSE.0, "as anew");
+        assert_eq!(pause_after(short, Some(settled), 9), BACKOFF.0, "as anew");
     }
 }

@@ -12,13 +12,13 @@ use tokio::sync::watch;
 
 use crate::runtime::RunName;
 
-const MOST_ENDED: usize = 1_000;
+const MAX_ENDED: usize = 1_000;
 /// A run's final state, beside its logs. The name cannot collide with a container's.
 const FILE: &str = "containers/.state";
 
 /// The latest container states of each run.
 #[derive(Debug)]
-pub struct Board {
+pub struct StatusCache {
     entries: Mutex<Entries>,
     changed: watch::Sender<u64>,
 }
@@ -40,7 +40,7 @@ pub struct Entry {
     version: u64,
 }
 
-impl Default for Board {
+impl Default for StatusCache {
     fn default() -> Self {
         Self {
             entries: Mutex::default(),
@@ -49,14 +49,14 @@ impl Default for Board {
     }
 }
 
-impl Board {
+impl StatusCache {
     fn entries(&self) -> MutexGuard<'_, Entries> {
         // Plain values that are written whole.
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stores a run's state and wakes the watchers if it changed.
-    pub(super) fn tell(&self, run: &RunName, reference: &Arc<[u8]>, state: GroupState) {
+    pub(super) fn put(&self, run: &RunName, reference: &Arc<[u8]>, state: GroupState) {
         let mut entries = self.entries();
         let before = entries.groups.get(run);
         if before.is_some_and(|before| *before.state == state) {
@@ -66,7 +66,7 @@ impl Board {
         entries.version = entries.version.saturating_add(1);
         if state.over && !was_over {
             entries.ended.push_back(run.clone());
-            if entries.ended.len() > MOST_ENDED
+            if entries.ended.len() > MAX_ENDED
                 && let Some(oldest) = entries.ended.pop_front()
             {
                 entries.groups.remove(&oldest);
@@ -109,21 +109,21 @@ mod tests {
 
     #[test]
     fn whoever_looks_sees_each_last_state_once() {
-        let board = Board::default();
+        let board = StatusCache::default();
         let run = |task: &str| RunName::for_run("f", task, 1);
         let none: Arc<[u8]> = Arc::from([].as_slice());
         let ready = |ready_ms| GroupState {
             ready_ms,
             ..GroupState::default()
         };
-        board.tell(&run("a"), &none, ready(1));
-        board.tell(&run("b"), &none, ready(2));
+        board.put(&run("a"), &none, ready(1));
+        board.put(&run("b"), &none, ready(2));
         let (all, version) = board.since(0);
         assert_eq!(all.len(), 2);
-        board.tell(&run("b"), &none, ready(2));
+        board.put(&run("b"), &none, ready(2));
         assert!(board.since(version).0.is_empty(), "it is as it was");
-        board.tell(&run("b"), &none, ready(3));
-        board.tell(&run("b"), &none, ready(4));
+        board.put(&run("b"), &none, ready(3));
+        board.put(&run("b"), &none, ready(4));
         let (new, version) = board.since(version);
         assert_eq!(
             new.iter().map(|new| new.state.ready_ms).collect::<Vec<_>>(),

@@ -10,31 +10,31 @@ use mete_sdk::RunId;
 use mete_sdk::error::Error;
 use tokio::task::JoinSet;
 
-use crate::book::node_of;
+use crate::endpoint::Endpoint;
 use crate::facts::addresses;
+use crate::pod_cache::node_of;
 use crate::server::{self, Access, Pods, Rules};
-use crate::serving::Serving;
 use crate::shared::Shared;
 
 /// Retry interval after an agent refuses the watch.
-const AGAIN: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Dropping it stops both tasks.
 #[derive(Debug)]
-pub(crate) struct Front {
+pub(crate) struct NodeTasks {
     /// The address of the agent's node API.
     pub(crate) agent: String,
     /// The agent's IP addresses.
     pub(crate) addresses: Vec<IpAddr>,
     /// The address of the node's kubelet API.
-    pub(crate) door: Option<SocketAddr>,
+    pub(crate) kubelet_address: Option<SocketAddr>,
     _tasks: JoinSet<()>,
 }
 
-impl Front {
+impl NodeTasks {
     pub(crate) async fn open(
         shared: &Arc<Shared>,
-        serving: Option<&Serving>,
+        serving: Option<&Endpoint>,
         (node, agent): (&str, &str),
     ) -> Self {
         let mut tasks = JoinSet::new();
@@ -42,17 +42,17 @@ impl Front {
         if !agent.is_empty() {
             tasks.spawn(follow(Arc::clone(shared), agent.to_owned()));
         }
-        let mut door = None;
+        let mut kubelet_address = None;
         if let Some(serving) = serving {
             match serve(shared, serving, (node, agent), &mut tasks).await {
-                Ok(address) => door = Some(address),
+                Ok(address) => kubelet_address = Some(address),
                 Err(why) => tracing::warn!(node, why, "cannot serve logs and exec for a node"),
             }
         }
         Self {
             agent: agent.to_owned(),
             addresses: addresses(agent).await,
-            door,
+            kubelet_address,
             _tasks: tasks,
         }
     }
@@ -60,7 +60,7 @@ impl Front {
 
 async fn serve(
     shared: &Arc<Shared>,
-    serving: &Serving,
+    serving: &Endpoint,
     (node, agent): (&str, &str),
     tasks: &mut JoinSet<()>,
 ) -> Result<SocketAddr, String> {
@@ -95,7 +95,7 @@ async fn follow(shared: Arc<Shared>, agent: String) {
             Ok(None) | Err(Error::Unavailable(_)) => {}
             Err(error) => {
                 tracing::warn!(%error, agent, "cannot watch an agent's containers; retrying");
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
