@@ -1,6 +1,5 @@
-//! What probes and hooks do at a container: a command in it, a request to it, a connection.
-//!
-//! It does not know why, nor what follows from it.
+//! Executes the action of a probe or lifecycle hook: exec, HTTP GET, TCP connect, gRPC health check
+//! or sleep. The caller decides what the outcome means.
 
 use std::io;
 use std::time::Duration;
@@ -14,39 +13,38 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::client::{Client, Failed};
+use super::client::{Client, CriError};
 use super::tls;
 
-/// For the container runtime to end a command that takes too long, and to say so.
-const AFTER: Duration = Duration::from_secs(3);
-/// The head of an answer is no longer.
-const MOST_HEAD: usize = 16 << 10;
-/// Redirections on one server that are followed.
-const MOST_TURNS: usize = 10;
-/// Characters of what a command has written, for people.
-const LONGEST_SAID: usize = 1024;
+/// Extra time for the runtime to kill a command that timed out and report it.
+const EXEC_SLACK: Duration = Duration::from_secs(3);
+/// Maximum size of a response head.
+const MAX_HEAD_LEN: usize = 16 << 10;
+/// Maximum number of same-host redirects.
+const MAX_REDIRECTS: usize = 10;
+/// Characters of a failed command's output that are reported.
+const MAX_OUTPUT_LEN: usize = 1024;
 
-/// What came of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Good,
     Bad(String),
-    /// Nobody could try: it says nothing of the container.
+    /// The action could not be tried, so the container's health is unknown.
     Unknown,
 }
 
-/// Where it is done.
+/// The container that an action is aimed at.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     pub(super) client: Client,
     /// The container runtime's id.
     pub(super) container: String,
-    /// The group's address.
+    /// The pod's IP address.
     pub(super) address: String,
 }
 
 impl Target {
-    /// Does it within `limit`.
+    /// Executes the action with a timeout.
     pub(super) async fn act(&self, action: &Action, limit: Duration) -> Outcome {
         if let Action::Exec(command) = action {
             return self.exec(command, limit).await;
@@ -73,32 +71,32 @@ impl Target {
         match tried.await {
             Ok(Ok(())) => Outcome::Good,
             Ok(Err(why)) => Outcome::Bad(why),
-            Err(_late) => Outcome::Bad(format!("no answer within {limit:?}")),
+            Err(_late) => Outcome::Bad(format!("timed out after {limit:?}")),
         }
     }
 
     async fn exec(&self, command: &[String], limit: Duration) -> Outcome {
         let call = self.client.exec_sync(&self.container, command, limit);
-        match timeout(limit.saturating_add(AFTER), call).await {
+        match timeout(limit.saturating_add(EXEC_SLACK), call).await {
             Ok(Ok(answer)) if answer.exit_code == 0 => Outcome::Good,
             Ok(Ok(answer)) => {
                 let output = [answer.stdout, answer.stderr].concat();
                 let output = String::from_utf8_lossy(&output);
-                let said: String = output.trim().chars().take(LONGEST_SAID).collect();
+                let said: String = output.trim().chars().take(MAX_OUTPUT_LEN).collect();
                 Outcome::Bad(format!("exit code {}: {said}", answer.exit_code))
             }
-            // Releases differ in what code they give that.
+            // The status code of a timeout differs between containerd releases.
             Ok(Err(failed)) if failed.to_string().contains("exceeded") => {
-                Outcome::Bad(format!("the command did not end within {limit:?}"))
+                Outcome::Bad(format!("the command timed out after {limit:?}"))
             }
-            Ok(Err(Failed::Away(_))) => Outcome::Unknown,
+            Ok(Err(CriError::Unavailable(_))) => Outcome::Unknown,
             Ok(Err(failed)) => Outcome::Bad(failed.to_string()),
             Err(_late) => Outcome::Unknown,
         }
     }
 }
 
-/// A host as it stands in an address, with its port.
+/// Formats `host:port`, with brackets around an IPv6 address.
 fn authority(host: &str, port: u16) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
@@ -109,10 +107,10 @@ fn authority(host: &str, port: u16) -> String {
 
 async fn http(get: &HttpGet, host: &str) -> Result<(), String> {
     let mut path = get.path.clone();
-    for _ in 0..=MOST_TURNS {
+    for _ in 0..=MAX_REDIRECTS {
         let head = ask(get, host, &path);
         let head = head.await.map_err(|error| error.to_string())?;
-        let (status, location) = read_head(&head).ok_or("the answer is not HTTP")?;
+        let (status, location) = read_head(&head).ok_or("the response is not HTTP")?;
         match (status, location) {
             (300..=399, Some(next)) if next.starts_with('/') && !next.starts_with("//") => {
                 path = next;
@@ -121,7 +119,7 @@ async fn http(get: &HttpGet, host: &str) -> Result<(), String> {
             _ => return Err(format!("HTTP status {status}")),
         }
     }
-    Err(format!("more than {MOST_TURNS} redirections"))
+    Err(format!("more than {MAX_REDIRECTS} redirects"))
 }
 
 /// The head of the answer to a GET.
@@ -164,7 +162,7 @@ async fn exchange(
     stream.flush().await?;
     let mut head = Vec::new();
     let mut piece = [0; 1024];
-    while !head.windows(4).any(|four| four == b"\r\n\r\n") && head.len() < MOST_HEAD {
+    while !head.windows(4).any(|four| four == b"\r\n\r\n") && head.len() < MAX_HEAD_LEN {
         let read = stream.read(&mut piece).await?;
         if read == 0 {
             break;
@@ -174,7 +172,7 @@ async fn exchange(
     Ok(String::from_utf8_lossy(&head).into_owned())
 }
 
-/// The status of an answer, and where it leads.
+/// Parses the status code and the `Location` header.
 fn read_head(head: &str) -> Option<(u16, Option<String>)> {
     let mut lines = head.split("\r\n");
     let mut first = lines.next()?.split(' ');
@@ -201,7 +199,7 @@ async fn grpc(host: &str, port: u16, service: &str) -> Result<(), String> {
     match status {
         ServingStatus::Serving => Ok(()),
         ServingStatus::Unknown | ServingStatus::NotServing | ServingStatus::ServiceUnknown => {
-            Err(format!("its health is {}", status.as_str_name()))
+            Err(format!("gRPC health status {}", status.as_str_name()))
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The images of a run: found on the node, or fetched. What runs already needs none.
+//! Resolves a run's images to ids, and pulls them as their pull policy requires.
 
 use std::sync::Arc;
 
@@ -9,14 +9,14 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::api::AuthConfig;
-use super::client::Failed;
-use super::clock;
-use super::progress::Progress;
+use super::client::CriError;
+use super::progress::ProgressFile;
 use super::retry::is_temporary;
-use super::run::{AGAIN, Halt, Run};
+use super::run::{Halt, RETRY_INTERVAL, Run};
+use super::watchdog;
 use crate::runtime::Ending;
 
-/// The login for the most of an image's name; a registry stands for all that is below it.
+/// The login with the longest prefix of the image's name.
 fn login_for(image: &str, logins: &[RegistryLogin]) -> Option<AuthConfig> {
     let first = image.split('/').next().unwrap_or_default();
     let has_host = image.contains('/') && first.contains(['.', ':']) || first == "localhost";
@@ -40,16 +40,16 @@ fn login_for(image: &str, logins: &[RegistryLogin]) -> Option<AuthConfig> {
     })
 }
 
-/// An image on its way; nobody fetches it any more when this is dropped.
-pub(super) struct Fetching {
-    fetched: oneshot::Receiver<Result<String, Failed>>,
+/// A background pull. Dropping it cancels the pull.
+pub(super) struct BackgroundPull {
+    fetched: oneshot::Receiver<Result<String, CriError>>,
     _task: JoinSet<()>,
 }
 
 impl Run {
-    /// Makes sure that the node has the image of everything that is still to begin.
+    /// Resolves the image of every container that has not started.
     pub(super) async fn find_images(&mut self) -> Result<(), Halt> {
-        if self.is_patient() {
+        if self.is_pod() {
             // Each container waits for its own.
             return Ok(());
         }
@@ -62,8 +62,7 @@ impl Run {
         Ok(())
     }
 
-    /// The id of a container's image. It is remembered: a name may mean another image a moment
-    /// later.
+    /// The id of a container's image. It is cached, because a tag can move.
     pub(super) async fn image_of(&mut self, step: &ContainerStep) -> Result<String, Halt> {
         if let Some(id) = self.images.get(&step.image) {
             return Ok(id.clone());
@@ -73,8 +72,8 @@ impl Run {
         Ok(id)
     }
 
-    /// Says whether a container that joins a run can have its image. What has to be fetched for it
-    /// is fetched beside everything else: what runs is looked after meanwhile.
+    /// Whether an ephemeral container can go on to start. Its image is pulled in the background, so
+    /// that the other containers stay supervised.
     pub(super) async fn is_fetched(&mut self, step: &ContainerStep) -> Result<bool, Halt> {
         let (name, image) = (&step.name, &step.image);
         let needs_none = self.begun(name).is_some() || self.images.contains_key(image);
@@ -83,7 +82,7 @@ impl Run {
         }
         let Some(fetching) = self.fetching.get_mut(image) else {
             return match self.known_image(step).await {
-                // What is wrong is found again, and told, where the container begins.
+                // The start runs into the same error and reports it.
                 Ok(Some(_)) | Err(Some(_)) => Ok(true),
                 Err(None) => Err(None),
                 Ok(None) => self.fetch(image).await.map(|()| false),
@@ -92,7 +91,9 @@ impl Run {
         let fetched = match fetching.fetched.try_recv() {
             Ok(fetched) => fetched,
             Err(oneshot::error::TryRecvError::Empty) => return Ok(false),
-            Err(oneshot::error::TryRecvError::Closed) => Err(Failed::Away("it ended".to_owned())),
+            Err(oneshot::error::TryRecvError::Closed) => {
+                Err(CriError::Unavailable("pull aborted".to_owned()))
+            }
         };
         self.fetching.remove(image);
         match fetched {
@@ -118,10 +119,10 @@ impl Run {
         task.spawn(async move {
             // Nobody may want it any more.
             drop(tell.send(client.pull(&name, login, &sandbox).await));
-            // The run looks around again.
+            // Wake the run.
             desk.supply();
         });
-        let fetching = Fetching {
+        let fetching = BackgroundPull {
             fetched,
             _task: task,
         };
@@ -136,7 +137,7 @@ impl Run {
         }
     }
 
-    /// The id of an image that is there and need not be asked for; `None` = it is to be pulled.
+    /// The id of a local image that the pull policy accepts; `None` if it must be pulled.
     async fn known_image(&mut self, step: &ContainerStep) -> Result<Option<String>, Halt> {
         let name = step.image.clone();
         self.stage = format!("find the image {name}");
@@ -156,8 +157,8 @@ impl Run {
             ) => Ok(Some(id)),
             (None, ContainerPull::Never) => Err(Some(Ending::PrepareFailed {
                 stage: std::mem::take(&mut self.stage),
-                text: "it is not on this node, and the task says that it is never to be pulled; \
-                       import it there, or let it be pulled"
+                text: "the image is not on this node and its pull policy is never; import the \
+                 image or change the policy"
                     .to_owned(),
             })),
             (None | Some(_), _) => Ok(None),
@@ -168,14 +169,14 @@ impl Run {
     async fn pull(&mut self, name: &str) -> Result<String, Halt> {
         self.stage = format!("pull the image {name}");
         let (client, sandbox) = (self.client.clone(), self.sandbox.clone());
-        let mut progress = Progress::new(&self.stage, self.asked.log_directory.as_ref());
+        let mut progress = ProgressFile::new(&self.stage, self.asked.log_directory.as_ref());
         let supplies = self.supplies().await?.unwrap_or_default();
         let login = login_for(name, &supplies.logins);
         let mut failures = 0_u32;
         loop {
             let task_left = self.task_left();
-            // Given up half way, it leaves parts that the next one goes on with.
-            let pulled = self.attend(Box::pin(async {
+            // A cancelled pull leaves layers that the next one reuses.
+            let pulled = self.interruptible(Box::pin(async {
                 tokio::select! {
                     pulled = client.pull(name, login.clone(), &sandbox) => Some(pulled),
                     () = task_left => None,
@@ -185,28 +186,28 @@ impl Run {
             match pulled.await? {
                 Some(Ok(id)) => return Ok(id),
                 Some(Err(failed)) => {
-                    let has_time = clock::now(&self.asked) < self.asked.ready_by_ms;
-                    let may_pass = failed.is_away() || (has_time && is_temporary(&failed));
+                    let has_time = watchdog::now(&self.asked) < self.asked.ready_by_ms;
+                    let may_pass = failed.is_unavailable() || (has_time && is_temporary(&failed));
                     // A pod's container backs off by itself, so that the others are looked after.
-                    if self.is_patient() || !may_pass {
+                    if self.is_pod() || !may_pass {
                         return Err(self.failed(&failed));
                     }
                     failures = failures.saturating_add(1);
                     self.back_off(&mut progress, &failed, failures).await?;
                 }
-                // It is for a container beside the task, whose end does not wait for an image.
+                // The task may have exited, and its end does not wait for another image.
                 None => {
                     if self.has_task_ended().await? {
                         return Err(None);
                     }
-                    self.attend(sleep(AGAIN)).await?;
+                    self.interruptible(sleep(RETRY_INTERVAL)).await?;
                 }
             }
         }
     }
 
-    /// What the runtime refused at the present stage, as the node's failure.
-    pub(super) fn failed(&self, failed: &Failed) -> Halt {
+    /// Turns a runtime error into a failure of the current stage.
+    pub(super) fn failed(&self, failed: &CriError) -> Halt {
         Some(Ending::PrepareFailed {
             stage: self.stage.clone(),
             text: failed.to_string(),

@@ -1,8 +1,8 @@
-//! What the container runtime has of this agent's, asked again and again for all runs together.
+//! Polls the runtime for the states of all of this agent's containers, like the kubelet's PLEG, and
+//! removes orphaned sandboxes.
 //!
-//! Events of a runtime may be dropped or doubled, and older ones have none: the list decides. It is
-//! asked for often while something changes, and less and less often while nothing does. What is of
-//! runs that nobody knows any more is removed.
+//! The list is the source of truth, because CRI events can be lost, repeated or unsupported.
+//! Polling is fast while containers change and backs off while they do not.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,52 +13,52 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::api::ContainerState;
-use super::client::{About, Client, Failed};
+use super::client::{Client, CriError, RuntimeInfo};
 use super::plan::labels_of_agent;
 use super::record::run_of;
 use super::runtime::Shared;
 
-/// Between two lists, while something changes and while nothing does.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(40), Duration::from_secs(1));
-/// So many times as long as a list has taken it is waited before the next one.
-const SHARE: u32 = 4;
-/// Between two tries to reach a runtime that is away.
-const AWAY: Duration = Duration::from_secs(1);
-/// Between two looks for what is nobody's.
-const SWEEP: Duration = Duration::from_secs(30);
+/// Minimum and maximum poll interval.
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(40), Duration::from_secs(1));
+/// The interval is at least this multiple of the last list's duration.
+const IDLE_FACTOR: u32 = 4;
+/// Poll interval while the runtime is unavailable.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between scans for orphaned sandboxes.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// All containers of this agent at one time, by id.
 pub(super) type Listing = Arc<BTreeMap<String, ContainerState>>;
 
-/// The container runtime, as it has answered.
+/// What the container runtime reports about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answering {
-    /// What it calls itself: "containerd".
+pub struct RuntimeHealth {
+    /// For example "containerd".
     pub name: String,
     /// Its version.
     pub version: String,
-    /// Why no container can be run with it, if so: the fact, and behind a semicolon what to do.
+    /// Why it cannot run containers, if so, as "problem; remedy".
     pub unfit: Option<String>,
 }
 
-impl From<About> for Answering {
-    fn from(about: About) -> Self {
-        // What else it says is no obstacle: of a network that few tasks want, and of old settings.
+impl From<RuntimeInfo> for RuntimeHealth {
+    fn from(about: RuntimeInfo) -> Self {
+        // The other conditions concern CNI, which few tasks need, and deprecated settings.
         let broken = about.not_ready.get_key_value("RuntimeReady");
         let unfit = if about.wants_scores {
             Some(
-                "this host refuses the negative OOM scores that it gives; set \
-                 restrict_oom_score_adj = true in its settings"
+                "the runtime sets negative OOM scores, which this host refuses; set \
+                 restrict_oom_score_adj = true in its configuration"
                     .to_owned(),
             )
         } else if about.is_systemd {
             Some(
-                "it has the service manager make control groups, and containers would leave those \
-                 of their task; set SystemdCgroup = false in its settings"
+                "the runtime uses the systemd cgroup driver, so containers would escape their \
+                 task's limits; set SystemdCgroup = false in its configuration"
                     .to_owned(),
             )
         } else {
-            broken.map(|(what, why)| format!("{what} is false: {why}; see its log"))
+            broken.map(|(what, why)| format!("{what} is false: {why}; see the runtime's log"))
         };
         Self {
             name: about.name,
@@ -68,11 +68,11 @@ impl From<About> for Answering {
     }
 }
 
-/// Asks the container runtime at a socket who it is. Blocks for some seconds at the most.
+/// Asks the runtime at `socket` for its version and health. Blocks until it answers or times out.
 ///
 /// # Errors
-/// Why nobody answers, as a sentence.
-pub fn look(socket: &Path) -> Result<Answering, String> {
+/// The runtime did not answer.
+pub fn look(socket: &Path) -> Result<RuntimeHealth, String> {
     let ask = || {
         let threads = tokio::runtime::Builder::new_current_thread();
         let threads = { threads }.enable_all().build();
@@ -80,23 +80,23 @@ pub fn look(socket: &Path) -> Result<Answering, String> {
             let client = Client::new(socket).map_err(|error| error.to_string())?;
             let about = client.about().await;
             about
-                .map(Answering::from)
+                .map(RuntimeHealth::from)
                 .map_err(|failed| failed.to_string())
         })
     };
-    // A thread of its own: whoever asks may be waited for by others.
+    // On its own thread, because the caller may be inside an async runtime.
     std::thread::scope(|scope| scope.spawn(ask).join())
-        .unwrap_or_else(|_panic| Err("the look at it has failed".to_owned()))
+        .unwrap_or_else(|_panic| Err("the runtime check panicked".to_owned()))
 }
 
-/// Asks for as long as the runtime of this agent is there.
-pub(super) async fn for_ever(
+/// Polls until the [`Shared`] state is dropped.
+pub(super) async fn poll(
     client: Client,
     shared: Weak<Shared>,
     listings: watch::Sender<Listing>,
-    answering: watch::Sender<Option<Answering>>,
+    answering: watch::Sender<Option<RuntimeHealth>>,
 ) {
-    let (mut pause, mut swept) = (PAUSE.0, None::<Instant>);
+    let (mut pause, mut swept) = (POLL_INTERVAL.0, None::<Instant>);
     let mut is_away = false;
     loop {
         let Some(agent) = shared.upgrade().map(|shared| shared.agent.clone()) else {
@@ -120,7 +120,7 @@ pub(super) async fn for_ever(
         match listed {
             Ok(containers) => {
                 if std::mem::take(&mut is_away) {
-                    tracing::info!("the container runtime answers");
+                    tracing::info!("the container runtime is available");
                 }
                 let states = containers
                     .into_iter()
@@ -128,9 +128,9 @@ pub(super) async fn for_ever(
                 let listing: Listing = Arc::new(states.collect());
                 let is_same = *listings.borrow() == listing;
                 pause = if is_same {
-                    (pause * 2).min(PAUSE.1)
+                    (pause * 2).min(POLL_INTERVAL.1)
                 } else {
-                    PAUSE.0
+                    POLL_INTERVAL.0
                 };
                 listings.send_replace(listing);
             }
@@ -138,47 +138,46 @@ pub(super) async fn for_ever(
                 if !std::mem::replace(&mut is_away, true) {
                     say_away(&failed, answering.borrow().is_some());
                 }
-                pause = AWAY;
+                pause = RECONNECT_INTERVAL;
             }
         }
-        if !is_away && swept.is_none_or(|at| at.elapsed() > SWEEP) {
+        if !is_away && swept.is_none_or(|at| at.elapsed() > SWEEP_INTERVAL) {
             swept = Some(Instant::now());
             if let Some(shared) = shared.upgrade()
                 && let Err(failed) = sweep(&client, &shared).await
             {
-                tracing::debug!(%failed, "looking for containers that are nobody's");
+                tracing::debug!(%failed, "cannot remove orphaned sandboxes");
             }
         }
-        let Some(hurry) = shared.upgrade().map(|shared| Arc::clone(&shared.hurry)) else {
+        let Some(poll_soon) = shared.upgrade().map(|shared| Arc::clone(&shared.poll_soon)) else {
             return;
         };
         let rest = rest_after(took, &client);
-        if timeout(pause.max(rest), hurry.notified()).await.is_ok() {
-            pause = PAUSE.0;
+        if timeout(pause.max(rest), poll_soon.notified()).await.is_ok() {
+            pause = POLL_INTERVAL.0;
             sleep(pause.max(rest)).await;
         }
     }
 }
 
-/// The least pause after a list. One of many containers takes its time and wakes every run, and
-/// where many begin or end, the time is better spent on that.
+/// The minimum pause after a list. A long list is slow and wakes every run, which would delay a
+/// burst of starts or stops.
 fn rest_after(took: Duration, client: &Client) -> Duration {
-    let crowd = PAUSE.0 * 2 * client.under_way().saturating_sub(1);
-    (took * SHARE).max(crowd).min(PAUSE.1 / 2)
+    let crowd = POLL_INTERVAL.0 * 2 * client.under_way().saturating_sub(1);
+    (took * IDLE_FACTOR).max(crowd).min(POLL_INTERVAL.1 / 2)
 }
 
-fn say_away(failed: &Failed, has_answered: bool) {
+fn say_away(failed: &CriError, has_answered: bool) {
     if has_answered {
-        tracing::warn!(%failed, "containers go on, and none begins or is ended");
+        tracing::warn!(%failed, "lost the container runtime; containers keep running");
     } else {
         // Many nodes have none.
-        tracing::info!(%failed, "no containers run here until their runtime answers");
+        tracing::info!(%failed, "waiting for a container runtime");
     }
 }
 
-/// Removes the sandboxes of this agent whose run has left no record: an agent was killed while it
-/// asked for them, or the machine was booted since.
-async fn sweep(client: &Client, shared: &Shared) -> Result<(), Failed> {
+/// Removes this agent's sandboxes whose run has no record, as after a crash or a reboot.
+async fn sweep(client: &Client, shared: &Shared) -> Result<(), CriError> {
     let sandboxes = client.sandboxes(labels_of_agent(&shared.agent)).await?;
     for sandbox in sandboxes {
         let run = run_of(&sandbox.labels);
@@ -186,7 +185,7 @@ async fn sweep(client: &Client, shared: &Shared) -> Result<(), Failed> {
         if run.is_some_and(|run| shared.record(&run).0.path().exists()) {
             continue;
         }
-        tracing::info!(sandbox = sandbox.id, "removing a sandbox of no run");
+        tracing::info!(sandbox = sandbox.id, "removing an orphaned sandbox");
         client.remove_sandbox(&sandbox.id).await?;
     }
     Ok(())

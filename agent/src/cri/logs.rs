@@ -1,4 +1,5 @@
-//! Logs of containers: the container runtime writes them, and the agent puts full ones aside.
+//! Rotates container logs. The runtime writes them; the agent renames full files and has the
+//! runtime reopen them.
 
 use std::path::{Path, PathBuf};
 
@@ -19,8 +20,8 @@ impl Run {
         }
     }
 
-    /// Puts aside the logs that are full, and has the runtime begin new ones.
-    pub(super) async fn put_logs_aside(&self) {
+    /// Rotates the logs that are full.
+    pub(super) async fn rotate_logs(&self) {
         let (limit, files) = (self.asked.log_file_bytes, self.asked.log_files.max(1));
         let writes = |name: &str| {
             let state = self.states.get(name);
@@ -30,17 +31,17 @@ impl Run {
             let directory = self.log_directory(&begun.name);
             let aside = self
                 .shared
-                .blocking(move || put_aside(&directory, limit, files))
+                .blocking(move || rotate(&directory, limit, files))
                 .await;
             match aside {
                 Some(Ok(true)) => {
-                    // It has ended, or is asked again with the next one: the file is made then.
+                    // On failure the container has exited, or the next check retries.
                     if let Err(failed) = self.client.reopen_log(&begun.id).await {
-                        tracing::debug!(run = %self.name, %failed, "beginning a new log file");
+                        tracing::debug!(run = %self.name, %failed, "cannot reopen a container log");
                     }
                 }
                 Some(Err(error)) => {
-                    tracing::warn!(run = %self.name, %error, "putting a full log file aside");
+                    tracing::warn!(run = %self.name, %error, "cannot rotate a container log");
                 }
                 Some(Ok(false)) | None => {}
             }
@@ -48,9 +49,9 @@ impl Run {
     }
 }
 
-/// Renames the files of a log by one if the current one is full; says whether a new one is wanted,
-/// which may be owed since the last time.
-fn put_aside(directory: &Path, limit: u64, files: u32) -> std::io::Result<bool> {
+/// Rotates a log if it is full. Returns whether the runtime must reopen it, which includes a reopen
+/// that failed earlier.
+fn rotate(directory: &Path, limit: u64, files: u32) -> std::io::Result<bool> {
     let current = directory.join(CURRENT);
     match std::fs::metadata(&current) {
         Ok(found) if found.len() >= limit => {}
@@ -84,17 +85,11 @@ mod tests {
         let read = |number| std::fs::read_to_string(file_path(home.path(), number)).ok();
         for text in ["first", "second", "third"] {
             write(text);
-            assert!(
-                !put_aside(home.path(), 100, 3).expect("readable"),
-                "not full"
-            );
-            assert!(put_aside(home.path(), 5, 3).expect("readable"));
+            assert!(!rotate(home.path(), 100, 3).expect("readable"), "not full");
+            assert!(rotate(home.path(), 5, 3).expect("readable"));
         }
         assert_eq!(read(0), None);
-        assert!(
-            put_aside(home.path(), 5, 3).expect("readable"),
-            "still owed"
-        );
+        assert!(rotate(home.path(), 5, 3).expect("readable"), "still owed");
         assert_eq!(read(1).as_deref(), Some("third"));
         assert_eq!(read(2).as_deref(), Some("second"));
         assert_eq!(read(3), None);

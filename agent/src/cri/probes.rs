@@ -1,7 +1,7 @@
-//! Probes of running containers, each on its own, and what they have found.
+//! Runs startup, liveness and readiness probes, each in its own task.
 //!
-//! Only a change of the result is told, and what an earlier agent process has found stands until
-//! enough new ones in a row say otherwise: an agent that begins anew changes no result by itself.
+//! Only changes are reported. The result recorded by a previous agent process holds until a probe's
+//! threshold overturns it, so an agent restart changes no result.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -35,71 +35,70 @@ impl Kind {
 
 /// A result that has changed.
 #[derive(Clone, Debug)]
-pub(super) struct Finding {
+pub(super) struct ProbeResult {
     /// The container's name.
     pub(super) name: String,
-    /// The container runtime's id: it may have begun anew since.
+    /// The container's id, which identifies the attempt.
     pub(super) id: String,
     pub(super) kind: Kind,
-    /// Why it is bad; `None` = it is good.
+    /// Why the probe failed; `None` if it passed.
     pub(super) fault: Option<String>,
 }
 
-/// The last result of each probe of a run that nobody has looked at.
+/// The latest unread result of each of a run's probes.
 #[derive(Debug, Default)]
-pub(super) struct Findings {
-    found: Mutex<BTreeMap<(String, Kind), Finding>>,
+pub(super) struct ProbeResults {
+    found: Mutex<BTreeMap<(String, Kind), ProbeResult>>,
     changed: Notify,
 }
 
-impl Findings {
-    fn found(&self) -> MutexGuard<'_, BTreeMap<(String, Kind), Finding>> {
+impl ProbeResults {
+    fn found(&self) -> MutexGuard<'_, BTreeMap<(String, Kind), ProbeResult>> {
         // A map of plain values has no half states.
         self.found.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tell(&self, finding: Finding) {
+    fn tell(&self, finding: ProbeResult) {
         self.found()
             .insert((finding.name.clone(), finding.kind), finding);
         self.changed.notify_one();
     }
 
-    pub(super) fn take(&self) -> Vec<Finding> {
+    pub(super) fn take(&self) -> Vec<ProbeResult> {
         std::mem::take(&mut *self.found()).into_values().collect()
     }
 
-    /// Waits for one. What came before is not missed.
+    /// Waits for a result. One that arrived earlier is not missed.
     pub(super) async fn changed(&self) {
         self.changed.notified().await;
     }
 }
 
-/// The probes of one attempt of a container; dropped, they end.
+/// The probe tasks of one container attempt. Dropping it stops them.
 #[derive(Debug)]
-pub(super) struct Probing {
+pub(super) struct ProbeTasks {
     pub(super) id: String,
     tasks: JoinSet<()>,
 }
 
-/// What is known of a container when its probes begin.
+/// A container's state when its probes start.
 #[derive(Clone, Debug)]
-pub(super) struct Begun {
+pub(super) struct ProbeStart {
     pub(super) name: String,
     /// Unix milliseconds.
     pub(super) at_ms: u64,
-    /// Its startup probe was good, or it has none.
+    /// Its startup probe has passed, or it has none.
     pub(super) is_started: bool,
-    /// What was found of its readiness.
     pub(super) is_ready: bool,
 }
 
-impl Probing {
-    /// Begins those that are due: the one of the start, or the others.
+impl ProbeTasks {
+    /// Starts the startup probe or, once that has passed, the other two.
     pub(super) fn begin(
         probes: &Probes,
-        begun: &Begun,
+        begun: &ProbeStart,
         target: &Target,
-        findings: &Arc<Findings>,
+        findings: &Arc<ProbeResults>,
     ) -> Self {
         let all = [
             (Kind::Startup, &probes.startup, !begun.is_started, false),
@@ -117,7 +116,7 @@ impl Probing {
                 let (probe, findings) = (probe.clone(), Arc::clone(findings));
                 let (begun, target) = (begun.clone(), target.clone());
                 tasks.spawn(async move {
-                    Box::pin(go_on(kind, &probe, (&begun, known), &target, &findings)).await;
+                    Box::pin(run_probe(kind, &probe, (&begun, known), &target, &findings)).await;
                 });
             }
         }
@@ -127,22 +126,21 @@ impl Probing {
         }
     }
 
-    /// Says whether any is under way.
     pub(super) fn is_idle(&self) -> bool {
         self.tasks.is_empty()
     }
 }
 
-async fn go_on(
+async fn run_probe(
     kind: Kind,
     probe: &Probe,
-    (begun, known): (&Begun, bool),
+    (begun, known): (&ProbeStart, bool),
     target: &Target,
-    findings: &Findings,
+    findings: &ProbeResults,
 ) {
     let since = now_ms().saturating_sub(begun.at_ms);
     sleep(Duration::from_millis(probe.delay.0.saturating_sub(since))).await;
-    let mut row = Row::new(probe, known);
+    let mut row = Threshold::new(probe, known);
     loop {
         let outcome = target.act(&probe.action, probe.timeout.into()).await;
         let fault = match outcome {
@@ -154,16 +152,16 @@ async fn go_on(
             }
         };
         let is_good = fault.is_none();
-        // A start that has not come yet is told when there is no more patience for it.
-        let is_news = row.add(is_good) || (kind == Kind::Startup && row.is_out_of_patience());
+        // A startup probe begins as failed, so report when it reaches the failure threshold.
+        let is_news = row.add(is_good) || (kind == Kind::Startup && row.has_failed());
         if is_news {
-            findings.tell(Finding {
+            findings.tell(ProbeResult {
                 name: begun.name.clone(),
                 id: target.container.clone(),
                 kind,
                 fault,
             });
-            // The others follow a start; whatever else is over ends the container.
+            // A startup result or a failed liveness probe is final.
             if kind == Kind::Startup || (kind == Kind::Liveness && !is_good) {
                 return;
             }
@@ -172,9 +170,9 @@ async fn go_on(
     }
 }
 
-/// Results in a row, and the one that holds.
+/// Applies the success and failure thresholds to consecutive results.
 #[derive(Clone, Copy, Debug)]
-struct Row {
+struct Threshold {
     holds: bool,
     last: bool,
     count: u32,
@@ -182,7 +180,7 @@ struct Row {
     failures: u32,
 }
 
-impl Row {
+impl Threshold {
     fn new(probe: &Probe, holds: bool) -> Self {
         Self {
             holds,
@@ -193,7 +191,7 @@ impl Row {
         }
     }
 
-    /// Takes one more result; says whether another one holds now.
+    /// Adds a result; returns whether the effective result changed.
     fn add(&mut self, is_good: bool) -> bool {
         self.count = if is_good == self.last {
             self.count.saturating_add(1)
@@ -213,7 +211,7 @@ impl Row {
         changes
     }
 
-    fn is_out_of_patience(&self) -> bool {
+    fn has_failed(&self) -> bool {
         !self.last && self.count >= self.failures
     }
 }
@@ -231,7 +229,7 @@ mod tests {
             failures: 3,
             ..Probe::new(Action::Exec(vec!["true".to_owned()]))
         };
-        let mut row = Row::new(&probe, true);
+        let mut row = Threshold::new(&probe, true);
         let told: Vec<bool> = [false, false, true, false, false, false, false, true, true]
             .into_iter()
             .map(|is_good| row.add(is_good))
@@ -239,10 +237,10 @@ mod tests {
         let wanted = [false, false, false, false, false, true, false, false, true];
         assert_eq!(told, wanted);
 
-        let mut start = Row::new(&probe, false);
+        let mut start = Threshold::new(&probe, false);
         let told = [false, false, false].map(|is_good| {
             assert!(!start.add(is_good), "it has not been good yet");
-            start.is_out_of_patience()
+            start.has_failed()
         });
         assert_eq!(told, [false, false, true]);
     }

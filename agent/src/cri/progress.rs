@@ -1,7 +1,7 @@
-//! How far the fetch of an image has come: told to whoever follows the task's log.
+//! Reports the progress of an image pull or sandbox creation in a file that log followers read.
 //!
-//! The runtime's interface says nothing of it; containerd's own does, on the same socket. With
-//! another runtime the stage and its beginning are told alone.
+//! CRI has no progress call, so byte counts come from containerd's content service. Other runtimes
+//! give only the stage and its start time.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,24 +11,24 @@ use mete_proto::node::v1::LogPreparing;
 use prost::Message;
 use tokio::time::sleep;
 
-use super::client::{Client, Fetch};
+use super::client::{Client, LayerDownload};
 use crate::runtime::logs::PREPARING;
 use crate::runtime::records::now_ms;
 
-/// What takes less time is not told.
-const BETWEEN: Duration = Duration::from_secs(1);
+/// Update interval. Shorter stages are not reported.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One fetch that is under way.
+/// The progress file of one stage. Dropping it removes the file.
 #[derive(Debug)]
-pub(super) struct Progress {
+pub(super) struct ProgressFile {
     stage: String,
     told: LogPreparing,
     file: PathBuf,
-    /// By their names in containerd: what is complete is listed no more.
-    layers: BTreeMap<String, Fetch>,
+    /// By containerd's name. Kept here because containerd does not list finished layers.
+    layers: BTreeMap<String, LayerDownload>,
 }
 
-impl Progress {
+impl ProgressFile {
     pub(super) fn new(stage: &str, log_directory: &Path) -> Self {
         Self {
             stage: stage.to_owned(),
@@ -42,10 +42,10 @@ impl Progress {
         }
     }
 
-    /// Says how far it is, again and again, for ever.
+    /// Updates the file periodically, and never returns.
     pub(super) async fn follow(&mut self, client: &Client) {
         loop {
-            sleep(BETWEEN).await;
+            sleep(UPDATE_INTERVAL).await;
             self.look(client).await;
         }
     }
@@ -62,14 +62,14 @@ impl Progress {
         self.write();
     }
 
-    /// What cannot be told is left out.
+    /// Ignores errors, since progress is only informative.
     fn write(&self) {
         let new = self.file.with_extension("new");
         let written = std::fs::write(&new, self.told.encode_to_vec());
         let _untold = written.and_then(|()| std::fs::rename(&new, &self.file));
     }
 
-    fn add(&mut self, now: Vec<Fetch>) {
+    fn add(&mut self, now: Vec<LayerDownload>) {
         for layer in self.layers.values_mut() {
             if now.iter().all(|fetch| fetch.name != layer.name) {
                 layer.done = layer.total;
@@ -82,7 +82,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressFile {
     fn drop(&mut self) {
         let _never_told = std::fs::remove_file(&self.file);
     }
@@ -94,14 +94,14 @@ mod tests {
 
     #[test]
     fn layers_that_are_complete_go_on_counting() {
-        let mut progress = Progress::new("pull", Path::new("/nowhere"));
-        let fetch = |name: &str, done, total| Fetch {
+        let mut progress = ProgressFile::new("pull", Path::new("/nowhere"));
+        let fetch = |name: &str, done, total| LayerDownload {
             name: name.to_owned(),
             done,
             total,
         };
         progress.add(vec![fetch("a", 10, 100), fetch("b", 0, 50)]);
-        let told = |progress: &Progress| (progress.told.done_bytes, progress.told.total_bytes);
+        let told = |progress: &ProgressFile| (progress.told.done_bytes, progress.told.total_bytes);
         assert_eq!(told(&progress), (10, 150));
         progress.add(vec![fetch("b", 20, 50), fetch("c", 1, 7)]);
         assert_eq!(told(&progress), (121, 157));

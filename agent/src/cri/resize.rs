@@ -1,6 +1,7 @@
-//! A run gets another size while it goes on: its nest is widened to hold the old and the new one,
-//! the containers change, and the nest is narrowed. Each step may be taken again, so whatever fails
-//! or is interrupted is tried anew from the beginning.
+//! Resizes a live run in place. The pod cgroup is widened to cover the old and the new size, the
+//! containers are updated, and the cgroup is narrowed.
+//!
+//! Every step is idempotent, so a failed or interrupted resize is retried from the beginning.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +20,9 @@ use crate::runtime::launch::write_grant;
 use crate::runtime::records::held_to_wire;
 use crate::runtime::{Resize, RuntimeEvent};
 
-/// After a try that has failed.
-const AGAIN: Duration = Duration::from_secs(2);
+const RESIZE_RETRY: Duration = Duration::from_secs(2);
 
-/// A size that could not be given yet.
+/// A resize that failed and waits for its retry.
 #[derive(Debug)]
 pub(super) struct Stalled {
     resize: Box<Resize>,
@@ -30,7 +30,7 @@ pub(super) struct Stalled {
     until: Instant,
 }
 
-/// Why a try went no further.
+/// Why an attempt failed.
 enum Stop {
     Fault(String),
     Halt(Halt),
@@ -49,7 +49,7 @@ impl From<Halt> for Stop {
 }
 
 impl CriRuntime {
-    /// Gives a run another size; [`RuntimeEvent::Resized`] says when it is in force.
+    /// Requests a resize; [`RuntimeEvent::Resized`] reports when it is in force.
     pub fn resize(&self, resize: Resize) {
         if let Some(desk) = self.shared().desks.get(&resize.launch.run) {
             desk.resize(resize);
@@ -58,8 +58,8 @@ impl CriRuntime {
 }
 
 impl Run {
-    /// Tries the size that was asked for last, if it is not in force.
-    pub(super) async fn see_to_size(&mut self) -> Result<(), Halt> {
+    /// Applies the latest requested size, or retries a failed one that is due.
+    pub(super) async fn reconcile_size(&mut self) -> Result<(), Halt> {
         let due = self
             .stalled
             .as_ref()
@@ -81,14 +81,14 @@ impl Run {
             }
             Err(Stop::Fault(why)) => {
                 if self.stalled.is_none() {
-                    tracing::warn!(run = %self.name, why, "a new size is not in force yet");
+                    tracing::warn!(run = %self.name, why, "resize failed; retrying");
                 }
-                let until = Instant::now() + AGAIN;
+                let until = Instant::now() + RESIZE_RETRY;
                 self.stalled = Some(Stalled { resize, why, until });
             }
             Err(Stop::Halt(halt)) => return Err(halt),
         }
-        self.hear_changes().await;
+        self.reload().await;
         Ok(())
     }
 
@@ -108,7 +108,7 @@ impl Run {
         self.check_memory(&others).await?;
 
         self.hold(both(nest(&self.asked).1, &limits)).await?;
-        // Also those that are to be as they were: a size that was given up may have reached them.
+        // Update unchanged containers too: an abandoned resize may have reached them.
         for step in others {
             let Some(id) = self.begun(&step.name).map(|begun| begun.id.clone()) else {
                 continue;
@@ -116,12 +116,12 @@ impl Run {
             self.seat(step, &id).await??;
             let (client, linux) = (self.client.clone(), resources_of(step));
             let updated = self
-                .carry_out(async move { client.update(&id, linux).await })
+                .mutate(async move { client.update(&id, linux).await })
                 .await?;
             updated.map_err(|failed| format!("container {}: {failed}", step.name))?;
         }
         for step in anew {
-            if !self.end_to_begin_anew(step, "size").await? {
+            if !self.restart_for(step, "size").await? {
                 return Err(format!("container {} has not stopped", step.name).into());
             }
         }
@@ -129,7 +129,7 @@ impl Run {
         self.rewrite(move |asked| {
             if let Some(grant) = &launch.grant {
                 write_grant(grant)
-                    .map_err(|error| format!("write the file of its grant: {error}"))?;
+                    .map_err(|error| format!("cannot write the grant file: {error}"))?;
             }
             let held = asked.held.clone();
             Ok(ContainerRun {
@@ -141,16 +141,17 @@ impl Run {
         self.hold(limits).await
     }
 
-    /// A limit below what is in use would have the kernel kill: it waits until less is.
+    /// Refuses a memory limit below current usage, which would cause an OOM kill.
     async fn check_memory(&mut self, steps: &[&ContainerStep]) -> Result<(), Stop> {
         let (client, labels) = (
             self.client.clone(),
             labels_of_run(&self.shared.agent, self.name.as_str()),
         );
         let stats = self
-            .attend(async move { client.stats(labels).await })
+            .interruptible(async move { client.stats(labels).await })
             .await?;
-        let stats = stats.map_err(|failed| format!("ask what its containers use: {failed}"))?;
+        let stats =
+            stats.map_err(|failed| format!("cannot read container memory usage: {failed}"))?;
         let used = |step: &&ContainerStep| {
             let id = &self.begun(&step.name)?.id;
             let own = stats
@@ -165,7 +166,7 @@ impl Run {
         Ok(())
     }
 
-    /// Has the nest hold these limits, also for the next agent process.
+    /// Applies limits to the pod cgroup and records them.
     async fn hold(&self, limits: Limits) -> Result<(), Stop> {
         let (isolation, leaf) = (Arc::clone(&self.shared.isolation), self.nest.leaf.clone());
         self.rewrite(move |asked| {
@@ -183,15 +184,15 @@ impl Run {
         .await
     }
 
-    /// Changes what is written down, in turn with what the framework sends.
+    /// Updates the recorded spec, under the lock that `Supply` calls take.
     async fn rewrite(
         &self,
         change: impl FnOnce(ContainerRun) -> Result<ContainerRun, String> + Send + 'static,
     ) -> Result<(), Stop> {
-        let _turn = self.shared.supplying.take(self.name.as_str()).await;
+        let _turn = self.shared.spec_locks.take(self.name.as_str()).await;
         let record = self.record.clone();
         let written = self.shared.blocking(move || {
-            let told = |error: std::io::Error| format!("write down its size: {error}");
+            let told = |error: std::io::Error| format!("cannot record the new size: {error}");
             let asked = change(record.asked().map_err(told)?)?;
             record.write_asked(&asked).map_err(told)
         });
@@ -211,7 +212,7 @@ fn within(who: &str, used: Option<u64>, limit: Option<u64>) -> Result<(), String
     }
 }
 
-/// Limits within which there is room for either.
+/// Limits that cover both sizes.
 fn both(mut old: Limits, new: &Limits) -> Limits {
     old.cpu_milli = old.cpu_milli.max(new.cpu_milli);
     old.memory_bytes = old

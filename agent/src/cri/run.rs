@@ -1,7 +1,7 @@
-//! One run from its beginning to its end, as one async task.
+//! Drives one run from launch to end, as one async task.
 //!
-//! Each part looks at what is there before it does anything, so a run that an earlier agent process
-//! began goes the same way as a new one: what is done already is not done again.
+//! Each step checks what already exists, so a run adopted from a previous agent process takes the
+//! same path as a new one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,30 +16,30 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::api::PodSandboxConfig;
-use super::begin;
-use super::client::{Client, Failed};
-use super::clock;
-use super::files::Files;
-use super::images::Fetching;
-use super::life::Lives;
+use super::client::{Client, CriError};
+use super::containers::RestartStates;
+use super::images::BackgroundPull;
 use super::listing::Listing;
-use super::probes::{Findings, Probing};
-use super::processes::{Held, Processes};
+use super::probes::{ProbeResults, ProbeTasks};
+use super::processes::{HeldProcess, Processes};
 use super::record::{Record, nest};
 use super::runtime::Shared;
+use super::start;
+use super::volumes::Volumes;
+use super::watchdog;
 use crate::isolate::Nest;
 use crate::runtime::desk::Desk;
 use crate::runtime::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent};
 
 /// A year: no deadline.
 const NEVER: Duration = Duration::from_secs(366 * 86_400);
-/// How long a call that is under way may take to come back when the run is to end.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
-/// Between two tries of a call that nobody answered.
-pub(super) const AGAIN: Duration = Duration::from_millis(300);
+/// How long a call in flight may take to return once the run is stopping.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Retry interval while the runtime is unavailable.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Why a run goes no further. `None`: it was stopped, or its task has ended; what is there says
-/// how.
+/// Why a run cannot continue. `None` means that it was stopped or its task exited, and the
+/// containers' statuses decide the outcome.
 pub(super) type Halt = Option<Ending>;
 
 /// One run's task.
@@ -56,7 +56,7 @@ pub(super) struct Run {
     /// The ids of images by their names.
     pub(super) images: BTreeMap<String, String>,
     /// Images that are being fetched beside everything else, by name.
-    pub(super) fetching: BTreeMap<String, Fetching>,
+    pub(super) fetching: BTreeMap<String, BackgroundPull>,
     /// When all that is left is ended by force; set with the first stop.
     pub(super) force_at: Option<Instant>,
     /// The gate was reached.
@@ -66,17 +66,17 @@ pub(super) struct Run {
     /// What is under way, for people.
     pub(super) stage: String,
     /// The main process of each container that runs: it may end while the runtime is away.
-    pub(super) held: BTreeMap<String, Held>,
+    pub(super) held: BTreeMap<String, HeldProcess>,
     /// As it was asked for; with no containers for a run that an earlier release began.
     pub(super) group: ContainerGroup,
     /// The run's reference, for those who are told of its containers.
     pub(super) reference: Arc<[u8]>,
-    pub(super) files: Files,
+    pub(super) files: Volumes,
     /// How each container is, by name.
     pub(super) states: BTreeMap<String, ContainerState>,
-    pub(super) lives: Lives,
-    pub(super) probing: BTreeMap<String, Probing>,
-    pub(super) findings: Arc<Findings>,
+    pub(super) lives: RestartStates,
+    pub(super) probing: BTreeMap<String, ProbeTasks>,
+    pub(super) findings: Arc<ProbeResults>,
     pub(super) awaits_supplies: bool,
     /// The list of containers that was looked at last.
     pub(super) listings: watch::Receiver<Listing>,
@@ -86,12 +86,12 @@ pub(super) struct Run {
     pub(super) stalled: Option<super::resize::Stalled>,
 }
 
-/// A launch from the beginning.
+/// Runs a new launch to its end.
 pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launch) {
     let run = launch.run.clone();
     let work = {
         let shared = Arc::clone(&shared);
-        move || begin::begin(&shared, &launch)
+        move || start::begin(&shared, &launch)
     };
     let ended = match shared.blocking(work).await {
         Some(Ok(())) => return adopted(shared, desk, run).await,
@@ -101,7 +101,7 @@ pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launc
     over(&shared, &desk, run, ended).await;
 }
 
-/// A run that is written down: launched a moment ago, or by an earlier agent process.
+/// Runs a recorded run to its end, whichever agent process launched it.
 pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, run: RunName) {
     let record = shared.record(&run);
     let work = {
@@ -111,14 +111,14 @@ pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, run: RunName) 
             let state = record.inspect(run, &boot).state;
             let (asked, progress) = (record.asked(), record.progress());
             if let (FoundState::Alive, Ok(asked)) = (&state, &asked)
-                && let Err(error) = inside.watch_over(asked)
+                && let Err(error) = inside.guard_deadlines(asked)
             {
-                tracing::warn!(%error, "nobody ends runs in time when this agent is gone");
+                tracing::warn!(%error, "no watchdog: time limits need a running agent");
             }
             if let (FoundState::Alive, Ok(asked), Ok(progress)) = (&state, &asked, &progress) {
                 let nest = nest(asked).0;
                 for begun in &progress.begun {
-                    // Who wanted those was served by the agent process that is gone.
+                    // The exec sessions of the previous agent process have lost their clients.
                     Processes::of(&nest, &begun.id, shares_processes(asked)).end_commands();
                 }
             }
@@ -155,7 +155,7 @@ async fn over(shared: &Arc<Shared>, desk: &Desk, run: RunName, ended: Ended) {
     }
 }
 
-/// Says whether its containers see each other's processes, or the node's.
+/// Whether the containers share a PID namespace with each other or with the node.
 pub(super) fn shares_processes(asked: &ContainerRun) -> bool {
     let shared = asked.group.as_ref().and_then(|group| group.shared.as_ref());
     shared.is_some_and(|shared| shared.node_processes || shared.group_processes)
@@ -171,10 +171,11 @@ impl Run {
         let mut sandbox = PodSandboxConfig::decode(asked.sandbox.clone()).ok()?;
         sandbox.linux.get_or_insert_default().cgroup_parent = asked.cgroup_parent.clone();
         let group = asked.group.clone().unwrap_or_default();
-        // Read before it was written down; one of an earlier release has none.
+        // It was validated before it was recorded. Records of older releases have no group.
         let group = read_group(group, At::root("group"), &mut Faults::new()).unwrap_or_default();
         // A stop that an earlier agent process was asked for is under way.
-        let left = Duration::from_millis(progress.force_at_ms.saturating_sub(clock::now(&asked)));
+        let left =
+            Duration::from_millis(progress.force_at_ms.saturating_sub(watchdog::now(&asked)));
         let force_at = (progress.stop_ms != 0).then(|| Instant::now() + left.min(NEVER));
         Some(Self {
             client: shared.client.clone()?,
@@ -193,7 +194,7 @@ impl Run {
                 .iter()
                 .map(|state| (state.name.clone(), state.clone()))
                 .collect(),
-            lives: Lives::default(),
+            lives: RestartStates::default(),
             probing: BTreeMap::new(),
             findings: Arc::default(),
             awaits_supplies: group.awaits_supplies,
@@ -218,7 +219,7 @@ impl Run {
         self.finish(halt).await
     }
 
-    /// All the way until the task has ended, or something ends the way.
+    /// Starts and supervises the run until its task exits or it halts.
     async fn go(&mut self) -> Result<(), Halt> {
         if self.force_at.is_some() || self.progress.end.is_some() {
             return Err(None);
@@ -235,7 +236,7 @@ impl Run {
         self.await_supplies().await?;
         self.prepare_claims().await?;
         self.make_files().await?;
-        self.take_steps(&sandbox).await?;
+        self.run_init_containers(&sandbox).await?;
         self.begin_all(&sandbox).await?;
         self.watch(&sandbox).await
     }
@@ -247,8 +248,8 @@ impl Run {
         while self.progress.opened_ms == 0 {
             let (desk, deadline) = (Arc::clone(&self.desk), self.next_deadline());
             tokio::select! {
-                () = desk.changed() => self.hear().await,
-                () = sleep_until(deadline) => self.look_at_clock().await,
+                () = desk.changed() => self.handle_requests().await,
+                () = sleep_until(deadline) => self.check_deadlines().await,
             }
             if self.force_at.is_some() {
                 return Err(None);
@@ -258,12 +259,12 @@ impl Run {
     }
 
     async fn open(&mut self, environment: BTreeMap<String, String>) {
-        self.progress.opened_ms = clock::now(&self.asked);
+        self.progress.opened_ms = watchdog::now(&self.asked);
         self.progress.environment = environment;
         self.save().await;
     }
 
-    /// Writes down how far it has come. What fails is written again with the next step.
+    /// Writes the progress record; returns whether that succeeded. The next save repairs a failure.
     pub(super) async fn save(&self) -> bool {
         let (record, mut progress) = (self.record.clone(), self.progress.clone());
         progress.states = self.states.values().cloned().collect();
@@ -274,60 +275,64 @@ impl Run {
         match written {
             Some(Ok(())) => true,
             Some(Err(error)) => {
-                tracing::warn!(run = %self.name, %error, "writing down how far a run has come");
+                tracing::warn!(run = %self.name, %error, "cannot record the run's progress");
                 false
             }
             None => false,
         }
     }
 
-    /// Waits for `work`, hears what is asked of the run meanwhile, and gives up when it is to end.
-    pub(super) async fn attend<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Halt> {
+    /// Awaits `work` while handling requests and deadlines. Halts once the run is stopping.
+    pub(super) async fn interruptible<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Halt> {
         let desk = Arc::clone(&self.desk);
         tokio::pin!(work);
         while self.force_at.is_none() {
             let deadline = self.next_deadline();
             tokio::select! {
                 done = &mut work => return Ok(done),
-                () = desk.changed() => self.hear().await,
-                () = sleep_until(deadline) => self.look_at_clock().await,
+                () = desk.changed() => self.handle_requests().await,
+                () = sleep_until(deadline) => self.check_deadlines().await,
             }
         }
         Err(None)
     }
 
-    /// One call that changes something. It is not given up half way: what it makes would come into
-    /// being behind the run's back.
-    pub(super) async fn carry_out<T: Send + 'static>(
+    /// Makes a mutating call. A stop waits for it for a while, so that cleanup sees what it made.
+    pub(super) async fn mutate<T: Send + 'static>(
         &mut self,
-        call: impl Future<Output = Result<T, Failed>> + Send + 'static,
-    ) -> Result<Result<T, Failed>, Halt> {
+        call: impl Future<Output = Result<T, CriError>> + Send + 'static,
+    ) -> Result<Result<T, CriError>, Halt> {
         let mut call = tokio::spawn(call);
-        match self.attend(&mut call).await {
+        match self.interruptible(&mut call).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(_going_down)) => Err(None),
             Err(halt) => {
-                let _given_up = timeout(PATIENCE, call).await;
+                let _given_up = timeout(CALL_TIMEOUT, call).await;
                 Err(halt)
             }
         }
     }
 
-    /// A call that may be repeated: until somebody answers.
-    pub(super) async fn ask<T, F: Future<Output = Result<T, Failed>>>(
+    /// Repeats an idempotent call until the runtime answers.
+    pub(super) async fn ask<T, F: Future<Output = Result<T, CriError>>>(
         &mut self,
         call: impl Fn(Client) -> F,
-    ) -> Result<Result<T, Failed>, Halt> {
+    ) -> Result<Result<T, CriError>, Halt> {
         loop {
-            match self.attend(call(self.client.clone())).await? {
-                Err(failed) if failed.is_away() => self.attend(sleep(AGAIN)).await?,
+            match self.interruptible(call(self.client.clone())).await? {
+                Err(failed) if failed.is_unavailable() => {
+                    self.interruptible(sleep(RETRY_INTERVAL)).await?
+                }
                 answer => return Ok(answer),
             }
         }
     }
 
-    /// Takes what has arrived on the desk.
-    pub(super) async fn hear(&mut self) {
+    /// Handles the pending start, signal and stop requests.
+    pub(super) async fn handle_requests(&mut self) {
         let orders = self.desk.take();
         if let Some(environment) = orders.go
             && self.progress.opened_ms == 0
@@ -351,12 +356,12 @@ impl Run {
             return;
         }
         self.force_at = Some(force_at);
-        let now = clock::now(&self.asked);
+        let now = watchdog::now(&self.asked);
         let force_at_ms = now.saturating_add(u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
         self.progress.force_at_ms = force_at_ms;
         if is_first {
             self.progress.stop_ms = now;
-            self.shared.watch_stops().await;
+            self.shared.guard_stops().await;
         }
         self.save().await;
         if is_first {
@@ -366,25 +371,27 @@ impl Run {
         }
     }
 
-    /// Ends, in the time of [`clock::now`]: of the way to the gate, of the run, and of a silence.
-    fn ends(&self) -> [Option<u64>; 3] {
+    /// The launch timeout, time limit and `stop_if_silent` deadline, by [`watchdog::now`].
+    fn deadlines(&self) -> [Option<u64>; 3] {
         let ready = (!self.is_ready).then_some(self.asked.ready_by_ms);
         let contact = Some(&self.shared.contact);
-        let [limit, silent] = clock::ends(&self.asked, &self.progress, contact);
+        let [limit, silent] = watchdog::deadlines(&self.asked, &self.progress, contact);
         [ready, limit, silent]
     }
 
     fn next_deadline(&self) -> Instant {
-        let next = self.ends().into_iter().flatten().min();
+        let next = self.deadlines().into_iter().flatten().min();
         let left = next.map_or(NEVER, |at| {
-            Duration::from_millis(at.saturating_sub(clock::now(&self.asked)))
+            Duration::from_millis(at.saturating_sub(watchdog::now(&self.asked)))
         });
         Instant::now() + left.min(NEVER)
     }
 
-    async fn look_at_clock(&mut self) {
-        let now = clock::now(&self.asked);
-        let [ready, limit, silent] = self.ends().map(|end| end.is_some_and(|end| end <= now));
+    async fn check_deadlines(&mut self) {
+        let now = watchdog::now(&self.asked);
+        let [ready, limit, silent] = self
+            .deadlines()
+            .map(|end| end.is_some_and(|end| end <= now));
         if ready {
             self.is_late = true;
             self.stop(Duration::ZERO).await;
@@ -394,7 +401,7 @@ impl Run {
             self.stop(Duration::from_millis(grace)).await;
         } else if silent {
             self.progress.out_of_contact = true;
-            let grace = clock::silent_grace(&self.asked);
+            let grace = watchdog::silent_grace(&self.asked);
             self.stop(Duration::from_millis(grace)).await;
         }
     }

@@ -1,8 +1,7 @@
-//! People and programs at a container that runs: a command beside it, its own input and output, its
-//! ports.
+//! Exec, attach and port connections for running containers.
 //!
-//! The container runtime begins the command and carries its bytes. It cannot send a signal to it,
-//! nor end it when nobody listens any more: so its process is found, and both are done from here.
+//! The runtime starts an exec command and carries its streams, but can neither signal it nor kill
+//! it when the client leaves. The agent finds the command's process and does both itself.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,36 +17,34 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::api::{AttachRequest, ExecRequest};
-use super::client::{Client, Failed};
-use super::processes::{Held, Process, Processes};
+use super::client::{Client, CriError};
+use super::processes::{HeldProcess, Process, Processes};
 use super::record::nest;
 use super::run::shares_processes;
 use super::runtime::{CriRuntime, Shared};
-use super::stream::{self, Frame, Incoming, Outgoing};
+use super::spdy::{self, Frame, Incoming, Outgoing};
 use crate::runtime::session::{
     END_OF_TRANSMISSION, Exec, LONGEST_PIECE, MOST_PIECES, NoSession, Opening, Pipe, Session,
     SessionInput, SessionOutput, Sessions, WindowSize,
 };
 use crate::runtime::{RunName, listening};
 
-/// The protocol above the frames: the end of a command is told with its exit code.
+/// The Kubernetes remote command protocol, in the version that reports exit codes.
 const PROTOCOL: &str = "v4.channel.k8s.io";
-/// Until a command runs, or its failure is told.
-const BEGIN: Duration = Duration::from_secs(20);
-/// Between two looks for a command that begins.
-const GLANCE: Duration = Duration::from_millis(5);
-/// Between two looks whether a command is still there of which nothing is heard.
-const LOOK: Duration = Duration::from_millis(200);
-/// For the last output of a command that has ended. What it has left running may hold that open for
-/// ever, and containerd does not tell the end of one that has left much of its input unread.
-const LAST_WORD: Duration = Duration::from_secs(5);
-/// To reach a port, or the streams of the runtime.
-const CONNECT: Duration = Duration::from_secs(10);
-/// Questions whether we are there that wait for their answer.
-const MOST_PINGS: usize = 4;
+/// Timeout for a command to start or fail.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Poll interval while a command starts.
+const START_POLL: Duration = Duration::from_millis(5);
+/// Interval between checks that a silent command is still alive.
+const EXIT_POLL: Duration = Duration::from_millis(200);
+/// Timeout for the last output of an exited command. Its children may keep the streams open, and
+/// containerd does not report the exit of a command that left much input unread.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_PINGS: usize = 4;
 
-/// A container that a session is for.
-pub(super) struct Place {
+/// The container of a session.
+pub(super) struct SessionTarget {
     pub(super) id: String,
     pub(super) processes: Processes,
     has_stdin: bool,
@@ -59,8 +56,9 @@ impl Sessions for CriRuntime {
         let (shared, run) = (Arc::clone(self.shared()), run.clone());
         Box::pin(async move {
             let (client, place) = find(&shared, &run, &exec.container).await?;
-            let turn = shared.beginning.take(&place.id).await;
-            // Whoever leaves from here on gives up a session, and with that its command ends.
+            let turn = shared.exec_locks.take(&place.id).await;
+            // Spawned, so that a cancelled caller drops a complete session, which kills the
+            // command.
             let begun = tokio::spawn(async move {
                 let _turn = turn;
                 begin_command(client, place, exec).await
@@ -86,12 +84,12 @@ impl Sessions for CriRuntime {
             };
             let url = client.attach(request).await.map_err(refused)?;
             let wants = (place.has_stdin, place.is_terminal);
-            let mut line = Line::open(&url, wants).await.map_err(broken)?;
+            let mut line = Streams::open(&url, wants).await.map_err(broken)?;
             // With the end of a terminal's input the runtime would end this session.
-            line.speaking.has_endless_input = place.is_terminal;
+            line.writer.has_endless_input = place.is_terminal;
             let (session, ends) = session();
             let main = shared.blocking(move || place.processes.main()).await;
-            tokio::spawn(line.carry(ends, Whose::Task(main.flatten())));
+            tokio::spawn(line.carry(ends, Peer::Task(main.flatten())));
             Ok(session)
         })
     }
@@ -116,11 +114,11 @@ impl Sessions for CriRuntime {
             let Some(Some((member, addresses))) = shared.blocking(look).await else {
                 return Err(NoSession::new(
                     Code::AlreadyTerminal,
-                    format!("run {run} has no process here; look at mete task show"),
+                    format!("run {run} has no process on this node; see `mete task show`"),
                 ));
             };
             let stream = connect_from(member, addresses).await.map_err(|error| {
-                let detail = format!("nothing answers at port {port} of the task: {error}");
+                let detail = format!("cannot connect to port {port} of the task: {error}");
                 NoSession::new(Code::Unreachable, detail)
             })?;
             let pipe: Box<dyn Pipe> = Box::new(stream);
@@ -129,18 +127,18 @@ impl Sessions for CriRuntime {
     }
 }
 
-/// The container of a run by its name, if it has begun.
+/// Finds a created container by name; an empty name means the task's.
 pub(super) async fn find(
     shared: &Arc<Shared>,
     run: &RunName,
     name: &str,
-) -> Result<(Client, Place), NoSession> {
+) -> Result<(Client, SessionTarget), NoSession> {
     let record = shared.record(run);
     let read = move || (record.asked(), record.progress(), record.end());
     let (Some((Ok(asked), Ok(progress), Ok(end))), Some(client)) =
         (shared.blocking(read).await, shared.client.clone())
     else {
-        let detail = format!("no containers of run {run} are here");
+        let detail = format!("run {run} has no containers on this node");
         return Err(NoSession::new(Code::NotFound, detail));
     };
     if end.is_some() {
@@ -166,14 +164,14 @@ pub(super) async fn find(
     };
     let Some(begun) = progress.begun.iter().find(|begun| begun.name == step.name) else {
         let detail = format!(
-            "container {} of run {run} has not begun; try again",
+            "container {} of run {run} has not started; try again",
             step.name
         );
         return Err(NoSession::new(Code::NotFound, detail));
     };
     let config = <super::api::ContainerConfig as prost::Message>::decode(step.config.clone());
     let config = config.unwrap_or_default();
-    let place = Place {
+    let place = SessionTarget {
         id: begun.id.clone(),
         processes: Processes::of(&nest(&asked).0, &begun.id, shares_processes(&asked)),
         has_stdin: config.stdin,
@@ -182,8 +180,12 @@ pub(super) async fn find(
     Ok((client, place))
 }
 
-async fn begin_command(client: Client, place: Place, exec: Exec) -> Result<Session, NoSession> {
-    // The interface has no variables for a command: the image's own tool sets them.
+async fn begin_command(
+    client: Client,
+    place: SessionTarget,
+    exec: Exec,
+) -> Result<Session, NoSession> {
+    // CRI's exec takes no variables, so use the image's `env`.
     let mut cmd = Vec::new();
     if !exec.environment.is_empty() {
         cmd.push("env".to_owned());
@@ -202,14 +204,14 @@ async fn begin_command(client: Client, place: Place, exec: Exec) -> Result<Sessi
     };
     let before = place.processes.commands();
     let url = client.exec(request).await.map_err(refused)?;
-    let line = Line::open(&url, (exec.stdin, is_terminal)).await;
+    let line = Streams::open(&url, (exec.stdin, is_terminal)).await;
     let mut line = line.map_err(broken)?;
     if let Some(size) = exec.terminal {
-        line.speaking.resize(size).await.map_err(broken)?;
+        line.writer.resize(size).await.map_err(broken)?;
     }
-    let mut until = Instant::now() + BEGIN;
-    let mut process: Option<Held> = None;
-    while line.hearing.verdict().is_none() && Instant::now() < until {
+    let mut until = Instant::now() + START_TIMEOUT;
+    let mut process: Option<HeldProcess> = None;
+    while line.reader.verdict().is_none() && Instant::now() < until {
         // Held from its set-up on: it may be over before the next look.
         if process.is_none() {
             let mut now = place.processes.commands().into_iter();
@@ -219,33 +221,35 @@ async fn begin_command(client: Client, place: Place, exec: Exec) -> Result<Sessi
         match &process {
             Some(process) if process.is_set_up() => break,
             // Whether it ran at all is told by its frames.
-            Some(process) if !process.is_there() => until = until.min(Instant::now() + LAST_WORD),
+            Some(process) if !process.is_there() => {
+                until = until.min(Instant::now() + DRAIN_TIMEOUT)
+            }
             Some(_) | None => {}
         }
-        match timeout(GLANCE, line.hear()).await {
+        match timeout(START_POLL, line.hear()).await {
             Ok(Ok(true)) | Err(_) => {}
             Ok(Ok(false) | Err(_)) => break,
         }
     }
-    if let Some(Verdict::Failed(why)) = line.hearing.verdict() {
+    if let Some(ExecResult::CriError(why)) = line.reader.verdict() {
         return Err(NoSession::new(Code::ExecFailed, why));
     }
     let (session, ends) = session();
-    tokio::spawn(line.carry(ends, Whose::Command(process)));
+    tokio::spawn(line.carry(ends, Peer::Command(process)));
     Ok(session)
 }
 
-pub(super) fn refused(failed: Failed) -> NoSession {
-    let code = if failed.is_away() {
+pub(super) fn refused(failed: CriError) -> NoSession {
+    let code = if failed.is_unavailable() {
         Code::PrepareFailed
     } else {
         Code::AlreadyTerminal
     };
-    NoSession::new(code, format!("ask the container runtime: {failed}"))
+    NoSession::new(code, format!("CRI call failed: {failed}"))
 }
 
 pub(super) fn broken(error: io::Error) -> NoSession {
-    let detail = format!("open a stream to the container runtime: {error}; see its log");
+    let detail = format!("cannot open a stream to the container runtime: {error}; see its log");
     NoSession::new(Code::PrepareFailed, detail)
 }
 
@@ -257,50 +261,50 @@ fn session() -> (Session, Ends) {
     (Session { input, output }, (from_client, to_client))
 }
 
-/// What a stream has said of the end.
+/// A command's result, from the error stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Verdict {
+enum ExecResult {
     Exit(u8),
-    Failed(String),
+    CriError(String),
 }
 
-/// Whose streams they are, and its process, if it was found.
-enum Whose {
-    /// It ends with the session.
-    Command(Option<Held>),
-    /// It never does.
-    Task(Option<Held>),
+/// The process behind a session, if it was found.
+enum Peer {
+    /// An exec command, which is killed when the session ends.
+    Command(Option<HeldProcess>),
+    /// The container's main process, which outlives the session.
+    Task(Option<HeldProcess>),
 }
 
-impl Whose {
-    fn process(&self) -> Option<&Held> {
+impl Peer {
+    fn process(&self) -> Option<&HeldProcess> {
         let (Self::Command(process) | Self::Task(process)) = self;
         process.as_ref()
     }
 }
 
-/// The streams of one session. Both directions are carried at one time: whoever waits to be read
-/// does not read.
-struct Line {
-    hearing: Hearing,
-    speaking: Speaking,
-    /// Heard before anybody could take it.
+/// The streams of one session. Both directions run concurrently, since a peer that is blocked on
+/// writing does not read.
+struct Streams {
+    reader: Reader,
+    writer: Writer,
+    /// Output that arrived before the session was returned.
     early: Vec<SessionOutput>,
 }
 
-/// What comes in.
-struct Hearing {
+/// The receiving half.
+struct Reader {
     incoming: Incoming,
     errors: u32,
     stdout: u32,
     /// Streams of output that have not ended.
     open: u32,
-    /// What the stream of errors has said so far.
+    /// The bytes of the error stream so far.
     said: Vec<u8>,
 }
 
-/// What goes out.
-struct Speaking {
+/// The sending half.
+struct Writer {
     outgoing: Outgoing,
     stdin: Option<u32>,
     sizes: Option<u32>,
@@ -310,24 +314,23 @@ struct Speaking {
     is_mid_line: bool,
 }
 
-/// One frame, read.
-enum Heard {
+enum Received {
     Output(SessionOutput),
     Ping(Bytes),
     Nothing,
 }
 
-impl Line {
-    /// As [`Line::open_ever`], or an error when nobody answers in time.
+impl Streams {
+    /// As [`Streams::open_ever`], or an error when nobody answers in time.
     async fn open(url: &str, wants: (bool, bool)) -> io::Result<Self> {
-        match timeout(CONNECT, Self::open_ever(url, wants)).await {
+        match timeout(CONNECT_TIMEOUT, Self::open_ever(url, wants)).await {
             Ok(opened) => opened,
             Err(late) => Err(io::Error::new(io::ErrorKind::TimedOut, late)),
         }
     }
 
     async fn open_ever(url: &str, (has_stdin, is_terminal): (bool, bool)) -> io::Result<Self> {
-        let (incoming, mut outgoing) = stream::open(url, PROTOCOL).await?;
+        let (incoming, mut outgoing) = spdy::open(url, PROTOCOL).await?;
         let errors = outgoing.begin(&[("streamtype", "error")]).await?;
         let mut begin = async |kind: &str, is_wanted: bool| -> io::Result<Option<u32>> {
             match is_wanted {
@@ -340,14 +343,14 @@ impl Line {
         // Whatever is of no other stream is of this one.
         let _stderr = begin("stderr", !is_terminal).await?;
         let sizes = begin("resize", is_terminal).await?;
-        let hearing = Hearing {
+        let reader = Reader {
             incoming,
             errors,
             stdout,
             open: if is_terminal { 1 } else { 2 },
             said: Vec::new(),
         };
-        let speaking = Speaking {
+        let writer = Writer {
             outgoing,
             stdin,
             sizes,
@@ -355,46 +358,46 @@ impl Line {
             is_mid_line: false,
         };
         Ok(Self {
-            hearing,
-            speaking,
+            reader,
+            writer,
             early: Vec::new(),
         })
     }
 
-    /// Takes one frame and keeps what it says; false when the connection has ended.
+    /// Reads one frame and buffers its output. Returns `false` at the end of the connection.
     async fn hear(&mut self) -> io::Result<bool> {
-        match self.hearing.next().await? {
+        match self.reader.next().await? {
             None => return Ok(false),
-            Some(Heard::Output(output)) => self.early.push(output),
-            Some(Heard::Ping(ping)) => self.speaking.outgoing.answer(&ping).await?,
-            Some(Heard::Nothing) => {}
+            Some(Received::Output(output)) => self.early.push(output),
+            Some(Received::Ping(ping)) => self.writer.outgoing.answer(&ping).await?,
+            Some(Received::Nothing) => {}
         }
         Ok(true)
     }
 
-    /// Carries bytes until the command has ended or nobody wants it any more. Who does not read
-    /// what a command writes is waited for; a task does not wait.
-    async fn carry(self, (input, output): Ends, whose: Whose) {
+    /// Copies both directions until the process exits or the client leaves. A slow client blocks an
+    /// exec command, but only loses output of an attached task.
+    async fn carry(self, (input, output): Ends, whose: Peer) {
         let Self {
-            mut hearing,
-            speaking,
+            mut reader,
+            writer,
             early,
         } = self;
         for early in early.into_iter().flat_map(cut) {
             let _gone = output.send(early).await;
         }
-        let (pings, asked) = mpsc::channel(MOST_PINGS);
-        let speaking = speaking.carry(input, asked, whose.process());
-        let hearing = hearing.carry(&output, pings, &whose);
-        tokio::pin!(speaking, hearing);
+        let (pings, asked) = mpsc::channel(MAX_PINGS);
+        let writer = writer.carry(input, asked, whose.process());
+        let reader = reader.carry(&output, pings, &whose);
+        tokio::pin!(writer, reader);
         let mut speaks = true;
         let verdict = loop {
             tokio::select! {
-                verdict = &mut hearing => break verdict,
+                verdict = &mut reader => break verdict,
                 // It reads no more, and how it ends is still to be heard.
-                () = &mut speaking, if speaks => speaks = false,
+                () = &mut writer, if speaks => speaks = false,
                 () = output.closed() => {
-                    if let Whose::Command(Some(process)) = &whose {
+                    if let Peer::Command(Some(process)) = &whose {
                         process.signal(Signal::KILL);
                     }
                     return;
@@ -402,24 +405,26 @@ impl Line {
             }
         };
         let code = match (verdict, &whose) {
-            (Some(Verdict::Exit(code)), Whose::Command(_)) => Some(code),
+            (Some(ExecResult::Exit(code)), Peer::Command(_)) => Some(code),
             // Of a task's streams the runtime says only that they are over.
-            (_, Whose::Task(Some(process))) => process.last_word().await,
-            (Some(Verdict::Failed(_)) | None, Whose::Command(_)) | (_, Whose::Task(None)) => None,
+            (_, Peer::Task(Some(process))) => process.await_exit_code().await,
+            (Some(ExecResult::CriError(_)) | None, Peer::Command(_)) | (_, Peer::Task(None)) => {
+                None
+            }
         };
         let ended = SessionOutput::Ended(code.map(Exit::Code));
         let _gone = output.send(ended).await;
     }
 }
 
-impl Hearing {
-    /// The next frame; `None` when the connection has ended. May be dropped and called again.
-    async fn next(&mut self) -> io::Result<Option<Heard>> {
+impl Reader {
+    /// The next frame; `None` at the end of the connection. Cancel-safe.
+    async fn next(&mut self) -> io::Result<Option<Received>> {
         let frame = self.incoming.next().await?;
         Ok(frame.map(|frame| self.read(frame)))
     }
 
-    fn read(&mut self, frame: Frame) -> Heard {
+    fn read(&mut self, frame: Frame) -> Received {
         if let Frame::Data {
             stream,
             is_last: true,
@@ -432,23 +437,23 @@ impl Hearing {
         match frame {
             Frame::Data { stream, bytes, .. } if stream == self.errors => {
                 self.said.extend(bytes);
-                Heard::Nothing
+                Received::Nothing
             }
-            Frame::Data { bytes, .. } if bytes.is_empty() => Heard::Nothing,
+            Frame::Data { bytes, .. } if bytes.is_empty() => Received::Nothing,
             Frame::Data { stream, bytes, .. } if stream == self.stdout => {
-                Heard::Output(SessionOutput::Stdout(bytes))
+                Received::Output(SessionOutput::Stdout(bytes))
             }
-            Frame::Data { bytes, .. } => Heard::Output(SessionOutput::Stderr(bytes)),
-            Frame::Ping(ping) => Heard::Ping(ping),
-            Frame::Reset(_) | Frame::GoAway => Heard::Nothing,
+            Frame::Data { bytes, .. } => Received::Output(SessionOutput::Stderr(bytes)),
+            Frame::Ping(ping) => Received::Ping(ping),
+            Frame::Reset(_) | Frame::GoAway => Received::Nothing,
         }
     }
 
-    /// The end, if it was told: success, an exit code, or that nothing ever ran.
-    fn verdict(&self) -> Option<Verdict> {
+    /// Parses the `Status` object on the error stream, once it is complete.
+    fn verdict(&self) -> Option<ExecResult> {
         let status: serde_json::Value = serde_json::from_slice(&self.said).ok()?;
         if status.get("status")? == "Success" {
-            return Some(Verdict::Exit(0));
+            return Some(ExecResult::Exit(0));
         }
         let causes = status
             .get("details")
@@ -463,38 +468,40 @@ impl Hearing {
             .next()
             .and_then(|cause| cause.get("message")?.as_str()?.parse().ok());
         Some(match code {
-            Some(code) => Verdict::Exit(code),
+            Some(code) => ExecResult::Exit(code),
             None => {
                 let message = status.get("message").and_then(serde_json::Value::as_str);
-                Verdict::Failed(message.unwrap_or("it did not begin").to_owned())
+                ExecResult::CriError(message.unwrap_or("the command did not start").to_owned())
             }
         })
     }
 
-    /// Passes on what is written until the end is told; `None`: nobody will tell it.
+    /// Forwards output until the result is known; `None` if it never will be.
     async fn carry(
         &mut self,
         output: &mpsc::Sender<SessionOutput>,
         pings: mpsc::Sender<Bytes>,
-        whose: &Whose,
-    ) -> Option<Verdict> {
+        whose: &Peer,
+    ) -> Option<ExecResult> {
         let process = whose.process();
-        let waits = matches!(whose, Whose::Command(_));
+        let waits = matches!(whose, Peer::Command(_));
         let mut heard_at = Instant::now();
         loop {
             if let Some(verdict) = self.verdict() {
                 return Some(verdict);
             }
-            let heard = match timeout(LOOK, self.next()).await {
+            let heard = match timeout(EXIT_POLL, self.next()).await {
                 Ok(heard) => heard,
                 // The end of a task's own streams is the runtime's to tell.
-                Err(_) if !waits || process.is_some_and(Held::is_there) => {
+                Err(_) if !waits || process.is_some_and(HeldProcess::is_there) => {
                     heard_at = Instant::now();
                     continue;
                 }
                 Err(_) => {
-                    let code = process.and_then(Held::exit_code).map(Verdict::Exit);
-                    let is_late = heard_at.elapsed() > LAST_WORD;
+                    let code = process
+                        .and_then(HeldProcess::exit_code)
+                        .map(ExecResult::Exit);
+                    let is_late = heard_at.elapsed() > DRAIN_TIMEOUT;
                     match (code, self.open) {
                         (Some(code), 0) => return Some(code),
                         (Some(code), _) if is_late => return Some(code),
@@ -507,7 +514,7 @@ impl Hearing {
             };
             heard_at = Instant::now();
             match heard {
-                Ok(Some(Heard::Output(piece))) => {
+                Ok(Some(Received::Output(piece))) => {
                     for piece in cut(piece) {
                         if waits {
                             // One that is gone is seen to by the caller.
@@ -517,18 +524,18 @@ impl Hearing {
                         }
                     }
                 }
-                Ok(Some(Heard::Ping(ping))) => {
+                Ok(Some(Received::Ping(ping))) => {
                     // Whoever hears nothing asks again.
                     let _missed = pings.try_send(ping);
                 }
-                Ok(Some(Heard::Nothing)) => {}
+                Ok(Some(Received::Nothing)) => {}
                 Ok(None) | Err(_) => return None,
             }
         }
     }
 }
 
-impl Speaking {
+impl Writer {
     async fn resize(&mut self, size: WindowSize) -> io::Result<()> {
         let text = format!("{{\"Width\":{},\"Height\":{}}}\n", size.columns, size.rows);
         match self.sizes {
@@ -537,12 +544,12 @@ impl Speaking {
         }
     }
 
-    /// Passes on what is wanted until the connection takes no more.
+    /// Forwards input and ping replies until a write fails.
     async fn carry(
         mut self,
         mut input: mpsc::Receiver<SessionInput>,
         mut pings: mpsc::Receiver<Bytes>,
-        process: Option<&Held>,
+        process: Option<&HeldProcess>,
     ) {
         let mut has_input = true;
         loop {
@@ -563,7 +570,7 @@ impl Speaking {
     async fn pass_on(
         &mut self,
         wanted: Option<SessionInput>,
-        process: Option<&Held>,
+        process: Option<&HeldProcess>,
     ) -> io::Result<()> {
         match (wanted, self.stdin) {
             (Some(SessionInput::Stdin(bytes)), Some(stdin)) => {
@@ -573,8 +580,8 @@ impl Speaking {
             (Some(SessionInput::EndOfStdin) | None, Some(stdin)) if !self.has_endless_input => {
                 self.stdin = None;
                 if self.sizes.is_some() {
-                    // A terminal has no end but this key, which within a line only hands that over.
-                    // With its stream the runtime would end the session, unread output included.
+                    // A terminal's EOF is Ctrl-D, which in mid-line only flushes the line. Closing
+                    // the stream would end the session and lose unread output.
                     let times = if self.is_mid_line { 2 } else { 1 };
                     let keys = [END_OF_TRANSMISSION].repeat(times);
                     return self.outgoing.send(stdin, &keys, false).await;
@@ -594,7 +601,7 @@ impl Speaking {
     }
 }
 
-/// Pieces are no longer than a session promises.
+/// Splits output into chunks of the maximum size.
 fn cut(output: SessionOutput) -> Vec<SessionOutput> {
     let (mut bytes, make): (Bytes, fn(Bytes) -> SessionOutput) = match output {
         SessionOutput::Stdout(bytes) => (bytes, SessionOutput::Stdout),
@@ -609,20 +616,20 @@ fn cut(output: SessionOutput) -> Vec<SessionOutput> {
     pieces
 }
 
-/// Connects to a port as a process sees it: from within its network.
+/// Connects from inside the network namespace of the process `member`.
 async fn connect_from(
     member: u32,
     addresses: Vec<SocketAddr>,
 ) -> io::Result<tokio::net::TcpStream> {
     let (sender, receiver) = oneshot::channel();
-    // A thread of its own: the network is the thread's, and it ends with it.
+    // A network namespace is per thread, so use a throwaway thread.
     let connect = move || {
         let connected = std::fs::File::open(format!("/proc/{member}/ns/net")).and_then(|network| {
             let kind = Some(LinkNameSpaceType::Network);
             move_into_link_name_space(network.as_fd(), kind)?;
-            let mut last = io::Error::other("none of its processes listens there");
+            let mut last = io::Error::other("no process of the task listens on it");
             for address in &addresses {
-                match std::net::TcpStream::connect_timeout(address, CONNECT) {
+                match std::net::TcpStream::connect_timeout(address, CONNECT_TIMEOUT) {
                     Ok(stream) => return Ok(stream),
                     Err(error) => last = error,
                 }

@@ -1,5 +1,5 @@
-//! TLS to a container, whoever it says that it is: a probe asks whether somebody answers, and the
-//! node has no list of whom to trust in a container.
+//! A TLS client for HTTPS probes. Like the kubelet, it accepts any certificate: a probe tests
+//! liveness, and the node has no trust roots for containers.
 
 use std::io;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use tokio_rustls::rustls::crypto::{
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
-/// Takes every certificate, and holds its owner to it.
+/// Accepts every certificate, but still verifies the handshake's signature.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,
@@ -68,7 +68,7 @@ pub(super) async fn open(host: &str, stream: TcpStream) -> io::Result<TlsStream<
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Anybody(provider)))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
         .with_no_client_auth();
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     TlsConnector::from(Arc::new(config))

@@ -1,7 +1,7 @@
-//! Binds a pod: first the grant is committed in the broker, then the Binding is posted.
+//! Binds a pod: commits the grant in the broker, then posts the Binding.
 //!
-//! The kube-scheduler repeats a bind that took too long, so everything here is found again by the
-//! pod's UID, which is the name of its run. A grant whose Binding fails is given back.
+//! The kube-scheduler repeats a slow bind, so binding is idempotent: the run is named after the
+//! pod's UID. If the Binding is refused, the grant is released.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,41 +16,41 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use crate::book::{is_waiting, node_of};
+use crate::capacity::Obstacle;
 use crate::dra::{self, Chosen};
-use crate::places::Obstacle;
+use crate::pod_cache::{is_waiting, node_of};
 use crate::reboot::{REBOOTED, ended_attempt};
 use crate::shared::{Shared, locked};
-use crate::tell::write_with;
+use crate::status_writer::write_with;
 use crate::{advertised, demand, pod};
 
-/// A grant that others take first is tried again so often.
-const TRIES: u32 = 4;
+/// Attempts at a grant whose resources others take first.
+const MAX_TRIES: u32 = 4;
 
-/// How long a verdict is waited for; below the time that the scheduler waits for us.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for the master's verdict. It is below the scheduler's timeout for the extender.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Grants that follow one another within this time leave together: one write of the masters, one
-/// round of their allocator. The scheduler does not wait for a bind before its next pod.
-const TOGETHER: Duration = Duration::from_millis(100);
+/// Grants within this window are sent together, as one Raft write and one allocator round. The
+/// scheduler does not wait for a bind before it places the next pod.
+const BATCH_WINDOW: Duration = Duration::from_millis(100);
 
 /// The PriorityClass of pods that their node cannot do without.
 const NODE_CRITICAL: &str = "system-node-critical";
 
-/// Labels of a pod's run: where the pod is found.
+/// Labels of a run that name its pod.
 pub(crate) const NAMESPACE: &str = "namespace";
 pub(crate) const POD: &str = "pod";
 
-/// Annotations of a pod: what it was granted, and which run of it that is.
+/// Pod annotations: the granted resources and the run's attempt.
 const GRANTED: &str = "mete/granted";
 pub(crate) const ATTEMPT: &str = "mete/attempt";
 
-/// What becomes of a grant on its way; `None` = not known yet.
+/// The verdict on a grant in flight; `None` until it is known.
 pub(crate) type Granting = watch::Receiver<Option<Result<(), Reason>>>;
 
-/// A bind, as the scheduler asks for it.
+/// The scheduler's bind request.
 #[derive(Clone, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct BindRequest {
     pub(crate) namespace: String,
     pub(crate) name: String,
     pub(crate) uid: String,
@@ -60,18 +60,18 @@ pub(crate) struct Asked {
 /// Binds a pod to a node.
 ///
 /// # Errors
-/// Why not, beginning with a code. The same obstacle has the same words, so that the pod's event is
-/// counted up and not written anew.
-pub(crate) async fn bind(shared: &Arc<Shared>, asked: &Asked) -> Result<(), String> {
+/// A message that starts with a reason code. It is the same for the same cause, so that Kubernetes
+/// aggregates the pod's events.
+pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<(), String> {
     let _one_at_a_time = shared.door(&asked.uid).await;
     let pod = waiting(shared, asked).await?;
     match node_of(&pod) {
         Some(node) if node == asked.node => return Ok(()),
-        Some(node) => return Err(format!("{}: it is bound to {node}", Code::Conflict)),
+        Some(node) => return Err(format!("{}: the pod is bound to {node}", Code::Conflict)),
         None => {}
     }
     if !shared.is_ours(&asked.node) {
-        return post(shared, asked, json!({})).await.map_err(Unbound::why);
+        return post(shared, asked, json!({})).await.map_err(BindError::why);
     }
     let run = commit(shared, &pod, &asked.node).await?;
     let granted = shared.session.run(&run).map(|info| info.resources);
@@ -89,23 +89,23 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &Asked) -> Result<(), Stri
                 .insert(GRANTED.to_owned(), text);
             shared.book().note(&bound);
             if let Some(names) = names_of(&granted) {
-                shared.say(&pod, ("Granted", &names), false);
+                shared.publish_event(&pod, ("Granted", &names), false);
             }
             Ok(())
         }
-        Err(Unbound::Surely(why)) => {
-            leave(shared, &run, "the pod could not be bound").await;
+        Err(BindError::Refused(why)) => {
+            release(shared, &run, "the pod could not be bound").await;
             Err(why)
         }
         // The next bind of this pod finds the run, and so does the pod if it is bound.
-        Err(Unbound::Perhaps(why)) => Err(why),
+        Err(BindError::Unknown(why)) => Err(why),
     }
 }
 
-/// The pod that is to be bound. One that waits as far as the watch knows, and for which nothing was
-/// ever launched, is not asked for again: a Binding names it by its UID, and one that comes too
-/// late is refused. Where there is a run the watch may be behind the Binding that it is for.
-async fn waiting(shared: &Shared, asked: &Asked) -> Result<Arc<Pod>, String> {
+/// The pod to bind. A pending pod that never had a run comes from the cache, which is safe because
+/// the API server refuses a stale Binding. Otherwise the cache may lag behind an earlier Binding,
+/// so the pod is read.
+async fn waiting(shared: &Shared, asked: &BindRequest) -> Result<Arc<Pod>, String> {
     let run = shared.run_of(&asked.uid);
     let is_first = run.is_ok_and(|(run, standing)| standing.is_none() && run.attempt == 1);
     let known = shared.pod(&asked.uid).filter(|pod| is_waiting(pod));
@@ -115,32 +115,32 @@ async fn waiting(shared: &Shared, asked: &Asked) -> Result<Arc<Pod>, String> {
     }
     let found = shared.pods_in(&asked.namespace).get_opt(&asked.name).await;
     found
-        .map_err(|error| format!("{}: the pod cannot be read: {error}", Code::Busy))?
+        .map_err(|error| format!("{}: cannot read the pod: {error}", Code::Busy))?
         .filter(|pod| pod.metadata.uid.as_deref() == Some(&asked.uid))
         .inspect(|pod| shared.book().note(pod))
         .map(Arc::new)
-        .ok_or_else(|| format!("{}: the pod is gone", Code::NotFound))
+        .ok_or_else(|| format!("{}: the pod was deleted", Code::NotFound))
 }
 
-/// Why a Binding is not known to stand.
-enum Unbound {
-    Surely(String),
-    /// Nobody could be asked.
-    Perhaps(String),
+/// Why a Binding failed.
+enum BindError {
+    Refused(String),
+    /// The outcome is unknown.
+    Unknown(String),
 }
 
-impl Unbound {
+impl BindError {
     fn why(self) -> String {
-        let (Self::Surely(why) | Self::Perhaps(why)) = self;
+        let (Self::Refused(why) | Self::Unknown(why)) = self;
         why
     }
 }
 
-/// Writes on a pod what its run holds, if that is other than what stands there. A pod that others
-/// have bound has it written only if it was granted something by name.
+/// Updates the pod's grant annotations. A pod that was bound by others gets them only if it was
+/// granted cores or devices.
 ///
 /// # Errors
-/// The API server did not take it.
+/// The API server refused the patch.
 pub(crate) async fn show_grant(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
     let (granted, names) = (
         serde_json::to_string(&info.resources).unwrap_or_default(),
@@ -156,12 +156,12 @@ pub(crate) async fn show_grant(shared: &Shared, pod: &Pod, info: &RunInfo) -> Re
     let status = begun.map_or(json!({}), |begun| json!({ "conditions": [begun] }));
     write_with(shared, pod, notes, status).await?;
     if let Some(names) = names {
-        shared.say(pod, ("Granted", &names), false);
+        shared.publish_event(pod, ("Granted", &names), false);
     }
     Ok(())
 }
 
-/// What was granted by name, for people; `None` = nothing was.
+/// The event text for granted cores and devices; `None` if there are none.
 fn names_of(granted: &Resources) -> Option<String> {
     let cores = &granted.cores;
     let cores = (!cores.is_empty()).then(|| format!("cores {cores}"));
@@ -171,7 +171,7 @@ fn names_of(granted: &Resources) -> Option<String> {
     (!names.is_empty()).then(|| format!("Granted {}", names.join(", ")))
 }
 
-/// Has the pod's run hold a grant on this node: the one that it has, or a new one.
+/// Returns the pod's run on this node, committing a grant unless it already has one.
 ///
 /// # Errors
 /// As [`bind`].
@@ -180,8 +180,11 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
     let _binding = demand::Binding::new(shared, uid, node);
     advertised::learn(shared, pod, node).await;
     let chosen = dra::chosen(shared, pod, node).await?;
-    let mut last = format!("{}: others were quicker on this node", Code::NamesTaken);
-    for tried in 0..TRIES {
+    let mut last = format!(
+        "{}: other tasks took the node's resources first",
+        Code::NamesTaken
+    );
+    for tried in 0..MAX_TRIES {
         let (mut run, standing) = shared.run_of(uid).map_err(|error| error.to_string())?;
         if let Some(info) = standing {
             let is_ending = info.phase == TaskPhase::Finishing || shared.is_left(&run);
@@ -194,7 +197,7 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
                         Err(_refused) => continue,
                     }
                 }
-                leave(shared, &run, "the scheduler has chosen anew").await;
+                release(shared, &run, "the scheduler placed the pod again").await;
             }
             run.attempt = run.attempt.saturating_add(1);
         }
@@ -214,8 +217,8 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
                 | Code::NotOffered,
             ) => {
                 shared.look.notify_one();
-                if tried + 1 < TRIES {
-                    // In a large cluster the next picture takes longer, up to a second.
+                if tried + 1 < MAX_TRIES {
+                    // In a large cluster, the next refresh takes up to a second.
                     tokio::time::sleep(Duration::from_millis(200 << tried)).await;
                 }
             }
@@ -228,17 +231,17 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
     Err(last)
 }
 
-/// When a grant leaves that is wanted now: at once, unless others have just left.
+/// When to send a grant: at once, or with the next batch if one has just been sent.
 fn departure(last: &mut Option<Instant>, now: Instant) -> Instant {
     let next = match *last {
         Some(ahead) if ahead > now => ahead,
-        Some(past) => now.max(past + TOGETHER),
+        Some(past) => now.max(past + BATCH_WINDOW),
         None => now,
     };
     *last.insert(next)
 }
 
-/// Sends the grant on its way. Nobody who gives up waiting takes it back: whoever asks next finds
+/// Sends the grant in a background task. It survives a caller's timeout, and the next bind finds
 /// it.
 async fn begin(
     shared: &Arc<Shared>,
@@ -274,7 +277,12 @@ async fn begin(
         sleep_until(leaves).await;
         let granted = match shared.session.grant(grant).await {
             Ok(verdicts) => verdicts.into_iter().next().map_or_else(
-                || Err(Reason::new(Code::Internal, "no verdict came")),
+                || {
+                    Err(Reason::new(
+                        Code::Internal,
+                        "the master returned no verdict",
+                    ))
+                },
                 |verdict| verdict.outcome.map(drop),
             ),
             Err(error) => {
@@ -298,7 +306,7 @@ async fn begin(
     Ok(())
 }
 
-/// Which handler of the container runtime a pod's class names; empty = the usual one.
+/// The runtime handler of the pod's RuntimeClass; empty for the default.
 async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, String> {
     let class = pod
         .spec
@@ -310,32 +318,32 @@ async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, String> {
     let classes: Api<RuntimeClass> = Api::all(shared.client.clone());
     let class = classes.get_opt(name).await;
     let class = class.map_err(|error| format!("{}: RuntimeClass {name}: {error}", Code::Busy))?;
-    let gone = || format!("{}: there is no RuntimeClass {name}", Code::NotFound);
+    let gone = || format!("{}: RuntimeClass {name} not found", Code::NotFound);
     Ok(class.ok_or_else(gone)?.handler)
 }
 
-/// What became of a run's grant.
+/// Waits for the verdict on a run's grant.
 ///
 /// # Errors
-/// Nobody knows yet.
+/// No master answered in time.
 async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, String> {
     let granting = locked(&shared.granting).get(run).cloned();
     let Some(mut granting) = granting else {
-        let gone = Reason::new(Code::AlreadyTerminal, "the run is over");
+        let gone = Reason::new(Code::AlreadyTerminal, "the run has ended");
         return Ok(shared.session.run(run).map(drop).ok_or(gone));
     };
-    let known = tokio::time::timeout(PATIENCE, granting.wait_for(Option::is_some)).await;
+    let known = tokio::time::timeout(VERDICT_TIMEOUT, granting.wait_for(Option::is_some)).await;
     match known {
         Ok(Ok(known)) => Ok(known.clone().unwrap_or(Ok(()))),
         Ok(Err(_)) | Err(_) => Err(format!(
-            "{}: no master has answered yet whether the pod has its grant",
+            "{}: no master has confirmed the pod's grant yet",
             Code::NoLeader
         )),
     }
 }
 
-/// Gives a run's grant back. From now on it is no pod's.
-pub(crate) async fn leave(shared: &Shared, run: &RunId, why: &str) {
+/// Kills a run to release its grant. Its statuses are ignored from here on.
+pub(crate) async fn release(shared: &Shared, run: &RunId, why: &str) {
     shared.left(run);
     let killed = shared
         .session
@@ -343,13 +351,13 @@ pub(crate) async fn leave(shared: &Shared, run: &RunId, why: &str) {
         .await;
     if let Err(error) = killed {
         // It repeats itself until a master has answered: the session is over.
-        tracing::warn!(%error, %run, "a grant was not given back");
+        tracing::warn!(%error, %run, "cannot release a grant");
     }
 }
 
-/// Posts the Binding. One that stands already is as good.
-/// The annotations become the pod's.
-async fn post(shared: &Shared, asked: &Asked, annotations: Value) -> Result<(), Unbound> {
+/// Posts the Binding, which adds the annotations to the pod. An existing Binding to the same node
+/// counts as success.
+async fn post(shared: &Shared, asked: &BindRequest, annotations: Value) -> Result<(), BindError> {
     let pods = shared.pods_in(&asked.namespace);
     let binding = json!({
         "apiVersion": "v1",
@@ -365,15 +373,15 @@ async fn post(shared: &Shared, asked: &Asked, annotations: Value) -> Result<(), 
         .create_subresource("binding", &asked.name, &params, &binding)
         .await;
     let Err(error) = posted else { return Ok(()) };
-    // An answer that was lost, or a bind that was repeated: the pod knows.
+    // The response may have been lost, or the bind repeated: check the pod.
     let pod = match pods.get_opt(&asked.name).await {
         Ok(pod) => pod,
         Err(silent) => {
             let why = format!(
-                "{}: nobody says whether the pod is bound: {silent}",
+                "{}: cannot check whether the pod is bound: {silent}",
                 Code::Busy
             );
-            return Err(Unbound::Perhaps(why));
+            return Err(BindError::Unknown(why));
         }
     };
     let is_same = |pod: &Pod| pod.metadata.uid.as_deref() == Some(&asked.uid);
@@ -385,8 +393,8 @@ async fn post(shared: &Shared, asked: &Asked, annotations: Value) -> Result<(), 
     // One that was not answered may still be carried out.
     let is_refused = matches!(&error, kube::Error::Api(answer) if answer.code < 500);
     Err(match is_refused {
-        true => Unbound::Surely(why),
-        false => Unbound::Perhaps(why),
+        true => BindError::Refused(why),
+        false => BindError::Unknown(why),
     })
 }
 

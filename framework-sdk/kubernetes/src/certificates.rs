@@ -1,8 +1,8 @@
-//! Certificates of pods: a key for each `podCertificate` of a projected volume, a
-//! PodCertificateRequest for its signer, and both anew when the signer says.
+//! Issues pod certificates: generates a key for each `podCertificate` projection, files a
+//! PodCertificateRequest, and renews both at the time that the signer sets.
 //!
-//! Keys are in this process and in the pod's volume, nowhere else. A pod keeps the certificate that
-//! it has until the next one is issued.
+//! Keys exist only in this process and in the pod's volume. A pod keeps its certificate until the
+//! next one is issued.
 
 use std::time::{Duration, Instant};
 
@@ -16,21 +16,21 @@ use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Resource as _, ResourceExt as _};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 
-use crate::book::{node_of, place_of};
 use crate::pod::{Credential, algorithm_of, certificates_of};
+use crate::pod_cache::{namespace_and_name, node_of};
 use crate::shared::{Shared, locked};
 
-/// Before a signer that has refused is asked again.
-const AFTER_REFUSAL: Duration = Duration::from_secs(300);
+/// Backoff after a signer has denied a request.
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(300);
 
 type Fault = Box<dyn std::error::Error + Send + Sync>;
 
 /// One certificate of a pod, from request to request.
 #[derive(Clone, Default)]
 pub(crate) struct Certificate {
-    /// What the pod has, and when the next is to be asked for.
+    /// The current credential, and when to renew it.
     issued: Option<(Credential, Timestamp)>,
-    /// The name of the request that is open, and its key.
+    /// The name and key of the pending request.
     asked: Option<(String, String)>,
     refused: Option<Instant>,
 }
@@ -38,11 +38,11 @@ pub(crate) struct Certificate {
 impl Certificate {
     fn is_due(&self, now: Timestamp) -> bool {
         let is_old = self.issued.as_ref().is_none_or(|(_, at)| *at <= now);
-        let may_ask = self.refused.is_none_or(|at| at.elapsed() > AFTER_REFUSAL);
+        let may_ask = self.refused.is_none_or(|at| at.elapsed() > REFUSAL_BACKOFF);
         is_old && may_ask && self.asked.is_none()
     }
 
-    /// Takes in what has become of the open request; the error is the signer's refusal.
+    /// Applies the status of the pending request. The error is the signer's refusal.
     fn hear(&mut self, status: PodCertificateRequestStatus) -> Result<(), String> {
         let mut conditions = status.conditions.iter().flatten();
         if let Some(no) = conditions.find(|it| matches!(&*it.type_, "Denied" | "Failed")) {
@@ -58,8 +58,8 @@ impl Certificate {
     }
 }
 
-/// Does what is due for the certificates of a pod, and gives those that are issued. What goes wrong
-/// is an event of the pod.
+/// Requests or renews a pod's certificates, and returns those that are issued. Errors become events
+/// of the pod.
 pub(crate) async fn issued(
     shared: &Shared,
     pod: &Pod,
@@ -70,8 +70,11 @@ pub(crate) async fn issued(
         let known = locked(&shared.certificates).get(&key).cloned();
         let mut one = known.unwrap_or_default();
         if let Err(why) = advance(shared, pod, wanted, &mut one).await {
-            let why = format!("no certificate of {}: {why}", wanted.signer_name);
-            shared.say(pod, ("FailedCertificate", &why), true);
+            let why = format!(
+                "cannot get a certificate from signer {}: {why}",
+                wanted.signer_name
+            );
+            shared.publish_event(pod, ("FailedCertificate", &why), true);
         }
         all.extend(one.issued.clone().map(|(it, _)| (wanted.clone(), it)));
         locked(&shared.certificates).insert(key, one);
@@ -86,7 +89,7 @@ async fn advance(
     one: &mut Certificate,
 ) -> Result<(), Fault> {
     let requests: Api<PodCertificateRequest> =
-        Api::namespaced(shared.client.clone(), place_of(pod).0);
+        Api::namespaced(shared.client.clone(), namespace_and_name(pod).0);
     if let Some((name, _)) = &one.asked {
         match requests.get_opt(name).await? {
             Some(request) => one.hear(request.status.unwrap_or_default())?,
@@ -109,7 +112,7 @@ async fn request(
     wanted: &PodCertificateProjection,
     key: &KeyPair,
 ) -> Result<PodCertificateRequest, Fault> {
-    let (namespace, name) = place_of(pod);
+    let (namespace, name) = namespace_and_name(pod);
     let nodes: Api<Node> = Api::all(shared.client.clone());
     let node = nodes.get_metadata(node_of(pod).unwrap_or_default()).await?;
     let accounts: Api<ServiceAccount> = Api::namespaced(shared.client.clone(), namespace);
@@ -118,7 +121,7 @@ async fn request(
         .as_ref()
         .and_then(|spec| spec.service_account_name.as_deref());
     let account = accounts.get_metadata(account.unwrap_or("default")).await?;
-    // It shows that we have the key, and says nothing else.
+    // The CSR only proves possession of the key.
     let mut empty = CertificateParams::default();
     empty.distinguished_name = DistinguishedName::new();
     Ok(PodCertificateRequest {

@@ -1,4 +1,5 @@
-//! Looks whether a cluster was told what it has to be: before the first start, and after upgrades.
+//! Implements `mete kube check`: verifies the Kubernetes version and the framework's RBAC
+//! permissions.
 
 use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
 use kube::api::PostParams;
@@ -8,15 +9,15 @@ use serde_json::json;
 use crate::error::Error;
 use crate::manifests::RIGHTS;
 
-/// The oldest minor release of Kubernetes 1 that the framework is made for.
-const OLDEST: u32 = 34;
+/// The oldest supported minor version of Kubernetes 1.
+const MIN_MINOR_VERSION: u32 = 34;
 
-/// One thing that was looked at.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// What.
+    /// What was checked.
     pub what: String,
-    /// What is wrong with it; `None` = nothing.
+    /// The problem; `None` if the check passed.
     pub fault: Option<String>,
 }
 
@@ -32,10 +33,12 @@ pub async fn all(client: &Client) -> Result<Vec<Finding>, Error> {
         .chars()
         .take_while(char::is_ascii_digit)
         .collect();
-    let is_known = minor.parse::<u32>().is_ok_and(|minor| minor >= OLDEST);
+    let is_known = minor
+        .parse::<u32>()
+        .is_ok_and(|minor| minor >= MIN_MINOR_VERSION);
     let mut findings = vec![Finding {
         what: format!("Kubernetes {}", version.git_version),
-        fault: (!is_known).then(|| format!("1.{OLDEST} or later is needed")),
+        fault: (!is_known).then(|| format!("1.{MIN_MINOR_VERSION} or later is needed")),
     }];
     let reviews: Api<SelfSubjectAccessReview> = Api::all(client.clone());
     for &(group, resource, verbs) in RIGHTS {

@@ -1,9 +1,9 @@
-//! Pods that wait, as claims: those of one namespace that want the same are one claim with a count.
+//! Declares pending pods as claims. Pods with the same namespace and requirements share one claim
+//! with a count, so quota, preemption and `mete why` apply to them as to any task.
 //!
-//! So quota, reclaim and `mete why` work for them as for all others. A claim is named after what it
-//! asks for: the next process of this framework finds it again, with the time that it has waited.
-//! It covers the nodes where the scheduler would put its pods if there were room, and it changes in
-//! place as those do. Pods without such a node have no claim, so nothing is preempted for them.
+//! A claim is named by a hash of its requirements, so it keeps its waiting time across framework
+//! restarts. It covers the nodes where the scheduler would put its pods if there were room, and is
+//! updated in place. Pods without such a node have no claim, so nothing is preempted for them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -16,24 +16,22 @@ use mete_sdk::model::container::RUNTIME;
 use mete_sdk::{Claim, Result, Shape};
 
 use crate::advertised;
-use crate::book::{is_over, is_waiting};
 use crate::dra::{demand_of, has_claims};
-use crate::lives::is_to_admit;
 use crate::placement::{self, Cluster, Pace, Rules, anti_affinity_terms, constraints};
 use crate::pod::{resource_of, shape_of, unsupported};
+use crate::pod_cache::{is_over, is_waiting};
+use crate::reconcile::is_to_admit;
 use crate::shared::{Shared, locked, rest};
 
-/// The scheduler that asks us, if a pod names none.
+/// The scheduler that calls the extender.
 const SCHEDULER: &str = "default-scheduler";
 
-/// Changes that come together go out together.
-const TOGETHER: Duration = Duration::from_millis(50);
+/// Minimum time between two passes, which batches changes.
+const BATCH_WINDOW: Duration = Duration::from_millis(50);
 
-/// After a failure.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// All names of ours begin so.
-const NAME: &str = "pods-";
+const CLAIM_PREFIX: &str = "pods-";
 
 /// What a pod asks for. Pods with the same `id` share a claim.
 #[derive(Debug)]
@@ -46,7 +44,7 @@ struct Request {
 
 /// What is remembered between passes over the pods.
 #[derive(Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct RequestCache {
     /// By UID, with the pod as it was when its request was computed.
     requests: HashMap<String, (Arc<Pod>, Option<Arc<Request>>)>,
     /// The distinct anti-affinity terms of all pods, which the requests depend on.
@@ -96,11 +94,11 @@ async fn keep(shared: &Shared) {
         match declare(shared, &wanted).await {
             Ok(()) => shared.demand_changed.notified().await,
             Err(error) => {
-                tracing::warn!(%error, "pods that wait are not declared");
-                tokio::time::sleep(AGAIN).await;
+                tracing::warn!(%error, "cannot declare claims for pending pods; retrying");
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
-        rest(took, TOGETHER).await;
+        rest(took, BATCH_WINDOW).await;
     }
 }
 
@@ -115,12 +113,12 @@ async fn declare(shared: &Shared, wanted: &BTreeMap<String, (Claim, u32)>) -> Re
                 return Err(error);
             }
             // The others are not to wait for one that cannot be.
-            tracing::warn!(%error, id, "pods cannot be declared");
+            tracing::warn!(%error, id, "the claim for pending pods was rejected");
         }
     }
     let stands = shared.session.claims();
     let names = stands.iter().map(|info| info.claim.id.as_str());
-    let over = names.filter(|id| id.starts_with(NAME) && !wanted.contains_key(*id));
+    let over = names.filter(|id| id.starts_with(CLAIM_PREFIX) && !wanted.contains_key(*id));
     let over: Vec<&str> = over.collect();
     if over.is_empty() {
         return Ok(());
@@ -164,7 +162,7 @@ fn wanted(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Claim, u32)>
     claims.collect()
 }
 
-/// The pods that wait for the scheduler, or that somebody else has put on a node, by claim.
+/// Groups the pods that need a grant by claim: pending ones, and those bound by others.
 fn groups<'a>(
     shared: &Shared,
     pods: &'a [Arc<Pod>],
@@ -189,7 +187,7 @@ fn groups<'a>(
         let lasts = kept.is_some() || !has_claims(shared, pod);
         let request = match kept {
             Some((_, request)) => request,
-            // What can never run has its obstacle told by the extender.
+            // The extender reports why an unsupported pod cannot run.
             None => demand_of(shared, pod)
                 .filter(|_| unsupported(pod).is_none())
                 .map(|shape| Arc::new(request(shared, pod, &shape, &known.terms))),
@@ -214,7 +212,7 @@ fn claim_on(shared: &Shared, request: &Request, nodes: &BTreeSet<&str>) -> Optio
     Some(constraints.iter().fold(claim, |it, one| it.only_where(one)))
 }
 
-/// Says whether a pod waits for the scheduler that asks us.
+/// Whether a pod is pending for the scheduler that calls the extender.
 pub(crate) fn is_ours(pod: &Pod) -> bool {
     let scheduler = pod
         .spec
@@ -223,8 +221,8 @@ pub(crate) fn is_ours(pod: &Pod) -> bool {
     is_waiting(pod) && scheduler.is_none_or(|name| name == SCHEDULER)
 }
 
-/// The claim that a pod's launch counts for; declared now if it was not yet. `None` = it could not
-/// be: then the pod gets only what is due to nobody else.
+/// The claim that a pod's launch counts against, declared on demand. With `None`, the pod gets only
+/// resources that no other claim is due.
 pub(crate) async fn claim_of(
     shared: &Shared,
     pod: &Pod,
@@ -240,7 +238,7 @@ pub(crate) async fn claim_of(
         false => 1,
     };
     if usize::try_from(remaining(&id)).is_ok_and(|remaining| remaining < needed) {
-        // For all of its kind: many may be put on nodes at once.
+        // Count all equal pods, since many may be bound at once.
         let mut all = wanted(shared, Some(&id));
         if all.is_empty() {
             // That pass may have found new anti-affinity terms.
@@ -250,7 +248,7 @@ pub(crate) async fn claim_of(
         let alone = || Some((claim_on(shared, &request, &[node].into())?, 1));
         let (claim, count) = all.remove(&id).or_else(alone)?;
         if let Err(error) = shared.session.want_remaining(&id, claim, count).await {
-            tracing::warn!(%error, id, "a pod cannot be declared");
+            tracing::warn!(%error, id, "cannot declare the claim for a pod");
         }
     }
     ClaimId::new(&id).ok().filter(|_| remaining(&id) > 0)
@@ -286,7 +284,10 @@ fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm])
         claim = claim.band(*band);
     }
     let key = serde_json::to_string(&(role, namespace, priority, band, shape, &rules));
-    let id = format!("{NAME}{namespace}-{:016x}", hash(&key.unwrap_or_default()));
+    let id = format!(
+        "{CLAIM_PREFIX}{namespace}-{:016x}",
+        hash(&key.unwrap_or_default())
+    );
     Request { id, claim, rules }
 }
 

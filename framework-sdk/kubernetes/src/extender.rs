@@ -1,7 +1,7 @@
-//! What the kube-scheduler asks: which nodes have room, which are best, and to bind.
+//! The kube-scheduler's HTTP extender: filter, prioritize and bind.
 //!
-//! Its extender interface: one POST for each question, JSON with names as Go writes them. With
-//! `nodeCacheCapable` only names of nodes travel. Nodes that are not ours pass as they are.
+//! Requests are JSON with Go's field names. With `nodeCacheCapable`, they carry only node names.
+//! Nodes that are not ours always pass the filter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,28 +16,28 @@ use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
-use crate::bind::{Asked, bind};
+use crate::bind::{BindRequest, bind};
 use crate::dra::own_shape;
 use crate::error::Error;
 use crate::shared::Shared;
 use crate::{advertised, pod, why};
 
-/// A pod, and the names of some ten thousand nodes.
-const MOST_BYTES: usize = 8 << 20;
+/// Enough for a pod and tens of thousands of node names.
+const MAX_BODY_LEN: usize = 8 << 20;
 
-const NO_LEADER: &str = "NO_LEADER: no master says what is free";
+const NO_LEADER: &str = "NO_LEADER: no master has reported free resources recently";
 
-/// The scheduler stands still until it has the answer, so nothing is copied: names of nodes have no
-/// signs that JSON would escape.
+/// The scheduler's `ExtenderArgs`. The scheduler blocks on the call, so node names are borrowed;
+/// they never contain JSON escapes.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Question<'a, P> {
+struct ExtenderArgs<'a, P> {
     pod: P,
     #[serde(borrow)]
     node_names: Option<Vec<&'a str>>,
 }
 
-/// As much of a pod as it takes to find it in the book.
+/// Just enough of a pod to find it in the cache.
 #[derive(Debug, Deserialize)]
 struct Named {
     metadata: Version,
@@ -52,11 +52,12 @@ struct Version {
 
 type Answer<T> = Result<T, (StatusCode, String)>;
 
-impl<'a> Question<'a, Arc<Pod>> {
-    /// The pod is read only if the watch has not brought this very version.
+impl<'a> ExtenderArgs<'a, Arc<Pod>> {
+    /// Parses the whole pod only if the cache lacks this version.
     fn read(shared: &Shared, body: &'a [u8]) -> Answer<Self> {
         let bad = |error: serde_json::Error| (StatusCode::BAD_REQUEST, error.to_string());
-        let Question::<Named> { pod, node_names } = serde_json::from_slice(body).map_err(bad)?;
+        let ExtenderArgs::<Named> { pod, node_names } =
+            serde_json::from_slice(body).map_err(bad)?;
         let Version {
             uid,
             resource_version,
@@ -65,7 +66,7 @@ impl<'a> Question<'a, Arc<Pod>> {
         let pod = match known.filter(|it| it.metadata.resource_version == resource_version) {
             Some(pod) => pod,
             None => Arc::new(
-                serde_json::from_slice::<Question<'_, Pod>>(body)
+                serde_json::from_slice::<ExtenderArgs<'_, Pod>>(body)
                     .map_err(bad)?
                     .pod,
             ),
@@ -114,26 +115,25 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) -> Result<
         .route("/bind", post(bound))
         .route("/pods/{namespace}/{name}", get(why::pod))
         .route("/healthz", get(|| async { "ok" }))
-        .layer(DefaultBodyLimit::max(MOST_BYTES))
+        .layer(DefaultBodyLimit::max(MAX_BODY_LEN))
         .with_state(shared);
     let served = axum::serve(listener, routes).await;
     served.map_err(|error| Error::Listener(error.to_string()))
 }
 
 async fn filter(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Response> {
-    let asked = Question::read(&shared, &body)?;
+    let asked = ExtenderArgs::read(&shared, &body)?;
     Ok(Json(filtered(&shared, asked).await).into_response())
 }
 
-async fn filtered<'a>(shared: &Shared, asked: Question<'a, Arc<Pod>>) -> Filtered<'a> {
+async fn filtered<'a>(shared: &Shared, asked: ExtenderArgs<'a, Arc<Pod>>) -> Filtered<'a> {
     let mut answer = Filtered::default();
     if !shared.has_begun() {
-        "BUSY: the framework is beginning".clone_into(&mut answer.error);
+        "BUSY: the framework is starting".clone_into(&mut answer.error);
         return answer;
     }
     let Some(names) = asked.node_names else {
-        "the extender has to be configured with nodeCacheCapable: true"
-            .clone_into(&mut answer.error);
+        "the extender must be configured with nodeCacheCapable: true".clone_into(&mut answer.error);
         return answer;
     };
     if let Some(node) = names.iter().find(|name| shared.is_ours(name)) {
@@ -160,10 +160,10 @@ async fn filtered<'a>(shared: &Shared, asked: Question<'a, Arc<Pod>>) -> Filtere
 }
 
 async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Response> {
-    let asked = Question::read(&shared, &body)?;
+    let asked = ExtenderArgs::read(&shared, &body)?;
     let shape = own_shape(&shared, &asked.pod).unwrap_or_default();
     let names = asked.node_names.unwrap_or_default();
-    // The scheduler adds what it is told, and would take long to read of nodes that get nothing.
+    // Omit zero scores, which would only cost the scheduler parsing time.
     let scores = shared.places().scores(names, &shape).into_iter();
     let scored = scores.map(|(host, score)| Scored { host, score });
     Ok(Json(scored.collect::<Vec<_>>()).into_response())
@@ -171,16 +171,16 @@ async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Re
 
 async fn bound(State(shared): State<Arc<Shared>>, Json(asked): Json<Binding>) -> Json<Bound> {
     if !shared.has_begun() {
-        let error = "BUSY: the framework is beginning".to_owned();
+        let error = "BUSY: the framework is starting".to_owned();
         return Json(Bound { error });
     }
-    let asked = Asked {
+    let asked = BindRequest {
         namespace: asked.pod_namespace,
         name: asked.pod_name,
         uid: asked.pod_uid,
         node: asked.node,
     };
-    // On its own: a scheduler that hangs up does not leave a pod half bound.
+    // Spawned, so that a scheduler that disconnects leaves no pod half bound.
     let bound = tokio::spawn(async move { bind(&shared, &asked).await });
     let error = match bound.await {
         Ok(Ok(())) => String::new(),
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn the_words_are_those_of_the_scheduler() {
         let asked = r#"{"Pod":{"metadata":{"name":"a"}},"Nodes":null,"NodeNames":["n1"]}"#;
-        let asked: Question<'_, Pod> = serde_json::from_str(asked).expect("a question");
+        let asked: ExtenderArgs<'_, Pod> = serde_json::from_str(asked).expect("a question");
         assert_eq!(asked.node_names.as_deref(), Some(&["n1"][..]));
         let asked = r#"{"PodName":"a","PodNamespace":"b","PodUID":"c","Node":"d"}"#;
         let asked: Binding = serde_json::from_str(asked).expect("a binding");

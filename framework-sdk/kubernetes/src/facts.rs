@@ -1,13 +1,13 @@
-//! What is known of nodes, for the pods on them.
+//! Collects the node properties that pod translation needs: addresses, capacity and DNS settings.
 
 use std::net::IpAddr;
 
-use crate::node::Common;
-use crate::places::Place;
+use crate::capacity::NodeCapacity;
+use crate::node_object::NodeDefaults;
 use crate::pod::NodeFacts;
 use crate::run::Config;
 
-/// The addresses behind `host:port`: as many as the host's name has.
+/// Resolves `host:port`.
 pub(crate) async fn addresses(address: &str) -> Vec<IpAddr> {
     let found = tokio::net::lookup_host(address).await;
     let mut found: Vec<IpAddr> = found
@@ -19,11 +19,10 @@ pub(crate) async fn addresses(address: &str) -> Vec<IpAddr> {
     found
 }
 
-/// What pods are told of their node.
 pub(crate) fn facts(
-    (name, place): (&str, &Place),
+    (name, place): (&str, &NodeCapacity),
     addresses: &[IpAddr],
-    common: &Common,
+    common: &NodeDefaults,
     config: &Config,
 ) -> NodeFacts {
     let total = &place.agent.total;

@@ -1,5 +1,5 @@
-//! Renews the leases of nodes whose agents are alive. Nothing else is waited for here: a lease that
-//! runs out costs a node its pods.
+//! Renews the node Leases of live agents. This loop waits for nothing else, because Kubernetes
+//! evicts the pods of a node whose Lease expires.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,23 +18,20 @@ use crate::demand::hash;
 use crate::nodes::MANAGER;
 use crate::shared::Shared;
 
-/// A lease lasts four times as long as until it is renewed.
-pub(crate) const RENEW: Duration = Duration::from_secs(10);
+/// Renewal interval. A Lease lasts four times as long.
+pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Without a renewal for so long, a cluster that is impatient may have called the node unreachable.
-pub(crate) const LATE: Duration = Duration::from_secs(20);
+/// After this long without a renewal, a cluster may have marked the node unreachable.
+pub(crate) const LAPSE_AFTER: Duration = Duration::from_secs(20);
 
-/// Where they are.
-const LEASES: &str = "kube-node-lease";
+const NAMESPACE: &str = "kube-node-lease";
 
-/// Leases renewed side by side.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT: usize = 64;
 
-/// Between two looks for those that are due.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An agent of which nothing was heard for so long is not taken for alive.
-const HEARD: Duration = Duration::from_secs(60);
+/// An agent counts as alive for this long after it was last seen.
+const ALIVE_FOR: Duration = Duration::from_secs(60);
 
 /// The lease of one node.
 #[derive(Clone, Debug, Default)]
@@ -45,34 +42,34 @@ pub(crate) struct Lease {
     /// Of the object as it was written last.
     version: Option<String>,
     own_uid: Option<String>,
-    /// It had to be made anew, as happens when its node is deleted.
+    /// The Lease had to be recreated, as happens when its node is deleted.
     was_gone: bool,
-    /// That it has run out.
+    /// Its expiry has been reported.
     is_told: bool,
 }
 
 impl Lease {
-    /// The agent is alive now; the node object has this UID. Says whether the lease has run out
-    /// or was taken away since the last time.
-    pub(crate) fn lives(&mut self, uid: &str) -> bool {
+    /// Records that the agent is alive and that its Node has this UID. Returns whether the Lease
+    /// expired or was deleted since the last call.
+    pub(crate) fn mark_alive(&mut self, uid: &str) -> bool {
         uid.clone_into(&mut self.uid);
         self.heard = Some(Instant::now());
-        let has_lapsed = self.renewed.is_some_and(|at| at.elapsed() > LATE);
+        let has_lapsed = self.renewed.is_some_and(|at| at.elapsed() > LAPSE_AFTER);
         std::mem::take(&mut self.was_gone)
             || (has_lapsed && !std::mem::replace(&mut self.is_told, true))
     }
 
-    /// Each has a moment of its own within [`RENEW`], by its name: the leases of nodes that were
-    /// made together would otherwise all be written in the same second for ever.
+    /// Each Lease has its own phase within [`RENEW_INTERVAL`], by a hash of its name, so that nodes
+    /// created together do not renew together.
     fn is_due(&self, name: &str, (begun, now): (Instant, Instant)) -> bool {
-        let period = RENEW.as_millis();
+        let period = RENEW_INTERVAL.as_millis();
         let turn = |at: Instant| ((at - begun).as_millis() + u128::from(hash(name))) / period;
-        let is_heard = self.heard.is_some_and(|at| now - at < HEARD);
+        let is_heard = self.heard.is_some_and(|at| now - at < ALIVE_FOR);
         is_heard && self.renewed.is_none_or(|at| turn(at) < turn(now))
     }
 }
 
-/// See the module.
+/// Renews the Leases that are due, forever.
 pub(crate) async fn run(shared: &Arc<Shared>) {
     let begun = Instant::now();
     loop {
@@ -89,12 +86,12 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
                         lease.version = written.metadata.resource_version;
                     }
                 }
-                Err(error) => tracing::warn!(%error, node = name, "a lease is not renewed"),
+                Err(error) => tracing::warn!(%error, node = name, "cannot renew a node's Lease"),
             }
         });
-        let renewed = futures_util::stream::iter(renewed).buffer_unordered(AT_ONCE);
+        let renewed = futures_util::stream::iter(renewed).buffer_unordered(MAX_CONCURRENT);
         renewed.collect::<Vec<()>>().await;
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -105,21 +102,20 @@ fn due(all: &BTreeMap<String, Lease>, times: (Instant, Instant)) -> Vec<(String,
 
 async fn renew(client: &Client, name: &str, last: &Lease) -> kube::Result<LeaseObject> {
     let uid = &last.uid;
-    let leases: Api<LeaseObject> = Api::namespaced(client.clone(), LEASES);
+    let leases: Api<LeaseObject> = Api::namespaced(client.clone(), NAMESPACE);
     let lease = json!({
         "apiVersion": "coordination.k8s.io/v1",
         "kind": "Lease",
-        "metadata": { "name": name, "namespace": LEASES, "ownerReferences": [
+        "metadata": { "name": name, "namespace": NAMESPACE, "ownerReferences": [
             { "apiVersion": "v1", "kind": "Node", "name": name, "uid": uid },
         ]},
         "spec": {
             "holderIdentity": name,
-            "leaseDurationSeconds": RENEW.as_secs() * 4,
+            "leaseDurationSeconds": RENEW_INTERVAL.as_secs() * 4,
             "renewTime": format!("{:.6}", Timestamp::now()),
         },
     });
-    // To apply costs the API server several times as much, and so does a list of whose each field
-    // is.
+    // An update without managed fields costs the API server a fraction of a server-side apply.
     if last.version.is_some()
         && let Ok(mut whole) = LeaseObject::deserialize(&lease)
     {
@@ -148,14 +144,14 @@ mod tests {
         let names = (0..1_000).map(|number| format!("node-{number}"));
         let mut all: BTreeMap<_, _> = names.map(|name| (name, lease.clone())).collect();
         for look in 1..40 {
-            let now = begun + LOOK * look;
+            let now = begun + POLL_INTERVAL * look;
             let due = due(&all, (begun, now));
             assert!(due.len() < 200, "{} at once", due.len());
             for (name, _) in due {
                 all.entry(name).or_default().renewed = Some(now);
             }
             let oldest = all.values().filter_map(|it| it.renewed).min();
-            assert!(now - oldest.expect("renewed") <= RENEW);
+            assert!(now - oldest.expect("renewed") <= RENEW_INTERVAL);
         }
     }
 }

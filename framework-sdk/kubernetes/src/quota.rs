@@ -1,8 +1,7 @@
-//! What the role of a namespace may have, as ordinary tools read it: a ResourceQuota whose `hard`
-//! is the limit, and whose annotations tell what is the role's at this moment.
+//! Mirrors the quota of each namespace's role as a ResourceQuota. `hard` is the role's limit, and
+//! annotations show its guarantee, target and usage.
 //!
-//! `hard` is the limit and not the target: a pod that has to wait can be made, and counts as
-//! demand.
+//! `hard` is not the target, because pods beyond the target must be admitted to count as demand.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,20 +16,19 @@ use mete_sdk::client::{Dial as _, TcpDial};
 use mete_sdk::model::ClassPath;
 use serde_json::{Map, Value, json};
 
-use crate::node::PREFIX;
+use crate::node_object::PREFIX;
 use crate::nodes::MANAGER;
 use crate::pod::resource_of;
 use crate::shared::Shared;
 
-/// The object in each of the namespaces.
 const NAME: &str = "mete";
 
-/// Between two looks at what has changed, and after a stream that broke.
-const LOOK: Duration = Duration::from_secs(1);
-const AGAIN: Duration = Duration::from_secs(5);
+/// Interval between two syncs.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// After this all are written again: somebody may have changed or deleted one.
-const ANEW: Duration = Duration::from_secs(60);
+/// Interval between full rewrites, which repair edits and deletions.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps the quotas of all namespaces that have a role of their own.
 pub(crate) async fn run(shared: &Shared) {
@@ -39,13 +37,13 @@ pub(crate) async fn run(shared: &Shared) {
     }
     loop {
         if let Err(why) = follow(shared).await {
-            tracing::warn!(why, "quotas of namespaces stay as they are for the moment");
+            tracing::warn!(why, "cannot watch roles to update ResourceQuotas; retrying");
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Follows the roles at the leader until it is another one.
+/// Watches the roles on the current leader until the stream ends.
 async fn follow(shared: &Shared) -> Result<(), String> {
     let Connection::Connected { address } = shared.session.connection().borrow().clone() else {
         return Ok(());
@@ -57,13 +55,13 @@ async fn follow(shared: &Shared) -> Result<(), String> {
     let mut roles: BTreeMap<String, Role> = BTreeMap::new();
     let mut written: BTreeMap<&str, Value> = BTreeMap::new();
     let mut revision = 0;
-    let mut look = tokio::time::interval(LOOK);
-    let mut anew = tokio::time::interval(ANEW);
+    let mut look = tokio::time::interval(SYNC_INTERVAL);
+    let mut anew = tokio::time::interval(RESYNC_INTERVAL);
     loop {
         tokio::select! {
             told = stream.message() => {
                 let told = told.map_err(|status| status.to_string())?;
-                let told = told.ok_or("the master has ended the list of roles")?;
+                let told = told.ok_or("the master closed the role watch")?;
                 revision = told.targets_revision;
                 roles.extend(told.put.into_iter().map(|role| (role.path.clone(), role)));
                 told.removed.iter().for_each(|path| drop(roles.remove(path)));
@@ -91,12 +89,12 @@ async fn write(shared: &Shared, namespace: &str, mut quota: Value, revision: u64
     let written = quotas.patch(NAME, &params, &Patch::Apply(&quota)).await;
     if let Err(error) = &written {
         // Most often there is no such namespace yet.
-        tracing::debug!(%error, namespace, "a quota is not written");
+        tracing::debug!(%error, namespace, "cannot write a ResourceQuota");
     }
     written.is_ok()
 }
 
-/// A kind of resource and an amount of it, in the words of Kubernetes; `None` = it has none.
+/// Converts a resource kind and amount to Kubernetes' notation, if it has one.
 fn amount(kind: &str, amount: u64) -> Option<(String, String)> {
     match kind {
         "cpu" => Some(("cpu".to_owned(), format!("{amount}m"))),

@@ -1,4 +1,5 @@
-//! Runs the framework: its session with the broker, its watch of the pods, and all that follows.
+//! The framework's entry point: opens the broker session and the API server clients, and runs all
+//! loops until one of them ends.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,48 +16,46 @@ use mete_sdk::model::quota::Band;
 use mete_sdk::{Code, Event, Events, Refuse, Session, SessionConfig};
 use tokio::net::TcpListener;
 
+use crate::endpoint::Interface;
 use crate::error::Error;
-use crate::serving::Interface;
 use crate::shared::{Shared, rest};
-use crate::{demand, dra, evict, extender, leases, lives, nodes, quota, standby, why};
+use crate::{demand, dra, evict, extender, leases, nodes, quota, reconcile, standby, why};
 
-/// How often it is asked what is free, at least and at most; only what has changed is sent.
-const LOOK: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+/// Minimum and maximum interval between refreshes of the free view, which are incremental.
+const REFRESH_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 
-/// The API server answers a call within this time, or the call has failed: a connection may hang.
-const SILENCE: Duration = Duration::from_secs(8);
+/// Connect and read timeout for the API server.
+const API_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// After an offer that no pod was put on, before the next.
-const REST: Duration = Duration::from_secs(5);
+/// How long the master should not repeat a declined offer.
+const DECLINE_FOR: Duration = Duration::from_secs(5);
 
-/// What the framework is told.
+/// The framework's settings.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// How it presents itself to the broker. Its first role is charged for pods of namespaces that
-    /// have none of their own.
+    /// The broker session. Its first role is charged for namespaces without a role of their own.
     pub session: SessionConfig,
     /// Roles of namespaces.
     pub namespaces: BTreeMap<String, String>,
     /// Bands of PriorityClasses; pods of all others are ordinary work.
     pub bands: BTreeMap<String, Band>,
-    /// The file with the credentials; `None` = `KUBECONFIG`, else the user's, else those that a pod
-    /// finds where it runs.
+    /// The kubeconfig file. The default is `KUBECONFIG`, then the user's file, then the in-cluster
+    /// credentials.
     pub kubeconfig: Option<PathBuf>,
     /// Which context of the file; `None` = its current one.
     pub context: Option<String>,
-    /// The nodes' own interface, for logs and sessions; `None` = it is not served.
+    /// The nodes' kubelet API, for logs and exec; `None` disables it.
     pub interface: Option<Interface>,
-    /// Whom pods ask for names of the cluster; none = its service `kube-dns`, else whom their node
-    /// asks.
+    /// The pods' DNS servers. The default is the `kube-dns` Service, then the node's resolver.
     pub cluster_dns: Vec<String>,
-    /// What names of the cluster end with; empty = `cluster.local`.
+    /// The cluster's DNS domain; empty means `cluster.local`.
     pub cluster_domain: String,
-    /// The most pods on one node.
+    /// Maximum number of pods per node.
     pub most_pods: u32,
 }
 
 impl Config {
-    /// For the masters and one role; everything else as it is usually.
+    /// The default settings for these masters and this role.
     #[must_use]
     pub fn new(masters: Vec<String>, role: &str) -> Self {
         Self {
@@ -77,11 +76,11 @@ impl Config {
     /// # Errors
     /// [`Error::Credentials`], with what is wrong.
     pub async fn client(&self) -> Result<Client, Error> {
-        Ok(self.reach(Some(SILENCE)).await?.0)
+        Ok(self.reach(Some(API_TIMEOUT)).await?.0)
     }
 
-    /// The client, and the API server's `host:port`. A call fails after this silence; a watch has
-    /// ways of its own to notice one.
+    /// Returns a client with this read timeout, and the API server's `host:port`. Watches need no
+    /// read timeout, since they detect a dead connection themselves.
     async fn reach(&self, silence: Option<Duration>) -> Result<(Client, String), Error> {
         let options = KubeConfigOptions {
             context: self.context.clone(),
@@ -111,7 +110,7 @@ impl Config {
         };
         let port = url.port_u16().unwrap_or(usual);
         let address = format!("{}:{port}", url.host().unwrap_or_default());
-        config.connect_timeout = Some(SILENCE);
+        config.connect_timeout = Some(API_TIMEOUT);
         config.read_timeout = silence;
         config.reset_reader_on_write = true;
         let client = Client::try_from(config).map_err(|error| failed(error.to_string()))?;
@@ -150,7 +149,7 @@ async fn run_until(
     ready: impl FnOnce() + Send,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    let reached = config.reach(Some(SILENCE)).await?;
+    let reached = config.reach(Some(API_TIMEOUT)).await?;
     let (watching, _) = config.reach(None).await?;
     if config.session.service_address.is_empty() {
         let address = listener.local_addr();
@@ -169,7 +168,7 @@ async fn run_until(
         ready();
         std::future::pending::<Result<(), Error>>().await
     };
-    // On their own: a walk over all pods or nodes holds them up only while it has what they read.
+    // Separate tasks, so that a pass over all pods or nodes delays them only by its locks.
     let mut beside = tokio::task::JoinSet::new();
     let own = Arc::clone(&shared);
     beside.spawn(async move {
@@ -180,14 +179,14 @@ async fn run_until(
     let ended = tokio::select! {
         () = stop => Ok(()),
         ended = listen(&shared, events) => ended,
-        () = look(&shared) => Ok(()),
+        () = refresh_capacity(&shared) => Ok(()),
         () = Box::pin(dra::run(&shared, watching.clone())) => Ok(()),
         () = Box::pin(demand::run(&shared, watching.clone())) => Ok(()),
         () = watch(&shared, watching) => Ok(()),
         Some(ended) = beside.join_next() => ended.unwrap_or(Err(mete_sdk::Error::Closed.into())),
         () = Box::pin(quota::run(&shared)) => Ok(()),
         () = Box::pin(nodes::run(&shared)) => Ok(()),
-        () = Box::pin(lives::run(&shared)) => Ok(()),
+        () = Box::pin(reconcile::run(&shared)) => Ok(()),
         ended = begun => ended,
     };
     beside.shutdown().await;
@@ -203,7 +202,7 @@ async fn run_until(
     ended
 }
 
-/// Takes in what the broker says.
+/// Handles the broker's events.
 async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
     while let Some(event) = events.next().await {
         match event {
@@ -220,10 +219,10 @@ async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
                 shared.look.notify_one();
             }
             Event::Update(update) => shared.report(update),
-            Event::Reclaim(notice) => evict::make_room(shared, notice),
+            Event::Reclaim(notice) => evict::evict_for(shared, notice),
             Event::Disconnected(why) => {
                 shared.places().withdraw_all();
-                tracing::warn!(why, "no master is heard from; pods go on");
+                tracing::warn!(why, "disconnected from the master; pods keep running");
             }
             Event::AgentChanged(_) => shared.nodes_changed.notify_one(),
             Event::Closed(error) => return Err(error.into()),
@@ -234,42 +233,45 @@ async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
     Ok(())
 }
 
-/// Keeps the picture of what is free.
-async fn look(shared: &Shared) {
+/// Refreshes the view of free resources, and declines offers that are about to expire.
+async fn refresh_capacity(shared: &Shared) {
     let mut view = mete_sdk::FreeView::default();
     loop {
-        shared.places().look();
+        shared.places().start_refresh();
         let refreshed = shared.session.refresh(&mut view).await;
         let begun = Instant::now();
         match refreshed {
             Ok(()) => shared.seen(&view),
-            Err(error) => tracing::warn!(%error, "what is free is not known for the moment"),
+            Err(error) => tracing::warn!(%error, "cannot refresh free resources; retrying"),
         }
         let took = begun.elapsed();
-        let lapsing = shared.places().take_lapsing(LOOK.1 * 2);
-        let why = "the scheduler has put no pod there";
-        let declined = shared.session.decline(&lapsing, why, Refuse::For(REST));
+        let lapsing = shared.places().take_lapsing(REFRESH_INTERVAL.1 * 2);
+        let why = "the scheduler placed no pod on this node";
+        let declined = shared
+            .session
+            .decline(&lapsing, why, Refuse::For(DECLINE_FOR));
         if let Err(error) = declined.await {
-            tracing::debug!(%error, "offers are not given back; they lapse");
+            tracing::debug!(%error, "cannot decline offers; they will expire");
         }
-        let asked = tokio::time::timeout(LOOK.1, shared.look.notified());
+        let asked = tokio::time::timeout(REFRESH_INTERVAL.1, shared.look.notified());
         if asked.await.is_ok() {
-            // Who asks never waits longer than if he had not.
-            let _rested = tokio::time::timeout(LOOK.1, rest(took, LOOK.0)).await;
+            // A requested refresh is never later than a periodic one.
+            let _rested =
+                tokio::time::timeout(REFRESH_INTERVAL.1, rest(took, REFRESH_INTERVAL.0)).await;
         }
     }
 }
 
-/// Keeps the book of pods.
+/// Fills the pod cache.
 async fn watch(shared: &Shared, client: Client) {
     let pods: Api<Pod> = Api::all(client);
     let events = watcher(pods, watcher::Config::default()).default_backoff();
     let mut events = events
-        .inspect_err(|error| tracing::warn!(%error, "pods are not heard of for the moment"))
+        .inspect_err(|error| tracing::warn!(%error, "cannot watch pods; retrying"))
         .boxed();
     while let Some(event) = events.next().await {
         if let Ok(event) = event {
-            shared.book().hear(event);
+            shared.book().apply(event);
             shared.pods_changed.notify_one();
             shared.demand_changed.notify_one();
         }

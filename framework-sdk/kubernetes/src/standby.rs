@@ -1,8 +1,8 @@
-//! One process works, others stand by: the one at work renews a Lease in the API server, and who
-//! sees it unchanged for a while takes over.
+//! Active/standby failover through a Kubernetes Lease. The active process renews it, and a standby
+//! takes over when it stays unchanged.
 //!
-//! The Lease only says when. That no two work at once is the broker's doing, which fences the older
-//! incarnation; so clocks need not agree, and a process that is started to work just begins.
+//! The Lease decides only when. The broker fences the older incarnation, so safety does not depend
+//! on clocks, and a process that is not started as a standby begins at once.
 
 use std::time::{Duration, Instant};
 
@@ -19,19 +19,19 @@ use crate::nodes::MANAGER;
 use crate::run::Config;
 use crate::shared::Shared;
 
-/// Between two renewals, and two looks.
-const RENEW: Duration = Duration::from_secs(2);
+/// Interval between renewals, and between a standby's polls.
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Well within the 40 s that the leases of nodes last.
-const LASTS: Duration = Duration::from_secs(12);
+const LEASE_DURATION: Duration = Duration::from_secs(12);
 
 /// The Lease of one framework.
-struct Seat {
+struct LeaderLease {
     leases: Api<Lease>,
     name: String,
 }
 
-impl Seat {
+impl LeaderLease {
     fn of(client: Client, config: &Config) -> Self {
         Self {
             leases: Api::namespaced(client, NAMESPACE),
@@ -48,7 +48,7 @@ impl Seat {
             "metadata": { "name": self.name },
             "spec": {
                 "holderIdentity": holder,
-                "leaseDurationSeconds": LASTS.as_secs(),
+                "leaseDurationSeconds": LEASE_DURATION.as_secs(),
                 "renewTime": format!("{:.6}", Timestamp::now()),
             },
         });
@@ -63,45 +63,45 @@ impl Seat {
     }
 }
 
-/// Says that this process is at work. One that has lost all masters leaves its place to a standby,
-/// which may have a way to them.
+/// Renews the Lease. A process that has lost all masters stops renewing, since a standby may still
+/// reach them.
 pub(crate) async fn hold(shared: &Shared) {
-    let seat = Seat::of(shared.client.clone(), &shared.config);
+    let lease = LeaderLease::of(shared.client.clone(), &shared.config);
     let begun = Instant::now();
     loop {
-        if (shared.is_fresh() || begun.elapsed() < LASTS)
-            && let Err(error) = seat
+        if (shared.is_fresh() || begun.elapsed() < LEASE_DURATION)
+            && let Err(error) = lease
                 .take(&shared.config.session.service_address, None)
                 .await
         {
-            tracing::warn!(%error, "the framework's lease is not renewed: a standby may take over");
+            tracing::warn!(%error, "cannot renew the framework's Lease; a standby may take over");
         }
-        tokio::time::sleep(RENEW).await;
+        tokio::time::sleep(RENEW_INTERVAL).await;
     }
 }
 
-/// Returns when no process of this framework has been at work for 12 s, and this one is to.
+/// Waits until the Lease has been unchanged for 12 s, then takes it.
 ///
 /// # Errors
 /// [`Error::Credentials`], with what is wrong.
 pub async fn stand_by(config: &Config) -> Result<(), Error> {
-    let seat = Seat::of(config.client().await?, config);
+    let lease = LeaderLease::of(config.client().await?, config);
     let (mut seen, mut since) = (None, Instant::now());
     loop {
-        let found = seat.leases.get_opt(&seat.name).await;
-        match found.map(|lease| lease?.metadata.resource_version) {
+        let found = lease.leases.get_opt(&lease.name).await;
+        match found.map(|found| found?.metadata.resource_version) {
             Ok(version) if version != seen => (seen, since) = (version, Instant::now()),
-            Ok(_) if since.elapsed() < LASTS => {}
-            Ok(version) => match seat.take("a standby", version.as_deref()).await {
+            Ok(_) if since.elapsed() < LEASE_DURATION => {}
+            Ok(version) => match lease.take("a standby", version.as_deref()).await {
                 Ok(()) => return Ok(()),
-                Err(error) => tracing::warn!(%error, "the framework's lease is not taken"),
+                Err(error) => tracing::warn!(%error, "cannot acquire the framework's Lease"),
             },
             Err(error) => {
-                // Who is at work could not renew it either.
-                tracing::warn!(%error, "nobody says whether another process is at work");
+                // The active process could not renew it either.
+                tracing::warn!(%error, "cannot read the framework's Lease; retrying");
                 since = Instant::now();
             }
         }
-        tokio::time::sleep(RENEW).await;
+        tokio::time::sleep(RENEW_INTERVAL).await;
     }
 }

@@ -1,9 +1,9 @@
-//! Sends pods what belongs to them and passes no master: files of volumes, variables, logins for
-//! images. Nothing of a pod begins before that, and nothing is sent before the pod is bound.
+//! Sends a pod's secrets, projected files and variables directly to its agent, bypassing the
+//! masters. They are sent only after the bind, and no container starts without them.
 //!
-//! What was sent is made anew when a token comes to its end, and every minute for pods that name
-//! ConfigMaps or Secrets: files in them follow their objects. Once a pod has started, each source
-//! is refreshed by itself, and the agent keeps the last content of one that is missing.
+//! They are refreshed when a token is due, and every minute for pods that use ConfigMaps or
+//! Secrets. Once a pod has started, each source is refreshed independently, and the agent keeps the
+//! last content of one that is missing.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,13 +12,13 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 use mete_sdk::node::groups::Supplies;
 use mete_sdk::{RunId, RunInfo};
 
-use crate::book::node_of;
 use crate::pod::{AUTHORITY, Missing, Token, TokenWanted, supplies_of, wants_of};
+use crate::pod_cache::node_of;
 use crate::shared::{Shared, locked};
 use crate::{certificates, dra};
 
-/// How old files out of ConfigMaps and Secrets become.
-const OLDEST: Duration = Duration::from_secs(60);
+/// Refresh interval of ConfigMaps and Secrets.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What a run was sent last.
 #[derive(Debug)]
@@ -27,27 +27,27 @@ pub(crate) struct Sent {
     supplies: Supplies,
     /// The pod's own addresses, as far as they were known.
     addresses: Vec<String>,
-    /// When it is looked at again.
+    /// When to refresh.
     again: Instant,
     tokens: BTreeMap<TokenWanted, Token>,
-    asked: Asked,
+    asked: MutableFields,
 }
 
-/// What of a pod itself may become different while it runs, and is sent.
+/// The mutable pod fields that affect its supplies.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Asked {
-    /// Who has joined it, by number.
+struct MutableFields {
+    /// The number of ephemeral containers.
     guests: usize,
     images: Vec<String>,
-    /// How long it may take, in seconds.
+    /// `activeDeadlineSeconds`.
     deadline: Option<i64>,
-    /// What is written on it, where that is in its files.
+    /// Labels and annotations, if a downward API volume may show them.
     notes: Vec<BTreeMap<String, String>>,
 }
 
-fn asked(pod: &Pod) -> Asked {
+fn asked(pod: &Pod) -> MutableFields {
     let Some(spec) = &pod.spec else {
-        return Asked::default();
+        return MutableFields::default();
     };
     let tells_itself = |volume: &Volume| {
         let sources = volume.projected.iter().flat_map(|it| &it.sources).flatten();
@@ -61,7 +61,7 @@ fn asked(pod: &Pod) -> Asked {
         .iter()
         .flatten()
         .chain(&spec.containers);
-    Asked {
+    MutableFields {
         images: containers.filter_map(|it| it.image.clone()).collect(),
         guests: spec.ephemeral_containers.as_ref().map_or(0, Vec::len),
         deadline: spec.active_deadline_seconds,
@@ -69,15 +69,17 @@ fn asked(pod: &Pod) -> Asked {
     }
 }
 
-/// Sends a pod's run what it needs, unless it has it.
+/// Sends a run its supplies unless they are up to date.
 ///
 /// # Errors
-/// What is missing, or who does not answer: it is tried again.
+/// An object is missing or a call failed. The caller retries.
 pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let wants = wants_of(pod);
     let node = node_of(pod).unwrap_or_default();
-    let facts = shared.facts(node).ok_or("its node is not there")?;
+    let facts = shared
+        .facts(node)
+        .ok_or("the pod's node is not known yet")?;
     let on_host = pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
     let group = shared.group(&info.run).unwrap_or_default();
     let addresses = match on_host {
@@ -120,7 +122,10 @@ pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result
         .get(uid)
         .is_some_and(|sent| sent.run == info.run && sent.supplies == supplies);
     if !is_known {
-        let framework = shared.session.framework_id().ok_or("no session")?;
+        let framework = shared
+            .session
+            .framework_id()
+            .ok_or("the framework has no id yet")?;
         let agent = shared.session.node(&shared.agent_of(info));
         let sent = agent.supply(&framework, &info.run, supplies.clone()).await;
         sent.map_err(|error| error.to_string())?;
@@ -133,7 +138,7 @@ pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result
     let failure = objects.failed.into_values().next();
     let renewals = objects.tokens.values().map(|token| token.renew_at);
     let again = renewals
-        .chain(follows.then(|| now + OLDEST))
+        .chain(follows.then(|| now + REFRESH_INTERVAL))
         .chain(failure.is_some().then_some(now))
         .min();
     let sent = Sent {
@@ -155,10 +160,10 @@ fn warn(shared: &Shared, pod: &Pod, missing: &Missing) {
         Some(_) => "Failed",
         None => "FailedMount",
     };
-    shared.say(pod, (reason, &missing.why), true);
+    shared.publish_event(pod, (reason, &missing.why), true);
 }
 
-/// Pods whose supplies are to be looked at again.
+/// The pods whose supplies need a refresh.
 pub(crate) fn due(shared: &Shared) -> Vec<String> {
     let now = Instant::now();
     let sent = locked(&shared.sent);

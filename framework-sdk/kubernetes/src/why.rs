@@ -1,7 +1,7 @@
-//! What holds a pod back, as far as it is known here: its own fields, the scheduler's words, and
-//! the claim that it is part of. The masters know the rest: `mete why pod` puts both together.
+//! The framework's part of `mete why pod`: a pod's unsupported fields, the scheduler's message, and
+//! the name of its claim. The command combines this with the masters' answer.
 //!
-//! Served beside the extender's calls, as `GET /pods/NAMESPACE/NAME`; [`ask`] is its client.
+//! The extender's listener serves it as `GET /pods/NAMESPACE/NAME`, and [`ask`] is the client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,34 +17,32 @@ use mete_sdk::Code;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
-use crate::book::{is_over, is_waiting, node_of, place_of};
 use crate::demand::{claim_name, is_ours};
 use crate::dra::demand_of;
 use crate::pod::{NodeFacts, shape_of, task_of};
+use crate::pod_cache::{is_over, is_waiting, namespace_and_name, node_of};
 use crate::shared::Shared;
 
-/// A framework's label that says that it serves this.
+/// The label of a framework that serves this endpoint.
 pub const SERVES: (&str, &str) = ("serves", "pods");
 
-/// For an answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One pod's answer.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BODY_LEN: usize = 1 << 20;
 
-/// What is known of a pod beside the masters.
+/// What the framework knows about a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Known {
     /// "Pending", "Running", "Succeeded", "Failed".
     pub phase: String,
     /// The node that it is bound to; none = it waits.
     pub node: Option<String>,
-    /// That node is no agent's.
+    /// The node does not belong to mete.
     #[serde(default)]
     pub is_elsewhere: bool,
-    /// The claim of this framework that stands for it and its equals while they wait.
+    /// The claim that counts the pod while it is pending.
     pub claim: Option<String>,
-    /// What is in its way, the most telling first.
+    /// Why it is not running, most relevant first.
     pub obstacles: Vec<Obstacle>,
 }
 
@@ -57,7 +55,7 @@ pub struct Obstacle {
     pub detail: String,
 }
 
-/// Why nobody could say.
+/// Why [`ask`] failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unknown {
     /// There is no such pod.
@@ -79,7 +77,7 @@ pub(crate) async fn pod(
             return Err(StatusCode::SERVICE_UNAVAILABLE);
         }
         let mut pods = book.pods().values();
-        pods.find(|pod| place_of(pod) == (namespace.as_str(), name.as_str()))
+        pods.find(|pod| namespace_and_name(pod) == (namespace.as_str(), name.as_str()))
             .cloned()
     };
     let pod = found.ok_or(StatusCode::NOT_FOUND)?;
@@ -103,14 +101,14 @@ fn obstacle(code: Code, detail: impl Into<String>) -> Obstacle {
     }
 }
 
-/// What is in the way of a pod by its own fields and the scheduler's words.
+/// The obstacles that follow from a pod's spec and status.
 fn obstacles(pod: &Pod, framework: &str) -> Vec<Obstacle> {
     let mut all = troubles(pod);
     let (Some(spec), false) = (&pod.spec, is_over(pod)) else {
         return all;
     };
     if pod.metadata.deletion_timestamp.is_some() {
-        all.push(obstacle(Code::Ending, "it is being deleted"));
+        all.push(obstacle(Code::Ending, "the pod is being deleted"));
     }
     if node_of(pod).is_some() {
         return all;
@@ -118,12 +116,12 @@ fn obstacles(pod: &Pod, framework: &str) -> Vec<Obstacle> {
     let gates = spec.scheduling_gates.iter().flatten();
     let gates: Vec<&str> = gates.map(|gate| gate.name.as_str()).collect();
     if !gates.is_empty() {
-        let text = format!("scheduling gates hold it back: {}", gates.join(", "));
+        let text = format!("the pod has scheduling gates: {}", gates.join(", "));
         all.push(obstacle(Code::Held, text));
     }
     if is_waiting(pod) && !is_ours(pod) {
         let other = spec.scheduler_name.as_deref().unwrap_or_default();
-        let text = format!("it waits for the scheduler {other}, which does not ask {framework}");
+        let text = format!("the pod uses scheduler {other}, which does not call {framework}");
         all.push(obstacle(Code::Unsupported, text));
     }
     match shape_of(pod) {
@@ -138,7 +136,7 @@ fn obstacles(pod: &Pod, framework: &str) -> Vec<Obstacle> {
     all
 }
 
-/// What its node has written of a pod that it has refused, or whose containers do not begin.
+/// The reasons in a pod's status why it failed or its containers wait.
 fn troubles(pod: &Pod) -> Vec<Obstacle> {
     let Some(status) = &pod.status else {
         return Vec::new();
@@ -168,8 +166,8 @@ fn troubles(pod: &Pod) -> Vec<Obstacle> {
         .collect()
 }
 
-/// The scheduler's own words. The first code of ours in them is what the extender has answered;
-/// without one the rules of the scheduler itself were in the way.
+/// The scheduler's message. Its first reason code is the extender's answer; without one, the
+/// scheduler's own filters rejected the pod.
 fn said(pod: &Pod) -> Option<Obstacle> {
     let conditions = pod.status.as_ref()?.conditions.as_ref()?;
     let scheduled = conditions.iter().find(|it| it.type_ == "PodScheduled")?;
@@ -206,12 +204,14 @@ pub async fn ask(address: &str, namespace: &str, name: &str) -> Result<Known, Un
             status if !status.is_success() => return Err(away(&status)),
             _ => {}
         }
-        let body = Limited::new(answer.into_body(), MOST_BYTES).collect().await;
+        let body = Limited::new(answer.into_body(), MAX_BODY_LEN)
+            .collect()
+            .await;
         let body = body.map_err(|error| away(&error))?.to_bytes();
         serde_json::from_slice(&body).map_err(|error| away(&error))
     };
-    let answered = tokio::time::timeout(PATIENCE, asked).await;
-    answered.unwrap_or_else(|_late| Err(away(&"no answer")))
+    let answered = tokio::time::timeout(CALL_TIMEOUT, asked).await;
+    answered.unwrap_or_else(|_late| Err(away(&"timed out")))
 }
 
 #[cfg(test)]

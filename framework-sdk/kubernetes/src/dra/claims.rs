@@ -1,5 +1,5 @@
-//! The ResourceClaims of one pod: as demand while it waits, as names for its grant, and as what its
-//! agent has other drivers prepare.
+//! Translates a pod's ResourceClaims into demand while it is pending, into device names for its
+//! grant, and into the claims that other DRA drivers prepare on the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use mete_sdk::{Code, Shape};
 use super::slices::device_name;
 use super::{CLASS, DRIVER, results, users};
 use crate::advertised;
-use crate::book::place_of;
 use crate::pod::{Obstacle, resource_of, shape_of};
+use crate::pod_cache::namespace_and_name;
 use crate::shared::Shared;
 
 /// Each DeviceClass is an extended resource of this prefix and its name.
@@ -25,16 +25,16 @@ const IMPLICIT: &str = "deviceclass.resource.kubernetes.io/";
 
 /// A ResourceClaim as a pod names it.
 #[derive(Debug)]
-pub(super) struct Named {
-    /// What containers call it.
+pub(super) struct PodClaim {
+    /// The name in the pod's spec.
     pub(super) alias: String,
-    /// The object; `None` = it is not made yet.
+    /// The object's name; `None` until it is created.
     pub(super) name: Option<String>,
     pub(super) uses: Vec<ClaimUse>,
 }
 
-/// Those of its spec, and the one that the scheduler has made for its extended resources.
-pub(super) fn named(pod: &Pod) -> Vec<Named> {
+/// A pod's claims: those in its spec, and the scheduler's claim for its extended resources.
+pub(super) fn named(pod: &Pod) -> Vec<PodClaim> {
     let (mut all, status) = (Vec::new(), pod.status.as_ref());
     let Some(spec) = &pod.spec else { return all };
     for claim in spec.resource_claims.iter().flatten() {
@@ -61,7 +61,7 @@ pub(super) fn named(pod: &Pod) -> Vec<Named> {
                 request: used.request.clone().unwrap_or_default(),
             })
         });
-        all.push(Named {
+        all.push(PodClaim {
             alias: claim.name.clone(),
             name: name.clone(),
             uses: uses.collect(),
@@ -72,7 +72,7 @@ pub(super) fn named(pod: &Pod) -> Vec<Named> {
             container: used.container_name.clone(),
             request: used.request_name.clone(),
         });
-        all.push(Named {
+        all.push(PodClaim {
             alias: made.resource_claim_name.clone(),
             name: Some(made.resource_claim_name.clone()),
             uses: uses.collect(),
@@ -83,7 +83,7 @@ pub(super) fn named(pod: &Pod) -> Vec<Named> {
 
 /// A claim of a pod as the watch knows it.
 pub(super) fn watched(shared: &Shared, pod: &Pod, name: &str) -> Option<Arc<ResourceClaim>> {
-    let name = ObjectRef::new(name).within(place_of(pod).0);
+    let name = ObjectRef::new(name).within(namespace_and_name(pod).0);
     shared.dra.get()?.claims.get(&name)
 }
 
@@ -96,8 +96,7 @@ pub(super) fn device_of(shared: &Shared, result: &DeviceRequestAllocationResult)
         .cloned()
 }
 
-/// Says whether the scheduler makes a claim of this extended resource: a DeviceClass stands for it,
-/// and no agent has it.
+/// Whether an extended resource is backed by DRA: a DeviceClass maps to it and no agent has it.
 fn is_bridged(shared: &Shared, want: &DeviceWant) -> bool {
     let resource = resource_of(&want.class);
     let classes = shared.dra.get().map(|known| known.classes.state());
@@ -107,14 +106,14 @@ fn is_bridged(shared: &Shared, want: &DeviceWant) -> bool {
             && !shared.places().has_class(&want.class))
 }
 
-/// Those of a pod.
+/// A pod's DRA-backed extended resources.
 fn bridged(shared: &Shared, pod: &Pod) -> Vec<DeviceWant> {
     let mut wants = shape_of(pod).unwrap_or_default().devices;
     wants.retain(|want| is_bridged(shared, want));
     wants
 }
 
-/// The class of agents' devices behind one of them, if there is one.
+/// The mete device class of a DRA-backed extended resource.
 fn class_behind(shared: &Shared, want: &DeviceWant) -> Option<ClassPath> {
     let resource = resource_of(&want.class);
     let class = shared.dra.get()?.classes.find(|class| {
@@ -139,7 +138,7 @@ fn is_made(pod: &Pod) -> bool {
         .is_some_and(|it| it.extended_resource_claim_status.is_some())
 }
 
-/// What a pod needs beside the devices that the scheduler chooses.
+/// A pod's shape without DRA devices and advertised resources.
 pub(crate) fn own_shape(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
     let mut shape = shape_of(pod)?;
     shape
@@ -166,7 +165,7 @@ pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Option<Shape> {
     }
     for name in &names {
         let claim = watched(shared, pod, name)?;
-        // What another pod has by the same claim, nobody else can give back.
+        // Preemption cannot free devices that another pod holds through the same claim.
         if users(&claim).all(|uid| Some(uid) == pod.metadata.uid.as_deref()) {
             add_wants(shared, &claim, &mut shape);
         }
@@ -174,11 +173,11 @@ pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Option<Shape> {
     Some(shape)
 }
 
-/// The DeviceClass of a request and its count: of the alternative that was chosen, else of the
-/// last, which is the least that it will do with.
+/// The DeviceClass and count of a request. Among alternatives, it is the chosen one, or else the
+/// last, which is the pod's minimum.
 fn asked<'a>(request: &'a DeviceRequest, chosen: Option<&str>) -> Option<(&'a str, i64)> {
     if let Some(exact) = &request.exactly {
-        // Nobody leaves for what would be refused.
+        // Preempt nothing for a request that would be refused.
         let takes = exact.admin_access != Some(true);
         return takes.then_some((&exact.device_class_name, exact.count.unwrap_or(1)));
     }
@@ -187,8 +186,8 @@ fn asked<'a>(request: &'a DeviceRequest, chosen: Option<&str>) -> Option<(&'a st
     Some((&one.device_class_name, one.count.unwrap_or(1)))
 }
 
-/// A request counts the same before and after the scheduler's choice, where that can be: so the
-/// launch is for the claim that has waited.
+/// Adds a claim's devices to a shape. Where possible a request counts the same before and after
+/// allocation, so that the launch matches the claim that has waited.
 fn add_wants(shared: &Shared, claim: &ResourceClaim, shape: &mut Shape) {
     let class_of = |name: &str| {
         let class = shared.dra.get()?.classes.get(&ObjectRef::new(name))?;
@@ -230,20 +229,21 @@ fn add(wants: impl IntoIterator<Item = (ClassPath, i64)>, shape: &mut Shape) {
     shape.devices.sort();
 }
 
-/// The claims of a pod from the API server itself, each once: the scheduler has written them a
-/// moment ago. One that is not reserved for the pod is not its to use.
+/// Reads a pod's claims from the API server, since the scheduler has only just written them. Each
+/// must be reserved for the pod.
 async fn read(shared: &Shared, pod: &Pod) -> Result<Vec<(ResourceClaim, Vec<ClaimUse>)>, String> {
     let waits = |name: &str, why: &str| format!("{}: ResourceClaim {name} {why}", Code::Busy);
     let mut uses: BTreeMap<String, Vec<ClaimUse>> = BTreeMap::new();
     for one in named(pod) {
         let name = one
             .name
-            .ok_or_else(|| waits(&one.alias, "is not made yet"))?;
+            .ok_or_else(|| waits(&one.alias, "has not been created yet"))?;
         uses.entry(name).or_default().extend(one.uses);
     }
     let mut all = Vec::new();
     for (name, uses) in uses {
-        let claims: Api<ResourceClaim> = Api::namespaced(shared.client.clone(), place_of(pod).0);
+        let claims: Api<ResourceClaim> =
+            Api::namespaced(shared.client.clone(), namespace_and_name(pod).0);
         let claim = claims.get(&name).await;
         let claim = claim.map_err(|error| waits(&name, &format!("cannot be read: {error}")))?;
         if !users(&claim).any(|uid| Some(uid) == pod.metadata.uid.as_deref()) {
@@ -258,31 +258,32 @@ async fn read_or_say(
     shared: &Shared,
     pod: &Pod,
 ) -> Result<Vec<(ResourceClaim, Vec<ClaimUse>)>, String> {
-    let say = |why: &String| shared.say(pod, ("FailedPrepareDynamicResources", why), true);
+    let say =
+        |why: &String| shared.publish_event(pod, ("FailedPrepareDynamicResources", why), true);
     read(shared, pod).await.inspect_err(say)
 }
 
 /// What a pod is to be granted on a node.
 #[derive(Debug)]
 pub(crate) struct Chosen {
-    /// What any names will do for.
+    /// The resources that need no particular names.
     pub(crate) shape: Shape,
-    /// Exactly these beside it.
+    /// The devices that the scheduler allocated.
     pub(crate) devices: Vec<DeviceShare>,
-    /// Both, as its claim with the broker has them.
+    /// Both together, as the broker's claim counts them.
     pub(crate) demand: Shape,
 }
 
-/// Reads what the scheduler has chosen.
+/// Reads the scheduler's allocation.
 ///
 /// # Errors
-/// Why the pod cannot have that, beginning with a code.
+/// A message that starts with a reason code.
 pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Chosen, String> {
     let shape = own_shape(shared, pod).map_err(|error| format!("{}: {error}", Code::Invalid))?;
     let (mut devices, mut demand) = (Vec::new(), shape.clone());
     let claims = read_or_say(shared, pod).await?;
     if !is_made(pod) && !bridged(shared, pod).is_empty() {
-        let why = "only the scheduler gives out extended resources of a DeviceClass";
+        let why = "only the scheduler can allocate a DeviceClass's extended resources";
         return Err(format!("{}: {why}", Code::Unsupported));
     }
     for (claim, _) in claims {
@@ -290,17 +291,17 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
             |code: Code, why: &str| format!("{code}: ResourceClaim {}: {why}", claim.name_any());
         for result in results(&claim).filter(|result| result.driver == DRIVER) {
             if result.admin_access == Some(true) {
-                let why = format!("devices of {DRIVER} are not had with adminAccess");
+                let why = format!("driver {DRIVER} does not support adminAccess");
                 return Err(no(Code::Unsupported, &why));
             }
             if !shared.places().nodes().contains_key(node) {
-                return Err(crate::places::Obstacle::Away.to_string());
+                return Err(crate::capacity::Obstacle::Away.to_string());
             }
             let device = device_of(shared, result).filter(|_| result.pool == node);
             let gone = || {
                 no(
                     Code::DeviceGone,
-                    &format!("{node} has no {}", result.device),
+                    &format!("{node} has no device {}", result.device),
                 )
             };
             let Device { id, class, .. } = device.ok_or_else(gone)?;
@@ -334,7 +335,7 @@ pub(crate) async fn for_drivers(shared: &Shared, pod: &Pod) -> Result<Vec<Driver
             results(&claim).any(|it| it.admin_access == Some(true) || it.share_id.is_some());
         all.extend(devices.into_iter().map(|(driver, devices)| DriverClaim {
             driver: driver.to_owned(),
-            namespace: place_of(pod).0.to_owned(),
+            namespace: namespace_and_name(pod).0.to_owned(),
             name: claim.name_any(),
             uid: claim.uid().unwrap_or_default(),
             devices,

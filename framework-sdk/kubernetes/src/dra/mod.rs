@@ -1,13 +1,13 @@
-//! Dynamic Resource Allocation: ResourceClaims of pods, for devices of agents and of other drivers.
+//! Dynamic Resource Allocation (DRA), for the agents' own devices and those of other drivers.
 //!
 //! ```text
-//! slices    devices of agents that pods may have now, as ResourceSlices and DeviceClasses
-//! claims    what the ResourceClaims of a pod ask for, and what the scheduler has chosen
-//! health    their devices in the status of the pod
+//! slices    publishes available devices as ResourceSlices and DeviceClasses
+//! claims    reads a pod's ResourceClaims and the scheduler's allocation
+//! health    reports device health in the pod's status
 //! ```
 //!
-//! A slice is a hint, like an offer: the scheduler chooses from it, and the bind commits exactly
-//! these names. Where that fails the scheduler would keep its choice for ever, so it is taken back.
+//! A slice is only a hint: the scheduler chooses from it, and the bind commits exactly those
+//! devices. If that fails, the allocation is cleared, or the scheduler would retry it forever.
 
 mod claims;
 mod health;
@@ -32,22 +32,22 @@ use crate::shared::Shared;
 /// The driver of the devices of agents.
 const DRIVER: &str = "devices.mete";
 
-/// On a DeviceClass: the class of mete that a request for it counts as while its pod waits.
+/// DeviceClass annotation: the mete class that a pending request counts as.
 const CLASS: &str = "mete/class";
 
-/// Between two looks at what is to be written, and after a write that failed.
-const LOOK: Duration = Duration::from_millis(500);
-const AGAIN: Duration = Duration::from_secs(2);
+/// Interval between two syncs.
+const SYNC_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What the API server has, as far as its watches have told.
+/// The watched DRA objects.
 #[derive(Debug)]
-pub(crate) struct Known {
+pub(crate) struct DraStores {
     claims: Store<ResourceClaim>,
     classes: Store<DeviceClass>,
     slices: Store<ResourceSlice>,
 }
 
-/// Watches with `client`, and keeps what is ours to write.
+/// Watches DRA objects with `client`, publishes slices and clears unused allocations.
 pub(crate) async fn run(shared: &Shared, client: Client) {
     let all = watcher::Config::default;
     let (claims, of_claims) = follow(
@@ -55,7 +55,7 @@ pub(crate) async fn run(shared: &Shared, client: Client) {
         all(),
         |_| (),
         |claim| {
-            look_at_pods(shared, claim);
+            requeue_users(shared, claim);
             shared.demand_changed.notify_one();
         },
     );
@@ -67,7 +67,7 @@ pub(crate) async fn run(shared: &Shared, client: Client) {
     );
     let ours = all().fields(&format!("spec.driver={DRIVER}"));
     let (slices, of_slices) = follow(&client, ours, |_| (), |_| ());
-    let known = shared.dra.get_or_init(|| Known {
+    let known = shared.dra.get_or_init(|| DraStores {
         claims,
         classes,
         slices,
@@ -75,7 +75,7 @@ pub(crate) async fn run(shared: &Shared, client: Client) {
     tokio::join!(of_claims, of_classes, of_slices, keep(shared, known));
 }
 
-async fn keep(shared: &Shared, known: &Known) {
+async fn keep(shared: &Shared, known: &DraStores) {
     shared.until_begun().await;
     // Their writers are there for as long as this runs.
     let _never = tokio::join!(
@@ -86,16 +86,16 @@ async fn keep(shared: &Shared, known: &Known) {
     loop {
         // Slices first: the next choice is to be made from what is there now.
         let published = slices::publish(shared, known).await;
-        if let Err(error) = published.and(take_back(shared, known).await) {
-            tracing::warn!(%error, "what the scheduler knows of devices is old for the moment");
-            tokio::time::sleep(AGAIN).await;
+        if let Err(error) = published.and(clear_unused_allocations(shared, known).await) {
+            tracing::warn!(%error, "cannot update ResourceSlices or ResourceClaims; retrying");
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(SYNC_INTERVAL).await;
     }
 }
 
-/// Takes devices of agents out of claims that are reserved for nobody: their bind has failed.
-async fn take_back(shared: &Shared, known: &Known) -> kube::Result<()> {
+/// Clears allocations of agents' devices that are reserved for no pod, as after a failed bind.
+async fn clear_unused_allocations(shared: &Shared, known: &DraStores) -> kube::Result<()> {
     let mut outcome = Ok(());
     for claim in known.claims.state() {
         if users(&claim).next().is_some() || !results(&claim).any(|it| it.driver == DRIVER) {
@@ -110,13 +110,13 @@ async fn take_back(shared: &Shared, known: &Known) -> kube::Result<()> {
         let written = claims
             .patch_status(&name, &PatchParams::default(), &patch)
             .await;
-        outcome = outcome.and(unless_overtaken(written));
+        outcome = outcome.and(ignore_stale(written));
     }
     outcome
 }
 
-/// A write that comes too late is no failure: the watch tells what is there instead.
-fn unless_overtaken<T>(written: kube::Result<T>) -> kube::Result<()> {
+/// Ignores 404 and 409: the watch will deliver the newer state.
+fn ignore_stale<T>(written: kube::Result<T>) -> kube::Result<()> {
     match written {
         Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(()),
         written => written.map(drop),
@@ -130,13 +130,13 @@ fn results(claim: &ResourceClaim) -> impl Iterator<Item = &DeviceRequestAllocati
     devices.into_iter().flat_map(|it| &it.results).flatten()
 }
 
-/// The UIDs of those for whom a claim is reserved.
+/// The UIDs of the pods for which a claim is reserved.
 fn users(claim: &ResourceClaim) -> impl Iterator<Item = &str> {
     let all = claim.status.iter().flat_map(|it| &it.reserved_for);
     all.flatten().map(|user| user.uid.as_str())
 }
 
-fn look_at_pods(shared: &Shared, claim: &ResourceClaim) {
+fn requeue_users(shared: &Shared, claim: &ResourceClaim) {
     for uid in users(claim).filter(|uid| shared.pod(uid).is_some()) {
         shared.book().again(uid.to_owned());
         shared.pods_changed.notify_one();

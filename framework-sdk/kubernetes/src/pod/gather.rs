@@ -1,4 +1,5 @@
-//! Fetches what a pod needs beside itself. Tokens are asked for as the pod's own: they end with it.
+//! Fetches the objects that a pod refers to: ConfigMaps, Secrets, Services, trust bundles and
+//! service account tokens. Tokens are bound to the pod and expire with it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,10 +10,10 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, Service, ServiceAccount
 use kube::api::{GetParams, ListParams, PostParams};
 use kube::{Api, Client};
 
-use super::answers::{Answers, LATELY};
 use super::objects::{Objects, Source, Token, TokenWanted, wants_of};
+use super::single_flight::{MAX_AGE, SingleFlight};
 
-/// Whom pods believe that the API server is who it says.
+/// The ConfigMap with the API server's CA certificate.
 pub(crate) const AUTHORITY: &str = "kube-root-ca.crt";
 
 /// The longest that a token is used.
@@ -21,8 +22,8 @@ const MAX_TOKEN_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Fetches the objects of pods.
 pub struct Gatherer {
     client: Client,
-    authorities: Answers<ConfigMap>,
-    services: Answers<Vec<Service>>,
+    authorities: SingleFlight<ConfigMap>,
+    services: SingleFlight<Vec<Service>>,
 }
 
 impl std::fmt::Debug for Gatherer {
@@ -32,21 +33,21 @@ impl std::fmt::Debug for Gatherer {
 }
 
 impl Gatherer {
-    /// With the rights of this client.
+    /// Creates a gatherer that reads with this client's permissions.
     #[must_use]
     pub fn new(client: Client) -> Self {
         Self {
             client,
-            authorities: Answers::default(),
-            services: Answers::default(),
+            authorities: SingleFlight::default(),
+            services: SingleFlight::default(),
         }
     }
 
-    /// Every pod has it, and it hardly ever changes: what was fetched a moment ago will do.
+    /// Fetches the CA ConfigMap. Every pod needs it and it rarely changes, so it is cached briefly.
     async fn authority(&self, maps: &Api<ConfigMap>, namespace: &str) -> Option<ConfigMap> {
         let from_memory = GetParams::any();
         let fetch = Box::pin(maps.get_with(AUTHORITY, &from_memory));
-        self.authorities.get(namespace, LATELY, fetch).await.ok()
+        self.authorities.get(namespace, MAX_AGE, fetch).await.ok()
     }
 
     /// Everything that a pod wants, as it is now. A fetch that fails is noted in the result and

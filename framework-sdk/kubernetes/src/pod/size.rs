@@ -1,4 +1,4 @@
-//! The size that a pod asks for while it runs, and what its status says of that.
+//! Computes the target of an in-place pod resize, and reports its progress in the pod's status.
 
 use std::collections::BTreeSet;
 
@@ -17,33 +17,33 @@ const IN_PROGRESS: &str = "PodResizeInProgress";
 
 /// The size that a pod's spec asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct TargetSize {
     pub(crate) shape: Shape,
     pub(crate) group: GroupSize,
-    /// Containers that begin anew for it.
+    /// The containers that must restart for it.
     pub(crate) restart: BTreeSet<String>,
 }
 
-/// How far that is.
+/// The state of a resize.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Sizing {
+pub(crate) enum ResizeState {
     InForce,
-    /// It is granted; with what is in the node's way, if anything is.
+    /// Granted. Holds the agent's error, if there is one.
     InProgress(String),
     /// There is no room now.
     Deferred(String),
-    /// There will never be.
+    /// It can never fit on this node, or is invalid.
     Infeasible(String),
 }
 
-/// What a pod asks for whose run has this grant and these limits. Who has cores of its own was
-/// settled when it began.
+/// The target size of a pod whose run has this grant and these limits. Which containers have
+/// exclusive cores was fixed at launch.
 pub(crate) fn wanted(
     pod: &Pod,
     node: &NodeFacts,
     grant: &Resources,
     now: &GroupSize,
-) -> Result<Wanted, Obstacle> {
+) -> Result<TargetSize, Obstacle> {
     let spec = pod
         .spec
         .as_ref()
@@ -51,7 +51,7 @@ pub(crate) fn wanted(
     let has_cores = |it: &&Container| now.container(&it.name).is_some_and(|now| now.cores > 0);
     let own = lasting(spec).filter(has_cores).map(|container| {
         let name = container.name.clone();
-        let why = "has cores of its own, and has to go on asking for whole CPUs";
+        let why = "the container has exclusive cores and must keep requesting whole CPUs";
         let cores = whole_cpus(container).ok_or_else(|| Obstacle::new(&name, why))?;
         Ok((name, cores))
     });
@@ -62,21 +62,21 @@ pub(crate) fn wanted(
         let common = u32::try_from(shape.cpu.0.div_ceil(1000)).unwrap_or(u32::MAX);
         (shape.cores, shape.cpu) = (shape.cores.saturating_add(common), MilliCpu::ZERO);
     }
-    // An annotation that was spoilt since the start holds no pod at its size.
+    // An annotation that became invalid after the launch does not block a resize.
     shape.layout = layout(pod, shape.cores > 0).unwrap_or_default();
     let mut group = GroupSize::of(&task::group(pod, spec, node, qos_of(pod), &mut Vec::new()));
     for size in &mut group.containers {
         size.cores = own.get(&size.name).copied().unwrap_or(0);
     }
     let restart = restarts(spec, now, &group);
-    Ok(Wanted {
+    Ok(TargetSize {
         shape,
         group,
         restart,
     })
 }
 
-/// Those whose policy says that they cannot go on with what changes.
+/// The containers whose `resizePolicy` requires a restart for this change.
 fn restarts(spec: &PodSpec, old: &GroupSize, new: &GroupSize) -> BTreeSet<String> {
     let begins_anew = |container: &&Container| {
         let Some((old, new)) = old
@@ -98,9 +98,9 @@ fn restarts(spec: &PodSpec, old: &GroupSize, new: &GroupSize) -> BTreeSet<String
         .collect()
 }
 
-impl Sizing {
+impl ResizeState {
     /// Writes it into a status: what containers are granted, what they have, and the conditions.
-    pub(crate) fn tell(&self, pod: &Pod, status: &mut PodStatus, now_ms: u64) {
+    pub(crate) fn write_into(&self, pod: &Pod, status: &mut PodStatus, now_ms: u64) {
         let Some(spec) = &pod.spec else { return };
         let steps = status
             .init_container_statuses

@@ -1,7 +1,6 @@
-//! What node and master say of a run, as a status of its pod.
+//! Computes a pod's status from the agent's container states and the master's task status.
 //!
-//! Only what a node answers for is written: what others have put into a status stays as it is. A
-//! phase that is an end never changes again.
+//! Only the fields that a kubelet owns are changed. A terminal phase is final.
 
 use std::collections::BTreeMap;
 
@@ -13,36 +12,36 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use mete_sdk::TaskUpdate;
 use mete_sdk::model::{Code, TaskPhase};
-use mete_sdk::node::groups::{ContainerPhase, ContainerState as Heard, GroupState};
+use mete_sdk::node::groups::{ContainerPhase, ContainerState as AgentState, GroupState};
 
-use super::guests::guests;
+use super::ephemeral::guests;
 use super::outcome::Outcome;
-use super::resources::stays;
+use super::resources::is_sidecar;
 use super::{Missing, NodeFacts, note};
 
 /// An annotation: how often each container had begun before the pod's present run, in JSON.
 pub(crate) const RESTARTS: &str = "mete/restarts";
 
-/// A condition of pods under which a device has ever failed.
+/// A pod condition that appears once one of its devices has failed.
 const DEVICES: &str = "mete/DevicesHealthy";
 
 /// A condition of pods that have to leave.
 const DISRUPTED: &str = "DisruptionTarget";
 
 /// How container runtimes write that a signal was the end.
-pub(super) const BY_SIGNAL: i32 = 128;
+pub(super) const SIGNAL_EXIT_BASE: i32 = 128;
 
-/// Why a container waits of which nothing else is known.
+/// The default waiting reason.
 const CREATING: &str = "ContainerCreating";
 
-/// What is known of a pod's run.
+/// The inputs of [`status_of`].
 #[derive(Clone, Copy, Debug)]
-pub struct Told<'a> {
-    /// How its containers are, by the node; `None` = it has not said anything yet.
+pub struct StatusInputs<'a> {
+    /// The agent's container states, once it has reported them.
     pub group: Option<&'a GroupState>,
-    /// The last word on the run as a whole.
+    /// The master's latest task status.
     pub update: Option<&'a TaskUpdate>,
-    /// What it waits for before it can begin.
+    /// The missing object that keeps the pod from starting.
     pub lacks: Option<&'a Missing>,
     /// Where it runs.
     pub node: &'a NodeFacts,
@@ -58,7 +57,7 @@ pub(super) fn time(ms: u64) -> Option<Time> {
 
 /// The status of a pod by what is known of its run.
 #[must_use]
-pub fn status_of(pod: &Pod, told: &Told<'_>) -> PodStatus {
+pub fn status_of(pod: &Pod, told: &StatusInputs<'_>) -> PodStatus {
     let before = pod.status.clone().unwrap_or_default();
     let Some(spec) = &pod.spec else {
         return before;
@@ -127,10 +126,10 @@ fn count_earlier_runs<'a>(pod: &Pod, statuses: impl Iterator<Item = &'a mut Cont
     }
 }
 
-/// How steps, containers and guests are.
+/// The statuses of the init, main and ephemeral containers.
 fn statuses(
     spec: &PodSpec,
-    told: &Told<'_>,
+    told: &StatusInputs<'_>,
     before: &PodStatus,
 ) -> (
     Vec<ContainerStatus>,
@@ -146,7 +145,7 @@ fn statuses(
             // One that has done its work is ready.
             let is_done = ended(&status).is_some_and(|end| end.exit_code == 0);
             ContainerStatus {
-                ready: status.ready || (is_done && !stays(step)),
+                ready: status.ready || (is_done && !is_sidecar(step)),
                 ..status
             }
         })
@@ -169,8 +168,8 @@ fn statuses(
     (steps, containers, guests)
 }
 
-fn terminated(heard: &Heard) -> ContainerStateTerminated {
-    let signal = heard.exit_code - BY_SIGNAL;
+fn terminated(heard: &AgentState) -> ContainerStateTerminated {
+    let signal = heard.exit_code - SIGNAL_EXIT_BASE;
     ContainerStateTerminated {
         container_id: id(heard),
         exit_code: heard.exit_code,
@@ -186,11 +185,11 @@ fn text(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-fn id(heard: &Heard) -> Option<String> {
+fn id(heard: &AgentState) -> Option<String> {
     text(&heard.id).map(|id| format!("containerd://{id}"))
 }
 
-fn state(heard: &Heard) -> ContainerState {
+fn state(heard: &AgentState) -> ContainerState {
     match heard.phase() {
         ContainerPhase::Running => ContainerState {
             running: Some(ContainerStateRunning {
@@ -214,7 +213,7 @@ fn state(heard: &Heard) -> ContainerState {
 
 fn container_status(
     container: &Container,
-    told: &Told<'_>,
+    told: &StatusInputs<'_>,
     before: Option<&[ContainerStatus]>,
 ) -> ContainerStatus {
     let all = told.group.map(|group| group.containers.as_slice());
@@ -259,8 +258,8 @@ fn container_status(
     }
 }
 
-/// Who has not begun yet lacks something, or waits for the steps before the containers: in the
-/// words that people know from elsewhere.
+/// Refines `ContainerCreating` to the kubelet's reason for a missing object or pending init
+/// containers.
 fn say_why_it_waits(status: &mut ContainerStatus, has_steps: bool, lacks: Option<&Missing>) {
     let state = status.state.as_mut();
     let waiting = state.and_then(|state| state.waiting.as_mut());
@@ -290,7 +289,7 @@ fn runs(status: &ContainerStatus) -> bool {
 fn is_initialized(spec: &PodSpec, steps: &[ContainerStatus]) -> bool {
     let all = spec.init_containers.iter().flatten().zip(steps);
     all.into_iter().all(|(step, status)| {
-        if stays(step) {
+        if is_sidecar(step) {
             status.started == Some(true)
         } else {
             ended(status).is_some_and(|end| end.exit_code == 0)
@@ -325,7 +324,7 @@ fn phase(
     let never = spec.restart_policy.as_deref() == Some("Never");
     // A sidecar is restarted, or stopped at the end; its exit code decides nothing.
     let mut init = spec.init_containers.iter().flatten().zip(steps);
-    if never && init.any(|(step, status)| !stays(step) && has_failed(status)) {
+    if never && init.any(|(step, status)| !is_sidecar(step) && has_failed(status)) {
         return "Failed";
     }
     let was_there = |status: &&ContainerStatus| {
@@ -343,7 +342,7 @@ fn phase(
     }
 }
 
-/// Why a run has failed, in the words that people know from elsewhere.
+/// The reason and message of a failed pod.
 fn why(ending: &TaskUpdate) -> (Option<String>, Option<String>) {
     let reason = match ending.reason {
         Some(Code::TimeLimit) => "DeadlineExceeded",
@@ -371,7 +370,7 @@ fn unready(spec: &PodSpec, (steps, containers, phase): Statuses<'_>) -> Option<F
     }
     let beside = spec.init_containers.iter().flatten().zip(steps);
     let beside = beside
-        .filter(|(step, _)| stays(step))
+        .filter(|(step, _)| is_sidecar(step))
         .map(|(_, status)| status);
     let unready: Vec<&ContainerStatus> = containers
         .iter()
@@ -385,7 +384,7 @@ fn unready(spec: &PodSpec, (steps, containers, phase): Statuses<'_>) -> Option<F
     (!unready.is_empty()).then_some(("ContainersNotReady", text))
 }
 
-/// Conditions of others that have to be true before the pod is ready, and are not.
+/// Why the pod's readiness gates are not satisfied, if so.
 fn gated(spec: &PodSpec, known: &[PodCondition]) -> Option<Fault> {
     let is_open = |gate: &&String| {
         let mut known = known.iter().filter(|condition| condition.type_ == **gate);
@@ -402,7 +401,12 @@ fn gated(spec: &PodSpec, known: &[PodCondition]) -> Option<Fault> {
 
 type Statuses<'a> = (&'a [ContainerStatus], &'a [ContainerStatus], &'a str);
 
-fn conditions(pod: &Pod, spec: &PodSpec, told: &Told<'_>, all: Statuses<'_>) -> Vec<PodCondition> {
+fn conditions(
+    pod: &Pod,
+    spec: &PodSpec,
+    told: &StatusInputs<'_>,
+    all: Statuses<'_>,
+) -> Vec<PodCondition> {
     let (steps, _, phase) = all;
     let before = pod
         .status
@@ -462,7 +466,7 @@ fn set(
     all: &mut Vec<PodCondition>,
     kind: &str,
     fault: Option<Fault>,
-    (told, pod): (&Told<'_>, &Pod),
+    (told, pod): (&StatusInputs<'_>, &Pod),
 ) {
     let status = if fault.is_none() { "True" } else { "False" };
     let (reason, message) = fault.unwrap_or_default();

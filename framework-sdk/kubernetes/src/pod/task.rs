@@ -1,4 +1,5 @@
-//! What is launched for a pod. Nothing secret is in it, and nothing that is known only later.
+//! Translates a pod's spec into the task to launch. The task holds no secrets and nothing that is
+//! known only later; those follow as supplies.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +10,14 @@ use mete_sdk::model::task::LAUNCH_TIMEOUT;
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu, Span};
 
 use super::pinning::own_cores;
-use super::resources::{Of, Qos, devices_of, of_container, of_pod, pages_of, qos_of, stays};
-use super::{NodeFacts, Obstacle, life, network, security, volumes};
+use super::resources::{Of, Qos, devices_of, is_sidecar, of_container, of_pod, pages_of, qos_of};
+use super::{NodeFacts, Obstacle, network, probes, security, volumes};
 
 /// The time that Kubernetes gives a pod to stop, where it does not say.
-const GRACE: u64 = 30;
+const DEFAULT_GRACE_SECONDS: u64 = 30;
 /// A year, since a launch timeout cannot be turned off.
 const NO_TIMEOUT: Span = Span::minutes(365 * 24 * 60);
-/// Where a container says why it has ended.
-const LAST_WORD: &str = "/dev/termination-log";
+const TERMINATION_LOG: &str = "/dev/termination-log";
 
 /// Collects everything that stands in the way of a pod.
 pub(super) type Obstacles = Vec<Obstacle>;
@@ -48,7 +48,7 @@ pub fn task_of(pod: &Pod, node: &NodeFacts) -> Result<TaskSpec, Vec<Obstacle>> {
     let mut task = TaskSpec::containers(&name, group);
     let seconds = |seconds: i64| Span::seconds(u64::try_from(seconds).unwrap_or(0));
     let grace = spec.termination_grace_period_seconds;
-    task.run.kill_grace = Some(grace.map_or(Span::seconds(GRACE), seconds));
+    task.run.kill_grace = Some(grace.map_or(Span::seconds(DEFAULT_GRACE_SECONDS), seconds));
     task.run.time_limit = spec.active_deadline_seconds.map(seconds);
     // A pod waits for its sandbox for as long as it may live.
     let limit = task.run.time_limit.unwrap_or(NO_TIMEOUT);
@@ -71,7 +71,7 @@ pub(crate) fn refusal(obstacles: Obstacles) -> String {
     format!("{}: {}", mete_sdk::Code::Unsupported, all.join("; "))
 }
 
-/// What a pod as a whole asks for that is not there.
+/// The unsupported pod-level fields.
 fn obstacles_of(spec: &PodSpec) -> Obstacles {
     let set = |is_set: bool, field: &str, why: &str| {
         is_set.then(|| Obstacle::new(format!("spec.{field}"), why))
@@ -90,19 +90,19 @@ fn obstacles_of(spec: &PodSpec) -> Obstacles {
         set(
             spec.host_users == Some(false),
             "hostUsers",
-            "users of a pod's own are not made yet",
+            "user namespaces are not supported",
         ),
-        set(windows, "os", "the nodes run linux"),
+        set(windows, "os", "only Linux is supported"),
         set(
             all.iter().any(|container| has_rules(container)),
             "containers.restartPolicyRules",
-            "a container begins anew by its policy alone",
+            "restart rules are not supported; use restartPolicy",
         ),
         set(
             all.iter()
                 .any(|it| it.volume_devices.as_ref().is_some_and(|it| !it.is_empty())),
             "containers.volumeDevices",
-            "volumes are mounted, not given as devices",
+            "raw block volumes are not supported",
         ),
     ]
     .into_iter()
@@ -114,7 +114,7 @@ fn steps(spec: &PodSpec, about: (&NodeFacts, Qos), obstacles: &mut Obstacles) ->
     let steps = spec.init_containers.iter().flatten().enumerate();
     let made = steps.map(|(index, step)| {
         let at = format!("spec.initContainers[{index}]");
-        let restart = match (stays(step), spec.restart_policy.as_deref()) {
+        let restart = match (is_sidecar(step), spec.restart_policy.as_deref()) {
             (true, _) => Restart::Always,
             (false, Some("Never")) => Restart::Never,
             (false, _) => Restart::OnFailure,
@@ -198,7 +198,7 @@ fn memory_limit(spec: &PodSpec) -> Bytes {
     }
 }
 
-/// Who goes first when the node has no memory left: those that were promised the least of it.
+/// The kubelet's `oom_score_adj`: the smaller the memory request, the earlier the kill.
 fn oom_score(asked: u64, node: &NodeFacts, qos: Qos) -> u32 {
     match qos {
         Qos::Guaranteed => 0,
@@ -252,12 +252,12 @@ pub(super) fn container(
         mounts: volumes::mounts(at, one, obstacles),
         restart: Restart::Never,
         security: rights,
-        probes: life::probes(at, one, obstacles),
-        hooks: life::hooks(at, one, obstacles),
+        probes: probes::probes(at, one, obstacles),
+        hooks: probes::hooks(at, one, obstacles),
         last_word: LastWord {
             path: match &one.termination_message_path {
                 Some(path) if !path.is_empty() => path.clone(),
-                Some(_) | None => LAST_WORD.to_owned(),
+                Some(_) | None => TERMINATION_LOG.to_owned(),
             },
             or_output: one.termination_message_policy.as_deref() == Some("FallbackToLogsOnError"),
         },

@@ -1,5 +1,5 @@
-//! Who may ask a node: whoever has a certificate of the authority that signs for the apiserver, and
-//! then whom the cluster's own rules let in, since others may have such a certificate too.
+//! Authenticates and authorizes kubelet API requests, like a kubelet in webhook mode: a client
+//! certificate from the cluster's client CA, then a cached SubjectAccessReview.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,19 +22,19 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::server::TlsStream;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// How long the cluster's word is remembered: a yes, and a no.
-const REMEMBERED: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(30));
-/// Answers that are remembered before all are forgotten.
-const MOST_ANSWERS: usize = 4_096;
+/// How long an allowed and a denied review are cached.
+const CACHE_TTL: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(30));
+/// The cache is cleared at this size.
+const MAX_CACHED: usize = 4_096;
 
-/// What a node shows, and whose word it takes; each as PEM.
+/// The server's TLS material, as PEM.
 #[derive(Clone)]
 pub struct Certificates {
-    /// The node's own certificate, then those above it. It names the address that the node tells.
+    /// The server's certificate chain, for the node's address.
     pub chain: Vec<u8>,
     /// Its key.
     pub key: Vec<u8>,
-    /// The authority that signs for the apiserver's calls to nodes.
+    /// The CA of the API server's client certificate.
     pub client_authority: Vec<u8>,
 }
 
@@ -47,19 +47,19 @@ impl std::fmt::Debug for Certificates {
 /// Why certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}: {why}")]
-pub struct BadFiles {
+pub struct CertificateError {
     /// Which of them.
     pub what: &'static str,
     /// What is wrong.
     pub why: String,
 }
 
-/// Who of those with a good certificate is let in.
+/// How authenticated clients are authorized.
 #[derive(Clone)]
 pub enum Rules {
-    /// Whom the cluster's own rules allow it (`nodes/proxy` and its kin), by asking the apiserver.
+    /// By a SubjectAccessReview for `nodes/proxy` or a related subresource.
     Cluster(Client),
-    /// These common names alone.
+    /// By this list of common names.
     Names(Vec<String>),
 }
 
@@ -72,7 +72,7 @@ impl std::fmt::Debug for Rules {
     }
 }
 
-/// Who asks, by the certificate.
+/// The user and groups of a client certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Subject {
     pub(super) name: String,
@@ -81,7 +81,7 @@ pub(super) struct Subject {
 
 type Question = (Subject, &'static str, &'static str);
 
-/// The door of a node.
+/// A node's TLS acceptor and authorizer.
 #[derive(Clone)]
 pub struct Access {
     acceptor: TlsAcceptor,
@@ -97,14 +97,17 @@ impl std::fmt::Debug for Access {
     }
 }
 
-fn bad<E: std::fmt::Display>(what: &'static str) -> impl FnOnce(E) -> BadFiles {
-    move |error| BadFiles {
+fn bad<E: std::fmt::Display>(what: &'static str) -> impl FnOnce(E) -> CertificateError {
+    move |error| CertificateError {
         what,
         why: error.to_string(),
     }
 }
 
-fn read_all(what: &'static str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, BadFiles> {
+fn read_all(
+    what: &'static str,
+    text: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
     let all = all.map_err(bad(what))?;
     if all.is_empty() {
@@ -122,11 +125,11 @@ impl Access {
         deprecated,
         reason = "its successor compiles a C library; the apiserver speaks what this one does"
     )]
-    pub fn new(certificates: &Certificates, rules: Rules) -> Result<Self, BadFiles> {
+    pub fn new(certificates: &Certificates, rules: Rules) -> Result<Self, CertificateError> {
         let chain = read_all("the node's certificate", &certificates.chain)?;
         let key = PrivateKeyDer::from_pem_slice(&certificates.key);
         let key = key.map_err(bad("the node's key"))?;
-        let what = "the authority for clients";
+        let what = "the client CA";
         let mut roots = RootCertStore::empty();
         for root in read_all(what, &certificates.client_authority)? {
             roots.add(root).map_err(bad(what))?;
@@ -149,8 +152,8 @@ impl Access {
         })
     }
 
-    /// Opens TLS, and reads who it is.
-    pub(super) async fn greet(
+    /// Performs the TLS handshake and identifies the client.
+    pub(super) async fn accept(
         &self,
         stream: TcpStream,
     ) -> io::Result<(TlsStream<TcpStream>, Subject)> {
@@ -161,7 +164,7 @@ impl Access {
         Ok((stream, who))
     }
 
-    /// Says why somebody may not ask this.
+    /// Authorizes a request. The error is the message for the client.
     pub(super) async fn check(
         &self,
         who: &Subject,
@@ -210,15 +213,11 @@ impl Access {
         };
         let reviews: Api<SubjectAccessReview> = Api::all(client.clone());
         let answer = reviews.create(&PostParams::default(), &review).await;
-        let answer = answer.map_err(|error| format!("ask the cluster who may do this: {error}"))?;
+        let answer = answer.map_err(|error| format!("SubjectAccessReview failed: {error}"))?;
         let is_allowed = answer.status.is_some_and(|status| status.allowed);
-        let time = if is_allowed {
-            REMEMBERED.0
-        } else {
-            REMEMBERED.1
-        };
+        let time = if is_allowed { CACHE_TTL.0 } else { CACHE_TTL.1 };
         let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
-        if answers.len() >= MOST_ANSWERS {
+        if answers.len() >= MAX_CACHED {
             answers.clear();
         }
         answers.insert(question, (is_allowed, Instant::now() + time));
@@ -226,7 +225,7 @@ impl Access {
     }
 }
 
-/// The cluster's word for a method.
+/// The RBAC verb of an HTTP method.
 fn verb(method: &Method) -> &'static str {
     match method.as_str() {
         "POST" => "create",
@@ -237,7 +236,7 @@ fn verb(method: &Method) -> &'static str {
     }
 }
 
-/// Which part of a node a path belongs to, by the cluster's own division.
+/// The `nodes` subresource of a path.
 fn part(path: &str) -> &'static str {
     match path.trim_start_matches('/').split('/').next() {
         Some("stats") => "stats",

@@ -1,4 +1,5 @@
-//! `/containerLogs`: what one life of a container has written, by the logs of its agent.
+//! Serves `/containerLogs`. The agent keeps one log across a container's restarts, so an attempt's
+//! lines are selected by time.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,19 +17,19 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{Answer, Found, Query, Refusal, Server};
 
-/// Pieces on their way to one reader.
-const MOST_PIECES: usize = 16;
-/// Lines of an earlier life that are kept to count them from the end.
-const MOST_LINES: usize = 1_000_000;
-/// Between the last piece and the end: an API server that passes a log on over WebSockets forgets a
-/// piece that comes together with it.
-const BEFORE_END: Duration = Duration::from_millis(20);
-/// For the agent to say how a group is.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Chunks buffered per reader.
+const MAX_CHUNKS: usize = 16;
+/// Maximum `tailLines` for a previous attempt.
+const MAX_TAIL_LINES: usize = 1_000_000;
+/// Delay before closing: an API server that relays over WebSockets drops a chunk that arrives
+/// together with the end.
+const CLOSE_DELAY: Duration = Duration::from_millis(20);
+/// Timeout for the agent's container state.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Pieces = mpsc::Sender<Result<Frame<Bytes>, io::Error>>;
 
-/// What the reader wants of it.
+/// The request's options.
 #[derive(Clone, Debug, Default)]
 struct Wanted {
     follow: bool,
@@ -36,9 +37,9 @@ struct Wanted {
     tail: Option<u64>,
     bytes_left: Option<u64>,
     stream: Option<LogStream>,
-    /// Unix nanoseconds: the life that is meant, and what was asked for.
+    /// The earliest line, in Unix nanoseconds.
     from_ns: u64,
-    /// The next life begins here.
+    /// The start of the next attempt.
     until_ns: Option<u64>,
 }
 
@@ -68,7 +69,7 @@ impl Wanted {
                 Some("Stdout") => Some(LogStream::Stdout),
                 Some("Stderr") => Some(LogStream::Stderr),
                 Some(other) => {
-                    let text = format!("stream: {other:?} is none of All, Stdout, Stderr");
+                    let text = format!("stream: {other:?} is not All, Stdout or Stderr");
                     return Err(Refusal::bad(text));
                 }
             },
@@ -100,7 +101,7 @@ impl Wanted {
 struct Writer {
     wanted: Wanted,
     pieces: Pieces,
-    /// The next line is no rest of one.
+    /// The next chunk starts a line.
     begins: bool,
 }
 
@@ -130,11 +131,11 @@ impl Server {
     /// How a container is now, by its agent.
     async fn state(&self, found: &Found, name: &str) -> Result<(ContainerState, Groups), Refusal> {
         let mut groups = self.node.agent.group(&self.node.framework_id, &found.run);
-        let told = tokio::time::timeout(PATIENCE, groups.next()).await;
+        let told = tokio::time::timeout(CALL_TIMEOUT, groups.next()).await;
         let late = |_| {
             Refusal(
                 StatusCode::GATEWAY_TIMEOUT,
-                "the agent says nothing".to_owned(),
+                "the agent did not answer in time".to_owned(),
             )
         };
         let group = told.map_err(late)??.unwrap_or_default();
@@ -193,7 +194,7 @@ impl Server {
         let agent = self.node.agent.clone();
         let framework = self.node.framework_id.clone();
         let open = move |options| agent.logs(&framework, &found.run, options);
-        let (pieces, receiver) = mpsc::channel(MOST_PIECES);
+        let (pieces, receiver) = mpsc::channel(MAX_CHUNKS);
         let end = pieces.clone();
         let writer = Writer {
             wanted,
@@ -207,7 +208,7 @@ impl Server {
             } else {
                 present(open, (logs, options), writer, (groups, state)).await;
             }
-            tokio::time::sleep(BEFORE_END).await;
+            tokio::time::sleep(CLOSE_DELAY).await;
             drop(end);
         });
         let body = StreamBody::new(ReceiverStream::new(receiver)).boxed();
@@ -218,8 +219,8 @@ impl Server {
     }
 }
 
-/// From when on the log is of this life, in Unix milliseconds: a container writes a little before
-/// it is known to have started, and what it wrote last comes a little after its end.
+/// Where an attempt's log starts, in Unix milliseconds. Output can precede the recorded start and
+/// follow the recorded exit slightly.
 fn begin(earlier: Option<&ContainerState>, life: &ContainerState) -> u64 {
     match earlier {
         Some(earlier) => earlier.ended_ms.midpoint(life.started_ms),
@@ -228,7 +229,7 @@ fn begin(earlier: Option<&ContainerState>, life: &ContainerState) -> u64 {
     }
 }
 
-/// An earlier life: its last lines are known when all have been read.
+/// Streams a previous attempt. Its tail is known only after reading all of it.
 async fn earlier(mut logs: Logs, mut writer: Writer) {
     let most = writer
         .wanted
@@ -245,7 +246,7 @@ async fn earlier(mut logs: Logs, mut writer: Writer) {
         };
         for line in lines {
             kept.push_back(line);
-            if kept.len() > most.min(MOST_LINES) {
+            if kept.len() > most.min(MAX_TAIL_LINES) {
                 kept.pop_front();
             }
         }
@@ -253,7 +254,7 @@ async fn earlier(mut logs: Logs, mut writer: Writer) {
     writer.write(kept).await;
 }
 
-/// Waits until this life of a container is over, by its agent.
+/// Waits until the agent reports that this attempt has exited.
 async fn until_over(mut groups: Groups, state: &ContainerState) {
     loop {
         let told = match groups.next().await {
@@ -269,7 +270,7 @@ async fn until_over(mut groups: Groups, state: &ContainerState) {
     }
 }
 
-/// The present life, until it ends if that is wanted: the log itself goes on with the next one.
+/// Streams the current attempt. Following stops at its exit, though the log continues.
 async fn present(
     open: impl Fn(LogOptions) -> Logs,
     (mut logs, options): (Logs, LogOptions),

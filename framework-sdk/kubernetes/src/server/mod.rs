@@ -1,14 +1,13 @@
-//! The node's own HTTPS interface: what kubectl asks a node for, through the apiserver.
+//! The kubelet's HTTPS API for a virtual node, which the API server calls for kubectl and metrics.
 //!
 //! ```text
-//! access    who may ask: a certificate of the apiserver's own authority, then its own rules
+//! access    authentication and authorization
 //! logs      /containerLogs
-//! streams   /exec, /attach, /portForward: passed on to the container runtime as they come
+//! streams   /exec, /attach, /portForward
 //! stats     /stats/summary, /metrics/resource, /metrics/cadvisor
 //! ```
 //!
-//! Each virtual node has a port of its own. Bytes come from its agent; the runtime's streams are
-//! neither read nor changed on the way.
+//! Each node has its own port in the framework's process. All data comes from the node's agent.
 
 mod access;
 mod logs;
@@ -38,15 +37,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use self::access::Subject;
-pub use self::access::{Access, BadFiles, Certificates, Rules};
+pub use self::access::{Access, CertificateError, Certificates, Rules};
 use self::stats::Samples;
 
 /// Connections to one node at one time.
-const MOST_CONNECTIONS: usize = 1_000;
-/// For the handshake, and for the head of a request.
-const GREETING: Duration = Duration::from_secs(10);
-/// After a connection that could not be accepted: usually there are no descriptors left.
-const PAUSE: Duration = Duration::from_millis(100);
+const MAX_CONNECTIONS: usize = 1_000;
+/// Timeout for the TLS handshake and for a request's head.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Backoff after a failed accept, usually for lack of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 type Body = BoxBody<Bytes, io::Error>;
 type Answer = Response<Body>;
@@ -91,7 +90,7 @@ struct Server {
     samples: Samples,
 }
 
-/// Why a request gets nothing: what the caller reads.
+/// An error response.
 #[derive(Debug)]
 struct Refusal(StatusCode, String);
 
@@ -165,7 +164,7 @@ impl Query {
 
     fn number(&self, name: &str) -> Result<Option<u64>, Refusal> {
         let read = |text: &str| {
-            let wrong = |_| Refusal::bad(format!("{name}: {text:?} is no number from 0"));
+            let wrong = |_| Refusal::bad(format!("{name}: {text:?} is not a non-negative integer"));
             text.parse().map_err(wrong)
         };
         self.get(name).map(read).transpose()
@@ -246,7 +245,7 @@ impl Server {
         }
     }
 
-    /// Whoever may not ask hears that and nothing else.
+    /// Authorizes a request, then answers it.
     async fn reply(&self, who: &Subject, request: Request<Incoming>) -> Answer {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         let answered = match self
@@ -258,7 +257,7 @@ impl Server {
             Err(why) => Err(Refusal(StatusCode::FORBIDDEN, why)),
         };
         answered.unwrap_or_else(|Refusal(status, text)| {
-            tracing::debug!(node = self.node.name, %method, path, %status, text, "refused");
+            tracing::debug!(node = self.node.name, %method, path, %status, text, "request refused");
             whole(status, "text/plain", text)
         })
     }
@@ -272,17 +271,17 @@ pub async fn serve(listener: TcpListener, node: Node, access: Access) -> Infalli
         access,
         samples: Samples::default(),
     });
-    let room = Arc::new(Semaphore::new(MOST_CONNECTIONS));
+    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        // Who comes when there is no room waits at the door.
+        // At the limit, new connections wait in the listen queue.
         let place = Arc::clone(&room).acquire_owned().await;
         match (listener.accept().await, place) {
             (Ok((stream, _from)), Ok(place)) => {
-                tokio::spawn(greet(Arc::clone(&server), stream, place));
+                tokio::spawn(accept(Arc::clone(&server), stream, place));
             }
             (Err(error), _) => {
-                tracing::warn!(node = server.node.name, %error, "accepting a connection");
-                tokio::time::sleep(PAUSE).await;
+                tracing::warn!(node = server.node.name, %error, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
             // Nobody closes it.
             (Ok(_), Err(_)) => {}
@@ -290,13 +289,13 @@ pub async fn serve(listener: TcpListener, node: Node, access: Access) -> Infalli
     }
 }
 
-async fn greet(server: Arc<Server>, stream: TcpStream, place: OwnedSemaphorePermit) {
+async fn accept(server: Arc<Server>, stream: TcpStream, place: OwnedSemaphorePermit) {
     // Small pieces of a terminal are not held back.
     let _slower = stream.set_nodelay(true);
-    let (stream, who) = match timeout(GREETING, server.access.greet(stream)).await {
+    let (stream, who) = match timeout(HANDSHAKE_TIMEOUT, server.access.accept(stream)).await {
         Ok(Ok(known)) => known,
         Ok(Err(error)) => {
-            tracing::debug!(node = server.node.name, %error, "a caller without a certificate");
+            tracing::debug!(node = server.node.name, %error, "TLS handshake failed");
             return;
         }
         Err(_late) => return,
@@ -308,10 +307,10 @@ async fn greet(server: Arc<Server>, stream: TcpStream, place: OwnedSemaphorePerm
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(GREETING)
+        .header_read_timeout(HANDSHAKE_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
     if let Err(error) = connection.await {
-        tracing::debug!(%error, "a connection has broken");
+        tracing::debug!(%error, "kubelet API connection failed");
     }
 }

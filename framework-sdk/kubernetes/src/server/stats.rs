@@ -1,4 +1,4 @@
-//! What a node and its pods use, in the forms in which Kubernetes' own tools ask for it.
+//! Serves resource usage in the kubelet's formats: the Summary API and Prometheus metrics.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 
 use super::{Answer, Refusal, Server, whole};
 
-/// CPU time of the last look, by what it is of: rates need two of them.
+/// The previous time and CPU counter of each node, pod and container, for computing rates.
 #[derive(Debug, Default)]
 pub(super) struct Samples(Mutex<BTreeMap<String, (u64, u64)>>);
 
 impl Samples {
-    /// Billionths of a CPU that were used since the last look; none at the first one.
+    /// Nanocores used since the previous sample; 0 for the first.
     fn rate(&self, of: String, at_ms: u64, cpu_ns: u64) -> u64 {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (before_ms, before_ns) = all.insert(of, (at_ms, cpu_ns)).unwrap_or((at_ms, cpu_ns));
@@ -26,7 +26,7 @@ impl Samples {
             .unwrap_or(0)
     }
 
-    /// Forgets what has not been looked at now.
+    /// Drops the samples that were not updated at `at_ms`.
     fn keep(&self, at_ms: u64) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, (seen_ms, _)| *seen_ms == at_ms);
@@ -131,7 +131,7 @@ impl Server {
     pub(super) async fn cadvisor(&self) -> Result<Answer, Refusal> {
         let (usage, uses) = self.uses().await?;
         let mut cpu = Family::counter("container_cpu_usage_seconds_total", "CPU time");
-        let mut memory = Family::gauge("container_memory_usage_bytes", "Memory, caches too");
+        let mut memory = Family::gauge("container_memory_usage_bytes", "Memory including caches");
         let mut working = Family::gauge("container_memory_working_set_bytes", "Memory in use");
         for (pod, group) in &uses {
             let [namespace, name, _] = names(pod);
@@ -181,7 +181,7 @@ impl Server {
         node_cpu.add("", &seconds(node.cpu_ns), at);
         let mut node_memory = Family::gauge("node_memory_working_set_bytes", "Memory in use");
         node_memory.add("", &node.working_set_bytes.to_string(), at);
-        let mut errors = Family::gauge("scrape_error", "1 if anything is missing here");
+        let mut errors = Family::gauge("scrape_error", "1 if the scrape is incomplete");
         errors.add("", "0", at);
         let all = [
             cpu,
@@ -202,7 +202,7 @@ fn scraped(all: impl IntoIterator<Item = Family>) -> Answer {
     whole(StatusCode::OK, "text/plain; version=0.0.4", text)
 }
 
-/// A container's image by the pod's spec, where any text may stand: without what no name has.
+/// A container's image name, reduced to printable ASCII for use as a label.
 fn image(pod: &Pod, container: &str) -> String {
     let spec = pod.spec.iter();
     let mut all = spec.flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers));
@@ -224,7 +224,7 @@ fn started(pod: &Pod, container: &str) -> Option<i64> {
     Some(running.started_at.as_ref()?.0.as_second())
 }
 
-/// One name with all its values, as text.
+/// A Prometheus metric family in text format.
 struct Family(String, &'static str);
 
 impl Family {

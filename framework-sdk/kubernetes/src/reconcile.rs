@@ -1,8 +1,8 @@
-//! Keeps pods and runs in step: a run's status becomes the pod's, a pod that is deleted has its run
-//! ended first, a pod that somebody else has put on a node of ours gets its run late, and a run
-//! without a pod is ended.
+//! The pod controller: reconciles each pod with its run.
 //!
-//! Each pod is looked at when something about it changes, and again until it is as it should be.
+//! A run's status becomes the pod's. A deleted pod's run is killed before the object is removed. A
+//! pod that others bound to one of our nodes is admitted or failed, and a run without a pod is
+//! killed. A pod is reconciled whenever it or its run changes, and again after an error.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,35 +13,39 @@ use kube::api::{DeleteParams, Preconditions};
 use mete_sdk::{RunId, RunInfo, TaskUpdate};
 use serde_json::json;
 
-use crate::bind::{ATTEMPT, NAMESPACE, POD, commit, leave, show_grant};
-use crate::book::{is_over, name_of, node_of, place_of};
+use crate::bind::{ATTEMPT, NAMESPACE, POD, commit, release, show_grant};
 use crate::pod::{collide, host_ports};
+use crate::pod_cache::{is_over, name_of, namespace_and_name, node_of};
 use crate::resize::resize;
 use crate::shared::Shared;
+use crate::status_writer::{sync_status, write};
 use crate::supply::{due, supply};
-use crate::tell::{tell, write};
-use crate::{looks, reboot};
+use crate::{reboot, work_queue};
 
-/// Between looks for runs without a pod and for supplies that are old.
-const ORPHANS: Duration = Duration::from_secs(15);
+/// Interval between scans for orphaned runs and for supplies that need a refresh.
+const SCAN_INTERVAL: Duration = Duration::from_secs(15);
 
-/// A pod that was put on a node has failed once there has been no room for so long.
-const SURELY: Duration = Duration::from_secs(5);
+/// A pod that was bound by others fails after this long without room.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// While the end of a run is on its way from the broker, or its acknowledgement to the broker.
-const RECHECK: Duration = Duration::from_secs(1);
+/// Poll interval while a run's end or its acknowledgement is in flight.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Looks after all of them.
+/// Runs the controller.
 pub(crate) async fn run(shared: &Arc<Shared>) {
     // Until runs, pods and nodes are all known, a pod's run or node would seem to be missing.
     shared.until_begun().await;
-    tokio::join!(looks::run(shared), orphans(shared), old_supplies(shared));
+    tokio::join!(
+        work_queue::run(shared),
+        orphans(shared),
+        old_supplies(shared)
+    );
 }
 
 async fn orphans(shared: &Arc<Shared>) {
     let mut alone = BTreeMap::new();
     loop {
-        tokio::time::sleep(ORPHANS).await;
+        tokio::time::sleep(SCAN_INTERVAL).await;
         // This may wait for a master.
         end_orphans(shared, &mut alone).await;
     }
@@ -49,7 +53,7 @@ async fn orphans(shared: &Arc<Shared>) {
 
 async fn old_supplies(shared: &Arc<Shared>) {
     loop {
-        tokio::time::sleep(ORPHANS).await;
+        tokio::time::sleep(SCAN_INTERVAL).await;
         let due = due(shared);
         let mut book = shared.book();
         due.into_iter().for_each(|uid| book.again(uid));
@@ -58,11 +62,11 @@ async fn old_supplies(shared: &Arc<Shared>) {
     }
 }
 
-/// Brings one pod and its run into step.
+/// Reconciles one pod with its run.
 ///
 /// # Errors
-/// What was in the way: it is to be looked at again.
-pub(crate) async fn look_at(shared: &Arc<Shared>, uid: &str) -> Result<(), String> {
+/// The caller retries with backoff.
+pub(crate) async fn reconcile(shared: &Arc<Shared>, uid: &str) -> Result<(), String> {
     let Some(pod) = shared.pod(uid) else {
         return without_pod(shared, uid).await;
     };
@@ -93,11 +97,11 @@ pub(crate) async fn look_at(shared: &Arc<Shared>, uid: &str) -> Result<(), Strin
         Some(info) => resize(shared, &pod, info).await,
         None => None,
     };
-    tell(shared, &pod, update.as_ref(), sizing).await?;
+    sync_status(shared, &pod, update.as_ref(), sizing).await?;
     keep_up(shared, &pod, node, update.as_ref()).await
 }
 
-/// What follows for a pod on a node of ours, once its status is written.
+/// Handles deletion, supplies and admission for a pod on one of our nodes.
 async fn keep_up(
     shared: &Arc<Shared>,
     pod: &Pod,
@@ -111,7 +115,7 @@ async fn keep_up(
         let has_end = update.is_some_and(TaskUpdate::is_terminal) || is_over(pod);
         let is_unrecorded = !has_end && shared.is_ending(uid);
         if is_unrecorded {
-            shared.again_in(uid, RECHECK);
+            shared.again_in(uid, RECHECK_INTERVAL);
         }
         is_unrecorded
     };
@@ -133,7 +137,7 @@ async fn keep_up(
     }
     if let Some(info) = standing {
         show_grant(shared, pod, &info).await?;
-        // An imagined agent takes nothing.
+        // A simulated agent takes no supplies.
         let is_served = !shared.agent_of(&info).is_empty();
         return if is_served {
             supply(shared, pod, &info).await
@@ -149,27 +153,26 @@ async fn keep_up(
         return admit(shared, pod, node).await;
     }
     // The watch may be behind what was written of its end a moment ago.
-    let (namespace, name) = place_of(pod);
+    let (namespace, name) = namespace_and_name(pod);
     let found = shared.pods_in(namespace).get_opt(name).await;
     let found = found.map_err(|error| error.to_string())?;
     if found.is_none_or(|found| is_over(&found)) {
         return Ok(());
     }
-    // Nothing is run a second time because nobody knows of the first.
-    let message = "the broker has no run of this pod any more";
+    // The outcome is unknown, and a pod must not run twice.
+    let message = "the broker has no record of this pod's run";
     let status = json!({ "phase": "Failed", "reason": "Lost", "message": message });
     write(shared, pod, status).await
 }
 
-/// Says whether somebody else has put the pod on a node of ours that has never had it, or it
-/// is to begin anew there.
+/// Whether a pod on one of our nodes needs a grant: others bound it, or its node rebooted.
 pub(crate) fn is_to_admit(shared: &Shared, pod: &Pod) -> bool {
     let is_here = node_of(pod).is_some_and(|node| shared.is_ours(node));
     let is_leaving = pod.metadata.deletion_timestamp.is_some() || is_over(pod);
     is_here && !is_leaving && (!has_run(pod) || reboot::ended_attempt(pod).is_some())
 }
 
-/// Says whether a node has ever had this pod, as far as the API server knows.
+/// Whether the pod's object shows that it has had a run.
 fn has_run(pod: &Pod) -> bool {
     let notes = pod.metadata.annotations.as_ref();
     let status = pod.status.as_ref();
@@ -177,10 +180,10 @@ fn has_run(pod: &Pod) -> bool {
         || status.is_some_and(|status| status.start_time.is_some())
 }
 
-/// A grant has ended before its pod was bound, as far as the watch knows: the pod waits on, and has
-/// another run next time.
+/// Handles a status for a pod that the cache shows as unbound. The pod stays pending and gets a new
+/// run with its next bind.
 async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), String> {
-    // Whoever binds it now is done before it is said that it waits on.
+    // Wait for a bind in progress.
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let _one_at_a_time = shared.door(uid).await;
     let is_here = |pod: &Pod| shared.own_node_of(pod).is_some();
@@ -189,26 +192,26 @@ async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), 
         return Ok(());
     }
     if update.is_terminal() {
-        let (namespace, name) = place_of(pod);
+        let (namespace, name) = namespace_and_name(pod);
         let found = shared.pods_in(namespace).get_opt(name).await;
         let found = found.map_err(|error| error.to_string())?;
         let found = found.filter(|found| found.metadata.uid == pod.metadata.uid);
         if let Some(found) = found.filter(is_here) {
             shared.book().note(&found);
-            return Err("it was bound meanwhile".to_owned());
+            return Err("the pod was bound in the meantime".to_owned());
         }
     }
     shared.told(update);
     Ok(())
 }
 
-/// The pod is gone from the API server: so goes what ran for it.
+/// Kills the run of a deleted pod.
 async fn without_pod(shared: &Shared, uid: &str) -> Result<(), String> {
     if let Some(update) = shared.reported(uid) {
         if let Some(info) = shared.session.unacknowledged_run(&update.run())
             && is_there(shared, &info).await?
         {
-            return Err("the watch does not know it yet".to_owned());
+            return Err("the pod is not in the cache yet".to_owned());
         }
         shared.told(&update);
     }
@@ -217,13 +220,12 @@ async fn without_pod(shared: &Shared, uid: &str) -> Result<(), String> {
         return Ok(());
     };
     if !is_there(shared, &info).await? {
-        leave(shared, &run, "its pod is gone").await;
+        release(shared, &run, "its pod is gone").await;
     }
     Ok(())
 }
 
-/// Asks the API server itself whether a run's pod is there: the watch may be behind, and nothing is
-/// ended because it is not known.
+/// Asks the API server whether a run's pod exists. A stale cache must never kill a run.
 async fn is_there(shared: &Shared, info: &RunInfo) -> Result<bool, String> {
     let Some((namespace, name)) = info.labels.get(NAMESPACE).zip(info.labels.get(POD)) else {
         return Ok(false);
@@ -237,7 +239,7 @@ async fn is_there(shared: &Shared, info: &RunInfo) -> Result<bool, String> {
     Ok(pod.is_some())
 }
 
-/// Ends the run of a pod that is being deleted, in the time that the pod has for it.
+/// Kills the run of a terminating pod with the pod's grace period.
 async fn end(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
     let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
     // The time runs since it was asked first; a later deletion may shorten it.
@@ -245,7 +247,7 @@ async fn end(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
         return Ok(());
     }
     let grace = Duration::from_secs(u64::try_from(grace).unwrap_or(0));
-    shared.say(pod, ("Killing", "Stopping its containers"), false);
+    shared.publish_event(pod, ("Killing", "Stopping the pod's containers"), false);
     let run = std::slice::from_ref(&info.run);
     let killed = shared
         .session
@@ -257,8 +259,8 @@ async fn end(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
     })
 }
 
-/// Deletes this object and no other of its name.
-pub(crate) fn only(uid: Option<String>) -> DeleteParams {
+/// Delete options with a UID precondition.
+pub(crate) fn delete_params(uid: Option<String>) -> DeleteParams {
     DeleteParams {
         preconditions: Some(Preconditions {
             uid,
@@ -268,12 +270,12 @@ pub(crate) fn only(uid: Option<String>) -> DeleteParams {
     }
 }
 
-/// Nothing of the pod runs any more: the object may go.
+/// Deletes a terminating pod whose run has ended.
 async fn remove(shared: &Shared, pod: &Pod) -> Result<(), String> {
-    let (namespace, name) = place_of(pod);
+    let (namespace, name) = namespace_and_name(pod);
     let params = DeleteParams {
         grace_period_seconds: Some(0),
-        ..only(pod.metadata.uid.clone())
+        ..delete_params(pod.metadata.uid.clone())
     };
     match shared.pods_in(namespace).delete(name, &params).await {
         Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(()),
@@ -281,8 +283,8 @@ async fn remove(shared: &Shared, pod: &Pod) -> Result<(), String> {
     }
 }
 
-/// Its machine was booted: it waits for its next grant for as long as it takes, since devices come
-/// back when their plugins do, which may be pods themselves.
+/// Grants a pod a new run after a reboot. It waits indefinitely, since devices return only with
+/// their plugins, which may be pods themselves.
 async fn readmit(shared: &Arc<Shared>, pod: &Pod, node: &str, ended: &RunId) -> Result<(), String> {
     let _one_at_a_time = shared.door(ended.task.as_str()).await;
     shared.attempted(ended);
@@ -293,16 +295,16 @@ async fn readmit(shared: &Arc<Shared>, pod: &Pod, node: &str, ended: &RunId) -> 
         let status = json!({ "phase": "Failed", "reason": "NODE_REBOOTED", "message": why });
         return write(shared, pod, status).await;
     }
-    shared.say(pod, ("AwaitingResources", &why), true);
+    shared.publish_event(pod, ("AwaitingResources", &why), true);
     Err(why)
 }
 
-/// Says whether no node would ever take a pod that was refused so.
+/// Whether a refusal is permanent.
 fn is_for_good(why: &str) -> bool {
     matches!(why.split(':').next(), Some("UNSUPPORTED" | "INVALID"))
 }
 
-/// A port of its node that a pod wants, and another has or has wanted before.
+/// A host port of the pod that a running or older pod on its node also uses.
 fn taken_port(shared: &Shared, pod: &Pod) -> Option<u16> {
     let own = pod
         .spec
@@ -328,12 +330,12 @@ fn taken_port(shared: &Shared, pod: &Pod) -> Option<u16> {
         .map(|it| it.host_port)
 }
 
-/// Somebody else has put the pod there: it gets its grant now, or fails.
+/// Commits a grant for a pod that others bound, or fails the pod as the kubelet would.
 async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let _one_at_a_time = shared.door(uid).await;
     let granted = match taken_port(shared, pod) {
-        Some(port) => Err(format!("CONFLICT: another pod has port {port} of {node}")),
+        Some(port) => Err(format!("CONFLICT: another pod uses port {port} on {node}")),
         None => commit(shared, pod, node).await.map(drop),
     };
     let Err(why) = granted else {
@@ -347,8 +349,8 @@ async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String
         code,
         "BUSY" | "NO_LEADER" | "AGENT_UNAVAILABLE" | "UNKNOWN" | "NOT_OFFERED"
     );
-    // What has just become free, or is on offer to others, is not in the picture yet.
-    let is_early = || !shared.is_fresh() || shared.refused_for(uid) < SURELY;
+    // The view may not yet show resources that were just freed or are offered to others.
+    let is_early = || !shared.is_fresh() || shared.refused_for(uid) < ADMISSION_TIMEOUT;
     if is_temporary || (!is_final && is_early()) {
         shared.look.notify_one();
         return Err(why);
@@ -356,7 +358,7 @@ async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String
     tracing::warn!(
         pod = name_of(pod),
         why,
-        "a pod that was put on its node has no room there"
+        "cannot admit a pod that was bound without the extender"
     );
     let reason = match code {
         "CPU_SHORT" | "CORES_SHORT" => "OutOfcpu",
@@ -375,8 +377,8 @@ fn is_a_pods(info: &RunInfo, is_newest: bool, pod: Option<&Pod>) -> bool {
     is_newest && node.is_some() && pod.and_then(node_of) == node.as_deref()
 }
 
-/// Ends runs that have had no pod for three looks: a Binding that came to nothing, or a pod that
-/// was deleted while nobody watched. Earlier attempts that still stand are nobody's.
+/// Kills runs that had no pod in three scans: the Binding failed, the pod was deleted while the
+/// framework was down, or a newer attempt exists.
 async fn end_orphans(shared: &Shared, alone: &mut BTreeMap<RunId, u32>) {
     if !shared.book().is_complete() {
         return;
@@ -401,12 +403,12 @@ async fn end_orphans(shared: &Shared, alone: &mut BTreeMap<RunId, u32>) {
         if looks <= 2 {
             continue;
         }
-        // Nobody binds it now, and what the watch says may be old.
+        // Exclude a concurrent bind, and do not trust the cache.
         let _one_at_a_time = shared.door(uid).await;
         match is_there(shared, &info).await {
             Ok(true) if has_pod() => {}
-            Ok(_) => leave(shared, &info.run, "no pod is bound to it").await,
-            Err(why) => tracing::debug!(why, run = %info.run, "nobody says whether it has a pod"),
+            Ok(_) => release(shared, &info.run, "no pod is bound to it").await,
+            Err(why) => tracing::debug!(why, run = %info.run, "cannot look up the run's pod"),
         }
     }
     *alone = now;

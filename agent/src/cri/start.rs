@@ -1,4 +1,7 @@
-//! The beginning of a run: its control groups and records, its sandbox, its containers.
+//! Starts a run: creates its cgroups and records, then its sandbox and its containers.
+//!
+//! Each step first checks whether a previous agent process has done it, so a container starts at
+//! most once per attempt.
 
 use std::io;
 use std::path::Path;
@@ -14,46 +17,45 @@ use super::api::{
     ContainerConfig, ContainerState, ContainerStatus, ImageSpec, KeyValue, PodSandbox,
     PodSandboxState,
 };
-use super::client::Failed;
-use super::clock;
-use super::line::CREATE_TIMEOUT;
+use super::client::CriError;
+use super::connection::CREATE_TIMEOUT;
 use super::plan::{cores_of, held, labels_of_run, plan};
-use super::progress::Progress;
+use super::progress::ProgressFile;
 use super::record::Record;
 use super::retry::is_temporary;
-use super::run::{AGAIN, Halt, PATIENCE, Run};
+use super::run::{CALL_TIMEOUT, Halt, RETRY_INTERVAL, Run};
 use super::runtime::Shared;
+use super::watchdog;
 use crate::isolate::{LeafName, Seat, limit_disk};
 use crate::runtime::launch::write_grant;
 use crate::runtime::records::{held_to_wire, leaf_to_wire};
 use crate::runtime::{Ending, Launch, logs};
 
-/// The name of a nest in its group: a single task is a group of one.
-const NEST: &str = "containers";
-/// What a runtime says of a container that it could not start.
+/// Name of the pod cgroup below the run's group.
+const POD_CGROUP: &str = "containers";
+/// The runtime's reason for a container that failed to start.
 pub(super) const NOT_STARTED: &str = "StartError";
 /// The stage in which the sandbox is created.
-const MAKE_SANDBOX: &str = "make the sandbox";
+const MAKE_SANDBOX: &str = "create the sandbox";
 /// Why the first container waits while its sandbox cannot be made; the kubelet's event reason.
 const NO_SANDBOX: &str = "FailedCreatePodSandBox";
-/// Tries of a call that meets an earlier one of the same name.
-const MOST_TRIES: u32 = 100;
-/// Times that a runtime may refuse what is nobody's fault, before it is believed: one that was
-/// killed clears away what it had begun a while after its next start, and refuses things until
-/// then.
-const MOST_REFUSALS: u32 = 4;
-/// Starts of one container that may be given up half way.
-const MOST_STARTS: u32 = 5;
+/// Retries of a create call that collides with an earlier call for the same name.
+const MAX_TRIES: u32 = 100;
+/// Unexplained errors after which a create call fails. A runtime that was killed refuses calls
+/// until it has cleaned up, some time after its restart.
+const MAX_REFUSALS: u32 = 4;
+/// Cancelled starts of one container after which it fails.
+const MAX_STARTS: u32 = 5;
 
-/// What has become of a start.
+/// The state of a container's start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Start {
-    /// Nobody has asked for it.
-    Wanted,
+    /// The container was created but not started.
+    Pending,
     /// The container runs, or has run.
     Done,
-    /// Whoever asked was gone before the first instruction. The container is of no more use.
-    GivenUp,
+    /// The start was cancelled before the first instruction. The container cannot be reused.
+    Cancelled,
 }
 
 fn at<E: std::fmt::Display>(stage: &str) -> impl FnOnce(E) -> Ending {
@@ -63,33 +65,33 @@ fn at<E: std::fmt::Display>(stage: &str) -> impl FnOnce(E) -> Ending {
     }
 }
 
-/// The blocking part: everything that is there before the container runtime is called. What fails
-/// half way is removed again.
+/// Creates the run's directories, cgroups and records before the runtime is called. Blocks, and
+/// cleans up after a failure.
 pub(super) fn begin(shared: &Shared, launch: &Launch) -> Result<(), Ending> {
     let record = shared.record(&launch.run);
     record.0.create().map_err(|error| {
         let path = record.0.path().display();
         let text = if error.kind() == io::ErrorKind::AlreadyExists {
-            format!("{path} is there already: this run was prepared before and is not done twice")
+            format!("{path} already exists: the run was prepared before and cannot start twice")
         } else {
             format!("{path}: {error}")
         };
-        at("make the run directory")(text)
+        at("create the run directory")(text)
     })?;
-    let written = write_down(shared, launch, &record);
+    let written = create_records(shared, launch, &record);
     if written.is_err() {
         let _best_effort = record.0.remove();
     }
     written
 }
 
-fn write_down(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), Ending> {
+fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), Ending> {
     // Before anything is in its directory.
     if let Some(disk) = &launch.limits.disk {
-        limit_disk(disk).map_err(at("limit its disk"))?;
+        limit_disk(disk).map_err(at("set the disk quota"))?;
     }
     if let Some(grant) = &launch.grant {
-        write_grant(grant).map_err(at("write the file of its grant"))?;
+        write_grant(grant).map_err(at("write the grant file"))?;
     }
     let group = launch.containers.as_deref().cloned().unwrap_or_default();
     let planned = plan(
@@ -97,21 +99,21 @@ fn write_down(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), E
         &shared.boot_id,
         launch,
         &group,
-        clock::booted_ms(),
+        watchdog::booted_ms(),
     );
     let mut asked = planned.map_err(|text| Ending::ExecFailed {
         stage: "check the containers".to_owned(),
         errno: 0,
         text,
     })?;
-    make_logs(launch, &group).map_err(at("make the directory of logs"))?;
+    make_logs(launch, &group).map_err(at("create the log directory"))?;
     let held = held(launch, &group);
     let name = LeafName {
         group: launch.run.as_str(),
-        run: NEST,
+        run: POD_CGROUP,
     };
     let nest = shared.isolation.create_nest(name, &held);
-    let nest = nest.map_err(at("make the control groups"))?;
+    let nest = nest.map_err(at("create the cgroups"))?;
     asked.cgroups = Some(leaf_to_wire(&nest.leaf));
     asked.cgroup_parent.clone_from(&nest.parent);
     asked.held = Some(held_to_wire(&held));
@@ -119,14 +121,14 @@ fn write_down(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), E
     asked.volume_directory = launch.volumes.to_string_lossy().into_owned();
     asked.contact_file = shared.contact.path().to_string_lossy().into_owned();
     let written = record.write_asked(&asked);
-    let written = written.and_then(|()| shared.watch_over(&asked));
+    let written = written.and_then(|()| shared.guard_deadlines(&asked));
     if written.is_err() {
         let _best_effort = shared.isolation.remove_nest(&nest);
     }
-    written.map_err(at("write down what is asked for"))
+    written.map_err(at("write the run's record"))
 }
 
-/// The task's own log has the name of its first container too.
+/// Creates the log directory. The first container's directory links to the task's own log.
 fn make_logs(launch: &Launch, group: &ContainerGroup) -> io::Result<()> {
     let containers = launch.log_directory.join(logs::CONTAINERS);
     std::fs::create_dir_all(&containers)?;
@@ -139,7 +141,7 @@ fn make_logs(launch: &Launch, group: &ContainerGroup) -> io::Result<()> {
     }
 }
 
-/// A refusal that does not say which user an image lacks, with the name.
+/// Adds the user name to the runtime's "no users found" error.
 fn with_user(config: &ContainerConfig, text: String) -> String {
     let linux = config.linux.as_ref();
     let security = linux.and_then(|linux| linux.security_context.as_ref());
@@ -149,9 +151,8 @@ fn with_user(config: &ContainerConfig, text: String) -> String {
     }
 }
 
-/// Says whether the runtime refused what no runtime could do: it names the command, its directory
-/// or its user.
-fn is_asked_wrong(text: &str) -> bool {
+/// Whether the error blames the task's command, working directory or user.
+fn is_task_error(text: &str) -> bool {
     let signs = [
         "exec: ",
         "exec /",
@@ -162,15 +163,15 @@ fn is_asked_wrong(text: &str) -> bool {
     signs.iter().any(|sign| text.contains(sign))
 }
 
-/// Says whether a failed start was given up because nobody waited for it any more, and not refused.
-fn is_given_up(text: &str) -> bool {
+/// Whether a start failed because the call was cancelled.
+fn is_cancelled(text: &str) -> bool {
     let signs = ["context canceled", "context deadline exceeded"];
-    // Its own helper, which it ends with the call.
+    // containerd kills its shim when the call is cancelled.
     let is_shims = text.contains("failed to start shim") && text.contains("signal: killed");
     is_shims || signs.iter().any(|sign| text.contains(sign))
 }
 
-/// Says whether a start that failed came as far as the container's first instruction, perhaps.
+/// Whether a failed start may have reached the container's first instruction.
 pub(super) fn may_have_run(text: &str) -> bool {
     text.contains("failed to start containerd task")
 }
@@ -191,7 +192,7 @@ impl Run {
         };
         let listed = async {
             while !is_listed().await {
-                sleep(AGAIN).await;
+                sleep(RETRY_INTERVAL).await;
             }
         };
         let _none_will_come = timeout(CREATE_TIMEOUT, listed).await;
@@ -202,15 +203,15 @@ impl Run {
         sandbox.metadata.as_ref().map(|of| of.attempt) == Some(self.progress.sandbox)
     }
 
-    /// The ready sandbox of this run; made if there is none and nothing has begun. A pod retries
-    /// every refusal until its launch timeout, and a job every temporary one.
+    /// Returns the run's ready sandbox, creating it unless a container has already started. A pod
+    /// retries every error until its launch timeout, and a job every temporary one.
     pub(super) async fn make_sandbox(&mut self) -> Result<String, Halt> {
         MAKE_SANDBOX.clone_into(&mut self.stage);
         let labels = labels_of_run(&self.shared.agent, self.name.as_str());
-        let mut progress = Progress::new(&self.stage, self.asked.log_directory.as_ref());
+        let mut progress = ProgressFile::new(&self.stage, self.asked.log_directory.as_ref());
         let first = self.first_container();
         let (mut tries, mut refusals) = (0, 0_u32);
-        while tries < MOST_TRIES.saturating_add(refusals) {
+        while tries < MAX_TRIES.saturating_add(refusals) {
             tries = tries.saturating_add(1);
             let found = self.ask(|client| {
                 let labels = labels.clone();
@@ -221,34 +222,33 @@ impl Run {
                 self.is_last(sandbox) && sandbox.state() == PodSandboxState::SandboxReady
             };
             if let Some(ready) = found.iter().find(is_it) {
-                self.check_place()?;
+                self.check_cgroup()?;
                 self.stop_waiting_for(&first, NO_SANDBOX).await;
                 return Ok(ready.id.clone());
             }
             if !self.progress.begun.is_empty() {
-                // It has ended, and all that was in it: what has begun is not begun again.
+                // The sandbox died with its containers, which must not run twice.
                 return Err(None);
             }
             for sandbox in found {
                 let client = self.client.clone();
                 let remove = async move { client.remove_sandbox(&sandbox.id).await };
-                let _again_below = self.carry_out(remove).await?;
+                let _again_below = self.mutate(remove).await?;
             }
-            // One on the node's network waits for no plugin: it may be the plugin's own.
+            // A host-network sandbox needs no CNI plugin, and may be the plugin's own pod.
             let place = match self.group.network {
                 GroupNetwork::Own => {
                     let client = self.client.clone();
-                    let place = async move { client.place_for_sandbox().await };
-                    self.attend(place).await?
+                    let place = async move { client.sandbox_permit().await };
+                    self.interruptible(place).await?
                 }
                 GroupNetwork::Host => None,
             };
-            // Never a name twice, whatever became of the call before: containerd may keep both, and
-            // then does not start any more.
+            // Never reuse a name: containerd may keep both sandboxes and then fail to restart.
             self.progress.sandbox = self.progress.sandbox.saturating_add(1);
             if !self.save().await {
-                let text = "it cannot be written down which it is; see the agent's log".to_owned();
-                return Err(self.failed(&Failed::Refused(text)));
+                let text = "cannot record the sandbox attempt; see the agent's log".to_owned();
+                return Err(self.failed(&CriError::Refused(text)));
             }
             let mut config = self.sandbox.clone();
             config.metadata.get_or_insert_default().attempt = self.progress.sandbox;
@@ -257,31 +257,30 @@ impl Run {
                 let _place = place;
                 client.run_sandbox(config, handler).await
             };
-            match self.carry_out(made).await? {
+            match self.mutate(made).await? {
                 Ok(_id) => {}
                 // For a pod, a network plugin that hangs is a failure like any other.
-                Err(failed) if failed.is_away() && !self.is_patient() => {
-                    self.attend(sleep(AGAIN)).await?;
+                Err(failed) if failed.is_unavailable() && !self.is_pod() => {
+                    self.interruptible(sleep(RETRY_INTERVAL)).await?;
                 }
                 Err(failed) => {
                     refusals = refusals.saturating_add(1);
-                    if !self.is_patient() && !is_temporary(&failed) && refusals >= MOST_REFUSALS {
+                    if !self.is_pod() && !is_temporary(&failed) && refusals >= MAX_REFUSALS {
                         MAKE_SANDBOX.clone_into(&mut self.stage);
                         return Err(self.failed(&failed));
                     }
-                    self.tell_waiting(&first, NO_SANDBOX, &failed.to_string())
+                    self.set_waiting(&first, NO_SANDBOX, &failed.to_string())
                         .await;
                     self.back_off(&mut progress, &failed, refusals).await?;
                 }
             }
         }
-        Err(self.failed(&Failed::Refused(
-            "it is never ready; see the runtime's log".to_owned(),
+        Err(self.failed(&CriError::Refused(
+            "the sandbox never became ready; see the container runtime's log".to_owned(),
         )))
     }
 
-    /// Says whether the runtime knows that the run's sandbox has ended: nothing begins in it any
-    /// more.
+    /// Whether the runtime lists the sandbox as not ready.
     pub(super) async fn has_sandbox_ended(&self, id: &str) -> bool {
         let labels = labels_of_run(&self.shared.agent, self.name.as_str());
         let all = self.client.sandboxes(labels).await.unwrap_or_default();
@@ -289,46 +288,46 @@ impl Run {
             .any(|it| it.id == id && it.state() != PodSandboxState::SandboxReady)
     }
 
-    /// Waits a while after a refusal; `false` when there were enough.
+    /// Backs off after an error; returns `false` when the retries are used up.
     async fn may_try_again(&mut self, refusals: &mut u32) -> Result<bool, Halt> {
         *refusals = refusals.saturating_add(1);
-        let is_one_more = *refusals < MOST_REFUSALS;
+        let is_one_more = *refusals < MAX_REFUSALS;
         if is_one_more {
-            self.attend(sleep(AGAIN.saturating_mul(1 << *refusals)))
+            self.interruptible(sleep(RETRY_INTERVAL.saturating_mul(1 << *refusals)))
                 .await?;
         }
         Ok(is_one_more)
     }
 
-    /// The containers must be where their limits are.
-    fn check_place(&self) -> Result<(), Halt> {
+    /// Checks that the sandbox's processes are in the pod cgroup, which holds the limits.
+    fn check_cgroup(&self) -> Result<(), Halt> {
         match self.shared.isolation.populated(&self.nest.leaf) {
             Ok(Some(true)) => Ok(()),
             Ok(_) | Err(_) => Err(Some(Ending::PrepareFailed {
-                stage: "find the containers' control groups".to_owned(),
+                stage: "find the containers' cgroups".to_owned(),
                 text: format!(
-                    "the container runtime does not use {} as this agent sees it; run both on the \
-                     host itself, neither in a container",
+                    "the container runtime did not put the sandbox in cgroup {}; run the agent \
+                     and the runtime directly on the host, not in containers",
                     self.nest.parent
                 ),
             })),
         }
     }
 
-    /// The last attempt of a container that has begun.
+    /// The latest attempt of a container, if one was created.
     pub(super) fn begun(&self, name: &str) -> Option<&ContainerBegun> {
         self.progress.begun.iter().find(|begun| begun.name == name)
     }
 
-    /// Creates and starts an attempt of a container; gives its id. What an earlier agent process
-    /// has done of that is not done again. A start that was given up makes it a later attempt.
-    pub(super) async fn begin_container(
+    /// Creates and starts an attempt of a container, and returns its id. After a cancelled start it
+    /// goes on with the next attempt.
+    pub(super) async fn start_container(
         &mut self,
         sandbox: &str,
         step: &ContainerStep,
         attempt: u32,
     ) -> Result<String, Halt> {
-        for attempt in attempt..attempt.saturating_add(MOST_STARTS) {
+        for attempt in attempt..attempt.saturating_add(MAX_STARTS) {
             self.stage = format!("start the container {}", step.name);
             let known = self
                 .begun(&step.name)
@@ -339,23 +338,23 @@ impl Run {
                     let start = self.start_of(&id, &status)?;
                     (id, start)
                 }
-                None => (self.make(sandbox, step, attempt).await?, Start::Wanted),
+                None => (self.make(sandbox, step, attempt).await?, Start::Pending),
             };
-            if start == Start::Wanted {
+            if start == Start::Pending {
                 let seated = self.seat(step, &id).await?;
-                seated.map_err(at("give it its cores and pages"))?;
+                seated.map_err(at("assign the container's cores and huge pages"))?;
                 start = self.start(&id).await?;
             }
             if start == Start::Done {
                 return Ok(id);
             }
         }
-        Err(self.failed(&Failed::Refused(
-            "its start was given up again and again; see the runtime's log".to_owned(),
+        Err(self.failed(&CriError::Refused(
+            "the start was cancelled repeatedly; see the container runtime's log".to_owned(),
         )))
     }
 
-    /// Gives a container its part of the group's cores and huge pages.
+    /// Assigns a container its share of the run's cores and huge pages.
     pub(super) async fn seat(
         &self,
         step: &ContainerStep,
@@ -388,7 +387,7 @@ impl Run {
         Ok(seated.await.ok_or(None)?.map_err(|error| error.to_string()))
     }
 
-    /// Creates an attempt of a container, and writes it down before it is started.
+    /// Creates an attempt of a container and records it before it is started.
     async fn make(
         &mut self,
         sandbox: &str,
@@ -401,13 +400,13 @@ impl Run {
             name: step.name.clone(),
             attempt,
             id: id.clone(),
-            life: life_behind(&self.shared.socket),
+            life: runtime_instance(&self.shared.socket),
             begins_anew: false,
             image: step.image.clone(),
         });
         if !self.save().await {
-            let text = "it cannot be written down that it begins; see the agent's log".to_owned();
-            return Err(self.failed(&Failed::Refused(text)));
+            let text = "cannot record the container's start; see the agent's log".to_owned();
+            return Err(self.failed(&CriError::Refused(text)));
         }
         Ok(id)
     }
@@ -438,20 +437,20 @@ impl Run {
         if !supplied.arguments.is_empty() {
             wanted.args = supplied.arguments;
         }
-        self.see_files(&step.name, supplied.paths, &mut wanted)
+        self.add_mounts(&step.name, supplied.paths, &mut wanted)
             .await?;
-        self.see_claims(&step.name, supplies.claims, &mut wanted)
+        self.add_claims(&step.name, supplies.claims, &mut wanted)
             .await?;
         self.check_cdi(&wanted).await?;
-        self.see_processes(step, &mut wanted);
+        self.join_pid_namespace(step, &mut wanted);
         if let Some(directory) = Path::new(&wanted.log_path).parent() {
             let directory = Path::new(&self.asked.log_directory).join(directory);
             let made = std::fs::create_dir_all(&directory);
-            made.map_err(|error| Some(at("make the directory of its log")(error)))?;
+            made.map_err(|error| Some(at("create the container's log directory")(error)))?;
         }
         let labels = labels_of_run(&self.shared.agent, self.name.as_str());
         let mut refusals = 0;
-        for _ in 0..MOST_TRIES {
+        for _ in 0..MAX_TRIES {
             let found = self.ask(|client| {
                 let labels = labels.clone();
                 async move { client.containers(labels).await }
@@ -464,26 +463,28 @@ impl Run {
             let (client, sandbox) = (self.client.clone(), sandbox.to_owned());
             let (config, of) = (wanted.clone(), self.sandbox.clone());
             let create = async move { client.create(&sandbox, config, of).await };
-            match self.carry_out(create).await? {
+            match self.mutate(create).await? {
                 Ok(id) => return Ok(id),
-                Err(Failed::Refused(text)) if text.contains("reserve") => {
-                    self.attend(sleep(AGAIN)).await?;
+                Err(CriError::Refused(text)) if text.contains("reserve") => {
+                    self.interruptible(sleep(RETRY_INTERVAL)).await?;
                 }
-                Err(failed) if failed.is_away() => self.attend(sleep(AGAIN)).await?,
+                Err(failed) if failed.is_unavailable() => {
+                    self.interruptible(sleep(RETRY_INTERVAL)).await?
+                }
                 Err(failed) => {
                     let text = with_user(&wanted, failed.to_string());
-                    if is_asked_wrong(&text) || !self.may_try_again(&mut refusals).await? {
+                    if is_task_error(&text) || !self.may_try_again(&mut refusals).await? {
                         return Err(Some(self.not_started(&text)));
                     }
                 }
             }
         }
-        Err(self.failed(&Failed::Refused(
-            "it is never there; see the runtime's log".to_owned(),
+        Err(self.failed(&CriError::Refused(
+            "the container was never created; see the container runtime's log".to_owned(),
         )))
     }
 
-    /// A runtime without CDI would pass over the names in silence, and the device would half work.
+    /// A runtime without CDI would silently ignore the names and leave the device half set up.
     async fn check_cdi(&mut self, wanted: &ContainerConfig) -> Result<(), Halt> {
         let Some(device) = wanted.cdi_devices.first() else {
             return Ok(());
@@ -495,64 +496,62 @@ impl Run {
         if about.has_cdi {
             return Ok(());
         }
-        Err(Some(at("check its devices")(format!(
-            "{} has hooks or groups, and {} {} has no CDI; use containerd 2, or 1.7 with \
-             enable_cdi = true",
+        Err(Some(at("check the container's devices")(format!(
+            "CDI device {} needs hooks or groups, but {} {} has no CDI support; use containerd 2, \
+             or 1.7 with enable_cdi = true",
             device.name, about.name, about.version
         ))))
     }
 
     async fn start(&mut self, id: &str) -> Result<Start, Halt> {
-        self.shared.hurry.notify_one();
+        self.shared.poll_soon.notify_one();
         loop {
             let (client, own) = (self.client.clone(), id.to_owned());
-            let started = self
-                .carry_out(async move { client.start(&own).await })
-                .await?;
+            let started = self.mutate(async move { client.start(&own).await }).await?;
             let Err(failed) = started else {
                 return Ok(Start::Done);
             };
-            // What an agent has asked for that was killed goes on without it.
+            // A start call of a killed agent may still be running.
             let is_busy = failed.to_string().contains("already in starting state");
-            let is_open = is_busy || failed.is_away();
+            let is_open = is_busy || failed.is_unavailable();
             if is_open {
-                self.attend(sleep(AGAIN)).await?;
+                self.interruptible(sleep(RETRY_INTERVAL)).await?;
             }
             let status = self.status(id).await?;
             match self.start_of(id, &status)? {
-                // Nobody has heard the call.
-                Start::Wanted if is_open => {}
-                Start::Wanted => return Err(Some(self.not_started(&failed.to_string()))),
-                start @ (Start::Done | Start::GivenUp) => return Ok(start),
+                // The call never arrived.
+                Start::Pending if is_open => {}
+                Start::Pending => return Err(Some(self.not_started(&failed.to_string()))),
+                start @ (Start::Done | Start::Cancelled) => return Ok(start),
             }
         }
     }
 
-    /// What a container's status says of its start.
+    /// Derives the state of a start from the container's status.
     fn start_of(&self, id: &str, status: &ContainerStatus) -> Result<Start, Halt> {
         let text = &status.message;
         let begun = self.progress.begun.iter().find(|begun| begun.id == id);
         let life = begun.map_or(0, |begun| begun.life);
-        // An agent of an earlier release has written down none.
-        let is_same_life = || life == 0 || life == life_behind(&self.shared.socket);
+        // Records of older releases have 0 here.
+        let is_same_life = || life == 0 || life == runtime_instance(&self.shared.socket);
         match status.reason == NOT_STARTED {
-            true if is_given_up(text) && may_have_run(text) => Err(Some(Ending::Unknown)),
-            true if is_given_up(text) => Ok(Start::GivenUp),
+            true if is_cancelled(text) && may_have_run(text) => Err(Some(Ending::Unknown)),
+            true if is_cancelled(text) => Ok(Start::Cancelled),
             true => Err(Some(self.not_started(text))),
             false if status.state() != ContainerState::ContainerCreated => Ok(Start::Done),
-            false if is_same_life() => Ok(Start::Wanted),
-            // A runtime that was killed during a start takes a container that has run and ended
-            // meanwhile for one that never began.
+            false if is_same_life() => Ok(Start::Pending),
+            // A runtime that was killed during a start reports `Created` even for a container that
+            // has since run and exited.
             false => Err(Some(Ending::Unknown)),
         }
     }
 
-    /// Why a container did not begin: by what was asked for, or by the node.
+    /// Classifies a start error as the task's fault or the node's.
     fn not_started(&self, text: &str) -> Ending {
         let (stage, text) = (self.stage.clone(), text.to_owned());
         if text.contains("OOM-killed") {
             Ending::MemoryTooSmall { text }
-        } else if is_asked_wrong(&text) {
+        } else if is_task_error(&text) {
             let errno = 0;
             Ending::ExecFailed { stage, errno, text }
         } else {
@@ -560,10 +559,9 @@ impl Run {
         }
     }
 
-    /// What has become of a container that was created. One that the runtime has lost ends the way;
-    /// one of which it cannot tell anything at the moment does not.
+    /// A container's status. Retries every error, but halts the run if the container is gone.
     pub(super) async fn status(&mut self, id: &str) -> Result<ContainerStatus, Halt> {
-        let mut pause = AGAIN;
+        let mut pause = RETRY_INTERVAL;
         loop {
             let status = self.ask(|client| {
                 let id = id.to_owned();
@@ -571,20 +569,20 @@ impl Run {
             });
             match status.await? {
                 Ok(status) => return Ok(status),
-                Err(Failed::Unknown(_)) => return Err(None),
-                Err(Failed::Refused(why) | Failed::Away(why)) => {
-                    if pause == AGAIN {
-                        tracing::warn!(run = %self.name, why, "asking for a container again");
+                Err(CriError::NotFound(_)) => return Err(None),
+                Err(CriError::Refused(why) | CriError::Unavailable(why)) => {
+                    if pause == RETRY_INTERVAL {
+                        tracing::warn!(run = %self.name, why, "retrying a failed status call");
                     }
-                    self.attend(sleep(pause)).await?;
-                    pause = (pause * 2).min(PATIENCE);
+                    self.interruptible(sleep(pause)).await?;
+                    pause = (pause * 2).min(CALL_TIMEOUT);
                 }
             }
         }
     }
 }
 
-/// Where an attempt of a container belongs.
+/// The cpuset assignment of one attempt of a container.
 pub(super) fn seat_of(step: &ContainerStep, id: &str) -> Seat {
     Seat {
         name: step.name.clone(),
@@ -593,8 +591,8 @@ pub(super) fn seat_of(step: &ContainerStep, id: &str) -> Seat {
     }
 }
 
-/// What tells one life of the container runtime from the next: each makes its socket anew.
-fn life_behind(socket: &Path) -> u64 {
+/// Identifies the runtime's process by the mtime of its socket, which each start recreates.
+fn runtime_instance(socket: &Path) -> u64 {
     let made = std::fs::metadata(socket).and_then(|socket| socket.modified());
     let since = made
         .ok()
@@ -610,13 +608,13 @@ mod tests {
     fn a_start_that_nobody_waited_for_is_no_refusal_and_one_that_came_far_is_not_repeated() {
         let text = |stage: &str, why: &str| format!("failed to {stage} containerd task: {why}");
         let given_up = text("create", "failed to create shim task: context canceled");
-        assert!(is_given_up(&given_up) && !may_have_run(&given_up));
+        assert!(is_cancelled(&given_up) && !may_have_run(&given_up));
         let shim = "failed to start shim: start failed: : signal: killed: unknown";
         let early = text("create", shim);
-        assert!(is_given_up(&early) && !may_have_run(&early));
+        assert!(is_cancelled(&early) && !may_have_run(&early));
         let far = text("start", "context canceled");
-        assert!(is_given_up(&far) && may_have_run(&far));
+        assert!(is_cancelled(&far) && may_have_run(&far));
         let refused = text("create", "exec: \"x\": executable file not found in $PATH");
-        assert!(!is_given_up(&refused) && is_asked_wrong(&refused));
+        assert!(!is_cancelled(&refused) && is_task_error(&refused));
     }
 }

@@ -1,5 +1,5 @@
-//! What only groups of containers have: what their framework sends them, the container runtime's
-//! own streams passed on as they are, and what they use.
+//! The node API's calls for container groups: `Supply`, tunnels to the runtime's streaming server,
+//! and resource usage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,23 +15,22 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::api::{AttachRequest, ExecRequest, PodSandboxState, PortForwardRequest};
-use super::board::Board;
-use super::guests::changed;
+use super::ephemeral::changed;
 use super::plan::{RUN, labels_of_agent, labels_of_run};
 use super::runtime::{CriRuntime, Shared};
 use super::sessions::{broken, find, refused};
+use super::status_cache::StatusCache;
 use super::supplies;
 use crate::runtime::RunName;
 use crate::runtime::session::{NoSession, Pipe};
 
-/// A launch may be on its way to this node for so long.
-const LAUNCH: Duration = Duration::from_secs(10);
-/// Between two looks for it.
-const GLANCE: Duration = Duration::from_millis(10);
-/// Until whoever was given a stream has begun a command with it.
-const BEGIN: Duration = Duration::from_secs(2);
+/// How long `supply` waits for the run's launch to arrive.
+const LAUNCH_WAIT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long the client of an exec tunnel gets to start its command.
+const EXEC_START_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What one run uses: all of it, and each container by its name.
+/// Resource usage by run and container name.
 pub type Uses = BTreeMap<RunName, BTreeMap<String, ResourceUse>>;
 
 fn none(run: &RunName) -> NoSession {
@@ -39,7 +38,7 @@ fn none(run: &RunName) -> NoSession {
     NoSession::new(Code::NotFound, detail)
 }
 
-/// Says whether each volume that was sent is one that waits for it.
+/// Checks that the run declares each sent volume as supplied.
 fn check_volumes(asked: &ContainerRun, supplies: &SupplyRequest) -> Result<(), NoSession> {
     let group = asked.group.clone().unwrap_or_default();
     let group = read_group(group, At::root("group"), &mut Faults::new()).unwrap_or_default();
@@ -58,22 +57,22 @@ fn check_volumes(asked: &ContainerRun, supplies: &SupplyRequest) -> Result<(), N
 }
 
 impl CriRuntime {
-    /// How the containers of all runs are.
+    /// The container states of all runs.
     #[must_use]
-    pub fn board(&self) -> Arc<Board> {
+    pub fn board(&self) -> Arc<StatusCache> {
         Arc::clone(&self.shared().board)
     }
 
-    /// Gives a run its files, variables and logins, and lets it begin. The launch may come later
-    /// than this, by some seconds.
+    /// Stores a run's projected files, variables and registry logins, which lets it start. The call
+    /// may arrive some seconds before the launch.
     ///
     /// # Errors
-    /// `INVALID` names the field; `NOT_FOUND`: there is no such run.
+    /// `INVALID` names the field; `NOT_FOUND` means that there is no such run.
     pub async fn supply(&self, run: &RunName, supplies: SupplyRequest) -> Result<(), NoSession> {
         supplies::check(&supplies)
             .map_err(|(field, rule)| NoSession::new(Code::Invalid, format!("{field} {rule}")))?;
         let shared = self.shared();
-        let until = Instant::now() + LAUNCH;
+        let until = Instant::now() + LAUNCH_WAIT;
         let (desk, asked) = loop {
             let record = shared.record(run);
             let asked = shared.blocking(move || record.asked()).await;
@@ -83,11 +82,11 @@ impl CriRuntime {
             if Instant::now() > until {
                 return Err(none(run));
             }
-            sleep(GLANCE).await;
+            sleep(POLL_INTERVAL).await;
         };
         check_volumes(&asked, &supplies)?;
         let record = shared.record(run);
-        let _turn = shared.supplying.take(run.as_str()).await;
+        let _turn = shared.spec_locks.take(run.as_str()).await;
         let (agent, name) = (shared.agent.clone(), run.clone());
         let kept = shared.blocking(move || {
             // Another call may have changed it meanwhile.
@@ -99,24 +98,23 @@ impl CriRuntime {
                 Ok(None) | Err(_) => kept,
             };
             written.map_err(|error| {
-                let detail = format!("write what was sent for run {name}: {error}");
+                let detail = format!("cannot store the supplies of run {name}: {error}");
                 NoSession::new(Code::PrepareFailed, detail)
             })?;
-            // A guest that cannot join keeps no new token and no new file from the others.
+            // An invalid ephemeral container must not block new tokens and files.
             let refused = |why| NoSession::new(Code::Invalid, why);
             changed.map(drop).map_err(refused)
         });
-        let going_down = || NoSession::new(Code::Busy, "the agent is stopping; ask again later");
+        let going_down = || NoSession::new(Code::Busy, "the agent is stopping; try again later");
         kept.await.ok_or_else(going_down)??;
         desk.supply();
         Ok(())
     }
 
-    /// A connection to the container runtime's server of streams, and the URL that is to be asked
-    /// for there, once.
+    /// Connects to the runtime's streaming server, and returns the single-use URL to request there.
     ///
     /// # Errors
-    /// As for the sessions that it is for.
+    /// The container does not exist or has ended, or the runtime is unavailable.
     pub async fn tunnel(
         &self,
         run: &RunName,
@@ -135,8 +133,8 @@ impl CriRuntime {
                     stderr: exec.stderr,
                 };
                 let url = client.exec(request).await.map_err(refused)?;
-                // Whose command is new is what other sessions ask meanwhile.
-                let turn = shared.beginning.take(&place.id).await;
+                // Other sessions find their process by comparing lists, so hold them off.
+                let turn = shared.exec_locks.take(&place.id).await;
                 let before = place.processes.commands();
                 tokio::spawn(async move {
                     let _turn = turn;
@@ -147,10 +145,10 @@ impl CriRuntime {
                             .iter()
                             .all(|it| before.contains(it))
                         {
-                            sleep(GLANCE).await;
+                            sleep(POLL_INTERVAL).await;
                         }
                     };
-                    let _never = timeout(BEGIN, begun).await;
+                    let _never = timeout(EXEC_START_TIMEOUT, begun).await;
                 });
                 url
             }
@@ -176,10 +174,10 @@ impl CriRuntime {
         Ok((url, Box::new(stream)))
     }
 
-    /// What the containers of all runs use now.
+    /// The current resource usage of all containers.
     ///
     /// # Errors
-    /// The container runtime does not say it.
+    /// The call to the runtime failed.
     pub async fn uses(&self) -> Result<Uses, NoSession> {
         let shared = self.shared();
         let Some(client) = &shared.client else {
@@ -209,7 +207,7 @@ impl CriRuntime {
     }
 }
 
-/// The address of a stream to ports of a run.
+/// The streaming URL for a run's ports.
 async fn forward(shared: &Shared, run: &RunName, ports: &[u32]) -> Result<String, NoSession> {
     let client = shared.client.clone().ok_or_else(|| none(run))?;
     let labels = labels_of_run(&shared.agent, run.as_str());
@@ -220,7 +218,7 @@ async fn forward(shared: &Shared, run: &RunName, ports: &[u32]) -> Result<String
     let ports: Result<Vec<i32>, _> = ports.iter().map(|port| i32::try_from(*port)).collect();
     let request = PortForwardRequest {
         pod_sandbox_id: ready.ok_or_else(|| none(run))?.id,
-        port: ports.map_err(|_| NoSession::new(Code::Invalid, "ports: 1 to 65535"))?,
+        port: ports.map_err(|_| NoSession::new(Code::Invalid, "ports must be from 1 to 65535"))?,
     };
     client.forward(request).await.map_err(refused)
 }

@@ -1,8 +1,7 @@
-//! The stream behind a session: frames of SPDY/3.1 over the container runtime's own HTTP server.
+//! A minimal SPDY/3.1 client for the runtime's exec and attach streams.
 //!
-//! It is what every release speaks there and what ends a command's input. Only as much as that
-//! needs: headers that come in are passed over, those that go out are packed without compression,
-//! which its format permits. It does not know what the streams are for.
+//! Every containerd release speaks SPDY, and unlike its WebSocket protocol, SPDY can close stdin.
+//! Incoming headers are skipped. Outgoing headers use stored zlib blocks, so nothing is compressed.
 
 use std::io;
 
@@ -11,19 +10,19 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
-/// The answer to the first request is no longer.
-const MOST_HEAD: usize = 16 << 10;
-/// Read at a time.
-const PIECE: usize = 64 << 10;
+/// Maximum size of the upgrade response's head.
+const MAX_HEAD_LEN: usize = 16 << 10;
+/// Size of one read.
+const READ_SIZE: usize = 64 << 10;
 
 const SYN_STREAM: u8 = 1;
 const RESET: u8 = 3;
 const PING: u8 = 6;
 const GO_AWAY: u8 = 7;
-/// A flag: nothing follows in this direction.
-const LAST: u8 = 1;
+/// The FIN flag.
+const FIN: u8 = 1;
 
-/// What has come in.
+/// A received frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Frame {
     /// Bytes of a stream, which may be the last.
@@ -55,18 +54,18 @@ pub(super) struct Outgoing {
     streams: u32,
 }
 
-/// Follows an address that the runtime has given, and agrees on a protocol above the frames.
+/// Upgrades a connection to the runtime's streaming URL to SPDY, with `protocol` on top.
 ///
 /// # Errors
-/// Nobody listens there, or the protocol is not spoken.
+/// The connection failed, or the server refused the upgrade.
 pub(super) async fn open(url: &str, protocol: &str) -> io::Result<(Incoming, Outgoing)> {
     let unlike = |what: &str| io::Error::new(io::ErrorKind::InvalidData, format!("{url}: {what}"));
     let address = url
         .strip_prefix("http://")
-        .ok_or_else(|| unlike("is not http"))?;
+        .ok_or_else(|| unlike("not an http URL"))?;
     let (host, path) = address
         .split_once('/')
-        .ok_or_else(|| unlike("has no path"))?;
+        .ok_or_else(|| unlike("the URL has no path"))?;
     let mut socket = TcpStream::connect(host).await?;
     socket.set_nodelay(true)?;
     let request = format!(
@@ -74,20 +73,20 @@ pub(super) async fn open(url: &str, protocol: &str) -> io::Result<(Incoming, Out
          X-Stream-Protocol-Version: {protocol}\r\nContent-Length: 0\r\n\r\n"
     );
     socket.write_all(request.as_bytes()).await?;
-    let mut bytes = BytesMut::with_capacity(PIECE);
+    let mut bytes = BytesMut::with_capacity(READ_SIZE);
     let end = loop {
         if let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n") {
             break end;
         }
-        if bytes.len() > MOST_HEAD || socket.read_buf(&mut bytes).await? == 0 {
-            return Err(unlike("no answer to the request for a stream"));
+        if bytes.len() > MAX_HEAD_LEN || socket.read_buf(&mut bytes).await? == 0 {
+            return Err(unlike("no response to the upgrade request"));
         }
     };
     let head = bytes.split_to(end.saturating_add(4));
     if !head.starts_with(b"HTTP/1.1 101") {
         let head = String::from_utf8_lossy(&head).into_owned();
         let first = head.lines().next().unwrap_or_default();
-        return Err(unlike(&format!("the answer is {first:?}")));
+        return Err(unlike(&format!("upgrade refused: {first:?}")));
     }
     let (read, write) = socket.into_split();
     let incoming = Incoming {
@@ -102,8 +101,7 @@ pub(super) async fn open(url: &str, protocol: &str) -> io::Result<(Incoming, Out
 }
 
 impl Incoming {
-    /// The next frame that matters; `None` when the connection has ended. May be dropped and called
-    /// again.
+    /// The next relevant frame; `None` at the end of the connection. Cancel-safe.
     pub(super) async fn next(&mut self) -> io::Result<Option<Frame>> {
         loop {
             while let Some(found) = take(&mut self.bytes) {
@@ -111,7 +109,7 @@ impl Incoming {
                     return Ok(Some(frame));
                 }
             }
-            self.bytes.reserve(PIECE);
+            self.bytes.reserve(READ_SIZE);
             if self.socket.read_buf(&mut self.bytes).await? == 0 {
                 return Ok(None);
             }
@@ -119,7 +117,7 @@ impl Incoming {
     }
 }
 
-/// A whole frame out of what was read; inside `None` for one that says nothing of interest.
+/// Takes one complete frame from the buffer. The inner `None` is a frame that is ignored.
 fn take(bytes: &mut BytesMut) -> Option<Option<Frame>> {
     let (first, second) = (bytes.get(..4)?, bytes.get(4..8)?);
     let number = u32::from_be_bytes(first.try_into().ok()?);
@@ -137,7 +135,7 @@ fn take(bytes: &mut BytesMut) -> Option<Option<Frame>> {
         return Some(Some(Frame::Data {
             stream: number,
             bytes: frame,
-            is_last: flags & LAST != 0,
+            is_last: flags & FIN != 0,
         }));
     }
     let [.., kind] = number.to_be_bytes();
@@ -150,7 +148,7 @@ fn take(bytes: &mut BytesMut) -> Option<Option<Frame>> {
 }
 
 impl Outgoing {
-    /// Begins a stream with these headers; gives its number.
+    /// Opens a stream and returns its id.
     pub(super) async fn begin(&mut self, headers: &[(&str, &str)]) -> io::Result<u32> {
         // Those of a client are odd.
         let stream = self.streams.saturating_mul(2).saturating_add(1);
@@ -173,7 +171,7 @@ impl Outgoing {
     ) -> io::Result<()> {
         let mut head = Vec::with_capacity(8);
         head.extend(stream.to_be_bytes());
-        head.extend(length(bytes, if is_last { LAST } else { 0 }));
+        head.extend(length(bytes, if is_last { FIN } else { 0 }));
         self.socket.write_all(&head).await?;
         self.socket.write_all(bytes).await
     }
@@ -198,8 +196,8 @@ fn length(bytes: &[u8], flags: u8) -> [u8; 4] {
     [flags, high, middle, low]
 }
 
-/// Headers as their format wants them: one zlib stream over all frames, of stored blocks, each
-/// followed by an empty one that has the reader give out what it has.
+/// Encodes a header block. All blocks form one zlib stream; the empty stored block after each is a
+/// sync flush.
 fn pack(headers: &[(&str, &str)], is_first: bool) -> Vec<u8> {
     let mut block = Vec::new();
     let number = |number: usize, block: &mut Vec<u8>| {
@@ -231,7 +229,7 @@ mod tests {
 
     #[test]
     fn frames_are_taken_whole_and_what_says_nothing_is_passed_over() {
-        let data = [0, 0, 0, 5, LAST, 0, 0, 2, b'o', b'k'];
+        let data = [0, 0, 0, 5, FIN, 0, 0, 2, b'o', b'k'];
         // An answer to a stream, with headers that nobody reads.
         let reply = [0x80, 3, 0, 2, 0, 0, 0, 5, 0, 0, 0, 5, 9];
         let reset = [0x80, 3, 0, RESET, 0, 0, 0, 8, 0, 0, 0, 7, 0, 0, 0, 1];

@@ -1,4 +1,4 @@
-//! Probes and hooks of a pod's container.
+//! Translates a container's probes and lifecycle hooks.
 
 use k8s_openapi::api::core::v1::{
     Container, ExecAction, HTTPGetAction, LifecycleHandler, Probe as PodProbe, TCPSocketAction,
@@ -10,8 +10,8 @@ use mete_sdk::model::container::{Action, Hooks, HttpGet, Probe, Probes};
 use super::Obstacle;
 use super::task::Obstacles;
 
-/// As what requests to containers come.
-const CALLER: (&str, &str) = ("User-Agent", "kube-probe/1.37");
+/// The kubelet's user agent for HTTP probes.
+const USER_AGENT: (&str, &str) = ("User-Agent", "kube-probe/1.37");
 
 /// A port by its number, or by the name that the container gives it.
 fn port(port: &IntOrString, container: &Container) -> Result<u16, String> {
@@ -30,8 +30,8 @@ fn port(port: &IntOrString, container: &Container) -> Result<u16, String> {
     number
         .filter(|number| *number != 0)
         .ok_or_else(|| match port {
-            IntOrString::Int(number) => format!("{number} is no port"),
-            IntOrString::String(name) => format!("the container names no port {name:?}"),
+            IntOrString::Int(number) => format!("{number} is not a valid port"),
+            IntOrString::String(name) => format!("the container has no port named {name:?}"),
         })
 }
 
@@ -46,9 +46,9 @@ fn http(get: &HTTPGetAction, container: &Container) -> Result<Action, String> {
         .collect();
     if !headers
         .iter()
-        .any(|(name, _)| name.eq_ignore_ascii_case(CALLER.0))
+        .any(|(name, _)| name.eq_ignore_ascii_case(USER_AGENT.0))
     {
-        headers.push((CALLER.0.to_owned(), CALLER.1.to_owned()));
+        headers.push((USER_AGENT.0.to_owned(), USER_AGENT.1.to_owned()));
     }
     Ok(Action::Http(HttpGet {
         host: get.host.clone().unwrap_or_default(),
@@ -79,7 +79,7 @@ fn action(probe: &PodProbe, container: &Container) -> Result<Action, String> {
             service: wanted.service.clone().unwrap_or_default(),
         })
     } else {
-        Err("says not what is tried".to_owned())
+        Err("the probe has no action".to_owned())
     }
 }
 
@@ -106,7 +106,7 @@ fn probe(probe: &PodProbe, container: &Container) -> Result<Probe, String> {
     })
 }
 
-/// What is told of one that cannot be done.
+/// Records an error as an obstacle of `field`.
 fn told<T>(read: Result<T, String>, field: String, obstacles: &mut Obstacles) -> Option<T> {
     match read {
         Ok(read) => Some(read),
@@ -140,7 +140,7 @@ fn hook(hook: &LifecycleHandler, container: &Container) -> Result<Action, String
         let seconds = u64::try_from(wanted.seconds).unwrap_or(0);
         Ok(Action::Sleep(Span::seconds(seconds)))
     } else {
-        Err("says not what is done".to_owned())
+        Err("the hook has no action".to_owned())
     }
 }
 
@@ -149,7 +149,7 @@ pub(super) fn hooks(at: &str, container: &Container, obstacles: &mut Obstacles) 
         return Hooks::default();
     };
     if lifecycle.stop_signal.is_some() {
-        let why = "a container is stopped by the signal that its image names";
+        let why = "not supported; set STOPSIGNAL in the image";
         obstacles.push(Obstacle::new(format!("{at}.lifecycle.stopSignal"), why));
     }
     let mut read = |wanted: &Option<LifecycleHandler>, field: &str| {

@@ -1,5 +1,5 @@
-//! What has to be there before the first container of a run: its address, what the framework sends,
-//! its files; and what each container needs to know of its image.
+//! Prepares what containers need before they are created: the pod's IP addresses, the framework's
+//! secrets and projected files, volumes, and the image's user.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::runtime::Ending;
 use crate::runtime::records::now_ms;
 
 impl Run {
-    /// Asks where the ports of a group are that has a network of its own.
+    /// Records the sandbox's IP addresses, unless it uses the host's network.
     pub(super) async fn find_address(&mut self, sandbox: &str) -> Result<(), Halt> {
         if self.progress.sandbox_ms == 0 {
             if self.group.network == GroupNetwork::Own {
@@ -41,31 +41,32 @@ impl Run {
         let read = self.shared.blocking(move || record.supplies()).await;
         read.ok_or(None)?.map_err(|error| {
             Some(Ending::PrepareFailed {
-                stage: "read what the framework has sent".to_owned(),
+                stage: "read the framework's supplies".to_owned(),
                 text: error.to_string(),
             })
         })
     }
 
-    /// Waits for what belongs to the run and passes no master.
+    /// Waits for the framework's `Supply` call, if the run expects one.
     pub(super) async fn await_supplies(&mut self) -> Result<(), Halt> {
         if !self.awaits_supplies {
             return Ok(());
         }
         while self.supplies().await?.is_none() {
             let desk = Arc::clone(&self.desk);
-            self.attend(async move { desk.supplied().await }).await?;
+            self.interruptible(async move { desk.supplied().await })
+                .await?;
         }
         self.awaits_supplies = false;
-        self.hear_changes().await;
-        if self.is_patient() {
+        self.reload().await;
+        if self.is_pod() {
             return Ok(());
         }
         // Not before: they may need a login.
         self.find_images().await
     }
 
-    /// Makes the volumes that are empty in the beginning, and the list of hosts.
+    /// Creates the emptyDir volumes and `/etc/hosts`.
     pub(super) async fn make_files(&mut self) -> Result<(), Halt> {
         let (files, group) = (self.files.clone(), self.group.clone());
         let address = match group.network {
@@ -84,7 +85,7 @@ impl Run {
         });
         made.await.ok_or(None)?.map_err(|error| {
             Some(Ending::PrepareFailed {
-                stage: "make its volumes".to_owned(),
+                stage: "create the volumes".to_owned(),
                 text: error.to_string(),
             })
         })
@@ -95,8 +96,8 @@ impl Run {
         found.cloned().unwrap_or_default()
     }
 
-    /// Adds what a container sees of the group's volumes.
-    pub(super) async fn see_files(
+    /// Adds a container's volume mounts.
+    pub(super) async fn add_mounts(
         &mut self,
         name: &str,
         paths: BTreeMap<String, String>,
@@ -115,7 +116,7 @@ impl Run {
             .await;
         let mounts = mounts.ok_or(None)?.map_err(|text| {
             Some(Ending::PrepareFailed {
-                stage: "check its volumes".to_owned(),
+                stage: "check the container's volumes".to_owned(),
                 text,
             })
         })?;
@@ -123,8 +124,8 @@ impl Run {
         Ok(())
     }
 
-    /// Fills in whom an image runs as, where that matters: for a group without a user, and for a
-    /// container that must not be user 0.
+    /// Resolves the image's user if only `runAsGroup` or `runAsNonRoot` is set, and enforces
+    /// `runAsNonRoot`.
     pub(super) async fn settle_user(
         &mut self,
         name: &str,
@@ -150,15 +151,15 @@ impl Run {
         }
         let text = match &security.run_as_user {
             _ if !non_root => return Ok(()),
-            Some(Int64Value { value: 0 }) => "it must not run as user 0, and would".to_owned(),
+            Some(Int64Value { value: 0 }) => "runAsNonRoot is set, but the user is root".to_owned(),
             Some(_) => return Ok(()),
             None => format!(
-                "it must not run as user 0, and nobody knows the number of {:?}; name a number",
+                "runAsNonRoot is set, but user {:?} is not numeric; set a numeric user",
                 security.run_as_username
             ),
         };
         Err(Some(Ending::ExecFailed {
-            stage: "check its user".to_owned(),
+            stage: "check the container's user".to_owned(),
             errno: 0,
             text,
         }))

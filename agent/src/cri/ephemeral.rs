@@ -1,20 +1,20 @@
-//! What becomes different of a run while it goes on: who joins it to look at it, its images, and
-//! how long it may take.
+//! Applies changes to a live run: ephemeral containers (`kubectl debug`), new images and a new time
+//! limit.
 
 use mete_proto::convert::{At, Faults, read_group};
 use mete_proto::internal::v1::{ContainerRun, ContainerStep};
 use mete_proto::node::v1::SupplyRequest;
 
 use super::api::{ContainerConfig, NamespaceMode};
-use super::client::Failed;
+use super::client::CriError;
 use super::plan::guest;
 use super::run::{Halt, Run};
 use crate::runtime::RunName;
 
-/// What is asked for with what a framework has sent now; `None` = nothing is different.
+/// The run's spec with the framework's changes applied; `None` if nothing changed.
 ///
 /// # Errors
-/// Which guest cannot join, and why.
+/// An ephemeral container is invalid.
 pub(super) fn changed(
     agent: &str,
     run: &RunName,
@@ -48,7 +48,7 @@ pub(super) fn changed(
         for (container, beside) in group.init.iter().skip(known).zip(beside) {
             let is_there = group.all().any(|other| other.name == beside);
             if !beside.is_empty() && !is_there {
-                return Err(format!("guests: there is no container {beside}"));
+                return Err(format!("guests: target container {beside} does not exist"));
             }
             let step = guest(agent, (run, asked), &group, container)?;
             now.guests.push(ContainerStep { beside, ..step });
@@ -59,8 +59,8 @@ pub(super) fn changed(
 }
 
 impl Run {
-    /// Takes note of what is different since it was read.
-    pub(super) async fn hear_changes(&mut self) {
+    /// Reloads the run's spec from its record.
+    pub(super) async fn reload(&mut self) {
         let record = self.record.clone();
         let Some(Ok(asked)) = self.shared.blocking(move || record.asked()).await else {
             return;
@@ -83,19 +83,19 @@ impl Run {
         self.publish();
     }
 
-    /// Lets begin who has joined. Whatever comes of it, the run goes on, and waits for none.
-    pub(super) async fn see_to_guests(&mut self, sandbox: &str) -> Result<(), Halt> {
+    /// Starts and supervises ephemeral containers. They neither delay nor end the run.
+    pub(super) async fn reconcile_ephemeral(&mut self, sandbox: &str) -> Result<(), Halt> {
         for step in self.asked.guests.clone() {
             if self.is_lost(&step).await? {
                 self.end_lost(&step).await;
             } else if self.is_fetched(&step).await? {
-                self.see_to(sandbox, &step).await?;
+                self.reconcile(sandbox, &step).await?;
             }
         }
         Ok(())
     }
 
-    /// Somebody has taken its container away: of any other one that would be the run's end.
+    /// Whether the container was removed from the runtime by someone else.
     async fn is_lost(&mut self, step: &ContainerStep) -> Result<bool, Halt> {
         let Some(id) = self.begun(&step.name).map(|begun| begun.id.clone()) else {
             return Ok(false);
@@ -108,15 +108,15 @@ impl Run {
             let id = id.clone();
             async move { client.status(&id).await }
         });
-        Ok(matches!(status.await?, Err(Failed::Unknown(_))))
+        Ok(matches!(status.await?, Err(CriError::NotFound(_))))
     }
 
-    pub(super) fn is_guest(&self, name: &str) -> bool {
+    pub(super) fn is_ephemeral(&self, name: &str) -> bool {
         self.asked.guests.iter().any(|step| step.name == name)
     }
 
-    /// Has a container see the processes of another one, where that was asked for.
-    pub(super) fn see_processes(&self, step: &ContainerStep, wanted: &mut ContainerConfig) {
+    /// Joins the PID namespace of the target container, if there is one.
+    pub(super) fn join_pid_namespace(&self, step: &ContainerStep, wanted: &mut ContainerConfig) {
         let Some(beside) = self.begun(&step.beside).map(|begun| begun.id.clone()) else {
             return;
         };

@@ -1,5 +1,7 @@
-//! Writes what became of a run into the status of its pod: only what a node answers for, and only
-//! what is new.
+//! Writes a run's state into its pod's status, as a minimal strategic merge patch.
+//!
+//! Changes that others wait for are written at once, and the rest is batched. A broker status is
+//! acknowledged only after it is written.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -10,9 +12,9 @@ use mete_sdk::node::groups::GroupState;
 use mete_sdk::{AgentCondition, Code, RunId, TaskUpdate};
 use serde_json::{Map, Value, json};
 
-use crate::book::{is_over, node_of, place_of};
 use crate::dra;
-use crate::pod::{NodeFacts, Sizing, Told, news_of, status_of};
+use crate::pod::{NodeFacts, ResizeState, StatusInputs, events_of, status_of};
+use crate::pod_cache::{is_over, namespace_and_name, node_of};
 use crate::shared::{Shared, locked};
 
 /// For an agent to say how the containers of a group have ended.
@@ -21,23 +23,21 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// For an agent that is restarting. After that, the broker's status alone decides the pod's.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What nobody acts upon is written after this time, together with what has come meanwhile: each
-/// write is told to everybody who watches pods.
-const TOGETHER: Duration = Duration::from_secs(3);
+/// Delay for changes that are not urgent. Every write is sent to all watchers of pods.
+const BATCH_WINDOW: Duration = Duration::from_secs(3);
 
-/// Lists of which the API server keeps what a patch does not name, unless it is told.
-const KEPT: [&str; 2] = ["podIPs", "hostIPs"];
+/// Lists that a strategic merge patch merges unless told to replace them.
+const MERGED_LISTS: [&str; 2] = ["podIPs", "hostIPs"];
 
-/// Brings the pod's status up to what is known, and acknowledges that. Steps on the way to a pod
-/// that runs are told a moment later.
+/// Updates the pod's status and acknowledges the broker's status.
 ///
 /// # Errors
 /// The API server did not take it, or the agent does not yet say how the containers ended.
-pub(crate) async fn tell(
+pub(crate) async fn sync_status(
     shared: &Arc<Shared>,
     pod: &Pod,
     update: Option<&TaskUpdate>,
-    sizing: Option<Sizing>,
+    sizing: Option<ResizeState>,
 ) -> Result<(), String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let run = update.map(TaskUpdate::run);
@@ -53,7 +53,7 @@ pub(crate) async fn tell(
             Err(why) => tracing::warn!(%run, why, "recording a pod's end without its agent"),
         }
     }
-    // Why it is over comes through the masters, a moment later.
+    // The reason for the end arrives from the masters shortly after.
     let waits = !is_end && group.as_ref().is_some_and(|group| group.over);
     let is_heard_of = update.is_some() || group.is_some();
     // What is over stays as it ended.
@@ -68,7 +68,7 @@ pub(crate) async fn tell(
         let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);
         let mut status = status_of(
             pod,
-            &Told {
+            &StatusInputs {
                 group: group.as_ref(),
                 update,
                 lacks: lacks.as_ref(),
@@ -77,17 +77,17 @@ pub(crate) async fn tell(
             },
         );
         if let Some(sizing) = sizing {
-            sizing.tell(pod, &mut status, now_ms);
+            sizing.write_into(pod, &mut status, now_ms);
         }
         dra::show(shared, pod, group.as_ref(), &mut status);
         if let Some(changes) = changes(pod.status.as_ref(), &status) {
             let can_wait = !is_end && !is_urgent(pod.status.as_ref(), &status);
-            if can_wait && shared.is_early(uid, TOGETHER) {
+            if can_wait && shared.is_early(uid, BATCH_WINDOW) {
                 return Ok(());
             }
             write(shared, pod, changes).await?;
-            for news in news_of(pod.status.as_ref(), &status) {
-                shared.say(pod, (news.reason, &news.text), news.is_warning);
+            for news in events_of(pod.status.as_ref(), &status) {
+                shared.publish_event(pod, (news.reason, &news.text), news.is_warning);
             }
         }
         shared.not_early(uid);
@@ -110,7 +110,10 @@ async fn last_state(shared: &Shared, run: &RunId) -> Result<Option<GroupState>, 
     if info.agent_condition == AgentCondition::Gone || address.is_empty() {
         return Ok(None);
     }
-    let framework = shared.session.framework_id().ok_or("no session")?;
+    let framework = shared
+        .session
+        .framework_id()
+        .ok_or("the framework has no id yet")?;
     let mut groups = shared.session.node(&address).group(&framework, run);
     let last = async {
         loop {
@@ -124,11 +127,10 @@ async fn last_state(shared: &Shared, run: &RunId) -> Result<Option<GroupState>, 
     };
     let answer = tokio::time::timeout(CALL_TIMEOUT, last).await;
     let answer = answer.unwrap_or_else(|late| Err(late.to_string()));
-    answer.map_err(|why| format!("agent {address} does not say how the pod ended: {why}"))
+    answer.map_err(|why| format!("agent {address} did not report the pod's final state: {why}"))
 }
 
-/// Says whether others wait for what has changed: the pod's phase, whether it can be reached, and
-/// containers that have ended or begun anew.
+/// Whether others wait for this change: the phase, readiness, or a container's exit or restart.
 fn is_urgent(before: Option<&PodStatus>, status: &PodStatus) -> bool {
     let ready = |status: &PodStatus| {
         let mut all = status.conditions.iter().flatten();
@@ -153,7 +155,7 @@ fn is_urgent(before: Option<&PodStatus>, status: &PodStatus) -> bool {
         all.collect::<Vec<_>>()
     };
     let Some(before) = before else { return true };
-    // So does who has changed one that runs: a condition comes or goes, or it has what it asks for.
+    // So does whoever updated a running pod, for its generation or a resize condition.
     let answers = |status: &PodStatus| {
         (
             status.observed_generation,
@@ -167,7 +169,7 @@ fn is_urgent(before: Option<&PodStatus>, status: &PodStatus) -> bool {
     before.phase != status.phase || ready(before) != ready(status) || ends(before) != ends(status)
 }
 
-/// What of a status is new, as a patch; `None` = nothing.
+/// The patch from `before` to `status`; `None` if it is empty.
 fn changes(before: Option<&PodStatus>, status: &PodStatus) -> Option<Value> {
     let before = serde_json::to_value(before).ok()?;
     let Value::Object(status) = serde_json::to_value(status).ok()? else {
@@ -193,7 +195,7 @@ fn changes(before: Option<&PodStatus>, status: &PodStatus) -> Option<Value> {
     (!changes.is_empty()).then(|| changes.into())
 }
 
-/// What of a list is written.
+/// The patch for one list.
 fn part_of(key: &str, old: &Value, mut new: Vec<Value>) -> Value {
     if key == "conditions" {
         // Others have conditions of their own there.
@@ -212,16 +214,16 @@ fn part_of(key: &str, old: &Value, mut new: Vec<Value>) -> Value {
             }
         }
         new.extend(gone);
-    } else if KEPT.contains(&key) && !old.is_null() {
+    } else if MERGED_LISTS.contains(&key) && !old.is_null() {
         new.insert(0, json!({ "$patch": "replace" }));
     }
     new.into()
 }
 
-/// Writes a part of a pod's status, if it is still this pod.
+/// Patches a pod's status, unless the pod was deleted or replaced.
 ///
 /// # Errors
-/// The API server did not take it.
+/// The API server refused the patch.
 pub(crate) async fn write(shared: &Shared, pod: &Pod, status: Value) -> Result<(), String> {
     write_with(shared, pod, json!({}), status).await
 }
@@ -233,7 +235,7 @@ pub(crate) async fn write_with(
     notes: Value,
     status: Value,
 ) -> Result<(), String> {
-    let (namespace, name) = place_of(pod);
+    let (namespace, name) = namespace_and_name(pod);
     let metadata = json!({ "uid": pod.metadata.uid, "annotations": notes });
     let patch = json!({ "metadata": metadata, "status": status });
     let pods = shared.pods_in(namespace);

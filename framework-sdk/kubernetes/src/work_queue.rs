@@ -1,5 +1,5 @@
-//! Looks at pods whenever something about them has changed, several side by side and each by one at
-//! a time. One that hangs, since its agent does not answer, holds up no other.
+//! The pod controller's work queue. Pods are reconciled concurrently, but each by one task at a
+//! time, with a timeout and exponential backoff. A pod whose agent hangs delays no other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,19 +7,17 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use crate::lives::look_at;
+use crate::reconcile::reconcile;
 use crate::shared::Shared;
 
-/// Pods looked at side by side.
-const AT_ONCE: usize = 256;
+const MAX_CONCURRENT: usize = 256;
 
-/// The longest that one look takes.
-const LONGEST: Duration = Duration::from_secs(30);
+const RECONCILE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// After a failure, at first and at most: each further one doubles it.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// Initial and maximum backoff after a failure.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
-/// See the module.
+/// Reconciles changed pods, forever.
 pub(crate) async fn run(shared: &Arc<Shared>) {
     let mut waiting: BTreeSet<String> = BTreeSet::new();
     let mut failures: BTreeMap<String, u32> = BTreeMap::new();
@@ -39,11 +37,14 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
             let uid: String = busy.remove(&id).unwrap_or_default();
             looked_at.remove(&uid);
             if let Err(why) = done {
-                tracing::warn!(uid, why, "a pod is looked at again");
+                tracing::warn!(uid, why, "cannot reconcile a pod; retrying");
                 let before = failures.entry(uid.clone()).or_default();
                 shared.again_in(
                     &uid,
-                    AGAIN.0.saturating_mul(1 << (*before).min(5)).min(AGAIN.1),
+                    BACKOFF
+                        .0
+                        .saturating_mul(1 << (*before).min(5))
+                        .min(BACKOFF.1),
                 );
                 *before = before.saturating_add(1);
             } else {
@@ -54,7 +55,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
             continue;
         }
         waiting.extend(shared.book().take_changed());
-        let free = AT_ONCE.saturating_sub(busy.len());
+        let free = MAX_CONCURRENT.saturating_sub(busy.len());
 
         let next = waiting
             .iter()
@@ -65,8 +66,9 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
             looked_at.extend(waiting.take(&uid));
             let (shared, pod) = (Arc::clone(shared), uid.clone());
             let look = async move {
-                let looked = tokio::time::timeout(LONGEST, look_at(&shared, &pod)).await;
-                looked.unwrap_or_else(|_late| Err("nobody has answered in time".to_owned()))
+                let looked =
+                    tokio::time::timeout(RECONCILE_TIMEOUT, reconcile(&shared, &pod)).await;
+                looked.unwrap_or_else(|_late| Err("the reconcile timed out".to_owned()))
             };
             busy.insert(looks.spawn(look).id(), uid);
         }

@@ -1,7 +1,7 @@
-//! An agent as a Node object: the fields that are ours, as the API server takes them.
+//! Builds the Node object of an agent: labels, annotations, taints and status.
 //!
-//! Applied with a field manager of our own, so that labels, taints, conditions and resources that
-//! others write there stay.
+//! The framework writes these with server-side apply under its own field manager, so labels,
+//! taints, conditions and resources from others are kept.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,39 +13,39 @@ use mete_sdk::model::device::WHOLE;
 use mete_sdk::{Resources, model::Bytes};
 use serde_json::{Map, Value, json};
 
-use crate::places::Place;
+use crate::capacity::NodeCapacity;
 use crate::pod::resource_of;
 
-/// The label and annotations of ours begin so.
+/// Prefix of mete's labels, annotations and taints.
 pub(crate) const PREFIX: &str = "mete/";
 
 /// Names the agent behind a node; a node without it is not ours.
 pub(crate) const AGENT: &str = "mete/agent";
 
-/// A node label of mete that keeps tasks away begins so.
+/// Prefix of the agent labels that are taints.
 const TAINT: &str = "taint/";
 
 /// What all nodes of one framework have in common.
 #[derive(Clone, Debug)]
-pub(crate) struct Common {
-    /// Whom pods ask for names of the cluster; none = whom their node asks.
+pub(crate) struct NodeDefaults {
+    /// The cluster's DNS servers. If empty, pods use the node's.
     pub(crate) dns: Vec<String>,
-    /// The most pods on one node.
+    /// Maximum number of pods per node.
     pub(crate) most_pods: u32,
     /// What `kubectl get nodes` shows: a version that the API server's checks permit.
     pub(crate) version: String,
 }
 
-/// The object as it is made first.
-pub(crate) fn created(name: &str, place: &Place) -> Value {
+/// The object for the create call.
+pub(crate) fn created(name: &str, place: &NodeCapacity) -> Value {
     let mut node = applied(name, place);
     let provider = format!("mete://{}", place.agent.agent);
     node["spec"] = json!({ "taints": taints(place), "providerID": provider });
     node
 }
 
-/// Those that its agent has.
-pub(crate) fn taints(place: &Place) -> Vec<Taint> {
+/// The agent's taints.
+pub(crate) fn taints(place: &NodeCapacity) -> Vec<Taint> {
     let taints = place.agent.labels.iter().filter_map(|(label, value)| {
         let key = format!("{PREFIX}{}", label.strip_prefix(TAINT)?);
         is_label(&key, value).then(|| Taint {
@@ -59,7 +59,7 @@ pub(crate) fn taints(place: &Place) -> Vec<Taint> {
 }
 
 /// Labels and annotations.
-pub(crate) fn applied(name: &str, place: &Place) -> Value {
+pub(crate) fn applied(name: &str, place: &NodeCapacity) -> Value {
     let agent = &place.agent;
     let arch = match agent
         .labels
@@ -101,7 +101,7 @@ pub(crate) fn applied(name: &str, place: &Place) -> Value {
     })
 }
 
-fn annotations(place: &Place) -> BTreeMap<String, String> {
+fn annotations(place: &NodeCapacity) -> BTreeMap<String, String> {
     let mut all = BTreeMap::from([
         (
             format!("{PREFIX}topology-epoch"),
@@ -125,9 +125,9 @@ fn annotations(place: &Place) -> BTreeMap<String, String> {
     all
 }
 
-/// What a node has, and what pods may ask of it: what is free for us, and what is ours already.
-/// `held` is granted to this framework there.
-pub(crate) fn amounts(place: &Place, held: &Resources, common: &Common) -> Value {
+/// A node's `capacity` and `allocatable`. Allocatable is what is free for this framework plus
+/// `held`, which it has been granted there.
+pub(crate) fn amounts(place: &NodeCapacity, held: &Resources, common: &NodeDefaults) -> Value {
     let mut ours = place.room.clone();
     ours.add(held);
     json!({
@@ -136,7 +136,7 @@ pub(crate) fn amounts(place: &Place, held: &Resources, common: &Common) -> Value
     })
 }
 
-fn list(resources: &Resources, common: &Common) -> Map<String, Value> {
+fn list(resources: &Resources, common: &NodeDefaults) -> Map<String, Value> {
     let mut list = Map::new();
     let mut put = |name: String, amount: String| list.insert(name, amount.into());
     put("cpu".to_owned(), format!("{}m", resources.cpu.0));
@@ -161,13 +161,12 @@ fn list(resources: &Resources, common: &Common) -> Map<String, Value> {
     list
 }
 
-/// The parts of the status that do not follow from what is free.
-/// `door` is where the API server reaches the node's own interface.
+/// The status without the resource amounts. `door` is the address of the node's kubelet API.
 pub(crate) fn status(
-    (name, place): (&str, &Place),
+    (name, place): (&str, &NodeCapacity),
     (since, now): (&str, &str),
-    door: Option<SocketAddr>,
-    common: &Common,
+    kubelet_address: Option<SocketAddr>,
+    common: &NodeDefaults,
 ) -> Value {
     let condition = |kind: &str, holds: &str, reason: &str, message: &str| {
         json!({
@@ -182,8 +181,8 @@ pub(crate) fn status(
             condition("Ready", "True", "AgentReady", "the agent is connected to its master"),
             condition("MemoryPressure", "False", "AgentReady", "memory is never overcommitted"),
             condition("DiskPressure", "False", "AgentReady", "disk is never overcommitted"),
-            condition("PIDPressure", "False", "AgentReady", "each pod has a limit of its own"),
-            condition("NetworkUnavailable", "False", "AgentReady", "its runtime has a network"),
+            condition("PIDPressure", "False", "AgentReady", "each pod has its own PID limit"),
+            condition("NetworkUnavailable", "False", "AgentReady", "the runtime has a network"),
         ],
         "nodeInfo": {
             "machineID": id, "systemUUID": id, "bootID": "", "kernelVersion": "", "osImage": "mete",
@@ -193,7 +192,7 @@ pub(crate) fn status(
         },
     });
     let mut addresses = vec![json!({ "type": "Hostname", "address": name })];
-    if let Some(address) = door {
+    if let Some(address) = kubelet_address {
         addresses.push(json!({ "type": "InternalIP", "address": address.ip().to_string() }));
         status["daemonEndpoints"] = json!({ "kubeletEndpoint": { "Port": address.port() } });
     }

@@ -1,7 +1,7 @@
-//! What the nodes' own interface is served with: an address, certificates, and whose word is taken.
+//! Chooses the address and TLS certificates of the nodes' kubelet API.
 //!
-//! All of it is found where it is not said. The address is the one from which this machine reaches
-//! the API server; the authority for callers is the cluster's own, which the API server publishes.
+//! The defaults are the local address that routes to the API server, a self-signed certificate, and
+//! the client CA that the API server publishes.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -14,33 +14,31 @@ use tokio::net::TcpListener;
 use crate::error::Error;
 use crate::server::Certificates;
 
-/// Where the API server publishes whom it trusts.
-const PUBLISHED: (&str, &str, &str) = (
+/// The namespace, ConfigMap and key of the cluster's client CA.
+const CLIENT_CA: (&str, &str, &str) = (
     "kube-system",
     "extension-apiserver-authentication",
     "client-ca-file",
 );
 
 /// Ports after the first that are tried for a node.
-const MOST_PORTS: u16 = 10_000;
+const MAX_PORTS: u16 = 10_000;
 
-/// What is said of the nodes' own interface; all of it may be left out.
+/// The settings of the nodes' kubelet API. All are optional.
 #[derive(Clone, Debug, Default)]
 pub struct Interface {
-    /// Where the API server reaches it. Each node has a port of its own, from this one on; with 0
-    /// any free one. `None` = on the address from which the API server is reached.
+    /// The listen address. Each node takes the next free port from this one, or any with port 0.
+    /// The default is the local address that routes to the API server.
     pub listen: Option<SocketAddr>,
-    /// Files with a certificate for that address and with its key, as PEM; `None` = one that is
-    /// made for this process.
+    /// PEM files with the server's certificate and key. The default is self-signed.
     pub certificate: Option<(PathBuf, PathBuf)>,
-    /// File with the authority whose certificates callers have; `None` = the one that the API
-    /// server publishes.
+    /// PEM file with the client CA. The default is the one that the API server publishes.
     pub client_authority: Option<PathBuf>,
 }
 
-/// What each node's server begins with.
+/// The resolved [`Interface`].
 #[derive(Clone, Debug)]
-pub(crate) struct Serving {
+pub(crate) struct Endpoint {
     pub(crate) address: IpAddr,
     /// 0 = any free one.
     first_port: u16,
@@ -53,11 +51,11 @@ fn read(path: &PathBuf) -> Result<Vec<u8>, Error> {
 }
 
 impl Interface {
-    /// Finds what was not said.
+    /// Fills in the defaults.
     ///
     /// # Errors
-    /// A file cannot be read, or the API server does not tell.
-    pub(crate) async fn find(&self, client: &Client, api_server: &str) -> Result<Serving, Error> {
+    /// A file or the cluster's client CA cannot be read.
+    pub(crate) async fn find(&self, client: &Client, api_server: &str) -> Result<Endpoint, Error> {
         let listen = match self.listen {
             Some(listen) => listen,
             None => SocketAddr::new(own_address(api_server).await?, 0),
@@ -70,7 +68,7 @@ impl Interface {
             Some((chain, key)) => (read(chain)?, read(key)?),
             None => made(listen.ip())?,
         };
-        Ok(Serving {
+        Ok(Endpoint {
             address: listen.ip(),
             first_port: listen.port(),
             certificates: Certificates {
@@ -82,7 +80,7 @@ impl Interface {
     }
 }
 
-/// The address from which the API server is reached. Nothing is sent for that.
+/// The local address that routes to the API server. No packet is sent.
 async fn own_address(api_server: &str) -> Result<IpAddr, Error> {
     let failed = |error: io::Error| Error::Credentials(format!("{api_server}: {error}"));
     let mut found = tokio::net::lookup_host(api_server).await.map_err(failed)?;
@@ -99,19 +97,19 @@ async fn own_address(api_server: &str) -> Result<IpAddr, Error> {
 }
 
 async fn published(client: &Client) -> Result<Vec<u8>, Error> {
-    let (namespace, name, key) = PUBLISHED;
+    let (namespace, name, key) = CLIENT_CA;
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
     let failed = |error: kube::Error| Error::Credentials(format!("{namespace}/{name}: {error}"));
     let map = maps.get(name).await.map_err(failed)?;
     let authority = map.data.and_then(|mut data| data.remove(key));
     let authority = authority.ok_or_else(|| {
-        let text = "the API server has no authority for clients: name the one that signs for it";
+        let text = "the API server publishes no client CA; set nodes.client_authority";
         Error::Credentials(text.to_owned())
     })?;
     Ok(authority.into_bytes())
 }
 
-/// A certificate that nobody vouches for: API servers look at it only when they are told to.
+/// A self-signed certificate. API servers verify it only if configured to.
 fn made(address: IpAddr) -> Result<(Vec<u8>, Vec<u8>), Error> {
     let made = rcgen::generate_simple_self_signed([address.to_string()]);
     let made = made.map_err(|error| Error::Credentials(error.to_string()))?;
@@ -119,7 +117,7 @@ fn made(address: IpAddr) -> Result<(Vec<u8>, Vec<u8>), Error> {
     Ok((made.cert.pem().into_bytes(), key.into_bytes()))
 }
 
-impl Serving {
+impl Endpoint {
     /// Opens the port of one more node.
     ///
     /// # Errors
@@ -127,7 +125,7 @@ impl Serving {
     pub(crate) async fn open(&self) -> io::Result<TcpListener> {
         let last = match self.first_port {
             0 => 0,
-            first => first.saturating_add(MOST_PORTS),
+            first => first.saturating_add(MAX_PORTS),
         };
         let mut refused = io::Error::from(io::ErrorKind::AddrInUse);
         for port in self.first_port..=last {

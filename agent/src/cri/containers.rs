@@ -1,5 +1,5 @@
-//! One container's life: it begins when that is due, its hooks and probes have their say, and after
-//! its end it begins anew where that was asked for.
+//! Supervises single containers, as the kubelet does: start, lifecycle hooks, probe results, and
+//! restarts with exponential backoff.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,43 +12,42 @@ use tokio::time::{Instant, timeout};
 
 use super::actions::{Outcome, Target};
 use super::api::ContainerStatus;
-use super::probes::{Begun, Finding, Kind, Probing};
-use super::run::{Halt, PATIENCE, Run};
+use super::probes::{Kind, ProbeResult, ProbeStart, ProbeTasks};
+use super::run::{CALL_TIMEOUT, Halt, Run};
 use crate::runtime::Ending;
 use crate::runtime::records::now_ms;
 
-/// Before a container begins anew a second time: doubled with each time up to the most.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
-/// One that has run for so long begins anew as if it had never ended.
-const SETTLED: Duration = Duration::from_secs(600);
-/// A hook that takes longer has failed.
-const MOST_HOOK: Duration = Duration::from_secs(3_600);
+/// Initial and maximum restart backoff. The first restart is immediate.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
+/// Run time after which the backoff is reset.
+const BACKOFF_RESET: Duration = Duration::from_secs(600);
+/// Timeout of a postStart hook.
+const HOOK_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Where a container is.
+/// A container's phase after a reconcile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
-    /// It begins later.
-    Waits,
-    /// It runs, and its startup probe has not been good yet.
-    Begins,
-    Runs,
-    /// It has ended for good, with this code.
-    Over(i32),
+pub(super) enum Phase {
+    Waiting,
+    /// Running, but its startup probe has not passed.
+    Starting,
+    Running,
+    /// Exited with this code, and will not restart.
+    Exited(i32),
 }
 
-/// What this agent process knows of a container's life.
+/// The in-memory restart state of a container.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Life {
+pub(super) struct RestartState {
     /// The runtime has said that it runs or has run.
     has_begun: bool,
     over: Option<i32>,
-    /// It does not begin before.
+    /// The end of its backoff.
     pub(super) until: Option<Instant>,
-    /// It begins anew with this attempt.
+    /// The attempt number of its next start.
     next: Option<u32>,
-    /// How long it was waited for the last time; `None` = this agent process has not seen it.
+    /// Its last backoff; `None` if this agent process has not applied one.
     pause: Option<Duration>,
-    /// Why it was ended from here.
+    /// Why the agent stopped it.
     fault: Option<String>,
 }
 
@@ -59,59 +58,58 @@ impl Run {
         found.cloned().unwrap_or_default()
     }
 
-    fn life(&mut self, name: &str) -> &mut Life {
+    fn life(&mut self, name: &str) -> &mut RestartState {
         self.lives.entry(name.to_owned()).or_default()
     }
 
-    /// Nothing more comes of a container.
+    /// Whether a container has exited and will not restart.
     pub(super) fn is_over(&self, name: &str) -> bool {
         self.lives.get(name).is_some_and(|life| life.over.is_some())
     }
 
-    /// It is not tried at the moment.
+    /// Whether a container is in backoff.
     pub(super) fn is_put_off(&self, name: &str) -> bool {
         let life = self.lives.get(name);
         life.is_some_and(|life| life.until.is_some_and(|until| until > Instant::now()))
     }
 
-    /// A container of which the runtime knows nothing any more is over: as it was seen, or as
-    /// nobody will know.
+    /// Ends a container that the runtime has lost, with its last known exit code if there is one.
     pub(super) async fn end_lost(&mut self, step: &ContainerStep) {
         let state = self.state(&step.name);
         if state.phase() == ContainerPhase::Ended {
             let over = Some(state.exit_code);
-            *self.life(&step.name) = Life {
+            *self.life(&step.name) = RestartState {
                 over,
-                ..Life::default()
+                ..RestartState::default()
             };
             return;
         }
         self.end_one(step, &ContainerStatus::default()).await;
     }
 
-    /// A container cannot begin, for a reason that was found beside it.
+    /// Backs off after an error outside the start itself.
     pub(super) async fn put_off(&mut self, step: &ContainerStep, why: &Ending) -> Result<(), Halt> {
         let life = self.life(&step.name).clone();
         self.not_begun(step, life, why).await.map(drop)
     }
 
-    /// What cannot begin is tried again and ends nothing.
-    pub(super) fn is_patient(&self) -> bool {
+    /// Whether the run is a pod: a container that fails to start is retried and ends nothing.
+    pub(super) fn is_pod(&self) -> bool {
         self.group.end == GroupEnd::All
     }
 
-    /// Does what is due for one container, and says where it is.
-    pub(super) async fn see_to(
+    /// Takes the next step for one container, and returns its phase.
+    pub(super) async fn reconcile(
         &mut self,
         sandbox: &str,
         step: &ContainerStep,
-    ) -> Result<Way, Halt> {
+    ) -> Result<Phase, Halt> {
         let life = self.life(&step.name).clone();
         if let Some(code) = life.over {
-            return Ok(Way::Over(code));
+            return Ok(Phase::Exited(code));
         }
         if life.until.is_some_and(|until| until > Instant::now()) {
-            return Ok(Way::Waits);
+            return Ok(Phase::Waiting);
         }
         let begun = self.begun(&step.name).map(|begun| begun.id.clone());
         let has_other_image = self
@@ -124,77 +122,77 @@ impl Run {
                 Ok(self.end_one(step, &status).await)
             }
             Some(_) if has_other_image => {
-                Box::pin(self.end_to_begin_anew(step, "image")).await?;
-                Ok(Way::Waits)
+                Box::pin(self.restart_for(step, "image")).await?;
+                Ok(Phase::Waiting)
             }
-            Some(_) if self.state(&step.name).started => Ok(Way::Runs),
-            Some(_) => Ok(Way::Begins),
+            Some(_) if self.state(&step.name).started => Ok(Phase::Running),
+            Some(_) => Ok(Phase::Starting),
         }
     }
 
-    /// Begins a container, or finds that it has begun.
+    /// Starts a container, or finds that it has started.
     async fn begin_one(
         &mut self,
         sandbox: &str,
         step: &ContainerStep,
-        life: Life,
-    ) -> Result<Way, Halt> {
+        life: RestartState,
+    ) -> Result<Phase, Halt> {
         let before = self.begun(&step.name).cloned();
         let last = before.as_ref().map_or(0, |before| before.attempt);
         let attempt = life.next.unwrap_or(last);
-        let begun = self.begin_container(sandbox, step, attempt).await;
+        let begun = self.start_container(sandbox, step, attempt).await;
         let now = self.begun(&step.name).map(|begun| begun.id.clone());
         let old = before
             .clone()
             .filter(|before| Some(&before.id) != now.as_ref());
         if let Some(old) = old {
-            // Until there was a new one, the old one told that it has ended.
+            // The old attempt was kept as evidence of its exit.
             let client = self.client.clone();
             let remove = async move { client.remove(&old.id).await };
-            // With the sandbox it goes at the latest.
-            let _kept = self.carry_out(remove).await?;
+            // At the latest it is removed with the sandbox.
+            let _kept = self.mutate(remove).await?;
         }
         let is_task = self
             .asked
             .containers
             .first()
             .is_some_and(|task| task.name == step.name);
-        let ends = !self.is_patient() && !self.is_guest(&step.name);
+        let ends = !self.is_pod() && !self.is_ephemeral(&step.name);
         match begun {
             Ok(_id) => {
-                *self.life(&step.name) = Life {
+                *self.life(&step.name) = RestartState {
                     has_begun: true,
                     pause: life.pause,
-                    ..Life::default()
+                    ..RestartState::default()
                 };
                 self.has_begun(step).await
             }
             Err(None) => Err(None),
             Err(Some(why)) if ends && (before.is_none() || is_task) => Err(Some(why)),
             Err(Some(_))
-                if self.is_patient()
-                    && !self.is_guest(&step.name)
+                if self.is_pod()
+                    && !self.is_ephemeral(&step.name)
                     && self.has_sandbox_ended(sandbox).await =>
             {
                 Err(Some(Ending::PrepareFailed {
                     stage: self.stage.clone(),
-                    text: "its sandbox has ended; the group has to be launched anew".to_owned(),
+                    text: "the sandbox has stopped; launch the task again".to_owned(),
                 }))
             }
             Err(Some(why)) => self.not_begun(step, life, &why).await,
         }
     }
 
-    /// A container could not begin, and that ends nothing.
+    /// Handles a failed start that does not end the run.
     async fn not_begun(
         &mut self,
         step: &ContainerStep,
-        life: Life,
+        life: RestartState,
         why: &Ending,
-    ) -> Result<Way, Halt> {
+    ) -> Result<Phase, Halt> {
         let container = &step.name;
-        tracing::warn!(run = %self.name, container, ?why, "does not begin yet");
-        // It may be another one the next time.
+        tracing::warn!(run = %self.name, container, ?why, "container failed to start");
+        // Resolve the tag again next time.
         self.images.remove(&step.image);
         let begun = self.begun(&step.name).cloned();
         if let Some(begun) = &begun
@@ -202,26 +200,26 @@ impl Run {
             && let Ok(status) = self.client.status(&begun.id).await
             && (status.finished_at > 0 || *why == Ending::Unknown)
         {
-            // It came as far as a start, which was its end. So is one under which the runtime was
-            // killed: it may have run, and is never started again.
+            // A failed start counts as an exit. So does one during which the runtime was killed:
+            // that attempt may have run.
             return Ok(self.end_one(step, &status).await);
         }
         let pause = longer(life.pause.unwrap_or_default());
-        *self.life(&step.name) = Life {
+        *self.life(&step.name) = RestartState {
             until: Some(Instant::now() + pause),
             next: life.next,
             pause: Some(pause),
-            ..Life::default()
+            ..RestartState::default()
         };
         let (reason, text) = reason_of(why, life.pause.is_none_or(|pause| pause.is_zero()));
-        self.tell_waiting(&step.name, reason, &text).await;
-        Ok(Way::Waits)
+        self.set_waiting(&step.name, reason, &text).await;
+        Ok(Phase::Waiting)
     }
 
-    /// It runs: its hook first, then its probes.
-    async fn has_begun(&mut self, step: &ContainerStep) -> Result<Way, Halt> {
+    /// Runs the postStart hook of a started container, then starts its probes.
+    async fn has_begun(&mut self, step: &ContainerStep) -> Result<Phase, Halt> {
         let Some(begun) = self.begun(&step.name).cloned() else {
-            return Ok(Way::Waits);
+            return Ok(Phase::Waiting);
         };
         let container = self.container(&step.name);
         let processes = self.processes_of(&begun.id);
@@ -231,26 +229,26 @@ impl Run {
             None => drop(self.held.remove(&step.name)),
         }
         // An earlier agent process may have come as far.
-        if !self.is_told(&step.name, &begun.id) {
+        if !self.is_recorded(&step.name, &begun.id) {
             if let Some(hook) = &container.hooks.post_start {
                 let target = self.target(&begun.id);
-                let outcome = self.attend(target.act(hook, MOST_HOOK)).await?;
+                let outcome = self.interruptible(target.act(hook, HOOK_TIMEOUT)).await?;
                 if let Outcome::Bad(why) = outcome {
-                    let why = format!("the hook after its start has failed: {why}");
+                    let why = format!("postStart hook failed: {why}");
                     self.stop_one(&step.name, None, why).await?;
                 }
             }
             let status = self.status(&begun.id).await?;
-            self.tell_running(&container, &begun, &status).await;
+            self.set_running(&container, &begun, &status).await;
         }
         self.begin_probes(&container, &begun.id);
         Ok(match self.state(&step.name).started {
-            true => Way::Runs,
-            false => Way::Begins,
+            true => Phase::Running,
+            false => Phase::Starting,
         })
     }
 
-    /// What a container wants to do before it is asked to stop.
+    /// A container's preStop hook.
     pub(super) fn hook_before_stop(&self, id: &str) -> Option<Action> {
         let mut begun = self.progress.begun.iter();
         let begun = begun.find(|begun| begun.id == id)?;
@@ -269,13 +267,13 @@ impl Run {
     fn begin_probes(&mut self, container: &Container, id: &str) {
         let target = self.target(id);
         let state = self.state(&container.name);
-        let begun = Begun {
+        let begun = ProbeStart {
             name: container.name.clone(),
             at_ms: state.started_ms,
             is_started: state.started,
             is_ready: state.ready,
         };
-        let probing = Probing::begin(&container.probes, &begun, &target, &self.findings);
+        let probing = ProbeTasks::begin(&container.probes, &begun, &target, &self.findings);
         if probing.is_idle() {
             self.probing.remove(&container.name);
         } else {
@@ -283,19 +281,19 @@ impl Run {
         }
     }
 
-    /// Takes what probes have found since the last time.
-    pub(super) async fn hear_findings(&mut self) -> Result<(), Halt> {
+    /// Applies the probe results that arrived since the last call.
+    pub(super) async fn apply_probe_results(&mut self) -> Result<(), Halt> {
         for finding in self.findings.take() {
             let probing = self.probing.get(&finding.name);
             if probing.is_some_and(|probing| probing.id == finding.id) {
-                self.hear_finding(finding).await?;
+                self.apply_probe_result(finding).await?;
             }
         }
         Ok(())
     }
 
-    async fn hear_finding(&mut self, finding: Finding) -> Result<(), Halt> {
-        let Finding {
+    async fn apply_probe_result(&mut self, finding: ProbeResult) -> Result<(), Halt> {
+        let ProbeResult {
             name,
             id,
             kind,
@@ -311,7 +309,7 @@ impl Run {
             }
             (Kind::Readiness, fault) => {
                 let container = &name;
-                tracing::info!(run = %self.name, container, ?fault, "readiness");
+                tracing::info!(run = %self.name, container, ?fault, "readiness changed");
                 self.state(&name).ready = fault.is_none();
             }
             (Kind::Liveness, None) => {}
@@ -322,7 +320,7 @@ impl Run {
                     Kind::Liveness | Kind::Readiness => &probes.liveness,
                 };
                 let grace = probe.as_ref().and_then(|probe| probe.grace);
-                let why = format!("its {} probe has failed: {fault}", kind.word());
+                let why = format!("{} probe failed: {fault}", kind.word());
                 return self.stop_one(&name, grace, why).await;
             }
         }
@@ -331,9 +329,9 @@ impl Run {
         Ok(())
     }
 
-    /// Ends one container of a run that goes on. How it ended is seen as always.
+    /// Stops one container while the run goes on. A later reconcile sees its exit.
     async fn stop_one(&mut self, name: &str, grace: Option<Span>, why: String) -> Result<(), Halt> {
-        tracing::info!(run = %self.name, container = name, why, "a container is ended");
+        tracing::info!(run = %self.name, container = name, why, "stopping a container");
         self.probing.remove(name);
         self.life(name).fault = Some(why);
         let Some(id) = self.begun(name).map(|begun| begun.id.clone()) else {
@@ -344,13 +342,13 @@ impl Run {
         let hook = self.container(name).hooks.pre_stop;
         let (target, force_at) = (self.target(&id), Instant::now() + grace);
         let stop = async move { stop(&target, hook, force_at).await };
-        let _seen_later = self.carry_out(stop).await?;
-        self.shared.hurry.notify_one();
+        let _seen_later = self.mutate(stop).await?;
+        self.shared.poll_soon.notify_one();
         Ok(())
     }
 
-    /// Ends a container that begins anew at once, however it ends; says whether it has ended.
-    pub(super) async fn end_to_begin_anew(
+    /// Stops a container to restart it at once, whatever its policy. Returns whether it exited.
+    pub(super) async fn restart_for(
         &mut self,
         step: &ContainerStep,
         new: &str,
@@ -361,14 +359,14 @@ impl Run {
         };
         begun.begins_anew = true;
         let id = begun.id.clone();
-        // Whichever agent process sees the end must not take it for that of its work.
+        // Record this first, so that no agent process takes the exit for the container's own.
         if !self.save().await {
             return Ok(false);
         }
         self.stop_one(
             &step.name,
             None,
-            format!("it begins anew with its new {new}"),
+            format!("restarting to apply the new {new}"),
         )
         .await?;
         let status = self.status(&id).await?;
@@ -378,17 +376,17 @@ impl Run {
         Ok(status.finished_at > 0)
     }
 
-    /// A container has ended: for good, or it begins anew after a pause.
-    async fn end_one(&mut self, step: &ContainerStep, status: &ContainerStatus) -> Way {
+    /// Records a container's exit and applies its restart policy.
+    async fn end_one(&mut self, step: &ContainerStep, status: &ContainerStatus) -> Phase {
         self.probing.remove(&step.name);
         let fault = self.life(&step.name).fault.take();
-        let (code, ran) = self.tell_ended(&step.name, status, fault).await;
+        let (code, ran) = self.set_ended(&step.name, status, fault).await;
         if let Some(begun) = self.begun(&step.name).filter(|begun| begun.begins_anew) {
-            *self.life(&step.name) = Life {
+            *self.life(&step.name) = RestartState {
                 next: Some(begun.attempt.saturating_add(1)),
-                ..Life::default()
+                ..RestartState::default()
             };
-            return Way::Waits;
+            return Phase::Waiting;
         }
         let begins_anew = match step.restart() {
             ContainerRestart::Unspecified => false,
@@ -396,41 +394,41 @@ impl Run {
             ContainerRestart::Always => true,
         };
         if !begins_anew {
-            *self.life(&step.name) = Life {
+            *self.life(&step.name) = RestartState {
                 over: Some(code),
-                ..Life::default()
+                ..RestartState::default()
             };
-            return Way::Over(code);
+            return Phase::Exited(code);
         }
         let attempt = self.begun(&step.name).map_or(0, |begun| begun.attempt);
         let last = self.life(&step.name).pause;
         let pause = pause_after(ran, last, self.state(&step.name).restarts);
         let since = now_ms().saturating_sub(self.state(&step.name).ended_ms);
         let left = pause.saturating_sub(Duration::from_millis(since));
-        *self.life(&step.name) = Life {
+        *self.life(&step.name) = RestartState {
             until: Some(Instant::now() + left),
             next: Some(attempt.saturating_add(1)),
             pause: Some(pause),
-            ..Life::default()
+            ..RestartState::default()
         };
         if !left.is_zero() {
-            let text = format!("begins anew after a pause of {pause:?}");
-            self.tell_waiting(&step.name, "CrashLoopBackOff", &text)
+            let text = format!("restarting after a backoff of {pause:?}");
+            self.set_waiting(&step.name, "CrashLoopBackOff", &text)
                 .await;
         }
-        Way::Waits
+        Phase::Waiting
     }
 }
 
-/// How long a container that has ended waits: not at all the first time, and after it has run well.
-/// How long another agent process has had it wait is seen by how often it has begun anew.
+/// The backoff before a restart: none the first time or after a long run. After an agent restart,
+/// `last` is unknown and follows from the restart count.
 fn pause_after(ran: Duration, last: Option<Duration>, restarts: u32) -> Duration {
     match last {
-        _ if ran > SETTLED => Duration::ZERO,
+        _ if ran > BACKOFF_RESET => Duration::ZERO,
         Some(last) => longer(last),
         None if restarts > 0 => {
-            let doubled = PAUSE.0.saturating_mul(1 << (restarts - 1).min(5));
-            doubled.min(PAUSE.1)
+            let doubled = BACKOFF.0.saturating_mul(1 << (restarts - 1).min(5));
+            doubled.min(BACKOFF.1)
         }
         None => Duration::ZERO,
     }
@@ -438,18 +436,18 @@ fn pause_after(ran: Duration, last: Option<Duration>, restarts: u32) -> Duration
 
 fn longer(pause: Duration) -> Duration {
     if pause.is_zero() {
-        PAUSE.0
+        BACKOFF.0
     } else {
-        pause.saturating_mul(2).min(PAUSE.1)
+        pause.saturating_mul(2).min(BACKOFF.1)
     }
 }
 
-/// The hook before the stop, then the stop itself, both until `force_at`.
+/// Runs the preStop hook and stops the container, both by `force_at`.
 pub(super) async fn stop(
     target: &Target,
     hook: Option<Action>,
     force_at: Instant,
-) -> Result<(), super::client::Failed> {
+) -> Result<(), super::client::CriError> {
     let left = || force_at.saturating_duration_since(Instant::now());
     if let Some(hook) = hook {
         // Whatever comes of it, the container is to end.
@@ -457,15 +455,15 @@ pub(super) async fn stop(
     }
     let grace = left();
     let stopped = target.client.stop(&target.container, grace);
-    match timeout(grace.saturating_add(PATIENCE), stopped).await {
+    match timeout(grace.saturating_add(CALL_TIMEOUT), stopped).await {
         Ok(stopped) => stopped,
-        Err(_late) => Err(super::client::Failed::Away(
-            "the stop takes too long".into(),
+        Err(_late) => Err(super::client::CriError::Unavailable(
+            "the stop timed out".into(),
         )),
     }
 }
 
-/// Why a container waits, in the words that people know from elsewhere.
+/// The kubelet's waiting reason for a failed start, and a message.
 fn reason_of(why: &Ending, is_first: bool) -> (&'static str, String) {
     let (stage, text) = match why {
         Ending::PrepareFailed { stage, text } | Ending::ExecFailed { stage, text, .. } => {
@@ -497,8 +495,7 @@ fn reason_of(why: &Ending, is_first: bool) -> (&'static str, String) {
     (reason, format!("{stage}: {text}"))
 }
 
-/// What is known of each container of a run.
-pub(super) type Lives = BTreeMap<String, Life>;
+pub(super) type RestartStates = BTreeMap<String, RestartState>;
 
 #[cfg(test)]
 mod tests {
@@ -518,8 +515,8 @@ mod tests {
         }
         assert_eq!(all, [0, 10, 20, 40, 80, 160, 300, 300]);
 
-        let settled = pause_after(SETTLED + short, last, 8);
+        let settled = pause_after(BACKOFF_RESET + short, last, 8);
         assert_eq!(settled, Duration::ZERO);
-        assert_eq!(pause_after(short, Some(settled), 9), PAUSE.0, "as anew");
+        assert_eq!(pause_after(short, Some(settled), 9), BACKOFF.0, "as anew");
     }
 }

@@ -1,7 +1,7 @@
-//! How the containers of all runs are, for whoever watches them.
+//! Caches the container states of all runs for watchers.
 //!
-//! Who reads slowly misses what was between two looks, and never the last state. Of runs that have
-//! ended the last ones stay for a while; after that their own directories tell it.
+//! Entries are versioned: a slow reader may skip intermediate states but always gets the latest.
+//! The last 1,000 ended runs stay cached; the final state of older ones is in their log directory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -12,15 +12,13 @@ use tokio::sync::watch;
 
 use crate::runtime::RunName;
 
-/// Runs that have ended and are still listed.
-const MOST_ENDED: usize = 1_000;
-/// The last state of a run, beside its logs.
-/// No container has such a name.
+const MAX_ENDED: usize = 1_000;
+/// A run's final state, beside its logs. The name cannot collide with a container's.
 const FILE: &str = "containers/.state";
 
-/// See the module.
+/// The latest container states of each run.
 #[derive(Debug)]
-pub struct Board {
+pub struct StatusCache {
     entries: Mutex<Entries>,
     changed: watch::Sender<u64>,
 }
@@ -32,17 +30,17 @@ struct Entries {
     ended: VecDeque<RunName>,
 }
 
-/// How one run is.
+/// The state of one run.
 #[derive(Clone, Debug)]
 pub struct Entry {
     /// What the run was launched with ([`crate::runtime::Launch::reference`]).
     pub reference: Arc<[u8]>,
-    /// Without the run, whose name the reference has.
+    /// Its `run` field is empty; `reference` names the run.
     pub state: Arc<GroupState>,
     version: u64,
 }
 
-impl Default for Board {
+impl Default for StatusCache {
     fn default() -> Self {
         Self {
             entries: Mutex::default(),
@@ -51,14 +49,14 @@ impl Default for Board {
     }
 }
 
-impl Board {
+impl StatusCache {
     fn entries(&self) -> MutexGuard<'_, Entries> {
         // Plain values that are written whole.
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Puts up how a run is now.
-    pub(super) fn tell(&self, run: &RunName, reference: &Arc<[u8]>, state: GroupState) {
+    /// Stores a run's state and wakes the watchers if it changed.
+    pub(super) fn put(&self, run: &RunName, reference: &Arc<[u8]>, state: GroupState) {
         let mut entries = self.entries();
         let before = entries.groups.get(run);
         if before.is_some_and(|before| *before.state == state) {
@@ -68,7 +66,7 @@ impl Board {
         entries.version = entries.version.saturating_add(1);
         if state.over && !was_over {
             entries.ended.push_back(run.clone());
-            if entries.ended.len() > MOST_ENDED
+            if entries.ended.len() > MAX_ENDED
                 && let Some(oldest) = entries.ended.pop_front()
             {
                 entries.groups.remove(&oldest);
@@ -83,7 +81,7 @@ impl Board {
         self.changed.send_replace(entries.version);
     }
 
-    /// What has changed since a version, 0 for everything, and the version that this is.
+    /// The entries that changed after `version` (0 for all), and the current version.
     #[must_use]
     pub fn since(&self, version: u64) -> (Vec<Entry>, u64) {
         let entries = self.entries();
@@ -92,14 +90,14 @@ impl Board {
         (new.collect(), entries.version)
     }
 
-    /// Changes with each version.
+    /// Notifies of each new version.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 }
 
-/// Where the last state of a run is kept that has its logs there.
+/// The file that holds the final state of the run with this log directory.
 #[must_use]
 pub fn last_state(log_directory: &Path) -> PathBuf {
     log_directory.join(FILE)
@@ -111,21 +109,21 @@ mod tests {
 
     #[test]
     fn whoever_looks_sees_each_last_state_once() {
-        let board = Board::default();
+        let board = StatusCache::default();
         let run = |task: &str| RunName::for_run("f", task, 1);
         let none: Arc<[u8]> = Arc::from([].as_slice());
         let ready = |ready_ms| GroupState {
             ready_ms,
             ..GroupState::default()
         };
-        board.tell(&run("a"), &none, ready(1));
-        board.tell(&run("b"), &none, ready(2));
+        board.put(&run("a"), &none, ready(1));
+        board.put(&run("b"), &none, ready(2));
         let (all, version) = board.since(0);
         assert_eq!(all.len(), 2);
-        board.tell(&run("b"), &none, ready(2));
+        board.put(&run("b"), &none, ready(2));
         assert!(board.since(version).0.is_empty(), "it is as it was");
-        board.tell(&run("b"), &none, ready(3));
-        board.tell(&run("b"), &none, ready(4));
+        board.put(&run("b"), &none, ready(3));
+        board.put(&run("b"), &none, ready(4));
         let (new, version) = board.since(version);
         assert_eq!(
             new.iter().map(|new| new.state.ready_ms).collect::<Vec<_>>(),

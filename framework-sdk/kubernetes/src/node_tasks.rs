@@ -1,5 +1,5 @@
-//! What stands behind a node for as long as its agent is there: how its groups of containers are is
-//! followed, and its own interface is served.
+//! The background tasks of one virtual node: a watch of its agent's container states, and its
+//! kubelet API server.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -10,50 +10,49 @@ use mete_sdk::RunId;
 use mete_sdk::error::Error;
 use tokio::task::JoinSet;
 
-use crate::book::node_of;
+use crate::endpoint::Endpoint;
 use crate::facts::addresses;
+use crate::pod_cache::node_of;
 use crate::server::{self, Access, Pods, Rules};
-use crate::serving::Serving;
 use crate::shared::Shared;
 
-/// After an agent has refused to tell of its groups.
-const AGAIN: Duration = Duration::from_secs(10);
+/// Retry interval after an agent refuses the watch.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// See the module. Both end with it.
+/// Dropping it stops both tasks.
 #[derive(Debug)]
-pub(crate) struct Front {
-    /// Its agent's own interface.
+pub(crate) struct NodeTasks {
+    /// The address of the agent's node API.
     pub(crate) agent: String,
-    /// Where the agent is.
+    /// The agent's IP addresses.
     pub(crate) addresses: Vec<IpAddr>,
-    /// Where the API server reaches the node.
-    pub(crate) door: Option<SocketAddr>,
+    /// The address of the node's kubelet API.
+    pub(crate) kubelet_address: Option<SocketAddr>,
     _tasks: JoinSet<()>,
 }
 
-impl Front {
-    /// Begins both.
+impl NodeTasks {
     pub(crate) async fn open(
         shared: &Arc<Shared>,
-        serving: Option<&Serving>,
+        serving: Option<&Endpoint>,
         (node, agent): (&str, &str),
     ) -> Self {
         let mut tasks = JoinSet::new();
-        // An imagined agent has no address.
+        // A simulated agent has no address.
         if !agent.is_empty() {
             tasks.spawn(follow(Arc::clone(shared), agent.to_owned()));
         }
-        let mut door = None;
+        let mut kubelet_address = None;
         if let Some(serving) = serving {
             match serve(shared, serving, (node, agent), &mut tasks).await {
-                Ok(address) => door = Some(address),
-                Err(why) => tracing::warn!(node, why, "there are no logs and sessions for a node"),
+                Ok(address) => kubelet_address = Some(address),
+                Err(why) => tracing::warn!(node, why, "cannot serve logs and exec for a node"),
             }
         }
         Self {
             agent: agent.to_owned(),
             addresses: addresses(agent).await,
-            door,
+            kubelet_address,
             _tasks: tasks,
         }
     }
@@ -61,7 +60,7 @@ impl Front {
 
 async fn serve(
     shared: &Arc<Shared>,
-    serving: &Serving,
+    serving: &Endpoint,
     (node, agent): (&str, &str),
     tasks: &mut JoinSet<()>,
 ) -> Result<SocketAddr, String> {
@@ -85,7 +84,7 @@ async fn serve(
     Ok(address)
 }
 
-/// Hears from an agent how its groups are, until it is dropped.
+/// Watches an agent's container states until it is dropped.
 async fn follow(shared: Arc<Shared>, agent: String) {
     let framework = shared.session.framework_id().unwrap_or_default();
     let mut groups = shared.session.node(&agent).groups(&framework);
@@ -95,8 +94,8 @@ async fn follow(shared: Arc<Shared>, agent: String) {
             // It has waited already.
             Ok(None) | Err(Error::Unavailable(_)) => {}
             Err(error) => {
-                tracing::warn!(%error, agent, "an agent does not tell how its containers are");
-                tokio::time::sleep(AGAIN).await;
+                tracing::warn!(%error, agent, "cannot watch an agent's containers; retrying");
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
