@@ -34,7 +34,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::contact::BootTime;
 use crate::core::{Event, KillTask, Record, ResizeTask, RunEnd, RunKey, StartTask};
-use crate::cri::Answering;
+use crate::cri::RuntimeHealth;
 use crate::device::Edits;
 use crate::discover::cpu::format_list;
 use crate::driver::Host;
@@ -75,7 +75,7 @@ struct NodeHost {
     run_devices: RunDevices,
     runtime: Runtimes,
     /// The container runtime's name and version, once it has answered.
-    answering: watch::Receiver<Option<Answering>>,
+    answering: watch::Receiver<Option<RuntimeHealth>>,
     events: Events,
     /// Events that did not come from the runtime.
     own_events: VecDeque<Event>,
@@ -229,7 +229,7 @@ impl NodeHost {
         let Some(answering) = self.answering.borrow_and_update().clone() else {
             return;
         };
-        let Answering {
+        let RuntimeHealth {
             name,
             version,
             unfit,

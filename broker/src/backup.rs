@@ -6,7 +6,7 @@
 //! ```
 //!
 //! [`write()`] encodes a copy of the state, [`read`] verifies and decodes a file, and [`restore`]
-//! bootstraps a new cluster from it. `mete_state::refound` defines what the new cluster inherits.
+//! bootstraps a new cluster from it. `mete_state::restore` defines what the new cluster inherits.
 //!
 //! A restore never writes into a non-empty directory. The caller must check that the old cluster is
 //! stopped.
@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use mete_model::{Code, Timestamp};
 use mete_proto::internal::v1 as stored;
-use mete_state::{BadParts, LEVEL, Refounding, State};
+use mete_state::{BadParts, LEVEL, RestoreParams, State};
 use prost::Message;
 use prost::bytes::Bytes;
 use thiserror::Error;
@@ -479,7 +479,7 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
         let detail = format!("cannot read the Raft membership in the backup: {why}");
         RunError::new(Code::SnapshotDamaged, detail, "use an older backup")
     })?;
-    let state = state.refounded(&Refounding {
+    let state = state.restored_from_backup(&RestoreParams {
         cluster: head.cluster,
         at: now,
         above,
@@ -489,7 +489,7 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
         node: state.last_master().saturating_add(1),
         index: head
             .index
-            .saturating_add(mete_state::refound::RESTORE_REVISIONS),
+            .saturating_add(mete_state::restore::RESTORE_REVISIONS),
     };
     let term = head.term.saturating_add(RESTORE_TERMS);
     let settings = || Settings::new(directory);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use mete_model::{Claim, Inventory};
-use mete_state::Said;
+use mete_state::AnswerKind;
 
 use crate::event::Event;
 use crate::request::{AcceptLaunch, FrameworkAction, OperatorAction, Request};
@@ -154,9 +154,9 @@ impl FrameworkAction {
                 .saturating_add(size.resources.devices.len())
                 .saturating_mul(OVERHEAD_BYTES),
             Self::AnswerReclaim { said, .. } => match said {
-                Said::Accept(runs) => runs.len().saturating_mul(64),
-                Said::Counter(agents) => agents.len().saturating_mul(16),
-                Said::Decline(reason) => reason.len(),
+                AnswerKind::Accept(runs) => runs.len().saturating_mul(64),
+                AnswerKind::Counter(agents) => agents.len().saturating_mul(16),
+                AnswerKind::Decline(reason) => reason.len(),
             },
             Self::Acknowledge { items } => items.len().saturating_mul(64),
             Self::WriteStore { puts, deletes } => {

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use mete_model::Span;
 
-pub use crate::leader::flapping::Flaps;
-use crate::leader::presence;
+pub use crate::leader::agents::flapping::FlapPolicy;
+use crate::leader::agents::presence;
 use crate::replica;
 use crate::request::Refusal;
 
@@ -26,9 +26,9 @@ pub mod permitted {
     pub const SILENCE: RangeInclusive<Span> = Span(500)..=Span::minutes(60);
     /// [`super::Timing::admissions_per_second`].
     pub const ADMISSIONS: RangeInclusive<u64> = 1..=1_000_000;
-    /// [`super::Flaps::losses`].
+    /// [`super::FlapPolicy::losses`].
     pub const FLAPS: RangeInclusive<u64> = 0..=100;
-    /// [`super::Flaps::within`] and [`super::Flaps::pause`].
+    /// [`super::FlapPolicy::within`] and [`super::FlapPolicy::pause`].
     pub const FLAP_TIME: RangeInclusive<Span> = Span::seconds(1)..=Span::days(1);
     /// [`super::Timing::hold`].
     pub const HOLD: RangeInclusive<Span> = Span::ZERO..=Span::seconds(30);
@@ -121,7 +121,7 @@ pub struct Timing {
     /// Streams of agents admitted per second.
     pub admissions_per_second: u64,
     /// When a flapping agent is temporarily deactivated.
-    pub flaps: Flaps,
+    pub flaps: FlapPolicy,
     /// How long a call or a stream is held while there is no leader.
     pub hold: Span,
     /// Between two full rounds of the allocator while something waits.
@@ -142,7 +142,7 @@ impl Default for Timing {
             beacon: Span::seconds(3),
             silence: Span::seconds(15),
             admissions_per_second: 20_000,
-            flaps: Flaps::default(),
+            flaps: FlapPolicy::default(),
             hold: Span::seconds(2),
             full_round: Span::seconds(1),
             due_turn: Span(500),

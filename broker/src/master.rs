@@ -16,19 +16,19 @@ use std::sync::{Arc, PoisonError};
 use mete_model::{Code, Span, Timestamp};
 use mete_state::Stamped;
 
+use crate::byte_budget::{Budget, BytePermit};
 use crate::config::{Config, Timing};
 use crate::event::{Event, Monotonic, Turn};
 use crate::format;
-use crate::handle::{Leads, SharedState};
+use crate::handle::{KnownLeader, SharedState};
+use crate::ids::IdSource;
 use crate::leader::{self, LeaderTerm, Now, Token, Work};
-use crate::machine::{Done, StateMachine};
-use crate::mint::Mint;
+use crate::machine::{AppliedCommand, StateMachine};
 use crate::output::Output;
-use crate::replica::{self, Input, Progress, Proposal, Replica, Standing};
+use crate::replica::{self, Input, Progress, Proposal, RaftStatus, Replica};
 use crate::request::{Leader, Refusal};
 use crate::session::peers::Nobody;
 use crate::store::{Fault, LogStore};
-use crate::weight::{Budget, Room};
 pub use flushes::FlushTimes;
 use health::Health;
 use peers::{PeerTimeouts, Peers, Stopping};
@@ -51,7 +51,7 @@ const MAX_CATCH_UP_RATE: u64 = 60;
 /// Receives every applied command in log order, on the loop's thread.
 pub trait ApplyObserver: Send {
     /// `done` has applied; `state` is the state after the whole batch it belongs to.
-    fn applied(&mut self, state: &mete_state::State, done: &Done);
+    fn applied(&mut self, state: &mete_state::State, done: &AppliedCommand);
 
     /// The batch is complete: all commands up to `revision` were delivered.
     fn complete(&mut self, state: &mete_state::State, revision: u64);
@@ -82,7 +82,7 @@ pub struct Master {
     replica: Replica<StateMachine>,
     state: SharedState,
     timing: Timing,
-    mint: Box<dyn Mint>,
+    mint: Box<dyn IdSource>,
     advertised: String,
     peers: Peers,
     health: Health,
@@ -90,7 +90,7 @@ pub struct Master {
     level: u32,
     leader: Option<LeaderTerm>,
     /// Calls and subscriptions that wait for a leader, each with its timeout.
-    held: VecDeque<(Monotonic, Event, Room)>,
+    held: VecDeque<(Monotonic, Event, BytePermit)>,
     held_bytes: Budget,
     clock: Clock,
     outputs: Vec<Output>,
@@ -141,7 +141,7 @@ impl Master {
     pub fn open(
         config: &Config,
         store: Box<dyn LogStore>,
-        mint: Box<dyn Mint>,
+        mint: Box<dyn IdSource>,
         advertised: String,
     ) -> Result<Self, replica::OpenError> {
         let machine = StateMachine::founding(&config.masters)
@@ -351,14 +351,14 @@ impl Master {
 
     /// Where clients find the leader.
     #[must_use]
-    pub fn leads(&self) -> Leads {
+    pub fn leads(&self) -> KnownLeader {
         let Some((node, term)) = self.led_by() else {
-            return Leads::Nobody;
+            return KnownLeader::Nobody;
         };
         let address = self.peers.address(node).unwrap_or_default().to_owned();
         match &self.leader {
-            Some(_) => Leads::Here,
-            None => Leads::There(Leader { address, term }),
+            Some(_) => KnownLeader::Here,
+            None => KnownLeader::There(Leader { address, term }),
         }
     }
 
@@ -452,7 +452,7 @@ impl Master {
         Ok(more)
     }
 
-    fn handle_progress(&mut self, progress: Progress<Box<Done>>, now: Now) {
+    fn handle_progress(&mut self, progress: Progress<Box<AppliedCommand>>, now: Now) {
         for refused in &progress.frames_refused {
             tracing::debug!(%refused, "refused a frame from a peer");
         }
@@ -469,7 +469,8 @@ impl Master {
         if progress.members.is_some() {
             self.check_own_membership();
         }
-        let mut done: Vec<(Option<Token>, Box<Done>)> = Vec::with_capacity(progress.applied.len());
+        let mut done: Vec<(Option<Token>, Box<AppliedCommand>)> =
+            Vec::with_capacity(progress.applied.len());
         let term = self.leader.as_ref().map(LeaderTerm::term);
         for applied in progress.applied {
             // A token of an earlier term was answered when that term ended.
@@ -513,7 +514,7 @@ impl Master {
         }
     }
 
-    fn notify_observers(&mut self, done: &[(Option<Token>, Box<Done>)]) {
+    fn notify_observers(&mut self, done: &[(Option<Token>, Box<AppliedCommand>)]) {
         let Some((_, last)) = done.last() else {
             return;
         };
@@ -551,7 +552,7 @@ impl Master {
 
     /// Begins a term once this master leads and has applied all earlier entries, and ends it on
     /// step-down.
-    fn update_leadership(&mut self, standing: Standing, now: Now) {
+    fn update_leadership(&mut self, standing: RaftStatus, now: Now) {
         let leads = standing.ready;
         let is_same = self
             .leader

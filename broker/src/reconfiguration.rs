@@ -6,7 +6,7 @@
 //! responding voters than a majority.
 
 use mete_state::command::SetMaster;
-use mete_state::{Command, Master, Seat};
+use mete_state::{Command, DesiredMembership, Master};
 
 use crate::event::PeerHealth;
 use crate::replica::membership::{Change, Members};
@@ -237,7 +237,7 @@ impl MembershipView<'_> {
     fn leaves(&self, node: u64) -> bool {
         let mut masters = self.masters.iter();
         masters.any(|master| {
-            let leaving = master.node == node && master.seat == Seat::Leaving;
+            let leaving = master.node == node && master.seat == DesiredMembership::Leaving;
             leaving || (master.replaces == node && self.members.voters.contains(&master.node))
         })
     }
@@ -271,7 +271,7 @@ fn step_of(facts: &MembershipView<'_>, master: &Master) -> Option<Step> {
         let safe = !votes || facts.acknowledged(node, master.revision).holds();
         return safe.then_some(Step::Change(Change::Remove(node)));
     }
-    if votes || master.seat != Seat::Voter || !facts.is_ready(node) {
+    if votes || master.seat != DesiredMembership::Voter || !facts.is_ready(node) {
         return None;
     }
     let replaces = Some(master.replaces).filter(|other| members.voters.contains(other));
@@ -325,7 +325,7 @@ pub fn corrections(
             Command::SetMaster(SetMaster {
                 node: said.node,
                 address: Some(said.address.to_owned()),
-                seat: is_new.then_some(Seat::Voter),
+                seat: is_new.then_some(DesiredMembership::Voter),
                 replaces: None,
                 birth: None,
                 actor: format!("master {}", said.node),

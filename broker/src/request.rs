@@ -8,7 +8,7 @@ use mete_model::{
     TaskSpec,
 };
 use mete_state::command::{FrameworkSettings, StoreDelete, StorePut};
-use mete_state::{Caller, FieldFault, ItemVerdict, Rejection, Said, Verdict};
+use mete_state::{AnswerKind, Caller, FieldFault, ItemVerdict, Rejection, Verdict};
 use std::sync::Arc;
 
 /// One call.
@@ -101,7 +101,7 @@ pub enum FrameworkAction {
         /// Which.
         ticket: TicketId,
         /// The answer.
-        said: Said,
+        said: AnswerKind,
     },
     /// Statuses that have been handled.
     Acknowledge {

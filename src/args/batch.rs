@@ -11,7 +11,7 @@ use super::moments::Moment;
 use super::rules;
 use super::sessions::BatchExec;
 use super::values::{self, DeviceCount};
-use crate::cli::support::names;
+use crate::cli::support::completions;
 use crate::settings::flags::Flags;
 
 /// `batch …`.
@@ -126,7 +126,7 @@ pub struct StartSession {
 #[command(after_help = "Example:\n  mete batch session stop price-1 --drain")]
 pub struct StopSession {
     /// The sessions to stop
-    #[arg(value_name = "SESSION", required = true, add = names::jobs())]
+    #[arg(value_name = "SESSION", required = true, add = completions::jobs())]
     pub sessions: Vec<String>,
     /// Reject new jobs, but finish the pending tasks before stopping
     #[arg(long)]
@@ -202,7 +202,7 @@ pub struct Needs {
     #[arg(long, value_name = "BAND", value_parser = values::band)]
     pub band: Option<Band>,
     /// Role to charge the resources to
-    #[arg(long, value_name = "NAME", value_parser = values::some_text, add = names::roles())]
+    #[arg(long, value_name = "NAME", value_parser = values::some_text, add = completions::roles())]
     pub role: Option<String>,
     /// Set an environment variable; may be repeated
     #[arg(long = "env", value_name = "NAME=VALUE", value_parser = values::key_value)]
@@ -328,7 +328,7 @@ pub struct Submit {
         value_name = "SESSION",
         requires = "path",
         conflicts_with = "command",
-        add = names::jobs()
+        add = completions::jobs()
     )]
     pub session: Option<String>,
     /// The command and its arguments, after `--`; for a script, only the arguments
@@ -379,7 +379,7 @@ pub struct List {
 #[derive(Clone, Debug, Args)]
 pub struct Show {
     /// The job's id or a unique prefix; JOB/INDEX for one element
-    #[arg(value_name = "JOB", add = names::jobs())]
+    #[arg(value_name = "JOB", add = completions::jobs())]
     pub job: String,
 }
 
@@ -388,7 +388,7 @@ pub struct Show {
 #[command(after_help = "Example:\n  mete logs -f train-41/7")]
 pub struct Logs {
     /// The job's id or a unique prefix; JOB/INDEX for one element
-    #[arg(value_name = "JOB[/INDEX]", add = names::jobs())]
+    #[arg(value_name = "JOB[/INDEX]", add = completions::jobs())]
     pub job: String,
     /// Which lines to print.
     #[command(flatten)]
@@ -442,7 +442,7 @@ Example:
   mete batch wait train-41 --for running")]
 pub struct Wait {
     /// The jobs to wait for
-    #[arg(value_name = "JOB", required = true, add = names::jobs())]
+    #[arg(value_name = "JOB", required = true, add = completions::jobs())]
     pub jobs: Vec<String>,
     /// The state to wait for
     #[arg(long = "for", value_name = "WHAT", value_enum, default_value_t = WaitFor::Ended)]
@@ -454,7 +454,7 @@ pub struct Wait {
 #[command(after_help = "Example:\n  mete batch cancel train-41 sweep-42/1-3")]
 pub struct Cancel {
     /// Jobs or elements: train-41, train-41/7, train-41/1-3
-    #[arg(value_name = "JOB", required = true, add = names::jobs())]
+    #[arg(value_name = "JOB", required = true, add = completions::jobs())]
     pub jobs: Vec<String>,
 }
 
@@ -462,7 +462,7 @@ pub struct Cancel {
 #[derive(Clone, Debug, Args)]
 pub struct Jobs {
     /// Jobs, such as train-41; `requeue` also accepts elements: train-41/7, train-41/1-3
-    #[arg(value_name = "JOB", required = true, add = names::jobs())]
+    #[arg(value_name = "JOB", required = true, add = completions::jobs())]
     pub jobs: Vec<String>,
 }
 
@@ -474,7 +474,7 @@ pub struct Signal {
     #[arg(value_name = "SIGNAL", value_parser = rules::signal_number)]
     pub signal: u8,
     /// Jobs or elements: train-41, train-41/7, train-41/1-3
-    #[arg(value_name = "JOB", required = true, add = names::jobs())]
+    #[arg(value_name = "JOB", required = true, add = completions::jobs())]
     pub jobs: Vec<String>,
 }
 
@@ -487,7 +487,7 @@ Example:
   mete batch set train-41 --priority 5 --time 2h")]
 pub struct Set {
     /// The jobs to change
-    #[arg(value_name = "JOB", required = true, add = names::jobs())]
+    #[arg(value_name = "JOB", required = true, add = completions::jobs())]
     pub jobs: Vec<String>,
     /// Priority within the role; higher starts first
     #[arg(long, value_name = "N", allow_negative_numbers = true)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_agent::discover::part::{LEAST_CPU_MILLI, LEAST_MEMORY_BYTES};
+use mete_agent::discover::part::{MIN_CPU_MILLI, MIN_MEMORY_BYTES};
 use mete_model::quantity::LARGEST;
 use mete_model::quota::{Band, CountedName, HUNDRED_PERCENT, Insist, Kind, ReclaimPolicy};
 use mete_model::text::BadText;
@@ -136,11 +136,11 @@ pub fn share(text: &str) -> Result<Share, String> {
     let (cpu, memory) = text.split_once(',').ok_or_else(form)?;
     let cpu: MilliCpu = cpu.trim().parse().map_err(|error| format!("{error}"))?;
     let memory = bytes(memory.trim())?;
-    if cpu.0 < LEAST_CPU_MILLI || memory.0 < LEAST_MEMORY_BYTES {
+    if cpu.0 < MIN_CPU_MILLI || memory.0 < MIN_MEMORY_BYTES {
         return Err(format!(
             "the minimum share is {} CPUs and {} (10m,64MiB)",
-            MilliCpu(LEAST_CPU_MILLI),
-            Bytes(LEAST_MEMORY_BYTES)
+            MilliCpu(MIN_CPU_MILLI),
+            Bytes(MIN_MEMORY_BYTES)
         ));
     }
     Ok(Share { cpu, memory })
@@ -572,7 +572,7 @@ mod tests {
         let crate::args::Command::Agent(crate::args::daemon::Agent::Start(start)) = command else {
             panic!("another command");
         };
-        let told = crate::settings::sources::Told::gather(None, &Default::default(), &start);
+        let told = crate::settings::sources::Resolved::gather(None, &Default::default(), &start);
         let agent = told.expect("good settings").settings.agent;
         assert_eq!(agent.state_directory, here.join("s"));
         assert_eq!(agent.run_directory, Some(here.join("r")));

@@ -14,9 +14,9 @@ use super::make_directory;
 use super::master::from_run;
 use crate::args::objects::SnapshotRestore;
 use crate::cli::support::client::{Cluster, admin};
+use crate::cli::support::display;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Style, note, print_one};
-use crate::cli::support::words;
 
 /// Timeout for probing whether a master of the old cluster is still running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -102,7 +102,7 @@ pub fn inspect(style: &Style, file: &Path) -> Outcome {
     let tasks: Vec<String> = tasks
         .map(|(phase, count)| format!("{count} {phase}"))
         .collect();
-    let taken = words::time(head.taken.0);
+    let taken = display::time(head.taken.0);
     let led = if head.led { "the leader" } else { "a follower" };
     let text = format!(
         "{}\n  cluster     {cluster}\n  index       {} (term {}, level {})\n  taken       {} by \
@@ -180,7 +180,7 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
         .masters()
         .map(|master| master.address.clone())
         .collect();
-    let founded = backup::restore(backup, &directory, words::now());
+    let founded = backup::restore(backup, &directory, display::now());
     let founded = founded.map_err(|error| from_run(&error))?;
     let shown = directory.display().to_string();
     let item: Value = json!({
@@ -189,7 +189,7 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
         "cluster_id": founded.cluster.to_string(),
         "from_cluster_id": old.to_string(),
         "from_index": index,
-        "taken": words::time(taken.0),
+        "taken": display::time(taken.0),
         "index": founded.index,
     });
     let text = format!(
@@ -200,8 +200,8 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
     print_one(style, "SnapshotRestored", None, item, &text)?;
     note(&format!(
         "changes after {} are lost ({} ago by this machine's clock)",
-        words::time(taken.0).as_str().unwrap_or("the backup"),
-        words::ago(taken.0)
+        display::time(taken.0).as_str().unwrap_or("the backup"),
+        display::ago(taken.0)
     ));
     let listen = former.first().map_or("HOST:PORT", String::as_str);
     note(&format!(

@@ -69,11 +69,11 @@ async fn listener(settings: &Agent) -> Check {
         }
         Err(error) if error.is(Code::AddressInUse) => {
             let fix = "choose another address with --listen, unless this agent is already running";
-            Check::new(name, Found::Warn, error.sentence, fix)
+            Check::new(name, Found::Warn, error.message, fix)
         }
         Err(error) => {
             let fix = error.next.first().map_or("", |(fix, _)| fix);
-            Check::new(name, Found::Fail, error.sentence, fix)
+            Check::new(name, Found::Fail, error.message, fix)
         }
     }
 }

@@ -20,9 +20,9 @@ use mete_service::{Config, Service};
 use super::dev::{DevCluster, Settings};
 use super::{batch, leftovers, stop_signal};
 use crate::cli::support::client::{Cluster, admin, explain, node};
+use crate::cli::support::display;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{note, out};
-use crate::cli::support::words;
 
 /// The service's task count before and after it scales up.
 const SERVICES: (u32, u32) = (3, 5);
@@ -218,7 +218,7 @@ async fn show_roles(cluster: &Cluster) -> Outcome {
             continue;
         }
         let running = running(cluster, &role.path).await?.len();
-        let holds = words::amounts(&role.used);
+        let holds = display::amounts(&role.used);
         say(&format!(
             "  {:<8} {running:>7}  {holds:<20}  {:>7}",
             role.path, role.waiting

@@ -594,7 +594,7 @@ fn remember(address: &str) -> Outcome<(String, String)> {
         Ok(()) => (text, flag.to_owned()),
         // A read-only home directory must not stop the cluster.
         Err(error) => {
-            let text = format!("not written ({}); pass{by_address}", error.sentence);
+            let text = format!("not written ({}); pass{by_address}", error.message);
             (text, by_address)
         }
     })

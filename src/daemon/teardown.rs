@@ -26,7 +26,7 @@ pub async fn tear_down(cluster: &Cluster) {
     match tokio::time::timeout(TEARDOWN_TIMEOUT, leave(cluster)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
-            tracing::warn!(error = %error.sentence, "teardown failed; tasks may still be running")
+            tracing::warn!(error = %error.message, "teardown failed; tasks may still be running")
         }
         Err(_late) => tracing::warn!("teardown timed out; tasks are still running"),
     }

@@ -16,9 +16,9 @@ use mete_proto::dial::TcpDial;
 use serde_json::json;
 
 use crate::args::Globals;
+use crate::cli::support::atomic_file::Target;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Style, note, print_one};
-use crate::cli::support::whole_file::Target;
 
 /// Size limit per file. The kernel's hardware files are only a few bytes long.
 const MAX_FILE_BYTES: u64 = 1 << 20;

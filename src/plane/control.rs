@@ -269,7 +269,7 @@ impl ControlPlane {
             if Instant::now() > until {
                 let sentence =
                     format!("timed out after {} s waiting for {what}", TIMEOUT.as_secs());
-                return Err(CliError::new(Code::TimedOut, sentence).fact(error.sentence));
+                return Err(CliError::new(Code::TimedOut, sentence).fact(error.message));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

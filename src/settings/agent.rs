@@ -249,7 +249,7 @@ impl Daemon for Agent {
             (_, None, None) | (None, Some(_), Some(_)) => None,
         };
         let devices = self.devices().err();
-        let devices = devices.map(|error| ("node.devices", error.sentence));
+        let devices = devices.map(|error| ("node.devices", error.message));
         let settings = self.device_settings().err();
         part.into_iter().chain(devices).chain(settings).collect()
     }

@@ -40,7 +40,7 @@ pub fn mistakes<S: Daemon>(text: &str) -> Vec<String> {
         let refused = listener_at(listen, insecure).err()?;
         Some((
             "listen",
-            format!("{}; insecure = true permits it", refused.sentence),
+            format!("{}; insecure = true permits it", refused.message),
         ))
     });
     let faults = settings.faults().into_iter().chain(refused);

@@ -88,10 +88,7 @@ fn tasks_of_a_lost_node_end_themselves_and_are_replaced_and_one_stays_when_it_is
         shown.contains("replaced after 11s, keeps the newest"),
         "{shown}"
     );
-    assert!(
-        shown.contains("ends itself after 10s of silence"),
-        "{shown}"
-    );
+    assert!(shown.contains("stops after 10s without contact"), "{shown}");
     site.start_agent("n2", &["--share", "500m,512MiB"]);
 
     // While a leader is heard nothing ends, for longer than the silence that is permitted.

@@ -455,7 +455,7 @@ fn files_that_are_no_good_are_refused_with_a_code_and_nothing_is_left_behind() {
     nowhere.refused(1, "FILE");
     for no_file in ["/dev/null", &site.arg("master")] {
         let refused = site.mete(&["admin", "snapshot", "save", no_file, "--force"]);
-        refused.refused(1, "FILE").says("and no file");
+        refused.refused(1, "FILE").says("is not a regular file");
     }
     pipe(&site, &file);
 }

@@ -126,7 +126,7 @@ fn a_job_outlasts_a_throttled_registry_and_a_failing_network_plugin() {
     };
     await_retries(&format!("pull the image {image}"), 7, "429 Too Many");
     containerd.throttle("busy", false);
-    await_retries("make the sandbox", 5, "failed to setup network");
+    await_retries("create the sandbox", 5, "failed to setup network");
     containerd.break_network(false);
     let ended = within(DEADLINE, "the job to end", || {
         let run = site.daemon("run");

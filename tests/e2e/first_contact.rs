@@ -605,7 +605,7 @@ fn what_a_killed_dev_cluster_has_left_is_cleared_by_the_next_one_and_a_living_on
         holds(said.contains("frameworks batch"), || said)
     });
     let said = site.daemon("third").said();
-    assert!(!said.contains("cleared up"), "{said}");
+    assert!(!said.contains("cleaned up"), "{said}");
     assert!(living.exists(), "the second one's directory");
     site.daemon("second")
         .alive()

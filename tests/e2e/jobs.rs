@@ -50,7 +50,7 @@ fn jobs_wait_for_one_another_and_run_as_scripts_for_slurm() {
     std::fs::write(site.path("work/sweep.sh"), SCRIPT).expect("a script");
     let path = site.arg("work/sweep.sh");
     let sweep = site.mete(&["submit", &path, "--cpus", "0.1", "--", "point"]);
-    sweep.says("line 6: --mail-type does nothing here");
+    sweep.says("line 6: --mail-type is ignored");
     let sweep = sweep.done();
     let behind = submit(&site, &["--name", "behind", "--after", &sweep], "exit 3");
     let never = submit(

@@ -56,13 +56,14 @@ fn every_mistake_of_a_scenario_is_named_with_its_place_and_what_would_be_right()
 
     let refused = site.mete(&["quota", "simulate", &path.to_string_lossy()]);
 
-    refused.refused(2, "USAGE").says("6 mistakes");
+    refused.refused(2, "USAGE").says("6 errors");
     refused.says("line 2, column 1: unknown key 'cpu'; did you mean 'cpus'?");
-    refused.says("line 4, column 13: guarantee: cpu=many is no amount: it has the form");
+    refused
+        .says("line 4, column 13: guarantee: cpu=many is not a valid amount: expected KIND=AMOUNT");
     refused.says("line 6, column 8: role: there is no role 'lm'; did you mean 'ml'?");
     refused.says("line 9, column 6: at: ");
     refused.says("line 10, column 10: finish: there is no claim 'trian'; did you mean 'train'?");
-    refused.says("line 12, column 10: target: it is a table of amounts");
+    refused.says("line 12, column 10: target: expected a table of amounts");
 }
 
 fn simulate(text: &str, flags: &[&str]) -> Answer {

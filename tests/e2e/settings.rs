@@ -34,9 +34,9 @@ fn daemons_do_what_their_files_say_and_the_environment_goes_first() {
     let agent = write("agent.toml", text);
 
     let refused = site.mete(&["master", "start", "--config", &wrong]);
-    refused.refused(2, "USAGE").says("2 mistakes");
+    refused.refused(2, "USAGE").says("2 errors");
     refused.says("line 5: unknown key 'becaon'; did you mean 'beacon'?");
-    refused.says("line 7: raft.tick: it is within 5ms to 200ms");
+    refused.says("line 7: raft.tick: must be between 5ms and 200ms");
     let checked = site.mete(&["config", "validate", &wrong, "--daemon", "master"]);
     checked.refused(2, "USAGE");
     for answer in [&refused, &checked] {

@@ -451,7 +451,7 @@ fn a_second_agent_on_the_host_touches_no_task_of_the_first() {
     // Its tasks have the machine also while it is down.
     site.kill("n1");
     let second = site.mete(&flags);
-    second.refused(1, "PART_TAKEN").says("tasks of it");
+    second.refused(1, "PART_TAKEN").says("or its tasks");
     site.restart("n1");
     site.wait_for_agent("n1");
     assert_eq!(processes(&site, 1), before);

@@ -45,7 +45,7 @@ disk nvme0n1 2 TiB, solid state, NUMA 1
 i isolated    2   2,10
 x reserved    2   0,8
 - offline     1   15
-most CPUs free by name on one NUMA node: 7 on 1
+most free exclusive CPUs on one NUMA node: 7 on 1
 ";
 
 #[test]
@@ -102,7 +102,7 @@ fn what_is_wrong_about_a_machine_is_said_before_anything_is_drawn() {
         .says("mete node capture");
     site.mete(&["node", "fit", "--cpus=1.5", "--pinned"])
         .refused(2, "USAGE")
-        .says("whole ones");
+        .says("a whole number of CPUs");
     for (flag, rule) in [
         ("--granted=cpu", "cpus=4-7"),
         ("--pages=3MiB=1", "2MiB=512"),

@@ -301,7 +301,7 @@ fn an_agent_with_an_impossible_name_or_a_taken_one_ends_with_what_to_do() {
     let answer = start(&taken);
     answer.refused(6, "IN_USE").says(&format!("'{taken}'"));
     answer.says("give this node another name with --name");
-    assert!(answer.stderr.contains("turns this agent away"), "{answer}");
+    assert!(answer.stderr.contains("rejected this agent"), "{answer}");
     // The first one noticed nothing.
     site.wait_for_node("n1", "ready");
     assert!(site.path("n1").join("registered").exists());
@@ -401,7 +401,7 @@ fn what_cannot_be_written_is_said_and_what_was_done_all_the_same() {
     };
     full(&["submit", "--name", "kept", "--cpus", "0.1", "--", "true"])
         .refused(1, "FILE")
-        .says("the job kept-1 was submitted all the same");
+        .says("job kept-1 was submitted anyway");
     site.mete(&["batch", "wait", "kept-1"]).done();
     full(&["run", "--cpus", "0.1", "--", "echo", "hi"])
         .refused(1, "FILE")

@@ -22,7 +22,7 @@ use super::run::{CALL_TIMEOUT, Halt, RETRY_INTERVAL, Run, shares_processes};
 use super::start::{NOT_STARTED, may_have_run};
 use super::supervisor::is_sidecar;
 use super::watchdog;
-use crate::isolate::{Facts, OutOfMemory};
+use crate::isolate::{CgroupStats, OutOfMemory};
 use crate::runtime::identity::describe;
 use crate::runtime::records::now_ms;
 use crate::runtime::{Ended, Ending, RuntimeEvent, StuckProcess};
@@ -94,7 +94,7 @@ impl Run {
             Some(id) => self.last_status(id).await,
             None => None,
         };
-        let facts = self.shared.isolation.facts(&self.nest.leaf);
+        let facts = self.shared.isolation.facts(&self.nest.cgroup);
         let ended = Ended {
             forced,
             ..self.judge(halt, task.is_some(), status.as_ref(), facts)
@@ -233,10 +233,13 @@ impl Run {
     }
 
     async fn kill(&self) {
-        let (shared, leaf) = (std::sync::Arc::clone(&self.shared), self.nest.leaf.clone());
+        let (shared, cgroup) = (
+            std::sync::Arc::clone(&self.shared),
+            self.nest.cgroup.clone(),
+        );
         let killed = self
             .shared
-            .blocking(move || shared.isolation.kill(&leaf))
+            .blocking(move || shared.isolation.kill(&cgroup))
             .await;
         if let Some(Err(error)) = killed {
             tracing::warn!(run = %self.name, %error, "cannot kill the run's remaining processes");
@@ -300,7 +303,7 @@ impl Run {
     }
 
     fn is_empty(&self) -> bool {
-        let populated = self.shared.isolation.populated(&self.nest.leaf);
+        let populated = self.shared.isolation.populated(&self.nest.cgroup);
         matches!(populated, Ok(Some(false)))
     }
 
@@ -315,7 +318,7 @@ impl Run {
                 Some((at, _)) => at.elapsed() > STUCK_INTERVAL,
             };
             if is_due {
-                let pids = self.shared.isolation.processes(&self.nest.leaf);
+                let pids = self.shared.isolation.processes(&self.nest.cgroup);
                 let pids = pids.ok().flatten().unwrap_or_default();
                 let procfs = std::path::Path::new("/proc");
                 let left: Vec<StuckProcess> = pids
@@ -344,7 +347,7 @@ impl Run {
             let (shared, nest) = (std::sync::Arc::clone(&self.shared), self.nest.clone());
             let removed = self
                 .shared
-                .blocking(move || shared.isolation.remove_nest(&nest));
+                .blocking(move || shared.isolation.remove_pod(&nest));
             match removed.await {
                 Some(Err(error)) if Instant::now() > until => return Some(error.to_string()),
                 Some(Err(_busy)) => sleep(Duration::from_millis(20)).await,
@@ -358,7 +361,7 @@ impl Run {
         halt: Halt,
         has_begun: bool,
         status: Option<&ContainerStatus>,
-        mut facts: Facts,
+        mut facts: CgroupStats,
     ) -> Ended {
         let ended_ms = status.map_or(0, |status| milliseconds(status.finished_at));
         let stop_ms = self.progress.stop_ms;

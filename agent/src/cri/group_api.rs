@@ -22,7 +22,7 @@ use super::sessions::{broken, find, refused};
 use super::status_cache::StatusCache;
 use super::supplies;
 use crate::runtime::RunName;
-use crate::runtime::session::{NoSession, Pipe};
+use crate::runtime::session::{Pipe, SessionError};
 
 /// How long `supply` waits for the run's launch to arrive.
 const LAUNCH_WAIT: Duration = Duration::from_secs(10);
@@ -33,13 +33,13 @@ const EXEC_START_TIMEOUT: Duration = Duration::from_secs(2);
 /// Resource usage by run and container name.
 pub type Uses = BTreeMap<RunName, BTreeMap<String, ResourceUse>>;
 
-fn none(run: &RunName) -> NoSession {
+fn none(run: &RunName) -> SessionError {
     let detail = format!("run {run} has no containers on this node");
-    NoSession::new(Code::NotFound, detail)
+    SessionError::new(Code::NotFound, detail)
 }
 
 /// Checks that the run declares each sent volume as supplied.
-fn check_volumes(asked: &ContainerRun, supplies: &SupplyRequest) -> Result<(), NoSession> {
+fn check_volumes(asked: &ContainerRun, supplies: &SupplyRequest) -> Result<(), SessionError> {
     let group = asked.group.clone().unwrap_or_default();
     let group = read_group(group, At::root("group"), &mut Faults::new()).unwrap_or_default();
     let is_supplied = |name: &str| {
@@ -50,7 +50,7 @@ fn check_volumes(asked: &ContainerRun, supplies: &SupplyRequest) -> Result<(), N
     match sent.find(|name| !is_supplied(name)) {
         Some(name) => {
             let detail = format!("volumes: the group has no supplied volume {name:?}");
-            Err(NoSession::new(Code::Invalid, detail))
+            Err(SessionError::new(Code::Invalid, detail))
         }
         None => Ok(()),
     }
@@ -68,9 +68,9 @@ impl CriRuntime {
     ///
     /// # Errors
     /// `INVALID` names the field; `NOT_FOUND` means that there is no such run.
-    pub async fn supply(&self, run: &RunName, supplies: SupplyRequest) -> Result<(), NoSession> {
+    pub async fn supply(&self, run: &RunName, supplies: SupplyRequest) -> Result<(), SessionError> {
         supplies::check(&supplies)
-            .map_err(|(field, rule)| NoSession::new(Code::Invalid, format!("{field} {rule}")))?;
+            .map_err(|(field, rule)| SessionError::new(Code::Invalid, format!("{field} {rule}")))?;
         let shared = self.shared();
         let until = Instant::now() + LAUNCH_WAIT;
         let (desk, asked) = loop {
@@ -99,13 +99,13 @@ impl CriRuntime {
             };
             written.map_err(|error| {
                 let detail = format!("cannot store the supplies of run {name}: {error}");
-                NoSession::new(Code::PrepareFailed, detail)
+                SessionError::new(Code::PrepareFailed, detail)
             })?;
             // An invalid ephemeral container must not block new tokens and files.
-            let refused = |why| NoSession::new(Code::Invalid, why);
+            let refused = |why| SessionError::new(Code::Invalid, why);
             changed.map(drop).map_err(refused)
         });
-        let going_down = || NoSession::new(Code::Busy, "the agent is stopping; try again later");
+        let going_down = || SessionError::new(Code::Busy, "the agent is stopping; try again later");
         kept.await.ok_or_else(going_down)??;
         desk.supply();
         Ok(())
@@ -119,7 +119,7 @@ impl CriRuntime {
         &self,
         run: &RunName,
         to: To,
-    ) -> Result<(String, Box<dyn Pipe>), NoSession> {
+    ) -> Result<(String, Box<dyn Pipe>), SessionError> {
         let shared = self.shared();
         let url = match to {
             To::Exec(exec) => {
@@ -178,7 +178,7 @@ impl CriRuntime {
     ///
     /// # Errors
     /// The call to the runtime failed.
-    pub async fn uses(&self) -> Result<Uses, NoSession> {
+    pub async fn uses(&self) -> Result<Uses, SessionError> {
         let shared = self.shared();
         let Some(client) = &shared.client else {
             return Ok(Uses::new());
@@ -208,7 +208,7 @@ impl CriRuntime {
 }
 
 /// The streaming URL for a run's ports.
-async fn forward(shared: &Shared, run: &RunName, ports: &[u32]) -> Result<String, NoSession> {
+async fn forward(shared: &Shared, run: &RunName, ports: &[u32]) -> Result<String, SessionError> {
     let client = shared.client.clone().ok_or_else(|| none(run))?;
     let labels = labels_of_run(&shared.agent, run.as_str());
     let sandboxes = client.sandboxes(labels).await.map_err(refused)?;
@@ -218,7 +218,8 @@ async fn forward(shared: &Shared, run: &RunName, ports: &[u32]) -> Result<String
     let ports: Result<Vec<i32>, _> = ports.iter().map(|port| i32::try_from(*port)).collect();
     let request = PortForwardRequest {
         pod_sandbox_id: ready.ok_or_else(|| none(run))?.id,
-        port: ports.map_err(|_| NoSession::new(Code::Invalid, "ports must be from 1 to 65535"))?,
+        port: ports
+            .map_err(|_| SessionError::new(Code::Invalid, "ports must be from 1 to 65535"))?,
     };
     client.forward(request).await.map_err(refused)
 }

@@ -27,8 +27,8 @@ use crate::device::Edits;
 use crate::discover::cpu::{format_list, parse_list};
 use crate::isolate::Limits;
 use crate::runtime::launch::GRANT_FILE;
-use crate::runtime::leftovers::MARK;
-use crate::runtime::records::held_to_wire;
+use crate::runtime::leftovers::RUN_VARIABLE;
+use crate::runtime::records::limits_to_wire;
 use crate::runtime::{Gate, Launch, RunName, contact, logs};
 
 /// Label: the owning agent's name, which is unique on the machine.
@@ -244,7 +244,7 @@ pub(super) fn resized(asked: &ContainerRun, launch: &Launch) -> Result<Container
         step.config = config.encode_to_vec().into();
     }
     now.reference = launch.reference.clone().into();
-    now.held = Some(held_to_wire(&held(launch, &group)));
+    now.held = Some(limits_to_wire(&held(launch, &group)));
     now.group = Some(write_group(&group));
     Ok(now)
 }
@@ -495,7 +495,7 @@ fn environment(launch: &Launch, container: &Container) -> Vec<KeyValue> {
     if launch.grant.is_some() {
         all.insert(GRANT_FILE.to_owned(), GRANT.to_owned());
     }
-    all.insert(MARK.to_owned(), launch.run.as_str().to_owned());
+    all.insert(RUN_VARIABLE.to_owned(), launch.run.as_str().to_owned());
     let pair = |(key, value): (String, String)| KeyValue {
         key,
         value: value.into_bytes(),

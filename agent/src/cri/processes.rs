@@ -9,7 +9,7 @@ use mete_model::Exit;
 use rustix::process::{Pid, Signal, kill_process_group, pidfd_send_signal};
 use tokio::time::{Instant, sleep};
 
-use crate::isolate::Nest;
+use crate::isolate::PodCgroup;
 use crate::runtime::identity::{self, ProcessStat, exit_of, open_same};
 
 const PROCFS: &str = "/proc";
@@ -107,9 +107,9 @@ pub(super) struct Processes {
 }
 
 impl Processes {
-    pub(super) fn of(nest: &Nest, container: &str, are_shared: bool) -> Self {
-        let own = nest.leaf.owned_v1();
-        let nest = nest.leaf.v2.as_deref().or(own.first().copied());
+    pub(super) fn of(nest: &PodCgroup, container: &str, are_shared: bool) -> Self {
+        let own = nest.cgroup.owned_v1();
+        let nest = nest.cgroup.v2.as_deref().or(own.first().copied());
         Self {
             list: nest.map(|nest| nest.join(container).join("cgroup.procs")),
             are_shared,

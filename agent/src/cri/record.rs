@@ -17,9 +17,9 @@ use mete_proto::node::v1::SupplyRequest;
 
 use super::plan;
 use super::volumes::Volumes;
-use crate::isolate::{Limits, Nest};
+use crate::isolate::{Limits, PodCgroup};
 use crate::runtime::records::{
-    RunDirectory, ended_from_wire, facts_to_wire, held_from_wire, leaf_from_wire,
+    RunDirectory, cgroup_from_wire, ended_from_wire, facts_to_wire, limits_from_wire,
 };
 use crate::runtime::{Ended, Ending, FoundRun, FoundState, RunName};
 
@@ -111,15 +111,15 @@ impl Record {
 }
 
 /// A run's pod cgroup and its limits.
-pub(super) fn nest(asked: &ContainerRun) -> (Nest, Limits) {
-    let leaf = asked.cgroups.as_ref().map(leaf_from_wire);
-    let mut leaf = leaf.unwrap_or_default();
-    leaf.is_nest = true;
-    let nest = Nest {
-        leaf,
+pub(super) fn nest(asked: &ContainerRun) -> (PodCgroup, Limits) {
+    let cgroup = asked.cgroups.as_ref().map(cgroup_from_wire);
+    let mut cgroup = cgroup.unwrap_or_default();
+    cgroup.is_pod = true;
+    let nest = PodCgroup {
+        cgroup,
         parent: asked.cgroup_parent.clone(),
     };
-    let held = asked.held.as_ref().map(held_from_wire);
+    let held = asked.held.as_ref().map(limits_from_wire);
     (nest, held.unwrap_or_default())
 }
 

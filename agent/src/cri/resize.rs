@@ -17,7 +17,7 @@ use super::run::{Halt, Run};
 use super::runtime::CriRuntime;
 use crate::isolate::Limits;
 use crate::runtime::launch::write_grant;
-use crate::runtime::records::held_to_wire;
+use crate::runtime::records::limits_to_wire;
 use crate::runtime::{Resize, RuntimeEvent};
 
 const RESIZE_RETRY: Duration = Duration::from_secs(2);
@@ -168,17 +168,17 @@ impl Run {
 
     /// Applies limits to the pod cgroup and records them.
     async fn hold(&self, limits: Limits) -> Result<(), Stop> {
-        let (isolation, leaf) = (Arc::clone(&self.shared.isolation), self.nest.leaf.clone());
+        let (isolation, cgroup) = (Arc::clone(&self.shared.isolation), self.nest.cgroup.clone());
         self.rewrite(move |asked| {
             within(
                 "the group",
-                isolation.memory_held(&leaf),
+                isolation.memory_held(&cgroup),
                 limits.memory_bytes,
             )?;
             isolation
-                .change(&leaf, &limits)
+                .change(&cgroup, &limits)
                 .map_err(|error| error.to_string())?;
-            let held = Some(held_to_wire(&limits));
+            let held = Some(limits_to_wire(&limits));
             Ok(ContainerRun { held, ..asked })
         })
         .await

@@ -27,8 +27,8 @@ use super::runtime::Shared;
 use super::start;
 use super::volumes::Volumes;
 use super::watchdog;
-use crate::isolate::Nest;
-use crate::runtime::desk::Desk;
+use crate::isolate::PodCgroup;
+use crate::runtime::mailbox::Mailbox;
 use crate::runtime::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent};
 
 /// A year: no deadline.
@@ -46,12 +46,12 @@ pub(super) type Halt = Option<Ending>;
 pub(super) struct Run {
     pub(super) shared: Arc<Shared>,
     pub(super) client: Client,
-    pub(super) desk: Arc<Desk>,
+    pub(super) desk: Arc<Mailbox>,
     pub(super) name: RunName,
     pub(super) record: Record,
     pub(super) asked: ContainerRun,
     pub(super) sandbox: PodSandboxConfig,
-    pub(super) nest: Nest,
+    pub(super) nest: PodCgroup,
     pub(super) progress: ContainerProgress,
     /// The ids of images by their names.
     pub(super) images: BTreeMap<String, String>,
@@ -87,7 +87,7 @@ pub(super) struct Run {
 }
 
 /// Runs a new launch to its end.
-pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launch) {
+pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Mailbox>, launch: Launch) {
     let run = launch.run.clone();
     let work = {
         let shared = Arc::clone(&shared);
@@ -102,7 +102,7 @@ pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launc
 }
 
 /// Runs a recorded run to its end, whichever agent process launched it.
-pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, run: RunName) {
+pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Mailbox>, run: RunName) {
     let record = shared.record(&run);
     let work = {
         let (record, run, boot) = (record.clone(), run.clone(), shared.boot_id.clone());
@@ -141,7 +141,7 @@ pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, run: RunName) 
     over(&shared, &desk, run, ended).await;
 }
 
-async fn over(shared: &Arc<Shared>, desk: &Desk, run: RunName, ended: Ended) {
+async fn over(shared: &Arc<Shared>, desk: &Mailbox, run: RunName, ended: Ended) {
     shared.drivers.release(run.as_str()).await;
     shared.desks.leave(&run);
     let told = RuntimeEvent::Ended {
@@ -164,7 +164,7 @@ pub(super) fn shares_processes(asked: &ContainerRun) -> bool {
 impl Run {
     fn new(
         shared: &Arc<Shared>,
-        desk: Arc<Desk>,
+        desk: Arc<Mailbox>,
         name: RunName,
         (asked, progress): (ContainerRun, ContainerProgress),
     ) -> Option<Self> {

@@ -24,7 +24,7 @@ use crate::device::Drivers;
 use crate::discover::part::private_directory;
 use crate::isolate::Isolation;
 use crate::runtime::contact::ContactFile;
-use crate::runtime::desk::Desks;
+use crate::runtime::mailbox::Mailboxes;
 use crate::runtime::records::RunDirectory;
 use crate::runtime::{
     Ended, Ending, FoundRun, FoundState, Launch, RunName, Runtime, RuntimeError, RuntimeEvent, Stop,
@@ -75,7 +75,7 @@ pub(super) struct Shared {
     turns: Semaphore,
     run_directory: PathBuf,
     events: mpsc::Sender<RuntimeEvent>,
-    pub(super) desks: Desks,
+    pub(super) desks: Mailboxes,
 }
 
 impl Shared {
@@ -123,7 +123,7 @@ impl Shared {
         }
         if let Ok(asked) = record.asked() {
             // Its removal may have failed when the run ended.
-            let _kept = self.isolation.remove_nest(&nest(&asked).0);
+            let _kept = self.isolation.remove_pod(&nest(&asked).0);
             // What is still mounted there may be the files of others.
             if let Err(error) = record.files(&asked).clear() {
                 tracing::warn!(%run, %error, "cannot remove volumes; keeping the run's records");
@@ -243,7 +243,7 @@ impl CriRuntime {
             turns: Semaphore::new(MAX_BLOCKING),
             run_directory: directory,
             events,
-            desks: Desks::default(),
+            desks: Mailboxes::default(),
         });
         if let Some(client) = client {
             let weak = Arc::downgrade(&shared);
@@ -308,7 +308,7 @@ impl Runtime for CriRuntime {
     fn prepare(&self, launch: Launch) {
         if !self.is_open {
             self.refuse(&launch);
-        } else if let Some((desk, launch)) = self.shared.desks.enter_when_tidy(launch) {
+        } else if let Some((desk, launch)) = self.shared.desks.enter_launch(launch) {
             let shared = Arc::clone(&self.shared);
             self.handle.spawn(run::launched(shared, desk, launch));
         }
@@ -355,10 +355,10 @@ impl Runtime for CriRuntime {
                     if let Some(step) = steps.find(|step| step.name == begun.name) {
                         self.shared
                             .isolation
-                            .know_seat(&nest, super::start::seat_of(step, &begun.id));
+                            .register_container(&nest, super::start::seat_of(step, &begun.id));
                     }
                 }
-                self.shared.isolation.know(&nest.leaf, &held);
+                self.shared.isolation.know(&nest.cgroup, &held);
                 let (drivers, name) = (&self.shared.drivers, run.run.as_str());
                 match record.supplies() {
                     Ok(supplies) => drivers.hold(name, &supplies.unwrap_or_default().claims),
@@ -385,7 +385,7 @@ impl Runtime for CriRuntime {
         }
         let (shared, run) = (Arc::clone(&self.shared), run.clone());
         // Nobody launches a run of the same name in what is being removed.
-        shared.desks.enter_to_tidy(&run);
+        shared.desks.begin_cleanup(&run);
         self.handle.spawn(async move {
             let (inside, name) = (Arc::clone(&shared), run.clone());
             shared.blocking(move || inside.forget(&name)).await;

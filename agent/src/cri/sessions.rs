@@ -24,7 +24,7 @@ use super::run::shares_processes;
 use super::runtime::{CriRuntime, Shared};
 use super::spdy::{self, Frame, Incoming, Outgoing};
 use crate::runtime::session::{
-    END_OF_TRANSMISSION, Exec, LONGEST_PIECE, MOST_PIECES, NoSession, Opening, Pipe, Session,
+    END_OF_TRANSMISSION, Exec, MAX_CHUNK_BYTES, MAX_CHUNKS, Opening, Pipe, Session, SessionError,
     SessionInput, SessionOutput, Sessions, WindowSize,
 };
 use crate::runtime::{RunName, listening};
@@ -106,20 +106,20 @@ impl Sessions for CriRuntime {
             let inside = Arc::clone(&shared);
             let look = move || {
                 let asked = record.asked().ok()?;
-                let pids = inside.isolation.processes(&nest(&asked).0.leaf);
+                let pids = inside.isolation.processes(&nest(&asked).0.cgroup);
                 let pids = pids.ok().flatten()?;
                 let addresses = listening::addresses("/proc".as_ref(), &pids, port);
                 Some((*pids.first()?, addresses))
             };
             let Some(Some((member, addresses))) = shared.blocking(look).await else {
-                return Err(NoSession::new(
+                return Err(SessionError::new(
                     Code::AlreadyTerminal,
                     format!("run {run} has no process on this node; see `mete task show`"),
                 ));
             };
             let stream = connect_from(member, addresses).await.map_err(|error| {
                 let detail = format!("cannot connect to port {port} of the task: {error}");
-                NoSession::new(Code::Unreachable, detail)
+                SessionError::new(Code::Unreachable, detail)
             })?;
             let pipe: Box<dyn Pipe> = Box::new(stream);
             Ok(pipe)
@@ -132,18 +132,18 @@ pub(super) async fn find(
     shared: &Arc<Shared>,
     run: &RunName,
     name: &str,
-) -> Result<(Client, SessionTarget), NoSession> {
+) -> Result<(Client, SessionTarget), SessionError> {
     let record = shared.record(run);
     let read = move || (record.asked(), record.progress(), record.end());
     let (Some((Ok(asked), Ok(progress), Ok(end))), Some(client)) =
         (shared.blocking(read).await, shared.client.clone())
     else {
         let detail = format!("run {run} has no containers on this node");
-        return Err(NoSession::new(Code::NotFound, detail));
+        return Err(SessionError::new(Code::NotFound, detail));
     };
     if end.is_some() {
         let detail = format!("run {run} has ended; its output is in its log");
-        return Err(NoSession::new(Code::AlreadyTerminal, detail));
+        return Err(SessionError::new(Code::AlreadyTerminal, detail));
     }
     let all = || {
         let own = asked.init.iter().chain(&asked.containers);
@@ -160,14 +160,14 @@ pub(super) async fn find(
             "run {run} has no container {name}; it has {}",
             names.join(", ")
         );
-        return Err(NoSession::new(Code::NotFound, detail));
+        return Err(SessionError::new(Code::NotFound, detail));
     };
     let Some(begun) = progress.begun.iter().find(|begun| begun.name == step.name) else {
         let detail = format!(
             "container {} of run {run} has not started; try again",
             step.name
         );
-        return Err(NoSession::new(Code::NotFound, detail));
+        return Err(SessionError::new(Code::NotFound, detail));
     };
     let config = <super::api::ContainerConfig as prost::Message>::decode(step.config.clone());
     let config = config.unwrap_or_default();
@@ -184,7 +184,7 @@ async fn begin_command(
     client: Client,
     place: SessionTarget,
     exec: Exec,
-) -> Result<Session, NoSession> {
+) -> Result<Session, SessionError> {
     // CRI's exec takes no variables, so use the image's `env`.
     let mut cmd = Vec::new();
     if !exec.environment.is_empty() {
@@ -232,32 +232,32 @@ async fn begin_command(
         }
     }
     if let Some(ExecResult::CriError(why)) = line.reader.verdict() {
-        return Err(NoSession::new(Code::ExecFailed, why));
+        return Err(SessionError::new(Code::ExecFailed, why));
     }
     let (session, ends) = session();
     tokio::spawn(line.carry(ends, Peer::Command(process)));
     Ok(session)
 }
 
-pub(super) fn refused(failed: CriError) -> NoSession {
+pub(super) fn refused(failed: CriError) -> SessionError {
     let code = if failed.is_unavailable() {
         Code::PrepareFailed
     } else {
         Code::AlreadyTerminal
     };
-    NoSession::new(code, format!("CRI call failed: {failed}"))
+    SessionError::new(code, format!("CRI call failed: {failed}"))
 }
 
-pub(super) fn broken(error: io::Error) -> NoSession {
+pub(super) fn broken(error: io::Error) -> SessionError {
     let detail = format!("cannot open a stream to the container runtime: {error}; see its log");
-    NoSession::new(Code::PrepareFailed, detail)
+    SessionError::new(Code::PrepareFailed, detail)
 }
 
 type Ends = (mpsc::Receiver<SessionInput>, mpsc::Sender<SessionOutput>);
 
 fn session() -> (Session, Ends) {
-    let (input, from_client) = mpsc::channel(MOST_PIECES);
-    let (to_client, output) = mpsc::channel(MOST_PIECES);
+    let (input, from_client) = mpsc::channel(MAX_CHUNKS);
+    let (to_client, output) = mpsc::channel(MAX_CHUNKS);
     (Session { input, output }, (from_client, to_client))
 }
 
@@ -610,7 +610,7 @@ fn cut(output: SessionOutput) -> Vec<SessionOutput> {
     };
     let mut pieces = Vec::new();
     while !bytes.is_empty() {
-        let length = bytes.len().min(LONGEST_PIECE);
+        let length = bytes.len().min(MAX_CHUNK_BYTES);
         pieces.push(make(bytes.split_to(length)));
     }
     pieces

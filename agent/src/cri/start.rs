@@ -26,9 +26,9 @@ use super::retry::is_temporary;
 use super::run::{CALL_TIMEOUT, Halt, RETRY_INTERVAL, Run};
 use super::runtime::Shared;
 use super::watchdog;
-use crate::isolate::{LeafName, Seat, limit_disk};
+use crate::isolate::{CgroupName, ContainerCpus, limit_disk};
 use crate::runtime::launch::write_grant;
-use crate::runtime::records::{held_to_wire, leaf_to_wire};
+use crate::runtime::records::{cgroup_to_wire, limits_to_wire};
 use crate::runtime::{Ending, Launch, logs};
 
 /// Name of the pod cgroup below the run's group.
@@ -108,22 +108,22 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
     })?;
     make_logs(launch, &group).map_err(at("create the log directory"))?;
     let held = held(launch, &group);
-    let name = LeafName {
+    let name = CgroupName {
         group: launch.run.as_str(),
         run: POD_CGROUP,
     };
-    let nest = shared.isolation.create_nest(name, &held);
+    let nest = shared.isolation.create_pod(name, &held);
     let nest = nest.map_err(at("create the cgroups"))?;
-    asked.cgroups = Some(leaf_to_wire(&nest.leaf));
+    asked.cgroups = Some(cgroup_to_wire(&nest.cgroup));
     asked.cgroup_parent.clone_from(&nest.parent);
-    asked.held = Some(held_to_wire(&held));
+    asked.held = Some(limits_to_wire(&held));
     asked.socket = shared.socket.to_string_lossy().into_owned();
     asked.volume_directory = launch.volumes.to_string_lossy().into_owned();
     asked.contact_file = shared.contact.path().to_string_lossy().into_owned();
     let written = record.write_asked(&asked);
     let written = written.and_then(|()| shared.guard_deadlines(&asked));
     if written.is_err() {
-        let _best_effort = shared.isolation.remove_nest(&nest);
+        let _best_effort = shared.isolation.remove_pod(&nest);
     }
     written.map_err(at("write the run's record"))
 }
@@ -301,7 +301,7 @@ impl Run {
 
     /// Checks that the sandbox's processes are in the pod cgroup, which holds the limits.
     fn check_cgroup(&self) -> Result<(), Halt> {
-        match self.shared.isolation.populated(&self.nest.leaf) {
+        match self.shared.isolation.populated(&self.nest.cgroup) {
             Ok(Some(true)) => Ok(()),
             Ok(_) | Err(_) => Err(Some(Ending::PrepareFailed {
                 stage: "find the containers' cgroups".to_owned(),
@@ -382,7 +382,7 @@ impl Run {
         );
         let seated = self.shared.blocking(move || {
             pages.map_or(Ok(()), |pages| isolation.limit_pages(&nest, &id, pages))?;
-            seat.map_or(Ok(()), |seat| isolation.seat_container(&nest, seat))
+            seat.map_or(Ok(()), |seat| isolation.pin_container(&nest, seat))
         });
         Ok(seated.await.ok_or(None)?.map_err(|error| error.to_string()))
     }
@@ -583,8 +583,8 @@ impl Run {
 }
 
 /// The cpuset assignment of one attempt of a container.
-pub(super) fn seat_of(step: &ContainerStep, id: &str) -> Seat {
-    Seat {
+pub(super) fn seat_of(step: &ContainerStep, id: &str) -> ContainerCpus {
+    ContainerCpus {
         name: step.name.clone(),
         id: id.to_owned(),
         cores: cores_of(step),

@@ -7,28 +7,32 @@ use mete_model::Code;
 
 use super::runtime::Shared;
 use crate::runtime::RunName;
-use crate::runtime::session::NoSession;
+use crate::runtime::session::SessionError;
 
 /// Writes the limit into the run's record, which the run and the watchdog go by.
-pub(super) async fn set(shared: Arc<Shared>, run: RunName, limit_ms: u64) -> Result<(), NoSession> {
+pub(super) async fn set(
+    shared: Arc<Shared>,
+    run: RunName,
+    limit_ms: u64,
+) -> Result<(), SessionError> {
     let desk = shared.desks.get(&run);
-    let desk = desk.ok_or_else(|| NoSession::stopping(false))?;
+    let desk = desk.ok_or_else(|| SessionError::stopping(false))?;
     let _turn = shared.spec_locks.take(run.as_str()).await;
     let (record, inside) = (shared.record(&run), Arc::clone(&shared));
     let written = shared.blocking(move || {
         let failed = |error: io::Error| {
-            NoSession::new(Code::Internal, format!("record the time limit: {error}"))
+            SessionError::new(Code::Internal, format!("record the time limit: {error}"))
         };
         let progress = record.progress().map_err(failed)?;
         if progress.stop_ms != 0 {
-            return Err(NoSession::stopping(progress.time_limit));
+            return Err(SessionError::stopping(progress.time_limit));
         }
         let mut asked = record.asked().map_err(failed)?;
         asked.time_limit_ms = limit_ms;
         inside.guard_deadlines(&asked).map_err(failed)?;
         record.write_asked(&asked).map_err(failed)
     });
-    let going_down = || NoSession::new(Code::Busy, "the agent is stopping; try again later");
+    let going_down = || SessionError::new(Code::Busy, "the agent is stopping; try again later");
     written.await.ok_or_else(going_down)??;
     desk.supply();
     Ok(())

@@ -221,7 +221,7 @@ fn enforce(record: &Record, isolation: &Isolation) -> Option<u64> {
         if now < progress.force_at_ms {
             return Some(progress.force_at_ms.saturating_sub(now));
         }
-        let _again = isolation.kill(&nest(&asked).0.leaf);
+        let _again = isolation.kill(&nest(&asked).0.cgroup);
         return Some(KILL_RETRY_MS);
     }
     let contact = ContactFile::at(Path::new(&asked.contact_file), asked.boot_id.clone());

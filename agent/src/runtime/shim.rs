@@ -16,7 +16,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use super::records::RunDirectory;
-use crate::cri::{clock, line};
+use crate::cri::{connection, watchdog};
 
 mod child;
 mod control;
@@ -39,11 +39,11 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
         log_error("expected one argument, a run directory; this command is internal to the agent");
         return 2;
     };
-    if let Some(runs) = clock::is_meant(&directory) {
-        let kept = system::reset_signals().and_then(|()| clock::keep(&runs));
+    if let Some(runs) = watchdog::parse_flag(&directory) {
+        let kept = system::reset_signals().and_then(|()| watchdog::enforce_deadlines(&runs));
         return i32::from(kept.is_err());
     }
-    if directory == line::WORD {
+    if directory == connection::HOLDER_FLAG {
         return i32::from(hold().is_err());
     }
     let directory = if fork_server::is_requested(&directory) {
@@ -72,7 +72,7 @@ fn hold() -> io::Result<()> {
     let both = system::inherited_connection().zip(system::kept());
     let (agent, runtime) = both.ok_or(io::ErrorKind::NotConnected)?;
     system::reset_signals()?;
-    line::hold(agent, runtime)
+    connection::hold(agent, runtime)
 }
 
 fn run(path: PathBuf) -> io::Result<()> {

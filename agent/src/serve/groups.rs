@@ -184,7 +184,7 @@ impl GroupService for GroupApi {
 
 /// Streams state changes until the client disconnects or the selected run ends.
 async fn tell(
-    board: &Arc<crate::cri::Board>,
+    board: &Arc<crate::cri::StatusCache>,
     framework: FrameworkId,
     only: Option<&RunRef>,
     sender: &States,

@@ -19,7 +19,7 @@ use mete_proto::internal::v1::CheckpointRun;
 use prost::Message;
 
 use super::podresources::pod_of;
-use crate::cri::{Board, Entry};
+use crate::cri::{Entry, StatusCache};
 use crate::records::read_description;
 use crate::runtime::logs::{CONTAINERS, CURRENT};
 use crate::shell::{log_directory, run_name};
@@ -37,7 +37,7 @@ struct Log {
 }
 
 /// Maintains the links below `root` for the agent with the state directory `home`.
-pub async fn keep(root: PathBuf, home: PathBuf, board: Arc<Board>) {
+pub async fn keep(root: PathBuf, home: PathBuf, board: Arc<StatusCache>) {
     let home = std::path::absolute(&home).unwrap_or(home);
     let mut links = Links {
         root,

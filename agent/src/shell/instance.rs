@@ -11,7 +11,7 @@ use super::start::{StartError, state};
 use super::{inventory, state_dir};
 use crate::checkpoint::{Checkpoint, Recovered};
 use crate::config::{Config, check_node_name};
-use crate::cri::clock;
+use crate::cri::watchdog;
 use crate::discover::lock::{DirectoryLock, LockError};
 use crate::discover::part::{self, PartClaim};
 use crate::discover::{self, Inventory};
@@ -133,7 +133,7 @@ pub(crate) fn has_tasks(config: &Config, agent: &str) -> bool {
     // The directory of container runs has no shim lock, so it is checked separately.
     let mut entries = std::fs::read_dir(&runs).into_iter().flatten().flatten();
     let lives = |run: PathBuf| RunDirectory::at(run).shim_lives().unwrap_or(true);
-    entries.any(|run| lives(run.path())) || clock::has_containers(&runs.join(CONTAINER_RUNS))
+    entries.any(|run| lives(run.path())) || watchdog::has_containers(&runs.join(CONTAINER_RUNS))
 }
 
 /// The directory of run records. A configured location is used even if it is on a disk.

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use mete_model::quota::Charge;
 use mete_model::{AgentId, Span};
 use mete_proto::admin::v1 as wire;
-use mete_state::{Agent, AgentCondition, Seat, State};
+use mete_state::{Agent, AgentCondition, DesiredMembership, State};
 
 use super::rows::{add_amounts, amounts, standing};
 use super::{Feed, ReadError, freshness, leader_state, list};
@@ -320,7 +320,7 @@ fn warnings(
         list.push(format!("the disk of this master {what}"));
     }
     list.extend(now.troubles.iter().cloned());
-    if crate::leader::replacements::is_held(lost, agents) {
+    if crate::leader::agents::replacements::is_mass_outage(lost, agents) {
         list.push(format!(
             "{lost} of {agents} nodes are unreachable: task replacement is suspended until more \
              nodes return or are removed"
@@ -424,7 +424,7 @@ fn address_of(id: u64, master: &Master, record: Option<&mete_state::Master>) -> 
 fn role_of(id: u64, master: &Master, record: Option<&mete_state::Master>) -> &'static str {
     let (replica, members) = (master.replica(), master.replica().members());
     let standing = replica.standing();
-    let leaving = record.is_some_and(|record| record.seat == Seat::Leaving);
+    let leaving = record.is_some_and(|record| record.seat == DesiredMembership::Leaving);
     if standing.leader == Some(id) {
         "leader"
     } else if leaving {
@@ -440,10 +440,10 @@ fn role_of(id: u64, master: &Master, record: Option<&mete_state::Master>) -> &'s
     }
 }
 
-fn wish(seat: Seat) -> &'static str {
+fn wish(seat: DesiredMembership) -> &'static str {
     match seat {
-        Seat::Learner => "learner",
-        Seat::Voter => "voter",
-        Seat::Leaving => "leaving",
+        DesiredMembership::Learner => "learner",
+        DesiredMembership::Voter => "voter",
+        DesiredMembership::Leaving => "leaving",
     }
 }

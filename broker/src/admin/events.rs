@@ -11,7 +11,7 @@ use mete_model::{
 use mete_proto::events::v1 as wire;
 use mete_state::command::Launch;
 use mete_state::{
-    Agent, AgentCondition, Change, Command, Outcome, Seat, State, TicketPhase, Verdict,
+    Agent, AgentCondition, Change, Command, DesiredMembership, Outcome, State, TicketPhase, Verdict,
 };
 
 use crate::machine::AppliedCommand;
@@ -63,7 +63,7 @@ pub enum EventKind {
     TaskLaunched(FrameworkId, RunId, AgentId),
     TaskKillAsked(FrameworkId, RunId, Box<str>, Box<str>),
     TaskEnded(FrameworkId, RunId, TaskPhase, Option<Code>, Option<Exit>),
-    MasterSet(u64, Box<str>, Seat, Box<str>),
+    MasterSet(u64, Box<str>, DesiredMembership, Box<str>),
     MasterRemoved(u64, Box<str>),
 }
 
@@ -702,11 +702,11 @@ fn master(node: u64) -> String {
     format!("master {node}")
 }
 
-fn seat_text(seat: Seat) -> &'static str {
+fn seat_text(seat: DesiredMembership) -> &'static str {
     match seat {
-        Seat::Learner => "set to learner",
-        Seat::Voter => "set to voter once it has caught up",
-        Seat::Leaving => "marked for removal",
+        DesiredMembership::Learner => "set to learner",
+        DesiredMembership::Voter => "set to voter once it has caught up",
+        DesiredMembership::Leaving => "marked for removal",
     }
 }
 

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use crate::config::Changes;
 use crate::machine::AppliedCommand;
-use crate::master::Follower;
+use crate::master::ApplyObserver;
 
 use super::events::{ClusterEvent, events};
 
@@ -327,7 +327,7 @@ fn tasks_of_agents(state: &State, done: &AppliedCommand, changes: &[Change]) -> 
 #[derive(Debug)]
 pub struct FeedFollower(Arc<Feed>);
 
-impl Follower for FeedFollower {
+impl ApplyObserver for FeedFollower {
     fn applied(&mut self, state: &State, done: &AppliedCommand) {
         self.0.applied(state, done);
     }

@@ -15,9 +15,9 @@ use super::numbers;
 use super::rows::{amounts, framework_name};
 use crate::handle::Handle;
 use crate::leader::LeaderTerm;
-use crate::leader::grants::{LaunchCounts, Launches};
-use crate::leader::offer_book::{Counts, Ended, How};
-use crate::leader::reasons::Record;
+use crate::leader::offers::book::{Counts, Ended, OfferOutcome};
+use crate::leader::offers::grants::{LaunchCounts, Launches};
+use crate::leader::offers::reasons::Record;
 use crate::request::Refusal;
 
 /// What the leader adds to one row.
@@ -271,10 +271,10 @@ pub async fn ended_offers(
 /// How an offer ended.
 fn ended_row(ended: &Ended) -> wire::OfferRow {
     let (state, reason) = match &ended.how {
-        How::Accepted => ("accepted", ""),
-        How::Declined(reason) => ("declined", reason.as_str()),
-        How::Rescinded(why) => ("rescinded", why.as_str()),
-        How::Expired => ("expired", ""),
+        OfferOutcome::Accepted => ("accepted", ""),
+        OfferOutcome::Declined(reason) => ("declined", reason.as_str()),
+        OfferOutcome::Rescinded(why) => ("rescinded", why.as_str()),
+        OfferOutcome::Expired => ("expired", ""),
     };
     wire::OfferRow {
         age_ms: ended.at.since(ended.offer.made).0,

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::{ReadError, list};
 use crate::guard::run_guarded_here;
 use crate::handle::Handle;
-use crate::leader::rehearsal::{Cast, Leaving, Outlook, rehearse};
+use crate::leader::dry_run::{DryRunInput, ForecastVictim, QuotaForecast, forecast_quota_change};
 use crate::request::{OperatorAction, Refusal};
 
 /// Maximum number of stored plans.
@@ -194,7 +194,7 @@ impl Plans {
         &self,
         change: Change,
         basis: Option<u64>,
-    ) -> Result<(u64, Outlook), ReadError> {
+    ) -> Result<(u64, QuotaForecast), ReadError> {
         list::read_barrier(&self.handle).await?;
         let turn = tokio::time::timeout(QUEUE_TIMEOUT, self.turn.lock());
         let Ok(_turn) = turn.await else {
@@ -203,7 +203,10 @@ impl Plans {
         };
         let cast = self.handle.read(|master| {
             let leader = master.leader()?;
-            Some((leader.term(), master.read_state(|state| leader.cast(state))))
+            Some((
+                leader.term(),
+                master.read_state(|state| leader.dry_run_input(state)),
+            ))
         });
         let Some((term, cast)) = cast.await? else {
             let detail = "the leader changed during the request; try again";
@@ -224,8 +227,8 @@ impl Plans {
 }
 
 /// Runs the dry run under a panic guard, so that a bug fails the plan and not the master.
-fn rehearsed(cast: Cast, change: ChangeRoles) -> Result<Outlook, Rejection> {
-    run_guarded_here(|| rehearse(cast, change)).unwrap_or_else(|panic| {
+fn rehearsed(cast: DryRunInput, change: ChangeRoles) -> Result<QuotaForecast, Rejection> {
+    run_guarded_here(|| forecast_quota_change(cast, change)).unwrap_or_else(|panic| {
         tracing::error!(%panic, "the dry run of a quota plan panicked");
         let detail = format!(
             "internal error: computing the quota plan panicked ({panic}); please report it"
@@ -234,7 +237,7 @@ fn rehearsed(cast: Cast, change: ChangeRoles) -> Result<Outlook, Rejection> {
     })
 }
 
-fn takes(leaves: &[Leaving]) -> PreemptedByRole {
+fn takes(leaves: &[ForecastVictim]) -> PreemptedByRole {
     let mut takes = PreemptedByRole::new();
     for leaving in leaves {
         let role = takes.entry(leaving.role.clone()).or_default();

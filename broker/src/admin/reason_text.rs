@@ -3,7 +3,7 @@
 use mete_allocator::{Bound, Short};
 use mete_model::{Bytes, Code, MilliCpu};
 
-use crate::leader::reasons::Record;
+use crate::leader::offers::reasons::Record;
 
 /// An amount in the units of its kind.
 pub(super) fn amount(kind: &str, value: u64) -> String {

@@ -3,7 +3,7 @@
 use mete_model::FrameworkId;
 use mete_proto::admin::v1 as wire;
 use mete_proto::convert::write_run_ref;
-use mete_state::{Place, Run, Said, State, Ticket, Victim};
+use mete_state::{AnswerKind, Place, Run, State, Ticket, Victim};
 
 use super::rows::{amounts, framework_name};
 
@@ -20,10 +20,10 @@ pub(super) fn row(state: &State, ticket: &Ticket) -> wire::Ticket {
     let claimant = ticket.claimant.as_ref();
     let answers = ticket.answers.iter().map(|answer| {
         let what = match &answer.said {
-            Said::Accept(runs) if runs.is_empty() => "accepts".to_owned(),
-            Said::Accept(runs) => format!("chose {} tasks as victims", runs.len()),
-            Said::Counter(_) => "proposed other nodes".to_owned(),
-            Said::Decline(reason) => format!("declines: {reason}"),
+            AnswerKind::Accept(runs) if runs.is_empty() => "accepts".to_owned(),
+            AnswerKind::Accept(runs) => format!("chose {} tasks as victims", runs.len()),
+            AnswerKind::Counter(_) => "proposed other nodes".to_owned(),
+            AnswerKind::Decline(reason) => format!("declines: {reason}"),
         };
         format!("{} {what}", framework_name(state, answer.framework))
     });

@@ -23,7 +23,7 @@ use super::why::preemption::{self, Finding};
 use super::{ReadError, admission, find, list, why};
 use crate::guard::run_guarded_here;
 use crate::handle::Handle;
-use crate::leader::rehearsal::forecast;
+use crate::leader::dry_run::forecast;
 use crate::master::Master;
 use crate::request::Refusal;
 
@@ -110,7 +110,7 @@ impl WhatIf {
             let turn = Arc::clone(&self.forecasting).lock_owned().await;
             let cast = self.handle.read(|master| {
                 let leader = master.leader()?;
-                Some(master.read_state(|state| (leader.cast(state), state.revision())))
+                Some(master.read_state(|state| (leader.dry_run_input(state), state.revision())))
             });
             let (cast, revision) = cast.await.ok()??;
             let findings = move || {

@@ -1,6 +1,6 @@
 //! Answers `mete why`: the dominant reason with its numbers, then the other reasons by layer.
 //!
-//! The leader answers from the allocator's last decisions ([`crate::leader::reasons`]) and the
+//! The leader answers from the allocator's last decisions ([`crate::leader::offers::reasons`]) and the
 //! state. Decisions are stored as codes and numbers and rendered on request. An answer always has
 //! at least one reason.
 

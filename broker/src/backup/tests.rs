@@ -2,7 +2,7 @@
 
 use mete_model::{MilliCpu, NodeKey, RolePath, Timestamp};
 use mete_state::command::AdmitAgent;
-use mete_state::refound::RESTORE_REVISIONS;
+use mete_state::restore::RESTORE_REVISIONS;
 use mete_state::{Command, Stamped};
 use proptest::prelude::*;
 

@@ -6,7 +6,7 @@ use mete_model::{AgentId, ClaimId, Code, FrameworkId, NodeKey, RolePath, RunId, 
 use mete_proto::convert::{At, Faults, read_claim_id, read_phase, read_role, read_run};
 use mete_proto::internal::v1 as stored;
 use mete_proto::types::v1 as wire;
-use mete_state::{AgentCondition, Caller, Seat};
+use mete_state::{AgentCondition, Caller, DesiredMembership};
 use prost::bytes::Bytes;
 use uuid::Uuid;
 
@@ -127,12 +127,12 @@ pub(super) fn put_condition(condition: AgentCondition) -> i32 {
     condition.into()
 }
 
-pub(super) fn seat(value: i32, at: At<'_>, faults: &mut Faults) -> Option<Seat> {
+pub(super) fn seat(value: i32, at: At<'_>, faults: &mut Faults) -> Option<DesiredMembership> {
     use stored::StoredSeat as Stored;
     match Stored::try_from(value).unwrap_or(Stored::Unspecified) {
-        Stored::Learner => Some(Seat::Learner),
-        Stored::Voter => Some(Seat::Voter),
-        Stored::Leaving => Some(Seat::Leaving),
+        Stored::Learner => Some(DesiredMembership::Learner),
+        Stored::Voter => Some(DesiredMembership::Voter),
+        Stored::Leaving => Some(DesiredMembership::Leaving),
         Stored::Unspecified => {
             faults.add(at, format_args!("{value} is not a membership status"));
             None
@@ -140,12 +140,12 @@ pub(super) fn seat(value: i32, at: At<'_>, faults: &mut Faults) -> Option<Seat> 
     }
 }
 
-pub(super) fn put_seat(seat: Seat) -> i32 {
+pub(super) fn put_seat(seat: DesiredMembership) -> i32 {
     use stored::StoredSeat as Stored;
     let seat = match seat {
-        Seat::Learner => Stored::Learner,
-        Seat::Voter => Stored::Voter,
-        Seat::Leaving => Stored::Leaving,
+        DesiredMembership::Learner => Stored::Learner,
+        DesiredMembership::Voter => Stored::Voter,
+        DesiredMembership::Leaving => Stored::Leaving,
     };
     seat.into()
 }

@@ -13,8 +13,8 @@ use mete_proto::internal::v1::stored_said::Said as StoredSaid;
 use mete_proto::types::v1 as wire;
 use mete_state::command::{OpenTicket, PlacePlan};
 use mete_state::{
-    Answer, Claimant, Drain, Draining, Place, QuotaKinds, Reclaimed, Said, Ticket, TicketPhase,
-    Victim, VictimEnd,
+    Answer, AnswerKind, Claimant, Drain, Draining, Place, QuotaKinds, Reclaimed, Ticket,
+    TicketPhase, Victim, VictimEnd,
 };
 
 use super::command::{put_run_ref, read_run_ref, runs};
@@ -121,15 +121,15 @@ fn read_slots(
     })
 }
 
-pub(super) fn put_said(said: &Said) -> stored::StoredSaid {
+pub(super) fn put_said(said: &AnswerKind) -> stored::StoredSaid {
     let said = match said {
-        Said::Accept(runs) => StoredSaid::Accept(stored::StoredRuns {
+        AnswerKind::Accept(runs) => StoredSaid::Accept(stored::StoredRuns {
             runs: runs.iter().map(write_run).collect(),
         }),
-        Said::Counter(agents) => StoredSaid::Counter(stored::StoredAgents {
+        AnswerKind::Counter(agents) => StoredSaid::Counter(stored::StoredAgents {
             agents: agents.iter().map(|agent| put_uuid(agent.0)).collect(),
         }),
-        Said::Decline(reason) => StoredSaid::Decline(reason.clone()),
+        AnswerKind::Decline(reason) => StoredSaid::Decline(reason.clone()),
     };
     stored::StoredSaid { said: Some(said) }
 }
@@ -138,17 +138,19 @@ pub(super) fn read_said(
     said: Option<stored::StoredSaid>,
     at: At<'_>,
     faults: &mut Faults,
-) -> Option<Said> {
+) -> Option<AnswerKind> {
     let said = said.and_then(|said| said.said);
     Some(match given(said, at, faults)? {
-        StoredSaid::Accept(accept) => Said::Accept(runs(accept.runs, at.field("runs"), faults)?),
+        StoredSaid::Accept(accept) => {
+            AnswerKind::Accept(runs(accept.runs, at.field("runs"), faults)?)
+        }
         StoredSaid::Counter(counter) => {
             let list = at.field("agents");
-            Said::Counter(each(counter.agents, list, faults, |id, at, faults| {
+            AnswerKind::Counter(each(counter.agents, list, faults, |id, at, faults| {
                 agent(&id, at, faults)
             })?)
         }
-        StoredSaid::Decline(reason) => Said::Decline(reason),
+        StoredSaid::Decline(reason) => AnswerKind::Decline(reason),
     })
 }
 

@@ -20,7 +20,7 @@ use crate::leader::offers::declines::CallPosition;
 use crate::leader::offers::launches::PendingLaunch;
 use crate::leader::offers::view;
 use crate::leader::{LeaderTerm, Now, Token};
-use crate::machine::Done;
+use crate::machine::AppliedCommand;
 use crate::request::{FrameworkAction, Refusal, Refuse, Reply};
 
 /// What waits for the result of a command or a read.
@@ -125,7 +125,12 @@ impl CallKind {
 
 impl LeaderTerm {
     /// Handles applied commands, in log order.
-    pub fn applied(&mut self, done: Vec<(Option<Token>, Box<Done>)>, state: &State, now: Now) {
+    pub fn applied(
+        &mut self,
+        done: Vec<(Option<Token>, Box<AppliedCommand>)>,
+        state: &State,
+        now: Now,
+    ) {
         let mut dispatched = Dispatched::default();
         let mut openings: Vec<(PendingSubscription, Verdict)> = Vec::new();
         let mut claims: BTreeSet<(FrameworkId, ClaimId)> = BTreeSet::new();
@@ -271,12 +276,12 @@ impl LeaderTerm {
     fn answer(
         &mut self,
         waiting: Waiting,
-        done: Done,
+        done: AppliedCommand,
         openings: &mut Vec<(PendingSubscription, Verdict)>,
         state: &State,
         now: Now,
     ) {
-        let Done {
+        let AppliedCommand {
             revision,
             command,
             mut result,

@@ -28,10 +28,10 @@ use tokio::sync::oneshot;
 
 use crate::config::Timing;
 use crate::event::{Event, LinkId, Monotonic, StreamId};
+use crate::ids::SeededIds;
 use crate::leader::offers::declines::Declines;
 use crate::leader::{LeaderTerm, Now};
-use crate::machine::Done;
-use crate::mint::Counted;
+use crate::machine::AppliedCommand;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Request};
 
 pub use quota::{Edit, ForecastVictim, QuotaForecast};
@@ -169,7 +169,7 @@ impl DryRun {
             at: state.clock(),
             monotonic: Monotonic::default(),
         };
-        let (timing, mint) = (input.timing, Box::new(Counted::new(0)));
+        let (timing, mint) = (input.timing, Box::new(SeededIds::new(0)));
         let mut term = LeaderTerm::begin(input.term, timing, mint, String::new(), &state, now);
         term.attend(input, &state, now);
         let stopping = state.all_runs().filter(|run| run.kill.is_some());
@@ -285,10 +285,10 @@ impl DryRun {
         }
     }
 
-    fn apply(&mut self, stamped: Stamped) -> Box<Done> {
+    fn apply(&mut self, stamped: Stamped) -> Box<AppliedCommand> {
         self.index = self.index.saturating_add(1);
         let result = self.state.apply(self.index, &stamped);
-        Box::new(Done {
+        Box::new(AppliedCommand {
             revision: self.index,
             at: self.state.clock(),
             command: stamped.command,

@@ -29,7 +29,7 @@ use mete_state::{Command, Stamped, State};
 
 use crate::config::Timing;
 use crate::event::{Event, LinkId, Monotonic, StreamId};
-use crate::mint::Mint;
+use crate::ids::IdSource;
 use crate::output::Output;
 use crate::request::{Leader, Refusal, Request};
 
@@ -110,7 +110,7 @@ pub struct LeaderTerm {
     term: u64,
     began: Now,
     timing: Timing,
-    mint: Box<dyn Mint>,
+    mint: Box<dyn IdSource>,
     book: OfferBook,
     presence: Presence,
     losses: Losses,
@@ -159,7 +159,7 @@ impl LeaderTerm {
     pub fn begin(
         term: u64,
         timing: Timing,
-        mint: Box<dyn Mint>,
+        mint: Box<dyn IdSource>,
         advertised: String,
         state: &State,
         now: Now,

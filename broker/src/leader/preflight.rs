@@ -6,7 +6,7 @@
 use mete_model::quota::{RolePatch, RootPatch};
 use mete_model::{AgentId, Code, RolePath};
 use mete_state::command::{AddMaster, HeldRun, SetMaster};
-use mete_state::{Caller, Command, Preview, Seat, Stamped, State};
+use mete_state::{Caller, Command, DesiredMembership, Preview, Stamped, State};
 
 use crate::guard;
 use crate::leader::{LeaderTerm, Now};
@@ -216,13 +216,21 @@ pub(crate) fn operator_command(
             above,
         } => Command::AddMaster(AddMaster {
             address,
-            seat: if learner { Seat::Learner } else { Seat::Voter },
+            seat: if learner {
+                DesiredMembership::Learner
+            } else {
+                DesiredMembership::Voter
+            },
             replaces: replaces.unwrap_or(0),
             above,
             actor,
         }),
-        OperatorAction::PromoteMaster { node } => reseated(state, node, Seat::Voter, actor)?,
-        OperatorAction::RemoveMaster { node } => reseated(state, node, Seat::Leaving, actor)?,
+        OperatorAction::PromoteMaster { node } => {
+            reseated(state, node, DesiredMembership::Voter, actor)?
+        }
+        OperatorAction::RemoveMaster { node } => {
+            reseated(state, node, DesiredMembership::Leaving, actor)?
+        }
         // These need no command.
         OperatorAction::TransferLeadership { .. } | OperatorAction::RescindOffers { .. } => {
             return Ok(None);
@@ -230,7 +238,12 @@ pub(crate) fn operator_command(
     }))
 }
 
-fn reseated(state: &State, node: u64, seat: Seat, actor: String) -> Result<Command, Refusal> {
+fn reseated(
+    state: &State,
+    node: u64,
+    seat: DesiredMembership,
+    actor: String,
+) -> Result<Command, Refusal> {
     if state.master(node).is_none() {
         let known = state.masters().map(|known| known.node.to_string());
         let known: Vec<String> = known.collect();

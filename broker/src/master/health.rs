@@ -10,11 +10,11 @@ use mete_model::{Code, Span};
 
 use super::Master;
 use super::flushes::{FlushTimes, Flushes};
-use crate::checks::Checks;
-use crate::doubts::{Compared, Looks};
+use crate::divergence::{CheckResults, DigestComparison};
 use crate::event::PeerHealth;
 use crate::format;
 use crate::leader::Now;
+use crate::state_checks::StateChecks;
 
 /// A leader with a slow disk leads for at least this many milliseconds, so that two slow masters do
 /// not pass leadership back and forth.
@@ -24,14 +24,14 @@ const MIN_TERM: u64 = 60_000;
 #[derive(Debug)]
 pub(super) struct Health {
     flushes: Flushes,
-    checks: Checks,
+    checks: StateChecks,
     /// For each responsive peer, the latest comparison of state digests.
-    compared: BTreeMap<u64, Compared>,
+    compared: BTreeMap<u64, DigestComparison>,
     stops_offers: bool,
 }
 
 impl Health {
-    pub(super) fn new(checks: Checks, heartbeat: Span) -> Self {
+    pub(super) fn new(checks: StateChecks, heartbeat: Span) -> Self {
         Self {
             flushes: Flushes::new(heartbeat),
             checks,
@@ -119,11 +119,11 @@ impl Master {
                 continue;
             };
             // Another release may compute digests differently.
-            if !format::knows_form(theirs.digest) {
+            if !format::knows_digest_version(theirs.digest) {
                 continue;
             }
             let same = ours == theirs.digest;
-            let compared = Compared {
+            let compared = DigestComparison {
                 index,
                 digest: theirs.digest,
                 same,
@@ -144,7 +144,7 @@ impl Master {
     }
 
     /// Evaluates the digest comparisons and invariant reports of all masters.
-    fn weigh_states<T>(&self, judge: impl FnOnce(&Looks<'_>) -> T) -> T {
+    fn weigh_states<T>(&self, judge: impl FnOnce(&CheckResults<'_>) -> T) -> T {
         let (own, members) = (self.replica.identity().node, self.replica.members());
         let others = members.voters.iter().chain(&members.learners);
         let others = others.copied().filter(|node| *node != own);
@@ -153,7 +153,7 @@ impl Master {
             let place = health.checked.map_or(0, |checked| checked.index);
             health.state_broken.then_some((node, place))
         });
-        judge(&Looks {
+        judge(&CheckResults {
             voters: &members.voters,
             broken: self.health.checks.wrong().is_some(),
             others_broken: &others_broken.collect(),
@@ -161,12 +161,12 @@ impl Master {
         })
     }
 
-    /// As [`Looks::is_doubtful`].
+    /// As [`CheckResults::is_doubtful`].
     pub(super) fn is_doubtful(&self, node: u64) -> bool {
         self.weigh_states(|looks| looks.is_doubtful(node))
     }
 
-    /// As [`Looks::is_sounder`].
+    /// As [`CheckResults::is_sounder`].
     pub(super) fn is_sounder(&self, node: u64) -> bool {
         let last = self.health.checks.newest();
         last.is_some_and(|last| self.weigh_states(|looks| looks.is_sounder(node, last.index)))
@@ -211,7 +211,7 @@ impl Master {
         });
         let apart = self.health.compared.iter();
         let apart = apart.filter(|(_, compared)| !compared.same);
-        let apart = apart.map(|(node, Compared { index, .. })| {
+        let apart = apart.map(|(node, DigestComparison { index, .. })| {
             format!("masters {own} and {node} hold different states at revision {index}")
         });
         let code = Code::StateBroken;

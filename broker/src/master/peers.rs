@@ -2,7 +2,7 @@
 //! the replica's next step. None of this is replicated.
 //!
 //! It also drives Raft membership changes. The state holds the desired membership and the log the
-//! actual one; [`crate::seats`] computes the next step from the facts gathered here.
+//! actual one; [`crate::reconfiguration`] computes the next step from the facts gathered here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
@@ -13,13 +13,13 @@ use mete_state::{Command, State, Verdict};
 use super::Master;
 use super::leader_transfer::LeaderTransfer;
 use crate::config::Config;
-use crate::event::{Event, Monotonic, PeerEvent, PeerFacts, PeerHealth};
+use crate::event::{Event, Monotonic, PeerEvent, PeerHealth, PeerIdentity};
 use crate::leader::Now;
 use crate::output::Output;
+use crate::reconfiguration::{self, MemberReport, MembershipView, Peer, Step};
 use crate::replica::membership::Change;
 use crate::replica::{Input, Outgoing, Received, Transfer};
 use crate::request::{OperatorAction, Refusal, Reply, Request};
-use crate::seats::{self, Facts, Peer, Said, Step};
 use crate::session::peers::Outlet;
 
 /// How many connected masters that are not in the state are remembered.
@@ -79,7 +79,7 @@ pub(super) struct Peers {
     /// Each peer's last acknowledgement. Kept by the leader only.
     acknowledged: BTreeMap<u64, Monotonic>,
     /// What each peer reported when it connected.
-    told: BTreeMap<u64, PeerFacts>,
+    told: BTreeMap<u64, PeerIdentity>,
     /// Each peer's last health report.
     health: BTreeMap<u64, PeerHealth>,
     /// This master's last health report.
@@ -156,7 +156,7 @@ impl Peers {
     }
 
     /// Records a peer's hello. Unknown masters may be about to join, so a few are remembered.
-    fn tell(&mut self, facts: PeerFacts, state: &State) {
+    fn tell(&mut self, facts: PeerIdentity, state: &State) {
         let unnamed = |node: &u64| state.master(*node).is_none();
         let room = self.told.keys().filter(|node| unnamed(node)).count() < MAX_UNKNOWN_PEERS;
         if room || !unnamed(&facts.node) || self.told.contains_key(&facts.node) {
@@ -164,7 +164,7 @@ impl Peers {
         }
     }
 
-    pub(super) fn told(&self, node: u64) -> Option<&PeerFacts> {
+    pub(super) fn told(&self, node: u64) -> Option<&PeerIdentity> {
         self.told.get(&node)
     }
 
@@ -286,7 +286,7 @@ impl Master {
 
     /// What a master reported when it connected.
     #[must_use]
-    pub fn told_by(&self, node: u64) -> Option<&PeerFacts> {
+    pub fn told_by(&self, node: u64) -> Option<&PeerIdentity> {
         self.peers.told(node)
     }
 
@@ -331,11 +331,11 @@ impl Master {
     }
 
     /// Reads the inputs of membership decisions.
-    pub(crate) fn read_seats<T>(&self, look: impl FnOnce(&Facts<'_>) -> T) -> T {
+    pub(crate) fn read_seats<T>(&self, look: impl FnOnce(&MembershipView<'_>) -> T) -> T {
         let now = self.now().monotonic;
         let masters: Vec<_> = self.read_state(|state| state.masters().cloned().collect());
         let since = self.peers.changing_since;
-        look(&Facts {
+        look(&MembershipView {
             own: self.replica.identity().node,
             masters: &masters,
             members: self.replica.members(),
@@ -385,8 +385,8 @@ impl Master {
         drop(state);
         let said = self.said();
         let (commands, step) = self.read_seats(|facts| {
-            let commands = seats::corrections(facts, &said, level);
-            (commands, seats::next_step(facts))
+            let commands = reconfiguration::corrections(facts, &said, level);
+            (commands, reconfiguration::next_step(facts))
         });
         let forget = match step {
             Some(Step::Change(change)) => {
@@ -414,15 +414,15 @@ impl Master {
     }
 
     /// What each known master, this one included, reports about itself.
-    fn said(&self) -> Vec<Said<'_>> {
-        let others = self.peers.told.values().map(|told| Said {
+    fn said(&self) -> Vec<MemberReport<'_>> {
+        let others = self.peers.told.values().map(|told| MemberReport {
             node: told.node,
             address: &told.address,
             level: told.level,
             birth: told.birth,
         });
         let identity = self.replica.identity();
-        let own = Said {
+        let own = MemberReport {
             node: identity.node,
             address: &self.advertised,
             level: self.level,
@@ -459,7 +459,7 @@ impl Master {
                 self.added_before(address, replaces.unwrap_or(0))
             }
             OperatorAction::RemoveMaster { node } => self
-                .read_seats(|facts| seats::may_leave(facts, *node))
+                .read_seats(|facts| reconfiguration::may_leave(facts, *node))
                 .err()
                 .map(|why| Err(Refusal::new(Code::QuorumLoss, why))),
             OperatorAction::TransferLeadership { to } => {
@@ -502,7 +502,8 @@ impl Master {
 
     /// The answer to an `AddMaster` call that is a repeat or conflicts with a member.
     fn added_before(&self, address: &str, replaces: u64) -> Option<Result<Reply, Refusal>> {
-        let known = self.read_seats(|facts| seats::same_again(facts, address, replaces));
+        let known =
+            self.read_seats(|facts| reconfiguration::repeated_join(facts, address, replaces));
         match known {
             Ok(None) => None,
             Ok(Some(node)) => Some(Ok(Reply::Applied {
@@ -663,8 +664,8 @@ mod tests {
         Peers::new(Box::new(Nobody), timeouts)
     }
 
-    fn says(node: u64, address: &str) -> PeerFacts {
-        PeerFacts {
+    fn says(node: u64, address: &str) -> PeerIdentity {
+        PeerIdentity {
             node,
             address: address.to_owned(),
             version: String::new(),

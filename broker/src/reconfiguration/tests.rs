@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn master(node: u64, seat: Seat, replaces: u64) -> Master {
+fn master(node: u64, seat: DesiredMembership, replaces: u64) -> Master {
     Master {
         node,
         address: format!("m{node}:7443"),
@@ -18,7 +18,9 @@ fn master(node: u64, seat: Seat, replaces: u64) -> Master {
 }
 
 fn voters(nodes: &[u64]) -> Vec<Master> {
-    let named = nodes.iter().map(|node| master(*node, Seat::Voter, 0));
+    let named = nodes
+        .iter()
+        .map(|node| master(*node, DesiredMembership::Voter, 0));
     named.collect()
 }
 
@@ -85,16 +87,19 @@ fn a_new_master_becomes_a_learner_and_gets_its_vote_when_it_has_caught_up() {
     let promoted = step(&masters, &members(&[1], &[2]), &[ready(2)]);
     assert_eq!(promoted, Some(Step::Change(Change::Promote(2))));
     // One that shall stay a learner does.
-    let learner = [master(1, Seat::Voter, 0), master(2, Seat::Learner, 0)];
+    let learner = [
+        master(1, DesiredMembership::Voter, 0),
+        master(2, DesiredMembership::Learner, 0),
+    ];
     assert_eq!(step(&learner, &members(&[1], &[2]), &[ready(2)]), None);
 }
 
 #[test]
 fn a_leader_that_is_to_leave_hands_over_first_and_its_record_goes_last() {
     let masters = [
-        master(1, Seat::Leaving, 0),
-        master(2, Seat::Voter, 0),
-        master(3, Seat::Voter, 0),
+        master(1, DesiredMembership::Leaving, 0),
+        master(2, DesiredMembership::Voter, 0),
+        master(3, DesiredMembership::Voter, 0),
     ];
     let all = members(&[1, 2, 3], &[]);
     let handed = step(&masters, &all, &[silent(2), ready(3)]);
@@ -149,10 +154,10 @@ fn one_whose_state_is_in_doubt_leads_only_when_there_is_nobody_else() {
 #[test]
 fn a_replacement_enters_and_the_old_one_leaves_in_one_step() {
     let masters = [
-        master(1, Seat::Voter, 0),
-        master(2, Seat::Voter, 0),
-        master(3, Seat::Voter, 0),
-        master(4, Seat::Voter, 2),
+        master(1, DesiredMembership::Voter, 0),
+        master(2, DesiredMembership::Voter, 0),
+        master(3, DesiredMembership::Voter, 0),
+        master(4, DesiredMembership::Voter, 2),
     ];
     let peers = [silent(2), ready(3), ready(4)];
     let replaced = step(&masters, &members(&[1, 2, 3], &[4]), &peers);
@@ -169,9 +174,9 @@ fn a_replacement_enters_and_the_old_one_leaves_in_one_step() {
 #[test]
 fn a_voter_goes_only_when_those_who_stay_have_acknowledged_the_wish() {
     let mut masters = [
-        master(1, Seat::Voter, 0),
-        master(2, Seat::Leaving, 0),
-        master(3, Seat::Voter, 0),
+        master(1, DesiredMembership::Voter, 0),
+        master(2, DesiredMembership::Leaving, 0),
+        master(3, DesiredMembership::Voter, 0),
     ];
     masters[1].revision = 200;
     let all = members(&[1, 2, 3], &[]);
@@ -223,7 +228,7 @@ fn an_address_is_answered_again_only_for_one_that_never_held_the_log() {
 #[test]
 fn an_address_is_corrected_alone_and_the_level_is_what_all_members_know() {
     let mut masters = voters(&[2, 3]);
-    masters[0].seat = Seat::Leaving;
+    masters[0].seat = DesiredMembership::Leaving;
     let all = members(&[1, 2], &[3]);
     let facts = MembershipView {
         own: 1,
@@ -258,7 +263,7 @@ fn an_address_is_corrected_alone_and_the_level_is_what_all_members_know() {
     let expected = [
         Command::RaiseLevel { level: 4 },
         set(2, "new:1", None),
-        set(1, "m1:7443", Some(Seat::Voter)),
+        set(1, "m1:7443", Some(DesiredMembership::Voter)),
     ];
     assert_eq!(corrections(&facts, &said, 3), expected);
     // One member that has said nothing holds the level where it is.
@@ -364,9 +369,9 @@ fn a_refusal_to_let_a_master_go_shows_the_arithmetic() {
     assert!(why.contains("1 can commit (disk full: 3)"), "{why}");
     // Who is on the way out already does not count as staying.
     let leaving = [
-        master(1, Seat::Leaving, 0),
-        master(2, Seat::Voter, 0),
-        master(3, Seat::Leaving, 0),
+        master(1, DesiredMembership::Leaving, 0),
+        master(2, DesiredMembership::Voter, 0),
+        master(3, DesiredMembership::Leaving, 0),
     ];
     let peers = [ready(2), ready(3)];
     let last = may_leave(
@@ -487,7 +492,11 @@ fn made() -> impl Strategy<Value = Made> {
         "needs a leader and a majority",
         |(wishes, seated, learning, silent, own_at)| {
             let last = u64::try_from(wishes.len()).ok()?;
-            let seats = [Seat::Learner, Seat::Voter, Seat::Leaving];
+            let seats = [
+                DesiredMembership::Learner,
+                DesiredMembership::Voter,
+                DesiredMembership::Leaving,
+            ];
             let masters = (1..).zip(&wishes).map(|(node, (seat, replaces))| {
                 let known = *replaces <= last && *replaces != node;
                 master(node, seats[*seat], if known { *replaces } else { 0 })
@@ -534,9 +543,9 @@ proptest! {
             let votes = made.members.voters.contains(&master.node);
             match master.seat {
                 // The last one stays, whatever is wished.
-                Seat::Leaving => prop_assert_eq!(&made.members.voters, &vec![master.node]),
-                Seat::Voter => prop_assert!(votes, "{:?}", made),
-                Seat::Learner => prop_assert!(made.members.has(master.node)),
+                DesiredMembership::Leaving => prop_assert_eq!(&made.members.voters, &vec![master.node]),
+                DesiredMembership::Voter => prop_assert!(votes, "{:?}", made),
+                DesiredMembership::Learner => prop_assert!(made.members.has(master.node)),
             }
         }
     }

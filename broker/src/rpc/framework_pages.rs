@@ -10,8 +10,8 @@ use mete_proto::types::v1::Verdict as WireVerdict;
 use mete_state::{State, StoreRecord};
 use prost::Message as _;
 
-use crate::leader::free::Page;
-use crate::leader::opening::write_run_status;
+use crate::leader::frameworks::snapshot::write_run_status;
+use crate::leader::offers::free::Page;
 
 /// Bytes of one page, roughly; far below the limit of a message.
 const PAGE_BYTES: usize = 3 << 20;

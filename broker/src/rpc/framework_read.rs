@@ -14,10 +14,10 @@ use mete_proto::framework::v1 as wire;
 use mete_proto::types::v1 as types;
 use mete_state::command::{FrameworkSettings, StoreDelete, StorePut};
 use mete_state::limits::{ITEMS_OF_A_CALL, TASKS_OF_A_LAUNCH};
-use mete_state::{Caller, Said};
+use mete_state::{AnswerKind, Caller};
 
 use crate::event::SubscribeRequest;
-use crate::leader::accept::OFFERS_OF_AN_ACCEPT;
+use crate::leader::offers::accept::MAX_OFFERS_PER_ACCEPT;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Grant, Refuse};
 
 /// The default failover timeout.
@@ -308,9 +308,9 @@ fn launch(
 }
 
 fn offers(offers: &[types::OfferId], faults: &mut Faults) -> Option<Vec<mete_model::OfferId>> {
-    if offers.is_empty() || offers.len() > OFFERS_OF_AN_ACCEPT {
+    if offers.is_empty() || offers.len() > MAX_OFFERS_PER_ACCEPT {
         let fault = format_args!(
-            "has {} items, but must have 1 to {OFFERS_OF_AN_ACCEPT}",
+            "has {} items, but must have 1 to {MAX_OFFERS_PER_ACCEPT}",
             offers.len()
         );
         faults.add(At::root("offers"), fault);
@@ -408,8 +408,8 @@ pub(super) fn answer_reclaim(
     let ticket = request.ticket.parse::<TicketId>();
     let ticket = ticket.map_err(|bad| faults.add(At::root("ticket"), bad));
     let said = match request.answer {
-        None => Said::Accept(Vec::new()),
-        Some(Answer::Accept(accept)) => Said::Accept(runs(accept.runs, faults)?),
+        None => AnswerKind::Accept(Vec::new()),
+        Some(Answer::Accept(accept)) => AnswerKind::Accept(runs(accept.runs, faults)?),
         Some(Answer::Counter(counter)) => {
             if counter.agent_ids.len() > ITEMS_OF_A_CALL {
                 too_many("counter", counter.agent_ids.len(), ITEMS_OF_A_CALL, faults);
@@ -420,9 +420,9 @@ pub(super) fn answer_reclaim(
             for (index, id) in counter.agent_ids.iter().enumerate() {
                 agents.extend(read_agent(id, list.index(index), faults));
             }
-            Said::Counter(agents)
+            AnswerKind::Counter(agents)
         }
-        Some(Answer::Decline(reason)) => Said::Decline(read_text(
+        Some(Answer::Decline(reason)) => AnswerKind::Decline(read_text(
             reason,
             MAX_REASON_LEN,
             At::root("decline"),

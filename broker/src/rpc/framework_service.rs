@@ -19,7 +19,7 @@ use super::refusal::to_status;
 use super::status;
 use crate::handle::Handle;
 use crate::leader::LeaderTerm;
-use crate::leader::free::Asked;
+use crate::leader::offers::free::PageRequest;
 use crate::request::{FrameworkAction, Refusal, Reply};
 use crate::security::identity;
 use crate::session::OUTBOX_BYTES;
@@ -193,7 +193,7 @@ impl FrameworkService for Frameworks {
             let next = pages::point("page_token", &request.page_token, faults);
             let size = pages::view_size(request.page_size);
             let (since, next) = (since?, next?);
-            Some((caller?, Asked { since, next, size }))
+            Some((caller?, PageRequest { since, next, size }))
         });
         let (caller, asked) = asked.map_err(|faults| status::invalid(&faults))?;
         self.fence(caller).await?;

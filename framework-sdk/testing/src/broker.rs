@@ -11,7 +11,7 @@ use std::time::Duration;
 use mete_agent::driver::AgentState;
 use mete_agent::fake::FakeAgent;
 use mete_broker::config::{Config, Storage};
-use mete_broker::mint::Counted;
+use mete_broker::ids::SeededIds;
 use mete_broker::server::{self, Clocks};
 use mete_broker::store::{FaultPlan, MemoryDisk, MemoryStore};
 use mete_model::quota::{Kind, RolePatch};
@@ -105,7 +105,7 @@ impl Builder {
         };
         let cluster = [7; 16];
         let store = MemoryStore::found(&disk, cluster, config.node).expect("an empty disk");
-        let mint = Counted::new(self.seed);
+        let mint = SeededIds::new(self.seed);
         let opened =
             server::open_on(&config, Box::new(store), Box::new(mint)).expect("a good disk");
         let faults = Faults::default();
@@ -317,7 +317,7 @@ impl TestBroker {
     /// If the master cannot recover from its disk.
     pub async fn start_leader(&self) {
         let store = MemoryStore::open(&self.disk).expect("the disk opens after a power cut");
-        let mint = Counted::new(self.seed.wrapping_add(self.disk.operations().0));
+        let mint = SeededIds::new(self.seed.wrapping_add(self.disk.operations().0));
         let opened = server::open_on(&self.config, Box::new(store), Box::new(mint))
             .expect("the state is rebuilt after a power cut");
         *self.master.lock().await = Some(Master::start(opened, &self.net));

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use super::submit::noun;
 use crate::cli::support::client::{Client, explain};
+use crate::cli::support::display;
 use crate::cli::support::error::{Outcome, exit};
 use crate::cli::support::print::print_one;
-use crate::cli::support::words;
 use crate::cli::why;
 
 /// Maximum number of nodes named in text output.
@@ -75,7 +75,7 @@ fn facts(answer: &SubmitResponse, preview: &ClaimPreview) -> Value {
         "job": null,
         "elements": answer.elements,
         "dry_run": true,
-        "outlook": words::bare(preview.outlook().as_str_name(), "OUTLOOK_"),
+        "outlook": display::bare(preview.outlook().as_str_name(), "OUTLOOK_"),
         "starting": preview.starting,
         "nodes": nodes.collect::<Vec<Value>>(),
         "nodes_total": preview.nodes_total,

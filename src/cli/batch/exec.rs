@@ -21,7 +21,7 @@ const MAX_LISTED_ELEMENTS: usize = 8;
 /// Exit code 125 if mete could not start the command.
 pub async fn exec(client: &Client, flags: BatchExec) -> Outcome<u8> {
     let place = place(client, &flags.job).await;
-    let place = place.map_err(CliError::of_ours)?;
+    let place = place.map_err(CliError::with_mete_exit_code)?;
     sessions::exec::exec(client, &place, flags.beside, flags.command).await
 }
 

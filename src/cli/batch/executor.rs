@@ -20,9 +20,9 @@ use self::connection::{Connection, Order};
 use self::program::{Answer, Program};
 use crate::args::batch::Executor;
 use crate::cli::support::client::Client;
+use crate::cli::support::display;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::note;
-use crate::cli::support::words;
 use crate::daemon::stop_signal;
 
 /// Consecutive starts of the program without a completed task before the executor gives up.
@@ -90,7 +90,7 @@ fn own_run() -> Outcome<Assigned> {
     let (task, attempt) = own.ok_or_else(|| {
         let text =
             "this command only runs inside a session; start one with mete batch session start";
-        CliError::new(Code::Usage, text).of_ours()
+        CliError::new(Code::Usage, text).with_mete_exit_code()
     })?;
     Ok(Assigned { task, attempt })
 }
@@ -250,7 +250,7 @@ async fn one(
     let far = Duration::from_secs(10 * 365 * 86_400);
     let started = Instant::now();
     let (mut leaves, mut is_closed) = (false, false);
-    let (started_ms, mut exit) = (words::now().0, 0);
+    let (started_ms, mut exit) = (display::now().0, 0);
     let oom_kills = oom::kills();
     let mut answer = std::pin::pin!(answer);
     loop {
@@ -293,7 +293,7 @@ async fn one(
             outcome: outcome.into(),
             output,
             started_ms,
-            ended_ms: words::now().0,
+            ended_ms: display::now().0,
             exit,
             out_of_memory: false,
         };

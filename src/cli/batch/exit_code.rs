@@ -8,8 +8,8 @@ use mete_proto::batch::v1::{Element, JobRow, JobState};
 use mete_proto::types::v1::exit::How;
 use serde_json::{Value, json};
 
+use crate::cli::support::display;
 use crate::cli::support::error::exit;
-use crate::cli::support::words;
 
 /// Who produced an exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub fn of(end: &Termination<'_>) -> JobExit {
                     by: ExitSource::Command,
                 },
                 _ if end.reason == "EXEC_FAILED" => mete(not_executed(end.message)),
-                _ if NEVER_RAN.contains(&end.reason) => mete(exit::OURS),
+                _ if NEVER_RAN.contains(&end.reason) => mete(exit::METE_FAILED),
                 _ => mete(exit::FAILED),
             }
         }
@@ -87,7 +87,7 @@ const NEVER_RAN: [&str; 5] = [
 #[must_use]
 pub fn not_executed(message: &str) -> u8 {
     if message.starts_with("change directory") || message.starts_with("open the output file") {
-        return exit::OURS;
+        return exit::METE_FAILED;
     }
     let missing = ["os error 2)", "No such file", "not found"];
     if missing.iter().any(|word| message.contains(word)) {
@@ -139,11 +139,11 @@ pub fn facts(row: &JobRow, ending: JobExit) -> Value {
     json!({
         "job": row.job,
         "name": row.job,
-        "state": words::bare(row.state().as_str_name(), "JOB_STATE_"),
-        "reason": words::known(&row.reason),
+        "state": display::bare(row.state().as_str_name(), "JOB_STATE_"),
+        "reason": display::known(&row.reason),
         "exit_code": ending.code,
         "exit_by": by,
-        "exit_signal": words::known_number(u64::from(row.exit_signal)),
+        "exit_signal": display::known_number(u64::from(row.exit_signal)),
         "elements": row.elements,
         "completed": row.completed,
         "failed": row.failed,

@@ -10,10 +10,10 @@ use super::exit_code::{self, JobExit};
 use super::logs::{launch_failure, source};
 use super::watch::JobWatch;
 use crate::args::batch::Reading;
-use crate::cli::sessions::attach::{Talked, converse};
+use crate::cli::sessions::attach::{AttachEnd, converse};
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome, exit};
-use crate::cli::support::logs::{Copying, Source, copy};
+use crate::cli::support::logs::{CopyOptions, Source, copy};
 use crate::cli::support::print::note;
 use crate::cli::support::progress::Progress;
 
@@ -87,16 +87,16 @@ pub(super) async fn attach_terminal(client: &Client, job: &str) -> Outcome<Inter
 /// Attaches to one attempt. Returns an exit code if the user detached.
 async fn talk(client: &Client, place: Source) -> Outcome<Option<u8>> {
     match converse(client, &place, "", false).await {
-        Ok(Talked::Left(code)) => Ok(Some(code)),
-        Ok(Talked::Ended(_)) => Ok(None),
+        Ok(AttachEnd::Left(code)) => Ok(Some(code)),
+        Ok(AttachEnd::Ended(_)) => Ok(None),
         Err(error) if error.is(Code::AlreadyTerminal) || error.is(Code::NotFound) => {
-            let how = Copying {
+            let how = CopyOptions {
                 reading: Reading {
                     follow: true,
                     ..Reading::default()
                 },
                 progress: client.globals.progress,
-                ..Copying::default()
+                ..CopyOptions::default()
             };
             copy(&client.cluster, place, how).await.map(|_end| None)
         }

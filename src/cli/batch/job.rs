@@ -12,8 +12,8 @@ use mete_proto::types::v1::{Amount, DeviceWant, Layout, Pages, Shape};
 use super::{image, job_file, rules};
 use crate::args::batch::JobFlags;
 use crate::args::values::{DeviceCount, once};
+use crate::cli::support::display;
 use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::words;
 
 const DEFAULT_CPUS: MilliCpu = MilliCpu(500);
 
@@ -333,8 +333,8 @@ pub fn shape_text(shape: &Option<Shape>) -> String {
         let amount = u64::from(want.count).saturating_mul(u64::from(milli));
         words.push(format!("{} {}", MilliCpu(amount), want.class));
     }
-    words.extend(words::counted(&shape.counted));
-    words.extend(words::layout(&shape));
+    words.extend(display::counted(&shape.counted));
+    words.extend(display::layout(&shape));
     words.join(", ")
 }
 

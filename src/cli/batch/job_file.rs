@@ -414,7 +414,7 @@ mod tests {
         let spec = read_text("[task]\nband = \"spill\"\n").expect("a job");
         assert_eq!(spec.band(), mete_proto::types::v1::Band::Spill);
         let error = read_text("[task]\nband = \"urgent\"\n").expect_err("no such band");
-        assert!(error.sentence.contains("line 2: task.band"), "{error}");
+        assert!(error.message.contains("line 2: task.band"), "{error}");
     }
 
     #[test]
@@ -506,18 +506,18 @@ restart = "on-failure"
                 "line 2",
                 "task.throttle must be at least 1",
             ),
-            ("[task]\ncpus = 0\n", "line 2", "more than nothing"),
+            ("[task]\ncpus = 0\n", "line 2", "greater than zero"),
             (
                 "[task]\ncpus = \"0m\"\npinned = true\n",
                 "line 2",
-                "more than nothing",
+                "greater than zero",
             ),
             (
                 "[run]\ncommand = \"echo hi\"\n",
                 "line 2",
                 "[\"echo\", \"hi\"]",
             ),
-            ("name = [\"x\"]\n", "line 1", "one text in quotes"),
+            ("name = [\"x\"]\n", "line 1", "one string in quotes"),
             ("name = train\n", "line 1", "in quotes"),
             ("name = 'train\n", "line 1", "quote"),
             ("[run]\ncommand = [\"sh\", \"a\tb]\n", "line 2", "quote"),
@@ -527,7 +527,7 @@ restart = "on-failure"
             (
                 "[run]\nimage = \"a\"\nmounts = [\"data\"]\n",
                 "line 3",
-                "/IN/THE/CONTAINER",
+                "/CONTAINER/PATH",
             ),
             ("[run]\npull = \"often\"\n", "line 2", "always"),
             ("[limits]\ntime = \"soon\"\n", "line 2", "500ms, 30s"),
@@ -543,8 +543,8 @@ restart = "on-failure"
         for (text, line, permitted) in table {
             let error = read_text(text).expect_err(text);
             assert_eq!(error.exit, 2, "{error}");
-            assert!(error.sentence.contains(line), "{text}: {error}");
-            assert!(error.sentence.contains(permitted), "{text}: {error}");
+            assert!(error.message.contains(line), "{text}: {error}");
+            assert!(error.message.contains(permitted), "{text}: {error}");
         }
     }
 
@@ -557,7 +557,7 @@ restart = "on-failure"
         ] {
             let error = read_text(text).expect_err(text);
             assert_eq!(&*error.code, "UNSUPPORTED");
-            assert!(error.sentence.contains(key), "{error}");
+            assert!(error.message.contains(key), "{error}");
         }
         assert!(read_text("[task]\ngang = false\n").is_ok());
     }
@@ -565,7 +565,7 @@ restart = "on-failure"
     #[test]
     fn a_file_without_an_end_is_refused() {
         let error = read(Path::new("/dev/zero"), false).expect_err("no job file");
-        assert!(error.sentence.contains("has more than 256 KiB"), "{error}");
+        assert!(error.message.contains("is larger than 256 KiB"), "{error}");
     }
 
     #[test]
@@ -581,7 +581,7 @@ restart = "on-failure"
         std::fs::write(&path, wide).expect("written");
         let error = read(&path, false).expect_err("UTF-16");
         assert!(
-            error.sentence.contains("UTF-16; save it as UTF-8"),
+            error.message.contains("UTF-16; save it as UTF-8"),
             "{error}"
         );
     }
@@ -620,7 +620,7 @@ constraint = ["gpu=a100", "dev/gpu:memory_gib>=40"]
         let constraints = spec.constraints.expect("constraints");
         assert_eq!((constraints.nodes.len(), constraints.devices.len()), (1, 1));
         let error = read_text("[when]\nbegin = \"soon\"\n").expect_err("no time");
-        assert!(error.sentence.contains("line 2"), "{error}");
+        assert!(error.message.contains("line 2"), "{error}");
         assert!(error.to_string().contains("now+2h"), "{error}");
     }
 }

@@ -11,9 +11,9 @@ use serde_json::json;
 use super::job;
 use crate::args::batch::List;
 use crate::cli::support::client::Client;
+use crate::cli::support::display;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Listing, Row, nearest};
-use crate::cli::support::words;
 use crate::cli::why;
 
 /// The claim label that holds the job's id.
@@ -78,7 +78,7 @@ pub async fn show(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
             Waits::new(),
             Some(format!(
                 "cannot get waiting reasons from the masters: {}",
-                error.sentence
+                error.message
             )),
         ),
     };
@@ -153,7 +153,7 @@ fn state(word: &str) -> Outcome<i32> {
 /// The name of a state in tables and JSON.
 #[must_use]
 pub fn state_name(state: JobState) -> String {
-    words::bare(state.as_str_name(), "JOB_STATE_")
+    display::bare(state.as_str_name(), "JOB_STATE_")
 }
 
 /// Jobs as a listing.
@@ -210,8 +210,8 @@ pub fn exit(row: &JobRow) -> String {
 pub fn ran(row: &JobRow) -> String {
     match (row.started_ms, row.ended_ms) {
         (0, _) => String::new(),
-        (started, 0) => words::ago(started),
-        (started, ended) => words::span(ended.saturating_sub(started)),
+        (started, 0) => display::ago(started),
+        (started, ended) => display::span(ended.saturating_sub(started)),
     }
 }
 
@@ -231,7 +231,7 @@ fn row(job: &JobRow, waits: Option<&(String, String)>) -> Row {
             job.user.clone(),
             job.role.clone(),
             format!("{done}/{}", job.elements),
-            words::ago(job.submitted_ms),
+            display::ago(job.submitted_ms),
             ran(job),
             exit(job),
             reason.clone(),
@@ -243,7 +243,7 @@ fn row(job: &JobRow, waits: Option<&(String, String)>) -> Row {
         ],
         item,
     )
-    .amiss(amiss(job.state(), reason))
+    .problem(amiss(job.state(), reason))
 }
 
 /// Describes an unhealthy state; empty if the job is running, completed or cancelled.
@@ -269,9 +269,9 @@ pub fn facts(job: &JobRow) -> serde_json::Value {
         "state": state_name(job.state()),
         "user": job.user,
         "role": job.role,
-        "submitted": words::time(job.submitted_ms),
-        "started": words::time(job.started_ms),
-        "ended": words::time(job.ended_ms),
+        "submitted": display::time(job.submitted_ms),
+        "started": display::time(job.started_ms),
+        "ended": display::time(job.ended_ms),
         "elements": job.elements,
         "pending": job.pending,
         "running": job.running,
@@ -279,12 +279,12 @@ pub fn facts(job: &JobRow) -> serde_json::Value {
         "failed": job.failed,
         "cancelled": job.cancelled,
         "exit_code": has_exit(job).then_some(job.exit_code),
-        "exit_signal": words::known_number(u64::from(job.exit_signal)),
-        "reason": words::known(&job.reason),
+        "exit_signal": display::known_number(u64::from(job.exit_signal)),
+        "reason": display::known(&job.reason),
         "command": job.command,
         "array": job.array,
         "is_session": job.is_session,
-        "in_session": words::known(&job.in_session),
+        "in_session": display::known(&job.in_session),
     })
 }
 
@@ -359,6 +359,6 @@ mod tests {
             Some(JobState::OutOfMemory.into())
         );
         let error = state("runing").expect_err("unknown");
-        assert!(error.sentence.contains("did you mean 'running'"), "{error}");
+        assert!(error.message.contains("did you mean 'running'"), "{error}");
     }
 }

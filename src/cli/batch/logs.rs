@@ -10,7 +10,7 @@ use super::{exit_code, session, show, unreachable};
 use crate::args::batch::Logs;
 use crate::cli::support::client::{Client, Cluster};
 use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::logs::{Copying, Source, Target, copy, say_end};
+use crate::cli::support::logs::{CopyOptions, Source, Target, copy, print_end};
 use crate::cli::support::print::note;
 
 /// Maximum number of logs read concurrently; the rest are queued.
@@ -94,7 +94,7 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
         Target::Own
     };
     let follow = reading.follow;
-    let how = Copying {
+    let how = CopyOptions {
         reading,
         target,
         progress: client.globals.progress,
@@ -106,7 +106,7 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     while let Some((_, copied)) = copies.step().await {
         // The other elements' logs are still delivered; the last error is the command's.
         if let Some(earlier) = copied.err().and_then(|error| missing.replace(error)) {
-            note(&format!("-- {} --", earlier.sentence));
+            note(&format!("-- {} --", earlier.message));
         }
     }
     missing.map_or(Ok(()), Err)?;
@@ -180,8 +180,8 @@ async fn nothing(client: &Client, row: &JobRow) -> CliError {
 #[derive(Debug)]
 pub struct LogCopier {
     cluster: Cluster,
-    how: Copying,
-    say_end: bool,
+    how: CopyOptions,
+    print_end: bool,
     waiting: VecDeque<Source>,
     running: JoinSet<(Source, Outcome)>,
 }
@@ -189,11 +189,11 @@ pub struct LogCopier {
 impl LogCopier {
     /// With `say_end`, prints to stderr why each log ended.
     #[must_use]
-    pub fn new(cluster: Cluster, how: Copying, say_end: bool) -> Self {
+    pub fn new(cluster: Cluster, how: CopyOptions, print_end: bool) -> Self {
         Self {
             cluster,
             how,
-            say_end,
+            print_end,
             waiting: VecDeque::new(),
             running: JoinSet::new(),
         }
@@ -210,11 +210,11 @@ impl LogCopier {
             let Some(source) = self.waiting.pop_front() else {
                 return;
             };
-            let (cluster, how, say) = (self.cluster.clone(), self.how.clone(), self.say_end);
+            let (cluster, how, say) = (self.cluster.clone(), self.how.clone(), self.print_end);
             self.running.spawn(async move {
                 let end = copy(&cluster, source.clone(), how).await;
                 if say && let Ok(end) = &end {
-                    say_end(&source.label, end);
+                    print_end(&source.label, end);
                 }
                 (source, end.map(drop))
             });

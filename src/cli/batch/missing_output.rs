@@ -36,7 +36,7 @@ impl MissingOutput {
     }
 
     fn fail(&mut self, label: &str, attempt: u32, error: CliError) {
-        note(&format!("-- {} --", error.sentence));
+        note(&format!("-- {} --", error.message));
         if let Some((last, missing)) = self.elements.get_mut(label)
             && *last == attempt
         {

@@ -51,15 +51,15 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
         Batch::Submit(flags) => submit::submit(&Client::new(globals)?, flags).await,
         Batch::Run(flags) => {
             // Exit code 125: this is mete's failure, not the command's.
-            let client = Client::new(globals).map_err(CliError::of_ours)?;
+            let client = Client::new(globals).map_err(CliError::with_mete_exit_code)?;
             Box::pin(run::run(&client, flags)).await
         }
         Batch::Exec(flags) => {
-            let client = Client::new(globals).map_err(CliError::of_ours)?;
+            let client = Client::new(globals).map_err(CliError::with_mete_exit_code)?;
             exec::exec(&client, flags).await
         }
         Batch::Remote(flags) => {
-            let client = Client::new(globals).map_err(CliError::of_ours)?;
+            let client = Client::new(globals).map_err(CliError::with_mete_exit_code)?;
             remote::remote(&client, &flags.words).await
         }
         Batch::List(flags) => list::list(&Client::new(globals)?, flags).await.map(done),
@@ -70,7 +70,9 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
             .await
             .map(done),
         Batch::Logs(flags) => logs::logs(&Client::new(globals)?, flags).await,
-        Batch::Wait(flags) => wait::wait(&Client::new(globals)?.patient(), flags).await,
+        Batch::Wait(flags) => {
+            wait::wait(&Client::new(globals)?.with_default_timeout(), flags).await
+        }
         Batch::Cancel(flags) => cancel::cancel(&Client::new(globals)?, flags.jobs)
             .await
             .map(done),
@@ -90,7 +92,7 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
             .map(done),
         Batch::Session(command) => session::run(&Client::new(globals)?, command).await,
         Batch::Executor(flags) => {
-            let client = Client::new(globals).map_err(CliError::of_ours)?;
+            let client = Client::new(globals).map_err(CliError::with_mete_exit_code)?;
             executor::run(&client, flags).await
         }
         Batch::Convert(flags) => script::convert(globals, &flags.path).map(done),

@@ -6,7 +6,7 @@ use mete_proto::batch::v1::JobState;
 
 use super::logs::source;
 use super::show;
-use crate::args::sessions::Beside;
+use crate::args::sessions::ExecOptions;
 use crate::cli::sessions;
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
@@ -46,7 +46,7 @@ fn parse_ssh_args(words: &[String]) -> Option<(&String, String)> {
 /// # Errors
 /// Exit code 125 if mete could not start the command.
 pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
-    let usage = |text: String| CliError::new(Code::Usage, text).of_ours();
+    let usage = |text: String| CliError::new(Code::Usage, text).with_mete_exit_code();
     let (host, command) =
         parse_ssh_args(words).ok_or_else(|| usage("missing HOST or CMD".to_owned()))?;
     let job = std::env::var("METE_JOB").map_err(|_| {
@@ -61,17 +61,17 @@ pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
     // Fetch only one element, because this runs once per rank of a possibly large job.
     let (row, _, elements) = show::get(client, &format!("{job}/{rank}"))
         .await
-        .map_err(CliError::of_ours)?;
+        .map_err(CliError::with_mete_exit_code)?;
     let mut running = elements.iter();
     let place = running.find(|it| it.state() == JobState::Running && it.run.is_some());
     let Some(place) = place else {
         let text = format!("rank {rank} of {job} is not running");
-        return Err(CliError::new(Code::NotReady, text).of_ours());
+        return Err(CliError::new(Code::NotReady, text).with_mete_exit_code());
     };
-    let place = source(&row, place, false).map_err(CliError::of_ours)?;
+    let place = source(&row, place, false).map_err(CliError::with_mete_exit_code)?;
     let command = format!("{SEPARATE_TMPDIR}{command}");
     let shell = ["/bin/sh", "-c", &command].map(str::to_owned).to_vec();
-    sessions::exec::exec(client, &place, Beside::default(), shell).await
+    sessions::exec::exec(client, &place, ExecOptions::default(), shell).await
 }
 
 #[cfg(test)]

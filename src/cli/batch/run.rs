@@ -18,7 +18,7 @@ use crate::args::batch::{Logs, Reading, Run};
 use crate::cli::sessions::attach::send_input;
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome, exit};
-use crate::cli::support::logs::{self, Copying, Source, Target};
+use crate::cli::support::logs::{self, CopyOptions, Source, Target};
 use crate::cli::support::print::{note, print_one};
 use crate::cli::support::progress::Progress;
 
@@ -47,7 +47,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
         ));
     }
     let (has_input, has_terminal) = (spec.stdin, spec.terminal);
-    let ours = |error: CliError| error.exit(exit::OURS);
+    let ours = |error: CliError| error.exit(exit::METE_FAILED);
     let tried = client.globals.dry_run;
     let answer = submit::send(client, spec, tried).await.map_err(ours)?;
     if tried {
@@ -57,7 +57,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
         note(&format!("-- job {} --", answer.job));
     }
     let machine = client.style.format.is_machine();
-    let how = Copying {
+    let how = CopyOptions {
         reading: Reading {
             follow: true,
             prefix: answer.elements > 1,
@@ -67,7 +67,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
         progress: client.globals.progress,
     };
     let limit = client.globals.timeout.map(Duration::from);
-    let client = client.clone().patient();
+    let client = client.clone().with_default_timeout();
     if has_terminal {
         return match Box::pin(interactive::attach_terminal(&client, &answer.job)).await? {
             interactive::InteractiveEnd::Job(row, ending) => {
@@ -140,12 +140,12 @@ pub async fn attach(client: &Client, job: &str, only: Option<u32>, flags: Logs) 
     } else {
         Target::Own
     };
-    let how = Copying {
+    let how = CopyOptions {
         reading: flags.reading,
         target,
         progress: client.globals.progress,
     };
-    let client = client.clone().patient();
+    let client = client.clone().with_default_timeout();
     let mut follower = JobFollower::new(&client, job, how, true);
     follower.only_leaves = true;
     follower.only = only;
@@ -168,7 +168,7 @@ struct JobFollower<'a> {
     client: &'a Client,
     job: String,
     copies: LogCopier,
-    how: Copying,
+    how: CopyOptions,
     /// The (index, attempt) pairs whose logs have been requested.
     seen: BTreeSet<(u32, u32)>,
     row: Option<JobRow>,
@@ -185,11 +185,11 @@ struct JobFollower<'a> {
 }
 
 impl<'a> JobFollower<'a> {
-    fn new(client: &'a Client, job: &str, how: Copying, say_end: bool) -> Self {
+    fn new(client: &'a Client, job: &str, how: CopyOptions, print_end: bool) -> Self {
         Self {
             client,
             job: job.to_owned(),
-            copies: LogCopier::new(client.cluster.clone(), how.clone(), say_end),
+            copies: LogCopier::new(client.cluster.clone(), how.clone(), print_end),
             how,
             seen: BTreeSet::new(),
             row: None,
@@ -260,7 +260,7 @@ impl<'a> JobFollower<'a> {
             Some(error) if ending.code == 0 => Err(error
                 .fact(fact)
                 .next(format!("mete logs {}", self.job), "try again")
-                .exit(exit::OURS)),
+                .exit(exit::METE_FAILED)),
             Some(_) | None => Ok(Watched::Over(Box::new(row), ending)),
         }
     }
@@ -309,7 +309,7 @@ impl<'a> JobFollower<'a> {
             if let Err(error) = send_input(&client, &place).await
                 && !error.is(mete_model::Code::AlreadyTerminal)
             {
-                note(&format!("-- cannot forward stdin: {} --", error.sentence));
+                note(&format!("-- cannot forward stdin: {} --", error.message));
             }
         });
     }

@@ -340,7 +340,7 @@ mod tests {
             ("#!/bin/sh\n#BATCH -f x\n", "line 2", "cannot use --file"),
         ] {
             let error = read_text(text).expect_err(text);
-            let (said, exit) = (&error.sentence, error.exit);
+            let (said, exit) = (&error.message, error.exit);
             assert!(said.contains(line) && said.contains(what), "{said}");
             assert_eq!(exit, 2, "{said}");
         }

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 
 use super::{job, list, unreachable};
 use crate::cli::support::client::Client;
+use crate::cli::support::display;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Listing, Row, print_checked};
-use crate::cli::support::words;
 use crate::cli::why;
 
 /// Maximum number of elements in text output; JSON has all.
@@ -154,8 +154,8 @@ fn text(
     reason: Option<&str>,
 ) -> Outcome<String> {
     let waited = match (row.started_ms, row.submitted_ms) {
-        (0, submitted) => words::ago(submitted),
-        (started, submitted) => words::span(started.saturating_sub(submitted)),
+        (0, submitted) => display::ago(submitted),
+        (started, submitted) => display::span(started.saturating_sub(submitted)),
     };
     let counts = format!(
         "{} pending, {} running, {} completed, {} failed, {} cancelled",
@@ -164,12 +164,12 @@ fn text(
     let limit = if spec.time_limit_ms == 0 {
         String::new()
     } else if spec.time_min_ms > 0 {
-        let [limit, least] = [spec.time_limit_ms, spec.time_min_ms].map(words::span);
+        let [limit, least] = [spec.time_limit_ms, spec.time_min_ms].map(display::span);
         format!("{limit}, at least {least}")
     } else {
-        words::span(spec.time_limit_ms)
+        display::span(spec.time_limit_ms)
     };
-    let sheet = words::sheet(&[
+    let sheet = display::sheet(&[
         ("job", row.job.clone()),
         ("state", list::state_name(row.state())),
         ("reason", row.reason.clone()),
@@ -279,8 +279,8 @@ fn element_listing(elements: &[Element]) -> Listing {
 fn element_row(element: &Element) -> Row {
     let time = match (element.started_ms, element.ended_ms) {
         (0, _) => String::new(),
-        (started, 0) => words::ago(started),
-        (started, ended) => words::span(ended.saturating_sub(started)),
+        (started, 0) => display::ago(started),
+        (started, ended) => display::span(ended.saturating_sub(started)),
     };
     let usage = element.usage.unwrap_or_default();
     let known = |amount: u64, text: String| if amount == 0 { String::new() } else { text };
@@ -292,7 +292,7 @@ fn element_row(element: &Element) -> Row {
             element.attempt.to_string(),
             element.node.clone(),
             time,
-            words::exit(&element.exit),
+            display::exit(&element.exit),
             element.reason.clone(),
             if element.details_dropped {
                 "details discarded".to_owned()
@@ -303,47 +303,47 @@ fn element_row(element: &Element) -> Row {
                 usage.memory_peak_bytes,
                 mete_model::Bytes(usage.memory_peak_bytes).to_string(),
             ),
-            known(usage.cpu_ms, words::span(usage.cpu_ms)),
+            known(usage.cpu_ms, display::span(usage.cpu_ms)),
         ],
         element_facts(element),
     )
 }
 
 fn element_facts(element: &Element) -> Value {
-    let (exit_code, exit_signal) = words::exit_facts(&element.exit);
+    let (exit_code, exit_signal) = display::exit_facts(&element.exit);
     json!({
         "index": element.index,
         "state": list::state_name(element.state()),
         "attempt": element.attempt,
-        "node": words::known(&element.node),
-        "agent_id": words::known(&element.agent_id),
-        "node_address": words::known(&element.node_address),
+        "node": display::known(&element.node),
+        "agent_id": display::known(&element.agent_id),
+        "node_address": display::known(&element.node_address),
         "exit_code": exit_code,
         "exit_signal": exit_signal,
-        "reason": words::known(&element.reason),
-        "message": words::known(&element.message),
-        "started": words::time(element.started_ms),
-        "ended": words::time(element.ended_ms),
+        "reason": display::known(&element.reason),
+        "message": display::known(&element.message),
+        "started": display::time(element.started_ms),
+        "ended": display::time(element.ended_ms),
         "task": element.run.as_ref().and_then(|run| run.run.as_ref()).map(|run| run.task.clone()),
-        "usage": words::usage(&element.usage),
+        "usage": display::usage(&element.usage),
         "details_dropped": element.details_dropped,
     })
 }
 
 pub(super) fn past_facts(past: &PastAttempt) -> Value {
-    let (exit_code, exit_signal) = words::exit_facts(&past.exit);
+    let (exit_code, exit_signal) = display::exit_facts(&past.exit);
     json!({
         "index": past.index,
         "attempt": past.attempt,
         "state": list::state_name(past.state()),
-        "node": words::known(&past.node),
-        "reason": words::known(&past.reason),
-        "message": words::known(&past.message),
+        "node": display::known(&past.node),
+        "reason": display::known(&past.reason),
+        "message": display::known(&past.message),
         "exit_code": exit_code,
         "exit_signal": exit_signal,
-        "started": words::time(past.started_ms),
-        "ended": words::time(past.ended_ms),
-        "usage": words::usage(&past.usage),
+        "started": display::time(past.started_ms),
+        "ended": display::time(past.ended_ms),
+        "usage": display::usage(&past.usage),
     })
 }
 
@@ -353,7 +353,7 @@ pub(super) fn past_text(past: &[PastAttempt]) -> String {
     let lines = last.map(|past| {
         let used = past.usage.map_or_else(String::new, |usage| {
             let (cpu, memory) = (
-                words::span(usage.cpu_ms),
+                display::span(usage.cpu_ms),
                 mete_model::Bytes(usage.memory_peak_bytes),
             );
             format!("  used {cpu} of cpu, peak memory {memory}")
@@ -367,9 +367,9 @@ pub(super) fn past_text(past: &[PastAttempt]) -> String {
             past.index,
             past.attempt,
             list::state_name(past.state()),
-            words::span(past.ended_ms.saturating_sub(past.started_ms)),
+            display::span(past.ended_ms.saturating_sub(past.started_ms)),
             past.node,
-            words::ago(past.ended_ms),
+            display::ago(past.ended_ms),
             past.reason
         )
     });
@@ -387,20 +387,20 @@ fn spec_facts(spec: &JobSpec) -> Value {
     json!({
         "command": spec.command,
         "environment": spec.environment,
-        "working_directory": words::known(&spec.working_directory),
-        "shape": words::shape(&shape),
-        "array": words::known(&spec.array),
+        "working_directory": display::known(&spec.working_directory),
+        "shape": display::shape(&shape),
+        "array": display::known(&spec.array),
         "throttle": spec.throttle,
         "retries": spec.retries,
-        "time_limit_ms": words::known_number(spec.time_limit_ms),
+        "time_limit_ms": display::known_number(spec.time_limit_ms),
         "priority": spec.priority,
-        "band": words::known(band_name(spec.band())),
-        "dependency": words::known(&conditions.dependency),
+        "band": display::known(band_name(spec.band())),
+        "dependency": display::known(&conditions.dependency),
         "held": conditions.held,
-        "begin": words::time(conditions.begin_ms),
-        "deadline": words::time(conditions.deadline_ms),
-        "output": words::known(&files.output),
-        "error": words::known(&files.error),
+        "begin": display::time(conditions.begin_ms),
+        "deadline": display::time(conditions.deadline_ms),
+        "output": display::known(&files.output),
+        "error": display::known(&files.error),
     })
 }
 

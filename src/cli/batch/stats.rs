@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use super::show;
 use crate::cli::support::client::Client;
+use crate::cli::support::display;
 use crate::cli::support::error::Outcome;
 use crate::cli::support::print::print_one;
-use crate::cli::support::words;
 
 /// Suggest a smaller request when peak usage is below this percentage of it.
 const UNDERUSE_PERCENT: u64 = 50;
@@ -46,10 +46,10 @@ pub async fn stats(client: &Client, name: &str) -> Outcome {
     let rows = stats.iter().map(|stat| {
         json!({
             "what": stat.what,
-            "asked": words::known_number(stat.asked),
-            "peak": words::known_number(stat.peak),
-            "mean": words::known_number(stat.mean),
-            "advice": words::known(&stat.advice),
+            "asked": display::known_number(stat.asked),
+            "peak": display::known_number(stat.peak),
+            "mean": display::known_number(stat.mean),
+            "advice": display::known(&stat.advice),
         })
     });
     let item = json!({
@@ -130,7 +130,7 @@ fn memory(shape: &Shape, usages: &[Usage]) -> Stat {
     let advice = if is_wasted(asked, peak) && asked > MEMORY_STEP {
         // A third above what was needed, since the next input may be larger.
         let enough = peak.saturating_add(peak / 3).div_ceil(MEMORY_STEP);
-        let enough = words::typed(enough.saturating_mul(MEMORY_STEP));
+        let enough = display::typed(enough.saturating_mul(MEMORY_STEP));
         format!("try --memory {enough}")
     } else {
         String::new()
@@ -159,7 +159,7 @@ fn time(spec: &JobSpec, usages: &[Usage]) -> Stat {
         peak,
         mean,
         advice,
-        show: words::span,
+        show: display::span,
     }
 }
 

@@ -68,7 +68,12 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     said.map_err(|error| error.fact(format!("job {} was submitted anyway", answer.job)))?;
     if flags.wait {
         let deadline = client.globals.timeout.map(|it| Instant::now() + it.into());
-        return wait::ended(&client.clone().patient(), &answer.job, deadline).await;
+        return wait::ended(
+            &client.clone().with_default_timeout(),
+            &answer.job,
+            deadline,
+        )
+        .await;
     }
     note(&format!("{elements} {} submitted; next:", noun(elements)));
     note(&format!("  mete logs -f {}", answer.job));
@@ -127,7 +132,7 @@ async fn call(
                 CliError::new(Code::TimedOut, sentence)
             }
         };
-        if !error.is_passing() && !error.is(Code::TimedOut) {
+        if !error.is_transient() && !error.is(Code::TimedOut) {
             return Err(error);
         }
         is_doubtful |= !dry_run && !error.is(Code::Busy);

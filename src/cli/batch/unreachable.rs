@@ -6,7 +6,7 @@ use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobState};
 use mete_proto::explain::v1::{ExplainResponse, Help, Reason};
 
-use crate::cli::support::words;
+use crate::cli::support::display;
 
 const MAX_NAMED_NODES: usize = 5;
 
@@ -39,7 +39,7 @@ pub fn summary(elements: &[Element]) -> Option<String> {
 #[must_use]
 pub fn summary_with_limit(elements: &[Element], limit_ms: u64) -> Option<String> {
     let summary = summary(elements)?;
-    let now = words::now().0;
+    let now = display::now().0;
     let is_late = |it: &Element| it.started_ms != 0 && now.saturating_sub(it.started_ms) > limit_ms;
     if limit_ms == 0 || !elements.iter().filter(is_unreachable).all(is_late) {
         return Some(summary);

@@ -103,12 +103,12 @@ impl<'a> JobWatch<'a> {
 
     /// Tolerates transient errors for a limited time, if the job is known to exist.
     fn tolerate(&mut self, error: CliError) -> Outcome {
-        let passing = error.is_passing() || error.is(Code::TimedOut);
+        let passing = error.is_transient() || error.is(Code::TimedOut);
         if !self.begun || !passing {
             return Err(error);
         }
         let since = *self.broken.get_or_insert_with(|| {
-            note(&format!("-- {}; retrying --", error.sentence));
+            note(&format!("-- {}; retrying --", error.message));
             Instant::now()
         });
         if since.elapsed() > RECONNECT_TIMEOUT {

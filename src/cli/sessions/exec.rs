@@ -10,7 +10,7 @@ use super::relay::{RelayOptions, SessionEnd, code, relay};
 use super::{open, terminal};
 use crate::args::sessions::ExecOptions;
 use crate::args::values;
-use crate::cli::batch::ending::not_executed;
+use crate::cli::batch::exit_code::not_executed;
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::logs::Source;

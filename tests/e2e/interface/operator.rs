@@ -48,7 +48,7 @@ fn an_upgrade_is_safe_with_three_masters_and_not_with_one_of_them_gone() {
     let unsafe_now = trio.site.mete(&["admin", "upgrade", "check", "--check"]);
     unsafe_now.refused(9, "CHECK_FAILED");
     assert!(unsafe_now.stdout.contains("bring back"), "{unsafe_now}");
-    assert!(!unsafe_now.stdout.contains("have three"), "{unsafe_now}");
+    assert!(!unsafe_now.stdout.contains("add masters"), "{unsafe_now}");
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn a_job_of_a_protected_cluster_is_cancelled_only_by_who_gives_its_name() {
         refused
             .refused(2, "USAGE")
             .says("context 'prod' is protected");
-        refused.says(&format!("job {job} ends"));
+        refused.says(&format!("job {job} will be cancelled"));
     }
     site.mete(&["batch", "cancel", &job, "--dry-run"]).done();
     assert!(["PENDING", "RUNNING"].contains(&state(&job).as_str()));

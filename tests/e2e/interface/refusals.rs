@@ -18,7 +18,7 @@ fn what_is_kept_back_of_a_machine_leaves_something_to_offer() {
         "127.0.0.1:0",
     ];
     for (variable, value, said) in [
-        ("METE_NODE__RESERVED_MEMORY", "8PiB", "keeps back 8 PiB of"),
+        ("METE_NODE__RESERVED_MEMORY", "8PiB", "reserves 8 PiB of"),
         ("METE_NODE__RESERVED_CPUS", "9000", "names the CPUs 9000"),
         ("METE_NODE__RESERVED_CPUS", "0-8999", "names the CPUs"),
     ] {

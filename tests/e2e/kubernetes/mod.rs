@@ -469,7 +469,7 @@ fn the_demo_keeps_its_promises() {
     // Below the site's own, paths of sockets would be too long.
     let given = [("METE_KUBERNETES_BIN", &*programs), ("TMPDIR", "/tmp")];
     let told = crate::support::ask::run(&site, &["demo", "--kubernetes"], &given);
-    assert!(told.done().ends_with("as promised; bye"), "{told}");
+    assert!(told.done().ends_with("all checks passed"), "{told}");
 }
 
 #[test]

@@ -278,7 +278,7 @@ fn a_standby_takes_over(stage: &mut Stage) {
         "not from one that works"
     );
     stage.site.signal("kube", Signal::STOP);
-    until_it_says(stage, "standby", "keeps nodes and pods");
+    until_it_says(stage, "standby", "manages nodes and pods");
     // It finds that it is superseded, and ends.
     stage.site.signal("kube", Signal::CONT);
     until_it_says(stage, "standby", "kube serves");

@@ -30,7 +30,7 @@ fn a_job_whose_cpu_goes_offline_stays_off_exclusive_cores_and_its_owner_is_told(
 
         drop(offline);
         job.wait_for("Cpus_allowed_list", "2");
-        cluster.wait_for_explanation(&job, "its command runs");
+        cluster.wait_for_explanation(&job, "its command has been running");
         cluster.cancel(&[&job]);
     }
 }

@@ -99,7 +99,7 @@ fn a_job_keeps_running_within_its_limits_while_systemd_reloads_and_restarts_the_
         service.wait_for_registrations(registrations);
         assert_eq!(limits(&job), before, "after {command}");
     }
-    cluster.wait_for_explanation(&job, "its command runs");
+    cluster.wait_for_explanation(&job, "its command has been running");
     cluster.cancel(&[&job]);
 }
 

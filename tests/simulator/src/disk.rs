@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mete_broker::store::{
-    Applied, Entry, Fault, HardState, Loaded, LogStore, Manifest, MemoryStore, Origin, Setback,
-    SnapshotSource, SnapshotWriter,
+    Applied, Entry, Fault, HardState, Loaded, LogStore, MaintenanceError, Manifest, MemoryStore,
+    Origin, SnapshotSource, SnapshotWriter,
 };
 
 use crate::variant::Variant;
@@ -120,7 +120,7 @@ impl LogStore for BrokenStore {
         &self,
         at: &Applied,
         origin: Origin,
-    ) -> Result<Box<dyn SnapshotWriter>, Setback> {
+    ) -> Result<Box<dyn SnapshotWriter>, MaintenanceError> {
         let mut at = at.clone();
         if self.variant == Variant::DoubleApply
             && origin == Origin::Made
@@ -163,7 +163,7 @@ impl LogStore for BrokenStore {
         self.inner.disk_bytes()
     }
 
-    fn tidy(&mut self) -> Result<Option<Setback>, Fault> {
+    fn tidy(&mut self) -> Result<Option<MaintenanceError>, Fault> {
         self.inner.tidy()
     }
 

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use mete_broker::admin::Feed;
 use mete_broker::event::{Event, Monotonic, PeerHealth, Turn};
-use mete_broker::machine::Done;
-use mete_broker::master::{Follower, Master};
-use mete_broker::mint::Counted;
+use mete_broker::ids::SeededIds;
+use mete_broker::machine::AppliedCommand;
+use mete_broker::master::{ApplyObserver, Master};
 use mete_broker::output::Output;
 use mete_broker::replica::{self, Outgoing, Role};
 use mete_broker::request::{Refusal, Reply};
@@ -170,7 +170,7 @@ impl Outlet for CapturingOutlet {
 /// What a replica reports about its state machine.
 #[derive(Debug)]
 pub(crate) enum ReplicaReport {
-    Applied(Box<Done>),
+    Applied(Box<AppliedCommand>),
     Digest { revision: u64, digest: u64 },
 }
 
@@ -184,8 +184,8 @@ impl Listener {
     }
 }
 
-impl Follower for Listener {
-    fn applied(&mut self, _state: &State, done: &Done) {
+impl ApplyObserver for Listener {
+    fn applied(&mut self, _state: &State, done: &AppliedCommand) {
         self.push(ReplicaReport::Applied(Box::new(done.clone())));
     }
 
@@ -273,7 +273,7 @@ impl World {
             .map_err(|error| (None, error.to_string()))
             .and_then(|store| {
                 let store = disk::store(store, variant);
-                let mint = Box::new(Counted::new(rng.next()));
+                let mint = Box::new(SeededIds::new(rng.next()));
                 let opened = Master::open(&config, store, mint, address(node));
                 opened.map_err(|error| (too_new(&error), error.to_string()))
             });

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use mete_broker::request::{OperatorAction, Refusal, Reply, Request};
 use mete_model::RunId;
 use mete_model::quota::{Kind, RolePatch, RootPatch};
-use mete_state::Seat;
+use mete_state::DesiredMembership;
 
 use crate::clients::role;
 use crate::event_queue::{MILLISECOND, Time};
@@ -124,7 +124,9 @@ impl World {
     fn action_of(&mut self, wish: OperatorGoal, leader: u64) -> Option<OperatorAction> {
         let running = self.running(leader)?;
         let (voters, last) = running.master.read_state(|state| {
-            let voters = state.masters().filter(|master| master.seat == Seat::Voter);
+            let voters = state
+                .masters()
+                .filter(|master| master.seat == DesiredMembership::Voter);
             (
                 voters.map(|it| it.node).collect::<Vec<_>>(),
                 state.last_master(),
@@ -246,7 +248,9 @@ impl World {
             return;
         };
         let named: Vec<u64> = running.master.read_state(|state| {
-            let masters = state.masters().filter(|it| it.seat != Seat::Leaving);
+            let masters = state
+                .masters()
+                .filter(|it| it.seat != DesiredMembership::Leaving);
             masters.map(|master| master.node).collect()
         });
         for node in named {

@@ -2,7 +2,7 @@
 
 use std::sync::PoisonError;
 
-use mete_broker::event::{Event, PeerEvent, PeerFacts};
+use mete_broker::event::{Event, PeerEvent, PeerIdentity};
 use mete_broker::replica::{Outgoing, Received};
 use mete_broker::store::Manifest;
 use mete_state::State;
@@ -242,7 +242,7 @@ impl World {
         let health = self.running(node).map(|running| running.health());
         let health = health.unwrap_or_default();
         let level = self.masters.get(&node).map_or(0, |process| process.level);
-        let facts = PeerFacts {
+        let facts = PeerIdentity {
             node,
             address: address(node),
             version: format!("0.{level}"),

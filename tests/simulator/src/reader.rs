@@ -9,7 +9,7 @@ use mete_broker::admin::feed::Feed;
 use mete_broker::admin::filter::Filter;
 use mete_broker::admin::rows::{self, RoleSums};
 use mete_broker::admin::watch::Watch;
-use mete_broker::handle::door;
+use mete_broker::handle::channel;
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Object, WatchResponse};
 use mete_state::{Change, State};
@@ -166,7 +166,7 @@ impl World {
         let (Some(running), Some(revision)) = (running, self.reader.revision) else {
             return;
         };
-        let (handle, _inlet) = door(1, running.master.shared_state());
+        let (handle, _inlet) = channel(1, running.master.shared_state());
         let from = (!from_now).then_some(revision);
         let (kinds, filter) = (std::collections::BTreeSet::new(), Filter::default());
         let watch = Watch::begin(&handle, &running.feed, kinds, filter, from);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use mete_broker::config::{Flaps, Timing};
+use mete_broker::config::{FlapPolicy, Timing};
 use mete_broker::replica::Outgoing;
 use mete_broker::request::{Refusal, Reply, Request};
 use mete_model::{FrameworkId, Span, Timestamp};
@@ -42,9 +42,9 @@ pub(crate) fn timing() -> Timing {
         silence: Span::seconds(5),
         full_round: Span(500),
         // Agents are lost here all the time, and must be given work as soon as the faults are over.
-        flaps: Flaps {
+        flaps: FlapPolicy {
             losses: 0,
-            ..Flaps::default()
+            ..FlapPolicy::default()
         },
         ..Timing::default()
     }

@@ -186,7 +186,7 @@ pub(crate) fn both(story: impl AsyncFn(&mut Containerd, &Path)) {
         let agent = agent_name(home.path());
         let isolation = || Isolation::probe("/proc".as_ref(), None, &agent, PartLimits::default());
         let leaving = Leaving(isolation());
-        if leaving.0.has_nests().is_err() {
+        if leaving.0.supports_pods().is_err() {
             skip("containers: no control groups can be written");
             return;
         }

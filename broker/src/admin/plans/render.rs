@@ -11,8 +11,8 @@ use crate::admin::numbers::rows;
 use crate::admin::reason_text::detail_of;
 use crate::admin::role_history::{of_role, of_root};
 use crate::admin::rows::framework_name;
-use crate::leader::reasons::Record;
-use crate::leader::rehearsal::{Leaving, Outlook};
+use crate::leader::dry_run::{ForecastVictim, QuotaForecast};
+use crate::leader::offers::reasons::Record;
 
 /// Maximum length of each list.
 const MAX_ITEMS: usize = 1_000;
@@ -24,7 +24,7 @@ const MAX_NODES: usize = 8;
 const JOB: &str = "job";
 
 /// Fills every field except the plan id.
-pub(super) fn plan(state: &State, outlook: &Outlook) -> wire::RolePlan {
+pub(super) fn plan(state: &State, outlook: &QuotaForecast) -> wire::RolePlan {
     let leaves = outlook.leaves.iter().take(MAX_ITEMS);
     let starts = outlook.starts.iter().take(MAX_ITEMS);
     let waits = outlook.waits.iter().take(MAX_ITEMS);
@@ -46,7 +46,7 @@ pub(super) fn plan(state: &State, outlook: &Outlook) -> wire::RolePlan {
     }
 }
 
-fn edits(outlook: &Outlook) -> Vec<wire::RoleEdit> {
+fn edits(outlook: &QuotaForecast) -> Vec<wire::RoleEdit> {
     let root = outlook.root.as_ref();
     let root = root.map(|(before, after)| of_root((&before.0, &before.1), (&after.0, &after.1)));
     let roles = outlook.edits.iter();
@@ -58,7 +58,7 @@ fn edits(outlook: &Outlook) -> Vec<wire::RoleEdit> {
 }
 
 /// The roles whose numbers would change.
-fn roles(outlook: &Outlook) -> Vec<wire::RoleOutlook> {
+fn roles(outlook: &QuotaForecast) -> Vec<wire::RoleOutlook> {
     let (before, after) = (&outlook.before, &outlook.after);
     let paths: BTreeSet<&RolePath> = before.keys().chain(after.keys()).collect();
     let changed = paths.into_iter().filter_map(|path| {
@@ -83,7 +83,7 @@ fn job_of_run(run: &Run) -> String {
     label.unwrap_or_default().to_owned()
 }
 
-fn reclaim(state: &State, leaving: &Leaving) -> wire::PlannedReclaim {
+fn reclaim(state: &State, leaving: &ForecastVictim) -> wire::PlannedReclaim {
     let run = state.run(leaving.framework, &leaving.run);
     let claimant = leaving.claimant.as_ref();
     wire::PlannedReclaim {

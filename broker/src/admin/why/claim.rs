@@ -1,7 +1,7 @@
 //! Explains why a claim or a job waits. A job is the set of claims with the same `job` label.
 
 use mete_allocator::explain::{Explanation, explain};
-use mete_allocator::{Shadow, Short};
+use mete_allocator::{Reservation, Short};
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, Span, TaskPhase, Timestamp};
 use mete_proto::explain::v1 as wire;
 use mete_state::{ClaimRecord, Run, State};
@@ -18,7 +18,7 @@ use crate::admin::rows::framework_name;
 use crate::admin::what_if::WhatIf;
 use crate::handle::Handle;
 use crate::leader::numbers::ByRole;
-use crate::leader::reasons::Record;
+use crate::leader::offers::reasons::Record;
 use crate::preemption_text;
 
 /// The label that says which job a claim or task belongs to.
@@ -47,7 +47,7 @@ struct ClaimDetails {
     /// The claim's position in its role's queue, and the queue's length.
     position: Option<(usize, usize)>,
     /// The claim's backfill reservation.
-    shadow: Option<Shadow>,
+    shadow: Option<Reservation>,
     /// The preemption that the leader is about to begin for it.
     forecast: Option<Finding>,
 }
@@ -87,7 +87,7 @@ async fn known(
                 .cloned()
                 .collect(),
             position: leader.view().position(framework, &claim),
-            shadow: leader.view().shadow(framework, &claim).cloned(),
+            shadow: leader.view().reservation(framework, &claim).cloned(),
             offered: leader.book().slots_of(framework, &claim),
             connected: leader.framework_is_here(framework),
             doubt: if leader.are_offers_stopped() {
@@ -243,7 +243,7 @@ fn told(
 }
 
 /// The expected start of a claim that has a backfill reservation.
-fn expected(shadow: &Shadow, now: Timestamp) -> wire::Help {
+fn expected(shadow: &Reservation, now: Timestamp) -> wire::Help {
     let text = match shadow.start {
         Some(start) => format!(
             "capacity is reserved for it: expected start in {} (estimated from the time limits \

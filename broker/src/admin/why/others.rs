@@ -12,8 +12,8 @@ use crate::admin::rows::{self, condition, framework_name};
 use crate::admin::{Feed, ReadError, leader_state};
 use crate::handle::Handle;
 use crate::leader::numbers::ByRole;
-use crate::leader::offer_book::How;
-use crate::leader::reasons::Record;
+use crate::leader::offers::book::OfferOutcome;
+use crate::leader::offers::reasons::Record;
 
 /// Maximum number of claims examined.
 const MAX_CLAIMS: usize = 10_000;
@@ -85,10 +85,10 @@ async fn offers(handle: &Handle, id: FrameworkId) -> Result<Option<Offers>, Read
             .find(|ended| ended.offer.framework == id)
             .map(|ended| {
                 let how = match &ended.how {
-                    How::Accepted => "accepted".to_owned(),
-                    How::Declined(why) => format!("declined ({why})"),
-                    How::Rescinded(why) => format!("rescinded ({})", why.as_str()),
-                    How::Expired => "expired unanswered".to_owned(),
+                    OfferOutcome::Accepted => "accepted".to_owned(),
+                    OfferOutcome::Declined(why) => format!("declined ({why})"),
+                    OfferOutcome::Rescinded(why) => format!("rescinded ({})", why.as_str()),
+                    OfferOutcome::Expired => "expired unanswered".to_owned(),
                 };
                 (format!("{} {how}", ended.offer.id), now.since(ended.at).0)
             });

@@ -11,7 +11,7 @@ use mete_state::{ChangeRoles, Command, Edited, Role, Stamped, State};
 use super::reason;
 use crate::leader::LeaderTerm;
 use crate::leader::numbers::{ByRole, Numbers, numbers_by};
-use crate::leader::reasons::Record;
+use crate::leader::offers::reasons::Record;
 
 /// Roles named in one sentence.
 const MAX_NAMED: usize = 3;

@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
+use crate::byte_budget::{Budget, BytePermit};
 use crate::event::{Monotonic, ReplyTo};
 use crate::request::FrameworkAction;
-use crate::weight::{Budget, Room};
 
 /// Calls that may be unanswered at once.
 pub const WINDOW: u64 = 1024;
@@ -34,7 +34,7 @@ pub struct BufferedCall {
     /// When it times out.
     pub until: Monotonic,
     /// Its share of the framework's byte budget and of the global one.
-    pub rooms: [Room; 2],
+    pub rooms: [BytePermit; 2],
 }
 
 /// What to do with a call that has arrived.

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::FrameworkId;
 use mete_state::{Caller, State};
 
+use crate::byte_budget::Budget;
 use crate::event::ReplyTo;
 use crate::leader::frameworks::call_order::{BufferedCall, CallOrder, MAX_TOTAL_BUFFERED_BYTES};
 use crate::request::Refusal;
-use crate::weight::Budget;
 
 /// The call order of each framework's current incarnation.
 #[derive(Debug)]

@@ -4,7 +4,7 @@
 use std::cell::{Cell, LazyCell};
 use std::collections::BTreeMap;
 
-use mete_allocator::shadow::{End, Facts, NEVER};
+use mete_allocator::reservation::{End, NEVER, ReservationInput};
 use mete_model::{AgentId, FrameworkId, Offer, RolePath, Timestamp};
 use mete_state::{Run, State};
 
@@ -57,7 +57,7 @@ impl LeaderTerm {
                     .collect(),
             )
         };
-        self.kept.update_reservations(Facts {
+        self.kept.update_reservations(ReservationInput {
             targets: &self.published.targets,
             ends: &ends,
             of_role: &of_role,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_allocator::quota::Targets;
 use mete_allocator::{
     AgentView, Change as Patch, ClaimView, CountedView, Dirty, FrameworkView, RefusalView,
-    RoleView, Site, View, shadow,
+    RoleView, Site, View, reservation,
 };
 use mete_model::quota::{Band, Charge, TicketId};
 use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, Timestamp};
@@ -263,8 +263,8 @@ impl ViewCache {
     }
 
     /// Updates the backfill reservations, and marks released agents for the next round.
-    pub fn update_reservations(&mut self, facts: shadow::Facts<'_>) {
-        let brighter = shadow::cast(&mut self.view, self.dirty.all, facts);
+    pub fn update_reservations(&mut self, facts: reservation::ReservationInput<'_>) {
+        let brighter = reservation::compute(&mut self.view, self.dirty.all, facts);
         self.dirty.agents.extend(brighter);
     }
 
@@ -273,7 +273,7 @@ impl ViewCache {
     pub(crate) fn note_ahead_of(&mut self, targets: &Targets) -> bool {
         let before = self.ahead.len();
         let changed = self.dirty.claims.iter();
-        let ahead = changed.filter(|key| shadow::is_ahead_of(targets, &self.view, key));
+        let ahead = changed.filter(|key| reservation::is_ahead_of(targets, &self.view, key));
         self.ahead.extend(ahead.cloned());
         self.ahead.len() > before
     }
@@ -281,7 +281,7 @@ impl ViewCache {
     /// Forgets the claims that these targets cover.
     pub(crate) fn caught_up(&mut self, targets: &Targets) {
         self.ahead
-            .retain(|key| shadow::is_ahead_of(targets, &self.view, key));
+            .retain(|key| reservation::is_ahead_of(targets, &self.view, key));
     }
 
     /// The view.

@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use crate::config::Timing;
 use crate::event::Event;
+use crate::ids::SeededIds;
 use crate::leader::{LeaderTerm, Now};
-use crate::mint::Counted;
 use crate::output::Output;
 use crate::request::{FrameworkAction, Leader, OperatorAction, Refusal, Reply, Request};
 
@@ -21,7 +21,7 @@ fn state() -> State {
 }
 
 fn term(state: &State) -> LeaderTerm {
-    let mint = Box::new(Counted::new(7));
+    let mint = Box::new(SeededIds::new(7));
     let advertised = "a:1".to_owned();
     LeaderTerm::begin(
         3,

@@ -12,9 +12,9 @@ use uuid::Uuid;
 use super::world::{cpu, queued};
 use crate::config::Timing;
 use crate::event::{Event, LinkId, Monotonic};
+use crate::ids::SeededIds;
 use crate::leader::{LeaderTerm, Now, Token};
-use crate::machine::Done;
-use crate::mint::Counted;
+use crate::machine::AppliedCommand;
 use crate::request::Refusal;
 use crate::session::OUTBOX_BYTES;
 use crate::session::agent::{AgentOutbox, AgentQueue};
@@ -141,7 +141,7 @@ impl Pair {
         for (token, stamped) in &commands {
             self.revision += 1;
             let result = self.state.apply(self.revision, stamped);
-            let done_now = Done {
+            let done_now = AppliedCommand {
                 revision: self.revision,
                 at: stamped.at,
                 command: stamped.command.clone(),
@@ -162,7 +162,7 @@ impl Pair {
 }
 
 fn term(number: u64, state: &State, now: Now) -> LeaderTerm {
-    let mint = Box::new(Counted::new(7));
+    let mint = Box::new(SeededIds::new(7));
     LeaderTerm::begin(
         number,
         Timing::default(),

@@ -10,9 +10,9 @@ use tokio::sync::oneshot;
 
 use super::world::role;
 use crate::config::{Config, Storage};
-use crate::event::{Event, Monotonic, PeerEvent, PeerFacts, PeerHealth, Turn};
+use crate::event::{Event, Monotonic, PeerEvent, PeerHealth, PeerIdentity, Turn};
+use crate::ids::SeededIds;
 use crate::master::Master;
-use crate::mint::Counted;
 use crate::output::Output;
 use crate::replica::{self, Encoding, Outgoing};
 use crate::request::{OperatorAction, Refusal, Reply, Request};
@@ -304,8 +304,8 @@ fn address(node: u64) -> String {
     format!("m{node}:1")
 }
 
-fn facts(node: u64) -> PeerFacts {
-    PeerFacts {
+fn facts(node: u64) -> PeerIdentity {
+    PeerIdentity {
         node,
         address: address(node),
         version: String::new(),
@@ -328,7 +328,7 @@ fn start(node: u64, tune: fn(&mut Config)) -> One {
         ..Config::single(Storage::Memory)
     };
     tune(&mut config);
-    let mint = Box::new(Counted::new(node));
+    let mint = Box::new(SeededIds::new(node));
     let mut master = Master::open(&config, Box::new(store), mint, address(node)).unwrap();
     let sent = Arc::new(Mutex::new(Sent::default()));
     master.connect(Box::new(Way(Arc::clone(&sent))));

@@ -12,7 +12,7 @@ use super::world::*;
 use crate::admin::Feed;
 use crate::admin::what_if::WhatIf;
 use crate::admin::why::explain;
-use crate::handle::{Handle, door};
+use crate::handle::{Handle, channel};
 use crate::leader::LeaderTerm;
 
 /// Asks a master that nobody else drives.
@@ -34,7 +34,7 @@ pub(super) async fn ask(
 
 /// Steps the master, without advancing its clock, until the call has returned.
 pub(super) async fn serve<T>(world: &mut World, call: impl AsyncFnOnce(Handle) -> T) -> T {
-    let (handle, mut inlet) = door(16, world.master.shared_state());
+    let (handle, mut inlet) = channel(16, world.master.shared_state());
     let mut answer = std::pin::pin!(call(handle));
     loop {
         tokio::select! {

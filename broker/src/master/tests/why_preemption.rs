@@ -10,7 +10,7 @@ use super::quota::cores;
 use super::why::{ask, serve};
 use super::world::*;
 use crate::admin::what_if::WhatIf;
-use crate::admin::{Problem, admission};
+use crate::admin::{ReadError, admission};
 
 /// Roles a and b own 2 CPUs each, and a's claim `loan` uses all 4.
 struct Cluster {
@@ -72,7 +72,7 @@ impl Cluster {
         summary(&preview.reason.unwrap(), &preview.helps)
     }
 
-    async fn check(&mut self, terms: ClaimTerms) -> Result<String, Problem> {
+    async fn check(&mut self, terms: ClaimTerms) -> Result<String, ReadError> {
         let claim = Claim {
             terms: terms.into(),
             ..claim("new", "b", 1000, 8)

@@ -16,8 +16,8 @@ use tokio::sync::oneshot;
 use crate::config::{Config, Storage};
 use crate::error::RunError;
 use crate::event::{Event, LinkId, Monotonic, StreamId, SubscribeRequest, SubscribeTo, Turn};
+use crate::ids::SeededIds;
 use crate::master::Master;
-use crate::mint::Counted;
 use crate::output::Output;
 use crate::request::{
     Accept, AcceptLaunch, FrameworkAction, OperatorAction, Refusal, Refuse, Reply, Request,
@@ -586,7 +586,7 @@ fn open(
     let opened = Master::open(
         &config,
         store,
-        Box::new(Counted::new(life)),
+        Box::new(SeededIds::new(life)),
         "here:1".to_owned(),
     );
     opened.map_err(RunError::from)

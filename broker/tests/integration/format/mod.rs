@@ -25,11 +25,11 @@ use mete_state::command::{
     OpenTicket, PlacePlan, SetMaster, StoreDelete, StorePut, Subscribe,
 };
 use mete_state::{
-    Agent, AgentCondition, Answer, Caller, ChangeRoles, ClaimRecord, Claimant, Command,
-    Deactivation, Drain, Draining, Edited, EndedRun, Framework, ItemVerdict, Kill, LaunchVerdict,
-    Master, Meta, Part, Place, Places, Reclaimed, Replacement, Restored, Role, RoleEdit, Run, Said,
-    Seat, Stamped, StoreRecord, StoreVerdict, StoredVerdict, Texts, Ticket, TicketPhase, Tombstone,
-    Verdict, Victim, VictimEnd,
+    Agent, AgentCondition, Answer, AnswerKind, Caller, ChangeRoles, ClaimRecord, Claimant, Command,
+    Deactivation, DesiredMembership, Drain, Draining, Edited, EndedRun, Framework, ItemVerdict,
+    Kill, LaunchVerdict, Master, Meta, Part, Place, Places, Reclaimed, Replacement, Restored, Role,
+    RoleEdit, Run, Stamped, StoreRecord, StoreVerdict, StoredVerdict, Texts, Ticket, TicketPhase,
+    Tombstone, Verdict, Victim, VictimEnd,
 };
 use proptest::prelude::*;
 
@@ -314,11 +314,11 @@ fn claimant(dice: &mut Dice) -> Claimant {
     }
 }
 
-fn said(dice: &mut Dice) -> Said {
+fn said(dice: &mut Dice) -> AnswerKind {
     match dice.upto(2) {
-        0 => Said::Accept(dice.list(3, Dice::run)),
-        1 => Said::Counter(dice.list(3, Dice::agent)),
-        _ => Said::Decline(dice.text()),
+        0 => AnswerKind::Accept(dice.list(3, Dice::run)),
+        1 => AnswerKind::Counter(dice.list(3, Dice::agent)),
+        _ => AnswerKind::Decline(dice.text()),
     }
 }
 
@@ -388,8 +388,12 @@ fn change_roles(dice: &mut Dice) -> ChangeRoles {
     }
 }
 
-fn seat(dice: &mut Dice) -> Seat {
-    dice.of(&[Seat::Learner, Seat::Voter, Seat::Leaving])
+fn seat(dice: &mut Dice) -> DesiredMembership {
+    dice.of(&[
+        DesiredMembership::Learner,
+        DesiredMembership::Voter,
+        DesiredMembership::Leaving,
+    ])
 }
 
 fn time(dice: &mut Dice) -> Timestamp {

@@ -264,7 +264,7 @@ async fn see_freshness(world: &World, follower: u64, leader: u64) {
     let status = own.get_status(status).await.unwrap().into_inner();
     let warnings = status.warnings.join("; ");
     assert!(
-        warnings.contains("one master that does not lead"),
+        warnings.contains("this answer is from a follower"),
         "{warnings}"
     );
 }

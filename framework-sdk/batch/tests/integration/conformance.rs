@@ -122,7 +122,7 @@ async fn a_job_that_is_doubled_is_found_out() {
     let why = conform_process_to(Script::ProcessDiesRunning, start, expect)
         .await
         .expect_err("six elements ran");
-    assert!(why.contains("6 tasks were launched where 3"), "{why}");
+    assert!(why.contains("6 tasks were launched, expected 3"), "{why}");
 }
 
 #[tokio::test(start_paused = true)]

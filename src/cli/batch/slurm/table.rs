@@ -2,7 +2,7 @@
 
 use super::layout::SbatchRequest;
 use super::values;
-use crate::cli::support::words;
+use crate::cli::support::display;
 
 /// Whether a value follows an option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -425,7 +425,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
         Value,
         Translate(|asked, text| {
             let bytes = values::bytes(text)?;
-            asked.flag("--disk", &words::typed(bytes.0));
+            asked.flag("--disk", &display::typed(bytes.0));
             Ok(())
         }),
     ),

@@ -161,7 +161,7 @@ fn what_is_not_unprepared_is_owed_by_the_next_agent(story: &mut Story, steered: 
     story.kubectl("delete pod old --timeout=60s");
     kill_the_agent(story);
     story.apply(&[claim("next", &[STEERED]), pod_with("next", "next")]);
-    let why = format!("it has not unprepared {}/only", story.node);
+    let why = format!("the driver has not unprepared {}/only", story.node);
     story.until_said("get pod next -o json", &why);
     steered.order("mend");
     story.until_running("next");
@@ -175,7 +175,7 @@ fn an_extended_resource_waits_for_its_driver(story: &Story) {
         "bridged",
         &json!({ "limits": { format!("{PLAIN}/one"): "1" } }),
     )]);
-    story.until_said("get pod bridged -o json", "it does not listen at");
+    story.until_said("get pod bridged -o json", "the driver does not listen at");
     let _driver = plain(story);
     let seen = story.seen_by("bridged", "main");
     assert!(seen.contains("claim_bridged_extended_resources"), "{seen}");

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use mete_broker::machine::Done;
+use mete_broker::machine::AppliedCommand;
 use mete_model::{FrameworkId, Span, Timestamp};
 use mete_state::{Command, Verdict};
 
 /// The framework and incarnation that this command removed for its failover timeout, if any.
-pub(crate) fn expired(done: &Done) -> Option<(FrameworkId, u64)> {
+pub(crate) fn expired(done: &AppliedCommand) -> Option<(FrameworkId, u64)> {
     let outcome = done.result.as_ref().ok()?;
     match (&done.command, &outcome.verdict) {
         (
@@ -37,7 +37,7 @@ pub(crate) struct Expiries {
 
 impl Expiries {
     /// Processes the next command and returns a violation, if any.
-    pub(crate) fn follow(&mut self, done: &Done) -> Option<String> {
+    pub(crate) fn follow(&mut self, done: &AppliedCommand) -> Option<String> {
         let outcome = done.result.as_ref().ok()?;
         match (&done.command, &outcome.verdict) {
             (
@@ -89,12 +89,12 @@ mod tests {
     use mete_state::Outcome;
     use mete_state::command::{FrameworkSettings, Subscribe};
 
-    fn done(revision: u64, at: u64, command: Command, verdict: Verdict) -> Done {
+    fn done(revision: u64, at: u64, command: Command, verdict: Verdict) -> AppliedCommand {
         let outcome = Outcome {
             verdict,
             ..Outcome::default()
         };
-        Done {
+        AppliedCommand {
             revision,
             at: Timestamp(at),
             command,
@@ -137,7 +137,7 @@ mod tests {
             };
             done(3, at, command, Verdict::TornDown(Vec::new()))
         };
-        let found = |history: &[Done]| {
+        let found = |history: &[AppliedCommand]| {
             let mut expiries = Expiries::default();
             history.iter().find_map(|done| expiries.follow(done))
         };

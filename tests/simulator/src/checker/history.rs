@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_broker::machine::Done;
+use mete_broker::machine::AppliedCommand;
 use mete_model::{Code, FrameworkId};
 use mete_state::{Command, Stamped, State, StoreVerdict, Verdict};
 
@@ -21,7 +21,7 @@ pub(crate) type CallName = (Option<FrameworkId>, u64, u64);
 /// All applied commands and acknowledged calls.
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    by_index: BTreeMap<u64, (Done, u64)>,
+    by_index: BTreeMap<u64, (AppliedCommand, u64)>,
     digests: BTreeMap<u64, (u64, u64)>,
     leaders: BTreeMap<u64, u64>,
     acknowledged: Vec<(CallName, u64, bool)>,
@@ -44,7 +44,7 @@ impl History {
         }
     }
 
-    fn applied(&mut self, node: u64, done: Done) -> Option<String> {
+    fn applied(&mut self, node: u64, done: AppliedCommand) -> Option<String> {
         let index = done.revision;
         let Some((first, by)) = self.by_index.get(&index) else {
             self.by_index.insert(index, (done, node));

@@ -3,7 +3,7 @@
 
 use mete_agent::core::AgentCore;
 use mete_model::{RunId, TaskPhase};
-use mete_state::{Seat, State};
+use mete_state::{DesiredMembership, State};
 
 use crate::agents::ProcessState;
 use crate::event_queue::{MILLISECOND, SECOND};
@@ -126,15 +126,19 @@ impl World {
     pub(crate) fn unsettled_seats(&self, leader: u64) -> Option<String> {
         let running = self.masters.get(&leader)?.running.as_ref()?;
         let members = running.master.replica().members();
-        let seats = |seat: Seat| {
+        let seats = |seat: DesiredMembership| {
             running.master.read_state(|state| {
                 let masters = state.masters().filter(|master| master.seat == seat);
                 masters.map(|master| master.node).collect::<Vec<u64>>()
             })
         };
-        let wished = (seats(Seat::Voter), seats(Seat::Learner));
+        let wished = (
+            seats(DesiredMembership::Voter),
+            seats(DesiredMembership::Learner),
+        );
         let is = (members.voters.clone(), members.learners.clone());
-        let settled = !members.changing && wished == is && seats(Seat::Leaving).is_empty();
+        let settled =
+            !members.changing && wished == is && seats(DesiredMembership::Leaving).is_empty();
         (!settled).then(|| format!("the Raft members are {is:?}, but should be {wished:?}"))
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_broker::machine::Done;
+use mete_broker::machine::AppliedCommand;
 use mete_model::quota::TicketId;
 use mete_model::{FrameworkId, RunId, Timestamp};
 use mete_state::{Change, Command, State, Ticket};
@@ -22,7 +22,7 @@ pub(crate) struct Tickets {
 }
 
 /// The runs that this command evicted.
-pub(crate) fn evicted(done: &Done) -> Vec<(FrameworkId, RunId)> {
+pub(crate) fn evicted(done: &AppliedCommand) -> Vec<(FrameworkId, RunId)> {
     let changes = match (&done.command, &done.result) {
         (Command::EvictTicket { .. }, Ok(outcome)) => outcome.changes.as_slice(),
         _ => &[],

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use mete_agent::core::{Ending, RunEnd, RunKey};
 use mete_broker::config::{Config, Storage};
 use mete_broker::event::{Event, LinkId, Monotonic, StreamId, Turn};
+use mete_broker::ids::SeededIds;
 use mete_broker::master::Master;
-use mete_broker::mint::Counted;
 use mete_broker::output::Output;
 use mete_broker::replica::{self, Encoding};
 use mete_broker::request::{OperatorAction, Refusal, Reply, Request};
@@ -79,7 +79,7 @@ impl Cluster {
             encoding: Encoding::Inline,
             ..config.replica
         };
-        let mint = Box::new(Counted::new(1));
+        let mint = Box::new(SeededIds::new(1));
         let master = Master::open(&config, Box::new(store), mint, "simulated:1".to_owned());
         let mut cluster = Self {
             master: master.map_err(|error| failed(error.to_string()))?,

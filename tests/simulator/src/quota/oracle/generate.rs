@@ -5,12 +5,12 @@ use mete_model::Span;
 use mete_model::quota::{Band, ReclaimPolicy};
 
 use super::model::{Amounts, CPU, Event, GPU, Job, Layout, MEMORY, Node, Role, World, all_kinds};
-use crate::random::Dice;
+use crate::random::Rng;
 
 const MAX_DEPTH: usize = 4;
 const MAX_ROLES: usize = 9;
 
-pub(super) fn world(rng: &mut Dice) -> World {
+pub(super) fn world(rng: &mut Rng) -> World {
     let uses = [rng.chance(500), true, rng.chance(500)];
     let is_fair = rng.chance(500);
     let nodes = (0..rng.between(1, 4)).map(|number| node(rng, uses, number > 0));
@@ -44,7 +44,7 @@ pub(super) fn world(rng: &mut Dice) -> World {
     world
 }
 
-fn node(rng: &mut Dice, uses: [bool; 3], may_be_tainted: bool) -> Node {
+fn node(rng: &mut Rng, uses: [bool; 3], may_be_tainted: bool) -> Node {
     let cpus = rng.between(2, 6);
     let gpus = if uses[GPU] && rng.chance(750) {
         rng.between(1, 3)
@@ -63,7 +63,7 @@ fn node(rng: &mut Dice, uses: [bool; 3], may_be_tainted: bool) -> Node {
 }
 
 /// Divides a budget among new children of a role, and theirs.
-fn add_children(world: &mut World, rng: &mut Dice, parent: Option<usize>, mut budget: Amounts) {
+fn add_children(world: &mut World, rng: &mut Rng, parent: Option<usize>, mut budget: Amounts) {
     let depth = parent.map_or(0, |parent| world.path(parent).count()) + 1;
     for child in 0..rng.between(if parent.is_none() { 2 } else { 1 }, 3) {
         let part = budget.map(|left| match rng.below(10) {
@@ -109,7 +109,7 @@ fn add_children(world: &mut World, rng: &mut Dice, parent: Option<usize>, mut bu
     }
 }
 
-fn event(world: &mut World, rng: &mut Dice, uses: [bool; 3]) -> Event {
+fn event(world: &mut World, rng: &mut Rng, uses: [bool; 3]) -> Event {
     let earlier = rng.index(world.jobs.len());
     match rng.below(10) {
         0 if world.jobs.len() > 1 => Event::Cancel(earlier),
@@ -123,13 +123,13 @@ fn event(world: &mut World, rng: &mut Dice, uses: [bool; 3]) -> Event {
     }
 }
 
-fn job(world: &World, rng: &mut Dice, uses: [bool; 3]) -> Job {
+fn job(world: &World, rng: &mut Rng, uses: [bool; 3]) -> Job {
     // The first jobs fill the cluster, and are more likely to borrow than the later ones.
     let is_first = world.jobs.is_empty() || world.jobs.len() == 1 && rng.chance(600);
     let mut roles = [0; 3].map(|_| rng.index(world.roles.len()));
     let owned = |role: usize| world.guarantee(role, GPU) + world.guarantee(role, CPU);
     roles.sort_by_key(|role| world.path(*role).map(owned).max());
-    let size = |rng: &mut Dice| rng.pick(&[1, 1, 1, 1, 2, 2, 3]).unwrap_or(1);
+    let size = |rng: &mut Rng| rng.pick(&[1, 1, 1, 1, 2, 2, 3]).unwrap_or(1);
     let gpus = if uses[GPU] && rng.chance(550) {
         size(rng).min(2)
     } else {

@@ -12,7 +12,7 @@ mod promise;
 mod watch;
 
 use super::Tried;
-use crate::random::Dice;
+use crate::random::Rng;
 use crate::scenario::{Cluster, Stuck};
 use model::World;
 use watch::Watch;
@@ -20,7 +20,7 @@ use watch::Watch;
 /// Generates the tree and workload of a seed, and checks it until preemption has stopped.
 #[must_use]
 pub fn try_tree(seed: u64, with_story: bool) -> Tried {
-    let world = generate::world(&mut Dice::new(seed).fork("oracle"));
+    let world = generate::world(&mut Rng::new(seed).fork("oracle"));
     let mut watch = Watch::new(&world, with_story);
     if let Err(stuck) = play(&world, &mut watch) {
         watch.violated("stuck", stuck.to_string());

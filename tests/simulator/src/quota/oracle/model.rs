@@ -11,7 +11,7 @@ use mete_model::{
     MilliCpu, Resources, RolePath, Shape, Span,
 };
 
-use crate::scenario::{Deed, Work};
+use crate::scenario::{ScenarioAction, Work};
 
 /// GPUs, CPUs and GiB of memory. Each kind brings those after it along.
 pub(super) type Amounts = [u64; 3];
@@ -137,8 +137,8 @@ impl World {
     }
 
     /// The nodes and roles.
-    pub(super) fn setup(&self) -> Vec<Deed> {
-        let mut deeds: Vec<Deed> = self.nodes.iter().enumerate().map(join).collect();
+    pub(super) fn setup(&self) -> Vec<ScenarioAction> {
+        let mut deeds: Vec<ScenarioAction> = self.nodes.iter().enumerate().map(join).collect();
         let roles = self.roles.iter();
         let patches = roles
             .clone()
@@ -149,7 +149,7 @@ impl World {
             patch.insist = Some(if insists { Insist::On } else { Insist::Off });
             extras.roles.insert(name(&role.path), patch);
         }
-        deeds.push(Deed::RolesWithExtras {
+        deeds.push(ScenarioAction::RolesWithExtras {
             roles: patches.collect(),
             root: RootPatch::default(),
             extras,
@@ -157,11 +157,11 @@ impl World {
         deeds
     }
 
-    pub(super) fn deed(&self, event: &Event) -> Deed {
+    pub(super) fn deed(&self, event: &Event) -> ScenarioAction {
         match *event {
-            Event::Submit(job) => Deed::Claim(Box::new(self.work(job))),
-            Event::FinishOne(job) => Deed::Finish(claim_id(job), 1),
-            Event::Cancel(job) => Deed::Stop(claim_id(job)),
+            Event::Submit(job) => ScenarioAction::Claim(Box::new(self.work(job))),
+            Event::FinishOne(job) => ScenarioAction::Finish(claim_id(job), 1),
+            Event::Cancel(job) => ScenarioAction::Stop(claim_id(job)),
         }
     }
 
@@ -271,7 +271,7 @@ pub(super) fn index(name: &str) -> usize {
         .expect("a generated name ends in its index")
 }
 
-fn join((number, node): (usize, &Node)) -> Deed {
+fn join((number, node): (usize, &Node)) -> ScenarioAction {
     let devices: Vec<Device> = (0..node.has[GPU])
         .map(|gpu| Device {
             id: name(&format!("gpu-{gpu}")),
@@ -301,7 +301,7 @@ fn join((number, node): (usize, &Node)) -> Deed {
         labels,
         ..Inventory::default()
     };
-    Deed::Join {
+    ScenarioAction::Join {
         node: format!("n{number}"),
         inventory: Box::new(inventory),
     }
