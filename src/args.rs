@@ -10,6 +10,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
+use crate::globals::Globals;
+
 pub mod batch;
 pub mod bench;
 #[cfg(test)]
@@ -17,16 +19,12 @@ mod compatibility;
 pub mod daemon;
 mod examples;
 pub mod fake_size;
-pub mod globals;
 pub mod moments;
 pub mod node;
 pub mod objects;
 pub mod rules;
 pub mod sessions;
 pub mod simulate;
-pub mod values;
-
-pub use globals::Globals;
 
 /// A two-level resource broker that lets batch jobs, services and Kubernetes pods share a cluster
 #[derive(Clone, Debug, Parser)]
@@ -195,7 +193,7 @@ pub struct Man {
 pub struct Help {
     /// A command such as `batch run`, a reason code such as NO_CAPACITY, `codes` to list all reason
     /// codes, or `schema` for the JSON Schema of the output
-    #[arg(value_name = "CODE|TOPIC", add = crate::cli::support::completions::codes())]
+    #[arg(value_name = "CODE|TOPIC", add = crate::client::completions::codes())]
     pub topic: Vec<String>,
 }
 

@@ -8,10 +8,16 @@ pub mod allocator;
 pub mod args;
 pub mod bench;
 pub mod cli;
+pub mod client;
+pub mod config;
 pub mod daemon;
+pub mod error;
+pub mod globals;
 pub mod offline;
+pub mod output;
 pub mod plane;
-pub mod settings;
+pub mod text_file;
+pub mod values;
 
 fn main() -> ExitCode {
     // Dispatched first: a run's shim is single-threaded and needs none of the setup below.
@@ -19,7 +25,7 @@ fn main() -> ExitCode {
     match arguments.nth(1).as_ref().and_then(|word| word.to_str()) {
         Some("__shim") => {
             let code = mete_agent::runtime::shim::main(arguments);
-            return ExitCode::from(u8::try_from(code).unwrap_or(cli::support::error::exit::FAILED));
+            return ExitCode::from(u8::try_from(code).unwrap_or(error::exit::FAILED));
         }
         // The same holds for the benchmarks' helper processes.
         Some(bench::node::neighbour::WORK) => return bench::node::neighbour::work(arguments),

@@ -10,16 +10,16 @@ use mete_proto::types::v1::Mount;
 use super::moments::Moment;
 use super::rules;
 use super::sessions::BatchExec;
-use super::values::{self, DeviceCount};
-use crate::cli::support::completions;
-use crate::settings::flags::Flags;
+use crate::client::completions;
+use crate::config::flags::Flags;
+use crate::values::{self, DeviceCount};
 
 /// `batch …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Batch {
     /// Run the batch framework; stopping it leaves its tasks running
     #[command(after_help = "Example:\n  mete batch start --role batch")]
-    Start(Flags<crate::settings::batch::Batch>),
+    Start(Flags<crate::config::batch::Batch>),
     /// Submit a job and print its id
     Submit(Submit),
     /// Submit a job, stream its output and exit with its exit code

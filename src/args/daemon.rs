@@ -1,5 +1,5 @@
 //! Arguments of `dev`, `demo`, `master`, `agent`, `service` and `kube`. Daemons with a settings
-//! file get their flags from its table in [`crate::settings`].
+//! file get their flags from its table in [`crate::config`].
 
 use std::path::PathBuf;
 
@@ -7,8 +7,8 @@ use clap::ValueHint::DirPath;
 use clap::{Args, Subcommand};
 
 use super::fake_size::FakeSize;
-use super::values;
-use crate::settings::{self, flags::Flags};
+use crate::config::flags::Flags;
+use crate::{config, values};
 
 /// `dev`.
 #[derive(Clone, Debug, Args)]
@@ -77,7 +77,7 @@ pub enum Master {
     /// Initialize a master's state directory, for a new cluster or to join an existing one
     Init(MasterInit),
     /// Run a master in the foreground
-    Start(Flags<settings::master::Master>),
+    Start(Flags<config::master::Master>),
 }
 
 /// `master init`.
@@ -124,9 +124,9 @@ pub struct MasterInit {
 #[derive(Clone, Debug, Subcommand)]
 pub enum Agent {
     /// Run an agent in the foreground; its tasks keep running when it stops
-    Start(Flags<settings::agent::Agent>),
+    Start(Flags<config::agent::Agent>),
     /// Check that this host can run an agent
-    Check(Flags<settings::agent::Agent>),
+    Check(Flags<config::agent::Agent>),
     /// Show an agent's own record of its grants and runs
     Show(AgentShow),
 }
@@ -138,7 +138,7 @@ pub struct AgentShow {
     #[arg(
         value_name = "NODE",
         conflicts_with = "address",
-        add = crate::cli::support::completions::nodes()
+        add = crate::client::completions::nodes()
     )]
     pub node: Option<String>,
     /// Address of the agent's node API
@@ -155,18 +155,18 @@ pub struct AgentShow {
 #[derive(Clone, Debug, Subcommand)]
 pub enum Service {
     /// Keep N copies of a command running; they keep running when the framework stops
-    Start(Flags<settings::service::Service>),
+    Start(Flags<config::service::Service>),
 }
 
 /// `kube …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Kube {
     /// Run the Kubernetes framework in the foreground; its pods keep running when it stops
-    Start(Flags<settings::kube::Kube>),
+    Start(Flags<config::kube::Kube>),
     /// Print the Kubernetes objects or scheduler configuration that the framework needs
     Manifests(KubeManifests),
     /// Check that a Kubernetes cluster is set up for the framework
-    Check(Flags<settings::kube::Kube>),
+    Check(Flags<config::kube::Kube>),
 }
 
 /// `kube manifests`.

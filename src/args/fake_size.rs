@@ -8,7 +8,7 @@ use mete_model::cpu_set::LARGEST_CPU;
 use mete_model::quota::Kind;
 use mete_model::{Bytes, ClassPath, MilliCpu};
 
-use super::values;
+use crate::values;
 
 const MIB: u64 = 1 << 20;
 const TIB: u64 = 1 << 40;

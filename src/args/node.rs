@@ -6,8 +6,8 @@ use clap::ValueHint::{AnyPath, FilePath};
 use clap::{Args, Subcommand};
 use mete_model::{Align, Bytes, CpuSet, DeviceId, Level, MilliCpu, NodeMemory, Span};
 
-use super::values::{self, DeviceCount};
-use crate::cli::support::completions;
+use crate::client::completions;
+use crate::values::{self, DeviceCount};
 
 /// `node …`.
 #[derive(Clone, Debug, Subcommand)]

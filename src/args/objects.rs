@@ -10,8 +10,8 @@ use mete_model::quota::{Band, Insist, Kind, ReclaimPolicy};
 
 use super::batch::Reading;
 use super::sessions;
-use super::values::{self, QuotaEntry, Since};
-use crate::cli::support::completions;
+use crate::client::completions;
+use crate::values::{self, QuotaEntry, Since};
 
 /// The kind of object that `why` explains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -650,5 +650,5 @@ pub enum Config {
 
 /// The names of the daemons that have a settings file.
 fn daemons() -> clap::builder::PossibleValuesParser {
-    crate::settings::DAEMONS.map(|daemon| daemon.name).into()
+    crate::config::DAEMONS.map(|daemon| daemon.name).into()
 }

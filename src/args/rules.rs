@@ -6,7 +6,7 @@ use mete_model::{Span, signal};
 use serde::Deserialize;
 
 use super::moments::Moment;
-use super::values;
+use crate::values;
 
 /// When a job runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize)]

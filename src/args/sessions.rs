@@ -3,8 +3,8 @@
 
 use clap::Args;
 
-use super::values::{self, PortPair};
-use crate::cli::support::completions;
+use crate::client::completions;
+use crate::values::{self, PortPair};
 
 /// Options shared by `task exec` and `batch exec`.
 #[derive(Clone, Debug, Default, Args)]

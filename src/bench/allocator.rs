@@ -6,7 +6,7 @@ use std::time::Instant;
 use mete_allocator::{Dirty, Limits, Round, View, allocate, reference, targets};
 
 use super::{Figures, decimal, percentile, resident_mib};
-use crate::cli::support::error::Outcome;
+use crate::error::Outcome;
 
 /// Tasks that the naive allocator places; its total time is extrapolated from these.
 const SAMPLE: usize = 20;

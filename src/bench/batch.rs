@@ -20,8 +20,8 @@ use tokio::process::{Child, Command};
 use super::masters::{Fakes, Masters};
 use super::{Figures, ScratchDir, decimal, float};
 use crate::args::bench::Batch;
-use crate::cli::support::client::{Cluster, admin};
-use crate::cli::support::error::{CliError, Outcome};
+use crate::client::{Cluster, admin};
+use crate::error::{CliError, Outcome};
 
 const MAX_TASKS: u32 = 1_000_000;
 

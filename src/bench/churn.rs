@@ -13,7 +13,7 @@ use super::commit::{MeteClients, PAYLOAD, Size as Writes};
 use super::failover::load;
 use super::masters::{Fakes, Masters};
 use super::{Figures, ScratchDir, usage};
-use crate::cli::support::error::Outcome;
+use crate::error::Outcome;
 
 /// Parameters of the benchmark.
 #[derive(Clone, Copy, Debug)]

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::node::neighbour;
+use super::node::{self, neighbour};
 use super::{
-    allocator, batch, churn, commit, failover, kubernetes, launches, node, reclaim, recover,
-    replay, sessions, sharing, snapshot,
+    allocator, batch, churn, commit, failover, kubernetes, launches, reclaim, recover, replay,
+    sessions, sharing, snapshot,
 };
 use crate::args::bench::Bench;
-use crate::cli::support::error::Outcome;
-use crate::cli::support::print::Style;
+use crate::error::Outcome;
+use crate::output::Style;
 
 /// `mete bench …`.
 ///

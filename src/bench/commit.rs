@@ -21,10 +21,10 @@ use mete_sdk::{Events, Session, SessionConfig};
 use serde_json::Value;
 use tonic::transport::Channel;
 
+use self::etcd::Etcd;
 use super::masters::Masters;
 use super::{Figures, ScratchDir, cpu_seconds_of, decimal, float, percentile, usage};
-use crate::cli::support::error::{CliError, Outcome};
-use etcd::Etcd;
+use crate::error::{CliError, Outcome};
 
 /// Bytes of one write.
 pub(super) const PAYLOAD: usize = 256;

@@ -20,8 +20,8 @@ use mete_sdk::{Claim, Session, SessionConfig, TaskSpec};
 use super::framework::BenchFramework;
 use super::masters::{Fakes, Masters};
 use super::{Figures, ScratchDir, decimal, percentile, usage};
-use crate::cli::support::error::{CliError, Outcome};
 use crate::daemon::batch::from_sdk;
+use crate::error::{CliError, Outcome};
 
 /// Tasks that run through all rounds.
 const STANDING: u32 = 200;

@@ -9,8 +9,8 @@ use mete_sdk::{
     Claim, Event, Events, Launch, Offer, Offers, Refuse, Session, SessionConfig, TaskSpec,
 };
 
-use crate::cli::support::error::{CliError, Outcome};
 use crate::daemon::batch::from_sdk;
+use crate::error::{CliError, Outcome};
 
 /// Timeout for any wait.
 const TIMEOUT: Duration = Duration::from_secs(120);

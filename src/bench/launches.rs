@@ -23,8 +23,8 @@ use tokio::process::{Child, Command};
 use super::framework::{BenchFramework, Start};
 use super::masters::{Fakes, Masters};
 use super::{Figures, ScratchDir, decimal, percentile, readers};
-use crate::cli::support::client::{Cluster, admin};
-use crate::cli::support::error::{CliError, Outcome};
+use crate::client::{Cluster, admin};
+use crate::error::{CliError, Outcome};
 
 /// Claims made one after another to time demand → offer.
 const PROBES: usize = 200;

@@ -18,9 +18,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use crate::cli::support::client::{Cluster, admin};
-use crate::cli::support::error::{CliError, Outcome};
+use crate::client::{Cluster, admin};
 use crate::daemon::machine;
+use crate::error::{CliError, Outcome};
 
 /// Timeout for any wait.
 const TIMEOUT: Duration = Duration::from_secs(60);

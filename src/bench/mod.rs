@@ -9,8 +9,8 @@ use mete_model::Code;
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{Format, Style, print_one};
+use crate::error::{CliError, Outcome};
+use crate::output::{Format, Style, print_one};
 
 pub mod allocator;
 pub mod batch;

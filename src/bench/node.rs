@@ -9,9 +9,11 @@
 
 use std::time::Instant;
 
+use self::local::{LocalNode, ms};
+use self::oci::Oci;
 use super::{Figures, decimal, percentile};
 use crate::args::bench::Node;
-use crate::cli::support::error::Outcome;
+use crate::error::Outcome;
 
 mod bare;
 mod fit;
@@ -19,9 +21,6 @@ mod local;
 pub mod neighbour;
 mod oci;
 pub(super) mod pods;
-
-use self::local::{LocalNode, ms};
-use self::oci::Oci;
 
 /// Runs the benchmark.
 ///

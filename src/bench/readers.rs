@@ -25,8 +25,8 @@ use super::framework::BenchFramework;
 use super::launches::offer_time;
 use super::masters::Masters;
 use super::{Figures, decimal, percentile};
-use crate::cli::support::client::{Cluster, admin};
-use crate::cli::support::error::Outcome;
+use crate::client::{Cluster, admin};
+use crate::error::Outcome;
 
 /// Number of alternating phases with and without readers, which evens out drift in the machine's
 /// speed.

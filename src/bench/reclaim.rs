@@ -8,7 +8,7 @@ use mete_model::Code;
 
 use super::{Figures, decimal, percentile};
 use crate::args::bench::Reclaim;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// Gang members that the naive planner places; its total time is extrapolated from these.
 const SAMPLE: u32 = 64;

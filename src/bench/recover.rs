@@ -11,7 +11,7 @@ use super::failover::{may_lose_one, standing};
 use super::framework::BenchFramework;
 use super::masters::{Fakes, Masters};
 use super::{Figures, ScratchDir, cpu_seconds_of, decimal, usage};
-use crate::cli::support::error::Outcome;
+use crate::error::Outcome;
 
 /// Parameters of the benchmark.
 #[derive(Clone, Copy, Debug)]

@@ -18,8 +18,8 @@ use super::batch::{POLL_INTERVAL, STALL_TIMEOUT, daemon, started, until_ready};
 use super::masters::Masters;
 use super::{Figures, ScratchDir, decimal, float, rate};
 use crate::args::bench::Sessions;
-use crate::cli::support::client::{Cluster, admin};
-use crate::cli::support::error::{CliError, Outcome};
+use crate::client::{Cluster, admin};
+use crate::error::{CliError, Outcome};
 
 /// Programs at a time, together as large as the node.
 const AT_ONCE: u32 = 8;

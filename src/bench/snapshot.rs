@@ -19,8 +19,8 @@ use mete_state::{Caller, Command, Stamped, State};
 use uuid::Uuid;
 
 use super::{Figures, decimal, resident_mib, usage};
-use crate::cli::support::error::{CliError, Outcome};
 use crate::daemon::machine;
+use crate::error::{CliError, Outcome};
 
 /// Tasks of one agent; one command launches, ends or acknowledges all of them.
 const TASKS_OF_AN_AGENT: u32 = 20;

@@ -9,14 +9,14 @@ use mete_proto::admin::v1::{
 };
 use serde_json::json;
 
-use super::support::client::{Client, Cluster, admin};
+use super::support::client::Client;
 use super::support::confirm::confirm;
-use super::support::display;
-use super::support::error::{CliError, Outcome};
-use super::support::print::{Listing, Row, note, print_one};
 use super::{bundle, snapshot, upgrade};
-use crate::args::Globals;
 use crate::args::objects::{Admin as Command, Debug, Member, MemberAdd, Raft, Upgrade};
+use crate::client::{Cluster, admin};
+use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
+use crate::output::{Listing, Row, display, note, print_one};
 
 /// Timeout for asking the leader after a follower has answered.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -376,7 +376,7 @@ fn row(master: &Master, raft: &GetRaftResponse) -> Row {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::support::print::Style;
+    use crate::output::Style;
 
     #[test]
     fn the_footer_says_how_many_masters_may_be_lost_and_counts_on_no_full_disk() {

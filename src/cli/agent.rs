@@ -7,12 +7,12 @@ use mete_proto::node::v1::{LedgerRequest, LedgerResponse, LedgerRun};
 use mete_proto::types::v1::TaskPhase;
 use serde_json::{Value, json};
 
-use super::support::client::{Client, node};
-use super::support::display;
-use super::support::error::{CliError, Outcome};
-use super::support::print::{Listing, Row, Style, print_checked};
-use crate::args::Globals;
+use super::support::client::Client;
 use crate::args::daemon::AgentShow;
+use crate::client::node;
+use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
+use crate::output::{Listing, Row, Style, display, print_checked};
 
 /// Runs the command.
 ///
@@ -23,7 +23,7 @@ pub async fn show(globals: &Globals, flags: AgentShow) -> Outcome {
         Some(name) => address_of(&Client::new(globals)?, name).await?,
         None => flags.address,
     };
-    let style = Style::of(globals);
+    let style = globals.style();
     let ledger = node(&address)
         .await?
         .ledger(LedgerRequest {})

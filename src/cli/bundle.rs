@@ -14,11 +14,10 @@ use serde_json::{Value, json};
 
 use super::support::atomic_file::{Output, Target};
 use super::support::client::Client;
-use super::support::display;
-use super::support::error::{CliError, Outcome, exit};
-use super::support::print::{Listing, note, print_one};
-use super::support::progress::Progress;
 use super::{admin, events, framework, node, offer, quota, status, task, ticket};
+use crate::error::{CliError, Outcome, exit};
+use crate::output::progress::Progress;
+use crate::output::{Listing, display, note, print_one};
 
 /// The bundle's format identifier.
 const SCHEMA: &str = "mete.bundle/v1";

@@ -7,13 +7,13 @@ use mete_model::Code;
 use serde_json::json;
 use toml::de::{DeTable, DeValue};
 
-use super::support::context::{self, ClientConfig, config_path, flag_or_variable};
-use super::support::error::{CliError, Outcome, exit};
-use super::support::print::{Listing, Row, Style, out, print_one};
-use super::support::text_file::{self, Mistakes, refusal};
-use crate::args::Globals;
 use crate::args::objects::Config as Command;
-use crate::settings::{DAEMONS, Known, Shown};
+use crate::client::context::{self, ClientConfig, config_path, flag_or_variable};
+use crate::config::{DAEMONS, Known, Shown};
+use crate::error::{CliError, Outcome, exit};
+use crate::globals::Globals;
+use crate::output::{Listing, Row, Style, out, print_one};
+use crate::text_file::{self, Mistakes, refusal};
 
 /// Runs the subcommand.
 ///
@@ -34,14 +34,14 @@ pub fn run(globals: &Globals, command: Command) -> Outcome {
                 Some(daemon) => (daemon.show)(config, globals)?,
                 None => own(globals)?,
             };
-            listing(values, origin).print(&Style::of(globals))
+            listing(values, origin).print(&globals.style())
         }
         Command::Validate { file, daemon } => {
             let path = file.unwrap_or_else(config_path);
             let named = daemon.as_deref().or_else(|| path.file_stem()?.to_str());
             match named.and_then(known) {
-                Some(daemon) => validate_settings(&path, daemon, &Style::of(globals)),
-                None => validate(&path, &Style::of(globals)),
+                Some(daemon) => validate_settings(&path, daemon, &globals.style()),
+                None => validate(&path, &globals.style()),
             }
         }
     }
@@ -252,7 +252,7 @@ impl Reader<'_> {
         }
         for master in masters {
             let fault = match master.get_ref().as_str() {
-                Some(text) => crate::args::values::host_port(text)
+                Some(text) => crate::values::host_port(text)
                     .err()
                     .map(|fault| format!("master '{text}': {fault}")),
                 None => Some("a master must be a HOST:PORT string".to_owned()),

@@ -3,11 +3,11 @@
 use mete_model::Code;
 use serde_json::{Value, json};
 
-use super::support::context::{ClientConfig, Context, config_path, flag_or_variable};
-use super::support::error::{CliError, Outcome};
-use super::support::print::{Listing, Row, Style, nearest, print_one};
-use crate::args::Globals;
 use crate::args::objects::Context as Command;
+use crate::client::context::{ClientConfig, Context, config_path, flag_or_variable};
+use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
+use crate::output::{Listing, Row, nearest, print_one};
 
 /// Runs the subcommand.
 ///
@@ -16,7 +16,7 @@ use crate::args::objects::Context as Command;
 pub fn run(globals: &Globals, command: Command) -> Outcome {
     let path = config_path();
     let mut config = ClientConfig::load(&path)?;
-    let style = Style::of(globals);
+    let style = globals.style();
     let (name, said) = match command {
         Command::List => return listing(&config, None).print(&style),
         Command::Show { name } => {

@@ -9,12 +9,12 @@ use mete_proto::admin::v1::GetStatusRequest;
 use mete_proto::events::v1::{Event, WatchRequest};
 use serde_json::{Value, json};
 
-use super::support::client::{Client, admin, events};
-use super::support::display;
-use super::support::error::{CliError, Outcome};
-use super::support::print::{Format, Listing, Row, note, out, reader_is_gone};
+use super::support::client::Client;
 use crate::args::objects::Events;
-use crate::args::values::Since;
+use crate::client::{admin, events};
+use crate::error::{CliError, Outcome};
+use crate::output::{Format, Listing, Row, display, note, out, reader_is_gone};
+use crate::values::Since;
 
 /// How far back to list without `--since` or `--follow`.
 const DEFAULT_LOOKBACK_MS: u64 = 3_600_000;
@@ -180,7 +180,7 @@ impl Printer<'_> {
                 let mut listing = listing(vec![row]);
                 let name = style.format == Format::Name;
                 let format = if name { Format::Name } else { Format::Jsonl };
-                let style = super::support::print::Style {
+                let style = crate::output::Style {
                     format,
                     ..style.clone()
                 };
@@ -261,9 +261,9 @@ fn row(event: &Event) -> Row {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Globals;
-    use crate::cli::support::client::Cluster;
-    use crate::cli::support::print::Style;
+    use crate::client::Cluster;
+    use crate::globals::Globals;
+    use crate::output::Style;
 
     #[test]
     fn a_revision_that_is_not_reached_yet_is_said() {
@@ -290,7 +290,7 @@ mod tests {
         let client = Client {
             cluster: Cluster::new(Vec::new(), RECONNECT_DELAY),
             style: Style::default(),
-            chosen: crate::cli::support::context::SelectedCluster::default(),
+            chosen: crate::client::context::SelectedCluster::default(),
             globals: Globals::default(),
         };
         let mut printer = Printer {

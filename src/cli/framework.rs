@@ -10,12 +10,13 @@ use mete_proto::admin::v1::{
 use mete_proto::convert::{At, read_terms, whole};
 use serde_json::{Value, json};
 
-use super::support::client::{Client, admin};
+use super::support::client::Client;
 use super::support::confirm::confirm;
-use super::support::error::{CliError, Outcome};
-use super::support::print::{Listing, Row, print_checked, print_one};
-use super::support::{display, watch};
+use super::support::watch;
 use crate::args::objects::{Framework as Command, FrameworkSet};
+use crate::client::admin;
+use crate::error::{CliError, Outcome};
+use crate::output::{Listing, Row, display, print_checked, print_one};
 
 /// Runs the subcommand.
 ///
@@ -482,7 +483,7 @@ mod tests {
     use mete_proto::types::v1 as types;
 
     use super::*;
-    use crate::cli::support::print::Style;
+    use crate::output::Style;
 
     #[test]
     fn a_framework_row_says_what_it_holds_and_waits_for() {

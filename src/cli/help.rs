@@ -4,10 +4,9 @@ use clap::CommandFactory;
 use mete_model::Code;
 use serde_json::json;
 
-use super::support::error::{CliError, Outcome};
-use super::support::print::{Listing, Row, Style, nearest, out};
-use super::support::schema;
 use crate::args::Cli;
+use crate::error::{CliError, Outcome};
+use crate::output::{Listing, Row, Style, nearest, out, schema};
 
 macro_rules! pages {
     ($($code:literal,)*) => {

@@ -13,12 +13,20 @@ use clap::CommandFactory;
 use mete_model::Code;
 use tokio::runtime::Builder;
 
+use self::support::client::Client;
+use self::support::guard::{guard, is_local, is_repeated};
+use self::support::usage;
 use crate::args::batch::Batch;
 use crate::args::bench::Bench;
 use crate::args::daemon::{Agent, Kube, Master, Service};
-use crate::args::globals::Color;
 use crate::args::objects::Quota;
-use crate::args::{Cli, Command, Globals};
+use crate::args::{Cli, Command};
+use crate::error::{CliError, Outcome, exit};
+use crate::globals::Globals;
+use crate::output::{
+    Color, Format, Style, close_frame, note, open_frame, print_one, reader_is_gone, show_error,
+    stderr,
+};
 
 pub mod admin;
 pub mod agent;
@@ -47,14 +55,6 @@ pub mod top;
 pub mod upgrade;
 pub mod why;
 
-use support::client::Client;
-use support::error::{CliError, Outcome, exit};
-use support::guard::{guard, is_local, is_repeated};
-use support::print::{
-    Format, Style, close_frame, note, open_frame, print_one, reader_is_gone, show_error,
-};
-use support::usage;
-
 /// The default polling interval of `--watch`.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -67,7 +67,7 @@ pub fn start() -> ExitCode {
     let parsed = Cli::read(&arguments);
     let (outcome, format, color, verbose) = match parsed {
         Ok(cli) => {
-            let format = Style::of(&cli.globals).format;
+            let format = cli.globals.style().format;
             let (color, verbose) = (cli.globals.color, cli.globals.verbose);
             (in_runtime(cli), format, color, verbose)
         }
@@ -80,7 +80,7 @@ pub fn start() -> ExitCode {
         show_error(&error, format, color, verbose);
         error.exit
     });
-    support::stderr::flush();
+    stderr::flush();
     ExitCode::from(code)
 }
 
@@ -198,7 +198,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Ticket(command) => ticket::run(&client()?, command).await.map(done),
         Command::Task(command) => Box::pin(task::run(globals, command)).await,
         Command::Quota(Quota::Simulate { file }) => {
-            crate::offline::quota::simulate(&file, &Style::of(globals)).map(done)
+            crate::offline::quota::simulate(&file, &globals.style()).map(done)
         }
         Command::Quota(command) => quota::run(&client()?, command).await.map(done),
         Command::Admin(command) => admin::run(globals, command).await.map(done),
@@ -211,10 +211,10 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Config(command) => config::run(globals, command).map(done),
         Command::Completion(flags) => shell::completion(&flags.shell).map(done),
         Command::Man(flags) => shell::man(&flags.directory).map(done),
-        Command::Help(flags) => help::help(&flags.topic, &Style::of(globals)).map(done),
-        Command::Version => version(&Style::of(globals)).map(done),
+        Command::Help(flags) => help::help(&flags.topic, &globals.style()).map(done),
+        Command::Version => version(&globals.style()).map(done),
         Command::Simulate(flags) => {
-            crate::offline::simulate::simulate(&flags, &Style::of(globals)).map(done)
+            crate::offline::simulate::simulate(&flags, &globals.style()).map(done)
         }
         Command::Agent(Agent::Show(flags)) => agent::show(globals, flags).await.map(done),
         Command::Dev(_)
@@ -245,9 +245,9 @@ fn version(style: &Style) -> Outcome {
 
 /// Runs a daemon or a benchmark.
 async fn daemon(globals: &Globals, command: Command) -> Outcome<u8> {
+    use crate::config::sources::load;
     use crate::daemon::{self, commands, start_log};
-    use crate::settings::sources::load;
-    let style = Style::of(globals);
+    let style = globals.style();
     start_log(globals.verbose);
     let done = |()| 0;
     match command {
@@ -325,7 +325,7 @@ fn report_panics() {
             note(&std::backtrace::Backtrace::capture().to_string());
         }
         // The process may be about to abort.
-        support::stderr::flush();
+        stderr::flush();
     }));
 }
 

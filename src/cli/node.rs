@@ -16,15 +16,16 @@ use mete_proto::admin::v1::{
 use mete_proto::types::v1 as types;
 use serde_json::{Map, Value, json};
 
-use super::support::client::{Client, admin};
+use super::support::client::Client;
 use super::support::confirm::confirm;
-use super::support::error::{CliError, Outcome};
-use super::support::print::{Listing, Row, print_checked, print_one};
-use super::support::{display, watch};
+use super::support::watch;
 use super::task;
-use crate::args::Globals;
 use crate::args::node::{Node as Command, NodeDrain, NodeList};
-use crate::args::values::once;
+use crate::client::admin;
+use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
+use crate::output::{Listing, Row, display, print_checked, print_one};
+use crate::values::once;
 
 /// Runs the subcommand.
 ///
@@ -479,7 +480,7 @@ async fn remove(client: &Client, name: &str) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::support::print::Style;
+    use crate::output::Style;
 
     fn node(name: &str, state: &str) -> Object {
         let resources = |cpu_milli, memory_bytes, cores: &str| {

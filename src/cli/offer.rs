@@ -6,11 +6,12 @@ use mete_proto::admin::v1::{Filter, Kind, Object, OfferRow, RescindOffersRequest
 use serde_json::{Value, json};
 
 use super::framework;
-use super::support::client::{Client, admin};
-use super::support::error::{CliError, Outcome};
-use super::support::print::{Listing, Row, print_one};
-use super::support::{display, verdicts, watch};
+use super::support::client::Client;
+use super::support::{verdicts, watch};
 use crate::args::objects::{Offer as Command, OfferHistory, OfferList};
+use crate::client::admin;
+use crate::error::{CliError, Outcome};
+use crate::output::{Listing, Row, display, print_one};
 
 /// Frameworks that hold offers longer than this on average are named in the footer.
 const LONG_HOLD_MS: u64 = 1_000;
@@ -294,7 +295,7 @@ mod tests {
     use mete_proto::admin::v1::{Framework, OfferCounts};
 
     use super::*;
-    use crate::cli::support::print::Style;
+    use crate::output::Style;
 
     #[test]
     fn an_offer_says_how_long_it_stands() {

@@ -20,13 +20,14 @@ use mete_proto::admin::v1::{ChangeRolesRequest, Filter, Kind, Object, RemoveRole
 use mete_proto::types::v1 as types;
 use serde_json::{Value, json};
 
-use super::support::client::{Client, admin};
+use self::change::Change;
+use super::support::client::Client;
 use super::support::confirm::confirm_protected;
-use super::support::error::{CliError, Outcome};
-use super::support::print::print_one;
 use super::support::watch;
 use crate::args::objects::{Quota as Command, QuotaSet};
-use change::Change;
+use crate::client::admin;
+use crate::error::{CliError, Outcome};
+use crate::output::print_one;
 
 /// Runs the subcommand.
 ///

@@ -6,9 +6,9 @@ use clap::CommandFactory;
 use clap_complete::env::Shells;
 use mete_model::Code;
 
-use super::support::error::{CliError, Outcome};
-use super::support::print::{note, out_bytes};
 use crate::args::Cli;
+use crate::error::{CliError, Outcome};
+use crate::output::{note, out_bytes};
 
 /// Prints the script that makes a shell complete commands, flags and names.
 ///

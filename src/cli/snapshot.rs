@@ -12,15 +12,15 @@ use serde_json::json;
 use tonic::Streaming;
 
 use super::support::atomic_file::{Output, Target};
-use super::support::client::{Client, admin};
-use super::support::display;
-use super::support::error::{CliError, Outcome, exit};
-use super::support::print::{Style, note, print_one};
-use super::support::progress::Progress;
-use crate::args::Globals;
+use super::support::client::Client;
 use crate::args::objects::{Snapshot as Command, SnapshotSave};
+use crate::client::admin;
 use crate::daemon::backup::{self, checksum, digest};
 use crate::daemon::stop_signal;
+use crate::error::{CliError, Outcome, exit};
+use crate::globals::Globals;
+use crate::output::progress::Progress;
+use crate::output::{display, note, print_one};
 
 /// The command line to use in suggestions.
 const SAVE: &str = "mete admin snapshot save";
@@ -32,8 +32,8 @@ const SAVE: &str = "mete admin snapshot save";
 pub async fn run(globals: &Globals, command: Command) -> Outcome {
     match command {
         Command::Save(flags) => save(&Client::new(globals)?, flags).await,
-        Command::Inspect { file } => backup::inspect(&Style::of(globals), &file),
-        Command::Restore(flags) => backup::restore(&Style::of(globals), flags).await,
+        Command::Inspect { file } => backup::inspect(&globals.style(), &file),
+        Command::Restore(flags) => backup::restore(&globals.style(), flags).await,
     }
 }
 

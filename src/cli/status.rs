@@ -9,10 +9,10 @@ use mete_proto::admin::v1::{Filter, GetStatusRequest, GetStatusResponse, Kind};
 use mete_proto::types::v1 as types;
 use serde_json::{Value, json};
 
-use super::support::client::{Client, Cluster, admin};
-use super::support::display;
-use super::support::error::Outcome;
-use super::support::print::print_checked;
+use super::support::client::Client;
+use crate::client::{Cluster, admin};
+use crate::error::Outcome;
+use crate::output::{display, print_checked};
 
 /// How long to wait for the leader before falling back to any master's local state.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,15 +7,16 @@ use mete_proto::admin::v1::{Filter, KillTasksRequest, Kind, Object, Task};
 use mete_proto::types::v1 as types;
 use serde_json::{Value, json};
 
-use super::support::client::{Client, admin};
+use super::support::client::Client;
 use super::support::confirm::{confirm, confirm_protected};
-use super::support::error::{CliError, Outcome};
 use super::support::logs::{self, CopyOptions, Source, Target};
-use super::support::print::{Listing, Row, note, print_checked};
-use super::support::{display, watch};
+use super::support::watch;
 use super::{framework, node, sessions};
-use crate::args::Globals;
 use crate::args::objects::{Task as Command, TaskKill, TaskList, TaskLogs};
+use crate::client::admin;
+use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
+use crate::output::{Listing, Row, display, note, print_checked};
 
 /// Maximum number of tasks per kill request.
 const KILLS_AT_ONCE: usize = 4_096;
@@ -469,7 +470,7 @@ async fn follow(client: &Client, flags: TaskLogs) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::support::print::Style;
+    use crate::output::Style;
 
     fn task() -> Task {
         Task {

@@ -7,11 +7,12 @@ use mete_proto::admin::v1::{CancelTicketRequest, Filter, Kind, Object, Ticket, T
 use mete_proto::types::v1::Resources;
 use serde_json::{Value, json};
 
-use super::support::client::{Client, admin};
-use super::support::error::{CliError, Outcome};
-use super::support::print::{Listing, Row, print_one};
-use super::support::{display, watch};
+use super::support::client::Client;
+use super::support::watch;
 use crate::args::objects::Ticket as Command;
+use crate::client::admin;
+use crate::error::{CliError, Outcome};
+use crate::output::{Listing, Row, display, print_one};
 
 /// Terminal phases.
 const TERMINAL_PHASES: [&str; 3] = ["consumed", "cancelled", "expired"];

@@ -11,11 +11,12 @@ use mete_proto::admin::v1::{
 };
 use serde_json::{Value, json};
 
-use super::support::client::{Client, admin};
-use super::support::error::Outcome;
-use super::support::print::{Format, out, print_one};
+use super::support::client::Client;
 use super::{quota, status};
 use crate::args::objects::Top;
+use crate::client::admin;
+use crate::error::Outcome;
+use crate::output::{Format, out, print_one};
 
 mod draw;
 mod screen;
@@ -68,7 +69,7 @@ pub async fn run(client: &Client, flags: &Top) -> Outcome {
     loop {
         let frame = look(client).await?;
         print(client, &frame)?;
-        if client.globals.watch.is_none() || super::support::print::reader_is_gone() {
+        if client.globals.watch.is_none() || crate::output::reader_is_gone() {
             return Ok(());
         }
         tokio::time::sleep(pause).await;
@@ -193,7 +194,7 @@ fn facts(frame: &Frame) -> Value {
                 "claims": group.claims,
                 "tasks": group.tasks,
                 "example": group.example,
-                "detail": super::support::display::known(&group.detail),
+                "detail": crate::output::display::known(&group.detail),
             })
         })
         .collect();

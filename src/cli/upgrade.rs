@@ -8,10 +8,10 @@ use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, GetRaftResponse, Kind, Master};
 
 use super::admin::{can_lose, local_statuses, name, raft};
-use super::support::checks::{self, Check, Found};
 use super::support::client::Client;
-use super::support::error::Outcome;
-use super::support::print::Listing;
+use crate::error::Outcome;
+use crate::output::Listing;
+use crate::output::checks::{self, Check, Found};
 
 /// Maximum replication lag in entries; some lag is normal under load.
 const MAX_LAG: u64 = 1_000;

@@ -9,11 +9,11 @@ use mete_proto::explain::v1::{ExplainRequest, ExplainResponse, Help, Reason, Sub
 use serde_json::{Value, json};
 
 use super::batch;
-use super::support::client::{Client, explain};
-use super::support::display;
-use super::support::error::Outcome;
-use super::support::print::print_checked;
+use super::support::client::Client;
 use crate::args::objects::{Subject as Kind, Why};
+use crate::client::explain;
+use crate::error::Outcome;
+use crate::output::{display, print_checked};
 
 /// Maximum number of nodes named per group.
 const MAX_NAMED_NODES: usize = 8;

@@ -7,9 +7,9 @@ use mete_agent::shell::StartError;
 use tokio::sync::watch;
 
 use super::{announced, bind, stop_signal};
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::note;
-use crate::settings::agent::Agent;
+use crate::config::agent::Agent;
+use crate::error::{CliError, Outcome};
+use crate::output::note;
 
 /// Runs an agent until SIGINT or SIGTERM. Its tasks keep running.
 ///

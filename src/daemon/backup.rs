@@ -13,10 +13,9 @@ use uuid::Uuid;
 use super::make_directory;
 use super::master::from_run;
 use crate::args::objects::SnapshotRestore;
-use crate::cli::support::client::{Cluster, admin};
-use crate::cli::support::display;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{Style, note, print_one};
+use crate::client::{Cluster, admin};
+use crate::error::{CliError, Outcome};
+use crate::output::{Style, display, note, print_one};
 
 /// Timeout for probing whether a master of the old cluster is still running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);

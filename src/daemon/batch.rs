@@ -3,9 +3,9 @@
 use tokio::net::TcpListener;
 
 use super::{announced, bind, stop_signal};
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::note;
-use crate::settings::batch::Batch;
+use crate::config::batch::Batch;
+use crate::error::{CliError, Outcome};
+use crate::output::note;
 
 /// Runs the batch framework until SIGINT or SIGTERM. Its tasks keep running.
 ///

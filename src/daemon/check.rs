@@ -5,21 +5,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mete_agent::check as host;
 use mete_model::{Code, Span};
+use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{GetRaftRequest, GetRaftResponse, Kind, Node};
 use mete_proto::dial::{Dial, TcpDial};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::bind;
-use crate::args::Globals;
-use crate::cli::node;
-use crate::cli::support::checks::{Check, Found, any_fails, listing};
-use crate::cli::support::client::{Cluster, admin, root_cause};
-use crate::cli::support::error::{Outcome, exit};
-use crate::cli::support::print::Style;
-use crate::settings::agent::Agent;
-use crate::settings::flags::Flags;
-use crate::settings::sources::{load, load_local};
+use crate::client::{Cluster, admin, root_cause};
+use crate::config::agent::Agent;
+use crate::config::flags::Flags;
+use crate::config::sources::{load, load_local};
+use crate::error::{Outcome, exit};
+use crate::globals::Globals;
+use crate::output::Style;
+use crate::output::checks::{Check, Found, any_fails, listing};
 
 /// How long a master may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -177,7 +177,10 @@ async fn holder(masters: &[String], name: &str) -> Option<Option<Node>> {
     let cluster = Cluster::new(masters.to_vec(), ANSWER_TIMEOUT);
     match cluster.get(Kind::Node, name).await {
         // The lookup also matches prefixes.
-        Ok((_, object)) => Some(node::of(object).filter(|node| node.name == name)),
+        Ok((_, object)) => match object.object {
+            Some(Content::Node(node)) if node.name == name => Some(Some(node)),
+            Some(_) | None => Some(None),
+        },
         Err(error) if error.is(Code::NotFound) || error.is(Code::Ambiguous) => Some(None),
         Err(_not_told) => None,
     }

@@ -4,12 +4,13 @@
 use mete_model::Code;
 
 use super::{demo, dev, kube, master};
-use crate::args::{Globals, daemon as flags};
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::Style;
-use crate::settings::flags::Flags;
-use crate::settings::master::Master;
-use crate::settings::sources::{load, load_local};
+use crate::args::daemon as flags;
+use crate::config::flags::Flags;
+use crate::config::master::Master;
+use crate::config::sources::{load, load_local};
+use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
+use crate::output::Style;
 
 /// `mete dev`.
 ///

@@ -19,10 +19,9 @@ use mete_service::{Config, Service};
 
 use super::dev::{DevCluster, Settings};
 use super::{batch, leftovers, stop_signal};
-use crate::cli::support::client::{Cluster, admin, explain, node};
-use crate::cli::support::display;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{note, out};
+use crate::client::{Cluster, admin, explain, node};
+use crate::error::{CliError, Outcome};
+use crate::output::{display, note, out};
 
 /// The service's task count before and after it scales up.
 const SERVICES: (u32, u32) = (3, 5);

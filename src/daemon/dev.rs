@@ -28,10 +28,10 @@ use super::leftovers::{self, TempStateDir};
 use super::teardown::tear_down;
 use super::{bind, machine, make_directory, stop_signal};
 use crate::args::fake_size::FakeSize;
-use crate::cli::support::client::{Cluster, admin};
-use crate::cli::support::context::{ClientConfig, Context, config_path};
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{note, out};
+use crate::client::context::{ClientConfig, Context, config_path};
+use crate::client::{Cluster, admin};
+use crate::error::{CliError, Outcome};
+use crate::output::{note, out};
 
 /// Timeout for the cluster to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 
 use super::{bind, stop_signal};
 use crate::args::daemon::{KubeManifests, Manifests};
-use crate::cli::support::checks::{Check, Found, any_fails, listing};
-use crate::cli::support::error::{CliError, Outcome, exit};
-use crate::cli::support::print::{Style, note, print_one};
-use crate::settings::kube::Kube;
+use crate::config::kube::Kube;
+use crate::error::{CliError, Outcome, exit};
+use crate::output::checks::{Check, Found, any_fails, listing};
+use crate::output::{Style, note, print_one};
 
 /// Runs the Kubernetes framework until SIGINT or SIGTERM. Its pods keep running.
 ///

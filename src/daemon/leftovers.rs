@@ -20,7 +20,7 @@ use mete_agent::shell::remove_groups;
 use mete_model::Code;
 use uuid::Uuid;
 
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// Name prefix of the temporary directories.
 const NAME: &str = "mete-dev-";

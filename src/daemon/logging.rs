@@ -6,7 +6,7 @@ use tracing::Metadata;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 
-use crate::cli::support::stderr;
+use crate::output::stderr;
 
 /// Starts the log: text on a terminal, JSON otherwise. `METE_LOG` overrides the level.
 pub fn start_log(verbose: u8) {

@@ -12,7 +12,7 @@ use mete_model::{
 };
 
 use crate::args::fake_size::FakeSize;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// The most memory that is reserved for the host.
 const RESERVED: u64 = 1 << 30;

@@ -12,10 +12,10 @@ use mete_proto::admin::v1::AddMasterRequest;
 use uuid::Uuid;
 
 use super::{announced, bind, stop_signal};
-use crate::cli::support::client::{Cluster, admin};
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{Style, note, print_one};
-use crate::settings::master::Master;
+use crate::client::{Cluster, admin};
+use crate::config::master::Master;
+use crate::error::{CliError, Outcome};
+use crate::output::{Style, note, print_one};
 
 /// Timeout for the request to join a cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,15 +1,15 @@
 //! Long-running commands. Each passes its settings to a library's `run`, handles signals and
 //! reports readiness; scheduling logic stays in the libraries.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use mete_model::Code;
 use tokio::net::TcpListener;
 
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::note;
+use crate::config::listener_at;
+use crate::error::{CliError, Outcome};
+use crate::output::note;
 
 pub mod agent;
 pub mod backup;
@@ -27,33 +27,6 @@ pub mod service;
 pub mod teardown;
 
 pub use logging::start_log;
-
-/// Parses a listen address, which must be loopback unless `insecure` is set.
-///
-/// # Errors
-/// `USAGE` or `NOT_LOOPBACK`, with what to do.
-pub fn listener_at(listen: &str, insecure: bool) -> Outcome<SocketAddr> {
-    let address: SocketAddr = listen.parse().map_err(|_| {
-        CliError::new(
-            Code::Usage,
-            format!("'{listen}' is not a valid listen address"),
-        )
-        .fact("expected IP:PORT, such as 127.0.0.1:7443; port 0 picks a free port")
-    })?;
-    if !insecure && !address.ip().is_loopback() {
-        let sentence = format!("{address} is not loopback, and connections are not encrypted");
-        return Err(CliError::new(Code::NotLoopback, sentence)
-            .next(
-                format!("--listen 127.0.0.1:{}", address.port()),
-                "listen on this machine only",
-            )
-            .next(
-                "--insecure",
-                "listen anyway: anyone who can reach the port controls the cluster",
-            ));
-    }
-    Ok(address)
-}
 
 /// Binds a listener, which must be on loopback unless `insecure` is set.
 ///

@@ -9,11 +9,10 @@ use mete_proto::types::v1::{Claim, ClaimTerms, Shape};
 
 use super::batch::{from_sdk, is_restored};
 use super::stop_signal;
-use crate::cli::batch::preflight;
-use crate::cli::support::client::Cluster;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::note;
-use crate::settings::service::Service;
+use crate::client::{Cluster, preflight};
+use crate::config::service::Service;
+use crate::error::{CliError, Outcome};
+use crate::output::note;
 
 /// The framework starts without the check of its band if no leader answers in this time.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);

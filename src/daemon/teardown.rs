@@ -10,8 +10,8 @@ use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Filter, KillTasksRequest, Kind, RemoveFrameworkRequest};
 use mete_proto::types::v1::RunRef;
 
-use crate::cli::support::client::{Cluster, admin};
-use crate::cli::support::error::Outcome;
+use crate::client::{Cluster, admin};
+use crate::error::Outcome;
 
 /// Timeout for the whole teardown.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(8);

@@ -15,10 +15,10 @@ use mete_model::{ClassPath, Code, CpuSet, Device, DeviceId, Inventory};
 use mete_proto::dial::TcpDial;
 use serde_json::json;
 
-use crate::args::Globals;
 use crate::cli::support::atomic_file::Target;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{Style, note, print_one};
+use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
+use crate::output::{note, print_one};
 
 /// Size limit per file. The kernel's hardware files are only a few bytes long.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -50,7 +50,7 @@ pub fn capture(file: &Path, force: bool, globals: &Globals) -> Outcome {
     }
     let text = format!("{text}   mete node topo --sysroot {}", target.name());
     let item = json!({ "name": target.name(), "files": files.len(), "bytes": bytes.len() });
-    print_one(&Style::of(globals), "NodeCaptured", None, item, &text)
+    print_one(&globals.style(), "NodeCaptured", None, item, &text)
 }
 
 fn archive(files: &Captured) -> io::Result<Vec<u8>> {

@@ -7,8 +7,8 @@ use mete_simulator::{Options, Report, run};
 
 use crate::args::simulate::Simulate;
 use crate::bench::{Figures, decimal};
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{Format, Style, note, out};
+use crate::error::{CliError, Outcome};
+use crate::output::{Format, Style, note, out};
 
 /// How many further failed seeds the error lists.
 const MAX_LISTED_FAILURES: usize = 5;

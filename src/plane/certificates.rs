@@ -11,7 +11,7 @@ use rcgen::{
 };
 
 use super::write;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 fn failed(error: &rcgen::Error) -> CliError {
     CliError::new(

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::process::LoggedProcess;
 use super::programs::installed;
 use super::{make, unmount_below, write};
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// The image that is there: a shell and small tools.
 pub const IMAGE: &str = "mete.local/busybox:1";

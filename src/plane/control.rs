@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt;
 use super::process::LoggedProcess;
 use super::programs::Programs;
 use super::{certificates, free_port, make, write};
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// For everything to be ready.
 const TIMEOUT: Duration = Duration::from_secs(90);

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::control::ControlPlane;
 use super::process::LoggedProcess;
 use super::{free_port, make, own_address, unmount_below, write};
-use crate::cli::support::error::Outcome;
+use crate::error::Outcome;
 
 /// The program.
 pub const PROGRAM: &str = "kubelet";

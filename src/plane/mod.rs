@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use mete_model::Code;
 use uuid::Uuid;
 
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// A temporary directory for all of it, gone with its owner.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use mete_model::Code;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// From SIGTERM to SIGKILL, for a process that cleans up after itself.
 const GRACE: Duration = Duration::from_secs(10);

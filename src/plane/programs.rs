@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use mete_model::Code;
 
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// The environment variable that names another directory with the binaries.
 pub const FOLDER: &str = "METE_KUBERNETES_BIN";

@@ -10,7 +10,7 @@ use tokio::process::{Child, Command};
 
 use super::super::float;
 use super::failed;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 use crate::plane::free_port;
 
 /// Timeout for the node to become idle, and for the next task to end.

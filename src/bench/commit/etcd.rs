@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 
 use super::dial;
 use crate::bench::raw_call::raw_call;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// Longest time until the members have a leader.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -25,10 +25,9 @@ use super::pods::list_of;
 use crate::args::bench::Kubernetes;
 use crate::bench::masters::{Fakes, Masters};
 use crate::bench::{Figures, decimal, float, percentile, resident_mib_of, usage};
-
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::note;
 use crate::daemon::{machine, stop_signal};
+use crate::error::{CliError, Outcome};
+use crate::output::note;
 use crate::plane::control::ControlPlane;
 use crate::plane::process::LoggedProcess;
 use crate::plane::programs::Programs;

@@ -8,7 +8,7 @@ use mete_agent::discover::separate::{remove_runtime_directory_of, runtime_direct
 use mete_model::Code;
 
 use crate::bench::masters::Masters;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 use crate::plane::control::ControlPlane;
 use crate::plane::own_address;
 use crate::plane::process::LoggedProcess;

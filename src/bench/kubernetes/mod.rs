@@ -12,24 +12,23 @@ use std::path::Path;
 
 use mete_model::Code;
 
+use self::mete_node::MeteNode;
+use self::pods::{Load, Measured};
 use super::node::pods::Crictl;
 use super::{Figures, decimal, percentile, usage};
 use crate::args::bench::Kubernetes;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::note;
 use crate::daemon::stop_signal;
-use crate::plane::containers::{Containers, IMAGE};
+use crate::error::{CliError, Outcome};
+use crate::output::note;
+use crate::plane::containers::{self, Containers, IMAGE};
 use crate::plane::control::ControlPlane;
 use crate::plane::kubelet::{self, Kubelet};
 use crate::plane::programs::Programs;
-use crate::plane::{ScratchDir, containers, free_port};
+use crate::plane::{ScratchDir, free_port};
 
 mod large_cluster;
 mod mete_node;
 mod pods;
-
-use self::mete_node::MeteNode;
-use self::pods::{Load, Measured};
 
 /// The nodes.
 const NODES: [&str; 2] = ["kubelet", "mete"];

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::bench::float;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 use crate::plane::containers::IMAGE;
 use crate::plane::control::ControlPlane;
 

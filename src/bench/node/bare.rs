@@ -6,7 +6,7 @@ use std::time::Instant;
 use mete_model::Code;
 
 use super::local::ms;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// A command that prints one word and exits. It uses busybox if available, so that a container
 /// needs only that file.

@@ -13,7 +13,7 @@ use mete_model::{
 };
 
 use crate::bench::percentile;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 const SMALL_PAGES: Bytes = Bytes(2 << 20);
 const LARGE_PAGES: Bytes = Bytes(1 << 30);

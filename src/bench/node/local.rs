@@ -16,7 +16,7 @@ use mete_proto::internal::v1::CheckpointRun;
 use uuid::Uuid;
 
 use crate::bench::{Figures, ScratchDir};
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// Timeout for any wait.
 const TIMEOUT: Duration = Duration::from_secs(60);

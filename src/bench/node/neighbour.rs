@@ -17,7 +17,7 @@ use mete_model::Code;
 use super::local::{self, LocalNode, ended_well, ms};
 use crate::args::bench::Neighbour;
 use crate::bench::{Figures, decimal, percentile, usage};
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// The first argument that makes this binary run as one of the two tasks.
 pub const WORK: &str = "__work";

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::bare::blocking;
 use super::local::{MEMORY, ms};
-use crate::cli::support::error::Outcome;
+use crate::error::Outcome;
 
 /// Maximum length of a reason in the results.
 const MAX_REASON_LEN: usize = 120;

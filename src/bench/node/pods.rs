@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::bare::blocking;
 use super::local::{LocalNode, ms};
 use crate::bench::{Figures, decimal};
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// The levels of concurrency that are measured.
 const AT_ONCE: [u32; 3] = [1, 4, 16];

@@ -10,13 +10,12 @@ use std::time::Duration;
 
 use mete_model::Code;
 use mete_proto::admin::v1::{Kind, ListRequest};
-
 use tokio::process::{Child, Command};
 use tokio::time::MissedTickBehavior;
 
 use crate::bench::raw_call::raw_call;
-use crate::cli::support::client::Cluster;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::client::Cluster;
+use crate::error::{CliError, Outcome};
 
 /// The first argument of that process; a master's address and the number of clients follow.
 pub const READ: &str = "__read";

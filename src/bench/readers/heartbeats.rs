@@ -9,8 +9,8 @@ use mete_proto::framework::v1::{Event, SubscribeRequest};
 use tokio::task::JoinSet;
 use tonic::Streaming;
 
-use crate::cli::support::client::Cluster;
-use crate::cli::support::error::Outcome;
+use crate::client::Cluster;
+use crate::error::Outcome;
 
 /// This many frameworks, started at this interval, receive 50 heartbeats a second in total.
 const FRAMEWORKS: u32 = 150;

@@ -11,8 +11,8 @@ use mete_testing::TestBroker;
 use mete_testing::broker::ADDRESS;
 
 use super::trace::Pod;
-use crate::cli::support::error::Outcome;
 use crate::daemon::batch::from_sdk;
+use crate::error::Outcome;
 
 /// Statuses taken in one turn.
 const MAX_UPDATES: usize = 4096;

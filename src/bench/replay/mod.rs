@@ -24,7 +24,7 @@ use self::framework::ReplayFramework;
 use self::trace::{Node, Pod};
 use super::{Figures, decimal, float, rate};
 use crate::args::bench::{Replay, ReplayMode};
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// Pods declared together in `fill`: one step.
 const STEP: usize = 16;

@@ -6,7 +6,7 @@ use mete_model::{Bytes, Code};
 use mete_sdk::Claim;
 use mete_testing::NodeBuilder;
 
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// One node.
 #[derive(Clone, Debug)]

@@ -22,10 +22,10 @@ use super::super::{Figures, ScratchDir, decimal};
 use super::baseline::{Job, Policy, Ran, mean_wait, schedule, summary};
 use super::framework::RoleFramework;
 use crate::args::bench::Sharing;
-use crate::cli::support::client::admin;
-use crate::cli::support::error::Outcome;
+use crate::client::admin;
 use crate::daemon::batch::from_sdk;
 use crate::daemon::machine;
+use crate::error::Outcome;
 
 const PARENTS: usize = 5;
 

@@ -13,7 +13,7 @@ mod trace;
 
 use super::Figures;
 use crate::args::bench::Sharing;
-use crate::cli::support::error::Outcome;
+use crate::error::Outcome;
 
 /// Runs the benchmark.
 ///

@@ -14,8 +14,8 @@ use super::super::{decimal, float, percentile, usage};
 use super::baseline::{Job, Policy, Ran, schedule};
 use super::swf::{self, Trace};
 use super::trace::{Seen, last_end, scenario};
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{Listing, Row};
+use crate::error::{CliError, Outcome};
+use crate::output::{Listing, Row};
 
 /// Seconds of the trace that are one second of the master.
 const SPEED: u64 = 60;

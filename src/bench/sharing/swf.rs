@@ -6,7 +6,7 @@ use std::path::Path;
 use mete_model::Code;
 
 use super::baseline::Job;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// Numbers on a line.
 const COLUMNS: usize = 18;

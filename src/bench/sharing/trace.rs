@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use super::super::{Figures, decimal};
 use super::baseline::{Job, Policy, Ran, Summary, schedule, summary};
 use super::swf::{self, Trace};
-use crate::cli::support::error::{CliError, Outcome};
 use crate::daemon::machine;
+use crate::error::{CliError, Outcome};
 
 /// Seconds of the trace that are one second of the master.
 const SPEED: u64 = 60;

@@ -6,8 +6,8 @@ use mete_proto::batch::v1::{ChangeRequest, Changes, RequeueRequest, SignalReques
 use crate::args::batch::{Set, Signal};
 use crate::cli::support::client::Client;
 use crate::cli::support::confirm::confirm_protected;
-use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::verdicts;
+use crate::error::{CliError, Outcome};
 
 /// Picks the wording for a real run or a dry run.
 fn word(client: &Client, done: &'static str, would: &'static str) -> &'static str {

@@ -4,8 +4,8 @@ use mete_proto::batch::v1::CancelRequest;
 
 use crate::cli::support::client::Client;
 use crate::cli::support::confirm::confirm_protected;
-use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::verdicts;
+use crate::error::{CliError, Outcome};
 
 /// Cancels the named jobs or elements.
 ///

@@ -7,11 +7,11 @@ use mete_proto::explain::v1::{ClaimPreview, Outlook, PreviewRequest, Reason};
 use serde_json::{Value, json};
 
 use super::submit::noun;
-use crate::cli::support::client::{Client, explain};
-use crate::cli::support::display;
-use crate::cli::support::error::{Outcome, exit};
-use crate::cli::support::print::print_one;
+use crate::cli::support::client::Client;
 use crate::cli::why;
+use crate::client::explain;
+use crate::error::{Outcome, exit};
+use crate::output::{display, print_one};
 
 /// Maximum number of nodes named in text output.
 const MAX_LISTED_NODES: usize = 8;

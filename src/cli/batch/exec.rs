@@ -9,8 +9,8 @@ use super::{list, show};
 use crate::args::sessions::BatchExec;
 use crate::cli::sessions;
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::logs::Source;
+use crate::error::{CliError, Outcome};
 
 /// Maximum number of elements listed in an error.
 const MAX_LISTED_ELEMENTS: usize = 8;

@@ -20,10 +20,9 @@ use self::connection::{Connection, Order};
 use self::program::{Answer, Program};
 use crate::args::batch::Executor;
 use crate::cli::support::client::Client;
-use crate::cli::support::display;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::note;
 use crate::daemon::stop_signal;
+use crate::error::{CliError, Outcome};
+use crate::output::{display, note};
 
 /// Consecutive starts of the program without a completed task before the executor gives up.
 const MAX_FAILED_STARTS: u32 = 3;

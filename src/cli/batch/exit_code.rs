@@ -8,8 +8,8 @@ use mete_proto::batch::v1::{Element, JobRow, JobState};
 use mete_proto::types::v1::exit::How;
 use serde_json::{Value, json};
 
-use crate::cli::support::display;
-use crate::cli::support::error::exit;
+use crate::error::exit;
+use crate::output::display;
 
 /// Who produced an exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

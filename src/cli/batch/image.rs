@@ -6,7 +6,7 @@ use mete_model::Bytes;
 use mete_proto::types::v1::{Container, ContainerGroup, GroupNetwork, Mount, PullImage, Restart};
 use serde::Deserialize;
 
-use crate::args::values;
+use crate::values;
 
 /// The name of the job's main container.
 const MAIN_CONTAINER: &str = "main";

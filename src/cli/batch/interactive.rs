@@ -12,10 +12,10 @@ use super::watch::JobWatch;
 use crate::args::batch::Reading;
 use crate::cli::sessions::attach::{AttachEnd, converse};
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::logs::{CopyOptions, Source, copy};
-use crate::cli::support::print::note;
-use crate::cli::support::progress::Progress;
+use crate::error::{CliError, Outcome, exit};
+use crate::output::note;
+use crate::output::progress::Progress;
 
 /// How an interactive run ended.
 pub(super) enum InteractiveEnd {

@@ -11,9 +11,9 @@ use mete_proto::types::v1::{Amount, DeviceWant, Layout, Pages, Shape};
 
 use super::{image, job_file, rules};
 use crate::args::batch::JobFlags;
-use crate::args::values::{DeviceCount, once};
-use crate::cli::support::display;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
+use crate::output::display;
+use crate::values::{DeviceCount, once};
 
 const DEFAULT_CPUS: MilliCpu = MilliCpu(500);
 

@@ -15,9 +15,9 @@ use toml::Spanned;
 use super::image::{ContainerSettings, ExtraContainer, MountText, Network, Pull};
 use super::{job, rules, script};
 use crate::args::rules::{Ends, Files, Places, When};
-use crate::args::values::{self, DeviceCount};
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::text_file::{self, bad_toml};
+use crate::error::{CliError, Outcome};
+use crate::text_file::{self, bad_toml};
+use crate::values::{self, DeviceCount};
 
 /// The only supported schema version.
 const SCHEMA: &str = "mete.job/v1";
@@ -389,7 +389,7 @@ impl Reader<'_> {
             "{}, line {line}: this release does not support {key}",
             self.path.display()
         );
-        CliError::new(Code::Unsupported, sentence).exit(crate::cli::support::error::exit::USAGE)
+        CliError::new(Code::Unsupported, sentence).exit(crate::error::exit::USAGE)
     }
 
     fn refuse<T>(&self, key: &Option<Spanned<T>>, name: &str) -> Outcome {

@@ -11,10 +11,9 @@ use serde_json::json;
 use super::job;
 use crate::args::batch::List;
 use crate::cli::support::client::Client;
-use crate::cli::support::display;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{Listing, Row, nearest};
 use crate::cli::why;
+use crate::error::{CliError, Outcome};
+use crate::output::{Listing, Row, display, nearest};
 
 /// The claim label that holds the job's id.
 const LABEL: &str = "job";
@@ -291,7 +290,7 @@ pub fn facts(job: &JobRow) -> serde_json::Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::support::print::Style;
+    use crate::output::Style;
 
     #[test]
     fn a_list_shows_state_progress_and_exit() {

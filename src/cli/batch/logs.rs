@@ -8,10 +8,11 @@ use tokio::task::JoinSet;
 
 use super::{exit_code, session, show, unreachable};
 use crate::args::batch::Logs;
-use crate::cli::support::client::{Client, Cluster};
-use crate::cli::support::error::{CliError, Outcome};
+use crate::cli::support::client::Client;
 use crate::cli::support::logs::{CopyOptions, Source, Target, copy, print_end};
-use crate::cli::support::print::note;
+use crate::client::Cluster;
+use crate::error::{CliError, Outcome};
+use crate::output::note;
 
 /// Maximum number of logs read concurrently; the rest are queued.
 pub const MAX_CONCURRENT_LOGS: usize = 128;

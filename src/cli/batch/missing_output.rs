@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use mete_model::Code;
 
-use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::logs::Source;
-use crate::cli::support::print::note;
+use crate::error::{CliError, Outcome};
+use crate::output::note;
 
 /// Every loss is reported at once, but only an element's last attempt makes the command fail: a
 /// later attempt writes the output again.

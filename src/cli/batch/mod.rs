@@ -32,9 +32,9 @@ pub mod wait;
 pub mod watch;
 
 use super::support::client::Client;
-use super::support::error::{CliError, Outcome};
-use crate::args::Globals;
 use crate::args::batch::Batch;
+use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
 
 /// Dispatches a `mete batch` subcommand and returns its exit code.
 ///
@@ -44,7 +44,7 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
     let done = |()| 0;
     match command {
         Batch::Start(flags) => {
-            let told = crate::settings::sources::load(&flags, globals)?;
+            let told = crate::config::sources::load(&flags, globals)?;
             crate::daemon::start_log(globals.verbose);
             crate::daemon::batch::start(&told.settings).await.map(done)
         }

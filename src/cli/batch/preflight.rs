@@ -2,13 +2,10 @@
 
 use mete_model::Code;
 use mete_proto::batch::v1::{JobSpec, SubmitResponse};
-use mete_proto::explain::v1::CheckClaimRequest;
-use mete_proto::types::v1::Claim;
 
-use super::show::band_name;
-use crate::cli::support::client::{Client, Cluster, explain};
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::note;
+use crate::cli::support::client::Client;
+use crate::client::preflight::check_claim;
+use crate::error::{CliError, Outcome};
 
 /// Whether a real submission is worth the two extra calls. A dry run is always checked.
 pub(super) fn is_needed(spec: &JobSpec) -> bool {
@@ -28,35 +25,4 @@ pub(super) async fn check(client: &Client, spec: &JobSpec, trial: &SubmitRespons
         return Err(CliError::new(Code::Unsupported, sentence));
     }
     check_claim(&client.cluster, claim).await
-}
-
-/// Prints the leader's warnings about a claim.
-///
-/// # Errors
-/// The claim's band is not permitted.
-pub async fn check_claim(cluster: &Cluster, claim: &Claim) -> Outcome {
-    let band = claim
-        .terms
-        .as_ref()
-        .map_or("", |terms| band_name(terms.band()));
-    let checked = cluster.read(|channel| {
-        let request = CheckClaimRequest {
-            claim: Some(claim.clone()),
-        };
-        async move { explain(channel).check_claim(request).await }
-    });
-    match checked.await {
-        Ok(response) => {
-            for warning in response.warnings {
-                note(&format!("warning: {warning}"));
-            }
-            Ok(())
-        }
-        Err(error) if error.is(Code::Invalid) && !band.is_empty() => {
-            let command = format!("mete quota set {} --max-band {band}", claim.role);
-            Err(error.next(command, "permit the band, as an administrator"))
-        }
-        // An older master lacks this call, and missing advice must not block a submission.
-        Err(_) => Ok(()),
-    }
 }

@@ -9,7 +9,7 @@ use super::show;
 use crate::args::sessions::ExecOptions;
 use crate::cli::sessions;
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// The ssh options that take a value.
 const WITH_VALUE: &str = "bcDeFiJLlmOopQRSWw";

@@ -17,10 +17,10 @@ use super::{cancel, dry_run, interactive, job, show, submit, unreachable};
 use crate::args::batch::{Logs, Reading, Run};
 use crate::cli::sessions::attach::send_input;
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::logs::{self, CopyOptions, Source, Target};
-use crate::cli::support::print::{note, print_one};
-use crate::cli::support::progress::Progress;
+use crate::error::{CliError, Outcome, exit};
+use crate::output::progress::Progress;
+use crate::output::{note, print_one};
 
 /// How often the waiting reason of a pending job is fetched.
 const REASON_INTERVAL: Duration = Duration::from_secs(3);

@@ -9,12 +9,12 @@ use mete_proto::batch::v1::JobSpec;
 use serde_json::json;
 
 use super::{job, slurm};
-use crate::args::Globals;
 use crate::args::batch::JobFlags;
-use crate::cli::support::context::{ClientConfig, config_path};
-use crate::cli::support::error::{CliError, Outcome, exit};
-use crate::cli::support::print::{Style, note, print_one};
-use crate::cli::support::text_file;
+use crate::client::context::{ClientConfig, config_path};
+use crate::error::{CliError, Outcome, exit};
+use crate::globals::Globals;
+use crate::output::{note, print_one};
+use crate::text_file;
 
 /// How many more unsupported lines an error lists after the first.
 const MAX_LISTED_LINES: usize = 3;
@@ -235,7 +235,7 @@ pub fn convert(globals: &Globals, path: &Path) -> Outcome {
         "script": script,
         "notes": notes,
     });
-    let style = Style::of(globals);
+    let style = globals.style();
     print_one(&style, "Converted", None, item, script.trim_end())?;
     if !style.format.is_machine() {
         notes.iter().for_each(|said| note(said));

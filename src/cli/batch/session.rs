@@ -12,8 +12,8 @@ use serde::de::IgnoredAny;
 use super::{alter, cancel, exit_code, job, list, rules, show, submit};
 use crate::args::batch::{JobFlags, Logs, Needs, Session, StartSession};
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{Format, note, out, print_one};
+use crate::error::{CliError, Outcome};
+use crate::output::{Format, note, out, print_one};
 
 /// How often `-f` polls for new answers.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,18 +1,16 @@
 //! `mete batch show`: one job, its elements, and why it waits.
 
 use mete_model::Code;
-use mete_model::quota::Band;
 use mete_proto::batch::v1::{Element, GetRequest, GetResponse, JobRow, JobSpec, PastAttempt};
-use mete_proto::convert::write_band;
 use mete_proto::explain::v1::Subject;
 use serde_json::{Value, json};
 
 use super::{job, list, unreachable};
 use crate::cli::support::client::Client;
-use crate::cli::support::display;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{Listing, Row, print_checked};
 use crate::cli::why;
+use crate::error::{CliError, Outcome};
+use crate::output::display::{self, band_name};
+use crate::output::{Listing, Row, print_checked};
 
 /// Maximum number of elements in text output; JSON has all.
 const MAX_SHOWN: usize = 20;
@@ -115,12 +113,6 @@ pub async fn waiting_reason(client: &Client, row: &JobRow) -> Option<String> {
         }
     };
     Some(format!("{}: {}", first.code, first.detail))
-}
-
-/// The name of a band; empty if none is set.
-pub(super) fn band_name(band: mete_proto::types::v1::Band) -> &'static str {
-    let known = Band::ALL.into_iter().find(|it| write_band(*it) == band);
-    known.map_or("", Band::as_str)
 }
 
 fn ceilings(spec: &JobSpec) -> String {
@@ -438,7 +430,7 @@ mod tests {
         assert_eq!(dropped(&[element.clone()]), None);
         element.details_dropped = true;
         assert_eq!(element_facts(&element)["details_dropped"], true);
-        let style = crate::cli::support::print::Style::default();
+        let style = crate::output::Style::default();
         let table = element_listing(&[element.clone()]).text(&style);
         let table = table.expect("a table");
         assert!(table.contains("details discarded"), "{table}");

@@ -8,9 +8,8 @@ use serde_json::{Value, json};
 
 use super::show;
 use crate::cli::support::client::Client;
-use crate::cli::support::display;
-use crate::cli::support::error::Outcome;
-use crate::cli::support::print::print_one;
+use crate::error::Outcome;
+use crate::output::{display, print_one};
 
 /// Suggest a smaller request when peak usage is below this percentage of it.
 const UNDERUSE_PERCENT: u64 = 50;

@@ -9,8 +9,8 @@ use super::watch::RETRY_INTERVAL;
 use super::{dry_run, job, preflight, session, wait};
 use crate::args::batch::Submit;
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{Format, note, out, print_one};
+use crate::error::{CliError, Outcome};
+use crate::output::{Format, note, out, print_one};
 
 /// The singular or plural of "element".
 #[must_use]

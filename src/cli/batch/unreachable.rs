@@ -6,7 +6,7 @@ use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobState};
 use mete_proto::explain::v1::{ExplainResponse, Help, Reason};
 
-use crate::cli::support::display;
+use crate::output::display;
 
 const MAX_NAMED_NODES: usize = 5;
 

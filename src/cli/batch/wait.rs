@@ -10,9 +10,9 @@ use super::exit_code::{self, JobExit};
 use super::watch::JobWatch;
 use crate::args::batch::{Wait, WaitFor};
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome, exit};
-use crate::cli::support::print::{Listing, Row, note};
-use crate::cli::support::progress::Progress;
+use crate::error::{CliError, Outcome, exit};
+use crate::output::progress::Progress;
+use crate::output::{Listing, Row, note};
 
 /// Waits for all jobs and returns the highest exit code.
 ///

@@ -12,9 +12,10 @@ use tokio::time::Instant;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::cli::support::client::{Client, Cluster};
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::note;
+use crate::cli::support::client::Client;
+use crate::client::Cluster;
+use crate::error::{CliError, Outcome};
+use crate::output::note;
 
 /// How long to keep reconnecting to a framework that was reachable before.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);

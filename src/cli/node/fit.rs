@@ -8,12 +8,11 @@ use mete_model::{
 use serde_json::{Value, json};
 
 use super::machine::Machine;
-use crate::args::Globals;
 use crate::args::node::NodeFit;
-use crate::args::values::DeviceCount;
-use crate::cli::support::display;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{Style, print_checked};
+use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
+use crate::output::{display, print_checked};
+use crate::values::DeviceCount;
 
 /// Runs the command.
 ///
@@ -39,7 +38,7 @@ pub(super) async fn run(globals: &Globals, flags: &NodeFit) -> Outcome {
         }
     };
     let item = facts(&machine, &found, when_empty);
-    let style = Style::of(globals);
+    let style = globals.style();
     print_checked(&style, "NodeFit", machine.revision, item, &text, &problem)
 }
 

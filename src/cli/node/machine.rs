@@ -7,11 +7,11 @@ use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object};
 use mete_proto::convert::{At, Faults, read_resources, read_topology};
 
-use crate::args::Globals;
 use crate::args::node::{Granted, MachineSource};
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::task::LIVE;
+use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
 
 /// A machine's topology and resources.
 #[derive(Debug)]

@@ -7,10 +7,10 @@ use mete_model::{Bytes, CpuSet, DeviceShare, NodeMemory};
 use serde_json::{Value, json};
 
 use super::machine::Machine;
-use crate::args::Globals;
 use crate::args::node::MachineSource;
-use crate::cli::support::error::Outcome;
-use crate::cli::support::print::{Format, Style, print_one};
+use crate::error::Outcome;
+use crate::globals::Globals;
+use crate::output::{Format, print_one};
 
 /// Columns that the cores of one NUMA node may take.
 const WIDTH: usize = 84;
@@ -21,7 +21,7 @@ const WIDTH: usize = 84;
 /// There is no such node or machine.
 pub(super) async fn run(globals: &Globals, look: &MachineSource) -> Outcome {
     let machine = Machine::at(globals, look).await?;
-    let style = Style::of(globals);
+    let style = globals.style();
     let states = States::of(&machine);
     let mut text = drawn(&machine, &states);
     if style.format == Format::Wide {

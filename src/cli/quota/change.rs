@@ -13,9 +13,10 @@ use mete_proto::types::v1 as types;
 use super::tree::ROOT;
 use super::{list_roles, root_row, warnings};
 use crate::args::objects::RoleFlags;
-use crate::args::values::{QuotaEntry, QuotaValue};
-use crate::cli::support::client::{Client, admin};
-use crate::cli::support::error::{CliError, Outcome};
+use crate::cli::support::client::Client;
+use crate::client::admin;
+use crate::error::{CliError, Outcome};
+use crate::values::{QuotaEntry, QuotaValue};
 
 /// A role setting that has an amount for each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -249,7 +250,7 @@ async fn require_extras_level(client: &Client) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::values::quota_entry;
+    use crate::values::quota_entry;
 
     /// The limits that `entries` change of a role that has stored a limit on `stored`.
     fn limits(entries: &str, stored: &str) -> Vec<(String, Option<u64>)> {

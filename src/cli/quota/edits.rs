@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::change::{Setting, amount_of};
 use super::{facts_of, insist_of, with_percent};
-use crate::cli::support::display;
+use crate::output::display;
 
 /// A role edit as JSON.
 #[must_use]

@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use super::change::{Setting, amount_of};
 use super::{facts_of, insist_of, list_roles, root_row, warnings};
-use crate::args::values::quota_kind;
 use crate::cli::support::client::Client;
-use crate::cli::support::error::Outcome;
-use crate::cli::support::print::print_one;
+use crate::error::Outcome;
+use crate::output::print_one;
+use crate::values::quota_kind;
 
 const SIZE_UNITS: [(&str, u64); 5] = [
     ("TiB", 1 << 40),

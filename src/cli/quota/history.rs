@@ -5,10 +5,10 @@ use serde_json::json;
 
 use super::edits;
 use crate::args::objects::QuotaHistory;
-use crate::cli::support::client::{Client, admin};
-use crate::cli::support::display;
-use crate::cli::support::error::Outcome;
-use crate::cli::support::print::{Listing, Row};
+use crate::cli::support::client::Client;
+use crate::client::admin;
+use crate::error::Outcome;
+use crate::output::{Listing, Row, display};
 
 /// Shows the last changes, the newest first.
 ///

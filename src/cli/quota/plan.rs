@@ -17,11 +17,11 @@ use serde_json::{Value, json};
 use super::edits;
 use super::tree::numbers_of;
 use crate::args::objects::QuotaPlan;
-use crate::cli::support::client::{Client, admin};
+use crate::cli::support::client::Client;
 use crate::cli::support::confirm::confirm_protected;
-use crate::cli::support::display;
-use crate::cli::support::error::{CliError, Outcome, exit};
-use crate::cli::support::print::print_one;
+use crate::client::admin;
+use crate::error::{CliError, Outcome, exit};
+use crate::output::{display, print_one};
 
 /// Maximum lines per section in text output; JSON output has all.
 const MAX_SECTION_LINES: usize = 20;

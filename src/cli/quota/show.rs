@@ -11,10 +11,10 @@ use super::change::Setting;
 use super::tree::{ROOT, facts, row};
 use super::{edits, facts_of, insist_of, promised, role_of, root_row, warnings};
 use crate::cli::framework;
-use crate::cli::support::client::{Client, admin};
-use crate::cli::support::display;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{Listing, Row, note, print_checked};
+use crate::cli::support::client::Client;
+use crate::client::admin;
+use crate::error::{CliError, Outcome};
+use crate::output::{Listing, Row, display, note, print_checked};
 
 /// Finds a role by its path or unique last component. Prefixes do not match, because a prefix names
 /// an ancestor.

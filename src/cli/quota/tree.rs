@@ -10,8 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::change::Setting;
 use super::{amounts_of, facts_of, insist_of, promised, role_of, warnings};
-use crate::cli::support::display;
-use crate::cli::support::print::{Listing, Row};
+use crate::output::{Listing, Row, display};
 
 /// What the root of the tree is called.
 pub const ROOT: &str = "/";
@@ -307,7 +306,7 @@ mod tests {
     use mete_proto::admin::v1::object::Object as Content;
 
     use super::*;
-    use crate::cli::support::print::Style;
+    use crate::output::Style;
 
     fn role(path: &str) -> Role {
         Role {

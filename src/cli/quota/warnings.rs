@@ -7,8 +7,8 @@ use mete_proto::admin::v1::Role;
 use mete_proto::types::v1 as types;
 
 use super::change::Setting;
-use crate::args::values::quota_kind;
-use crate::cli::support::print::note;
+use crate::output::note;
+use crate::values::quota_kind;
 
 /// A smaller size above zero probably lacks its unit.
 const MIN_PLAUSIBLE_BYTES: u64 = 1 << 20;

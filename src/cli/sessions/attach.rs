@@ -8,9 +8,9 @@ use super::relay::{RelayOptions, SessionEnd, code, feed, relay};
 use super::{open, terminal};
 use crate::args::sessions::TaskAttach;
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::logs::Source;
-use crate::cli::support::print::note;
+use crate::error::{CliError, Outcome};
+use crate::output::note;
 
 /// SIGINT.
 const INTERRUPT: u8 = 2;

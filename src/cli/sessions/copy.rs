@@ -14,10 +14,10 @@ use super::relay::code;
 use super::{open, refused, terminal};
 use crate::args::sessions::TaskCopy;
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::logs::Source;
-use crate::cli::support::print::{note, out_bytes, print_one, reader_is_gone};
 use crate::cli::task::place;
+use crate::error::{CliError, Outcome};
+use crate::output::{note, out_bytes, print_one, reader_is_gone};
 
 /// Chunks buffered between the local files and the session.
 const MAX_QUEUED_CHUNKS: usize = 4;
@@ -264,7 +264,7 @@ impl Tar<'_> {
         );
         let mut error = CliError::new(Code::File, sentence);
         error.facts = lines.take(3).map(str::to_owned).collect();
-        Err(error.exit(crate::cli::support::error::exit::FAILED))
+        Err(error.exit(crate::error::exit::FAILED))
     }
 
     /// Runs a command and returns its exit status, its stderr and the bytes transferred.

@@ -9,12 +9,12 @@ use serde_json::json;
 use super::relay::{RelayOptions, SessionEnd, code, relay};
 use super::{open, terminal};
 use crate::args::sessions::ExecOptions;
-use crate::args::values;
 use crate::cli::batch::exit_code::not_executed;
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::logs::Source;
-use crate::cli::support::print::print_one;
+use crate::error::{CliError, Outcome, exit};
+use crate::output::print_one;
+use crate::values;
 
 /// Runs a command in a task and returns its exit code.
 ///

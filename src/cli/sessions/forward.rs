@@ -11,11 +11,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::{agent, refused};
-use crate::args::values::PortPair;
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::logs::Source;
-use crate::cli::support::print::{Listing, Row, note};
+use crate::error::{CliError, Outcome};
+use crate::output::{Listing, Row, note};
+use crate::values::PortPair;
 
 /// Maximum concurrent connections; further ones wait.
 const MAX_CONNECTIONS: usize = 256;

@@ -19,8 +19,8 @@ use mete_sdk::Error;
 use mete_sdk::node::NodeClient;
 
 use super::support::client::Client;
-use super::support::error::{CliError, Outcome};
 use super::support::logs::Source;
+use crate::error::{CliError, Outcome};
 
 /// Delay before retrying a busy agent.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -9,9 +9,9 @@ use tokio::sync::mpsc;
 
 use super::refused;
 use super::terminal::{self, Raw, SignalEvent, Signals};
-use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::logs::Source;
-use crate::cli::support::print::{out_bytes, reader_is_gone};
+use crate::error::{CliError, Outcome, exit};
+use crate::output::{out_bytes, reader_is_gone};
 
 /// Ctrl-].
 const DETACH_KEY: u8 = 0x1d;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use mete_model::Code;
 
-use super::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// An output file or stdout.
 #[derive(Debug)]

@@ -7,9 +7,9 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use mete_model::Code;
 
 use super::client::Client;
-use super::context::{ClientConfig, SelectedCluster, config_path};
-use super::error::{CliError, Outcome};
-use super::print::note;
+use crate::client::context::{ClientConfig, SelectedCluster, config_path};
+use crate::error::{CliError, Outcome};
+use crate::output::note;
 
 /// Prints the cluster and the planned action, then requires "yes", or the context's name if it is
 /// protected.
@@ -133,7 +133,7 @@ fn ask(word: &str, refused: CliError) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::support::context::Context;
+    use crate::client::context::Context;
 
     #[test]
     fn a_protected_cluster_is_protected_also_when_only_a_master_of_it_is_named() {

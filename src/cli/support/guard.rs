@@ -2,13 +2,13 @@
 
 use mete_model::Code;
 
-use super::error::{CliError, Outcome};
 use crate::args::daemon::{Agent, Master};
 use crate::args::node::Node;
 use crate::args::objects::{
     Admin, Config, Context, Framework, Member, Offer, Quota, Raft, Snapshot, Task, Ticket,
 };
 use crate::args::{Cli, Command, batch};
+use crate::error::{CliError, Outcome};
 
 /// Classifies a command by the global flags that it supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,13 +13,11 @@ use mete_sdk::node::{
 };
 use serde_json::json;
 
-use super::client::Cluster;
-use super::display;
-use super::error::{CliError, Outcome};
-use super::print::{note, out_bytes, reader_is_gone};
-use super::progress::Progress;
 use crate::args::batch::Reading;
-use crate::args::globals::Progress as Mode;
+use crate::client::Cluster;
+use crate::error::{CliError, Outcome};
+use crate::output::progress::{Mode, Progress};
+use crate::output::{display, note, out_bytes, reader_is_gone};
 
 /// A run and the address of its agent.
 #[derive(Clone, Debug)]

@@ -6,9 +6,9 @@ use clap::CommandFactory;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use mete_model::Code;
 
-use super::error::{CliError, Outcome};
-use super::print::{is_near, out};
 use crate::args::Cli;
+use crate::error::{CliError, Outcome};
+use crate::output::{is_near, out};
 
 /// Command names that users may guess, and the commands that they probably mean.
 const SUGGESTIONS: [(&str, &str); 8] = [

@@ -4,8 +4,8 @@ use mete_proto::types::v1::Verdict;
 use serde_json::json;
 
 use super::client::Client;
-use super::error::{CliError, Outcome};
-use super::print::{Listing, Row, note};
+use crate::error::{CliError, Outcome};
+use crate::output::{Listing, Row, note};
 
 /// Shows one verdict for each name; the first refusal is the error.
 ///
@@ -28,7 +28,7 @@ pub fn show(
         let facts = json!({
             "name": name,
             "code": verdict.code,
-            "detail": super::display::known(&verdict.detail),
+            "detail": crate::output::display::known(&verdict.detail),
             "facts": verdict.facts,
             "dry_run": client.globals.dry_run,
         });

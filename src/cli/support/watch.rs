@@ -13,10 +13,11 @@ use mete_proto::admin::v1::{
 use serde_json::json;
 use tonic::{Status, Streaming};
 
-use super::client::{Client, admin};
-use super::error::Outcome;
-use super::print::{CLEAR, Format, Listing, note, out, reader_is_gone};
+use super::client::Client;
 use crate::cli::quota::tree::ROOT;
+use crate::client::admin;
+use crate::error::Outcome;
+use crate::output::{CLEAR, Format, Listing, note, out, reader_is_gone};
 
 /// Delay before reopening a broken stream.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
@@ -24,7 +25,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Shows the rows of a kind that pass the filter; with `--watch` until Ctrl-C.
 ///
 /// # Errors
-/// As [`super::client::Cluster::list`]; a broken watch is opened again, a refused one is an error.
+/// As [`crate::client::Cluster::list`]; a broken watch is opened again, a refused one is an error.
 pub async fn show(
     client: &Client,
     kind: Kind,
@@ -65,7 +66,7 @@ pub async fn show(
             Err(error) => Some(error),
         };
         if let Some(error) = broken {
-            let error: super::error::CliError = error;
+            let error: crate::error::CliError = error;
             if !error.is_transient() {
                 return Err(error);
             }

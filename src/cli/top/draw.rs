@@ -6,7 +6,7 @@ use mete_proto::types::v1 as types;
 
 use super::{Frame, Waiting};
 use crate::cli::quota::bar;
-use crate::cli::support::display;
+use crate::output::display;
 
 /// Cells per line of the node map in plain output.
 const STRIP: usize = 60;

@@ -10,9 +10,9 @@ use super::draw::{self, Line, Pane, Subject};
 use super::{Frame, look};
 use crate::args::objects::{Subject as Kind, Why};
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{CLEAR, out};
 use crate::cli::why;
+use crate::error::{CliError, Outcome};
+use crate::output::{CLEAR, out};
 
 /// Capacity of the key queue.
 const MAX_QUEUED_KEYS: usize = 64;

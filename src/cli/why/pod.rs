@@ -9,9 +9,9 @@ use mete_proto::explain::v1::{ExplainResponse, Help, Reason, Subject};
 
 use super::ask;
 use crate::cli::support::client::Client;
-use crate::cli::support::display;
-use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::task::run_name;
+use crate::error::{CliError, Outcome};
+use crate::output::display;
 
 /// The namespace of a pod that is named without one.
 const DEFAULT_NAMESPACE: &str = "default";

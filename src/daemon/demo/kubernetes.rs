@@ -21,11 +21,11 @@ use super::lending::{
     GRACE, Slots, cancel, ends, expect, numbers, open_ticket, own, parts, until_used,
 };
 use super::{CALL_TIMEOUT, say, until};
-use crate::cli::support::client::Cluster;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::note;
+use crate::client::Cluster;
 use crate::daemon::dev::{DevCluster, Settings};
 use crate::daemon::{bind, leftovers, stop_signal};
+use crate::error::{CliError, Outcome};
+use crate::output::note;
 use crate::plane::containers::{self, Containers, IMAGE};
 use crate::plane::control::ControlPlane;
 use crate::plane::programs::Programs;

@@ -15,9 +15,9 @@ use mete_proto::types::v1::{RoleChange, Shape};
 use mete_sdk::{Claim, PoolHandle, TaskSpec, Wanted};
 
 use super::{say, until};
-use crate::cli::support::client::{Cluster, admin};
-use crate::cli::support::error::{CliError, Outcome};
+use crate::client::{Cluster, admin};
 use crate::daemon::batch;
+use crate::error::{CliError, Outcome};
 
 /// The smallest node is divided into this many equal slots, whatever its size.
 const SLOTS_PER_NODE: u64 = 10;

@@ -11,9 +11,9 @@ use toml::de::DeTable;
 
 use super::file::{Reader, Value, in_order, named, texts, time, yes};
 use super::node::devices;
-use crate::args::values::{self, DeviceCount};
 use crate::cli::batch::job;
-use crate::cli::support::text_file::plain;
+use crate::text_file::plain;
+use crate::values::{self, DeviceCount};
 
 const KEYS: [&str; 24] = [
     "role",

@@ -9,7 +9,7 @@ use mete_simulator::scenario::Step;
 
 use super::file::{Reader, Value, amounts, in_order, named};
 use super::render::when;
-use crate::cli::support::text_file::plain;
+use crate::text_file::plain;
 
 const KEYS: [&str; 9] = [
     "target",

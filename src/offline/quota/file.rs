@@ -14,9 +14,9 @@ use toml::de::{DeTable, DeValue};
 
 use super::expectations::{self, Expectation};
 use super::{claims, node};
-use crate::args::values::{self, QuotaValue};
 use crate::cli::quota::change::{Change, RoleChange, Setting};
-use crate::cli::support::text_file::{Mistakes, plain};
+use crate::text_file::{Mistakes, plain};
+use crate::values::{self, QuotaValue};
 
 /// The only schema there is.
 const SCHEMA: &str = "mete.scenario/v1";
@@ -543,7 +543,7 @@ fn unknown(what: &str, name: &str, known: &[&str]) -> String {
     if known.is_empty() {
         return format!("there is no {what} '{name}'; none is defined before this point");
     }
-    let near = crate::cli::support::print::nearest(name, known);
+    let near = crate::output::nearest(name, known);
     let near = near.map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
     let some: Vec<&str> = known.iter().copied().take(10).collect();
     format!(

@@ -16,9 +16,9 @@ use mete_simulator::scenario::{Scenario, ScenarioAction, Step, play};
 
 use crate::cli::quota::change::Change;
 use crate::cli::quota::warnings;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::{Format, Style, out};
-use crate::cli::support::text_file::{self, refusal};
+use crate::error::{CliError, Outcome};
+use crate::output::{Format, Style, out};
+use crate::text_file::{self, refusal};
 
 /// Runs a scenario and prints every step.
 ///

@@ -11,8 +11,8 @@ use mete_state::limits::{DEVICES_OF_AN_AGENT, LABEL_BYTES};
 use toml::de::DeTable;
 
 use super::file::{Reader, Value, in_order, named, texts};
-use crate::args::values::{self, DeviceCount};
-use crate::cli::support::text_file::plain;
+use crate::text_file::plain;
+use crate::values::{self, DeviceCount};
 
 /// Nodes of one name.
 const MAX_NODES_PER_GROUP: u32 = 10_000;

@@ -8,8 +8,8 @@ use mete_model::{RolePath, Span};
 use mete_simulator::scenario::{Earmark, Notice, Reclaimed, Step, Tasks, Waiting};
 use serde_json::{Map, Value, json};
 
-use crate::cli::support::error::Outcome;
-use crate::cli::support::print::{Format, Listing, Row, Style};
+use crate::error::Outcome;
+use crate::output::{Format, Listing, Row, Style};
 
 /// Prints all steps: in a table one line per role and step, otherwise one item per step.
 pub(super) fn print(steps: &[Step], warnings: Vec<String>, style: &Style) -> Outcome {

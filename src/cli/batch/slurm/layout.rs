@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use mete_model::Bytes;
 
 use super::{Roles, values};
-use crate::cli::support::display;
+use crate::output::display;
 
 /// The options collected from a script.
 #[derive(Clone, Debug, Default)]

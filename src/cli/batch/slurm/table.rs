@@ -2,7 +2,9 @@
 
 use super::layout::SbatchRequest;
 use super::values;
-use crate::cli::support::display;
+use crate::output::display;
+use Rule::{Implied, Noted, Refused, Translate};
+use Takes::{Nothing, OptionalValue, Value};
 
 /// Whether a value follows an option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,9 +46,6 @@ const fn known(long: &'static str, short: char, takes: Takes, rule: Rule) -> Sba
         rule,
     }
 }
-
-use Rule::{Implied, Noted, Refused, Translate};
-use Takes::{Nothing, OptionalValue, Value};
 
 /// Stores the option's value as a positive number.
 macro_rules! number {

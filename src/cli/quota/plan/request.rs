@@ -7,11 +7,11 @@ use mete_model::{Code, RolePath};
 use mete_proto::admin::v1::PlanRolesRequest;
 
 use crate::args::objects::{QuotaPlan, RoleFlags};
-use crate::args::values::{self, QuotaEntry, QuotaValue};
 use crate::cli::quota::change::{Change, RoleChange, Setting};
 use crate::cli::quota::list_roles;
 use crate::cli::support::client::Client;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
+use crate::values::{self, QuotaEntry, QuotaValue};
 
 /// The current guarantees by role and kind; unset kinds are absent.
 pub(super) type Guarantees = BTreeMap<String, BTreeMap<Counted, u64>>;

@@ -1,7 +1,8 @@
 //! Formats amounts, times and states for text and JSON output.
 
-use mete_model::quota::Kind;
+use mete_model::quota::{Band, Kind};
 use mete_model::{Bytes, MilliCpu, Span, Timestamp};
+use mete_proto::convert::write_band;
 use mete_proto::types::v1 as types;
 use serde_json::{Value, json};
 
@@ -362,6 +363,13 @@ pub fn natural(name: &str) -> (Vec<(String, u64)>, String) {
         rest = tail;
     }
     (parts, name.to_owned())
+}
+
+/// The name of a band; empty if it is unspecified.
+#[must_use]
+pub fn band_name(band: types::Band) -> &'static str {
+    let known = Band::ALL.into_iter().find(|it| write_band(*it) == band);
+    known.map_or("", Band::as_str)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
 
 use super::{CliForm, Daemon, Form, Setting};
-use crate::args::values;
+use crate::values;
 
 /// The name and clap id of the `--config` flag.
 const FILE: &str = "config";

@@ -6,9 +6,8 @@ use std::fmt::Write as _;
 
 use toml::de::{DeTable, DeValue};
 
-use super::{Daemon, Form, Setting};
-use crate::cli::support::text_file::{Mistakes, line_of, plain};
-use crate::daemon::listener_at;
+use super::{Daemon, Form, Setting, listener_at};
+use crate::text_file::{Mistakes, line_of, plain};
 
 /// Keys that a file has set, each with its line.
 pub type Lines = BTreeMap<&'static str, usize>;

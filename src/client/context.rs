@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use mete_model::Code;
 use serde::{Deserialize, Serialize};
 
-use super::error::{CliError, Outcome};
-use super::print::nearest;
-use super::text_file::bad_toml;
+use crate::error::{CliError, Outcome};
+use crate::output::nearest;
+use crate::text_file::bad_toml;
 
 /// `~/.config/mete/config.toml`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

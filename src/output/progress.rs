@@ -4,12 +4,25 @@
 use std::io::{IsTerminal, Write};
 use std::time::Instant;
 
+use clap::ValueEnum;
 use mete_model::Span;
 use serde_json::json;
 
-use super::print::note;
-use super::schema;
-use crate::args::globals::Progress as Mode;
+use super::{note, schema};
+
+/// How to report progress.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Mode {
+    /// A redrawn line on a terminal, otherwise one line per change
+    #[default]
+    Auto,
+    /// One line per change
+    Plain,
+    /// One JSON object per change
+    Json,
+    /// No progress output
+    None,
+}
 
 /// The progress mode, with `auto` resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,11 +10,11 @@ use toml::de::DeValue;
 
 use super::flags::Flags;
 use super::{CliForm, Daemon, Form, Setting, Shown, file};
-use crate::args::Globals;
-use crate::cli::support::context;
-use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::print::nearest;
-use crate::cli::support::text_file::{self, refusal};
+use crate::client::context;
+use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
+use crate::output::nearest;
+use crate::text_file::{self, refusal};
 
 /// Where the files of all daemons are.
 const DIRECTORY: &str = "/etc/mete";

@@ -9,7 +9,7 @@ use mete_model::text::BadText;
 use mete_model::{Bytes, MilliCpu, Span};
 use mete_proto::types::v1::Mount;
 
-use super::rules::After;
+use crate::args::rules::After;
 
 /// `NAME=VALUE`; the value may be empty and may hold further `=`.
 pub fn key_value(text: &str) -> Result<(String, String), String> {
@@ -572,7 +572,7 @@ mod tests {
         let crate::args::Command::Agent(crate::args::daemon::Agent::Start(start)) = command else {
             panic!("another command");
         };
-        let told = crate::settings::sources::Resolved::gather(None, &Default::default(), &start);
+        let told = crate::config::sources::Resolved::gather(None, &Default::default(), &start);
         let agent = told.expect("good settings").settings.agent;
         assert_eq!(agent.state_directory, here.join("s"));
         assert_eq!(agent.run_directory, Some(here.join("r")));

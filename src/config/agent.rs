@@ -16,8 +16,8 @@ use super::kinds::{
     DIRECTORY, DRAW, LISTENER, NODE, PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
 };
 use super::{Daemon, common};
-use crate::args::values::Share;
-use crate::cli::support::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
+use crate::values::Share;
 
 type Setting = super::Setting<Agent>;
 

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::print::{Listing, Row};
+use super::{Listing, Row};
 
 /// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,7 +89,7 @@ pub fn listing(kind: &'static str, checks: &[Check]) -> Listing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::support::print::Style;
+    use crate::output::Style;
 
     #[test]
     fn only_what_fails_is_amiss_and_every_row_has_its_word_and_its_cure() {

@@ -1,6 +1,12 @@
 //! Renders command output as a table, JSON, YAML or names. Data goes to stdout and everything else
 //! to stderr.
 
+pub mod checks;
+pub mod display;
+pub mod progress;
+pub mod schema;
+pub mod stderr;
+
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -10,8 +16,6 @@ use comfy_table::{ContentArrangement, Table as Grid, presets};
 use serde_json::{Map, Value, json};
 
 use super::error::{CliError, Outcome};
-use crate::args::Globals;
-use crate::args::globals::Color;
 
 /// Formats of a listing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -40,6 +44,18 @@ impl Format {
     }
 }
 
+/// When to colour.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Color {
+    /// On a terminal, unless `NO_COLOR` is set
+    #[default]
+    Auto,
+    /// Always
+    Always,
+    /// Never
+    Never,
+}
+
 /// How a listing is to be shown.
 #[derive(Clone, Debug, Default)]
 pub struct Style {
@@ -56,28 +72,6 @@ pub struct Style {
 }
 
 impl Style {
-    /// The style that the global flags select.
-    #[must_use]
-    pub fn of(globals: &Globals) -> Self {
-        let quiet = if globals.quiet {
-            Format::Name
-        } else {
-            Format::default()
-        };
-        let mut format = globals.output.unwrap_or(quiet);
-        if globals.watch.is_some() && matches!(format, Format::Json | Format::Yaml) {
-            // A watch never ends, so it prints one line per item instead of an envelope.
-            format = Format::Jsonl;
-        }
-        Self {
-            format,
-            fields: globals.fields.clone(),
-            filter: globals.filter.clone(),
-            sort: globals.sort.clone(),
-            check: globals.check,
-        }
-    }
-
     /// The plain table, for a list inside of a text.
     #[must_use]
     pub fn as_table(&self) -> Self {
@@ -253,7 +247,7 @@ impl Listing {
     fn check_fields(&self, style: &Style) -> Outcome {
         let known: Vec<&str> = match self.rows.first() {
             Some(first) => first.facts.keys().map(String::as_str).collect(),
-            None => super::schema::fields(self.kind),
+            None => schema::fields(self.kind),
         };
         let asked = style
             .fields
@@ -505,7 +499,7 @@ pub fn out_bytes(bytes: &[u8]) -> Outcome {
         return Ok(());
     }
     // Keeps the order of notes and data on a terminal.
-    super::stderr::flush();
+    stderr::flush();
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {
@@ -523,7 +517,7 @@ pub fn out_bytes(bytes: &[u8]) -> Outcome {
 
 /// Prints a line on stderr.
 pub fn note(text: &str) {
-    super::stderr::write(format!("{text}\n").into_bytes());
+    stderr::write(format!("{text}\n").into_bytes());
 }
 
 /// The known word that is closest to `text`, if one is close enough to have been meant.

@@ -8,14 +8,17 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use kinds::Kind;
+use mete_model::Code;
 
-use crate::args::{Globals, values};
-use crate::cli::support::error::Outcome;
+use self::kinds::Kind;
+use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
+use crate::values;
 
 pub mod agent;
 pub mod batch;
@@ -328,4 +331,31 @@ pub const DAEMONS: [Known; 5] = [
 fn variables() -> Vec<String> {
     let all = DAEMONS.iter().flat_map(|daemon| (daemon.variables)());
     all.collect()
+}
+
+/// Parses a listen address, which must be loopback unless `insecure` is set.
+///
+/// # Errors
+/// `USAGE` or `NOT_LOOPBACK`, with what to do.
+pub fn listener_at(listen: &str, insecure: bool) -> Outcome<SocketAddr> {
+    let address: SocketAddr = listen.parse().map_err(|_| {
+        CliError::new(
+            Code::Usage,
+            format!("'{listen}' is not a valid listen address"),
+        )
+        .fact("expected IP:PORT, such as 127.0.0.1:7443; port 0 picks a free port")
+    })?;
+    if !insecure && !address.ip().is_loopback() {
+        let sentence = format!("{address} is not loopback, and connections are not encrypted");
+        return Err(CliError::new(Code::NotLoopback, sentence)
+            .next(
+                format!("--listen 127.0.0.1:{}", address.port()),
+                "listen on this machine only",
+            )
+            .next(
+                "--insecure",
+                "listen anyway: anyone who can reach the port controls the cluster",
+            ));
+    }
+    Ok(address)
 }

@@ -12,7 +12,7 @@ use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Filter, Kind, Object};
 use mete_proto::batch::v1 as batch;
 
-use super::client::Cluster;
+use super::Cluster;
 use super::context::{self, ClientConfig, config_path};
 
 /// Timeout for fetching candidates.

@@ -7,7 +7,7 @@ use mete_model::{Bytes, Code};
 use toml::de::{DeTable, DeValue};
 
 use super::error::{CliError, Outcome, exit};
-use super::print::{nearest, note};
+use crate::output::{nearest, note};
 
 /// Maximum file size.
 const MAX_FILE_BYTES: u64 = 256 << 10;

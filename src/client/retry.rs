@@ -15,8 +15,8 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 use tonic_types::StatusExt as _;
 
-use super::client::{Cluster, admin, root_cause};
-use super::error::{CliError, Outcome};
+use super::{Cluster, admin, root_cause};
+use crate::error::{CliError, Outcome};
 
 /// Redirects followed in a row before pausing: two masters may point at each other.
 const REDIRECTS_AT_ONCE: u32 = 3;

@@ -1,37 +1,11 @@
 //! Flags that every command takes.
 
-use clap::{ArgAction, Args, ValueEnum};
+use clap::{ArgAction, Args};
 use mete_model::Span;
 
 use super::values;
-use crate::cli::support::completions;
-use crate::cli::support::print::Format;
-
-/// When to colour.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Color {
-    /// On a terminal, unless `NO_COLOR` is set
-    #[default]
-    Auto,
-    /// Always
-    Always,
-    /// Never
-    Never,
-}
-
-/// How to report progress.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Progress {
-    /// A redrawn line on a terminal, otherwise one line per change
-    #[default]
-    Auto,
-    /// One line per change
-    Plain,
-    /// One JSON object per change
-    Json,
-    /// No progress output
-    None,
-}
+use crate::client::completions;
+use crate::output::{Color, Format, Style, progress};
 
 /// The global flags.
 #[derive(Clone, Debug, Default, Args)]
@@ -75,7 +49,7 @@ pub struct Globals {
     pub check: bool,
     /// How to report progress on stderr
     #[arg(long, global = true, value_name = "HOW", value_enum, default_value_t)]
-    pub progress: Progress,
+    pub progress: progress::Mode,
     /// Do not ask for confirmation
     #[arg(short = 'y', long, global = true)]
     pub yes: bool,
@@ -94,4 +68,28 @@ pub struct Globals {
     /// Sort rows by this field
     #[arg(long, global = true, value_name = "FIELD")]
     pub sort: Option<String>,
+}
+
+impl Globals {
+    /// The output style that these flags select.
+    #[must_use]
+    pub fn style(&self) -> Style {
+        let quiet = if self.quiet {
+            Format::Name
+        } else {
+            Format::default()
+        };
+        let mut format = self.output.unwrap_or(quiet);
+        if self.watch.is_some() && matches!(format, Format::Json | Format::Yaml) {
+            // A watch never ends, so it prints one line per item instead of an envelope.
+            format = Format::Jsonl;
+        }
+        Style {
+            format,
+            fields: self.fields.clone(),
+            filter: self.filter.clone(),
+            sort: self.sort.clone(),
+            check: self.check,
+        }
+    }
 }

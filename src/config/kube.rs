@@ -11,7 +11,7 @@ use super::kinds::{
     COUNT_U32, DIRECTORY, DURATION, FRAMEWORK, KUBELET_LISTEN, KubeletListen, LISTENER, ROLE, TEXT,
 };
 use super::{Daemon, common};
-use crate::args::values;
+use crate::values;
 
 type Setting = super::Setting<Kube>;
 

@@ -13,7 +13,7 @@ use mete_model::quota::{Band, CountedName};
 use mete_model::text::is_printable;
 use mete_model::{Bytes, ClassPath, DeviceId, MilliCpu, RolePath, Span};
 
-use crate::args::values::{self, Share};
+use crate::values::{self, Share};
 
 /// How values of a type are read and written.
 #[derive(Debug)]
