@@ -13,7 +13,6 @@ use clap::{Args, Parser, Subcommand};
 use crate::globals::Globals;
 
 pub mod batch;
-pub mod bench;
 #[cfg(test)]
 mod compatibility;
 pub mod daemon;
@@ -153,7 +152,7 @@ pub enum Command {
     Admin(objects::Admin),
     /// Run a benchmark
     #[command(subcommand)]
-    Bench(bench::Bench),
+    Bench(mete_bench::Bench),
     /// Test simulated clusters with deterministic fault injection
     Simulate(simulate::Simulate),
     /// Manage the named clusters in your configuration file

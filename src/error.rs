@@ -309,6 +309,19 @@ impl From<tonic::Status> for CliError {
     }
 }
 
+impl From<mete_bench::BenchError> for CliError {
+    fn from(error: mete_bench::BenchError) -> Self {
+        match error.status {
+            Some(status) => Self::from_status(&status),
+            None => Self {
+                facts: error.facts,
+                next: error.next,
+                ..Self::new(error.code, error.message)
+            },
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

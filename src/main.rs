@@ -4,9 +4,11 @@
 
 use std::process::ExitCode;
 
+use mete_bench::node::neighbour;
+use mete_bench::readers::clients;
+
 pub mod allocator;
 pub mod args;
-pub mod bench;
 pub mod cli;
 pub mod client;
 pub mod config;
@@ -15,7 +17,6 @@ pub mod error;
 pub mod globals;
 pub mod offline;
 pub mod output;
-pub mod plane;
 pub mod text_file;
 pub mod values;
 
@@ -28,8 +29,8 @@ fn main() -> ExitCode {
             return ExitCode::from(u8::try_from(code).unwrap_or(error::exit::FAILED));
         }
         // The same holds for the benchmarks' helper processes.
-        Some(bench::node::neighbour::WORK) => return bench::node::neighbour::work(arguments),
-        Some(bench::readers::clients::READ) => return bench::readers::clients::main(arguments),
+        Some(neighbour::WORK) => return neighbour::work(arguments),
+        Some(clients::READ) => return clients::main(arguments),
         Some(_) | None => {}
     }
     allocator::keep_free_memory();

@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::CommandFactory;
+use mete_bench::Bench;
 use mete_model::Code;
 use tokio::runtime::Builder;
 
@@ -17,7 +18,6 @@ use self::support::client::Client;
 use self::support::guard::{guard, is_local, is_repeated};
 use self::support::usage;
 use crate::args::batch::Batch;
-use crate::args::bench::Bench;
 use crate::args::daemon::{Agent, Kube, Master, Service};
 use crate::args::objects::Quota;
 use crate::args::{Cli, Command};
@@ -31,6 +31,7 @@ use crate::output::{
 pub mod admin;
 pub mod agent;
 pub mod batch;
+pub mod bench;
 pub mod bundle;
 pub mod config;
 pub mod context;
@@ -264,7 +265,7 @@ async fn daemon(globals: &Globals, command: Command) -> Outcome<u8> {
             daemon::service::start(&told.settings).await.map(done)
         }
         Command::Kube(command) => commands::kube(command, globals, &style).await,
-        Command::Bench(bench) => crate::bench::commands::bench(bench, &style).await.map(done),
+        Command::Bench(flags) => bench::run(flags, &style).await.map(done),
         Command::Agent(Agent::Show(_))
         | Command::Batch(_)
         | Command::Run(_)

@@ -6,10 +6,8 @@ use std::path::Path;
 
 use mete_agent::discover::part::Part;
 use mete_agent::discover::{Roots, discover};
-use mete_model::device::WHOLE;
-use mete_model::{
-    Bytes, ClassPath, Code, Device, DeviceId, DeviceShare, Inventory, MilliCpu, Resources,
-};
+use mete_bench::fake_node;
+use mete_model::{Bytes, Code, Device, DeviceId, Inventory, MilliCpu};
 
 use crate::args::fake_size::FakeSize;
 use crate::error::{CliError, Outcome};
@@ -66,25 +64,6 @@ pub fn divide(home: &Path, nodes: u32) -> Outcome<Vec<Part>> {
     Ok(sets.collect())
 }
 
-/// A node of a simulated cluster: 16 CPUs and 64 GiB, every fourth one with four GPUs.
-#[must_use]
-pub fn simulated_node(number: u32) -> Inventory {
-    let class = ClassPath::new("gpu/t4").ok();
-    let devices: Vec<Device> = match class {
-        Some(class) if number.is_multiple_of(4) => (0..4)
-            .filter_map(|at| DeviceId::new(&format!("gpu-{at}")).ok())
-            .map(|id| Device {
-                id,
-                class: class.clone(),
-                attributes: BTreeMap::from([("memory_mib".to_owned(), "16384".to_owned())]),
-                healthy: true,
-            })
-            .collect(),
-        _ => Vec::new(),
-    };
-    node(MilliCpu(16_000), Bytes(64 << 30), devices)
-}
-
 /// A simulated node as `--fake-size` describes it.
 #[must_use]
 pub fn sized(size: &FakeSize) -> Inventory {
@@ -96,7 +75,7 @@ pub fn sized(size: &FakeSize) -> Inventory {
             healthy: true,
         })
     });
-    let mut inventory = node(size.cpu, size.memory, devices.collect());
+    let mut inventory = fake_node::node(size.cpu, size.memory, devices.collect());
     inventory.total.disk = size.disk;
     inventory
 }
@@ -112,32 +91,6 @@ pub fn check_gpus(size: &FakeSize, nodes: u32) -> Outcome {
         return Err(CliError::flag("--fake-size", fault));
     }
     Ok(())
-}
-
-/// A simulated node of this size.
-#[must_use]
-pub fn node(cpu: MilliCpu, memory: Bytes, devices: Vec<Device>) -> Inventory {
-    let shares = devices.iter().map(|device| DeviceShare {
-        id: device.id.clone(),
-        class: device.class.clone(),
-        milli: WHOLE,
-    });
-    Inventory {
-        total: Resources {
-            cpu,
-            memory,
-            disk: Bytes(1 << 40),
-            cores: (0..u32::try_from(cpu.0 / 1000).unwrap_or(0)).collect(),
-            devices: shares.collect(),
-            ..Resources::default()
-        },
-        devices,
-        boot_id: "simulated".to_owned(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        fake: true,
-        topology_epoch: 1,
-        ..Inventory::default()
-    }
 }
 
 /// Describes how a dev cluster differs from production.

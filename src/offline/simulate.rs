@@ -2,11 +2,12 @@
 
 use std::time::Instant;
 
+use mete_bench::{Figures, decimal};
 use mete_model::Code;
 use mete_simulator::{Options, Report, run};
 
 use crate::args::simulate::Simulate;
-use crate::bench::{Figures, decimal};
+use crate::cli::bench::print_figures;
 use crate::error::{CliError, Outcome};
 use crate::output::{Format, Style, note, out};
 
@@ -66,7 +67,7 @@ pub fn simulate(flags: &Simulate, style: &Style) -> Outcome {
     if !trace.is_empty() {
         figures.put("trace", trace);
     }
-    figures.print("Simulation", style)?;
+    print_figures(figures, "Simulation", style)?;
     match failed.first() {
         None => Ok(()),
         Some(first) => Err(error(first, &failed)),

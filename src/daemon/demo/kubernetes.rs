@@ -10,6 +10,10 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use mete_agent::cri::Socket;
+use mete_bench::control_plane::containers::{self, Containers, IMAGE};
+use mete_bench::control_plane::control::ControlPlane;
+use mete_bench::control_plane::programs::Programs;
+use mete_bench::control_plane::{ScratchDir, own_address};
 use mete_kubernetes::{Config, Interface};
 use mete_model::{Code, MilliCpu};
 use mete_proto::batch::v1::{JobSpec, SubmitRequest};
@@ -26,10 +30,6 @@ use crate::daemon::dev::{DevCluster, Settings};
 use crate::daemon::{bind, leftovers, stop_signal};
 use crate::error::{CliError, Outcome};
 use crate::output::note;
-use crate::plane::containers::{self, Containers, IMAGE};
-use crate::plane::control::ControlPlane;
-use crate::plane::programs::Programs;
-use crate::plane::{ScratchDir, own_address};
 
 /// The role that pods are charged to.
 const ROLE: &str = "kubernetes";
@@ -138,7 +138,8 @@ fn shown(command: &str, said: &[u8]) -> Outcome {
 async fn scale(plane: &ControlPlane, count: u32) -> Outcome {
     let replicas = format!("--replicas={count}");
     let scale = ["scale", "deployment/web", &replicas];
-    plane.kubectl(&scale).await.map(drop)
+    plane.kubectl(&scale).await?;
+    Ok(())
 }
 
 /// Creates a Deployment whose pods each request one slot.
@@ -160,7 +161,7 @@ async fn deploy(plane: &ControlPlane, parts: Slots, count: u32) -> Outcome {
             },
         },
     });
-    plane.apply(&deployment).await
+    Ok(plane.apply(&deployment).await?)
 }
 
 async fn submit(cluster: &Cluster, parts: Slots, count: u32) -> Outcome<String> {

@@ -97,8 +97,9 @@ fn check(command: &mut Command) -> Result<Tally> {
 fn clippy() -> Result<Tally> {
     let mut tally = clippy_config::run()?;
     // The second run covers the agent without its Linux host layer, as mete-testing's users build
-    // it. The binary crate would turn that feature on for everyone.
-    for selection in ["--all-targets", "--exclude mete --no-default-features"] {
+    // it. The binary and the benchmarks would turn that feature on for everyone.
+    let lean = "--exclude mete --exclude mete-bench --no-default-features";
+    for selection in ["--all-targets", lean] {
         let args = format!("clippy --locked --workspace {selection} -- -D warnings");
         tally.add(check(&mut cargo(&args))?);
     }

@@ -65,7 +65,7 @@ const SIMULATED: &[&str] = &[
     "mete-broker",
     "mete-agent",
 ];
-const BINARY: &[&str] = &[
+const BENCH: &[&str] = &[
     "mete-model",
     "mete-proto",
     "mete-state",
@@ -75,6 +75,17 @@ const BINARY: &[&str] = &[
     "mete-sdk",
     "mete-testing",
     "mete-simulator",
+    "mete-kubernetes",
+];
+const BINARY: &[&str] = &[
+    "mete-model",
+    "mete-proto",
+    "mete-state",
+    "mete-broker",
+    "mete-agent",
+    "mete-sdk",
+    "mete-simulator",
+    "mete-bench",
     "mete-batch",
     "mete-service",
     "mete-kubernetes",
@@ -101,6 +112,7 @@ const RULES: &[Rule] = &[
     rule("mete-kubernetes", FRAMEWORK, TESTING, CORE_ONLY),
     rule("mete-testing", TEST_BROKER, &[], CORE_ONLY),
     rule("mete-simulator", SIMULATED, TEST_SUPPORT, &["rand"]),
+    rule("mete-bench", BENCH, &[], CORE_ONLY),
     rule("mete", BINARY, TEST_SUPPORT, CORE_ONLY),
     Rule {
         package: "mete-test-support",

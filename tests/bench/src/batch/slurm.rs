@@ -1,0 +1,164 @@
+//! The Slurm baseline: one node, no accounting, no cgroups and the shortest scheduling interval, so
+//! that only Slurm's launch path is timed.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use mete_model::Code;
+use tokio::process::{Child, Command};
+
+use super::super::float;
+use super::failed;
+use crate::control_plane::free_port;
+use crate::error::{BenchError, Outcome};
+
+/// Timeout for the node to become idle, and for the next task to end.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Each poll starts a process, which takes CPU time from Slurm.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+const SCRIPT: &str = "#!/bin/sh\ntrue\n";
+
+/// Tasks per second; `None` where Slurm is not installed.
+///
+/// # Errors
+/// Slurm is installed but does not work.
+pub(super) async fn rate(home: &Path, tasks: u32) -> Outcome<Option<f64>> {
+    let found = Command::new("slurmctld").arg("-V").output().await;
+    if found.is_err() {
+        return Ok(None);
+    }
+    let slurm = Slurm::start(&home.join("slurm")).await?;
+    let script = slurm.folder.join("task.sh");
+    std::fs::write(&script, SCRIPT)
+        .map_err(|error| failed("cannot write the job script", &error))?;
+    let script = script.display().to_string();
+    let array = format!("--array=0-{}", tasks.saturating_sub(1));
+    let begun = Instant::now();
+    slurm
+        .ask("sbatch", &[&array, "-o", "/dev/null", &script])
+        .await?;
+    let (mut left, mut moved) = (usize::MAX, Instant::now());
+    while left > 0 {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let now = slurm
+            .ask("squeue", &["-h", "-r", "-o", "%T"])
+            .await?
+            .lines()
+            .count();
+        if now < left {
+            (left, moved) = (now, Instant::now());
+        } else if moved.elapsed() > TIMEOUT {
+            let sentence = format!("Slurm makes no progress: {left} tasks are left");
+            return Err(BenchError::new(Code::TimedOut, sentence));
+        }
+    }
+    Ok(Some(float(tasks.into()) / begun.elapsed().as_secs_f64()))
+}
+
+/// Its daemons; they end when this is dropped.
+struct Slurm {
+    folder: std::path::PathBuf,
+    _daemons: [Child; 2],
+}
+
+impl Slurm {
+    async fn start(folder: &Path) -> Outcome<Self> {
+        let (state, spool) = (folder.join("state"), folder.join("spool"));
+        for folder in [&state, &spool] {
+            std::fs::create_dir_all(folder)
+                .map_err(|error| failed("cannot create a directory", &error))?;
+        }
+        let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
+        let host = host.map_err(|error| failed("cannot read the host name", &error))?;
+        let (control, node) = (free_port()?, free_port()?);
+        let text = settings(folder, host.trim(), (control, node));
+        let path = folder.join("slurm.conf");
+        std::fs::write(&path, text).map_err(|error| failed("cannot write slurm.conf", &error))?;
+        let daemon = |name: &str, more: &[&str]| {
+            let mut command = Command::new(name);
+            command.arg("-D").arg("-f").arg(&path).args(more);
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(Stdio::null());
+            let child = command.kill_on_drop(true).spawn();
+            child.map_err(|error| failed(name, &error))
+        };
+        let daemons = [
+            daemon("slurmctld", &[])?,
+            daemon("slurmd", &["-N", host.trim()])?,
+        ];
+        let slurm = Self {
+            folder: folder.to_owned(),
+            _daemons: daemons,
+        };
+        let begun = Instant::now();
+        // sinfo fails until the controller listens.
+        while !slurm
+            .ask("sinfo", &["-h", "-o", "%T"])
+            .await
+            .is_ok_and(|it| it.contains("idle"))
+        {
+            if begun.elapsed() > TIMEOUT {
+                let sentence = "the Slurm node did not become idle";
+                return Err(BenchError::new(Code::TimedOut, sentence));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(slurm)
+    }
+
+    async fn ask(&self, program: &str, arguments: &[&str]) -> Outcome<String> {
+        let asked = Command::new(program)
+            .args(arguments)
+            .env("SLURM_CONF", self.folder.join("slurm.conf"))
+            .output()
+            .await;
+        let answer = asked.map_err(|error| failed(program, &error))?;
+        if answer.status.success() {
+            return Ok(String::from_utf8_lossy(&answer.stdout).into_owned());
+        }
+        let said = String::from_utf8_lossy(&answer.stderr).trim().to_owned();
+        Err(BenchError::new(
+            Code::Internal,
+            format!("{program}: {said}"),
+        ))
+    }
+}
+
+fn settings(folder: &Path, host: &str, (control, node): (u16, u16)) -> String {
+    let folder = folder.display();
+    format!(
+        "ClusterName=bench\n\
+         SlurmctldHost={host}(127.0.0.1)\n\
+         SlurmctldPort={control}\n\
+         SlurmdPort={node}\n\
+         AuthType=auth/none\n\
+         CredType=cred/none\n\
+         SlurmUser=root\n\
+         StateSaveLocation={folder}/state\n\
+         SlurmdSpoolDir={folder}/spool\n\
+         SlurmctldPidFile={folder}/slurmctld.pid\n\
+         SlurmdPidFile={folder}/slurmd.pid\n\
+         SlurmctldLogFile={folder}/slurmctld.log\n\
+         SlurmdLogFile={folder}/slurmd.log\n\
+         ProctrackType=proctrack/linuxproc\n\
+         TaskPlugin=task/none\n\
+         JobAcctGatherType=jobacct_gather/none\n\
+         AccountingStorageType=accounting_storage/none\n\
+         SelectType=select/cons_tres\n\
+         SelectTypeParameters=CR_Core\n\
+         SchedulerType=sched/backfill\n\
+         SchedulerParameters=batch_sched_delay=0,sched_interval=1,sched_min_interval=1,\
+         bf_interval=1,default_queue_depth=10000,partition_job_depth=10000\n\
+         MaxArraySize=1000001\n\
+         MaxJobCount=1000000\n\
+         MpiDefault=none\n\
+         SlurmdParameters=config_overrides\n\
+         NodeName={host} NodeAddr=127.0.0.1 CPUs=16 State=UNKNOWN\n\
+         PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP\n"
+    )
+}

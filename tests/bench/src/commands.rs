@@ -1,0 +1,143 @@
+//! The subcommands of `mete bench`, and the dispatch to each benchmark.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use clap::Subcommand;
+
+use super::node::{self, neighbour};
+use super::{
+    Figures, Stop, allocator, batch, churn, commit, failover, kubernetes, launches, reclaim,
+    recover, replay, sessions, sharing, snapshot,
+};
+use crate::error::Outcome;
+
+/// `bench …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Bench {
+    /// Measure committed task launches per second, with simulated agents
+    Launches(launches::Launches),
+    /// Time full and incremental allocation rounds
+    Allocator(allocator::Allocator),
+    /// Measure the throughput of a no-op job array, compared with Slurm and xargs
+    Batch(batch::Batch),
+    /// Compare persistent executors with one process per task, for a slow-starting program
+    Sessions(sessions::Sessions),
+    /// Time preemption planning for a gang in a full cluster
+    Reclaim(reclaim::Reclaim),
+    /// Measure small durable writes through three masters, compared with etcd
+    Commit(commit::Commit),
+    /// Kill the leader under load; measure the time to the next launch and any lost writes
+    Failover(failover::Failover),
+    /// Kill the leader of a large cluster; measure the time until all tasks are confirmed
+    Recover(recover::Recover),
+    /// Check that the masters' disk and memory use stay bounded under sustained writes
+    Churn(churn::Churn),
+    /// Measure task start latency on this machine, compared with fork/exec and runc
+    Node(node::Node),
+    /// Measure a pinned task's latency with and without a noisy neighbour
+    Neighbour(neighbour::Neighbour),
+    /// Measure pod start latency, compared with a kubelet on the same control plane
+    Kubernetes(kubernetes::Kubernetes),
+    /// Replay a real cluster's nodes and tasks through the master in virtual time
+    Replay(replay::Replay),
+    /// Measure how many roles share a cluster under quota, compared with simple schedulers
+    #[command(name = "tenants")]
+    Sharing(sharing::Sharing),
+    /// Schedule a job trace in one queue, compared with FCFS and EASY backfill
+    Swf(sharing::queue::Swf),
+    /// Measure how long a snapshot or backup of a large state pauses the master
+    Snapshot(snapshot::Snapshot),
+}
+
+/// The result of a benchmark.
+#[derive(Debug)]
+pub enum Report {
+    /// Named figures, and the `kind` of their JSON envelope.
+    Figures(&'static str, Figures),
+    /// The table of `bench swf`.
+    Policies(sharing::queue::Comparison),
+}
+
+/// Runs a benchmark. Those that start Kubernetes stop it and fail when `stop` completes.
+///
+/// Not async and not inlined, so that the benchmarks are compiled in this crate and not in the
+/// caller's.
+///
+/// # Errors
+/// An argument is out of range, or a component failed.
+#[inline(never)]
+pub fn run(bench: Bench, stop: Stop) -> Pin<Box<dyn Future<Output = Outcome<Report>>>> {
+    Box::pin(dispatch(bench, stop))
+}
+
+async fn dispatch(bench: Bench, stop: Stop) -> Outcome<Report> {
+    Ok(match bench {
+        Bench::Launches(flags) => {
+            let tasks = u32::try_from(flags.tasks).unwrap_or(u32::MAX);
+            let size = launches::Size {
+                agents: flags.agents,
+                tasks,
+                masters: flags.master_count,
+                readers: flags.readers,
+            };
+            Report::Figures("BenchLaunches", launches::run(size).await?)
+        }
+        Bench::Batch(flags) => Report::Figures("BenchBatch", batch::run(&flags).await?),
+        Bench::Sessions(flags) => Report::Figures("BenchSessions", sessions::run(&flags).await?),
+        Bench::Allocator(flags) => {
+            let size = allocator::Size {
+                agents: flags.agents,
+                roles: flags.roles,
+                frameworks: flags.frameworks,
+                rounds: flags.rounds,
+                quota: flags.quota,
+                depth: flags.depth,
+                seed: 1,
+            };
+            Report::Figures("BenchAllocator", allocator::run(size)?)
+        }
+        Bench::Reclaim(flags) => Report::Figures("BenchReclaim", reclaim::run(&flags)?),
+        Bench::Commit(flags) => {
+            let size = commit::Size {
+                clients: flags.clients,
+                round: Duration::from_secs(flags.seconds),
+                rounds: flags.rounds,
+            };
+            Report::Figures("BenchCommit", commit::run(size).await?)
+        }
+        Bench::Failover(flags) => {
+            let size = failover::Size {
+                rounds: flags.rounds,
+                masters: flags.master_count,
+                agents: flags.agents,
+            };
+            Report::Figures("BenchFailover", failover::run(size).await?)
+        }
+        Bench::Recover(flags) => {
+            let size = recover::Size {
+                agents: flags.agents,
+                tasks: flags.tasks,
+                masters: flags.master_count,
+            };
+            Report::Figures("BenchRecover", recover::run(size).await?)
+        }
+        Bench::Churn(flags) => {
+            let size = churn::Size {
+                writes: flags.writes,
+                clients: flags.clients,
+                masters: flags.master_count,
+            };
+            Report::Figures("BenchChurn", churn::run(size).await?)
+        }
+        Bench::Node(flags) => Report::Figures("BenchNode", node::run(&flags).await?),
+        Bench::Kubernetes(flags) => {
+            Report::Figures("BenchKubernetes", kubernetes::run(&flags, stop).await?)
+        }
+        Bench::Neighbour(flags) => Report::Figures("BenchNeighbour", neighbour::run(&flags).await?),
+        Bench::Snapshot(flags) => Report::Figures("BenchSnapshot", snapshot::run(flags.tasks)?),
+        Bench::Sharing(flags) => Report::Figures("BenchTenants", sharing::run(&flags).await?),
+        Bench::Swf(flags) => Report::Policies(sharing::queue::run(&flags.trace, flags.processors)?),
+        Bench::Replay(flags) => Report::Figures("BenchReplay", replay::run(&flags)?),
+    })
+}

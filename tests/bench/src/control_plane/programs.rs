@@ -1,0 +1,116 @@
+//! Locates the Kubernetes and etcd binaries, which `cargo xtask setup` builds into the user's
+//! cache.
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use mete_model::Code;
+
+use crate::error::{BenchError, Outcome};
+
+/// The environment variable that names another directory with the binaries.
+pub const FOLDER: &str = "METE_KUBERNETES_BIN";
+
+/// What a control plane is made of.
+const WANTED: [&str; 5] = [
+    "etcd",
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-scheduler",
+    "kubectl",
+];
+
+/// A folder that has them all.
+#[derive(Clone, Debug)]
+pub struct Programs(PathBuf);
+
+impl Programs {
+    /// Finds the folder, which has to have `more` too.
+    ///
+    /// # Errors
+    /// `NOT_FOUND`, with what to do.
+    pub fn find(more: &[&str]) -> Outcome<Self> {
+        let folder = match std::env::var_os(FOLDER) {
+            Some(folder) => Some(PathBuf::from(folder)),
+            None => newest(&cache()),
+        };
+        let missing = |folder: &Path| -> Vec<&str> {
+            let all = WANTED.iter().chain(more);
+            let missing = all.filter(|name| !folder.join(name).is_file());
+            missing.copied().collect()
+        };
+        let sentence = match &folder {
+            None => "the Kubernetes binaries were not found".to_owned(),
+            Some(folder) => {
+                let missing = missing(folder);
+                if missing.is_empty() {
+                    return Ok(Self(folder.clone()));
+                }
+                format!("{} has no {}", folder.display(), missing.join(", no "))
+            }
+        };
+        Err(BenchError::new(Code::NotFound, sentence)
+            .next(
+                "cargo xtask setup",
+                "build them in a checkout of mete; needs Go and takes about ten minutes, once",
+            )
+            .next(
+                format!("export {FOLDER}=DIR"),
+                "or use a directory with the binaries of a Kubernetes and an etcd release",
+            ))
+    }
+
+    /// One of them.
+    #[must_use]
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+}
+
+fn cache() -> PathBuf {
+    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+    let home = std::env::home_dir().unwrap_or_default();
+    cache.unwrap_or_else(|| home.join(".cache")).join("mete")
+}
+
+/// What was built last: one folder for each set of sources.
+fn newest(cache: &Path) -> Option<PathBuf> {
+    let folders = std::fs::read_dir(cache).ok()?.flatten().filter(|entry| {
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        // etcd gets its name last, so a folder without it is still being built.
+        name.starts_with("kubernetes-") && entry.path().join("etcd").is_file()
+    });
+    let made = |path: &Path| std::fs::metadata(path).and_then(|it| it.modified()).ok();
+    let all = folders.map(|entry| entry.path());
+    all.max_by_key(|path| made(path).unwrap_or(SystemTime::UNIX_EPOCH))
+}
+
+/// A program of this machine by its name.
+#[must_use]
+pub fn installed(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    // Where a distribution puts what is for root; a user's path may lack them.
+    let more = ["/usr/sbin", "/sbin"].map(PathBuf::from);
+    let places = std::env::split_paths(&path).chain(more);
+    let mut programs = places.map(|folder| folder.join(name));
+    programs.find(|program| program.is_file())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_build_that_is_under_way_is_not_taken() {
+        let cache = tempfile::tempdir().expect("a directory");
+        assert_eq!(newest(&cache.path().join("absent")), None);
+        std::fs::create_dir(cache.path().join("kubernetes-1")).expect("writable");
+        std::fs::write(cache.path().join("kubernetes-1/etcd"), "").expect("writable");
+        std::fs::create_dir(cache.path().join("kubernetes-2")).expect("writable");
+        assert_eq!(
+            newest(cache.path()),
+            Some(cache.path().join("kubernetes-1"))
+        );
+    }
+}

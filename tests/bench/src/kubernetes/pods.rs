@@ -1,0 +1,162 @@
+//! Creates pods on one node and times their binding and start, as the API server reports them.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use mete_model::Code;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Child;
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use crate::control_plane::containers::IMAGE;
+use crate::control_plane::control::ControlPlane;
+use crate::error::{BenchError, Outcome};
+use crate::float;
+
+/// For all pods of a load to run, or to be gone.
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// What a line of the watch has: name, node, phase.
+const COLUMNS: &str = "custom-columns=N:.metadata.name,S:.spec.nodeName,P:.status.phase";
+
+/// Pods that are made at once.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Load<'a> {
+    /// The node that they must run on.
+    pub(super) node: &'a str,
+    pub(super) count: u32,
+}
+
+/// The result of one load.
+#[derive(Clone, Debug)]
+pub(super) struct Measured {
+    /// Milliseconds from a pod's binding to its running.
+    pub(super) starts: Vec<f64>,
+    /// Pods a second.
+    pub(super) rate: f64,
+}
+
+/// When a pod was first seen created, bound and running.
+#[derive(Clone, Copy, Debug)]
+struct Seen {
+    made: Instant,
+    bound: Option<Instant>,
+    runs: Option<Instant>,
+}
+
+impl Load<'_> {
+    /// Makes the pods, waits until they run, and removes them.
+    ///
+    /// # Errors
+    /// Some do not run in time, or the API server refuses them.
+    pub(super) async fn measure(self, plane: &ControlPlane) -> Outcome<Measured> {
+        let mark = Uuid::new_v4().simple().to_string();
+        let label = format!("load={mark}");
+        let watch = ["get", "pods", "--watch", "--no-headers", "-l", &label];
+        let mut watch = plane.command(&[&watch[..], &["-o", COLUMNS]].concat());
+        let watch = watch.spawn();
+        let mut watch =
+            watch.map_err(|error| BenchError::new(Code::ExecFailed, error.to_string()))?;
+        let (create, pods) = (["create", "-f", "-"], self.pods(&mark).to_string());
+        let (watched, made) = tokio::join!(
+            timeout(TIMEOUT, self.watch(&mut watch)),
+            plane.kubectl_with_input(&create, &pods)
+        );
+        made?;
+        let measured = watched.unwrap_or_else(|_late| {
+            let sentence = format!(
+                "{} pods on {} did not start within {} s",
+                self.count,
+                self.node,
+                TIMEOUT.as_secs()
+            );
+            Err(BenchError::new(Code::TimedOut, sentence))
+        });
+        let _gone = watch.kill().await;
+        let limit = format!("--timeout={}s", TIMEOUT.as_secs());
+        let delete = ["delete", "pods", "-l", &label, "--wait", &limit];
+        plane.kubectl(&delete).await?;
+        measured
+    }
+
+    async fn watch(self, watch: &mut Child) -> Outcome<Measured> {
+        let ended = || BenchError::new(Code::ExecFailed, "the watch of pods has ended");
+        let lines = watch.stdout.take().ok_or_else(ended)?;
+        let mut lines = BufReader::new(lines).lines();
+        let mut all: BTreeMap<String, Seen> = BTreeMap::new();
+        let mut running = 0;
+        while running < self.count {
+            let line = lines.next_line().await.ok().flatten().ok_or_else(ended)?;
+            let now = Instant::now();
+            let mut words = line.split_whitespace();
+            let (Some(name), Some(node), Some(phase)) = (words.next(), words.next(), words.next())
+            else {
+                continue;
+            };
+            let seen = all.entry(name.to_owned()).or_insert(Seen {
+                made: now,
+                bound: None,
+                runs: None,
+            });
+            if node != "<none>" {
+                seen.bound.get_or_insert(now);
+            }
+            match phase {
+                "Running" if seen.runs.is_none() => {
+                    seen.runs = Some(now);
+                    running += 1;
+                }
+                "Failed" | "Succeeded" => {
+                    let sentence = format!("benchmark pod {name} ended unexpectedly: {phase}");
+                    return Err(BenchError::new(Code::ExecFailed, sentence));
+                }
+                _ => {}
+            }
+        }
+        let starts = all.values().filter_map(|seen| {
+            let took = seen.runs?.duration_since(seen.bound?);
+            Some(took.as_secs_f64() * 1000.0)
+        });
+        let first = all.values().map(|seen| seen.made).min();
+        let last = all.values().filter_map(|seen| seen.runs).max();
+        let took = first
+            .zip(last)
+            .map(|(first, last)| last.duration_since(first));
+        let took = took.unwrap_or_default().as_secs_f64();
+        Ok(Measured {
+            starts: starts.collect(),
+            rate: float(self.count.into()) / took.max(f64::MIN_POSITIVE),
+        })
+    }
+
+    fn pods(self, mark: &str) -> Value {
+        list_of(mark, 0..self.count, |pod| {
+            pod["spec"]["nodeSelector"] = json!({ "kubernetes.io/hostname": self.node });
+        })
+    }
+}
+
+/// A list of small pods labelled with `mark`. `also` may modify each.
+pub(super) fn list_of(mark: &str, numbers: Range<u32>, also: impl Fn(&mut Value)) -> Value {
+    let pods = numbers.map(|number| {
+        let mut pod = json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": { "name": format!("{mark}-{number}"), "labels": { "load": mark } },
+            "spec": {
+                "terminationGracePeriodSeconds": 1,
+                "containers": [{
+                    "name": "main", "image": IMAGE, "command": ["sleep", "1000"],
+                    "resources": { "requests": { "cpu": "10m", "memory": "8Mi" } },
+                }],
+            },
+        });
+        also(&mut pod);
+        pod
+    });
+    let pods: Vec<Value> = pods.collect();
+    json!({ "apiVersion": "v1", "kind": "List", "items": pods })
+}

@@ -1,0 +1,204 @@
+//! The benchmarks of `mete bench`, each with a baseline where one exists, and a throwaway
+//! Kubernetes cluster ([`control_plane`]) that `mete demo` uses too.
+//!
+//! A benchmark returns its results and the conditions of the run, and the binary prints them. None
+//! passes or fails on its numbers. Masters and other daemons run as child processes of the current
+//! executable, so benchmarks work only inside the `mete` binary.
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::pin::Pin;
+
+use mete_model::Code;
+use serde_json::{Map, Value};
+use tokio::net::TcpListener;
+use uuid::Uuid;
+
+pub mod allocator;
+pub mod batch;
+pub mod churn;
+mod client;
+mod commands;
+pub mod commit;
+pub mod control_plane;
+mod error;
+pub mod failover;
+pub mod fake_node;
+mod framework;
+pub mod kubernetes;
+pub mod launches;
+mod masters;
+pub mod node;
+mod raw_call;
+pub mod readers;
+pub mod reclaim;
+pub mod recover;
+pub mod replay;
+pub mod sessions;
+pub mod sharing;
+pub mod snapshot;
+
+pub use commands::{Bench, Report, run};
+pub use error::{BenchError, Outcome};
+
+/// Completes when the user interrupts the process.
+pub type Stop = Pin<Box<dyn Future<Output = ()>>>;
+
+/// The named results of one benchmark.
+#[derive(Clone, Debug, Default)]
+pub struct Figures(Map<String, Value>);
+
+impl Figures {
+    /// Adds a figure.
+    pub fn put(&mut self, name: &str, value: impl Into<Value>) {
+        self.0.insert(name.to_owned(), value.into());
+    }
+
+    /// A figure, for checks.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&Value> {
+        self.0.get(name)
+    }
+
+    /// All figures, in the order in which they were added.
+    #[must_use]
+    pub fn into_map(self) -> Map<String, Value> {
+        self.0
+    }
+}
+
+/// A benchmark's temporary directory, removed when dropped.
+#[derive(Debug)]
+struct ScratchDir(PathBuf);
+
+impl ScratchDir {
+    fn make() -> Outcome<Self> {
+        Self::below(&std::env::temp_dir())
+    }
+
+    fn below(folder: &std::path::Path) -> Outcome<Self> {
+        let name = format!("mete-bench-{}", Uuid::new_v4().simple());
+        let path = folder.join(name);
+        let failed = |error: std::io::Error| {
+            BenchError::new(
+                Code::File,
+                format!("cannot create {}: {error}", path.display()),
+            )
+        };
+        std::fs::create_dir_all(&path).map_err(failed)?;
+        Ok(Self(path))
+    }
+}
+
+impl Drop for ScratchDir {
+    fn drop(&mut self) {
+        // What is left of it is in a temporary directory.
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Rounds a measurement to two decimals.
+#[must_use]
+pub fn decimal(value: f64) -> Value {
+    Value::from((value * 100.0).round() / 100.0)
+}
+
+/// A count, to calculate with.
+#[must_use]
+#[expect(clippy::cast_precision_loss, reason = "a figure of a bench")]
+pub fn float(number: u64) -> f64 {
+    number as f64
+}
+
+/// `part / whole` with four decimals; 0 if both are zero.
+#[must_use]
+pub fn rate(part: f64, whole: f64) -> Value {
+    Value::from((part / whole.max(f64::MIN_POSITIVE) * 10_000.0).round() / 10_000.0)
+}
+
+/// The nearest-rank percentile; 0 for no values.
+#[must_use]
+pub fn percentile(values: &mut [f64], percent: usize) -> f64 {
+    values.sort_by(f64::total_cmp);
+    let last = values.len().saturating_sub(1);
+    let at = values
+        .len()
+        .saturating_mul(percent)
+        .div_ceil(100)
+        .saturating_sub(1)
+        .min(last);
+    values.get(at).copied().unwrap_or(0.0)
+}
+
+/// Resident memory of this process in MiB.
+#[must_use]
+pub fn resident_mib() -> u64 {
+    resident_mib_of(std::process::id())
+}
+
+/// Resident memory of a process in MiB; 0 of one that is gone.
+#[must_use]
+pub fn resident_mib_of(pid: u32) -> u64 {
+    memory_of(pid, "VmRSS:")
+}
+
+/// The most that a process has had resident, in MiB; 0 of one that is gone.
+#[must_use]
+pub fn peak_mib_of(pid: u32) -> u64 {
+    memory_of(pid, "VmHWM:")
+}
+
+/// Processor time of a process so far, in seconds; 0 of one that is gone.
+#[must_use]
+pub fn cpu_seconds_of(pid: u32) -> f64 {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    // The command name may contain spaces. The 12th and 13th fields after it are utime and stime.
+    let behind = stat.rsplit_once(')').map_or("", |(_, behind)| behind);
+    let times = behind.split_whitespace().skip(11).take(2);
+    let ticks: u64 = times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
+    // The unit is `USER_HZ`, which is 100 whatever the kernel's tick rate.
+    float(ticks) / 100.0
+}
+
+fn memory_of(pid: u32, what: &str) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let line = status.lines().find_map(|line| line.strip_prefix(what));
+    let kib: u64 = line
+        .and_then(|line| line.trim().trim_end_matches("kB").trim().parse().ok())
+        .unwrap_or(0);
+    kib / 1024
+}
+
+/// A usage error for an invalid argument.
+#[must_use]
+pub fn usage(sentence: impl Into<String>) -> BenchError {
+    BenchError::new(Code::Usage, sentence)
+}
+
+/// Binds a free port on loopback.
+async fn bind_loopback() -> Outcome<TcpListener> {
+    let address = "127.0.0.1:0";
+    let bound = TcpListener::bind(address).await;
+    bound.map_err(|error| {
+        BenchError::new(Code::File, format!("cannot listen on {address}: {error}"))
+    })
+}
+
+/// Prints a progress line on stderr.
+fn note(text: &str) {
+    drop(writeln!(std::io::stderr(), "{text}"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_percentile_is_a_measured_value() {
+        let mut values: Vec<f64> = (1..=100).map(f64::from).collect();
+        assert!((percentile(&mut values, 50) - 50.0).abs() < f64::EPSILON);
+        assert!((percentile(&mut values, 99) - 99.0).abs() < f64::EPSILON);
+        assert!(percentile(&mut [], 99).abs() < f64::EPSILON);
+        assert!((percentile(&mut [7.0], 99) - 7.0).abs() < f64::EPSILON);
+    }
+}

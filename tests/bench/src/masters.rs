@@ -1,0 +1,326 @@
+//! A cluster for benchmarks: masters as separate processes on loopback, which can be killed, and
+//! simulated agents in this process.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mete_agent::driver::AgentState;
+use mete_agent::fake::{FakeAgent, PooledDial, wall_clock};
+use mete_model::task::FakeTask;
+use mete_model::{Code, Inventory, NodeKey};
+use mete_proto::admin::v1::{GetRaftRequest, GetRaftResponse, GetStatusRequest, SetRoleRequest};
+use mete_proto::dial::TcpDial;
+use tokio::process::{Child, Command};
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use uuid::Uuid;
+
+use crate::client::{Cluster, admin};
+use crate::error::{BenchError, Outcome};
+use crate::{bind_loopback, fake_node};
+
+/// Timeout for any wait.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The longest interval between polls.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A cluster of masters.
+#[derive(Debug)]
+pub(super) struct Masters {
+    home: PathBuf,
+    pub(super) addresses: Vec<String>,
+    children: Vec<Option<Child>>,
+}
+
+impl Masters {
+    /// Initializes and starts `count` masters below `home`.
+    ///
+    /// # Errors
+    /// A master fails, or `TIMED_OUT`.
+    pub(super) async fn start(home: &Path, count: usize) -> Outcome<Self> {
+        let mut addresses = Vec::new();
+        let mut held = Vec::new();
+        for _ in 0..count {
+            let listener = bind_loopback().await?;
+            let address = listener.local_addr();
+            addresses.push(
+                address
+                    .map_err(|error| file("cannot find a free port", &error))?
+                    .to_string(),
+            );
+            held.push(listener);
+        }
+        drop(held);
+        let mut masters = Self {
+            home: home.to_owned(),
+            addresses,
+            children: (0..count).map(|_| None).collect(),
+        };
+        let cluster = Uuid::new_v4().to_string();
+        for at in 0..count {
+            let node = (at + 1).to_string();
+            let mut arguments = vec!["--node", &node, "--cluster", &cluster];
+            let all = masters.addresses.join(",");
+            arguments.extend(["--masters", &all]);
+            let done = masters.command("init", at)?.args(arguments).output().await;
+            let done = done.map_err(|error| file("mete master init", &error))?;
+            if !done.status.success() {
+                let said = String::from_utf8_lossy(&done.stderr).into_owned();
+                return Err(BenchError::new(Code::Internal, said));
+            }
+        }
+        for at in 0..count {
+            masters.launch(at)?;
+        }
+        masters.settled().await?;
+        Ok(masters)
+    }
+
+    fn command(&self, verb: &str, at: usize) -> Outcome<Command> {
+        let own =
+            std::env::current_exe().map_err(|error| file("cannot find the mete binary", &error))?;
+        let mut command = Command::new(own);
+        command
+            .args(["master", verb, "--state-dir"])
+            .arg(self.home.join(format!("m{}", at + 1)))
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .kill_on_drop(true);
+        Ok(command)
+    }
+
+    /// Starts one that does not run.
+    ///
+    /// # Errors
+    /// It cannot be started.
+    pub(super) fn launch(&mut self, at: usize) -> Outcome {
+        let mut command = self.command("start", at)?;
+        let address = self.addresses.get(at).cloned().unwrap_or_default();
+        command.args(["--listen", &address]).stderr(Stdio::null());
+        let child = command
+            .spawn()
+            .map_err(|error| file("mete master start", &error))?;
+        if let Some(place) = self.children.get_mut(at) {
+            *place = Some(child);
+        }
+        Ok(())
+    }
+
+    /// Kills a master with SIGKILL.
+    ///
+    /// # Errors
+    /// It cannot be killed.
+    pub(super) async fn kill(&mut self, at: usize) -> Outcome {
+        if let Some(mut child) = self.children.get_mut(at).and_then(Option::take) {
+            let killed = child.kill().await;
+            killed.map_err(|error| file("cannot kill a master", &error))?;
+        }
+        Ok(())
+    }
+
+    /// The processes of those that run, in their order.
+    pub(super) fn pids(&self) -> impl Iterator<Item = u32> {
+        self.children.iter().flatten().filter_map(Child::id)
+    }
+
+    /// Resident memory of the largest master in MiB.
+    pub(super) fn resident_mib(&self) -> u64 {
+        self.pids().map(super::resident_mib_of).max().unwrap_or(0)
+    }
+
+    /// The most memory that any master has had at once, in MiB.
+    pub(super) fn peak_mib(&self) -> u64 {
+        self.pids().map(super::peak_mib_of).max().unwrap_or(0)
+    }
+
+    /// Processor time of all masters so far, in seconds.
+    pub(super) fn cpu_seconds(&self) -> f64 {
+        self.pids().map(super::cpu_seconds_of).sum()
+    }
+
+    /// One master's Raft status.
+    pub(super) async fn raft(&self, at: usize) -> Option<GetRaftResponse> {
+        let address = self.addresses.get(at)?.clone();
+        let cluster = Cluster::new(vec![address], Duration::from_secs(1));
+        let call = |channel| async move { admin(channel).get_raft(GetRaftRequest {}).await };
+        cluster.call(call).await.ok()
+    }
+
+    /// Which one leads.
+    pub(super) async fn leader(&self) -> Option<usize> {
+        for at in 0..self.addresses.len() {
+            if let Some(raft) = self.raft(at).await
+                && raft.leader == raft.answered_by
+                && raft.leader != 0
+            {
+                return Some(at);
+            }
+        }
+        None
+    }
+
+    /// Waits until there is a leader and all followers have caught up. Returns the leader.
+    ///
+    /// # Errors
+    /// `TIMED_OUT`.
+    pub(super) async fn settled(&self) -> Outcome<usize> {
+        let begun = Instant::now();
+        while begun.elapsed() < TIMEOUT {
+            if let Some(leader) = self.leader().await
+                && let Some(raft) = self.raft(leader).await
+                && raft.answering == raft.voters
+                && raft.masters.iter().all(|master| master.lag < 1_000)
+            {
+                return Ok(leader);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let sentence = "the masters did not form a healthy cluster in time";
+        Err(BenchError::new(Code::TimedOut, sentence))
+    }
+
+    /// Makes the role that benches run in.
+    ///
+    /// # Errors
+    /// The master rejected the request.
+    pub(super) async fn make_role(&self) -> Outcome {
+        self.make_role_of("dev").await
+    }
+
+    /// Makes the role of a framework.
+    ///
+    /// # Errors
+    /// The master rejected the request.
+    pub(super) async fn make_role_of(&self, role: &str) -> Outcome {
+        let cluster = Cluster::new(self.addresses.clone(), TIMEOUT);
+        let request = SetRoleRequest {
+            path: role.to_owned(),
+            ..SetRoleRequest::default()
+        };
+        let call = |channel| {
+            let request = request.clone();
+            async move { admin(channel).set_role(request).await }
+        };
+        cluster.call(call).await.map(drop)
+    }
+
+    /// A client of all of them.
+    pub(super) fn client(&self) -> Cluster {
+        Cluster::new(self.addresses.clone(), TIMEOUT)
+    }
+}
+
+/// Simulated agents; they end when this is dropped.
+#[derive(Debug)]
+pub(super) struct Fakes {
+    _running: JoinSet<()>,
+    /// A separate runtime, so that the measured framework does not wait behind thousands of agents.
+    runtime: Option<Runtime>,
+}
+
+impl Drop for Fakes {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// The default start delay of a simulated task.
+pub(super) const START_DELAY: Duration = Duration::from_millis(5);
+
+impl Fakes {
+    /// Starts so many, and waits until all are registered.
+    ///
+    /// # Errors
+    /// `TIMED_OUT`.
+    pub(super) async fn start(masters: &Masters, count: u32, unsaid: FakeTask) -> Outcome<Self> {
+        Self::start_with(
+            masters,
+            count,
+            (START_DELAY, unsaid),
+            fake_node::simulated_node,
+        )
+        .await
+    }
+
+    /// Like [`Self::start`], with a start delay and the inventory `has(n)` for node `n`, from 1.
+    ///
+    /// # Errors
+    /// `TIMED_OUT`.
+    pub(super) async fn start_with(
+        masters: &Masters,
+        count: u32,
+        (start_delay, unsaid): (Duration, FakeTask),
+        has: fn(u32) -> Inventory,
+    ) -> Outcome<Self> {
+        let dial = Arc::new(PooledDial::for_agents(Arc::new(TcpDial::default()), count));
+        let runtime = Runtime::new()
+            .map_err(|error| file("cannot start the simulated agents' runtime", &error))?;
+        let mut running = JoinSet::new();
+        for number in 1..=count {
+            let agent = FakeAgent {
+                node_key: NodeKey(Uuid::new_v4()),
+                node_name: format!("f{number:05}"),
+                inventory: has(number),
+                masters: masters.addresses.clone(),
+                dial: dial.clone(),
+                start_delay,
+                beacon: Duration::from_secs(3),
+                clock: wall_clock,
+            };
+            let playing = async move {
+                let changes = watch::Sender::new(AgentState::default());
+                let forever = std::future::pending::<()>();
+                agent.run_playing(unsaid, changes, forever).await;
+            };
+            running.spawn_on(playing, runtime.handle());
+        }
+        let fakes = Self {
+            _running: running,
+            runtime: Some(runtime),
+        };
+        fakes.ready(masters, count).await?;
+        Ok(fakes)
+    }
+
+    /// Waits until so many are ready; returns how long that took.
+    ///
+    /// # Errors
+    /// `TIMED_OUT`.
+    pub(super) async fn ready(&self, masters: &Masters, count: u32) -> Outcome<Duration> {
+        let (begun, client) = (Instant::now(), masters.client());
+        while begun.elapsed() < TIMEOUT {
+            let asked = Instant::now();
+            let call = |channel| async move {
+                admin(channel).get_status(GetStatusRequest::default()).await
+            };
+            if let Ok(status) = client.call(call).await
+                && status
+                    .nodes
+                    .get("ready")
+                    .is_some_and(|ready| *ready >= count)
+            {
+                return Ok(begun.elapsed());
+            }
+            // A status call scans all nodes, so leave most of the master's time for registering
+            // them. The pause is capped because a call may have waited for an election.
+            let pause = asked.elapsed().saturating_mul(4);
+            let pause = pause.clamp(POLL_INTERVAL, MAX_POLL_INTERVAL);
+            tokio::time::sleep(pause).await;
+        }
+        let sentence = format!("{count} simulated agents did not register in time");
+        Err(BenchError::new(Code::TimedOut, sentence))
+    }
+}
+
+fn file(what: &str, error: &std::io::Error) -> BenchError {
+    BenchError::new(Code::File, format!("{what}: {error}"))
+}

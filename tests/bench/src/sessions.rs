@@ -1,0 +1,247 @@
+//! `mete bench sessions`: runs one-second tasks with a two-second startup cost, on long-lived
+//! executors and as one process per task.
+//!
+//! Partway through, another role reclaims its half of the node for a while. The result is the share
+//! of the charged time that went into tasks.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use mete_model::Code;
+use mete_proto::admin::v1::object::Object as Row;
+use mete_proto::admin::v1::{ChangeRolesRequest, Filter, GetStatusRequest, Kind};
+use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
+use mete_proto::batch::v1::{CancelRequest, GetRequest, JobSpec, Session, SubmitRequest};
+use mete_proto::types::v1 as wire;
+use tonic::transport::Channel;
+
+use super::batch::{POLL_INTERVAL, STALL_TIMEOUT, daemon, started, until_ready};
+use super::masters::Masters;
+use super::{Figures, ScratchDir, decimal, float, rate};
+use crate::client::{Cluster, admin};
+use crate::error::{BenchError, Outcome};
+
+/// Programs at a time, together as large as the node.
+const AT_ONCE: u32 = 8;
+
+/// Loads for two seconds, then answers each task after one.
+const STAYS: &str = r#"sleep 2; echo '{"ready":true}'
+while read -r task; do sleep 1; echo '{"ok":true}'; done"#;
+
+/// The same for a single task.
+const LEAVES: &str = "sleep 2; sleep 1";
+
+/// What a task takes by itself.
+const WORK: Duration = Duration::from_secs(1);
+
+/// The role that reclaims its half, and its command.
+const OWNER: (&str, &str) = ("owner", "sleep 8");
+
+/// `bench sessions`.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct Sessions {
+    /// Number of one-second tasks
+    #[arg(long, value_name = "N", default_value_t = 120)]
+    pub tasks: u32,
+}
+
+/// Runs the benchmark.
+///
+/// # Errors
+/// An argument is out of range, or a component failed.
+pub async fn run(flags: &Sessions) -> Outcome<Figures> {
+    if !(1..=10_000).contains(&flags.tasks) {
+        return Err(super::usage(
+            "--tasks must be between 1 and 10000".to_owned(),
+        ));
+    }
+    let home = ScratchDir::make()?;
+    let masters = Masters::start(&home.0, 1).await?;
+    masters.make_role().await?;
+    let cluster = masters.client();
+    let begun = Instant::now();
+    let mut agent = daemon("agent", &masters)?;
+    agent.args(["--name", "bench"]);
+    agent.arg("--state-dir").arg(home.0.join("agent"));
+    agent.arg("--run-dir").arg(home.0.join("run"));
+    let _agent = started(&mut agent)?;
+    until_ready(&cluster, begun).await?;
+    let call =
+        |channel| async move { admin(channel).get_status(GetStatusRequest::default()).await };
+    let total = cluster
+        .call(call)
+        .await?
+        .total
+        .unwrap_or_default()
+        .cpu_milli;
+    own_half(&cluster, total).await?;
+    let mut framework = daemon("batch", &masters)?;
+    framework.args(["--role", "dev", "--role", OWNER.0]);
+    let _framework = started(&mut framework)?;
+
+    let mut site = Site {
+        batch: cluster.batch().await?,
+        cluster,
+        slot: total / u64::from(AT_ONCE),
+        tasks: flags.tasks,
+    };
+    let stay = site.session().await?;
+    let leave = site.array().await?;
+    let mut figures = Figures::default();
+    figures.put("tasks", flags.tasks);
+    figures.put("executors", AT_ONCE);
+    figures.put("utilisation", rate(stay.0, 1.0));
+    figures.put("seconds", decimal(stay.1.as_secs_f64()));
+    figures.put("one_each_utilisation", rate(leave.0, 1.0));
+    figures.put("one_each_seconds", decimal(leave.1.as_secs_f64()));
+    Ok(figures)
+}
+
+/// Guarantees half of the node to the owner role, which lends it while idle.
+async fn own_half(cluster: &Cluster, total: u64) -> Outcome {
+    let guarantee = wire::Amount {
+        kind: "cpu".to_owned(),
+        amount: Some(total / 2),
+    };
+    let change = wire::RoleChange {
+        path: OWNER.0.to_owned(),
+        quota: Some(wire::RoleQuota {
+            guarantee: vec![guarantee],
+            grace_ms: Some(5_000),
+            ..wire::RoleQuota::default()
+        }),
+        remove: false,
+    };
+    let request = ChangeRolesRequest {
+        roles: vec![change],
+        ..ChangeRolesRequest::default()
+    };
+    let call = |channel| {
+        let request = request.clone();
+        async move { admin(channel).change_roles(request).await }
+    };
+    cluster.call(call).await.map(drop)
+}
+
+struct Site {
+    cluster: Cluster,
+    batch: BatchServiceClient<Channel>,
+    /// Milli-CPUs of one program.
+    slot: u64,
+    tasks: u32,
+}
+
+/// The part of the charged time that went into tasks, and how long it all took.
+type Used = (f64, Duration);
+
+impl Site {
+    fn spec(&self, name: &str, script: &str) -> JobSpec {
+        JobSpec {
+            name: name.to_owned(),
+            command: ["sh", "-c", script].map(str::to_owned).into(),
+            shape: Some(wire::Shape {
+                cpu_milli: self.slot,
+                memory_bytes: 64 << 20,
+                ..wire::Shape::default()
+            }),
+            ..JobSpec::default()
+        }
+    }
+
+    async fn submit(&mut self, spec: JobSpec, input: Vec<u8>) -> Outcome<String> {
+        let request = SubmitRequest {
+            spec: Some(spec),
+            input: input.into(),
+            ..SubmitRequest::default()
+        };
+        Ok(self.batch.submit(request).await?.into_inner().job)
+    }
+
+    /// Executors that stay.
+    async fn session(&mut self) -> Outcome<Used> {
+        let mut spec = self.spec("stays", STAYS);
+        spec.session = Some(Session {
+            max: AT_ONCE,
+            idle_ms: 1_000,
+            ..Session::default()
+        });
+        let begun = Instant::now();
+        let session = self.submit(spec, Vec::new()).await?;
+        let tasks = JobSpec {
+            name: "tasks".to_owned(),
+            in_session: session.clone(),
+            ..JobSpec::default()
+        };
+        let input = "1\n".repeat(usize::try_from(self.tasks).unwrap_or_default());
+        let tasks = self.submit(tasks, input.into_bytes()).await?;
+        self.shared(&tasks).await?;
+        let took = begun.elapsed();
+        let used = self.used(&session).await?;
+        let request = CancelRequest {
+            jobs: vec![session],
+            ..CancelRequest::default()
+        };
+        self.batch.cancel(request).await?;
+        Ok((used, took))
+    }
+
+    /// A program for each task.
+    async fn array(&mut self) -> Outcome<Used> {
+        let mut spec = self.spec("leaves", LEAVES);
+        spec.array = format!("0-{}", self.tasks.saturating_sub(1));
+        let begun = Instant::now();
+        let job = self.submit(spec, Vec::new()).await?;
+        self.shared(&job).await?;
+        let took = begun.elapsed();
+        Ok((self.used(&job).await?, took))
+    }
+
+    /// Waits for all tasks of a job. After a quarter of them, the owner reclaims its half.
+    async fn shared(&mut self, job: &str) -> Outcome {
+        let (mut done, mut moved, mut has_come) = (0, Instant::now(), false);
+        while done < self.tasks {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let request = GetRequest {
+                job: job.to_owned(),
+                page_size: 1,
+                ..GetRequest::default()
+            };
+            let row = self.batch.get(request).await?.into_inner().row;
+            let row = row.unwrap_or_default();
+            if row.completed > done {
+                (done, moved) = (row.completed, Instant::now());
+            } else if row.failed > 0 || moved.elapsed() > STALL_TIMEOUT {
+                let sentence =
+                    format!("{job} failed or stalled after {done} tasks: {}", row.reason);
+                return Err(BenchError::new(Code::Internal, sentence));
+            }
+            if !has_come && done >= self.tasks / 4 {
+                has_come = true;
+                let mut owner = self.spec("owner", OWNER.1);
+                OWNER.0.clone_into(&mut owner.role);
+                owner.array = format!("0-{}", (AT_ONCE / 2).saturating_sub(1));
+                self.submit(owner, Vec::new()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The part of the time of a job's runs that its tasks took.
+    async fn used(&self, job: &str) -> Outcome<f64> {
+        let filter = Filter {
+            labels: [("job".to_owned(), job.to_owned())].into(),
+            ..Filter::default()
+        };
+        let runs = self.cluster.list(Kind::Task, filter).await?;
+        let now = mete_agent::fake::wall_clock().0;
+        let charged = runs.into_iter().filter_map(|object| match object.object {
+            Some(Row::Task(run)) => {
+                let ended = if run.ended_ms == 0 { now } else { run.ended_ms };
+                Some(ended.saturating_sub(run.launched_ms))
+            }
+            _ => None,
+        });
+        let charged = Duration::from_millis(charged.sum()).as_secs_f64();
+        Ok(float(self.tasks.into()) * WORK.as_secs_f64() / charged.max(f64::MIN_POSITIVE))
+    }
+}

@@ -1,0 +1,285 @@
+//! `mete bench swf`: runs a real cluster's job trace through the real master in virtual time, and
+//! compares it with first come, first served and EASY backfill.
+//!
+//! All jobs belong to one role, so only ordering and backfill affect the result.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use mete_model::{Code, Span};
+use mete_simulator::scenario::play;
+use serde_json::{Value, json};
+
+use super::super::{decimal, float, percentile, usage};
+use super::baseline::{Job, Policy, Ran, schedule};
+use super::swf::{self, Trace};
+use super::trace::{Seen, last_end, scenario};
+use crate::error::{BenchError, Outcome};
+
+/// Seconds of the trace that are one second of the master.
+const SPEED: u64 = 60;
+
+/// The minimum run time for bounded slowdown, in seconds.
+const BOUND: f64 = 10.0;
+
+/// `bench swf`.
+#[derive(Clone, Debug, Args)]
+pub struct Swf {
+    /// Job trace in the Standard Workload Format
+    #[arg(value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pub trace: PathBuf,
+    /// Number of processors in the cluster
+    #[arg(long, value_name = "N", default_value_t = 128)]
+    pub processors: u64,
+}
+
+/// The results of each scheduling policy on one trace.
+#[derive(Debug)]
+pub struct Comparison {
+    /// One JSON object per policy.
+    pub rows: Vec<Value>,
+    /// How many jobs were used, and how many were left out.
+    pub footer: String,
+}
+
+/// Runs the benchmark.
+///
+/// # Errors
+/// The file is invalid, no job fits the cluster, or the master does not settle.
+pub fn run(path: &Path, processors: u64) -> Outcome<Comparison> {
+    let mut trace = swf::read(path, SPEED)?;
+    let all = trace.jobs.len();
+    trace.jobs.retain(|job| job.width <= processors);
+    trace.jobs.iter_mut().for_each(|job| job.role = 0);
+    trace.roles = vec!["batch".to_owned()];
+    let (jobs, too_wide) = (&trace.jobs, all - trace.jobs.len());
+    if jobs.is_empty() {
+        return Err(usage(format!("no job fits {processors} processors")));
+    }
+    let fifo = schedule(jobs, &[processors], Policy::Fifo);
+    let easy = easy(jobs, processors);
+    let own = own(&trace, processors, last_end(&fifo))?;
+    let policies = [("mete", own), ("easy", easy), ("fcfs", fifo)];
+    let rows = policies
+        .iter()
+        .map(|(name, ran)| row(name, jobs, processors, ran));
+    let mut footer = format!(
+        "{} jobs, {} left out without a run time, {too_wide} wider than the cluster, {} cut at \
+         their limit",
+        jobs.len(),
+        trace.left_out,
+        trace.cut
+    );
+    if jobs.len() < 100 {
+        footer += "; too few for a meaningful result";
+    }
+    Ok(Comparison {
+        rows: rows.collect(),
+        footer,
+    })
+}
+
+/// The same jobs through the real master.
+fn own(trace: &Trace, processors: u64, last: u64) -> Outcome<Vec<Option<Ran>>> {
+    // A job that is unfinished long after the slowest baseline counts as never run.
+    let until = Span(last.saturating_add(last / 4));
+    let mut seen = Seen::new(trace.jobs.len());
+    let scenario = scenario(trace, processors, &[processors], until, Some(Span::ZERO));
+    play(&scenario, |step| seen.look(&step))
+        .map_err(|stuck| BenchError::new(Code::Internal, stuck.to_string()))?;
+    Ok(seen.ran(&trace.jobs))
+}
+
+/// What runs, and what has run.
+struct Machine<'a> {
+    jobs: &'a [Job],
+    free: u64,
+    /// By the end that was promised, and by the one that comes.
+    promised: BTreeSet<(u64, usize)>,
+    ends: BTreeSet<(u64, usize)>,
+    ran: Vec<Option<Ran>>,
+}
+
+impl Machine<'_> {
+    fn start(&mut self, number: usize, now: u64) {
+        let job = &self.jobs[number];
+        self.free -= job.width;
+        let ended = now + job.runs.max(1);
+        self.ends.insert((ended, number));
+        let promised = now + job.expected.max(job.runs);
+        self.promised.insert((promised, number));
+        let started = now;
+        self.ran[number] = Some(Ran { started, ended });
+    }
+
+    fn end_all(&mut self, now: u64) {
+        while let Some((at, job)) = self.ends.first().copied().filter(|(at, _)| *at == now) {
+            self.ends.remove(&(at, job));
+            self.promised.retain(|(_, other)| *other != job);
+            self.free += self.jobs[job].width;
+        }
+    }
+
+    /// The time by which `width` processors are certainly free, and how many more are free then.
+    fn room_for(&self, width: u64) -> (u64, u64) {
+        let mut room = self.free;
+        for (at, job) in &self.promised {
+            room += self.jobs[*job].width;
+            if room >= width {
+                return (*at, room - width);
+            }
+        }
+        (u64::MAX, 0)
+    }
+}
+
+/// EASY backfill: the first waiting job gets a reservation, and later jobs may start early if they
+/// do not delay it.
+fn easy(jobs: &[Job], processors: u64) -> Vec<Option<Ran>> {
+    let mut machine = Machine {
+        jobs,
+        free: processors,
+        promised: BTreeSet::new(),
+        ends: BTreeSet::new(),
+        ran: vec![None; jobs.len()],
+    };
+    let mut order: Vec<usize> = (0..jobs.len()).collect();
+    order.sort_by_key(|job| jobs[*job].at);
+    let mut arrivals = order.into_iter().peekable();
+    let mut queue: Vec<usize> = Vec::new();
+    loop {
+        let arrives = arrivals.peek().map(|job| jobs[*job].at);
+        let next = machine.ends.first().map(|(at, _)| *at);
+        let Some(now) = arrives.into_iter().chain(next).min() else {
+            return machine.ran;
+        };
+        machine.end_all(now);
+        while let Some(job) = arrivals.next_if(|job| jobs[*job].at == now) {
+            queue.push(job);
+        }
+        let fits = queue.iter().scan(machine.free, |free, job| {
+            *free = free.checked_sub(jobs[*job].width)?;
+            Some(*job)
+        });
+        let fits: Vec<usize> = fits.collect();
+        fits.iter().for_each(|job| machine.start(*job, now));
+        queue.drain(..fits.len());
+        let Some(head) = queue.first() else {
+            continue;
+        };
+        let (shadow, mut extra) = machine.room_for(jobs[*head].width);
+        let waiting: Vec<usize> = queue.iter().skip(1).copied().collect();
+        for job in waiting {
+            let width = jobs[job].width;
+            let in_time = now + jobs[job].expected <= shadow;
+            if width > machine.free || !(in_time || width <= extra) {
+                continue;
+            }
+            if !in_time {
+                extra -= width;
+            }
+            queue.retain(|other| *other != job);
+            machine.start(job, now);
+        }
+    }
+}
+
+/// How one schedule was, in seconds of the trace.
+fn row(name: &str, jobs: &[Job], processors: u64, ran: &[Option<Ran>]) -> Value {
+    let seconds = |ms: u64| float(ms) * float(SPEED) / 1000.0;
+    let done = || {
+        jobs.iter()
+            .zip(ran)
+            .filter_map(|(job, ran)| Some((job, (*ran)?)))
+    };
+    let mut waits: Vec<f64> = done()
+        .map(|(job, ran)| seconds(ran.started.saturating_sub(job.at)))
+        .collect();
+    let slowdowns = done().map(|(job, ran)| {
+        let (waited, runs) = (
+            seconds(ran.started.saturating_sub(job.at)),
+            seconds(job.runs),
+        );
+        ((waited + runs) / runs.max(BOUND)).max(1.0)
+    });
+    let count = float(waits.len() as u64).max(1.0);
+    let mean = waits.iter().sum::<f64>() / count;
+    let slowdown = slowdowns.sum::<f64>() / count;
+    let first = jobs.iter().map(|job| job.at).min().unwrap_or(0);
+    let last = last_end(ran).max(first + 1);
+    let work: f64 = done()
+        .map(|(job, _)| float(job.width) * float(job.runs))
+        .sum();
+    let used = work / (float(processors) * float(last - first));
+    let never = ran.iter().filter(|ran| ran.is_none()).count();
+    json!({
+        "name": name,
+        "policy": name,
+        "wait_mean_s": decimal(mean),
+        "wait_p95_s": decimal(percentile(&mut waits, 95)),
+        "bounded_slowdown": decimal(slowdown),
+        "utilisation": super::super::rate(used, 1.0),
+        "never_ran": never,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn job(at: u64, width: u64, runs: u64, expected: u64) -> Job {
+        Job {
+            role: 0,
+            at,
+            width,
+            runs,
+            expected,
+            priority: 0,
+        }
+    }
+
+    #[test]
+    fn easy_fills_holes_and_never_puts_the_first_one_off() {
+        // Of 4: 3 are busy until 10. The second job wants all of them.
+        let jobs = [
+            job(0, 3, 10, 10),
+            job(1, 4, 5, 5),
+            job(2, 1, 20, 20),
+            job(3, 1, 6, 7),
+            job(4, 1, 6, 6),
+        ];
+        let starts: Vec<u64> = easy(&jobs, 4)
+            .into_iter()
+            .flatten()
+            .map(|ran| ran.started)
+            .collect();
+        assert_eq!(starts, [0, 10, 15, 3, 15]);
+    }
+
+    #[test]
+    fn ours_fills_the_same_hole() {
+        let hour = 3600;
+        let line = |number: u32, at: u32, runs: u32, width: u32| {
+            format!("{number} {at} 0 {runs} {width} -1 -1 {width} {runs} -1 1 7 1 -1 -1 1 -1 -1\n")
+        };
+        let text = [
+            line(1, 0, 10 * hour, 6),
+            line(2, hour, 5 * hour, 8),
+            line(3, 2 * hour, 20 * hour, 2),
+            line(4, 3 * hour, 6 * hour, 2),
+        ];
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("jobs.swf");
+        std::fs::write(&path, text.concat()).expect("written");
+        let told = run(&path, 8).expect("a listing");
+        let waits: Vec<f64> = told
+            .rows
+            .iter()
+            .map(|row| row["wait_mean_s"].as_f64().expect("a number"))
+            .collect();
+        // One timer check of the master spans a minute of the trace.
+        assert!((waits[0] - waits[1]).abs() < 180.0, "{waits:?}");
+        assert!(waits[1] < waits[2], "{waits:?}");
+    }
+}
