@@ -13,7 +13,7 @@ use crate::error::Outcome;
 const SAMPLE: usize = 20;
 
 /// `bench allocator`.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Copy, Debug, Args)]
 pub struct Allocator {
     /// Number of agents
     #[arg(long, value_name = "N", default_value_t = 10_000)]
@@ -33,24 +33,8 @@ pub struct Allocator {
     /// Depth of the role tree; --roles counts its leaves
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=6))]
     pub depth: u32,
-}
-
-/// The size of the simulated cluster.
-#[derive(Clone, Copy, Debug)]
-pub struct Size {
-    /// Agents.
-    pub agents: u32,
-    /// Roles.
-    pub roles: u32,
-    /// Frameworks, spread over the roles.
-    pub frameworks: u32,
-    /// Rounds of each kind; the median is reported.
-    pub rounds: u32,
-    /// Roles are guaranteed and limited.
-    pub quota: bool,
-    /// Levels of the role tree.
-    pub depth: u32,
     /// Seed for generating the cluster.
+    #[arg(skip = 1_u64)]
     pub seed: u64,
 }
 
@@ -58,7 +42,7 @@ pub struct Size {
 ///
 /// # Errors
 /// A size that is zero.
-pub fn run(size: Size) -> Outcome<Figures> {
+pub fn run(size: Allocator) -> Outcome<Figures> {
     if size.agents == 0 || size.roles == 0 || size.frameworks == 0 || size.rounds == 0 {
         return Err(super::usage(
             "--agents, --roles, --frameworks and --rounds must be at least 1",
@@ -127,7 +111,7 @@ pub fn run(size: Size) -> Outcome<Figures> {
     Ok(figures)
 }
 
-fn cluster(size: Size) -> View {
+fn cluster(size: Allocator) -> View {
     let roles = (size.roles, size.depth);
     let mut view = reference::scenario_in_tree(size.agents, roles, size.frameworks, size.seed);
     if size.quota {
@@ -137,7 +121,7 @@ fn cluster(size: Size) -> View {
 }
 
 /// The median time to compute the targets of all roles, with ten resource kinds.
-fn time_of_targets(size: Size) -> f64 {
+fn time_of_targets(size: Allocator) -> f64 {
     let view = reference::contested_kinds(size.roles, size.seed);
     let once = |_| {
         let began = Instant::now();

@@ -10,14 +10,14 @@ use std::time::Duration;
 use clap::Args;
 use mete_model::task::FakeTask;
 
-use super::commit::{MeteClients, PAYLOAD, Size as Writes};
+use super::commit::{Commit, MeteClients, PAYLOAD};
 use super::failover::load;
 use super::masters::{Fakes, Masters};
 use super::{Figures, ScratchDir, usage};
 use crate::error::Outcome;
 
 /// `bench churn`.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Copy, Debug, Args)]
 pub struct Churn {
     /// Minimum number of records to write
     #[arg(long, value_name = "N", default_value_t = 100_000)]
@@ -26,18 +26,12 @@ pub struct Churn {
     #[arg(long, value_name = "N", default_value_t = 256)]
     pub clients: u32,
     /// Number of masters
-    #[arg(long = "masters", value_name = "N", default_value_t = 1)]
-    pub master_count: u32,
-}
-
-/// Parameters of the benchmark.
-#[derive(Clone, Copy, Debug)]
-pub struct Size {
-    /// Records written, at least.
-    pub writes: u64,
-    /// Writes that are under way at once.
-    pub clients: u32,
-    /// Masters.
+    #[arg(
+        id = "master_count",
+        long = "masters",
+        value_name = "N",
+        default_value_t = 1
+    )]
     pub masters: u32,
 }
 
@@ -54,7 +48,7 @@ const BLOCK: u64 = 512;
 ///
 /// # Errors
 /// An argument is out of range, or a component failed.
-pub async fn run(size: Size) -> Outcome<Figures> {
+pub async fn run(size: Churn) -> Outcome<Figures> {
     let odd = size.masters % 2 == 1 && (1..=7).contains(&size.masters);
     if size.writes == 0 || !(1..=4_096).contains(&size.clients) || !odd {
         return Err(usage(
@@ -65,16 +59,16 @@ pub async fn run(size: Size) -> Outcome<Figures> {
     measure(size, &home.0).await
 }
 
-async fn measure(size: Size, home: &Path) -> Outcome<Figures> {
+async fn measure(size: Churn, home: &Path) -> Outcome<Figures> {
     let count = usize::try_from(size.masters).unwrap_or(usize::MAX);
     let masters = Masters::start(home, count).await?;
     masters.make_role().await?;
     let _fakes = Fakes::start(&masters, AGENTS, FakeTask::default()).await?;
     let writers = MeteClients::connect(&masters, size.clients).await?;
     let load = load(masters.addresses.clone()).await?;
-    let round = Writes {
+    let round = Commit {
         clients: size.clients,
-        round: SAMPLE_INTERVAL,
+        seconds: SAMPLE_INTERVAL.as_secs(),
         rounds: 1,
     };
     let (mut written, mut looks) = (0_u64, Vec::new());

@@ -1,7 +1,6 @@
 //! The subcommands of `mete bench`, and the dispatch to each benchmark.
 
 use std::pin::Pin;
-use std::time::Duration;
 
 use clap::Subcommand;
 
@@ -85,51 +84,12 @@ async fn dispatch(bench: Bench, stop: Stop) -> Outcome<Report> {
         }
         Bench::Batch(flags) => Report::Figures("BenchBatch", batch::run(&flags).await?),
         Bench::Sessions(flags) => Report::Figures("BenchSessions", sessions::run(&flags).await?),
-        Bench::Allocator(flags) => {
-            let size = allocator::Size {
-                agents: flags.agents,
-                roles: flags.roles,
-                frameworks: flags.frameworks,
-                rounds: flags.rounds,
-                quota: flags.quota,
-                depth: flags.depth,
-                seed: 1,
-            };
-            Report::Figures("BenchAllocator", allocator::run(size)?)
-        }
+        Bench::Allocator(flags) => Report::Figures("BenchAllocator", allocator::run(flags)?),
         Bench::Reclaim(flags) => Report::Figures("BenchReclaim", reclaim::run(&flags)?),
-        Bench::Commit(flags) => {
-            let size = commit::Size {
-                clients: flags.clients,
-                round: Duration::from_secs(flags.seconds),
-                rounds: flags.rounds,
-            };
-            Report::Figures("BenchCommit", commit::run(size).await?)
-        }
-        Bench::Failover(flags) => {
-            let size = failover::Size {
-                rounds: flags.rounds,
-                masters: flags.master_count,
-                agents: flags.agents,
-            };
-            Report::Figures("BenchFailover", failover::run(size).await?)
-        }
-        Bench::Recover(flags) => {
-            let size = recover::Size {
-                agents: flags.agents,
-                tasks: flags.tasks,
-                masters: flags.master_count,
-            };
-            Report::Figures("BenchRecover", recover::run(size).await?)
-        }
-        Bench::Churn(flags) => {
-            let size = churn::Size {
-                writes: flags.writes,
-                clients: flags.clients,
-                masters: flags.master_count,
-            };
-            Report::Figures("BenchChurn", churn::run(size).await?)
-        }
+        Bench::Commit(flags) => Report::Figures("BenchCommit", commit::run(flags).await?),
+        Bench::Failover(flags) => Report::Figures("BenchFailover", failover::run(flags).await?),
+        Bench::Recover(flags) => Report::Figures("BenchRecover", recover::run(flags).await?),
+        Bench::Churn(flags) => Report::Figures("BenchChurn", churn::run(flags).await?),
         Bench::Node(flags) => Report::Figures("BenchNode", node::run(&flags).await?),
         Bench::Kubernetes(flags) => {
             Report::Figures("BenchKubernetes", kubernetes::run(&flags, stop).await?)

@@ -37,7 +37,7 @@ const CONNECTIONS: usize = 16;
 const MEMBERS: usize = 3;
 
 /// `bench commit`.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Copy, Debug, Args)]
 pub struct Commit {
     /// Number of concurrent writes
     #[arg(long, value_name = "N", default_value_t = 64)]
@@ -47,17 +47,6 @@ pub struct Commit {
     pub seconds: u64,
     /// Number of alternating rounds per system
     #[arg(long, value_name = "N", default_value_t = 5)]
-    pub rounds: u32,
-}
-
-/// Parameters of the benchmark.
-#[derive(Clone, Copy, Debug)]
-pub struct Size {
-    /// Writes that are under way at once.
-    pub clients: u32,
-    /// How long one round writes.
-    pub round: Duration,
-    /// Rounds of each.
     pub rounds: u32,
 }
 
@@ -97,8 +86,8 @@ impl Round {
 ///
 /// # Errors
 /// An argument is out of range, or a component failed.
-pub async fn run(size: Size) -> Outcome<Figures> {
-    if !(1..=4_096).contains(&size.clients) || size.rounds == 0 || size.round.is_zero() {
+pub async fn run(size: Commit) -> Outcome<Figures> {
+    if !(1..=4_096).contains(&size.clients) || size.rounds == 0 || size.seconds == 0 {
         return Err(usage(
             "--clients must be between 1 and 4096, and --rounds and --seconds at least 1",
         ));
@@ -107,7 +96,7 @@ pub async fn run(size: Size) -> Outcome<Figures> {
     measure(size, &home.0).await
 }
 
-async fn measure(size: Size, home: &Path) -> Outcome<Figures> {
+async fn measure(size: Commit, home: &Path) -> Outcome<Figures> {
     let masters = Masters::start(home, MEMBERS).await?;
     masters.make_role().await?;
     let ours = MeteClients::connect(&masters, size.clients).await?;
@@ -155,14 +144,14 @@ async fn measure(size: Size, home: &Path) -> Outcome<Figures> {
 }
 
 /// Runs `clients` writers until the round is over. `write` gets the writer's number and a count.
-async fn writers<W, F>(size: Size, write: W) -> Outcome<Round>
+async fn writers<W, F>(size: Commit, write: W) -> Outcome<Round>
 where
     W: Fn(usize, u64) -> F + Send + Sync + 'static,
     F: Future<Output = Outcome> + Send,
 {
     let clients_before = cpu_seconds_of(std::process::id());
     let began = Instant::now();
-    let ends = began + size.round;
+    let ends = began + Duration::from_secs(size.seconds);
     let mut running = tokio::task::JoinSet::new();
     let write = Arc::new(write);
     for client in 0..usize::try_from(size.clients).unwrap_or(usize::MAX) {
@@ -241,7 +230,7 @@ impl MeteClients {
     ///
     /// # Errors
     /// A write that failed.
-    pub(super) async fn round(&self, size: Size) -> Outcome<Round> {
+    pub(super) async fn round(&self, size: Commit) -> Outcome<Round> {
         let stores = self.stores.clone();
         let count = stores.len().max(1);
         writers(size, move |client, number| {
@@ -286,7 +275,7 @@ impl EtcdClients {
         }))
     }
 
-    async fn round(&self, size: Size) -> Outcome<Round> {
+    async fn round(&self, size: Commit) -> Outcome<Round> {
         let clients = self.clients.clone();
         let count = clients.len().max(1);
         writers(size, move |client, number| {

@@ -30,27 +30,21 @@ const STANDING: u32 = 200;
 const SHORT: Duration = Duration::from_millis(200);
 
 /// `bench failover`.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Copy, Debug, Args)]
 pub struct Failover {
     /// Number of times to kill the leader
     #[arg(long, value_name = "N", default_value_t = 20)]
     pub rounds: u32,
     /// Number of masters
-    #[arg(long = "masters", value_name = "N", default_value_t = 3)]
-    pub master_count: u32,
+    #[arg(
+        id = "master_count",
+        long = "masters",
+        value_name = "N",
+        default_value_t = 3
+    )]
+    pub masters: u32,
     /// Number of simulated agents
     #[arg(long, value_name = "N", default_value_t = 100)]
-    pub agents: u32,
-}
-
-/// Parameters of the benchmark.
-#[derive(Clone, Copy, Debug)]
-pub struct Size {
-    /// Leaders killed.
-    pub rounds: u32,
-    /// Masters.
-    pub masters: u32,
-    /// Simulated agents.
     pub agents: u32,
 }
 
@@ -58,7 +52,7 @@ pub struct Size {
 ///
 /// # Errors
 /// An argument is out of range, or a component failed.
-pub async fn run(size: Size) -> Outcome<Figures> {
+pub async fn run(size: Failover) -> Outcome<Figures> {
     if size.rounds == 0 || size.agents == 0 || !may_lose_one(size.masters) {
         return Err(usage(
             "--rounds and --agents must be at least 1, and --masters 3, 5 or 7",
@@ -68,7 +62,7 @@ pub async fn run(size: Size) -> Outcome<Figures> {
     measure(size, &home.0).await
 }
 
-async fn measure(size: Size, home: &Path) -> Outcome<Figures> {
+async fn measure(size: Failover, home: &Path) -> Outcome<Figures> {
     let count = usize::try_from(size.masters).unwrap_or(usize::MAX);
     let mut masters = Masters::start(home, count).await?;
     masters.make_role().await?;

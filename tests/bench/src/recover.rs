@@ -15,7 +15,7 @@ use super::{Figures, ScratchDir, cpu_seconds_of, decimal, usage};
 use crate::error::Outcome;
 
 /// `bench recover`.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Copy, Debug, Args)]
 pub struct Recover {
     /// Number of simulated agents
     #[arg(long, value_name = "N", default_value_t = 1_000)]
@@ -24,18 +24,12 @@ pub struct Recover {
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     pub tasks: u32,
     /// Number of masters
-    #[arg(long = "masters", value_name = "N", default_value_t = 3)]
-    pub master_count: u32,
-}
-
-/// Parameters of the benchmark.
-#[derive(Clone, Copy, Debug)]
-pub struct Size {
-    /// Simulated agents.
-    pub agents: u32,
-    /// Tasks that run on them.
-    pub tasks: u32,
-    /// Masters.
+    #[arg(
+        id = "master_count",
+        long = "masters",
+        value_name = "N",
+        default_value_t = 3
+    )]
     pub masters: u32,
 }
 
@@ -43,7 +37,7 @@ pub struct Size {
 ///
 /// # Errors
 /// An argument is out of range, or a component failed.
-pub async fn run(size: Size) -> Outcome<Figures> {
+pub async fn run(size: Recover) -> Outcome<Figures> {
     if size.agents == 0 || size.tasks == 0 || !may_lose_one(size.masters) {
         return Err(usage(
             "--agents and --tasks must be at least 1, and --masters 3, 5 or 7",
@@ -53,7 +47,7 @@ pub async fn run(size: Size) -> Outcome<Figures> {
     measure(size, &home.0).await
 }
 
-async fn measure(size: Size, home: &Path) -> Outcome<Figures> {
+async fn measure(size: Recover, home: &Path) -> Outcome<Figures> {
     let count = usize::try_from(size.masters).unwrap_or(usize::MAX);
     let mut masters = Masters::start(home, count).await?;
     masters.make_role().await?;
