@@ -18,10 +18,8 @@ mod compatibility;
 pub mod daemon;
 mod examples;
 pub mod fake_size;
-pub mod moments;
 pub mod node;
 pub mod objects;
-pub mod rules;
 pub mod sessions;
 pub mod simulate;
 

@@ -3,9 +3,9 @@
 use clap::{ArgAction, Args};
 use mete_model::Span;
 
-use super::values;
 use crate::client::completions;
 use crate::output::{Color, Format, Style, progress};
+use crate::values;
 
 /// The global flags.
 #[derive(Clone, Debug, Default, Args)]

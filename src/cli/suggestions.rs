@@ -9,7 +9,11 @@ use crate::args::Cli;
 
 /// Directories, and whether every `mete …` literal in them is a suggestion. Elsewhere it is one
 /// if it follows one of the `MARKERS`.
-const SOURCES: [(&str, bool); 2] = [("broker/src/admin", true), ("src", false)];
+const SOURCES: [(&str, bool); 3] = [
+    ("broker/src/admin", true),
+    ("framework-sdk/batch/src/submit", false),
+    ("src", false),
+];
 const MARKERS: [&str; 2] = [".next(", "command ="];
 
 /// Values of the placeholders for which `1` does not parse.

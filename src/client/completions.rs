@@ -5,6 +5,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use clap::Arg;
 use clap_complete::CompletionCandidate;
 use clap_complete::engine::ArgValueCandidates;
 use mete_model::Code;
@@ -37,6 +38,16 @@ pub fn frameworks() -> ArgValueCandidates {
 #[must_use]
 pub fn roles() -> ArgValueCandidates {
     ArgValueCandidates::new(|| listed(&[Kind::Role]))
+}
+
+/// Adds completion to `--role`, for the job flags that `mete-batch` defines.
+#[must_use]
+pub fn with_roles(flag: Arg) -> Arg {
+    if flag.get_id() == "role" {
+        flag.add(roles())
+    } else {
+        flag
+    }
 }
 
 /// Ids of jobs.

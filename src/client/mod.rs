@@ -23,7 +23,7 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use self::retry::{CallKind, Retry};
-use super::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 use crate::output::note;
 
 /// Maximum message size.

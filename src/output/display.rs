@@ -59,19 +59,6 @@ pub fn span(ms: u64) -> String {
     Span(ms).rough()
 }
 
-/// Formats bytes as a flag value, in the largest unit that divides them exactly.
-#[must_use]
-pub fn typed(bytes: u64) -> String {
-    let units = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    let whole = units
-        .iter()
-        .find(|(_, shift)| bytes.trailing_zeros() >= *shift);
-    match whole {
-        Some((unit, shift)) if bytes > 0 => format!("{}{unit}", bytes >> shift),
-        Some(_) | None => format!("{bytes}B"),
-    }
-}
-
 /// Resources as JSON.
 #[must_use]
 pub fn resources(resources: &Option<types::Resources>) -> Value {
@@ -370,6 +357,33 @@ pub fn natural(name: &str) -> (Vec<(String, u64)>, String) {
 pub fn band_name(band: types::Band) -> &'static str {
     let known = Band::ALL.into_iter().find(|it| write_band(*it) == band);
     known.map_or("", Band::as_str)
+}
+
+/// Describes the resources of one element.
+#[must_use]
+pub fn shape_text(shape: &Option<types::Shape>) -> String {
+    let shape = shape.clone().unwrap_or_default();
+    let mut words = Vec::new();
+    if shape.cores > 0 {
+        words.push(format!("{} exclusive cores", shape.cores));
+    }
+    if shape.cores == 0 || shape.cpu_milli > 0 {
+        words.push(format!("{} cpu", MilliCpu(shape.cpu_milli)));
+    }
+    if shape.memory_bytes > 0 {
+        words.push(format!("{} memory", Bytes(shape.memory_bytes)));
+    }
+    if shape.disk_bytes > 0 {
+        words.push(format!("{} disk", Bytes(shape.disk_bytes)));
+    }
+    for want in &shape.devices {
+        let milli = if want.milli == 0 { 1000 } else { want.milli };
+        let amount = u64::from(want.count).saturating_mul(u64::from(milli));
+        words.push(format!("{} {}", MilliCpu(amount), want.class));
+    }
+    words.extend(counted(&shape.counted));
+    words.extend(layout(&shape));
+    words.join(", ")
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table as Grid, presets};
 use serde_json::{Map, Value, json};
 
-use super::error::{CliError, Outcome};
+use crate::error::{CliError, Outcome};
 
 /// Formats of a listing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]

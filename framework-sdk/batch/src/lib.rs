@@ -10,11 +10,13 @@ pub mod array;
 pub mod dependency;
 pub mod details;
 pub mod element;
+pub mod executor;
 pub mod input;
 pub mod job;
 pub mod queue;
 pub mod records;
 pub mod retry;
+pub mod submit;
 
 mod argv;
 mod demand;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use mete_batch::submit::job;
 use mete_model::Code;
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object};
 use mete_proto::batch::v1::{JobRow, JobState, ListRequest};
 use serde_json::json;
 
-use super::job;
 use crate::args::batch::List;
 use crate::cli::support::client::Client;
 use crate::cli::why;

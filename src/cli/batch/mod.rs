@@ -1,30 +1,25 @@
 //! The `mete batch` commands: a gRPC client of the batch framework, which it finds through a
 //! master.
 //!
-//! [`job`] and [`job_file`] build a job spec from flags and files, and [`exit_code`] derives exit
-//! codes. Most other modules implement one command. All scheduling decisions are the framework's.
+//! [`job_spec`] builds a job with `mete-batch`, and [`exit_code`] derives exit codes. Most other
+//! modules implement one command. All scheduling decisions are the framework's.
 
 pub mod alter;
 pub mod cancel;
 pub mod dry_run;
 pub mod exec;
-pub mod executor;
+mod executor;
 pub mod exit_code;
-pub mod image;
 mod interactive;
-pub mod job;
-pub mod job_file;
+pub mod job_spec;
 pub mod list;
 pub mod logs;
 mod missing_output;
 pub mod preflight;
 pub mod remote;
-pub mod rules;
 pub mod run;
-pub mod script;
 pub mod session;
 pub mod show;
-pub mod slurm;
 pub mod stats;
 pub mod submit;
 pub mod unreachable;
@@ -93,8 +88,8 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
         Batch::Session(command) => session::run(&Client::new(globals)?, command).await,
         Batch::Executor(flags) => {
             let client = Client::new(globals).map_err(CliError::with_mete_exit_code)?;
-            executor::run(&client, flags).await
+            executor::run(client.cluster, flags).await
         }
-        Batch::Convert(flags) => script::convert(globals, &flags.path).map(done),
+        Batch::Convert(flags) => job_spec::convert(globals, &flags.path).map(done),
     }
 }

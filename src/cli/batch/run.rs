@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mete_batch::submit::job;
 use mete_proto::batch::v1::{Element, JobRow, WatchResponse};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -13,7 +14,7 @@ use super::exit_code::{self, ExitSource, JobExit};
 use super::logs::{LogCopier, label, launch_failure, source};
 use super::missing_output::MissingOutput;
 use super::watch::JobWatch;
-use super::{cancel, dry_run, interactive, job, show, submit, unreachable};
+use super::{cancel, dry_run, interactive, job_spec, show, submit, unreachable};
 use crate::args::batch::{Logs, Reading, Run};
 use crate::cli::sessions::attach::send_input;
 use crate::cli::support::client::Client;
@@ -36,7 +37,7 @@ const CANCEL_WINDOW: Duration = Duration::from_secs(2);
 /// # Errors
 /// Exit code 125 if mete could not start the command or lost its output; 2 for an invalid job.
 pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
-    let spec = job::spec(&flags.job, None, flags.command)?;
+    let spec = job_spec::build(&flags.job, None, flags.command)?;
     interactive::check(&spec)?;
     if spec.reuse > 0 {
         let sentence =

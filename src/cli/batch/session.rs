@@ -5,12 +5,14 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
+use mete_batch::submit::flags::{JobFlags, Needs};
+use mete_batch::submit::{job, rules};
 use mete_model::Code;
 use mete_proto::batch::v1::{Answer, AnswersRequest, JobRow, JobSpec, Session as Settings};
 use serde::de::IgnoredAny;
 
-use super::{alter, cancel, exit_code, job, list, rules, show, submit};
-use crate::args::batch::{JobFlags, Logs, Needs, Session, StartSession};
+use super::{alter, cancel, exit_code, job_spec, list, show, submit};
+use crate::args::batch::{Logs, Session, StartSession};
 use crate::cli::support::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::output::{Format, note, out, print_one};
@@ -61,7 +63,7 @@ fn spec(flags: StartSession) -> Outcome<JobSpec> {
         needs: flags.needs,
         ..JobFlags::default()
     };
-    let mut spec = job::spec(&executor, None, flags.command)?;
+    let mut spec = job_spec::build(&executor, None, flags.command)?;
     spec.session = Some(Settings {
         min: flags.min,
         max: flags.max,

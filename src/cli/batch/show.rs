@@ -5,7 +5,7 @@ use mete_proto::batch::v1::{Element, GetRequest, GetResponse, JobRow, JobSpec, P
 use mete_proto::explain::v1::Subject;
 use serde_json::{Value, json};
 
-use super::{job, list, unreachable};
+use super::{list, unreachable};
 use crate::cli::support::client::Client;
 use crate::cli::why;
 use crate::error::{CliError, Outcome};
@@ -176,7 +176,7 @@ fn text(
         ("command", row.command.join(" ")),
         ("directory", spec.working_directory.clone()),
         if row.in_session.is_empty() {
-            ("requests", job::shape_text(&spec.shape))
+            ("requests", display::shape_text(&spec.shape))
         } else {
             ("runs in", row.in_session.clone())
         },

@@ -1,6 +1,7 @@
 //! `mete batch stats`: compares a job's resource usage with its request and suggests smaller
 //! requests, like Slurm's `seff`.
 
+use mete_batch::submit::values::exact_size;
 use mete_model::{Bytes, MilliCpu};
 use mete_proto::batch::v1::{Element, JobSpec};
 use mete_proto::types::v1::{Shape, Usage};
@@ -129,7 +130,7 @@ fn memory(shape: &Shape, usages: &[Usage]) -> Stat {
     let advice = if is_wasted(asked, peak) && asked > MEMORY_STEP {
         // A third above what was needed, since the next input may be larger.
         let enough = peak.saturating_add(peak / 3).div_ceil(MEMORY_STEP);
-        let enough = display::typed(enough.saturating_mul(MEMORY_STEP));
+        let enough = exact_size(enough.saturating_mul(MEMORY_STEP));
         format!("try --memory {enough}")
     } else {
         String::new()

@@ -6,7 +6,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::watch::RETRY_INTERVAL;
-use super::{dry_run, job, preflight, session, wait};
+use super::{dry_run, job_spec, preflight, session, wait};
 use crate::args::batch::Submit;
 use crate::cli::support::client::Client;
 use crate::error::{CliError, Outcome};
@@ -44,7 +44,7 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     let (spec, input) = match (&flags.session, &flags.path) {
         (Some(session), Some(path)) => session::tasks(&flags.job, session, path)?,
         _ => (
-            job::spec(&flags.job, flags.path.as_ref(), flags.command)?,
+            job_spec::build(&flags.job, flags.path.as_ref(), flags.command)?,
             Vec::new(),
         ),
     };

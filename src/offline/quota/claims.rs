@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+use mete_batch::submit::job;
 use mete_model::device::ClassPath;
 use mete_model::text::BadText;
 use mete_model::{Claim, ClaimId, ClaimTerms, Counts, DeviceWant, RolePath, Shape, Span};
@@ -11,7 +12,6 @@ use toml::de::DeTable;
 
 use super::file::{Reader, Value, in_order, named, texts, time, yes};
 use super::node::devices;
-use crate::cli::batch::job;
 use crate::text_file::plain;
 use crate::values::{self, DeviceCount};
 

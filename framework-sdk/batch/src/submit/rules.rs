@@ -2,11 +2,14 @@
 //! job-file key.
 
 use clap::Args;
-use mete_model::{Span, signal};
+use mete_proto::batch::v1 as wire;
+use mete_proto::batch::v1::{Conditions, JobSpec, OutputFiles, Warning};
+use mete_proto::types::v1::Constraints;
+use mete_sdk::model::{Span, signal};
 use serde::Deserialize;
 
 use super::moments::Moment;
-use crate::values;
+use super::values;
 
 /// When a job runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize)]
@@ -145,6 +148,72 @@ pub fn signal_number(text: &str) -> Result<u8, String> {
     let named = signal::number_of(&format!("SIG{name}"));
     let number = named.or_else(|| name.parse().ok().filter(|number| (1..=64).contains(number)));
     number.ok_or_else(|| format!("'{text}' is not a signal; use a name such as USR1, or a number"))
+}
+
+/// Applies all four groups, overriding what `spec` already contains.
+pub fn apply((when, ends, files, places): (&When, &Ends, &Files, &Places), spec: &mut JobSpec) {
+    let mut conditions = spec.conditions.take().unwrap_or_default();
+    apply_when(when, &mut conditions);
+    spec.conditions = (conditions != Conditions::default()).then_some(conditions);
+    apply_ends(ends, spec);
+    let mut out = spec.files.take().unwrap_or_default();
+    out.output = files.out.clone().unwrap_or(out.output);
+    out.error = files.err.clone().unwrap_or(out.error);
+    out.append |= files.append;
+    spec.files = (out != OutputFiles::default()).then_some(out);
+    apply_places(places, spec);
+}
+
+fn apply_when(when: &When, conditions: &mut Conditions) {
+    let after = when.after.iter().map(|after| after.0.clone());
+    let said: Vec<String> = when.dependency.iter().cloned().chain(after).collect();
+    if !said.is_empty() {
+        conditions.dependency = said.join(",");
+    }
+    conditions.keep_unmet |= when.keep_unmet;
+    conditions.held |= when.hold;
+    if let Some(begin) = when.begin {
+        conditions.begin_ms = begin.0;
+    }
+    if let Some(deadline) = when.deadline {
+        conditions.deadline_ms = deadline.0;
+    }
+}
+
+fn apply_ends(ends: &Ends, spec: &mut JobSpec) {
+    if let Some(ahead) = ends.signal {
+        spec.warning = Some(Warning {
+            signal: ahead.signal.into(),
+            before_ms: ahead.before.0,
+        });
+    }
+    let mut all = spec.ends.take().unwrap_or_default();
+    if !ends.retry_on.is_empty() {
+        all.retry_on.clone_from(&ends.retry_on);
+    }
+    if !ends.success_codes.is_empty() {
+        let codes = ends.success_codes.iter();
+        all.success_codes = codes.map(|code| u32::from(*code)).collect();
+    }
+    all.no_requeue |= ends.no_requeue;
+    all.end_with_device |= ends.end_with_device;
+    spec.ends = (all != wire::Ends::default()).then_some(all);
+}
+
+fn apply_places(places: &Places, spec: &mut JobSpec) {
+    let mut all = spec.constraints.take().unwrap_or_default();
+    for test in &places.constraint {
+        // A constraint tests either device attributes or node labels.
+        if test.starts_with("dev/") {
+            all.devices.push(test.clone());
+        } else {
+            all.nodes.push(test.clone());
+        }
+    }
+    all.together.extend(places.together.iter().cloned());
+    all.tolerates.extend(places.tolerate.iter().cloned());
+    all.spread = places.spread.clone().unwrap_or(all.spread);
+    spec.constraints = (all != Constraints::default()).then_some(all);
 }
 
 #[cfg(test)]

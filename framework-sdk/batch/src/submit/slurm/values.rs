@@ -1,9 +1,9 @@
 //! Parsers for the values of `sbatch` options: sizes, times, node lists, GRES and others.
 
-use mete_model::Bytes;
+use mete_sdk::model::Bytes;
 
 use super::layout::SbatchRequest;
-use crate::args::rules::signal_number;
+use crate::submit::rules::signal_number;
 
 /// Maximum number of names in a node list.
 const MAX_NODES: usize = 10_000;

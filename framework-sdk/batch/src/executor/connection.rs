@@ -7,20 +7,21 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mete_model::Code;
 use mete_proto::batch::v1::attach_request::What as Up;
 use mete_proto::batch::v1::attach_response::What as Down;
 use mete_proto::batch::v1::executor_service_client::ExecutorServiceClient;
 use mete_proto::batch::v1::{
     Assigned, AttachRequest, AttachResponse, Heartbeat, Ready, RunTask, SetTimeout, TaskResult,
 };
+use mete_sdk::client::reason_of;
+use mete_sdk::model::Code;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 
-use crate::cli::support::client::Client;
-use crate::error::{CliError, Outcome};
+use super::Connect;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -77,7 +78,7 @@ pub(super) struct Connection {
 impl Connection {
     /// Starts connecting, and returns the receiver of the framework's orders.
     pub(super) fn open(
-        client: &Client,
+        connect: Connect,
         own: Assigned,
         has_program: bool,
     ) -> (Self, mpsc::Receiver<Order>) {
@@ -88,7 +89,7 @@ impl Connection {
             ..Outbox::default()
         }));
         let talk = StreamTask {
-            client: client.clone(),
+            connect,
             own,
             changed: Arc::clone(&changed),
             outbox: Arc::clone(&outbox),
@@ -134,8 +135,14 @@ fn change<T>(outbox: &Mutex<Outbox>, change: impl FnOnce(&mut Outbox) -> T) -> T
     change(&mut outbox.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
+/// Whether the framework has no further use for this executor.
+fn is_over(status: &Status) -> bool {
+    let code = reason_of(status).code.parse::<Code>();
+    matches!(code, Ok(Code::NotFound | Code::AlreadyTerminal))
+}
+
 struct StreamTask {
-    client: Client,
+    connect: Connect,
     own: Assigned,
     changed: Arc<watch::Sender<()>>,
     outbox: Arc<Mutex<Outbox>>,
@@ -151,8 +158,6 @@ impl StreamTask {
             if ended.is_ok() {
                 self.heard = Instant::now();
             }
-            let is_over =
-                |error: &CliError| error.is(Code::NotFound) || error.is(Code::AlreadyTerminal);
             let is_idle = change(&self.outbox, |outbox| outbox.work.is_none());
             let is_alone = is_idle && self.heard.elapsed() > ORPHAN_TIMEOUT;
             if is_alone || ended.as_ref().is_err_and(is_over) {
@@ -165,8 +170,9 @@ impl StreamTask {
     }
 
     /// Opens one stream and serves it until it ends.
-    async fn stream(&mut self) -> Outcome {
-        let channel = self.client.cluster.batch_channel().await?;
+    async fn stream(&mut self) -> Result<(), Status> {
+        let channel = (self.connect)().await;
+        let channel = channel.ok_or_else(|| Status::unavailable("no batch framework"))?;
         let (up, words) = mpsc::channel(64);
         let say = |what| AttachRequest { what: Some(what) };
         let mut changes = self.changed.subscribe();
@@ -184,9 +190,7 @@ impl StreamTask {
         let _ = up.try_send(say(Up::Ready(ready)));
         let mut client = ExecutorServiceClient::new(channel);
         let attached = client.attach(ReceiverStream::new(words)).await;
-        let mut down = attached
-            .map_err(|status| CliError::from_status(&status))?
-            .into_inner();
+        let mut down = attached?.into_inner();
         self.heard = Instant::now();
         let mut beat = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
@@ -196,7 +200,7 @@ impl StreamTask {
                     Ok(None) => return Ok(()),
                     Err(status) => {
                         self.heard = Instant::now();
-                        return Err(CliError::from_status(&status));
+                        return Err(status);
                     }
                 },
                 // The sender lives as long as this does.

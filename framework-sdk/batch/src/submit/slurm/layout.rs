@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::Bytes;
+use mete_sdk::model::Bytes;
 
 use super::{Roles, values};
-use crate::output::display;
+use crate::submit::values::exact_size;
 
 /// The options collected from a script.
 #[derive(Clone, Debug, Default)]
@@ -130,7 +130,7 @@ impl SbatchRequest {
         }
         if let Some((bytes, per_cpu)) = self.memory {
             let times = if per_cpu { u64::from(cpus) } else { 1 };
-            flags.add("--memory", display::typed(bytes.saturating_mul(times)));
+            flags.add("--memory", exact_size(bytes.saturating_mul(times)));
             let name = if per_cpu {
                 "SLURM_MEM_PER_CPU"
             } else {

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use jiff::civil::{Date, DateTime, Time};
 use jiff::{Timestamp, ToSpan, ZonedDateTime};
-use mete_model::Span;
+use mete_sdk::model::Span;
 use serde::Deserialize;
 
 /// A point in time in milliseconds since the Unix epoch; 0 means "immediately". Text without a time

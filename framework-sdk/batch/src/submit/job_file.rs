@@ -5,19 +5,17 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::path::Path;
 
-use mete_model::{Align, Bytes, Code, Level, MilliCpu, Span};
 use mete_proto::batch::v1::JobSpec;
 use mete_proto::convert::write_band;
 use mete_proto::types::v1::{Layout, Shape};
+use mete_sdk::model::{Align, Bytes, Code, Level, MilliCpu, Span};
 use serde::Deserialize;
 use toml::Spanned;
 
 use super::image::{ContainerSettings, ExtraContainer, MountText, Network, Pull};
-use super::{job, rules, script};
-use crate::args::rules::{Ends, Files, Places, When};
-use crate::error::{CliError, Outcome};
-use crate::text_file::{self, bad_toml};
-use crate::values::{self, DeviceCount};
+use super::rules::{self, Ends, Files, Places, When};
+use super::values::{self, DeviceCount};
+use super::{Outcome, SubmitError, Submitter, job, script, text_file};
 
 /// The only supported schema version.
 const SCHEMA: &str = "mete.job/v1";
@@ -137,12 +135,13 @@ struct GpuTable {
 /// # Errors
 /// `FILE` if it cannot be read; `USAGE` with the line of a mistake; `UNSUPPORTED` for a key that
 /// this release does not implement.
-pub fn read(path: &Path, lenient: bool) -> Outcome<JobSpec> {
+pub fn read(path: &Path, lenient: bool, submitter: Submitter) -> Outcome<JobSpec> {
     let text = text_file::read(path, "job file")?;
     if script::is_script(&text) {
-        return script::read(path, &text, lenient);
+        return script::read(path, &text, lenient, submitter);
     }
-    let file: File = toml::from_str(&text).map_err(|error| bad_toml(path, &text, &error))?;
+    let file: File =
+        toml::from_str(&text).map_err(|error| SubmitError::toml(path, &text, error))?;
     Reader { path, text: &text }.job(file)
 }
 
@@ -371,25 +370,24 @@ impl Reader<'_> {
     }
 
     fn line(&self, place: &Spanned<impl Sized>) -> usize {
-        let before = self.text.get(..place.span().start).unwrap_or_default();
-        before.matches('\n').count().saturating_add(1)
+        text_file::line_of(self.text, place.span().start)
     }
 
-    fn wrong(&self, place: &Spanned<impl Sized>, fault: String) -> CliError {
+    fn wrong(&self, place: &Spanned<impl Sized>, fault: String) -> SubmitError {
         let line = self.line(place);
-        CliError::new(
+        SubmitError::new(
             Code::Usage,
             format!("{}, line {line}: {fault}", self.path.display()),
         )
     }
 
-    fn later(&self, place: &Spanned<impl Sized>, key: &str) -> CliError {
+    fn later(&self, place: &Spanned<impl Sized>, key: &str) -> SubmitError {
         let line = self.line(place);
         let sentence = format!(
             "{}, line {line}: this release does not support {key}",
             self.path.display()
         );
-        CliError::new(Code::Unsupported, sentence).exit(crate::error::exit::USAGE)
+        SubmitError::new(Code::Unsupported, sentence)
     }
 
     fn refuse<T>(&self, key: &Option<Spanned<T>>, name: &str) -> Outcome {
@@ -401,12 +399,13 @@ impl Reader<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::submit::SUBMITTER;
 
     fn read_text(text: &str) -> Outcome<JobSpec> {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("job.toml");
         std::fs::write(&path, text).expect("written");
-        read(&path, false)
+        read(&path, false, SUBMITTER)
     }
 
     #[test]
@@ -486,66 +485,7 @@ restart = "on-failure"
         assert_eq!(group.containers[0].mounts[0].target, "/in");
         assert!(group.containers[0].mounts[0].read_only);
         assert_eq!(group.containers[1].memory, Bytes(64 << 20));
-        assert_eq!(group.network, mete_model::container::GroupNetwork::Own);
-    }
-
-    #[test]
-    fn every_mistake_names_its_line_and_what_is_permitted() {
-        let table = [
-            ("naem = \"x\"\n", "line 1", "did you mean 'name'"),
-            ("[task]\ncpu = 2\n", "line 2", "did you mean 'cpus'"),
-            (
-                "[task]\ncpus = 2\nmemory = \"much\"\n",
-                "line 3",
-                "KiB, MiB, GiB",
-            ),
-            ("[task]\ncpus = 0.5\npinned = true\n", "line 3", "whole"),
-            ("[task]\ncount = 0\n", "line 2", "at least 1"),
-            (
-                "[task]\nthrottle = 0\n",
-                "line 2",
-                "task.throttle must be at least 1",
-            ),
-            ("[task]\ncpus = 0\n", "line 2", "greater than zero"),
-            (
-                "[task]\ncpus = \"0m\"\npinned = true\n",
-                "line 2",
-                "greater than zero",
-            ),
-            (
-                "[run]\ncommand = \"echo hi\"\n",
-                "line 2",
-                "[\"echo\", \"hi\"]",
-            ),
-            ("name = [\"x\"]\n", "line 1", "one string in quotes"),
-            ("name = train\n", "line 1", "in quotes"),
-            ("name = 'train\n", "line 1", "quote"),
-            ("[run]\ncommand = [\"sh\", \"a\tb]\n", "line 2", "quote"),
-            ("name = “train”\n", "line 1", "typographic"),
-            ("[task]\nalign = \"rack\"\n", "line 2", "numa or socket"),
-            ("[task.pages]\n3MiB = 1\n", "line 2", "power of two"),
-            (
-                "[run]\nimage = \"a\"\nmounts = [\"data\"]\n",
-                "line 3",
-                "/CONTAINER/PATH",
-            ),
-            ("[run]\npull = \"often\"\n", "line 2", "always"),
-            ("[limits]\ntime = \"soon\"\n", "line 2", "500ms, 30s"),
-            (
-                "[limits]\nretries = 1\ntime = \"0s\"\n",
-                "line 3",
-                "at least 1ms",
-            ),
-            ("[task]\nmin = 2\n", "line 2", "task.gang"),
-            ("schema = \"mete.job/v9\"\n", "line 1", "mete.job/v1"),
-            ("[run\n", "line 1", ""),
-        ];
-        for (text, line, permitted) in table {
-            let error = read_text(text).expect_err(text);
-            assert_eq!(error.exit, 2, "{error}");
-            assert!(error.message.contains(line), "{text}: {error}");
-            assert!(error.message.contains(permitted), "{text}: {error}");
-        }
+        assert_eq!(group.network, mete_sdk::model::container::GroupNetwork::Own);
     }
 
     #[test]
@@ -556,7 +496,7 @@ restart = "on-failure"
             ("[logs]\nkeep = \"7d\"\n", "logs.keep"),
         ] {
             let error = read_text(text).expect_err(text);
-            assert_eq!(&*error.code, "UNSUPPORTED");
+            assert_eq!(error.code, Code::Unsupported);
             assert!(error.message.contains(key), "{error}");
         }
         assert!(read_text("[task]\ngang = false\n").is_ok());
@@ -564,7 +504,7 @@ restart = "on-failure"
 
     #[test]
     fn a_file_without_an_end_is_refused() {
-        let error = read(Path::new("/dev/zero"), false).expect_err("no job file");
+        let error = read(Path::new("/dev/zero"), false, SUBMITTER).expect_err("no job file");
         assert!(error.message.contains("is larger than 256 KiB"), "{error}");
     }
 
@@ -579,7 +519,7 @@ restart = "on-failure"
             .flat_map(u16::to_le_bytes)
             .collect();
         std::fs::write(&path, wide).expect("written");
-        let error = read(&path, false).expect_err("UTF-16");
+        let error = read(&path, false, SUBMITTER).expect_err("UTF-16");
         assert!(
             error.message.contains("UTF-16; save it as UTF-8"),
             "{error}"

@@ -3,8 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use mete_sdk::model::Code;
+
 use super::{Translated, translate};
-use crate::cli::batch::script::{directives, is_script, read};
+use crate::submit::SUBMITTER;
+use crate::submit::script::{directives, is_script, read};
 
 /// The script after `#!/bin/bash`, the expected flags, and the noted and rejected line numbers.
 type Case = (
@@ -315,19 +318,19 @@ fn a_script_for_slurm_is_a_job_and_strict_unless_told_otherwise() {
     let text = "#!/bin/bash\n#SBATCH -J sim -a 0-3 -t 10 --mem=64M\n#SBATCH --export=A=1\n./sim\n";
     assert!(is_script(text));
     let path = std::path::Path::new("sim.sh");
-    let spec = read(path, text, false).expect("a job");
+    let spec = read(path, text, false, SUBMITTER).expect("a job");
     assert_eq!((spec.name.as_str(), spec.array.as_str()), ("sim", "0-3"));
     assert_eq!(spec.time_limit_ms, 600_000);
     assert!(spec.slurm_names);
     assert_eq!(spec.environment["A"], "1");
     assert_eq!(spec.environment["SLURM_MEM_PER_NODE"], "64");
     let text = text.replace("-t 10", "-t 10 --exclusive --bb=x");
-    let error = read(path, &text, false).expect_err("two that cannot be done");
-    assert_eq!(&*error.code, "UNSUPPORTED");
-    let said = error.to_string();
+    let error = read(path, &text, false, SUBMITTER).expect_err("two that cannot be done");
+    assert_eq!(error.code, Code::Unsupported);
+    let said = format!("{error} {}", error.facts.join(" "));
     assert!(
         said.contains("--exclusive") && said.contains("--bb"),
         "{said}"
     );
-    read(path, &text, true).expect("without them");
+    read(path, &text, true, SUBMITTER).expect("without them");
 }

@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use mete_model::quota::{CountedName, Kind};
-use mete_model::{Bytes, Code, MilliCpu};
 use mete_proto::batch::v1::JobSpec;
 use mete_proto::convert::write_band;
 use mete_proto::types::v1::{Amount, DeviceWant, Layout, Pages, Shape};
+use mete_sdk::model::quota::{CountedName, Kind};
+use mete_sdk::model::{Bytes, Code, MilliCpu};
 
-use super::{image, job_file, rules};
-use crate::args::batch::JobFlags;
-use crate::error::{CliError, Outcome};
-use crate::output::display;
-use crate::values::{DeviceCount, once};
+use super::flags::JobFlags;
+use super::values::{DeviceCount, once};
+use super::{Outcome, SubmitError, Submitter, absolute, image, job_file, rules};
 
 const DEFAULT_CPUS: MilliCpu = MilliCpu(500);
 
@@ -27,9 +25,14 @@ const INHERITED: [&str; 6] = ["PATH", "HOME", "USER", "LANG", "SHELL", "TMPDIR"]
 ///
 /// # Errors
 /// `USAGE` when there is no command, or the file has a mistake; `FILE` when it cannot be read.
-pub fn spec(flags: &JobFlags, file: Option<&PathBuf>, command: Vec<String>) -> Outcome<JobSpec> {
+pub fn spec(
+    flags: &JobFlags,
+    file: Option<&PathBuf>,
+    command: Vec<String>,
+    submitter: Submitter,
+) -> Outcome<JobSpec> {
     let mut spec = match file.or(flags.file.as_ref()) {
-        Some(path) => job_file::read(path, flags.lenient)?,
+        Some(path) => job_file::read(path, flags.lenient, submitter)?,
         None => JobSpec::default(),
     };
     if !command.is_empty() && spec.script.is_empty() {
@@ -40,11 +43,11 @@ pub fn spec(flags: &JobFlags, file: Option<&PathBuf>, command: Vec<String>) -> O
     }
     let has_image = spec.containers.is_some() || flags.image.is_some();
     if spec.command.is_empty() && !has_image {
-        return Err(CliError::new(Code::Usage, "the job has no command")
+        return Err(SubmitError::new(Code::Usage, "the job has no command")
             .next("mete run -- echo hello", "put the command after `--`")
             .next("mete submit job.toml", "or put it in a job file"));
     }
-    apply(flags, &mut spec)?;
+    apply(flags, &mut spec);
     fill_defaults(&mut spec);
     add_submitter_context(flags, &mut spec)?;
     Ok(spec)
@@ -70,10 +73,7 @@ fn apply_image(flags: &JobFlags, spec: &mut JobSpec) {
 }
 
 /// Applies flags to `spec`, overriding what it already contains.
-///
-/// # Errors
-/// None at present.
-pub fn apply(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
+pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
     apply_image(flags, spec);
     let set = |to: &mut String, from: &Option<String>| {
         if let Some(from) = from {
@@ -138,7 +138,6 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     }
     let rules = (&flags.when, &flags.ends, &flags.files, &flags.places);
     rules::apply(rules, spec);
-    Ok(())
 }
 
 /// Fills in the default CPU request and job name.
@@ -209,10 +208,7 @@ pub fn want_licence((name, count): &(CountedName, u64)) -> Amount {
 /// Adds the submitter's directory, user name and inherited variables. Explicit settings win.
 fn add_submitter_context(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     let directory = match &flags.needs.chdir {
-        Some(directory) => Some(
-            std::path::absolute(directory)
-                .map_err(|error| CliError::file("find", directory, &error))?,
-        ),
+        Some(directory) => Some(absolute(directory)?),
         // A container has its own directories and variables.
         None if spec.working_directory.is_empty() && spec.containers.is_none() => {
             std::env::current_dir().ok()
@@ -222,7 +218,7 @@ fn add_submitter_context(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     if let Some(directory) = directory {
         let text = directory.into_os_string().into_string().map_err(|odd| {
             let sentence = format!("the working directory {} is not UTF-8", odd.display());
-            CliError::new(Code::Usage, sentence).next("--chdir /", "choose another directory")
+            SubmitError::new(Code::Usage, sentence).next("--chdir /", "choose another directory")
         })?;
         let group = spec.containers.as_mut();
         if let Some(task) = group.and_then(|group| group.containers.first_mut()) {
@@ -245,7 +241,8 @@ fn add_submitter_context(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     }
     environment.append(&mut spec.environment);
     let spoken = once(flags.needs.environment.iter().cloned());
-    environment.extend(spoken.map_err(|fault| CliError::flag("--env", fault))?);
+    environment
+        .extend(spoken.map_err(|fault| SubmitError::new(Code::Usage, format!("--env: {fault}")))?);
     spec.environment = environment;
     spec.user = user();
     Ok(())
@@ -311,37 +308,11 @@ pub fn name_of(program: &str) -> String {
     }
 }
 
-/// Describes the resources of one element.
-#[must_use]
-pub fn shape_text(shape: &Option<Shape>) -> String {
-    let shape = shape.clone().unwrap_or_default();
-    let mut words = Vec::new();
-    if shape.cores > 0 {
-        words.push(format!("{} exclusive cores", shape.cores));
-    }
-    if shape.cores == 0 || shape.cpu_milli > 0 {
-        words.push(format!("{} cpu", MilliCpu(shape.cpu_milli)));
-    }
-    if shape.memory_bytes > 0 {
-        words.push(format!("{} memory", Bytes(shape.memory_bytes)));
-    }
-    if shape.disk_bytes > 0 {
-        words.push(format!("{} disk", Bytes(shape.disk_bytes)));
-    }
-    for want in &shape.devices {
-        let milli = if want.milli == 0 { 1000 } else { want.milli };
-        let amount = u64::from(want.count).saturating_mul(u64::from(milli));
-        words.push(format!("{} {}", MilliCpu(amount), want.class));
-    }
-    words.extend(display::counted(&shape.counted));
-    words.extend(display::layout(&shape));
-    words.join(", ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::batch::Needs;
+    use crate::submit::SUBMITTER;
+    use crate::submit::flags::Needs;
 
     fn words(text: &str) -> Vec<String> {
         text.split_whitespace().map(str::to_owned).collect()
@@ -349,17 +320,21 @@ mod tests {
 
     #[test]
     fn a_job_without_a_command_is_told_where_it_goes() {
-        let error = spec(&JobFlags::default(), None, Vec::new()).expect_err("no command");
-        assert_eq!(error.exit, 2);
-        assert!(
-            error.to_string().contains("mete run -- echo hello"),
-            "{error}"
-        );
+        let error =
+            spec(&JobFlags::default(), None, Vec::new(), SUBMITTER).expect_err("no command");
+        assert_eq!(error.code, Code::Usage);
+        assert_eq!(error.next[0].0, "mete run -- echo hello");
     }
 
     #[test]
     fn a_job_is_named_after_its_command_and_takes_half_a_cpu() {
-        let spec = spec(&JobFlags::default(), None, words("/usr/bin/my+tool -x")).expect("a job");
+        let spec = spec(
+            &JobFlags::default(),
+            None,
+            words("/usr/bin/my+tool -x"),
+            SUBMITTER,
+        )
+        .expect("a job");
         assert_eq!(spec.name, "my-tool");
         assert_eq!(spec.shape.expect("a shape").cpu_milli, 500);
         assert_eq!(spec.command, words("/usr/bin/my+tool -x"));
@@ -372,7 +347,7 @@ mod tests {
             image: Some("registry.example:5000/tools/my_tool:1.2".to_owned()),
             ..JobFlags::default()
         };
-        let spec = spec(&flags, None, Vec::new()).expect("the image has a command");
+        let spec = spec(&flags, None, Vec::new(), SUBMITTER).expect("the image has a command");
         assert_eq!(spec.name, "my_tool");
         assert!(spec.environment.is_empty(), "{:?}", spec.environment);
         assert!(spec.working_directory.is_empty());
@@ -406,7 +381,7 @@ mod tests {
             },
             ..JobFlags::default()
         };
-        let spec = spec(&flags, Some(&path), Vec::new()).expect("a job");
+        let spec = spec(&flags, Some(&path), Vec::new(), SUBMITTER).expect("a job");
         let shape = spec.shape.expect("a shape");
         assert_eq!(
             (spec.name.as_str(), shape.cpu_milli, shape.cores),

@@ -2,7 +2,7 @@
 
 use super::layout::SbatchRequest;
 use super::values;
-use crate::output::display;
+use crate::submit::values::exact_size;
 use Rule::{Implied, Noted, Refused, Translate};
 use Takes::{Nothing, OptionalValue, Value};
 
@@ -424,7 +424,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
         Value,
         Translate(|asked, text| {
             let bytes = values::bytes(text)?;
-            asked.flag("--disk", &display::typed(bytes.0));
+            asked.flag("--disk", &exact_size(bytes.0));
             Ok(())
         }),
     ),

@@ -1,20 +1,14 @@
 //! Parses job scripts with directives in comments, `#BATCH` for mete's flags and `#SBATCH` for
-//! Slurm's options. Also implements `mete batch convert`.
+//! Slurm's options, and rewrites the latter as the former.
 
 use std::path::Path;
 
 use clap::Parser;
-use mete_model::Code;
 use mete_proto::batch::v1::JobSpec;
-use serde_json::json;
+use mete_sdk::model::Code;
 
-use super::{job, slurm};
-use crate::args::batch::JobFlags;
-use crate::client::context::{ClientConfig, config_path};
-use crate::error::{CliError, Outcome, exit};
-use crate::globals::Globals;
-use crate::output::{note, print_one};
-use crate::text_file;
+use super::flags::JobFlags;
+use super::{Outcome, SubmitError, Submitter, absolute, job, slurm};
 
 /// How many more unsupported lines an error lists after the first.
 const MAX_LISTED_LINES: usize = 3;
@@ -101,7 +95,7 @@ fn split(text: &str) -> Result<Vec<String>, String> {
 /// # Errors
 /// `USAGE` with the line of a mistake; unless `lenient`, `UNSUPPORTED` with the `#SBATCH` lines
 /// that cannot be translated.
-pub fn read(path: &Path, text: &str, lenient: bool) -> Outcome<JobSpec> {
+pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Outcome<JobSpec> {
     let name = path
         .file_name()
         .map(|name| name.to_string_lossy().into_owned());
@@ -117,7 +111,7 @@ pub fn read(path: &Path, text: &str, lenient: bool) -> Outcome<JobSpec> {
     job::name_after(&mut spec, stem);
     let faulty = |fault: String| {
         let sentence = format!("{}, {fault}", path.display());
-        CliError::new(Code::Usage, sentence)
+        SubmitError::new(Code::Usage, sentence)
     };
     if text
         .split_once('\n')
@@ -127,9 +121,9 @@ pub fn read(path: &Path, text: &str, lenient: bool) -> Outcome<JobSpec> {
                      script with Unix line endings";
         return Err(faulty(fault.to_owned()));
     }
-    let theirs = translate(path, text)?;
+    let theirs = translate(path, text, submitter)?;
     if let Some(theirs) = &theirs {
-        report(path, theirs, lenient)?;
+        report(path, theirs, lenient, submitter.warn)?;
         let flags = parse(theirs.words()).map_err(|fault| faulty(format!("#SBATCH: {fault}")))?;
         spec.environment.extend(theirs.environment.clone());
         take(&flags, &mut spec)?;
@@ -153,16 +147,14 @@ pub fn read(path: &Path, text: &str, lenient: bool) -> Outcome<JobSpec> {
 
 /// Applies one directive's flags to the spec.
 fn take(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
-    job::apply(flags, spec)?;
+    job::apply(flags, spec);
     if flags.name.is_some() {
         job::keep_name_whole(spec);
     }
     spec.environment
         .extend(flags.needs.environment.iter().cloned());
     if let Some(directory) = &flags.needs.chdir {
-        let directory = std::path::absolute(directory)
-            .map_err(|error| CliError::file("find", directory, &error))?;
-        spec.working_directory = directory.display().to_string();
+        spec.working_directory = absolute(directory)?.display().to_string();
     }
     Ok(())
 }
@@ -177,27 +169,34 @@ fn parse(words: impl Iterator<Item = String>) -> Result<JobFlags, String> {
 }
 
 /// Translates the `#SBATCH` lines, if there are any.
-fn translate(path: &Path, text: &str) -> Outcome<Option<slurm::Translated>> {
+///
+/// # Errors
+/// A quote is not closed, or the roles cannot be loaded.
+pub fn translate(
+    path: &Path,
+    text: &str,
+    submitter: Submitter,
+) -> Outcome<Option<slurm::Translated>> {
     let found = directives(text, "#SBATCH")
-        .map_err(|fault| CliError::new(Code::Usage, format!("{}, {fault}", path.display())))?;
+        .map_err(|fault| SubmitError::new(Code::Usage, format!("{}, {fault}", path.display())))?;
     if found.is_empty() {
         return Ok(None);
     }
-    let config = ClientConfig::load(&config_path())?;
-    Ok(Some(slurm::translate(text, &found, &config.slurm_roles)))
+    let roles = (submitter.slurm_roles)()?;
+    Ok(Some(slurm::translate(text, &found, &roles)))
 }
 
-/// Prints the translation's notes, and fails on unsupported lines unless `lenient`.
-fn report(path: &Path, theirs: &slurm::Translated, lenient: bool) -> Outcome {
+/// Reports the translation's notes, and fails on unsupported lines unless `lenient`.
+fn report(path: &Path, theirs: &slurm::Translated, lenient: bool, warn: fn(&str)) -> Outcome {
     for said in &theirs.notes {
-        note(&format!("{}, {said}", path.display()));
+        warn(&format!("{}, {said}", path.display()));
     }
     let Some((first, others)) = theirs.refused.split_first() else {
         return Ok(());
     };
     if lenient {
         for said in &theirs.refused {
-            note(&format!(
+            warn(&format!(
                 "{}, {said} (ignored because of --lenient)",
                 path.display()
             ));
@@ -205,7 +204,7 @@ fn report(path: &Path, theirs: &slurm::Translated, lenient: bool) -> Outcome {
         return Ok(());
     }
     let sentence = format!("{}, {first}", path.display());
-    let mut error = CliError::new(Code::Unsupported, sentence).exit(exit::USAGE);
+    let mut error = SubmitError::new(Code::Unsupported, sentence);
     for said in others.iter().take(MAX_LISTED_LINES) {
         error = error.fact(said.clone());
     }
@@ -217,34 +216,9 @@ fn report(path: &Path, theirs: &slurm::Translated, lenient: bool) -> Outcome {
     Err(error.next(command, "ignore these lines"))
 }
 
-/// `mete batch convert`: prints the script with `#BATCH` lines in place of its `#SBATCH` lines.
-///
-/// # Errors
-/// `USAGE` if the script has no `#SBATCH` line.
-pub fn convert(globals: &Globals, path: &Path) -> Outcome {
-    let text = text_file::read(path, "script")?;
-    let Some(theirs) = translate(path, &text)? else {
-        let sentence = format!("{} has no line that begins with #SBATCH", path.display());
-        return Err(CliError::new(Code::Usage, sentence));
-    };
-    let said = theirs.notes.iter().chain(&theirs.refused);
-    let notes: Vec<String> = said.cloned().collect();
-    let script = converted(&text, &theirs);
-    let item = json!({
-        "name": path.display().to_string(),
-        "script": script,
-        "notes": notes,
-    });
-    let style = globals.style();
-    print_one(&style, "Converted", None, item, script.trim_end())?;
-    if !style.format.is_machine() {
-        notes.iter().for_each(|said| note(said));
-    }
-    Ok(())
-}
-
 /// Puts all `#BATCH` lines at the position of the first `#SBATCH` line.
-fn converted(text: &str, theirs: &slurm::Translated) -> String {
+#[must_use]
+pub fn converted(text: &str, theirs: &slurm::Translated) -> String {
     let mut script = String::new();
     let mut open = true;
     for line in text.lines() {
@@ -274,9 +248,10 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+    use crate::submit::SUBMITTER;
 
     fn read_text(text: &str) -> Outcome<JobSpec> {
-        read(Path::new("/srv/run-it.sh"), text, false)
+        read(Path::new("/srv/run-it.sh"), text, false, SUBMITTER)
     }
 
     #[test]
@@ -322,7 +297,13 @@ mod tests {
 
     #[test]
     fn a_job_keeps_the_whole_name_of_its_script() {
-        let spec = read(Path::new("d/训练.sh"), "#!/bin/sh\ntrue\n", false).expect("a job");
+        let spec = read(
+            Path::new("d/训练.sh"),
+            "#!/bin/sh\ntrue\n",
+            false,
+            SUBMITTER,
+        )
+        .expect("a job");
         assert_eq!((&*spec.name, &*spec.full_name), ("job", "训练"));
     }
 
@@ -340,9 +321,9 @@ mod tests {
             ("#!/bin/sh\n#BATCH -f x\n", "line 2", "cannot use --file"),
         ] {
             let error = read_text(text).expect_err(text);
-            let (said, exit) = (&error.message, error.exit);
+            let (said, code) = (&error.message, error.code);
             assert!(said.contains(line) && said.contains(what), "{said}");
-            assert_eq!(exit, 2, "{said}");
+            assert_eq!(code, Code::Usage, "{said}");
         }
     }
 }

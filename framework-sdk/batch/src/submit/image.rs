@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::Bytes;
 use mete_proto::types::v1::{Container, ContainerGroup, GroupNetwork, Mount, PullImage, Restart};
+use mete_sdk::model::Bytes;
 use serde::Deserialize;
 
-use crate::values;
+use super::values;
 
 /// The name of the job's main container.
 const MAIN_CONTAINER: &str = "main";
@@ -14,7 +14,7 @@ const MAIN_CONTAINER: &str = "main";
 /// An init container (`[[run.init]]`) or sidecar (`[[run.beside]]`) in a job file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct ExtraContainer {
+pub(super) struct ExtraContainer {
     name: Option<String>,
     image: String,
     pull: Pull,
@@ -32,7 +32,7 @@ pub struct ExtraContainer {
 /// When an image is pulled.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Pull {
+pub(super) enum Pull {
     /// When the node does not have it.
     #[default]
     Missing,
@@ -54,7 +54,7 @@ enum RestartWhen {
 /// The network of all containers.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Network {
+pub(super) enum Network {
     /// The node's.
     #[default]
     Host,
@@ -77,7 +77,7 @@ impl TryFrom<String> for Size {
 /// A mount in the syntax of `--mount`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(try_from = "String")]
-pub struct MountText(Mount);
+pub(super) struct MountText(Mount);
 
 impl TryFrom<String> for MountText {
     type Error = String;
@@ -89,28 +89,28 @@ impl TryFrom<String> for MountText {
 
 /// The container settings of a job file's `[run]` table.
 #[derive(Debug, Default)]
-pub struct ContainerSettings {
+pub(super) struct ContainerSettings {
     /// The main container's image; empty if there is none.
-    pub image: String,
+    pub(super) image: String,
     /// When it is pulled.
-    pub pull: Pull,
+    pub(super) pull: Pull,
     /// Overrides the image's entry point.
-    pub entrypoint: Vec<String>,
+    pub(super) entrypoint: Vec<String>,
     /// The main container's mounts.
-    pub mounts: Vec<MountText>,
+    pub(super) mounts: Vec<MountText>,
     /// The network that all containers share.
-    pub network: Network,
+    pub(super) network: Network,
     /// Init containers, which run in order before the main container.
-    pub init: Vec<ExtraContainer>,
+    pub(super) init: Vec<ExtraContainer>,
     /// Sidecars.
-    pub beside: Vec<ExtraContainer>,
+    pub(super) beside: Vec<ExtraContainer>,
 }
 
 impl ContainerSettings {
     /// The container group, if the job has an image. The batch framework adds the job's command at
     /// launch.
     #[must_use]
-    pub fn group(self) -> Option<ContainerGroup> {
+    pub(super) fn group(self) -> Option<ContainerGroup> {
         if self.image.is_empty() && self.init.is_empty() && self.beside.is_empty() {
             return None;
         }
@@ -138,7 +138,7 @@ impl ContainerSettings {
 
 /// The job's main container.
 #[must_use]
-pub fn single(image: String, mounts: Vec<Mount>) -> Container {
+pub(super) fn single(image: String, mounts: Vec<Mount>) -> Container {
     Container {
         name: MAIN_CONTAINER.to_owned(),
         image,

@@ -1,0 +1,110 @@
+//! The submitter's side of the batch framework: builds a `JobSpec` from flags, a TOML job file or a
+//! script with `#BATCH` or Slurm's `#SBATCH` lines.
+//!
+//! [`job::spec`] is the entry point. Flags override the file. Nothing here contacts a cluster or
+//! prints; the caller sends the result and reports warnings and errors.
+
+pub mod flags;
+mod image;
+pub mod job;
+pub mod job_file;
+pub mod moments;
+pub mod rules;
+pub mod script;
+pub mod slurm;
+pub mod text_file;
+pub mod values;
+
+use std::path::{Path, PathBuf};
+
+use mete_sdk::model::Code;
+
+/// Why a job cannot be built.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct SubmitError {
+    /// The reason code.
+    pub code: Code,
+    /// A one-line message that names the file and line, if there is one.
+    pub message: String,
+    /// Further details, in order.
+    pub facts: Vec<String>,
+    /// Suggested command lines, with what they do.
+    pub next: Vec<(String, String)>,
+    /// What is at fault.
+    pub fault: Fault,
+}
+
+/// What is at fault in a [`SubmitError`].
+#[derive(Clone, Debug)]
+pub enum Fault {
+    /// The job's flags or files.
+    Input,
+    /// The TOML of a job file: its path, its text and the parser's error.
+    Toml(Box<(PathBuf, String, toml::de::Error)>),
+    /// The submitter's current directory or client configuration.
+    Environment,
+}
+
+/// The result of building a job or a part of it.
+pub type Outcome<T = ()> = Result<T, SubmitError>;
+
+impl SubmitError {
+    fn new(code: Code, message: impl Into<String>) -> Self {
+        Self {
+            code,
+            message: message.into(),
+            facts: Vec::new(),
+            next: Vec::new(),
+            fault: Fault::Input,
+        }
+    }
+
+    fn toml(path: &Path, text: &str, error: toml::de::Error) -> Self {
+        let line = error
+            .span()
+            .map(|span| text_file::line_of(text, span.start));
+        let place = line.map_or_else(String::new, |line| format!(", line {line}"));
+        let sentence = format!("{}{place}: {}", path.display(), error.message());
+        Self {
+            fault: Fault::Toml(Box::new((path.to_owned(), text.to_owned(), error))),
+            ..Self::new(Code::Usage, sentence)
+        }
+    }
+
+    fn fact(mut self, fact: impl Into<String>) -> Self {
+        self.facts.push(fact.into());
+        self
+    }
+
+    fn next(mut self, command: impl Into<String>, what: impl Into<String>) -> Self {
+        self.next.push((command.into(), what.into()));
+        self
+    }
+}
+
+/// What reading a script with `#SBATCH` lines needs from the caller.
+#[derive(Clone, Copy, Debug)]
+pub struct Submitter {
+    /// Loads the roles of Slurm's partitions, accounts and QOS names. Called only for such a script.
+    pub slurm_roles: fn() -> Outcome<slurm::Roles>,
+    /// Reports a line that is ignored or behaves differently than in Slurm.
+    pub warn: fn(&str),
+}
+
+#[cfg(test)]
+const SUBMITTER: Submitter = Submitter {
+    slurm_roles: || Ok(slurm::Roles::new()),
+    warn: |_| {},
+};
+
+/// Resolves a directory against the current one.
+fn absolute(directory: &Path) -> Outcome<PathBuf> {
+    std::path::absolute(directory).map_err(|error| SubmitError {
+        fault: Fault::Environment,
+        ..SubmitError::new(
+            Code::File,
+            format!("cannot find {}: {error}", directory.display()),
+        )
+    })
+}

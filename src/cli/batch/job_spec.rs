@@ -1,0 +1,151 @@
+//! Builds jobs with this user's client configuration, and implements `mete batch convert`.
+
+use std::path::{Path, PathBuf};
+
+use mete_batch::submit::flags::JobFlags;
+use mete_batch::submit::slurm::Roles;
+use mete_batch::submit::{Fault, SubmitError, Submitter, job, script};
+use mete_model::Code;
+use mete_proto::batch::v1::JobSpec;
+use serde_json::json;
+
+use crate::client::context::{ClientConfig, config_path};
+use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
+use crate::output::{note, print_one};
+use crate::text_file;
+
+const SUBMITTER: Submitter = Submitter {
+    slurm_roles,
+    warn: note,
+};
+
+fn slurm_roles() -> Result<Roles, SubmitError> {
+    let config = ClientConfig::load(&config_path()).map_err(|error| SubmitError {
+        code: error.code.parse().unwrap_or(Code::Usage),
+        message: error.message,
+        facts: error.facts,
+        next: error.next,
+        fault: Fault::Environment,
+    })?;
+    Ok(config.slurm_roles)
+}
+
+/// Builds a job from its flags, file and command.
+pub(super) fn build(
+    flags: &JobFlags,
+    file: Option<&PathBuf>,
+    command: Vec<String>,
+) -> Outcome<JobSpec> {
+    Ok(job::spec(flags, file, command, SUBMITTER)?)
+}
+
+/// `mete batch convert`: prints the script with `#BATCH` lines in place of its `#SBATCH` lines.
+///
+/// # Errors
+/// `USAGE` if the script has no `#SBATCH` line.
+pub fn convert(globals: &Globals, path: &Path) -> Outcome {
+    let text = text_file::read(path, "script")?;
+    let Some(theirs) = script::translate(path, &text, SUBMITTER)? else {
+        let sentence = format!("{} has no line that begins with #SBATCH", path.display());
+        return Err(CliError::new(Code::Usage, sentence));
+    };
+    let said = theirs.notes.iter().chain(&theirs.refused);
+    let notes: Vec<String> = said.cloned().collect();
+    let script = script::converted(&text, &theirs);
+    let item = json!({
+        "name": path.display().to_string(),
+        "script": script,
+        "notes": notes,
+    });
+    let style = globals.style();
+    print_one(&style, "Converted", None, item, script.trim_end())?;
+    if !style.format.is_machine() {
+        notes.iter().for_each(|said| note(said));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read_text(text: &str) -> Outcome<JobSpec> {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("job.toml");
+        std::fs::write(&path, text).expect("written");
+        build(&JobFlags::default(), Some(&path), Vec::new())
+    }
+
+    #[test]
+    fn every_mistake_names_its_line_and_what_is_permitted() {
+        let table = [
+            ("naem = \"x\"\n", "line 1", "did you mean 'name'"),
+            ("[task]\ncpu = 2\n", "line 2", "did you mean 'cpus'"),
+            (
+                "[task]\ncpus = 2\nmemory = \"much\"\n",
+                "line 3",
+                "KiB, MiB, GiB",
+            ),
+            ("[task]\ncpus = 0.5\npinned = true\n", "line 3", "whole"),
+            ("[task]\ncount = 0\n", "line 2", "at least 1"),
+            (
+                "[task]\nthrottle = 0\n",
+                "line 2",
+                "task.throttle must be at least 1",
+            ),
+            ("[task]\ncpus = 0\n", "line 2", "greater than zero"),
+            (
+                "[task]\ncpus = \"0m\"\npinned = true\n",
+                "line 2",
+                "greater than zero",
+            ),
+            (
+                "[run]\ncommand = \"echo hi\"\n",
+                "line 2",
+                "[\"echo\", \"hi\"]",
+            ),
+            ("name = [\"x\"]\n", "line 1", "one string in quotes"),
+            ("name = train\n", "line 1", "in quotes"),
+            ("name = 'train\n", "line 1", "quote"),
+            ("[run]\ncommand = [\"sh\", \"a\tb]\n", "line 2", "quote"),
+            ("name = “train”\n", "line 1", "typographic"),
+            ("[task]\nalign = \"rack\"\n", "line 2", "numa or socket"),
+            ("[task.pages]\n3MiB = 1\n", "line 2", "power of two"),
+            (
+                "[run]\nimage = \"a\"\nmounts = [\"data\"]\n",
+                "line 3",
+                "/CONTAINER/PATH",
+            ),
+            ("[run]\npull = \"often\"\n", "line 2", "always"),
+            ("[limits]\ntime = \"soon\"\n", "line 2", "500ms, 30s"),
+            (
+                "[limits]\nretries = 1\ntime = \"0s\"\n",
+                "line 3",
+                "at least 1ms",
+            ),
+            ("[task]\nmin = 2\n", "line 2", "task.gang"),
+            ("schema = \"mete.job/v9\"\n", "line 1", "mete.job/v1"),
+            ("[run\n", "line 1", ""),
+        ];
+        for (text, line, permitted) in table {
+            let error = read_text(text).expect_err(text);
+            assert_eq!(error.exit, 2, "{error}");
+            assert!(error.message.contains(line), "{text}: {error}");
+            assert!(error.message.contains(permitted), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_job_that_cannot_be_built_exits_as_wrong_usage() {
+        for (text, code) in [
+            ("", Code::Usage),
+            ("#!/bin/sh\n#BATCH --cpu 2\n", Code::Usage),
+            ("[logs]\nkeep = \"7d\"\n", Code::Unsupported),
+            ("[run]\nscript = \"missing.sh\"\n", Code::File),
+        ] {
+            let error = read_text(text).expect_err(text);
+            assert!(error.is(code) && error.exit == 2, "{error}");
+        }
+    }
+}
