@@ -15,7 +15,6 @@ pub mod config;
 pub mod daemon;
 pub mod error;
 pub mod globals;
-pub mod offline;
 pub mod output;
 pub mod text_file;
 pub mod values;

@@ -20,7 +20,7 @@ pub async fn run(bench: Bench, style: &Style) -> Outcome {
 }
 
 /// Prints one figure per line, or one JSON object of this `kind`.
-pub(crate) fn print_figures(figures: Figures, kind: &'static str, style: &Style) -> Outcome {
+pub(super) fn print_figures(figures: Figures, kind: &'static str, style: &Style) -> Outcome {
     let figures = figures.into_map();
     let widest = figures.keys().map(String::len).max().unwrap_or(0);
     let lines: Vec<String> = figures

@@ -45,6 +45,7 @@ pub mod quota;
 mod rpc_coverage;
 pub mod sessions;
 pub mod shell;
+pub mod simulate;
 pub mod snapshot;
 pub mod status;
 #[cfg(test)]
@@ -199,7 +200,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Ticket(command) => ticket::run(&client()?, command).await.map(done),
         Command::Task(command) => Box::pin(task::run(globals, command)).await,
         Command::Quota(Quota::Simulate { file }) => {
-            crate::offline::quota::simulate(&file, &globals.style()).map(done)
+            quota::scenario::simulate(&file, &globals.style()).map(done)
         }
         Command::Quota(command) => quota::run(&client()?, command).await.map(done),
         Command::Admin(command) => admin::run(globals, command).await.map(done),
@@ -214,9 +215,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Man(flags) => shell::man(&flags.directory).map(done),
         Command::Help(flags) => help::help(&flags.topic, &globals.style()).map(done),
         Command::Version => version(&globals.style()).map(done),
-        Command::Simulate(flags) => {
-            crate::offline::simulate::simulate(&flags, &globals.style()).map(done)
-        }
+        Command::Simulate(flags) => simulate::simulate(&flags, &globals.style()).map(done),
         Command::Agent(Agent::Show(flags)) => agent::show(globals, flags).await.map(done),
         Command::Dev(_)
         | Command::Demo(_)

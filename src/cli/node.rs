@@ -1,6 +1,7 @@
 //! `mete node`: lists, shows, deactivates, drains and removes nodes. Submodules implement `topo`
 //! and `fit`.
 
+pub mod capture;
 mod fit;
 mod machine;
 mod topo;
@@ -33,7 +34,7 @@ use crate::values::once;
 /// A call fails or is refused.
 pub async fn run(globals: &Globals, command: Command) -> Outcome {
     match command {
-        Command::Capture { file, force } => crate::offline::machine::capture(&file, force, globals),
+        Command::Capture { file, force } => capture::capture(&file, force, globals),
         Command::Topo(look) => topo::run(globals, &look).await,
         Command::Fit(flags) => fit::run(globals, &flags).await,
         Command::List(_)

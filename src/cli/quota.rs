@@ -7,6 +7,7 @@ mod edits;
 mod export;
 mod history;
 mod plan;
+pub mod scenario;
 mod show;
 pub mod tree;
 pub mod warnings;
@@ -50,7 +51,7 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
         Command::Export => export::export(client).await,
         Command::Rm { role } => remove(client, role).await,
         // Done without a cluster, before there is a client.
-        Command::Simulate { file } => crate::offline::quota::simulate(&file, &client.style),
+        Command::Simulate { file } => scenario::simulate(&file, &client.style),
     }
 }
 

@@ -47,7 +47,7 @@ impl Machine {
     }
 
     fn files(look: &MachineSource) -> Outcome<Self> {
-        let inventory = crate::offline::machine::read(&look.sysroot, look.reserved.as_ref())?;
+        let inventory = super::capture::read(&look.sysroot, look.reserved.as_ref())?;
         let topology = inventory.topology.as_deref().cloned();
         Ok(Self {
             name: look.sysroot.display().to_string(),

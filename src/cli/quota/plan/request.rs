@@ -33,7 +33,7 @@ pub(super) async fn build(client: &Client, wanted: QuotaPlan) -> Outcome<PlanRol
         });
     }
     let mut change = match &wanted.file {
-        Some(file) => crate::offline::quota::roles(file)?,
+        Some(file) => crate::cli::quota::scenario::roles(file)?,
         None => Change::default(),
     };
     if wanted.allow_overcommit {

@@ -10,6 +10,7 @@
 
 mod cluster;
 mod definition;
+pub mod expectation;
 mod framework;
 mod machine;
 mod observe;

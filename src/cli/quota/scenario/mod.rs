@@ -12,7 +12,7 @@ use std::path::Path;
 use mete_model::Code;
 use mete_model::quota::Charge;
 use mete_proto::convert::write_tree_change;
-use mete_simulator::scenario::{Scenario, ScenarioAction, Step, play};
+use mete_simulator::scenario::{Scenario, ScenarioAction, Step, expectation, play};
 
 use crate::cli::quota::change::Change;
 use crate::cli::quota::warnings;
@@ -32,10 +32,7 @@ pub fn simulate(path: &Path, style: &Style) -> Outcome {
     let mut unmet = Vec::new();
     let played = play(&file.scenario, |step| {
         let wanted = step.moment.and_then(|moment| file.wanted.get(moment));
-        unmet.extend(expectations::unmet(
-            wanted.map_or(&[], Vec::as_slice),
-            &step,
-        ));
+        unmet.extend(expectation::unmet(wanted.map_or(&[], Vec::as_slice), &step));
         steps.push(step);
     });
     played.map_err(|stuck| CliError::new(Code::Internal, stuck.to_string()))?;

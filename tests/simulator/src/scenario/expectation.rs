@@ -1,38 +1,24 @@
-//! Parses and checks a scenario's expectations: `[expect]` for the initial state and
-//! `[then.expect]` for later steps.
-//!
-//! They make a scenario a regression test for changes to the quota or to mete.
+//! Checks a scenario's expectations against the steps of its run. They make a scenario a regression
+//! test for changes to the quota or to mete.
 
 use mete_model::quota::{Cause, Kind};
-use mete_model::{ClaimId, Code, RolePath};
-use mete_simulator::scenario::Step;
+use mete_model::{ClaimId, Code, RolePath, Span};
 
-use super::file::{Reader, Value, amounts, in_order, named};
-use super::render::when;
-use crate::text_file::plain;
-
-const KEYS: [&str; 9] = [
-    "target",
-    "used",
-    "borrowed",
-    "lent",
-    "running",
-    "waiting",
-    "notices",
-    "reclaimed",
-    "refused",
-];
+use super::Step;
 
 /// One expectation.
 #[derive(Debug)]
-pub(super) struct Expectation {
+pub struct Expectation {
     /// Its line in the file.
-    line: usize,
-    what: Condition,
+    pub line: usize,
+    /// What must hold.
+    pub what: Condition,
 }
 
+/// A statement about one step.
 #[derive(Debug)]
-enum Condition {
+pub enum Condition {
+    /// An amount of one kind in a role.
     Number(RoleMetric, RolePath, Kind, u64),
     /// Tasks of a claim that live.
     Running(ClaimId, u32),
@@ -48,10 +34,14 @@ enum Condition {
 
 /// One of the numbers of a role.
 #[derive(Clone, Copy, Debug)]
-enum RoleMetric {
+pub enum RoleMetric {
+    /// What the role is entitled to.
     Target,
+    /// What it holds.
     Used,
+    /// What it holds above its guarantee.
     Borrowed,
+    /// The part of its guarantee that others hold.
     Lent,
 }
 
@@ -66,106 +56,9 @@ impl RoleMetric {
     }
 }
 
-/// Reads an `expect` table.
-///
-/// # Errors
-/// The value is not a table.
-pub(super) fn read_all(
-    reader: &mut Reader<'_>,
-    value: &Value<'_>,
-    wanted: &mut Vec<Expectation>,
-) -> Result<(), String> {
-    let table = value.get_ref().as_table();
-    let table = table.ok_or("expected a table, such as [expect]")?;
-    reader.keys(table, &KEYS, |reader, key, value| {
-        let word = match key {
-            "target" => RoleMetric::Target,
-            "used" => RoleMetric::Used,
-            "borrowed" => RoleMetric::Borrowed,
-            "lent" => RoleMetric::Lent,
-            "refused" => {
-                let what = Condition::Refused(code(value)?);
-                wanted.push(reader.wanted(value, what));
-                return Ok(true);
-            }
-            "reclaimed" => {
-                for (rule, tasks) in reclaimed(value)? {
-                    wanted.push(reader.wanted(value, Condition::Reclaimed(rule, tasks)));
-                }
-                return Ok(true);
-            }
-            "running" | "waiting" | "notices" => {
-                for (name, value) in in_order(named(value, key)?) {
-                    let claim = reader.known_claim(name)?;
-                    let what = match key {
-                        "running" => Condition::Running(claim, tasks(value)?),
-                        "notices" => Condition::Asked(claim, tasks(value)?),
-                        _ => Condition::Waiting(claim, reason(value)?),
-                    };
-                    wanted.push(reader.wanted(value, what));
-                }
-                return Ok(true);
-            }
-            _ => return Ok(false),
-        };
-        let form = "expected a table by role, such as { ml = { cpu = 8 } }";
-        for (name, value) in in_order(value.get_ref().as_table().ok_or(form)?) {
-            let role = reader.known_role(name)?;
-            for (kind, amount) in amounts(value)? {
-                let amount = amount.unwrap_or(0);
-                let what = Condition::Number(word, role.clone(), kind, amount);
-                wanted.push(reader.wanted(value, what));
-            }
-        }
-        Ok(true)
-    });
-    Ok(())
-}
-
-fn tasks(value: &Value<'_>) -> Result<u32, String> {
-    let tasks = plain(value.get_ref())?.parse();
-    tasks.map_err(|_| "expected a number of tasks".to_owned())
-}
-
-/// `30`, or by rule: `{ R1 = 29, R1L = 1 }`.
-fn reclaimed(value: &Value<'_>) -> Result<Vec<(Option<Cause>, u32)>, String> {
-    let Some(table) = value.get_ref().as_table() else {
-        return Ok(vec![(None, tasks(value)?)]);
-    };
-    let rules = in_order(table).into_iter().map(|(name, value)| {
-        let mut rules = Cause::ALL.into_iter();
-        let rule = rules.find(|rule| rule.as_str() == name);
-        let known = Cause::ALL.map(Cause::as_str).join(", ");
-        let rule = rule.ok_or_else(|| format!("unknown rule '{name}'; the rules are {known}"))?;
-        Ok((Some(rule), tasks(value)?))
-    });
-    rules.collect()
-}
-
-fn code(value: &Value<'_>) -> Result<Code, String> {
-    plain(value.get_ref())?
-        .parse()
-        .map_err(|bad| format!("{bad}"))
-}
-
-/// `false` for a claim that does not wait.
-fn reason(value: &Value<'_>) -> Result<Option<Code>, String> {
-    if value.get_ref().as_bool() == Some(false) {
-        return Ok(None);
-    }
-    code(value).map(Some)
-}
-
-impl Reader<'_> {
-    fn wanted(&self, value: &Value<'_>, what: Condition) -> Expectation {
-        let line = self.mistakes.line(value.span().start);
-        Expectation { line, what }
-    }
-}
-
 /// Describes each unmet expectation, with its line, and each unexpected refusal.
 #[must_use]
-pub(super) fn unmet(wanted: &[Expectation], step: &Step) -> Vec<String> {
+pub fn unmet(wanted: &[Expectation], step: &Step) -> Vec<String> {
     let unmet = wanted.iter().filter_map(|wanted| {
         let fault = wanted.what.fault(step)?;
         Some(format!(
@@ -245,4 +138,13 @@ impl Condition {
             }
         }
     }
+}
+
+/// Formats a time since the start.
+#[must_use]
+pub fn when(at: Span) -> String {
+    if at == Span::ZERO {
+        return "0s".to_owned();
+    }
+    at.to_string()
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use mete_broker::leader::numbers::Numbers;
 use mete_model::quota::Kind;
 use mete_model::{RolePath, Span};
+use mete_simulator::scenario::expectation::when;
 use mete_simulator::scenario::{Earmark, Notice, Reclaimed, Step, Tasks, Waiting};
 use serde_json::{Map, Value, json};
 
@@ -249,14 +250,6 @@ fn by_role(
     roles
         .map(|(role, kinds)| (role.to_string(), of(kinds)))
         .collect()
-}
-
-/// Formats a time since the start.
-pub(super) fn when(at: Span) -> String {
-    if at == Span::ZERO {
-        return "0s".to_owned();
-    }
-    at.to_string()
 }
 
 /// Seconds as a JSON number, an integer where possible.

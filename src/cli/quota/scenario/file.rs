@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::quota::{AmountsPatch, Kind};
 use mete_model::{ClaimId, RolePath, Span};
+use mete_simulator::scenario::expectation::Expectation;
 use mete_simulator::scenario::{Moment, Scenario, ScenarioAction};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::expectations::{self, Expectation};
-use super::{claims, node};
+use super::{claims, expectations, node};
 use crate::cli::quota::change::{Change, RoleChange, Setting};
 use crate::text_file::{Mistakes, plain};
 use crate::values::{self, QuotaValue};
