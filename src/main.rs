@@ -1,6 +1,8 @@
-//! The `mete` binary. [`cli`] is the API client, [`daemon`] runs the long-lived processes and
-//! [`settings`] configures them. [`mod@bench`] holds the benchmarks, [`offline`] the commands that
-//! need no cluster, and [`plane`] a local Kubernetes control plane for demos and benchmarks.
+//! The `mete` binary. [`cli`] parses the command line and holds the client commands, [`daemon`] runs
+//! the long-lived processes and [`config`] holds their settings.
+//!
+//! They share [`globals`], [`client`], [`values`], [`text_file`], [`output`] and [`error`]. A module
+//! imports only those that are named after it here.
 
 use std::process::ExitCode;
 
@@ -8,7 +10,6 @@ use mete_bench::node::neighbour;
 use mete_bench::readers::clients;
 
 pub mod allocator;
-pub mod args;
 pub mod cli;
 pub mod client;
 pub mod config;

@@ -349,35 +349,6 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_a_daemon_is_absolute_from_the_beginning() {
-        let here = std::env::current_dir().expect("a working directory");
-        assert_eq!(directory("rel/x"), Ok(here.join("rel/x")));
-        assert_eq!(directory("/srv/mete"), Ok("/srv/mete".into()));
-        assert!(directory("").is_err());
-        let line = [
-            "mete",
-            "agent",
-            "start",
-            "--state-dir",
-            "s",
-            "--run-dir",
-            "r",
-        ];
-        let cli = crate::args::Cli::read(line.iter().map(ToString::to_string));
-        let command = cli
-            .map_err(|error| error.to_string())
-            .expect("good flags")
-            .command;
-        let crate::args::Command::Agent(crate::args::daemon::Agent::Start(start)) = command else {
-            panic!("another command");
-        };
-        let told = crate::config::sources::Resolved::gather(None, &Default::default(), &start);
-        let agent = told.expect("good settings").settings.agent;
-        assert_eq!(agent.state_directory, here.join("s"));
-        assert_eq!(agent.run_directory, Some(here.join("r")));
-    }
-
-    #[test]
     fn a_pause_is_seconds_and_a_timeout_more_than_nothing() {
         assert_eq!(pause("2"), Ok(Span::seconds(2)));
         assert_eq!(pause("0.5"), Ok(Span(500)));

@@ -1,7 +1,10 @@
 //! `mete admin`: Raft status, leadership transfer and membership changes.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::ValueHint::FilePath;
+use clap::{Args, Subcommand};
 use mete_model::{Bytes, Code, Span};
 use mete_proto::admin::v1::{
     AddMasterRequest, GetRaftRequest, GetRaftResponse, GetStatusRequest, GetStatusResponse, Master,
@@ -12,14 +15,103 @@ use serde_json::json;
 use super::support::client::Client;
 use super::support::confirm::confirm;
 use super::{bundle, snapshot, upgrade};
-use crate::args::objects::{Admin as Command, Debug, Member, MemberAdd, Raft, Upgrade};
 use crate::client::{Cluster, admin};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
 use crate::output::{Listing, Row, display, note, print_one};
+use crate::values;
 
 /// Timeout for asking the leader after a follower has answered.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// `admin …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// Inspect Raft or transfer leadership
+    #[command(subcommand)]
+    Raft(Raft),
+    /// List, add, promote and remove masters
+    #[command(subcommand)]
+    Member(Member),
+    /// Back up and restore the cluster state
+    #[command(subcommand)]
+    Snapshot(snapshot::Command),
+    /// Prepare a rolling upgrade of the masters
+    #[command(subcommand)]
+    Upgrade(Upgrade),
+    /// Collect diagnostics
+    #[command(subcommand)]
+    Debug(Debug),
+}
+
+/// `admin upgrade …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Upgrade {
+    /// Check that it is safe to stop one master; with --check, exit with code 9 if not
+    Check,
+}
+
+/// `admin debug …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Debug {
+    /// Write a diagnostic bundle; it omits the commands and environments of tasks
+    Bundle {
+        /// Output file, or - for stdout
+        #[arg(value_name = "FILE", value_hint = FilePath)]
+        file: PathBuf,
+        /// Overwrite an existing file
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+/// `admin raft …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Raft {
+    /// Show each master's Raft role, term and replication lag
+    Status,
+    /// Transfer leadership to another voter
+    Transfer {
+        /// The new leader, such as m2; defaults to any up-to-date voter
+        #[arg(long, value_name = "MASTER", value_parser = values::master)]
+        to: Option<u64>,
+    },
+}
+
+/// `admin member …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Member {
+    /// List the masters
+    List,
+    /// Add a master; it becomes a voter when it has caught up
+    Add(MemberAdd),
+    /// Promote a learner to voter when it has caught up
+    Promote {
+        /// The learner, such as m4
+        #[arg(value_name = "MASTER", value_parser = values::master)]
+        master: u64,
+    },
+    /// Remove a master permanently; refused if the rest would lose quorum
+    Rm {
+        /// The master, such as m2
+        #[arg(value_name = "MASTER", value_parser = values::master)]
+        master: u64,
+    },
+}
+
+/// `admin member add`.
+#[derive(Clone, Debug, Args)]
+pub struct MemberAdd {
+    /// Address that the new master will listen on
+    #[arg(value_name = "HOST:PORT", value_parser = values::host_port)]
+    pub address: String,
+    /// Add it as a non-voting learner
+    #[arg(long)]
+    pub learner: bool,
+    /// Remove this master in the same step that makes the new one a voter
+    #[arg(long, value_name = "MASTER", value_parser = values::master)]
+    pub replaces: Option<u64>,
+}
 
 /// Runs the subcommand.
 ///

@@ -1,5 +1,6 @@
 //! `mete agent show`: reads an agent's grants and runs directly from its node API.
 
+use clap::{Args, Subcommand};
 use mete_model::Code;
 use mete_proto::admin::v1::Kind;
 use mete_proto::admin::v1::object::Object as Content;
@@ -8,11 +9,44 @@ use mete_proto::types::v1::TaskPhase;
 use serde_json::{Value, json};
 
 use super::support::client::Client;
-use crate::args::daemon::AgentShow;
-use crate::client::node;
+use crate::client::{completions, node};
+use crate::config::agent::Agent;
+use crate::config::flags::Flags;
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
 use crate::output::{Listing, Row, Style, display, print_checked};
+use crate::values;
+
+/// `agent …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// Run an agent in the foreground; its tasks keep running when it stops
+    Start(Flags<Agent>),
+    /// Check that this host can run an agent
+    Check(Flags<Agent>),
+    /// Show an agent's own record of its grants and runs
+    Show(AgentShow),
+}
+
+/// `agent show`.
+#[derive(Clone, Debug, Args)]
+pub struct AgentShow {
+    /// Node name; by default the agent at --address is queried
+    #[arg(
+        value_name = "NODE",
+        conflicts_with = "address",
+        add = completions::nodes()
+    )]
+    pub node: Option<String>,
+    /// Address of the agent's node API
+    #[arg(
+        long,
+        value_name = "HOST:PORT",
+        default_value = "127.0.0.1:7444",
+        value_parser = values::host_port
+    )]
+    pub address: String,
+}
 
 /// Runs the command.
 ///

@@ -1,19 +1,57 @@
 //! `mete config`: prints, shows and validates the configuration of the command line and the
 //! daemons.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::Subcommand;
+use clap::ValueHint::FilePath;
 use mete_model::Code;
 use serde_json::json;
 use toml::de::{DeTable, DeValue};
 
-use crate::args::objects::Config as Command;
 use crate::client::context::{self, ClientConfig, config_path, flag_or_variable};
 use crate::config::{DAEMONS, Known, Shown};
 use crate::error::{CliError, Outcome, exit};
 use crate::globals::Globals;
 use crate::output::{Listing, Row, Style, out, print_one};
 use crate::text_file::{self, Mistakes, refusal};
+
+/// `config …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// Print a default configuration file with every key documented
+    Default {
+        /// Print this daemon's file instead of the command line's
+        #[arg(value_name = "DAEMON", value_parser = daemons())]
+        daemon: Option<String>,
+    },
+    /// Show the effective configuration
+    Show {
+        /// Show this daemon's settings instead of the command line's
+        #[arg(value_name = "DAEMON", value_parser = daemons())]
+        daemon: Option<String>,
+        /// Read the daemon's settings from this file instead of the default one
+        #[arg(long, value_name = "FILE", requires = "daemon", value_hint = FilePath)]
+        config: Option<PathBuf>,
+        /// Show where each value comes from
+        #[arg(long)]
+        origin: bool,
+    },
+    /// Check a configuration file and report every error
+    Validate {
+        /// File to check; defaults to the command line's configuration
+        #[arg(value_name = "FILE", value_hint = FilePath)]
+        file: Option<PathBuf>,
+        /// The daemon that the file is for; inferred from a file name such as agent.toml
+        #[arg(long, value_name = "DAEMON", value_parser = daemons(), requires = "file")]
+        daemon: Option<String>,
+    },
+}
+
+/// The names of the daemons that have a settings file.
+fn daemons() -> clap::builder::PossibleValuesParser {
+    DAEMONS.map(|daemon| daemon.name).into()
+}
 
 /// Runs the subcommand.
 ///

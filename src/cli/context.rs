@@ -1,13 +1,51 @@
 //! `mete context`: manages the named clusters in the user's configuration file.
 
+use clap::Subcommand;
 use mete_model::Code;
 use serde_json::{Value, json};
 
-use crate::args::objects::Context as Command;
+use crate::client::completions;
 use crate::client::context::{ClientConfig, Context, config_path, flag_or_variable};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
 use crate::output::{Listing, Row, nearest, print_one};
+
+/// `context …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// List contexts
+    List,
+    /// Set the current context
+    Use {
+        /// Context name
+        #[arg(value_name = "NAME", add = completions::contexts())]
+        name: String,
+    },
+    /// Create or change a context; give its masters with --master
+    Set {
+        /// Context name
+        #[arg(value_name = "NAME", add = completions::contexts())]
+        name: String,
+        /// Require the context's name to confirm irreversible commands; =false turns this off
+        #[arg(
+            long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
+            default_missing_value = "true"
+        )]
+        protected: Option<bool>,
+    },
+    /// Show a context
+    Show {
+        /// Context name; defaults to the current context
+        #[arg(value_name = "NAME", add = completions::contexts())]
+        name: Option<String>,
+    },
+    /// Remove a context
+    Rm {
+        /// Context name
+        #[arg(value_name = "NAME", add = completions::contexts())]
+        name: String,
+    },
+}
 
 /// Runs the subcommand.
 ///

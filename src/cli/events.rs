@@ -4,17 +4,17 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use clap::Args;
 use mete_model::Code;
 use mete_proto::admin::v1::GetStatusRequest;
 use mete_proto::events::v1::{Event, WatchRequest};
 use serde_json::{Value, json};
 
 use super::support::client::Client;
-use crate::args::objects::Events;
 use crate::client::{admin, events};
 use crate::error::{CliError, Outcome};
 use crate::output::{Format, Listing, Row, display, note, out, reader_is_gone};
-use crate::values::Since;
+use crate::values::{self, Since};
 
 /// How far back to list without `--since` or `--follow`.
 const DEFAULT_LOOKBACK_MS: u64 = 3_600_000;
@@ -24,6 +24,17 @@ const GAP_LOOKBACK_MS: u64 = 600_000;
 
 /// Delay before reopening a broken stream.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+
+/// `events`.
+#[derive(Clone, Debug, Args)]
+pub struct Events {
+    /// Keep printing new events
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Start after this revision or this long ago, such as 5m; defaults to 1h, or to now with -f
+    #[arg(long, value_name = "REV|SPAN", value_parser = values::since)]
+    pub since: Option<Since>,
+}
 
 /// Runs the command.
 ///

@@ -1,5 +1,6 @@
 //! `mete framework`: lists, shows, suppresses and removes frameworks.
 
+use clap::{Args, Subcommand};
 use mete_model::Code;
 use mete_model::quota::Band;
 use mete_proto::admin::v1::object::Object as Content;
@@ -13,10 +14,50 @@ use serde_json::{Value, json};
 use super::support::client::Client;
 use super::support::confirm::confirm;
 use super::support::watch;
-use crate::args::objects::{Framework as Command, FrameworkSet};
-use crate::client::admin;
+use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome};
 use crate::output::{Listing, Row, display, print_checked, print_one};
+
+/// `framework …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// List frameworks
+    List,
+    /// Show a framework, its claims and why they are waiting
+    Show {
+        /// Framework name, ID or unique prefix
+        #[arg(value_name = "FRAMEWORK", add = completions::frameworks())]
+        framework: String,
+    },
+    /// Suppress or revive offers to a framework
+    Set(FrameworkSet),
+    /// Remove a framework permanently and kill all its tasks
+    Rm {
+        /// Framework name, ID or unique prefix
+        #[arg(value_name = "FRAMEWORK", add = completions::frameworks())]
+        framework: String,
+    },
+}
+
+/// `framework set`.
+#[derive(Clone, Debug, Args)]
+pub struct FrameworkSet {
+    /// Framework name, ID or unique prefix
+    #[arg(value_name = "FRAMEWORK", add = completions::frameworks())]
+    pub framework: String,
+    /// Stop offers for this role, or for all roles if none is given; may be repeated
+    #[arg(
+        long, value_name = "ROLE", num_args = 0..=1, require_equals = true,
+        default_missing_value = "", add = completions::roles()
+    )]
+    pub suppress: Vec<String>,
+    /// Resume offers and forget earlier declines; takes a role like --suppress
+    #[arg(
+        long, value_name = "ROLE", num_args = 0..=1, require_equals = true,
+        default_missing_value = "", add = completions::roles()
+    )]
+    pub revive: Vec<String>,
+}
 
 /// Runs the subcommand.
 ///

@@ -1,10 +1,11 @@
 //! `mete help`: prints command help, the embedded reason-code pages and the output schema.
 
-use clap::CommandFactory;
+use clap::{Args, CommandFactory};
 use mete_model::Code;
 use serde_json::json;
 
-use crate::args::Cli;
+use super::Cli;
+use crate::client::completions;
 use crate::error::{CliError, Outcome};
 use crate::output::{Listing, Row, Style, nearest, out, schema};
 
@@ -134,6 +135,15 @@ pages![
     "UNSUPPORTED",
     "USAGE",
 ];
+
+/// `help`.
+#[derive(Clone, Debug, Args)]
+pub struct Help {
+    /// A command such as `batch run`, a reason code such as NO_CAPACITY, `codes` to list all reason
+    /// codes, or `schema` for the JSON Schema of the output
+    #[arg(value_name = "CODE|TOPIC", add = completions::codes())]
+    pub topic: Vec<String>,
+}
 
 /// Prints the help that was asked for.
 ///

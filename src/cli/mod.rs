@@ -2,25 +2,24 @@
 //!
 //! [`start`] is the entry point. Client commands are ordinary gRPC clients and make no scheduling
 //! decisions; [`support`] holds their shared code. Data goes to stdout and everything else to
-//! stderr.
+//! stderr. Each command's module defines its arguments, and doc comments on commands and flags are
+//! their help text.
 
 use std::ffi::OsString;
 use std::pin::Pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::CommandFactory;
+use clap::{CommandFactory, Parser, Subcommand};
 use mete_bench::Bench;
 use mete_model::Code;
 use tokio::runtime::Builder;
 
+use self::batch::Batch;
 use self::support::client::Client;
 use self::support::guard::{guard, is_local, is_repeated};
 use self::support::usage;
-use crate::args::batch::Batch;
-use crate::args::daemon::{Agent, Kube, Master, Service};
-use crate::args::objects::Quota;
-use crate::args::{Cli, Command};
+use crate::daemon::{demo, dev, kube, master, service};
 use crate::error::{CliError, Outcome, exit};
 use crate::globals::Globals;
 use crate::output::{
@@ -33,9 +32,12 @@ pub mod agent;
 pub mod batch;
 pub mod bench;
 pub mod bundle;
+#[cfg(test)]
+mod compatibility;
 pub mod config;
 pub mod context;
 pub mod events;
+mod examples;
 pub mod framework;
 pub mod help;
 pub mod node;
@@ -59,6 +61,152 @@ pub mod why;
 
 /// The default polling interval of `--watch`.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A two-level resource broker that lets batch jobs, services and Kubernetes pods share a cluster
+#[derive(Clone, Debug, Parser)]
+#[command(
+    name = "mete",
+    bin_name = "mete",
+    version,
+    disable_help_subcommand = true,
+    subcommand_required = true,
+    arg_required_else_help = true,
+    infer_long_args = false,
+    max_term_width = 100,
+    mut_subcommands = examples::add(),
+    after_help = "Get started: run `mete dev`, then in another terminal: mete run -- echo hello"
+)]
+pub struct Cli {
+    /// Flags that every command takes.
+    #[command(flatten)]
+    pub globals: Globals,
+    /// The subcommand.
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+impl Cli {
+    /// Parses a command line.
+    ///
+    /// # Errors
+    /// A usage error, or a request for help or the version.
+    pub fn read<I, T>(words: I) -> Result<Self, clap::Error>
+    where
+        I: IntoIterator<Item = T>,
+        T: Into<OsString>,
+    {
+        Self::try_parse_from(with_numbers(words.into_iter().map(Into::into)))
+    }
+}
+
+/// Top-level commands.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// Run a whole cluster in one process, for experiments and tests
+    Dev(dev::Dev),
+    /// Run a short demonstration of two frameworks sharing a cluster
+    Demo(demo::Demo),
+    /// Initialize or run a master
+    #[command(subcommand)]
+    Master(master::Command),
+    /// Run, check or inspect a node's agent
+    #[command(subcommand)]
+    Agent(agent::Command),
+    /// Run the service framework, which keeps N copies of a command running
+    #[command(subcommand)]
+    Service(service::Command),
+    /// Run the Kubernetes framework, which runs pods on mete's nodes
+    #[command(subcommand)]
+    Kube(kube::Command),
+    /// Submit and manage batch jobs, or run the batch framework
+    #[command(subcommand)]
+    Batch(Batch),
+    /// Run a job, stream its output and exit with its code (same as `batch run`)
+    Run(batch::run::Run),
+    /// Submit a job without waiting for it (same as `batch submit`)
+    Submit(batch::submit::Submit),
+    /// List jobs (same as `batch list`)
+    Ps(batch::list::List),
+    /// Print a job's output (same as `batch logs`)
+    Logs(batch::logs::Logs),
+    /// Show a summary of the cluster
+    Status,
+    /// Show a live view of roles, nodes and waiting claims
+    Top(top::Top),
+    /// Explain the state of a job, task, pod, framework, node, role or claim
+    Why(why::Why),
+    /// List or follow cluster events
+    Events(events::Events),
+    /// Inspect, drain and remove nodes
+    #[command(subcommand)]
+    Node(node::Command),
+    /// Inspect, suppress and remove frameworks
+    #[command(subcommand)]
+    Framework(framework::Command),
+    /// Inspect and rescind resource offers
+    #[command(subcommand)]
+    Offer(offer::Command),
+    /// Inspect and cancel preemptions
+    #[command(subcommand)]
+    Ticket(ticket::Command),
+    /// Inspect, kill and connect to the tasks of any framework
+    #[command(subcommand)]
+    Task(task::Command),
+    /// Manage roles and their guarantees, limits and weights
+    #[command(subcommand)]
+    Quota(quota::Command),
+    /// Manage the masters: Raft membership, backups and upgrades
+    #[command(subcommand)]
+    Admin(admin::Command),
+    /// Run a benchmark
+    #[command(subcommand)]
+    Bench(Bench),
+    /// Test simulated clusters with deterministic fault injection
+    Simulate(simulate::Simulate),
+    /// Manage the named clusters in your configuration file
+    #[command(subcommand)]
+    Context(context::Command),
+    /// Print, inspect and validate configuration files
+    #[command(subcommand)]
+    Config(config::Command),
+    /// Print a shell completion script
+    Completion(shell::Completion),
+    /// Write the man pages to a directory
+    Man(shell::Man),
+    /// Show help for a command or a reason code
+    Help(help::Help),
+    /// Print the version
+    Version,
+}
+
+/// Rewrites `--memory -1GiB` as `--memory=-1GiB`, so that a negative number gets its flag's own
+/// error message instead of "unknown flag". No flag name starts with a digit.
+fn with_numbers(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut joined: Vec<OsString> = Vec::new();
+    let mut ours = true;
+    for word in words {
+        ours &= word != "--";
+        let is_number = word
+            .to_str()
+            .and_then(|text| text.strip_prefix('-'))
+            .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit() || c == '.'));
+        let flag = joined
+            .last_mut()
+            .filter(|flag| flag.to_str().is_some_and(is_long_flag));
+        match flag {
+            Some(flag) if ours && is_number => {
+                flag.push("=");
+                flag.push(word);
+            }
+            Some(_) | None => joined.push(word),
+        }
+    }
+    joined
+}
+
+fn is_long_flag(word: &str) -> bool {
+    word.len() > 2 && word.starts_with("--") && !word.contains('=')
+}
 
 /// Runs one command and gives its exit code.
 #[must_use]
@@ -113,10 +261,7 @@ fn spoken_format(arguments: &[OsString]) -> Format {
 
 fn in_runtime(cli: Cli) -> Outcome<u8> {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let runtime = if matches!(
-        cli.command,
-        Command::Batch(crate::args::batch::Batch::Executor(_))
-    ) {
+    let runtime = if matches!(cli.command, Command::Batch(Batch::Executor(_))) {
         // It does one thing at a time: a second thread would only be woken for each.
         Builder::new_current_thread().enable_all().build()
     } else {
@@ -152,7 +297,7 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
 fn workers(command: &Command, cores: usize) -> usize {
     if matches!(
         command,
-        Command::Master(Master::Start(_)) | Command::Kube(Kube::Start(_))
+        Command::Master(master::Command::Start(_)) | Command::Kube(kube::Command::Start(_))
     ) {
         cores.saturating_sub(1).max(1)
     } else if matches!(command, Command::Bench(Bench::Commit(_))) {
@@ -199,7 +344,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Offer(command) => offer::run(&client()?, command).await.map(done),
         Command::Ticket(command) => ticket::run(&client()?, command).await.map(done),
         Command::Task(command) => Box::pin(task::run(globals, command)).await,
-        Command::Quota(Quota::Simulate { file }) => {
+        Command::Quota(quota::Command::Simulate { file }) => {
             quota::scenario::simulate(&file, &globals.style()).map(done)
         }
         Command::Quota(command) => quota::run(&client()?, command).await.map(done),
@@ -216,7 +361,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Help(flags) => help::help(&flags.topic, &globals.style()).map(done),
         Command::Version => version(&globals.style()).map(done),
         Command::Simulate(flags) => simulate::simulate(&flags, &globals.style()).map(done),
-        Command::Agent(Agent::Show(flags)) => agent::show(globals, flags).await.map(done),
+        Command::Agent(agent::Command::Show(flags)) => agent::show(globals, flags).await.map(done),
         Command::Dev(_)
         | Command::Demo(_)
         | Command::Master(_)
@@ -246,26 +391,28 @@ fn version(style: &Style) -> Outcome {
 /// Runs a daemon or a benchmark.
 async fn daemon(globals: &Globals, command: Command) -> Outcome<u8> {
     use crate::config::sources::load;
-    use crate::daemon::{self, commands, start_log};
+    use crate::daemon::{self, start_log};
     let style = globals.style();
     start_log(globals.verbose);
     let done = |()| 0;
     match command {
-        Command::Dev(flags) => commands::dev(flags).await.map(done),
-        Command::Demo(flags) => Box::pin(commands::demo(flags)).await.map(done),
-        Command::Master(flags) => commands::master(flags, &style).await.map(done),
-        Command::Agent(Agent::Start(flags)) => {
+        Command::Dev(flags) => dev::run(flags).await.map(done),
+        Command::Demo(flags) => Box::pin(demo::run(flags)).await.map(done),
+        Command::Master(flags) => master::run(flags, &style).await.map(done),
+        Command::Agent(agent::Command::Start(flags)) => {
             let told = load(&flags, globals)?;
             daemon::agent::start(&told.settings).await.map(done)
         }
-        Command::Agent(Agent::Check(flags)) => daemon::check::run(&flags, globals, &style).await,
-        Command::Service(Service::Start(flags)) => {
-            let told = load(&flags, globals)?;
-            daemon::service::start(&told.settings).await.map(done)
+        Command::Agent(agent::Command::Check(flags)) => {
+            daemon::check::run(&flags, globals, &style).await
         }
-        Command::Kube(command) => commands::kube(command, globals, &style).await,
+        Command::Service(service::Command::Start(flags)) => {
+            let told = load(&flags, globals)?;
+            service::start(&told.settings).await.map(done)
+        }
+        Command::Kube(command) => kube::run(command, globals, &style).await,
         Command::Bench(flags) => bench::run(flags, &style).await.map(done),
-        Command::Agent(Agent::Show(_))
+        Command::Agent(agent::Command::Show(_))
         | Command::Batch(_)
         | Command::Run(_)
         | Command::Submit(_)
@@ -332,6 +479,48 @@ fn report_panics() {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_negative_number_belongs_to_the_flag_before_it_and_never_to_the_users_command() {
+        let words = "mete run --memory -1GiB --yes -v --priority=-2 -3 -- head --lines -5";
+        let read = with_numbers(words.split(' ').map(OsString::from));
+        assert_eq!(
+            read.join(std::ffi::OsStr::new(" ")),
+            "mete run --memory=-1GiB --yes -v --priority=-2 -3 -- head --lines -5"
+        );
+    }
+
+    #[test]
+    fn a_directory_of_a_daemon_is_absolute_from_the_beginning() {
+        let here = std::env::current_dir().expect("a working directory");
+        assert_eq!(crate::values::directory("rel/x"), Ok(here.join("rel/x")));
+        assert_eq!(
+            crate::values::directory("/srv/mete"),
+            Ok("/srv/mete".into())
+        );
+        assert!(crate::values::directory("").is_err());
+        let line = [
+            "mete",
+            "agent",
+            "start",
+            "--state-dir",
+            "s",
+            "--run-dir",
+            "r",
+        ];
+        let cli = Cli::read(line.iter().map(ToString::to_string));
+        let command = cli
+            .map_err(|error| error.to_string())
+            .expect("good flags")
+            .command;
+        let Command::Agent(agent::Command::Start(start)) = command else {
+            panic!("another command");
+        };
+        let told = crate::config::sources::Resolved::gather(None, &Default::default(), &start);
+        let agent = told.expect("good settings").settings.agent;
+        assert_eq!(agent.state_directory, here.join("s"));
+        assert_eq!(agent.run_directory, Some(here.join("r")));
+    }
 
     #[test]
     fn the_definition_of_all_commands_is_sound() {

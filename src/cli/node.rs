@@ -7,8 +7,11 @@ mod machine;
 mod topo;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
-use mete_model::Code;
+use clap::ValueHint::FilePath;
+use clap::{Args, Subcommand};
+use mete_model::{Code, Span};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{
     DeactivateNodeRequest, DrainNodeRequest, Filter, Kind, Node, Object, ReactivateNodeRequest,
@@ -17,16 +20,95 @@ use mete_proto::admin::v1::{
 use mete_proto::types::v1 as types;
 use serde_json::{Map, Value, json};
 
+use self::fit::NodeFit;
+use self::machine::MachineSource;
 use super::support::client::Client;
 use super::support::confirm::confirm;
 use super::support::watch;
 use super::task;
-use crate::args::node::{Node as Command, NodeDrain, NodeList};
-use crate::client::admin;
+use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
 use crate::output::{Listing, Row, display, print_checked, print_one};
-use crate::values::once;
+use crate::values::{self, once};
+
+/// `node …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// List nodes
+    List(NodeList),
+    /// Show a node and its tasks
+    Show {
+        /// Node name or unique prefix
+        #[arg(value_name = "NODE", add = completions::nodes())]
+        node: String,
+    },
+    /// Show a machine's cores, caches, NUMA nodes and devices, and which are granted
+    Topo(MachineSource),
+    /// Show which cores, memory and devices a task would get on a machine, or why it does not fit
+    Fit(NodeFit),
+    /// Save this machine's hardware description for `node topo` and `node fit`
+    #[command(after_help = "The archive holds only hardware files from /sys and /proc.")]
+    Capture {
+        /// Output file, or - for stdout
+        #[arg(value_name = "FILE.tar", value_hint = FilePath)]
+        file: PathBuf,
+        /// Overwrite an existing file
+        #[arg(long)]
+        force: bool,
+    },
+    /// Stop placing new tasks on a node; its running tasks continue
+    Deactivate {
+        /// Node name or unique prefix
+        #[arg(value_name = "NODE", add = completions::nodes())]
+        node: String,
+        /// Reason to show in `node show`
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+    /// Allow new tasks on a node again
+    Reactivate {
+        /// Node name or unique prefix
+        #[arg(value_name = "NODE", add = completions::nodes())]
+        node: String,
+    },
+    /// Stop placing new tasks on a node and evict its running tasks by a deadline
+    Drain(NodeDrain),
+    /// Remove a node permanently and mark its tasks as lost
+    Rm {
+        /// Node name or unique prefix
+        #[arg(value_name = "NODE", add = completions::nodes())]
+        node: String,
+    },
+}
+
+/// `node drain`.
+#[derive(Clone, Debug, Args)]
+pub struct NodeDrain {
+    /// Node name or unique prefix
+    #[arg(value_name = "NODE", add = completions::nodes())]
+    pub node: String,
+    /// Evict tasks that are still running after this time
+    #[arg(long, value_name = "TIME", default_value = "10m")]
+    pub deadline: Span,
+    /// Maximum time from SIGTERM to SIGKILL for evicted tasks
+    #[arg(long, value_name = "TIME", default_value = "10s")]
+    pub grace: Span,
+    /// Cancel the drain: remaining tasks continue and new tasks may start
+    #[arg(long, conflicts_with_all = ["deadline", "grace"])]
+    pub cancel: bool,
+}
+
+/// `node list`.
+#[derive(Clone, Debug, Default, Args)]
+pub struct NodeList {
+    /// Only these states: ready, recovering, draining, drained, deactivated, unreachable, gone
+    #[arg(long = "state", value_name = "STATE", value_delimiter = ',')]
+    pub states: Vec<String>,
+    /// Only nodes with this label; may be repeated
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = values::key_value)]
+    pub labels: Vec<(String, String)>,
+}
 
 /// Runs the subcommand.
 ///

@@ -1,5 +1,6 @@
 //! `mete offer`: lists, shows and rescinds offers.
 
+use clap::{Args, Subcommand};
 use mete_model::{Bytes, Code, MilliCpu};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object, OfferRow, RescindOffersRequest};
@@ -8,8 +9,7 @@ use serde_json::{Value, json};
 use super::framework;
 use super::support::client::Client;
 use super::support::{verdicts, watch};
-use crate::args::objects::{Offer as Command, OfferHistory, OfferList};
-use crate::client::admin;
+use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome};
 use crate::output::{Listing, Row, display, print_one};
 
@@ -18,6 +18,62 @@ const LONG_HOLD_MS: u64 = 1_000;
 
 /// Maximum number of frameworks in the footer.
 const MAX_SLOW_FRAMEWORKS: usize = 5;
+
+/// `offer …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// List outstanding offers, and the frameworks that are slow to answer them
+    List(OfferList),
+    /// List ended offers and their outcomes, newest first
+    ///
+    /// The leader keeps the last 10,000 offers of its term.
+    History(OfferHistory),
+    /// Show an offer
+    Show {
+        /// Offer ID, such as o-3-17
+        #[arg(value_name = "OFFER")]
+        offer: String,
+    },
+    /// Withdraw open offers
+    Rescind {
+        /// Offer IDs, such as o-3-17
+        #[arg(value_name = "OFFER", required = true)]
+        offers: Vec<String>,
+    },
+}
+
+/// `offer list`.
+#[derive(Clone, Debug, Default, Args)]
+pub struct OfferList {
+    /// Only offers to this framework
+    #[arg(long, value_name = "NAME", add = completions::frameworks())]
+    pub framework: Option<String>,
+    /// Only offers on this node
+    #[arg(long, value_name = "NODE", add = completions::nodes())]
+    pub node: Option<String>,
+    /// Only unanswered offers
+    #[arg(long)]
+    pub open: bool,
+}
+
+/// `offer history`.
+#[derive(Clone, Debug, Default, Args)]
+pub struct OfferHistory {
+    /// Only offers to this framework
+    #[arg(long, value_name = "NAME", add = completions::frameworks())]
+    pub framework: Option<String>,
+    /// Only offers on this node
+    #[arg(long, value_name = "NODE", add = completions::nodes())]
+    pub node: Option<String>,
+    /// Only offers with these outcomes
+    #[arg(long = "state", value_name = "STATE", value_delimiter = ',',
+        value_parser = ["accepted", "declined", "rescinded", "expired"])]
+    pub states: Vec<String>,
+    /// Maximum number of offers
+    #[arg(long, value_name = "N", default_value_t = 100,
+        value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub limit: u32,
+}
 
 /// Runs the subcommand.
 ///

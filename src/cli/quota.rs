@@ -13,7 +13,10 @@ pub mod tree;
 pub mod warnings;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
+use clap::ValueHint::FilePath;
+use clap::{Args, Subcommand};
 use mete_model::quota::Kind as Counted;
 use mete_model::{Code, MilliCpu, RolePath};
 use mete_proto::admin::v1::object::Object as Content;
@@ -21,14 +24,93 @@ use mete_proto::admin::v1::{ChangeRolesRequest, Filter, Kind, Object, RemoveRole
 use mete_proto::types::v1 as types;
 use serde_json::{Value, json};
 
-use self::change::Change;
+use self::change::{Change, RoleFlags};
+use self::history::QuotaHistory;
+use self::plan::QuotaPlan;
 use super::support::client::Client;
 use super::support::confirm::confirm_protected;
 use super::support::watch;
-use crate::args::objects::{Quota as Command, QuotaSet};
-use crate::client::admin;
+use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome};
 use crate::output::print_one;
+use crate::values;
+
+/// `quota …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// Show the role tree with each role's guarantee, usage, borrowing and waiting demand
+    Tree {
+        /// Only this resource kind, such as cpu, mem or gpu
+        #[arg(long, value_name = "KIND", value_parser = values::quota_kind)]
+        resource: Option<Counted>,
+    },
+    /// Show a role's settings, usage and claims
+    Show {
+        /// Role path, such as ml/vision; / is the root
+        #[arg(value_name = "ROLE", add = completions::roles())]
+        role: String,
+    },
+    /// Create or change a role; omitted settings keep their values
+    #[command(after_help = SET_HELP)]
+    Set(Box<QuotaSet>),
+    /// Preview a quota change: which tasks would start, be preempted or wait
+    #[command(after_help = PLAN_HELP)]
+    Plan(Box<QuotaPlan>),
+    /// Apply a plan atomically, unless it is out of date
+    Apply {
+        /// Plan ID, such as p-3-17
+        #[arg(long, value_name = "PLAN", required_unless_present = "file")]
+        plan: Option<String>,
+        /// Plan and apply this roles file in one step
+        #[arg(short = 'f', long, value_name = "FILE.toml", value_hint = FilePath,
+              conflicts_with = "plan")]
+        file: Option<PathBuf>,
+    },
+    /// Print all roles and the root's settings as a file for `plan -f` and `apply -f`
+    Export,
+    /// List quota changes and who made them, newest first
+    ///
+    /// The last 1,000 changes are kept. A change to several roles counts once per role.
+    History(QuotaHistory),
+    /// Remove a role that no framework uses
+    Rm {
+        /// Role path, such as ml/vision
+        #[arg(value_name = "ROLE", add = completions::roles())]
+        role: String,
+    },
+    /// Simulate a quota scenario without a cluster
+    #[command(after_help = SIMULATE_HELP)]
+    Simulate {
+        /// Scenario file with nodes, roles and timed events
+        #[arg(value_name = "FILE.toml")]
+        file: PathBuf,
+    },
+}
+
+const SIMULATE_HELP: &str = "\
+The scenario runs the real master code on simulated nodes in virtual time.
+docs/quota-scenarios.md describes the file format, and docs/operate/scenarios has samples.";
+
+const PLAN_HELP: &str = "\
+The leader simulates the change on a copy of its state; the cluster is not changed.
+Exit code with --check: 0 if nothing would change, 10 if something would, 8 if it is impossible.";
+
+const SET_HELP: &str = "\
+Amounts are comma-separated: cpu=8, mem=16GiB, disk=1TiB, gpu=4, gpu/a100=2, xcpu=8 (exclusive
+CPUs), count/NAME=10. KIND=none unsets one. A percentage such as cpu=25% refers to the parent's
+guarantee or limit, or to the cluster if no ancestor sets one. In --reserve it refers to the role's
+own guarantee.";
+
+/// `quota set`.
+#[derive(Clone, Debug, Args)]
+pub struct QuotaSet {
+    /// Role path, such as ml/vision; / is the root
+    #[arg(value_name = "ROLE", add = completions::roles())]
+    pub role: String,
+    /// The settings to change.
+    #[command(flatten)]
+    pub flags: RoleFlags,
+}
 
 /// Runs the subcommand.
 ///

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::args::Cli;
+use super::Cli;
 
 /// Packages with user-facing services.
 const PACKAGES: [&str; 5] = [

@@ -1,14 +1,30 @@
 //! `mete completion` and `mete man`: generated from the clap definitions.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use clap::CommandFactory;
+use clap::{Args, CommandFactory};
 use clap_complete::env::Shells;
 use mete_model::Code;
 
-use crate::args::Cli;
+use super::Cli;
 use crate::error::{CliError, Outcome};
 use crate::output::{note, out_bytes};
+
+/// `completion`.
+#[derive(Clone, Debug, Args)]
+pub struct Completion {
+    /// The shell to generate the script for
+    #[arg(value_name = "SHELL", value_parser = ["bash", "zsh", "fish", "elvish", "powershell"])]
+    pub shell: String,
+}
+
+/// `man`.
+#[derive(Clone, Debug, Args)]
+pub struct Man {
+    /// Output directory; created if it does not exist
+    #[arg(value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
+    pub directory: PathBuf,
+}
 
 /// Prints the script that makes a shell complete commands, flags and names.
 ///

@@ -2,8 +2,11 @@
 //! subcommands, `inspect` and `restore`, are implemented with the daemons.
 
 use std::io::IsTerminal;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::ValueHint::FilePath;
+use clap::{Args, Subcommand};
 use mete_model::{Bytes, Code};
 use mete_proto::admin::v1::save_snapshot_response::Message;
 use mete_proto::admin::v1::{SaveSnapshotRequest, SaveSnapshotResponse, SnapshotEnd, SnapshotHead};
@@ -13,9 +16,8 @@ use tonic::Streaming;
 
 use super::support::atomic_file::{Output, Target};
 use super::support::client::Client;
-use crate::args::objects::{Snapshot as Command, SnapshotSave};
 use crate::client::admin;
-use crate::daemon::backup::{self, checksum, digest};
+use crate::daemon::backup::{self, SnapshotRestore, checksum, digest};
 use crate::daemon::stop_signal;
 use crate::error::{CliError, Outcome, exit};
 use crate::globals::Globals;
@@ -24,6 +26,32 @@ use crate::output::{display, note, print_one};
 
 /// The command line to use in suggestions.
 const SAVE: &str = "mete admin snapshot save";
+
+/// `admin snapshot …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// Save a backup of the running cluster's state
+    Save(SnapshotSave),
+    /// Verify a backup and summarize its contents; needs no cluster
+    Inspect {
+        /// Backup file
+        #[arg(value_name = "FILE", value_hint = FilePath)]
+        file: PathBuf,
+    },
+    /// Bootstrap a new single-master cluster from a backup
+    Restore(SnapshotRestore),
+}
+
+/// `admin snapshot save`.
+#[derive(Clone, Debug, Args)]
+pub struct SnapshotSave {
+    /// Output file, or - for stdout
+    #[arg(value_name = "FILE", value_hint = FilePath)]
+    pub file: PathBuf,
+    /// Overwrite an existing file
+    #[arg(long)]
+    pub force: bool,
+}
 
 /// Runs the subcommand.
 ///

@@ -4,15 +4,16 @@ use std::path::Path;
 
 use clap::error::ErrorKind;
 
+use super::Cli;
 use super::support::guard::guard;
-use crate::args::Cli;
 
 /// Directories, and whether every `mete …` literal in them is a suggestion. Elsewhere it is one
 /// if it follows one of the `MARKERS`.
-const SOURCES: [(&str, bool); 3] = [
+const SOURCES: [(&str, bool); 4] = [
     ("broker/src/admin", true),
     ("framework-sdk/batch/src/submit", false),
     ("src", false),
+    ("tests/bench/src", false),
 ];
 const MARKERS: [&str; 2] = [".next(", "command ="];
 

@@ -1,28 +1,110 @@
 //! `mete task`: lists, shows and kills tasks and prints their logs. Interactive subcommands are in
 //! [`sessions`].
 
-use mete_model::Code;
+use clap::{Args, Subcommand};
+use mete_model::{Code, Span};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, KillTasksRequest, Kind, Object, Task};
 use mete_proto::types::v1 as types;
 use serde_json::{Value, json};
 
+use super::sessions::attach::TaskAttach;
+use super::sessions::copy::TaskCopy;
+use super::sessions::exec::TaskExec;
+use super::sessions::forward::TaskForward;
 use super::support::client::Client;
 use super::support::confirm::{confirm, confirm_protected};
-use super::support::logs::{self, CopyOptions, Source, Target};
+use super::support::logs::{self, CopyOptions, Reading, Source, Target};
 use super::support::watch;
 use super::{framework, node, sessions};
-use crate::args::objects::{Task as Command, TaskKill, TaskList, TaskLogs};
-use crate::client::admin;
+use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
 use crate::output::{Listing, Row, display, note, print_checked};
+use crate::values;
 
 /// Maximum number of tasks per kill request.
 const KILLS_AT_ONCE: usize = 4_096;
 
 /// Phases of tasks that have not ended.
 pub(super) const LIVE: [&str; 4] = ["staging", "starting", "running", "finishing"];
+
+/// `task …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// List the tasks of all frameworks
+    List(TaskList),
+    /// Show a task
+    Show {
+        /// TASK, TASK#ATTEMPT, FRAMEWORK/TASK#ATTEMPT, or a unique prefix
+        #[arg(value_name = "TASK")]
+        task: String,
+    },
+    /// Kill tasks; their frameworks may start replacements
+    Kill(TaskKill),
+    /// Print a task's output
+    Logs(TaskLogs),
+    /// Run a command inside a running task's environment and limits
+    Exec(TaskExec),
+    /// Attach to a running task's input and output
+    Attach(TaskAttach),
+    /// Forward local ports to a task
+    PortForward(TaskForward),
+    /// Copy files to or from a task
+    Cp(TaskCopy),
+}
+
+/// `task list`.
+#[derive(Clone, Debug, Default, Args)]
+pub struct TaskList {
+    /// Only these phases: staging, starting, running, finishing, finished, failed, killed, lost
+    #[arg(long = "state", value_name = "PHASE", value_delimiter = ',')]
+    pub states: Vec<String>,
+    /// Only tasks of this framework
+    #[arg(long, value_name = "NAME", add = completions::frameworks())]
+    pub framework: Option<String>,
+    /// Only tasks on this node
+    #[arg(long, value_name = "NODE", add = completions::nodes())]
+    pub node: Option<String>,
+    /// Only tasks of this role
+    #[arg(long, value_name = "ROLE", add = completions::roles())]
+    pub role: Option<String>,
+    /// Only tasks with this label; may be repeated
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = values::key_value)]
+    pub labels: Vec<(String, String)>,
+}
+
+/// `task kill`.
+#[derive(Clone, Debug, Args)]
+pub struct TaskKill {
+    /// The tasks: TASK, TASK#ATTEMPT, FRAMEWORK/TASK#ATTEMPT, or a unique prefix
+    #[arg(value_name = "TASK", required_unless_present = "labels")]
+    pub tasks: Vec<String>,
+    /// Kill all live tasks with this label, after confirmation; may be repeated
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = values::key_value,
+        conflicts_with = "tasks")]
+    pub labels: Vec<(String, String)>,
+    /// With --label, only tasks of this framework
+    #[arg(long, value_name = "NAME", requires = "labels", add = completions::frameworks())]
+    pub framework: Option<String>,
+    /// Time from SIGTERM to SIGKILL; defaults to the task's own grace period
+    #[arg(long, value_name = "SPAN")]
+    pub grace: Option<Span>,
+    /// Reason to record with the task
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    pub reason: String,
+}
+
+/// `task logs`.
+#[derive(Clone, Debug, Args)]
+pub struct TaskLogs {
+    /// TASK, TASK#ATTEMPT, FRAMEWORK/TASK#ATTEMPT, or a unique prefix
+    #[arg(value_name = "TASK")]
+    pub task: String,
+    /// Which part of the log to print.
+    #[command(flatten)]
+    pub reading: Reading,
+}
 
 /// Runs the subcommand.
 ///

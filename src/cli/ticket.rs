@@ -1,5 +1,6 @@
 //! `mete ticket`: lists, shows and cancels preemptions.
 
+use clap::Subcommand;
 use mete_model::Code;
 use mete_model::quota::Cause;
 use mete_proto::admin::v1::object::Object as Content;
@@ -9,13 +10,38 @@ use serde_json::{Value, json};
 
 use super::support::client::Client;
 use super::support::watch;
-use crate::args::objects::Ticket as Command;
 use crate::client::admin;
 use crate::error::{CliError, Outcome};
 use crate::output::{Listing, Row, display, print_one};
 
 /// Terminal phases.
 const TERMINAL_PHASES: [&str; 3] = ["consumed", "cancelled", "expired"];
+
+/// `ticket …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// List preemptions in progress, with their beneficiary, rule and deadline
+    List {
+        /// Include tickets that have ended
+        #[arg(long)]
+        all: bool,
+    },
+    /// Show a ticket and the state of each victim
+    Show {
+        /// Ticket ID, such as t-17
+        #[arg(value_name = "TICKET")]
+        ticket: String,
+    },
+    /// Cancel a preemption; victims that are not yet stopping keep running
+    Cancel {
+        /// Ticket ID, such as t-17
+        #[arg(value_name = "TICKET")]
+        ticket: String,
+        /// Reason to record in the ticket
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+}
 
 /// Runs the subcommand.
 ///

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use clap::Args;
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{
     ClaimRow, Filter, GetStatusRequest, GetStatusResponse, Kind, ListRequest, Node, Role,
@@ -13,7 +14,6 @@ use serde_json::{Value, json};
 
 use super::support::client::Client;
 use super::{quota, status};
-use crate::args::objects::Top;
 use crate::client::admin;
 use crate::error::Outcome;
 use crate::output::{Format, out, print_one};
@@ -29,6 +29,18 @@ const MAX_CLAIMS: u32 = 1_000;
 
 /// The default refresh interval.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// `top`.
+#[derive(Clone, Debug, Default, Args)]
+#[command(
+    after_help = "Keys: n nodes, q roles, j waiting claims, up/down select, w why, / filter, ? \
+                  help, x exit."
+)]
+pub struct Top {
+    /// Print one plain-text frame and exit
+    #[arg(long)]
+    pub once: bool,
+}
 
 /// The data of one refresh.
 #[derive(Clone, Debug, Default)]

@@ -3,6 +3,7 @@
 
 mod pod;
 
+use clap::{Args, ValueEnum};
 use mete_model::Code;
 use mete_proto::batch::v1::{JobRow, JobState};
 use mete_proto::explain::v1::{ExplainRequest, ExplainResponse, Help, Reason, Subject};
@@ -10,13 +11,45 @@ use serde_json::{Value, json};
 
 use super::batch;
 use super::support::client::Client;
-use crate::args::objects::{Subject as Kind, Why};
-use crate::client::explain;
+use crate::client::{completions, explain};
 use crate::error::Outcome;
 use crate::output::{display, print_checked};
 
 /// Maximum number of nodes named per group.
 const MAX_NAMED_NODES: usize = 8;
+
+/// The kind of object that `why` explains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Kind {
+    /// A batch job
+    Job,
+    /// A task
+    Task,
+    /// A Kubernetes pod, as NAMESPACE/NAME or NAME
+    Pod,
+    /// A framework
+    Framework,
+    /// A node
+    Node,
+    /// A role
+    Role,
+    /// A claim, as FRAMEWORK/CLAIM
+    Claim,
+}
+
+/// `why`.
+#[derive(Clone, Debug, Args)]
+pub struct Why {
+    /// Kind of object
+    #[arg(value_name = "KIND", value_enum)]
+    pub subject: Kind,
+    /// Name or unique prefix
+    #[arg(value_name = "NAME", add = completions::anything())]
+    pub name: String,
+    /// For a job, task or claim, also list the nodes, grouped by why they do not fit
+    #[arg(long)]
+    pub nodes: bool,
+}
 
 /// Runs the command.
 ///

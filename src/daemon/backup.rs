@@ -1,9 +1,11 @@
 //! Offline operations on a backup file: inspect it, or restore it as a new cluster.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::Args;
+use clap::ValueHint::{DirPath, FilePath};
 use mete_broker::backup::{self, Backup, BackupError};
 use mete_model::{Bytes, Code};
 use mete_proto::admin::v1::GetRaftRequest;
@@ -12,13 +14,27 @@ use uuid::Uuid;
 
 use super::make_directory;
 use super::master::from_run;
-use crate::args::objects::SnapshotRestore;
 use crate::client::{Cluster, admin};
 use crate::error::{CliError, Outcome};
 use crate::output::{Style, display, note, print_one};
+use crate::values;
 
 /// Timeout for probing whether a master of the old cluster is still running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// `admin snapshot restore`.
+#[derive(Clone, Debug, Args)]
+pub struct SnapshotRestore {
+    /// Backup file
+    #[arg(value_name = "FILE", value_hint = FilePath)]
+    pub file: PathBuf,
+    /// State directory for the new master; must be empty or absent
+    #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
+    pub state_dir: PathBuf,
+    /// Do not check whether the backup's masters are still running
+    #[arg(long)]
+    pub force: bool,
+}
 
 /// Extends the running checksum `before` with `bytes`.
 #[must_use]

@@ -7,6 +7,8 @@ mod lending;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use clap::Args;
+use clap::ValueHint::DirPath;
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Filter, KillTasksRequest, Kind, Task};
@@ -22,6 +24,7 @@ use super::{batch, leftovers, stop_signal};
 use crate::client::{Cluster, admin, explain, node};
 use crate::error::{CliError, Outcome};
 use crate::output::{display, note, out};
+use crate::values;
 
 /// The service's task count before and after it scales up.
 const SERVICES: (u32, u32) = (3, 5);
@@ -35,6 +38,24 @@ const DEMO_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for one API call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// `demo`.
+#[derive(Clone, Debug, Args)]
+pub struct Demo {
+    /// Seconds for which the frameworks compete for resources
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    pub seconds: Option<u64>,
+    /// Number of real agents; they divide this machine among them
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub nodes: Option<u32>,
+    /// Keep the state in this directory
+    #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
+    pub state_dir: Option<PathBuf>,
+    /// Show Kubernetes pods sharing the nodes with batch jobs instead; needs root, containerd and
+    /// the Kubernetes binaries
+    #[arg(long, conflicts_with_all = ["seconds", "state_dir"])]
+    pub kubernetes: bool,
+}
+
 /// Options of the demo.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -46,11 +67,28 @@ pub struct Options {
     pub state_directory: Option<PathBuf>,
 }
 
+/// `mete demo`.
+///
+/// # Errors
+/// A component or one of the demo's checks failed.
+pub async fn run(flags: Demo) -> Outcome {
+    if flags.kubernetes {
+        return Box::pin(kubernetes::run(flags.nodes.unwrap_or(2))).await;
+    }
+    let options = Options {
+        nodes: flags.nodes.unwrap_or(2),
+        seconds: flags.seconds.unwrap_or(0),
+        state_directory: flags.state_dir,
+    };
+    // Boxed because the future holds a whole cluster.
+    Box::pin(play(options)).await
+}
+
 /// Runs the demo.
 ///
 /// # Errors
 /// A component or one of the demo's checks failed.
-pub async fn run(options: Options) -> Outcome {
+async fn play(options: Options) -> Outcome {
     let settings = Settings {
         nodes: options.nodes,
         state_directory: options.state_directory,

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use clap::Args;
+use clap::ValueHint::DirPath;
 use mete_agent::cri::Socket;
 use mete_agent::discover::separate::runtime_directory_of;
 use mete_agent::driver::AgentState;
@@ -25,14 +27,15 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
+use super::fake_size::FakeSize;
 use super::leftovers::{self, TempStateDir};
 use super::teardown::tear_down;
 use super::{bind, machine, make_directory, stop_signal};
-use crate::args::fake_size::FakeSize;
 use crate::client::context::{ClientConfig, Context, config_path};
 use crate::client::{Cluster, admin};
 use crate::error::{CliError, Outcome};
 use crate::output::{note, out};
+use crate::values;
 
 /// Timeout for the cluster to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,6 +52,49 @@ const DEFAULT_FAKE_TASK: FakeTask = FakeTask {
     run: Span::seconds(2),
     exit_code: 0,
 };
+
+/// `dev`.
+#[derive(Clone, Debug, Args)]
+pub struct Dev {
+    /// Number of real agents; they divide this machine among them
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u32).range(0..=64)
+    )]
+    pub nodes: u32,
+    /// Number of simulated agents, which start no processes
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 0,
+        value_parser = clap::value_parser!(u32).range(0..=100_000)
+    )]
+    pub fake: u32,
+    /// Size of each simulated node, such as cpu=64,mem=512GiB,gpu/a100=8 [default: 16 CPUs, 64GiB,
+    /// and 4 GPUs on every fourth node]
+    #[arg(long, value_name = "KIND=AMOUNT,…", requires = "fake")]
+    pub fake_size: Option<FakeSize>,
+    /// Keep the state in this directory; by default it is deleted on exit
+    #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
+    pub state_dir: Option<PathBuf>,
+    /// Address that the master listens on; port 0 picks a free port
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7443")]
+    pub listen: String,
+    /// Allow non-loopback addresses, although connections are not encrypted
+    #[arg(long)]
+    pub insecure: bool,
+    /// Print no banner or hints, and do not change your contexts
+    #[arg(long)]
+    pub headless: bool,
+    /// When the cluster is ready, print one JSON line with its masters and protocol versions
+    #[arg(long)]
+    pub ready_json: bool,
+    /// A role for the batch framework to serve; may be repeated, and the first is the default
+    #[arg(long = "role", value_name = "NAME")]
+    pub roles: Vec<String>,
+}
 
 /// What the cluster is made of.
 #[derive(Clone, Debug)]
@@ -454,11 +500,32 @@ async fn make_roles(cluster: &Cluster, more: &[String]) -> Outcome {
     Ok(())
 }
 
+/// `mete dev`.
+///
+/// # Errors
+/// A component could not start.
+pub async fn run(flags: Dev) -> Outcome {
+    if let Some(size) = &flags.fake_size {
+        machine::check_gpus(size, flags.fake)?;
+    }
+    let settings = Settings {
+        nodes: flags.nodes,
+        fake: flags.fake,
+        fake_size: flags.fake_size,
+        state_directory: flags.state_dir,
+        listen: flags.listen,
+        insecure: flags.insecure,
+        roles: flags.roles,
+        ..Settings::default()
+    };
+    serve(settings, flags.headless, flags.ready_json).await
+}
+
 /// Runs a dev cluster until Ctrl-C.
 ///
 /// # Errors
 /// A component could not start.
-pub async fn run(settings: Settings, headless: bool, ready_json: bool) -> Outcome {
+async fn serve(settings: Settings, headless: bool, ready_json: bool) -> Outcome {
     if let Some(cleared) = leftovers::clear().await
         && !headless
     {

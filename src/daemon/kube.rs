@@ -1,16 +1,72 @@
 //! `mete kube`: runs the Kubernetes framework, prints the manifests that it needs, and checks that
 //! they are applied.
 
+use clap::{Args, Subcommand};
 use mete_kubernetes::{check, manifests};
 use mete_model::Code;
 use serde_json::{Value, json};
 
 use super::{bind, stop_signal};
-use crate::args::daemon::{KubeManifests, Manifests};
+use crate::config::flags::Flags;
 use crate::config::kube::Kube;
+use crate::config::sources::{load, load_local};
 use crate::error::{CliError, Outcome, exit};
+use crate::globals::Globals;
 use crate::output::checks::{Check, Found, any_fails, listing};
 use crate::output::{Style, note, print_one};
+
+/// `kube …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// Run the Kubernetes framework in the foreground; its pods keep running when it stops
+    Start(Flags<Kube>),
+    /// Print the Kubernetes objects or scheduler configuration that the framework needs
+    Manifests(KubeManifests),
+    /// Check that a Kubernetes cluster is set up for the framework
+    Check(Flags<Kube>),
+}
+
+/// `kube manifests`.
+#[derive(Clone, Debug, Args)]
+pub struct KubeManifests {
+    /// What to print
+    #[arg(value_enum, value_name = "WHICH", default_value_t = Manifests::Objects)]
+    pub which: Manifests,
+    /// URL at which kube-scheduler reaches the framework
+    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7446")]
+    pub extender: String,
+    /// Path of the scheduler's kubeconfig on the scheduler's host
+    #[arg(
+        long,
+        value_name = "FILE",
+        default_value = "/etc/kubernetes/scheduler.conf"
+    )]
+    pub scheduler_kubeconfig: String,
+}
+
+/// What `kube manifests` prints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Manifests {
+    /// The framework's account and permissions, for `kubectl apply`
+    Objects,
+    /// The file for kube-scheduler's --config flag
+    Scheduler,
+}
+
+/// `mete kube …`.
+///
+/// # Errors
+/// The framework cannot start, or the check cannot run.
+pub async fn run(flags: Command, globals: &Globals, style: &Style) -> Outcome<u8> {
+    match flags {
+        Command::Start(flags) => {
+            let told = load(&flags, globals)?;
+            start(&told.settings).await.map(|()| 0)
+        }
+        Command::Manifests(flags) => manifests(&flags, style).map(|()| 0),
+        Command::Check(flags) => check(&load_local(&flags)?.settings, style).await,
+    }
+}
 
 /// Runs the Kubernetes framework until SIGINT or SIGTERM. Its pods keep running.
 ///

@@ -9,7 +9,7 @@ use mete_agent::discover::{Roots, discover};
 use mete_bench::fake_node;
 use mete_model::{Bytes, Code, Device, DeviceId, Inventory, MilliCpu};
 
-use crate::args::fake_size::FakeSize;
+use super::fake_size::FakeSize;
 use crate::error::{CliError, Outcome};
 
 /// The most memory that is reserved for the host.

@@ -1,9 +1,11 @@
 //! `mete master`: initializes a master's state directory and runs the master.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::ValueHint::DirPath;
+use clap::{Args, Subcommand};
 use mete_broker::config::Config;
 use mete_broker::error::RunError;
 use mete_broker::server::Listeners;
@@ -13,12 +15,122 @@ use uuid::Uuid;
 
 use super::{announced, bind, stop_signal};
 use crate::client::{Cluster, admin};
+use crate::config::flags::Flags;
 use crate::config::master::Master;
+use crate::config::sources::load_local;
 use crate::error::{CliError, Outcome};
 use crate::output::{Style, note, print_one};
+use crate::values;
 
 /// Timeout for the request to join a cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// `master …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// Initialize a master's state directory, for a new cluster or to join an existing one
+    Init(MasterInit),
+    /// Run a master in the foreground
+    Start(Flags<Master>),
+}
+
+/// `master init`.
+#[derive(Clone, Debug, Args)]
+#[command(
+    after_help = "To bootstrap several masters, run this on each host with the same --masters and \
+                  its own --node. The first prints the cluster ID; pass it to the others with \
+                  --cluster."
+)]
+pub struct MasterInit {
+    /// Directory for the log and snapshots; defaults to that of `master start`
+    #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
+    pub state_dir: Option<PathBuf>,
+    /// Addresses of all initial masters, in the order of their numbers
+    #[arg(
+        long = "masters",
+        value_name = "HOST:PORT,…",
+        value_delimiter = ',',
+        value_parser = values::host_port,
+        conflicts_with = "join"
+    )]
+    pub founders: Vec<String>,
+    /// This master's number, counted from 1
+    #[arg(long, value_name = "N", value_parser = values::master, conflicts_with = "join")]
+    pub node: Option<u64>,
+    /// The cluster ID, as printed by the first `master init` or by `admin member add`
+    #[arg(long, value_name = "ID", conflicts_with = "join", value_parser = values::cluster)]
+    pub cluster: Option<uuid::Uuid>,
+    /// Join the existing cluster that this master belongs to
+    #[arg(long, value_name = "HOST:PORT", value_parser = values::host_port, requires = "advertise")]
+    pub join: Option<String>,
+    /// Address at which the other masters reach this one
+    #[arg(long, value_name = "HOST:PORT", value_parser = values::host_port)]
+    pub advertise: Option<String>,
+    /// Join as a non-voting learner
+    #[arg(long, requires = "join")]
+    pub learner: bool,
+    /// The master that this one replaces
+    #[arg(long, value_name = "MASTER", value_parser = values::master, requires = "join")]
+    pub replaces: Option<u64>,
+}
+
+/// `mete master …`.
+///
+/// # Errors
+/// The master cannot be initialized or started.
+pub async fn run(flags: Command, style: &Style) -> Outcome {
+    match flags {
+        Command::Init(flags) => {
+            let directory = match &flags.state_dir {
+                Some(directory) => directory.clone(),
+                None => {
+                    load_local::<Master>(&Flags::default())?
+                        .settings
+                        .state_directory
+                }
+            };
+            init(&directory, init_mode(flags)?, style).await
+        }
+        Command::Start(flags) => start(&load_local(&flags)?.settings).await,
+    }
+}
+
+fn init_mode(flags: MasterInit) -> Outcome<InitMode> {
+    let needs = |what: &str, why: &str| {
+        CliError::new(Code::Usage, format!("{what} is required {why}")).next(
+            "mete master init --help",
+            "show the ways to initialize a master",
+        )
+    };
+    if let Some(at) = flags.join {
+        let missing = || {
+            needs(
+                "--advertise",
+                "with --join, so that the other masters can reach this one",
+            )
+        };
+        return Ok(InitMode::Join {
+            at,
+            advertise: flags.advertise.ok_or_else(missing)?,
+            learner: flags.learner,
+            replaces: flags.replaces,
+        });
+    }
+    if !flags.founders.is_empty() {
+        let missing = || needs("--node", "with --masters");
+        return Ok(InitMode::Bootstrap {
+            masters: flags.founders,
+            node: flags.node.ok_or_else(missing)?,
+            cluster: flags.cluster,
+        });
+    }
+    match (flags.node, flags.cluster) {
+        (None, None) => Ok(InitMode::Single),
+        (Some(node), Some(cluster)) => Ok(InitMode::AlreadyAdded { node, cluster }),
+        (Some(_), None) => Err(needs("--cluster", "with --node, unless --masters is given")),
+        (None, Some(_)) => Err(needs("--node", "with --cluster")),
+    }
+}
 
 /// How a master's state directory is initialized.
 #[derive(Clone, Debug)]

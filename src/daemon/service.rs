@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clap::Subcommand;
 use mete_model::Code;
 use mete_model::quota::Band;
 use mete_proto::convert::write_band;
@@ -10,12 +11,20 @@ use mete_proto::types::v1::{Claim, ClaimTerms, Shape};
 use super::batch::{from_sdk, is_restored};
 use super::stop_signal;
 use crate::client::{Cluster, preflight};
+use crate::config::flags::Flags;
 use crate::config::service::Service;
 use crate::error::{CliError, Outcome};
 use crate::output::note;
 
 /// The framework starts without the check of its band if no leader answers in this time.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// `service …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// Keep N copies of a command running; they keep running when the framework stops
+    Start(Flags<Service>),
+}
 
 /// Runs the service framework until SIGINT or SIGTERM. Its tasks keep running.
 ///

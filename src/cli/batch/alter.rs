@@ -1,13 +1,70 @@
 //! `mete batch hold`, `release`, `requeue`, `signal` and `set`: commands that change existing jobs.
 
-use mete_model::Code;
+use clap::Args;
+use mete_batch::submit::moments::Moment;
+use mete_batch::submit::rules;
+use mete_model::{Code, Span};
 use mete_proto::batch::v1::{ChangeRequest, Changes, RequeueRequest, SignalRequest};
 
-use crate::args::batch::{Set, Signal};
 use crate::cli::support::client::Client;
 use crate::cli::support::confirm::confirm_protected;
 use crate::cli::support::verdicts;
+use crate::client::completions;
 use crate::error::{CliError, Outcome};
+
+/// `hold`, `release`, `requeue`.
+#[derive(Clone, Debug, Args)]
+pub struct Jobs {
+    /// Jobs, such as train-41; `requeue` also accepts elements: train-41/7, train-41/1-3
+    #[arg(value_name = "JOB", required = true, add = completions::jobs())]
+    pub jobs: Vec<String>,
+}
+
+/// `signal`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "Example:\n  mete batch signal USR1 train-41")]
+pub struct Signal {
+    /// Signal name or number, such as USR1
+    #[arg(value_name = "SIGNAL", value_parser = rules::signal_number)]
+    pub signal: u8,
+    /// Jobs or elements: train-41, train-41/7, train-41/1-3
+    #[arg(value_name = "JOB", required = true, add = completions::jobs())]
+    pub jobs: Vec<String>,
+}
+
+/// `set`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+A new --time also applies to running elements, counted from their start.
+
+Example:
+  mete batch set train-41 --priority 5 --time 2h")]
+pub struct Set {
+    /// The jobs to change
+    #[arg(value_name = "JOB", required = true, add = completions::jobs())]
+    pub jobs: Vec<String>,
+    /// Priority within the role; higher starts first
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    pub priority: Option<i32>,
+    /// Maximum number of array elements that run at a time; 0 for no limit
+    #[arg(long, value_name = "N")]
+    pub throttle: Option<u32>,
+    /// Number of retries after the command fails
+    #[arg(long, value_name = "N")]
+    pub retries: Option<u32>,
+    /// Time limit of each element, such as 4h; 0 for no limit
+    #[arg(long, value_name = "SPAN")]
+    pub time: Option<Span>,
+    /// Earliest start time: now, now+2h, 16:00 or 2026-07-01T08:00
+    #[arg(long, value_name = "WHEN")]
+    pub begin: Option<Moment>,
+    /// Cancel the job if it cannot finish by this time; `now` removes the deadline
+    #[arg(long, value_name = "WHEN")]
+    pub deadline: Option<Moment>,
+    /// Jobs to wait for, in the syntax of `submit --dependency`; "" removes the dependency
+    #[arg(short = 'd', long, alias = "after", value_name = "SPEC")]
+    pub dependency: Option<String>,
+}
 
 /// Picks the wording for a real run or a dry run.
 fn word(client: &Client, done: &'static str, would: &'static str) -> &'static str {

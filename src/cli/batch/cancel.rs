@@ -1,11 +1,22 @@
 //! `mete batch cancel`: cancels jobs or array elements.
 
+use clap::Args;
 use mete_proto::batch::v1::CancelRequest;
 
 use crate::cli::support::client::Client;
 use crate::cli::support::confirm::confirm_protected;
 use crate::cli::support::verdicts;
+use crate::client::completions;
 use crate::error::{CliError, Outcome};
+
+/// `cancel`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "Example:\n  mete batch cancel train-41 sweep-42/1-3")]
+pub struct Cancel {
+    /// Jobs or elements: train-41, train-41/7, train-41/1-3
+    #[arg(value_name = "JOB", required = true, add = completions::jobs())]
+    pub jobs: Vec<String>,
+}
 
 /// Cancels the named jobs or elements.
 ///

@@ -1,19 +1,36 @@
 //! `mete batch exec`: runs a command inside a running element of a job.
 
+use clap::Args;
 use mete_broker::admin::find::abbreviates;
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobState};
 
 use super::logs::{label, source};
 use super::{list, show};
-use crate::args::sessions::BatchExec;
 use crate::cli::sessions;
+use crate::cli::sessions::exec::{EXEC_HELP, ExecOptions};
 use crate::cli::support::client::Client;
 use crate::cli::support::logs::Source;
+use crate::client::completions;
 use crate::error::{CliError, Outcome};
 
 /// Maximum number of elements listed in an error.
 const MAX_LISTED_ELEMENTS: usize = 8;
+
+/// `batch exec`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = EXEC_HELP)]
+pub struct BatchExec {
+    /// Job ID or unique prefix; JOB/INDEX selects one element
+    #[arg(value_name = "JOB[/INDEX]", add = completions::jobs())]
+    pub job: String,
+    /// The exec options.
+    #[command(flatten)]
+    pub beside: ExecOptions,
+    /// The command and its arguments, after `--`
+    #[arg(last = true, value_name = "CMD", required = true)]
+    pub command: Vec<String>,
+}
 
 /// Runs the command and returns its exit code.
 ///

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use clap::Args;
 use mete_batch::submit::flags::JobFlags;
 use mete_batch::submit::slurm::Roles;
 use mete_batch::submit::{Fault, SubmitError, Submitter, job, script};
@@ -19,6 +20,15 @@ const SUBMITTER: Submitter = Submitter {
     slurm_roles,
     warn: note,
 };
+
+/// `convert`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "Example:\n  mete batch convert job.sh > converted.sh")]
+pub struct Convert {
+    /// A script with #SBATCH lines
+    #[arg(value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pub path: PathBuf,
+}
 
 fn slurm_roles() -> Result<Roles, SubmitError> {
     let config = ClientConfig::load(&config_path()).map_err(|error| SubmitError {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use clap::Args;
 use mete_batch::submit::job;
 use mete_model::Code;
 use mete_proto::admin::v1::object::Object as Content;
@@ -9,7 +10,6 @@ use mete_proto::admin::v1::{Filter, Kind, Object};
 use mete_proto::batch::v1::{JobRow, JobState, ListRequest};
 use serde_json::json;
 
-use crate::args::batch::List;
 use crate::cli::support::client::Client;
 use crate::cli::why;
 use crate::error::{CliError, Outcome};
@@ -31,6 +31,21 @@ const STATES: [JobState; 10] = [
     JobState::Evicted,
     JobState::Deadline,
 ];
+
+/// `list`.
+#[derive(Clone, Debug, Default, Args)]
+#[command(after_help = "Example:\n  mete batch list --all --state pending,running")]
+pub struct List {
+    /// List the jobs of all users
+    #[arg(short = 'A', long)]
+    pub all: bool,
+    /// List the jobs of this user
+    #[arg(long, value_name = "NAME", conflicts_with = "all")]
+    pub user: Option<String>,
+    /// List only jobs in these states, such as pending,running
+    #[arg(long = "state", value_name = "STATE", value_delimiter = ',')]
+    pub states: Vec<String>,
+}
 
 /// Lists jobs.
 ///

@@ -2,20 +2,38 @@
 
 use std::collections::VecDeque;
 
+use clap::Args;
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow};
 use tokio::task::JoinSet;
 
 use super::{exit_code, session, show, unreachable};
-use crate::args::batch::Logs;
 use crate::cli::support::client::Client;
-use crate::cli::support::logs::{CopyOptions, Source, Target, copy, print_end};
-use crate::client::Cluster;
+use crate::cli::support::logs::{CopyOptions, Reading, Source, Target, copy, print_end};
+use crate::client::{Cluster, completions};
 use crate::error::{CliError, Outcome};
 use crate::output::note;
 
 /// Maximum number of logs read concurrently; the rest are queued.
 pub const MAX_CONCURRENT_LOGS: usize = 128;
+
+/// `logs`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "Example:\n  mete logs -f train-41/7")]
+pub struct Logs {
+    /// The job's id or a unique prefix; JOB/INDEX for one element
+    #[arg(value_name = "JOB[/INDEX]", add = completions::jobs())]
+    pub job: String,
+    /// Which lines to print.
+    #[command(flatten)]
+    pub reading: Reading,
+    /// Print the output of the previous attempt
+    #[arg(long)]
+    pub previous: bool,
+    /// With -f, exit with the job's exit code when it ends
+    #[arg(long, requires = "follow")]
+    pub exit_code: bool,
+}
 
 /// Elements that reuse grants write into the logs of their executors.
 async fn of_executors(client: &Client, flags: Logs, job: String) -> Outcome<u8> {

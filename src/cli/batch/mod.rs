@@ -26,10 +26,78 @@ pub mod unreachable;
 pub mod wait;
 pub mod watch;
 
+use clap::Subcommand;
+use mete_batch::executor::Executor;
+
+use self::alter::{Jobs, Set, Signal};
+use self::cancel::Cancel;
+use self::exec::BatchExec;
+use self::job_spec::Convert;
+use self::list::List;
+use self::logs::Logs;
+use self::remote::Remote;
+use self::run::Run;
+use self::session::Session;
+use self::show::Show;
+use self::submit::Submit;
+use self::wait::Wait;
 use super::support::client::Client;
-use crate::args::batch::Batch;
+use crate::config::flags::Flags;
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
+
+/// `batch …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Batch {
+    /// Run the batch framework; stopping it leaves its tasks running
+    #[command(after_help = "Example:\n  mete batch start --role batch")]
+    Start(Flags<crate::config::batch::Batch>),
+    /// Submit a job and print its id
+    Submit(Submit),
+    /// Submit a job, stream its output and exit with its exit code
+    Run(Run),
+    /// List jobs and their states
+    List(List),
+    /// List jobs that have ended
+    #[command(after_help = "Example:\n  mete batch history --state failed")]
+    History(List),
+    /// Show a job and its elements
+    #[command(after_help = "Example:\n  mete batch show train-41")]
+    Show(Show),
+    /// Print the output of a job
+    Logs(Logs),
+    /// Run a command inside a running job, with the job's environment and limits
+    Exec(BatchExec),
+    /// Run a command in another rank of the current job; mpirun calls this instead of ssh
+    Remote(Remote),
+    /// Wait for jobs and exit with their exit code
+    Wait(Wait),
+    /// Cancel jobs or array elements
+    Cancel(Cancel),
+    /// Prevent pending jobs from starting
+    #[command(after_help = "Example:\n  mete batch hold train-41")]
+    Hold(Jobs),
+    /// Release held jobs
+    #[command(after_help = "Example:\n  mete batch release train-41")]
+    Release(Jobs),
+    /// Restart running or ended jobs or array elements from the beginning
+    #[command(after_help = "Example:\n  mete batch requeue train-41/1-3")]
+    Requeue(Jobs),
+    /// Send a signal to the running elements of jobs
+    Signal(Signal),
+    /// Change the settings of a pending or running job
+    Set(Set),
+    /// Compare a job's resource usage with its request
+    #[command(after_help = "Example:\n  mete batch stats train-41")]
+    Stats(Show),
+    /// Print a Slurm script with its #SBATCH lines translated to #BATCH
+    Convert(Convert),
+    /// Manage sessions: pools of long-lived executors that run many short tasks
+    #[command(subcommand)]
+    Session(Session),
+    /// Pass a session's tasks to its program; the batch framework starts this in each executor
+    Executor(Executor),
+}
 
 /// Dispatches a `mete batch` subcommand and returns its exit code.
 ///

@@ -1,13 +1,14 @@
 //! `mete batch remote`: the ssh replacement that mpirun uses. It runs a command in another element
 //! of the same job, inside that element's cgroup. The command ends with the element.
 
+use clap::Args;
 use mete_model::Code;
 use mete_proto::batch::v1::JobState;
 
 use super::logs::source;
 use super::show;
-use crate::args::sessions::ExecOptions;
 use crate::cli::sessions;
+use crate::cli::sessions::exec::ExecOptions;
 use crate::cli::support::client::Client;
 use crate::error::{CliError, Outcome};
 
@@ -19,6 +20,20 @@ const WITH_VALUE: &str = "bcDeFiJLlmOopQRSWw";
 const SEPARATE_TMPDIR: &str = r#"d=${METE_GRANT_FILE%/*}
 [ -w "$d" ] && export OMPI_MCA_orte_tmpdir_base="$d" PRTE_MCA_prte_tmpdir_base="$d"
 "#;
+
+/// `remote`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "Example:\n  mete batch remote mete-1 hostname")]
+pub struct Remote {
+    /// A host from METE_HOSTFILE and a shell command; leading ssh options are ignored
+    #[arg(
+        value_name = "HOST CMD",
+        required = true,
+        trailing_var_arg = true,
+        allow_hyphen_values = true
+    )]
+    pub words: Vec<String>,
+}
 
 /// The rank that a host name from `METE_HOSTFILE` refers to.
 fn rank(host: &str) -> Option<u32> {

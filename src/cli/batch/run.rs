@@ -6,19 +6,20 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mete_batch::submit::job;
+use clap::Args;
+use mete_batch::submit::flags::JobFlags;
 use mete_proto::batch::v1::{Element, JobRow, WatchResponse};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::exit_code::{self, ExitSource, JobExit};
-use super::logs::{LogCopier, label, launch_failure, source};
+use super::logs::{LogCopier, Logs, label, launch_failure, source};
 use super::missing_output::MissingOutput;
 use super::watch::JobWatch;
 use super::{cancel, dry_run, interactive, job_spec, show, submit, unreachable};
-use crate::args::batch::{Logs, Reading, Run};
 use crate::cli::sessions::attach::send_input;
 use crate::cli::support::client::Client;
-use crate::cli::support::logs::{self, CopyOptions, Source, Target};
+use crate::cli::support::logs::{self, CopyOptions, Reading, Source, Target};
+use crate::client::completions;
 use crate::error::{CliError, Outcome, exit};
 use crate::output::progress::Progress;
 use crate::output::{note, print_one};
@@ -31,6 +32,31 @@ const TICK: Duration = Duration::from_millis(500);
 
 /// How long after the first Ctrl-C a second one still cancels.
 const CANCEL_WINDOW: Duration = Duration::from_secs(2);
+
+/// `run`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Exit code: the command's own; 128 + n if signal n killed it; 127 if it was not found; 126 if it was
+not executable; 125 if mete failed before it started; 1 if mete stopped it (time limit, lost node).
+Ctrl-C detaches and leaves the job running; a second Ctrl-C cancels it.
+The command runs on a node. It receives stdin only with -i (-it for a shell); use --env to pass
+environment variables.
+With -o json, the command's output goes to stderr and the job's result to stdout.
+
+Example:
+  mete run --cpus 2 --memory 4GiB -- ./analyse")]
+#[command(mut_args = completions::with_roles)]
+pub struct Run {
+    /// The job.
+    #[command(flatten)]
+    pub job: JobFlags,
+    /// Cancel the job on the first Ctrl-C
+    #[arg(long)]
+    pub kill_on_interrupt: bool,
+    /// The command and its arguments, after `--`
+    #[arg(last = true, value_name = "CMD")]
+    pub command: Vec<String>,
+}
 
 /// Submits and follows.
 ///

@@ -5,23 +5,94 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
+use clap::{Args, Subcommand};
 use mete_batch::submit::flags::{JobFlags, Needs};
 use mete_batch::submit::{job, rules};
-use mete_model::Code;
+use mete_model::{Code, Span};
 use mete_proto::batch::v1::{Answer, AnswersRequest, JobRow, JobSpec, Session as Settings};
 use serde::de::IgnoredAny;
 
-use super::{alter, cancel, exit_code, job_spec, list, show, submit};
-use crate::args::batch::{Logs, Session, StartSession};
+use super::list::{self, List};
+use super::logs::Logs;
+use super::{alter, cancel, exit_code, job_spec, show, submit};
 use crate::cli::support::client::Client;
+use crate::client::completions;
 use crate::error::{CliError, Outcome};
 use crate::output::{Format, note, out, print_one};
+use crate::values;
 
 /// How often `-f` polls for new answers.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Maximum size of a task file. One more byte is read, so that the framework detects an excess.
 const MAX_TASK_FILE_BYTES: u64 = 16 << 20;
+
+/// `session …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Session {
+    /// Start a session; executors start when tasks arrive
+    Start(Box<StartSession>),
+    /// List sessions and their executor counts
+    #[command(after_help = "Example:\n  mete batch session list --all")]
+    List(List),
+    /// Stop sessions and cancel their pending tasks
+    Stop(StopSession),
+}
+
+/// `session start`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+The program initializes, prints {\"ready\":true}, and then reads one task per line from stdin:
+  {\"task\":\"price-7/12\",\"attempt\":1,\"input\":…}
+It answers each with one line: {\"ok\":true,\"output\":…} or {\"ok\":false,\"error\":\"…\"}.
+Its stderr goes to the log. It must exit when stdin is closed.
+
+Example:
+  mete batch session start price --max 8 -- python3 price.py
+  mete batch submit --session price trades.jsonl
+  mete batch logs price-2")]
+#[command(mut_args = completions::with_roles)]
+pub struct StartSession {
+    /// Name of the session
+    #[arg(value_name = "NAME", value_parser = values::some_text)]
+    pub name: String,
+    /// Minimum number of executors, kept running even when no task is pending
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub min: u32,
+    /// Maximum number of executors
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = values::some)]
+    pub max: u32,
+    /// Stop executors above --min after they have been idle this long [default: 1m]
+    #[arg(long, value_name = "SPAN", value_parser = values::some_time)]
+    pub idle: Option<Span>,
+    /// Restart the program after this many tasks
+    #[arg(long, value_name = "N", value_parser = values::some)]
+    pub recycle: Option<u32>,
+    /// Time limit of each task
+    #[arg(long, value_name = "SPAN", value_parser = values::some_time)]
+    pub task_timeout: Option<Span>,
+    /// Stop the session when a task fails and has no retries left
+    #[arg(long)]
+    pub abort_on_failure: bool,
+    /// The resources of each executor.
+    #[command(flatten, next_help_heading = "Each executor")]
+    pub needs: Needs,
+    /// The program and its arguments, after `--`
+    #[arg(last = true, value_name = "CMD", required = true)]
+    pub command: Vec<String>,
+}
+
+/// `session stop`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "Example:\n  mete batch session stop price-1 --drain")]
+pub struct StopSession {
+    /// The sessions to stop
+    #[arg(value_name = "SESSION", required = true, add = completions::jobs())]
+    pub sessions: Vec<String>,
+    /// Reject new jobs, but finish the pending tasks before stopping
+    #[arg(long)]
+    pub drain: bool,
+}
 
 /// Dispatches a `session` subcommand.
 ///

@@ -1,5 +1,6 @@
 //! `mete batch show`: one job, its elements, and why it waits.
 
+use clap::Args;
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, GetRequest, GetResponse, JobRow, JobSpec, PastAttempt};
 use mete_proto::explain::v1::Subject;
@@ -8,12 +9,21 @@ use serde_json::{Value, json};
 use super::{list, unreachable};
 use crate::cli::support::client::Client;
 use crate::cli::why;
+use crate::client::completions;
 use crate::error::{CliError, Outcome};
 use crate::output::display::{self, band_name};
 use crate::output::{Listing, Row, print_checked};
 
 /// Maximum number of elements in text output; JSON has all.
 const MAX_SHOWN: usize = 20;
+
+/// `show`.
+#[derive(Clone, Debug, Args)]
+pub struct Show {
+    /// The job's id or a unique prefix; JOB/INDEX for one element
+    #[arg(value_name = "JOB", add = completions::jobs())]
+    pub job: String,
+}
 
 /// Prints a job.
 ///

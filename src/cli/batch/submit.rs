@@ -1,5 +1,9 @@
 //! `mete batch submit`: submits a job and prints only its id to stdout.
 
+use std::path::PathBuf;
+
+use clap::Args;
+use mete_batch::submit::flags::JobFlags;
 use mete_model::Code;
 use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
 use serde_json::json;
@@ -7,10 +11,45 @@ use tokio::time::Instant;
 
 use super::watch::RETRY_INTERVAL;
 use super::{dry_run, job_spec, preflight, session, wait};
-use crate::args::batch::Submit;
 use crate::cli::support::client::Client;
+use crate::client::completions;
 use crate::error::{CliError, Outcome};
 use crate::output::{Format, note, out, print_one};
+
+/// `submit`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+The job id goes to stdout, and hints go to stderr.
+A script can set these flags in #BATCH lines before its first command. Slurm's #SBATCH lines are
+translated; an unsupported one is rejected with its line number.
+
+Examples:
+  mete submit --array 0-99%8 --cpus 2 --time 1h -- ./simulate
+  mete submit job.sh")]
+#[command(mut_args = completions::with_roles)]
+pub struct Submit {
+    /// A job file (TOML) or a script
+    #[arg(value_name = "FILE", value_hint = clap::ValueHint::FilePath, conflicts_with = "file")]
+    pub path: Option<PathBuf>,
+    /// The job.
+    #[command(flatten)]
+    pub job: JobFlags,
+    /// Wait for the job to end and exit with its exit code
+    #[arg(long)]
+    pub wait: bool,
+    /// Submit FILE as tasks for this session, one JSON value per line; FILE may be - for stdin
+    #[arg(
+        long,
+        value_name = "SESSION",
+        requires = "path",
+        conflicts_with = "command",
+        add = completions::jobs()
+    )]
+    pub session: Option<String>,
+    /// The command and its arguments, after `--`; for a script, only the arguments
+    #[arg(last = true, value_name = "CMD")]
+    pub command: Vec<String>,
+}
 
 /// The singular or plural of "element".
 #[must_use]

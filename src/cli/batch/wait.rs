@@ -2,17 +2,43 @@
 
 use std::time::Duration;
 
+use clap::{Args, ValueEnum};
 use mete_model::Code;
 use mete_proto::batch::v1::JobRow;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::exit_code::{self, JobExit};
 use super::watch::JobWatch;
-use crate::args::batch::{Wait, WaitFor};
 use crate::cli::support::client::Client;
+use crate::client::completions;
 use crate::error::{CliError, Outcome, exit};
 use crate::output::progress::Progress;
 use crate::output::{Listing, Row, note};
+
+/// What `wait` waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum WaitFor {
+    /// The job is running or has ended
+    Running,
+    /// The job has ended
+    Ended,
+}
+
+/// `wait`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Exit code: the job's, or the highest among several jobs; 7 if --timeout expires.
+
+Example:
+  mete batch wait train-41 --for running")]
+pub struct Wait {
+    /// The jobs to wait for
+    #[arg(value_name = "JOB", required = true, add = completions::jobs())]
+    pub jobs: Vec<String>,
+    /// The state to wait for
+    #[arg(long = "for", value_name = "WHAT", value_enum, default_value_t = WaitFor::Ended)]
+    pub until: WaitFor,
+}
 
 /// Waits for all jobs and returns the highest exit code.
 ///

@@ -1,18 +1,61 @@
 //! `mete node fit`: runs the placement algorithm for one task shape on one machine.
 
+use clap::Args;
 use mete_model::device::WHOLE;
 use mete_model::{
-    Bytes, ClassPath, DeviceShare, DeviceWant, Layout, MilliCpu, Miss, NodeMemory, Resources,
-    Shape, fit_on,
+    Align, Bytes, ClassPath, DeviceShare, DeviceWant, Layout, Level, MilliCpu, Miss, NodeMemory,
+    Resources, Shape, fit_on,
 };
 use serde_json::{Value, json};
 
-use super::machine::Machine;
-use crate::args::node::NodeFit;
+use super::machine::{Machine, MachineSource};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
 use crate::output::{display, print_checked};
-use crate::values::DeviceCount;
+use crate::values::{self, DeviceCount};
+
+/// `node fit`.
+#[derive(Clone, Debug, Args)]
+pub struct NodeFit {
+    /// The machine.
+    #[command(flatten)]
+    pub look: MachineSource,
+    /// CPUs, such as 2, 0.5 or 500m; a whole number with --pinned
+    #[arg(long, value_name = "CPUS", value_parser = values::some_cpus)]
+    pub cpus: Option<MilliCpu>,
+    /// Request exclusive CPUs
+    #[arg(long, requires = "cpus")]
+    pub pinned: bool,
+    /// Request whole physical cores, so that no other task uses a sibling thread
+    #[arg(long, requires = "pinned")]
+    pub whole_cores: bool,
+    /// Memory, such as 16GiB
+    #[arg(long, value_name = "SIZE", value_parser = values::bytes)]
+    pub memory: Option<Bytes>,
+    /// Devices; may be repeated. Without NODE, the classes are gpu and nic
+    #[arg(long = "device", value_name = "CLASS=N", value_parser = values::device_count)]
+    pub devices: Vec<DeviceCount>,
+    /// Huge pages; may be repeated
+    #[arg(long, value_name = "SIZE=N", value_parser = values::pages)]
+    pub pages: Vec<(Bytes, u64)>,
+    /// Place everything within one core, cache, numa or socket; append ? to make it a preference
+    #[arg(long, value_name = "LEVEL[?]", value_parser = align)]
+    pub align: Option<Align>,
+    /// Spread the CPUs evenly over this level: core, cache, numa or socket
+    #[arg(long, value_name = "LEVEL", requires = "pinned", value_parser = level)]
+    pub spread: Option<Level>,
+}
+
+fn align(text: &str) -> Result<Align, String> {
+    text.parse().map_err(|_| {
+        "expected core, cache, numa or socket, followed by ? for a preference".to_owned()
+    })
+}
+
+fn level(text: &str) -> Result<Level, String> {
+    text.parse()
+        .map_err(|_| "expected core, cache, numa or socket".to_owned())
+}
 
 /// Runs the command.
 ///

@@ -1,17 +1,88 @@
 //! Loads a machine's topology and free resources, from a cluster node or from sysfs files.
 
+use std::path::PathBuf;
+
+use clap::Args;
+use clap::ValueHint::AnyPath;
 use mete_model::device::WHOLE;
 use mete_model::topology::Core;
-use mete_model::{Bytes, Code, CpuSet, DeviceShare, MilliCpu, Resources, Topology};
+use mete_model::{
+    Bytes, Code, CpuSet, DeviceId, DeviceShare, MilliCpu, NodeMemory, Resources, Topology,
+};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object};
 use mete_proto::convert::{At, Faults, read_resources, read_topology};
 
-use crate::args::node::{Granted, MachineSource};
 use crate::cli::support::client::Client;
 use crate::cli::task::LIVE;
+use crate::client::completions;
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
+use crate::values;
+
+/// Selects the machine to inspect.
+#[derive(Clone, Debug, Args)]
+pub struct MachineSource {
+    /// Node name or unique prefix; by default the machine at --sysroot is inspected
+    #[arg(value_name = "NODE", add = completions::nodes(), conflicts_with = "sysroot")]
+    pub node: Option<String>,
+    /// Directory that contains a machine's sys and proc, or a file from `node capture`
+    #[arg(long, value_name = "DIR|FILE.tar", default_value = "/", value_hint = AnyPath)]
+    pub sysroot: PathBuf,
+    /// CPUs reserved for the host, such as 0-1; defaults to those an agent would reserve
+    #[arg(long, value_name = "SET", conflicts_with = "node", value_parser = cpus)]
+    pub reserved: Option<CpuSet>,
+    /// Treat these as already granted: cpus=4-7, device=ID, memory=8GiB, or on one NUMA node
+    /// memory@1=8GiB or 2MiB@1=64; may be repeated
+    #[arg(long, value_name = "WHAT=AMOUNT", value_parser = granted)]
+    pub granted: Vec<Granted>,
+}
+
+/// A resource that `--granted` marks as in use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Granted {
+    /// Exclusive CPUs.
+    Cpus(CpuSet),
+    /// A whole device.
+    Device(DeviceId),
+    /// Memory on any NUMA node.
+    Memory(Bytes),
+    /// Bytes or huge pages on one NUMA node.
+    Local(NodeMemory, u64),
+}
+
+fn cpus(text: &str) -> Result<CpuSet, String> {
+    let form = || "expected a list of CPUs such as 0-3,8".to_owned();
+    let cpus: CpuSet = text.parse().map_err(|_| form())?;
+    (!cpus.is_empty()).then_some(cpus).ok_or_else(form)
+}
+
+fn page_size(text: &str) -> Option<Bytes> {
+    let size = values::bytes(text).ok()?;
+    size.0.is_power_of_two().then_some(size)
+}
+
+fn granted(text: &str) -> Result<Granted, String> {
+    let form = "expected cpus=4-7, device=ID, memory=8GiB, memory@1=8GiB or 2MiB@1=64";
+    let read = || {
+        let (what, amount) = text.split_once('=')?;
+        Some(match what.split_once('@') {
+            None if what == "cpus" => Granted::Cpus(cpus(amount).ok()?),
+            None if what == "device" => Granted::Device(amount.parse().ok()?),
+            None if what == "memory" => Granted::Memory(values::bytes(amount).ok()?),
+            None => return None,
+            Some(("memory", node)) => {
+                let of = NodeMemory::ordinary(node.parse().ok()?);
+                Granted::Local(of, values::bytes(amount).ok()?.0)
+            }
+            Some((size, node)) => {
+                let of = NodeMemory::pages(node.parse().ok()?, page_size(size)?);
+                Granted::Local(of, amount.parse().ok()?)
+            }
+        })
+    };
+    read().ok_or_else(|| form.to_owned())
+}
 
 /// A machine's topology and resources.
 #[derive(Debug)]

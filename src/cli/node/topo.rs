@@ -6,8 +6,7 @@ use mete_model::topology::{BlockDevice, Core, CoreKind, Node};
 use mete_model::{Bytes, CpuSet, DeviceShare, NodeMemory};
 use serde_json::{Value, json};
 
-use super::machine::Machine;
-use crate::args::node::MachineSource;
+use super::machine::{Machine, MachineSource};
 use crate::error::Outcome;
 use crate::globals::Globals;
 use crate::output::{Format, print_one};

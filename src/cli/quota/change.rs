@@ -2,21 +2,85 @@
 
 use std::collections::BTreeMap;
 
+use clap::Args;
 use mete_model::quota::{
-    Amounts, AmountsPatch, ExtrasChange, ExtrasPatch, Kind, RolePatch, RootPatch,
+    Amounts, AmountsPatch, Band, ExtrasChange, ExtrasPatch, Insist, Kind, ReclaimPolicy, RolePatch,
+    RootPatch,
 };
-use mete_model::{Code, RolePath};
+use mete_model::{Code, RolePath, Span};
 use mete_proto::admin::v1::GetRaftRequest;
 use mete_proto::convert::write_tree_change;
 use mete_proto::types::v1 as types;
 
 use super::tree::ROOT;
 use super::{list_roles, root_row, warnings};
-use crate::args::objects::RoleFlags;
 use crate::cli::support::client::Client;
 use crate::client::admin;
 use crate::error::{CliError, Outcome};
-use crate::values::{QuotaEntry, QuotaValue};
+use crate::values::{self, QuotaEntry, QuotaValue};
+
+/// The settings of a role or of the root.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
+pub struct RoleFlags {
+    /// Relative share of idle capacity; 0 gets only what no other role wants
+    #[arg(long, value_name = "NUMBER", value_parser = values::weight)]
+    pub weight: Option<u32>,
+    /// Resources that the role owns; the unused part is lent and reclaimed within --grace
+    #[arg(long, value_name = "KIND=AMOUNT", value_delimiter = ',',
+          value_parser = values::quota_entry)]
+    pub guarantee: Vec<QuotaEntry>,
+    /// The part of the guarantee that is never lent
+    #[arg(long, value_name = "KIND=AMOUNT", value_delimiter = ',',
+          value_parser = values::quota_entry)]
+    pub reserve: Vec<QuotaEntry>,
+    /// Maximum usage of the role and its descendants
+    #[arg(long, value_name = "KIND=AMOUNT", value_delimiter = ',',
+          value_parser = values::quota_entry)]
+    pub limit: Vec<QuotaEntry>,
+    /// Roles in higher tiers receive idle capacity first
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    pub tier: Option<i32>,
+    /// Time that borrowers get to return this role's resources
+    #[arg(long, value_name = "TIME")]
+    pub grace: Option<Span>,
+    /// Exempt tasks younger than this from fair-share preemption
+    #[arg(long, value_name = "TIME")]
+    pub min_runtime: Option<Span>,
+    /// What the role may preempt for: never, guarantee, or fair (also its fair share)
+    #[arg(long, value_name = "POLICY", value_parser = values::reclaim_policy)]
+    pub reclaim: Option<ReclaimPolicy>,
+    /// The highest band its claims may use: spill, batch, production, system
+    #[arg(long, value_name = "BAND", value_parser = values::band)]
+    pub max_band: Option<Band>,
+    /// Never take the role below its guarantee by preempting a task or gang that only partly
+    /// borrows
+    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true")]
+    pub strict_owner: Option<bool>,
+    /// To reclaim its guarantee, preempt a whole task or gang that only partly borrows: true, false,
+    /// or inherit from the parent
+    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true",
+          value_parser = values::insist)]
+    pub insist: Option<Insist>,
+    /// Allow its tasks to be restarted elsewhere to make room for a larger task
+    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true")]
+    pub movable: Option<bool>,
+    /// Delay before usage above a lowered limit is preempted
+    #[arg(long, value_name = "TIME")]
+    pub limit_delay: Option<Span>,
+    /// Make a backfill reservation for a claim that has waited this long
+    #[arg(long, value_name = "TIME")]
+    pub starve_after: Option<Span>,
+    /// Maximum number of claims with a backfill reservation
+    #[arg(long, value_name = "NUMBER")]
+    pub reserve_depth: Option<u32>,
+    /// Root only: allow guarantees to exceed the cluster's capacity
+    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true")]
+    pub overcommit: Option<bool>,
+    /// Root only: the amount of a cluster-wide resource, such as floating licences
+    #[arg(long, value_name = "NAME=NUMBER", value_delimiter = ',',
+          value_parser = values::counted)]
+    pub count: Vec<(Kind, Option<u64>)>,
+}
 
 /// A role setting that has an amount for each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

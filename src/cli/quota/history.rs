@@ -1,14 +1,26 @@
 //! `mete quota history`: who changed what, and when.
 
+use clap::Args;
 use mete_proto::admin::v1::{GetRoleHistoryRequest, RoleChanged};
 use serde_json::json;
 
 use super::edits;
-use crate::args::objects::QuotaHistory;
 use crate::cli::support::client::Client;
-use crate::client::admin;
+use crate::client::{admin, completions};
 use crate::error::Outcome;
 use crate::output::{Listing, Row, display};
+
+/// `quota history`.
+#[derive(Clone, Debug, Args)]
+pub struct QuotaHistory {
+    /// Only this role and its descendants; / is the root
+    #[arg(value_name = "ROLE", add = completions::roles())]
+    pub role: Option<String>,
+    /// Maximum number of changes
+    #[arg(long, value_name = "N", default_value_t = 100,
+        value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub limit: u32,
+}
 
 /// Shows the last changes, the newest first.
 ///

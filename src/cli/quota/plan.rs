@@ -4,8 +4,10 @@
 mod request;
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::Args;
+use clap::ValueHint::FilePath;
 use mete_model::Code;
 use mete_proto::admin::v1::{
     ApplyPlanRequest, PlanRolesRequest, PlannedReclaim, PlannedTasks, RoleEdit, RoleOutlook,
@@ -14,17 +16,46 @@ use mete_proto::admin::v1::{
 use mete_proto::types::v1 as types;
 use serde_json::{Value, json};
 
+use super::change::RoleFlags;
 use super::edits;
 use super::tree::numbers_of;
-use crate::args::objects::QuotaPlan;
 use crate::cli::support::client::Client;
 use crate::cli::support::confirm::confirm_protected;
-use crate::client::admin;
+use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome, exit};
 use crate::output::{display, print_one};
 
 /// Maximum lines per section in text output; JSON output has all.
 const MAX_SECTION_LINES: usize = 20;
+
+/// `quota plan`.
+#[derive(Clone, Debug, Args)]
+pub struct QuotaPlan {
+    /// Role to change, such as ml/vision; / is the root
+    #[arg(value_name = "ROLE", add = completions::roles(),
+          required_unless_present_any = ["moves", "file", "remove", "again"])]
+    pub role: Option<String>,
+    /// The settings to change.
+    #[command(flatten)]
+    pub flags: RoleFlags,
+    /// Move part of one role's guarantee to another role; may be repeated
+    #[arg(long = "move", num_args = 3, value_names = ["KIND=AMOUNT", "FROM", "TO"],
+          action = clap::ArgAction::Append)]
+    pub moves: Vec<String>,
+    /// Remove a role; may be repeated
+    #[arg(long = "remove", value_name = "ROLE", add = completions::roles())]
+    pub remove: Vec<String>,
+    /// Read the roles from a file, in the format of `quota export`
+    #[arg(short = 'f', long, value_name = "FILE.toml", value_hint = FilePath)]
+    pub file: Option<PathBuf>,
+    /// Allow guarantees to exceed the cluster's capacity from now on
+    #[arg(long)]
+    pub allow_overcommit: bool,
+    /// Plan the changes of an earlier plan again, against the current state
+    #[arg(long, value_name = "PLAN",
+          conflicts_with_all = ["role", "moves", "remove", "file", "allow_overcommit"])]
+    pub again: Option<String>,
+}
 
 /// Prints the forecast for a change.
 ///

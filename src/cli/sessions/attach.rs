@@ -1,19 +1,38 @@
 //! `mete task attach`: connects to a task's own stdin and output. `mete run -i` and `-t` use it
 //! too.
 
+use clap::Args;
 use mete_model::{Code, Exit};
 use mete_sdk::node::Session;
 
 use super::relay::{RelayOptions, SessionEnd, code, feed, relay};
 use super::{open, terminal};
-use crate::args::sessions::TaskAttach;
 use crate::cli::support::client::Client;
 use crate::cli::support::logs::Source;
 use crate::error::{CliError, Outcome};
 use crate::output::note;
+use crate::values;
 
 /// SIGINT.
 const INTERRUPT: u8 = 2;
+
+/// `task attach`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Shows new output only; `mete task logs` has the earlier output. Input is forwarded if the task was
+started with stdin open. Detach with Ctrl-C, or with Ctrl-] if the task has a terminal; the task
+keeps running. Exit code: the task's, if it ends while attached.")]
+pub struct TaskAttach {
+    /// TASK, TASK#ATTEMPT, FRAMEWORK/TASK#ATTEMPT, or a unique prefix
+    #[arg(value_name = "TASK")]
+    pub task: String,
+    /// Forward stdin even if it is not a terminal; end of file closes the task's input
+    #[arg(short = 'i', long)]
+    pub stdin: bool,
+    /// The container, if the task has several
+    #[arg(long, value_name = "NAME", value_parser = values::some_text)]
+    pub container: Option<String>,
+}
 
 /// How an attachment ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
+use clap::Args;
 use mete_model::{Code, Exit};
 use mete_sdk::node::{Exec, SessionEvent};
 use serde_json::json;
@@ -12,12 +13,12 @@ use tokio::task::spawn_blocking;
 use super::archive::{Destination, pack};
 use super::relay::code;
 use super::{open, refused, terminal};
-use crate::args::sessions::TaskCopy;
 use crate::cli::support::client::Client;
 use crate::cli::support::logs::Source;
 use crate::cli::task::place;
 use crate::error::{CliError, Outcome};
 use crate::output::{note, out_bytes, print_one, reader_is_gone};
+use crate::values;
 
 /// Chunks buffered between the local files and the session.
 const MAX_QUEUED_CHUNKS: usize = 4;
@@ -27,6 +28,24 @@ const MAX_CHUNK_BYTES: usize = 64 << 10;
 
 /// Maximum bytes kept of `tar`'s stderr.
 const MAX_STDERR_BYTES: usize = 8 << 10;
+
+/// `task cp`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Copies files and directories with their modes, times and links. The task must have `tar`.
+If the destination is an existing directory, the source is copied into it. - is a tar archive on
+stdin or stdout. Start a local path with ./ or / if it contains a colon.")]
+pub struct TaskCopy {
+    /// Source
+    #[arg(value_name = "[TASK:]PATH", value_hint = clap::ValueHint::AnyPath)]
+    pub from: String,
+    /// Destination
+    #[arg(value_name = "[TASK:]PATH", value_hint = clap::ValueHint::AnyPath)]
+    pub to: String,
+    /// The container, if the task has several
+    #[arg(long, value_name = "NAME", value_parser = values::some_text)]
+    pub container: Option<String>,
+}
 
 /// One side of a copy.
 #[derive(Debug, PartialEq, Eq)]

@@ -2,19 +2,59 @@
 
 use std::collections::BTreeMap;
 
+use clap::Args;
 use mete_model::{Code, Exit};
 use mete_sdk::node::Exec;
 use serde_json::json;
 
 use super::relay::{RelayOptions, SessionEnd, code, relay};
 use super::{open, terminal};
-use crate::args::sessions::ExecOptions;
 use crate::cli::batch::exit_code::not_executed;
 use crate::cli::support::client::Client;
 use crate::cli::support::logs::Source;
 use crate::error::{CliError, Outcome, exit};
 use crate::output::print_one;
 use crate::values;
+
+/// Options shared by `task exec` and `batch exec`.
+#[derive(Clone, Debug, Default, Args)]
+pub struct ExecOptions {
+    /// Pass stdin to the command
+    #[arg(short = 'i', long)]
+    pub stdin: bool,
+    /// Allocate a terminal for the command; use -it for an interactive shell
+    #[arg(short = 't', long)]
+    pub tty: bool,
+    /// The container, if the task has several
+    #[arg(long, value_name = "NAME", value_parser = values::some_text)]
+    pub container: Option<String>,
+    /// Set an environment variable, overriding the task's; may be repeated
+    #[arg(long = "env", value_name = "NAME=VALUE", value_parser = values::key_value)]
+    pub environment: Vec<(String, String)>,
+}
+
+/// Help text shared by `task exec` and `batch exec`.
+pub const EXEC_HELP: &str = "\
+The command shares the task's environment and counts against its limits. It is stopped when the
+task ends or when you disconnect.
+Exit code: the command's own; 128 + n if signal n killed it; 127 if it was not found; 126 if it
+could not be executed; 125 if mete failed or the task ended first.
+With -o json, the command's output goes to stderr and the result goes to stdout.";
+
+/// `task exec`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = EXEC_HELP)]
+pub struct TaskExec {
+    /// TASK, TASK#ATTEMPT, FRAMEWORK/TASK#ATTEMPT, or a unique prefix
+    #[arg(value_name = "TASK")]
+    pub task: String,
+    /// The exec options.
+    #[command(flatten)]
+    pub beside: ExecOptions,
+    /// The command and its arguments, after `--`
+    #[arg(last = true, value_name = "CMD", required = true)]
+    pub command: Vec<String>,
+}
 
 /// Runs a command in a task and returns its exit code.
 ///

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use clap::Args;
 use mete_model::Code;
 use serde_json::json;
 use tokio::io::copy_bidirectional;
@@ -15,10 +16,22 @@ use crate::cli::support::client::Client;
 use crate::cli::support::logs::Source;
 use crate::error::{CliError, Outcome};
 use crate::output::{Listing, Row, note};
-use crate::values::PortPair;
+use crate::values::{self, PortPair};
 
 /// Maximum concurrent connections; further ones wait.
 const MAX_CONNECTIONS: usize = 256;
+
+/// `task port-forward`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "Prints the local addresses, then listens on 127.0.0.1 until Ctrl-C.")]
+pub struct TaskForward {
+    /// TASK, TASK#ATTEMPT, FRAMEWORK/TASK#ATTEMPT, or a unique prefix
+    #[arg(value_name = "TASK")]
+    pub task: String,
+    /// Local port and task port; local port 0 picks a free port
+    #[arg(value_name = "[LOCAL:]REMOTE", required = true, value_parser = values::port_pair)]
+    pub ports: Vec<PortPair>,
+}
 
 /// Listens until Ctrl-C, or until the task is over.
 ///

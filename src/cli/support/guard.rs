@@ -2,12 +2,19 @@
 
 use mete_model::Code;
 
-use crate::args::daemon::{Agent, Master};
-use crate::args::node::Node;
-use crate::args::objects::{
-    Admin, Config, Context, Framework, Member, Offer, Quota, Raft, Snapshot, Task, Ticket,
-};
-use crate::args::{Cli, Command, batch};
+use crate::cli::admin::{Command as Admin, Member, Raft};
+use crate::cli::agent::Command as Agent;
+use crate::cli::config::Command as Config;
+use crate::cli::context::Command as Context;
+use crate::cli::framework::Command as Framework;
+use crate::cli::node::Command as Node;
+use crate::cli::offer::Command as Offer;
+use crate::cli::quota::Command as Quota;
+use crate::cli::snapshot::Command as Snapshot;
+use crate::cli::task::Command as Task;
+use crate::cli::ticket::Command as Ticket;
+use crate::cli::{Cli, Command, batch};
+use crate::daemon::master::Command as Master;
 use crate::error::{CliError, Outcome};
 
 /// Classifies a command by the global flags that it supports.
@@ -185,7 +192,7 @@ fn batch_flag_support(verb: &batch::Batch) -> FlagSupport {
         | batch::Batch::Requeue(_)
         | batch::Batch::Signal(_)
         | batch::Batch::Set(_) => FlagSupport::Change,
-        batch::Batch::Session(batch::Session::List(_)) => FlagSupport::CheckAndWatch,
+        batch::Batch::Session(batch::session::Session::List(_)) => FlagSupport::CheckAndWatch,
         batch::Batch::Session(_) => FlagSupport::Change,
         batch::Batch::Stats(_) => FlagSupport::WatchOnly,
         batch::Batch::Logs(_) | batch::Batch::Wait(_) | batch::Batch::Convert(_) => {

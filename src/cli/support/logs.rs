@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use mete_model::{Bytes, Code, RunId, TaskId};
+use clap::Args;
+use mete_model::{Bytes, Code, RunId, Span, TaskId};
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Kind, Task};
 use mete_proto::dial::TcpDial;
@@ -13,11 +14,33 @@ use mete_sdk::node::{
 };
 use serde_json::json;
 
-use crate::args::batch::Reading;
 use crate::client::Cluster;
 use crate::error::{CliError, Outcome};
 use crate::output::progress::{Mode, Progress};
 use crate::output::{display, note, out_bytes, reader_is_gone};
+
+/// The flags that select and format log lines.
+#[derive(Clone, Debug, Default, Args)]
+pub struct Reading {
+    /// Keep printing new output until the task ends
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Print only the last N lines
+    #[arg(long, value_name = "N")]
+    pub tail: Option<u64>,
+    /// Print only lines newer than this, such as 10m
+    #[arg(long, value_name = "SPAN")]
+    pub since: Option<Span>,
+    /// Print only stderr
+    #[arg(long)]
+    pub stderr: bool,
+    /// Prefix each line with its source
+    #[arg(long)]
+    pub prefix: bool,
+    /// Read this container's log instead of the first container's
+    #[arg(long, value_name = "NAME")]
+    pub container: Option<String>,
+}
 
 /// A run and the address of its agent.
 #[derive(Clone, Debug)]

@@ -6,7 +6,7 @@ use clap::CommandFactory;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use mete_model::Code;
 
-use crate::args::Cli;
+use crate::cli::Cli;
 use crate::error::{CliError, Outcome};
 use crate::output::{is_near, out};
 

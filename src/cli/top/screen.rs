@@ -8,9 +8,8 @@ use tokio::sync::mpsc;
 
 use super::draw::{self, Line, Pane, Subject};
 use super::{Frame, look};
-use crate::args::objects::{Subject as Kind, Why};
 use crate::cli::support::client::Client;
-use crate::cli::why;
+use crate::cli::why::{self, Kind, Why};
 use crate::error::{CliError, Outcome};
 use crate::output::{CLEAR, out};
 

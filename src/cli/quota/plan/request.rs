@@ -6,8 +6,8 @@ use mete_model::quota::{AmountsPatch, Kind as Counted};
 use mete_model::{Code, RolePath};
 use mete_proto::admin::v1::PlanRolesRequest;
 
-use crate::args::objects::{QuotaPlan, RoleFlags};
-use crate::cli::quota::change::{Change, RoleChange, Setting};
+use super::QuotaPlan;
+use crate::cli::quota::change::{Change, RoleChange, RoleFlags, Setting};
 use crate::cli::quota::list_roles;
 use crate::cli::support::client::Client;
 use crate::error::{CliError, Outcome};

@@ -193,7 +193,7 @@ mod tests {
     use clap::CommandFactory;
 
     use super::*;
-    use crate::args::Cli;
+    use crate::cli::Cli;
     use crate::cli::support::guard::guard;
 
     #[test]
