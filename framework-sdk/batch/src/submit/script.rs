@@ -124,7 +124,9 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
     let theirs = translate(path, text, submitter)?;
     if let Some(theirs) = &theirs {
         report(path, theirs, lenient, submitter.warn)?;
-        let flags = parse(theirs.words()).map_err(|fault| faulty(format!("#SBATCH: {fault}")))?;
+        let flags = theirs
+            .job_flags()
+            .map_err(|fault| faulty(format!("#SBATCH: {fault}")))?;
         spec.environment.extend(theirs.environment.clone());
         take(&flags, &mut spec)?;
     }
@@ -159,7 +161,7 @@ fn take(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     Ok(())
 }
 
-fn parse(words: impl Iterator<Item = String>) -> Result<JobFlags, String> {
+pub(super) fn parse(words: impl Iterator<Item = String>) -> Result<JobFlags, String> {
     let lines = DirectiveFlags::try_parse_from(words).map_err(|error| {
         let text = error.to_string();
         let first = text.lines().next().unwrap_or_default();
@@ -225,7 +227,7 @@ pub fn converted(text: &str, theirs: &slurm::Translated) -> String {
         if !line.starts_with("#SBATCH") {
             script += &format!("{line}\n");
         } else if std::mem::take(&mut open) {
-            for flag in &theirs.flags {
+            for flag in theirs.lines() {
                 let words: Vec<String> = flag.iter().map(|word| quoted(word)).collect();
                 script += &format!("#BATCH {}\n", words.join(" "));
             }

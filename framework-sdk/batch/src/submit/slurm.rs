@@ -1,15 +1,18 @@
-//! Translates the `#SBATCH` lines of a Slurm script into mete flags.
+//! Translates the `#SBATCH` lines of a Slurm script into job options.
 //!
-//! Every `sbatch` option is in [`TABLE`]. It becomes a flag, is ignored with a note because it does
+//! Every `sbatch` option is in one table. It becomes a job option, is ignored with a note because it does
 //! not affect execution, or is rejected with an alternative.
 
 use std::collections::BTreeMap;
 
+use self::layout::{Flags, SbatchRequest};
+use self::option::JobOption;
+use self::table::{Rule, TABLE, Takes};
+use super::flags::JobFlags;
 use super::script::Directive;
-use layout::{Flags, SbatchRequest};
-use table::{Rule, TABLE, Takes};
 
 mod layout;
+mod option;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -21,8 +24,7 @@ pub type Roles = BTreeMap<String, String>;
 /// The result of translating a script.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Translated {
-    /// mete flags, each with its values.
-    pub flags: Vec<Vec<String>>,
+    options: Vec<JobOption>,
     /// Variables that Slurm would set from these lines.
     pub environment: BTreeMap<String, String>,
     /// Notes on lines that are ignored or behave differently.
@@ -32,9 +34,17 @@ pub struct Translated {
 }
 
 impl Translated {
-    /// The flags as one argument list.
-    pub fn words(&self) -> impl Iterator<Item = String> {
-        self.flags.iter().flatten().cloned()
+    /// The job's options.
+    ///
+    /// # Errors
+    /// A value is invalid, or an option is given twice.
+    pub fn job_flags(&self) -> Result<JobFlags, String> {
+        option::collect(&self.options)
+    }
+
+    /// The words of one `#BATCH` line for each option.
+    pub fn lines(&self) -> impl Iterator<Item = Vec<String>> {
+        self.options.iter().map(JobOption::words)
     }
 }
 
@@ -66,7 +76,7 @@ pub fn translate(text: &str, directives: &[Directive], roles: &Roles) -> Transla
     if let Err(fault) = asked.lay_out(roles, &mut flags, &mut done.notes) {
         done.refused.push(fault);
     }
-    (done.flags, done.environment) = (flags.flags, flags.environment);
+    (done.options, done.environment) = (flags.options, flags.environment);
     done
 }
 

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use mete_sdk::model::Bytes;
 
+use super::option::JobOption;
 use super::{Roles, values};
-use crate::submit::values::exact_size;
 
 /// The options collected from a script.
 #[derive(Clone, Debug, Default)]
@@ -25,20 +25,20 @@ pub(super) struct SbatchRequest {
     memory: Option<(u64, bool)>,
     /// Model, count, and scope: 0 for the whole job, 1 per node, 2 per task.
     gpus: Option<(String, u32, u8)>,
-    /// Flags that do not depend on other options.
-    flags: Vec<Vec<String>>,
+    /// Job options that do not depend on other lines.
+    options: Vec<JobOption>,
 }
 
-/// The resulting mete flags and environment.
+/// The resulting job options and environment.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Flags {
-    pub(super) flags: Vec<Vec<String>>,
+    pub(super) options: Vec<JobOption>,
     pub(super) environment: BTreeMap<String, String>,
 }
 
 impl Flags {
-    fn add(&mut self, flag: &str, value: impl ToString) {
-        self.flags.push(vec![flag.to_owned(), value.to_string()]);
+    fn add(&mut self, option: JobOption) {
+        self.options.push(option);
     }
 
     fn set(&mut self, name: &str, value: impl ToString) {
@@ -47,34 +47,35 @@ impl Flags {
 }
 
 impl SbatchRequest {
-    /// Adds a flag. As in Slurm, the last value wins, except for repeatable flags.
-    pub(super) fn flag(&mut self, flag: &str, value: &str) {
-        const REPEATED: [&str; 2] = ["--constraint", "--licence"];
-        if !REPEATED.contains(&flag) {
-            self.flags
-                .retain(|known| known.first().is_none_or(|known| known != flag));
-        }
-        // One word: a value may begin with a '-'.
-        self.flags.push(vec![format!("{flag}={value}")]);
+    /// Adds an option. As in Slurm, the last value wins, except for repeatable options.
+    pub(super) fn set(&mut self, option: JobOption) {
+        self.options.retain(|earlier| !option.replaces(earlier));
+        self.options.push(option);
     }
 
-    pub(super) fn switch(&mut self, flag: &str) -> Result<(), String> {
-        self.flags.push(vec![flag.to_owned()]);
+    pub(super) fn switch(&mut self, option: JobOption) -> Result<(), String> {
+        self.options.push(option);
         Ok(())
     }
 
-    pub(super) fn file(&mut self, flag: &str, text: &str) -> Result<(), String> {
+    pub(super) fn file(
+        &mut self,
+        option: fn(String) -> JobOption,
+        text: &str,
+    ) -> Result<(), String> {
         if text.contains("%s") || text.contains("%J") {
             return Err("mete has no job steps; remove %s and %J".to_owned());
         }
-        self.flag(flag, text);
+        self.set(option(text.to_owned()));
         Ok(())
     }
 
     pub(super) fn nodes(&mut self, how: &str, text: &str) -> Result<(), String> {
         let names = values::node_names(text)?;
-        self.flags
-            .push(vec![format!("--constraint=node{how}{}", names.join("|"))]);
+        self.set(JobOption::Constraint(format!(
+            "node{how}{}",
+            names.join("|")
+        )));
         Ok(())
     }
 
@@ -101,15 +102,15 @@ impl SbatchRequest {
         Ok(())
     }
 
-    /// Converts the collected options to flags.
+    /// Converts the collected lines to job options.
     pub(super) fn lay_out(
         self,
         roles: &Roles,
         flags: &mut Flags,
         notes: &mut Vec<String>,
     ) -> Result<(), String> {
-        flags.flags.clone_from(&self.flags);
-        flags.flags.push(vec!["--slurm-names".to_owned()]);
+        flags.options.clone_from(&self.options);
+        flags.add(JobOption::SlurmNames);
         self.charge(roles, flags, notes);
         self.surround(flags)?;
         let nodes = self.nodes.unwrap_or(1);
@@ -124,13 +125,13 @@ impl SbatchRequest {
         }
         let cpus = self.cpus_per_task.unwrap_or(1).saturating_mul(here);
         if self.cpus_per_task.is_some() || cpus > 1 {
-            flags.add("--cores", cpus);
+            flags.add(JobOption::Cores(cpus));
         } else {
-            flags.add("--cpus", 1);
+            flags.add(JobOption::OneCpu);
         }
         if let Some((bytes, per_cpu)) = self.memory {
             let times = if per_cpu { u64::from(cpus) } else { 1 };
-            flags.add("--memory", exact_size(bytes.saturating_mul(times)));
+            flags.add(JobOption::Memory(Bytes(bytes.saturating_mul(times))));
             let name = if per_cpu {
                 "SLURM_MEM_PER_CPU"
             } else {
@@ -142,18 +143,17 @@ impl SbatchRequest {
         self.tell((nodes, tasks, here, cpus), flags);
         if nodes > 1 {
             if self
-                .flags
+                .options
                 .iter()
-                .flatten()
-                .any(|flag| flag.starts_with("--array"))
+                .any(|it| matches!(it, JobOption::Array(_)))
             {
                 let fault =
                     "arrays of multi-node jobs are not supported; submit the jobs separately";
                 return Err(fault.to_owned());
             }
-            flags.add("--gang", nodes);
-            flags.flags.push(vec!["--launcher".to_owned()]);
-            flags.add("--spread", "node:1");
+            flags.add(JobOption::Gang(nodes));
+            flags.add(JobOption::Launcher);
+            flags.add(JobOption::OnePerNode);
             flags.set("METE_SLOTS", here);
         } else if tasks > 1 && self.nodes.is_none() {
             notes.push(format!(
@@ -197,12 +197,7 @@ impl SbatchRequest {
             1 => *count,
             _ => count.saturating_mul(here),
         };
-        let model = if model.is_empty() {
-            String::new()
-        } else {
-            format!(":{model}")
-        };
-        flags.add("--gpus", format!("{count}{model}"));
+        flags.add(JobOption::Gpus(count, model.clone()));
         flags.set("SLURM_GPUS_ON_NODE", count);
         flags.set("SLURM_GPUS", count.saturating_mul(nodes));
         Ok(())
@@ -222,7 +217,7 @@ impl SbatchRequest {
             flags.set(variable, name);
             match roles.get(name) {
                 Some(role) if !charged => {
-                    flags.add("--role", role);
+                    flags.add(JobOption::Role(role.clone()));
                     charged = true;
                 }
                 Some(_) => {}

@@ -1,8 +1,8 @@
 //! The translation rule for every `sbatch` option.
 
 use super::layout::SbatchRequest;
+use super::option::JobOption;
 use super::values;
-use crate::submit::values::exact_size;
 use Rule::{Implied, Noted, Refused, Translate};
 use Takes::{Nothing, OptionalValue, Value};
 
@@ -67,11 +67,11 @@ macro_rules! text {
     };
 }
 
-/// Passes the option's value to a mete flag.
-macro_rules! flag {
-    ($flag:literal) => {
+/// Passes the option's value to a job option.
+macro_rules! option {
+    ($option:ident) => {
         Translate(|asked, text| {
-            asked.flag($flag, text);
+            asked.set(JobOption::$option(text.to_owned()));
             Ok(())
         })
     };
@@ -87,7 +87,7 @@ const USER: &str = "a job's user cannot be chosen";
 pub(super) const TABLE: &[SbatchOption] = &[
     known("account", 'A', Value, text!(account)),
     known("acctg-freq", ' ', Value, Noted("usage is always measured")),
-    known("array", 'a', Value, flag!("--array")),
+    known("array", 'a', Value, option!(Array)),
     known("batch", ' ', Value, Refused("write --constraint")),
     known(
         "bb",
@@ -101,8 +101,8 @@ pub(super) const TABLE: &[SbatchOption] = &[
         Value,
         Refused("mete has no burst buffers; copy files in the script"),
     ),
-    known("begin", 'b', Value, flag!("--begin")),
-    known("chdir", 'D', Value, flag!("--chdir")),
+    known("begin", 'b', Value, option!(Begin)),
+    known("chdir", 'D', Value, option!(Chdir)),
     known("cluster-constraint", ' ', Value, Refused(OWN)),
     known("clusters", 'M', Value, Refused(OWN)),
     known("comment", ' ', Value, Noted("comments are not kept")),
@@ -145,14 +145,14 @@ pub(super) const TABLE: &[SbatchOption] = &[
         Refused("write -c with the total number of CPUs"),
     ),
     known("cpus-per-task", 'c', Value, number!(cpus_per_task)),
-    known("deadline", ' ', Value, flag!("--deadline")),
+    known("deadline", ' ', Value, option!(Deadline)),
     known(
         "delay-boot",
         ' ',
         Value,
         Noted("mete does not boot nodes for a job"),
     ),
-    known("dependency", 'd', Value, flag!("--dependency")),
+    known("dependency", 'd', Value, option!(Dependency)),
     known(
         "distribution",
         'm',
@@ -163,7 +163,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
         "error",
         'e',
         Value,
-        Translate(|asked, text| asked.file("--err", text)),
+        Translate(|asked, text| asked.file(JobOption::Err, text)),
     ),
     known(
         "exclude",
@@ -236,7 +236,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
         "hold",
         'H',
         Nothing,
-        Translate(|asked, _| asked.switch("--hold")),
+        Translate(|asked, _| asked.switch(JobOption::Hold)),
     ),
     known("ignore-pbs", ' ', Nothing, Implied),
     known(
@@ -293,7 +293,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
         "no-requeue",
         ' ',
         Nothing,
-        Translate(|asked, _| asked.switch("--no-requeue")),
+        Translate(|asked, _| asked.switch(JobOption::NoRequeue)),
     ),
     known("nodefile", 'F', Value, Refused("write --nodelist")),
     known(
@@ -323,7 +323,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
         "output",
         'o',
         Value,
-        Translate(|asked, text| asked.file("--out", text)),
+        Translate(|asked, text| asked.file(JobOption::Out, text)),
     ),
     known(
         "overcommit",
@@ -346,7 +346,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
         Value,
         Noted("mete has no soft constraints; use --constraint"),
     ),
-    known("priority", ' ', Value, flag!("--priority")),
+    known("priority", ' ', Value, option!(Priority)),
     known(
         "profile",
         ' ',
@@ -393,7 +393,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
         ' ',
         Nothing,
         Translate(|asked, _| {
-            asked.flag("--spread", "node");
+            asked.set(JobOption::SpreadOverNodes);
             Ok(())
         }),
     ),
@@ -423,8 +423,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
         ' ',
         Value,
         Translate(|asked, text| {
-            let bytes = values::bytes(text)?;
-            asked.flag("--disk", &exact_size(bytes.0));
+            asked.set(JobOption::Disk(values::bytes(text)?));
             Ok(())
         }),
     ),
@@ -445,7 +444,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
         Noted("ranks always start together"),
     ),
     known("wckey", ' ', Value, Noted("comments are not kept")),
-    known("workdir", ' ', Value, flag!("--chdir")),
+    known("workdir", ' ', Value, option!(Chdir)),
     known(
         "wrap",
         ' ',

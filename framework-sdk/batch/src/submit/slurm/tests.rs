@@ -3,11 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use mete_proto::batch::v1::JobSpec;
 use mete_sdk::model::Code;
 
 use super::{Translated, translate};
-use crate::submit::SUBMITTER;
-use crate::submit::script::{directives, is_script, read};
+use crate::submit::flags::JobFlags;
+use crate::submit::script::{directives, is_script, parse, read};
+use crate::submit::{SUBMITTER, job};
 
 /// The script after `#!/bin/bash`, the expected flags, and the noted and rejected line numbers.
 type Case = (
@@ -289,15 +291,43 @@ fn every_line_of_forty_scripts_is_done_noted_or_refused() {
             "{script}\n{:#?}",
             done.refused
         );
-        let words = done
-            .flags
-            .iter()
-            .flatten()
-            .filter(|word| *word != "--slurm-names");
-        let words: Vec<&str> = words.map(String::as_str).collect();
+        let words = done.lines().flatten();
+        let words: Vec<String> = words.filter(|word| word != "--slurm-names").collect();
         if !flags.is_empty() {
             assert_eq!(words.join(" "), flags, "{script}");
         }
+    }
+}
+
+#[test]
+fn options_and_their_converted_flags_give_the_same_job_or_error() {
+    let invalid = [
+        "#SBATCH --begin=soon",
+        "#SBATCH --job-name=",
+        "#SBATCH --chdir=",
+        "#SBATCH --constraint=a&&b",
+        "#SBATCH --licenses=matlab:0",
+        "#SBATCH --priority=high",
+        "#SBATCH --priority=3000000000",
+        "#SBATCH --mem=9000T",
+        "#SBATCH --hold --hold",
+        "#SBATCH --spread-job -N 2",
+    ];
+    let spec = |flags: JobFlags| {
+        let mut spec = JobSpec::default();
+        job::apply(&flags, &mut spec);
+        // A relative start time depends on when it is read.
+        let begins = spec
+            .conditions
+            .as_mut()
+            .map(|it| std::mem::take(&mut it.begin_ms) > 0);
+        (spec, begins, flags.needs)
+    };
+    for script in SCRIPTS.iter().map(|case| case.0).chain(invalid) {
+        let done = translated(script);
+        let parsed = parse(done.lines().flatten());
+        assert_eq!(parsed.is_err(), invalid.contains(&script), "{script}");
+        assert_eq!(done.job_flags().map(spec), parsed.map(spec), "{script}");
     }
 }
 

@@ -1,9 +1,10 @@
 //! Parsers for the values of `sbatch` options: sizes, times, node lists, GRES and others.
 
-use mete_sdk::model::Bytes;
+use mete_sdk::model::{Bytes, Span};
 
 use super::layout::SbatchRequest;
-use crate::submit::rules::signal_number;
+use super::option::JobOption;
+use crate::submit::rules::{SignalAhead, signal_number};
 
 /// Maximum number of names in a node list.
 const MAX_NODES: usize = 10_000;
@@ -39,15 +40,19 @@ pub(super) fn bytes(text: &str) -> Result<Bytes, String> {
 }
 
 pub(super) fn time(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
-    span(asked, "--time", text)
+    span(asked, JobOption::Time, text)
 }
 
 pub(super) fn time_min(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
-    span(asked, "--time-min", text)
+    span(asked, JobOption::TimeMin, text)
 }
 
 /// `90` minutes, `10:00`, `2:00:00`, `1-12`, `1-12:30`, `1-12:30:00`; `0` and `UNLIMITED` are none.
-fn span(asked: &mut SbatchRequest, flag: &str, text: &str) -> Result<(), String> {
+fn span(
+    asked: &mut SbatchRequest,
+    option: fn(Span) -> JobOption,
+    text: &str,
+) -> Result<(), String> {
     let bad = || "use minutes, hours:minutes:seconds or days-hours:minutes:seconds".to_owned();
     if text == "0" || text.eq_ignore_ascii_case("unlimited") || text == "-1" {
         return Ok(());
@@ -76,24 +81,12 @@ fn span(asked: &mut SbatchRequest, flag: &str, text: &str) -> Result<(), String>
         sum.checked_add(count.checked_mul(*unit)?)
     });
     let seconds = seconds.filter(|seconds| (1..=315_360_000).contains(seconds));
-    asked.flag(flag, &exactly(seconds.ok_or_else(bad)?));
+    asked.set(option(Span::seconds(seconds.ok_or_else(bad)?)));
     Ok(())
 }
 
-/// Formats a duration such as `1d12h30m` without rounding.
-fn exactly(mut seconds: u64) -> String {
-    let mut text = String::new();
-    for (unit, length) in [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)] {
-        if seconds >= length {
-            text += &format!("{}{unit}", seconds / length);
-            seconds %= length;
-        }
-    }
-    text
-}
-
 pub(super) fn name(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
-    asked.flag("--name", text);
+    asked.set(JobOption::Name(text.to_owned()));
     Ok(())
 }
 
@@ -112,9 +105,10 @@ pub(super) fn signal(asked: &mut SbatchRequest, text: &str) -> Result<(), String
         ));
     }
     let (signal, before) = rest.split_once('@').unwrap_or((rest, "60"));
-    let number = signal_number(signal)?;
-    let seconds = count(before)?;
-    asked.flag("--signal", &format!("{number}@{seconds}s"));
+    asked.set(JobOption::Signal(SignalAhead {
+        signal: signal_number(signal)?,
+        before: Span::seconds(count(before)?.into()),
+    }));
     Ok(())
 }
 
@@ -128,7 +122,7 @@ pub(super) fn features(asked: &mut SbatchRequest, text: &str) -> Result<(), Stri
         );
     }
     for feature in text.split(['&', ',']) {
-        asked.flag("--constraint", feature);
+        asked.set(JobOption::Constraint(feature.to_owned()));
     }
     Ok(())
 }
@@ -158,14 +152,14 @@ pub(super) fn licences(asked: &mut SbatchRequest, text: &str) -> Result<(), Stri
     }
     for licence in text.split([',', ';']) {
         let (name, count) = licence.split_once([':', '=']).unwrap_or((licence, "1"));
-        asked.flag("--licence", &format!("{name}={count}"));
+        asked.set(JobOption::Licence(format!("{name}={count}")));
     }
     Ok(())
 }
 
 pub(super) fn hint(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     match text {
-        "nomultithread" | "compute_bound" => asked.switch("--whole-cores"),
+        "nomultithread" | "compute_bound" => asked.switch(JobOption::WholeCores),
         "multithread" | "memory_bound" => Ok(()),
         _ => Err("use nomultithread or multithread".to_owned()),
     }
@@ -173,7 +167,7 @@ pub(super) fn hint(asked: &mut SbatchRequest, text: &str) -> Result<(), String> 
 
 pub(super) fn threads(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     match text {
-        "1" => asked.switch("--whole-cores"),
+        "1" => asked.switch(JobOption::WholeCores),
         _ => Err("only 1 is supported, which allocates whole cores".to_owned()),
     }
 }
@@ -181,14 +175,14 @@ pub(super) fn threads(asked: &mut SbatchRequest, text: &str) -> Result<(), Strin
 pub(super) fn unmet(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     match text {
         "yes" => Ok(()),
-        "no" => asked.switch("--keep-unmet"),
+        "no" => asked.switch(JobOption::KeepUnmet),
         _ => Err("use yes or no".to_owned()),
     }
 }
 
 pub(super) fn open_mode(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     match text {
-        "append" => asked.switch("--append"),
+        "append" => asked.switch(JobOption::Append),
         "truncate" => Ok(()),
         _ => Err("use append or truncate".to_owned()),
     }
@@ -205,7 +199,7 @@ pub(super) fn nice(asked: &mut SbatchRequest, text: &str) -> Result<(), String> 
     };
     let steps = nice.unsigned_abs().div_ceil(100);
     let sign = if nice < 0 { "" } else { "-" };
-    asked.flag("--priority", &format!("{sign}{steps}"));
+    asked.set(JobOption::Priority(format!("{sign}{steps}")));
     Ok(())
 }
 
