@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use mete_sdk::Exit;
 use mete_sdk::model::{Timestamp, Usage};
+use mete_sdk::{Code, Exit};
 
 /// The state of an element. The order of the variants is part of the stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -226,5 +226,13 @@ impl Element {
             present: None,
             unprepared: None,
         })
+    }
+
+    /// The present attempt, if it has not ended and its node is unreachable.
+    #[must_use]
+    pub fn unreachable(&self) -> Option<&Attempt> {
+        let is_live = matches!(self.state, State::Running | State::Cancelling);
+        let present = self.present.as_deref().filter(|_| is_live);
+        present.filter(|present| present.reason == Code::NodeUnreachable.as_str())
     }
 }

@@ -21,7 +21,7 @@ use crate::element::Attempt;
 use crate::launch::{LaunchTemplate, limit_of};
 use crate::queue::{FAIR_SHARE_KEY, LostNodes, Queue};
 use crate::records::{self, Writes};
-use crate::service::{Command, Shared};
+use crate::shared::{Command, Shared};
 use crate::signals;
 use crate::task_records;
 

@@ -9,42 +9,21 @@ use std::time::Duration;
 use mete_proto::batch::v1 as wire;
 use mete_proto::batch::v1::attach_request::What;
 use mete_proto::batch::v1::executor_service_server::ExecutorService;
-use mete_sdk::{RunId, TaskId};
+use mete_sdk::RunId;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::queue::Refused;
-use crate::service::{self, Api, Command, Shared};
+use crate::job::run_id;
+use crate::service::{self, Api};
+use crate::shared::{Command, ExecutorEvent, Shared};
 
 /// A stream that is silent for this long is closed.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Outgoing messages buffered per executor. One that stops reading is disconnected.
 const SEND_BUFFER: usize = 64;
-
-/// A message from an executor, or the end of its stream.
-#[derive(Debug)]
-pub(crate) enum ExecutorEvent {
-    /// It has connected or reconnected.
-    Attached {
-        ready: wire::Ready,
-        line: mpsc::Sender<wire::AttachResponse>,
-        reply: oneshot::Sender<Result<(), Refused>>,
-    },
-    /// A task has ended.
-    Result(Box<wire::TaskResult>),
-    /// Its program has started or finished loading.
-    Loading(bool),
-    /// The stream has ended.
-    Detached,
-}
-
-/// Parses a run id received from an executor.
-pub(crate) fn run_of(task: &str, attempt: u32) -> Option<RunId> {
-    Some(RunId::new(TaskId::new(task).ok()?, attempt))
-}
 
 /// The service.
 #[derive(Debug)]
@@ -85,7 +64,7 @@ impl ExecutorService for Executors {
                 "the first message must be `ready`",
             ));
         };
-        let run = run_of(&ready.task, ready.attempt);
+        let run = run_id(&ready.task, ready.attempt);
         let run = run.ok_or_else(|| Status::invalid_argument("ready.task: invalid task name"))?;
         let stream = self.streams.fetch_add(1, Ordering::Relaxed);
         let (line, told) = mpsc::channel(SEND_BUFFER);

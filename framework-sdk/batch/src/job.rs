@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use mete_proto::batch::v1 as wire;
 use mete_proto::types::v1 as types;
 use mete_sdk::model::{Timestamp, Usage};
-use mete_sdk::{Code, Exit};
+use mete_sdk::{Code, Exit, RunId, TaskId};
 
 use crate::array::Array;
 use crate::dependency::Dependency;
@@ -458,6 +458,17 @@ impl Job {
             details_dropped,
         })
     }
+
+    /// Whether its elements are tasks that run in a session's executors.
+    #[must_use]
+    pub fn is_in_session(&self) -> bool {
+        !self.spec.in_session.is_empty()
+    }
+
+    /// Whether this is the private session of a `--reuse` array.
+    pub(crate) fn spawns(&self) -> bool {
+        self.spec.session.is_some_and(|it| it.spawns)
+    }
 }
 
 /// The user-visible form of a state.
@@ -490,4 +501,9 @@ pub(crate) fn wire_usage(usage: Usage) -> types::Usage {
         memory_peak_bytes: usage.memory_peak.0,
         wall_ms: usage.wall_ms,
     }
+}
+
+/// Builds a run id; `None` if the task id is invalid.
+pub(crate) fn run_id(task: &str, attempt: u32) -> Option<RunId> {
+    Some(RunId::new(TaskId::new(task).ok()?, attempt))
 }

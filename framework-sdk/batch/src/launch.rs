@@ -7,11 +7,11 @@ use std::sync::Arc;
 use mete_proto::batch::v1::OutputFiles;
 use mete_proto::exec::{ERROR, OUTPUT};
 use mete_sdk::model::{Span, TaskSpec, Timestamp};
-use mete_sdk::{Launch, Slot};
+use mete_sdk::{Launch, RunId, Slot};
 
 use crate::job::Job;
 use crate::launcher;
-use crate::queue::{LAUNCHED_LABEL, Start, TIME_LIMIT_LABEL};
+
 use crate::task_spec::{TIME_LIMIT, task_spec};
 
 /// Slurm's variables that describe the nodes of a job. A gang does not get them, and must not see
@@ -25,6 +25,27 @@ const NODE_VARIABLES: [&str; 7] = [
     "SLURM_LOCALID",
     "SLURM_NODEID",
 ];
+
+/// The run label that holds the launch time, in milliseconds since the Unix epoch.
+pub(crate) const LAUNCHED_LABEL: &str = "launched";
+
+/// The run label that holds its time limit in milliseconds, which may differ from the job's.
+pub(crate) const TIME_LIMIT_LABEL: &str = "time-limit-ms";
+
+/// An element that was chosen for a launch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Start {
+    /// The run.
+    pub run: RunId,
+    /// The element's index.
+    pub index: u32,
+    /// Its job is an array.
+    pub array: bool,
+    /// Its job is a gang.
+    pub together: bool,
+    /// The element's position in its job, from 0.
+    pub rank: usize,
+}
 
 /// The part of a launch that all elements of a job share.
 #[derive(Debug)]

@@ -23,6 +23,7 @@ mod executor_service;
 mod launch;
 mod launcher;
 mod service;
+mod shared;
 mod signals;
 mod task_records;
 mod task_spec;
@@ -47,7 +48,8 @@ use tonic::transport::server::Connected;
 
 use crate::event_loop::EventLoop;
 use crate::executor_service::Executors;
-use crate::service::{Api, Shared};
+use crate::service::Api;
+use crate::shared::Shared;
 
 /// The framework's settings.
 #[derive(Clone, Debug)]

@@ -33,6 +33,7 @@ use crate::details::PageId;
 use crate::element::{Attempt, State};
 use crate::input::Input;
 use crate::job::Job;
+pub use crate::launch::Start;
 use crate::records;
 use crate::retry::{AttemptHistory, End, Next, wait};
 use crate::task_records;
@@ -44,7 +45,6 @@ pub use reclaim::ReclaimAnswer;
 pub use sessions::Order;
 pub use unreachable::LostNodes;
 pub use warnings::Signal;
-pub(crate) use warnings::{LAUNCHED_LABEL, TIME_LIMIT_LABEL};
 
 /// Maximum number of jobs, including ended ones.
 pub const MAX_JOBS: usize = 10_000;
@@ -107,21 +107,6 @@ impl Submitted {
             fresh,
         }
     }
-}
-
-/// An element that was chosen for a launch.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Start {
-    /// The run.
-    pub run: RunId,
-    /// The element's index.
-    pub index: u32,
-    /// Its job is an array.
-    pub array: bool,
-    /// Its job is a gang.
-    pub together: bool,
-    /// The element's position in its job, from 0.
-    pub rank: usize,
 }
 
 /// The queue.

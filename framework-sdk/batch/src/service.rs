@@ -2,26 +2,26 @@
 //! the event loop and answered once they are stored.
 
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_proto::batch::v1 as wire;
 use mete_proto::batch::v1::batch_service_server::BatchService;
 use mete_proto::types::v1::Verdict;
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, Error, RunId, Session};
+use mete_sdk::{Code, Error};
 use prost::Message;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::demand;
-use crate::executor_service::ExecutorEvent;
 use crate::input::Input;
 use crate::job::Job;
 use crate::queue::{Alteration, Queue, Refused};
+use crate::shared::{Command, Shared};
 use crate::signals;
 use crate::task_records;
 use crate::time_limit;
@@ -33,9 +33,6 @@ pub(crate) const MAX_BYTES: usize = 4 << 20;
 /// How long a call waits for the event loop.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Capacity of the event loop's command channel.
-const MAX_CALLS: usize = 1024;
-
 /// Size limit of a page of answers, which always has at least one record.
 const ANSWERS: u32 = 2 << 20;
 
@@ -44,104 +41,6 @@ const MAX_RECORDS: usize = 1_024;
 
 /// The default and maximum page size.
 const PAGE: (u32, u32) = (1_000, 10_000);
-
-/// A request to the event loop.
-pub(crate) enum Command {
-    Submit {
-        spec: Box<wire::JobSpec>,
-        key: String,
-        input: Input,
-        reply: oneshot::Sender<Result<(String, usize), Refused>>,
-    },
-    Alter {
-        jobs: Vec<String>,
-        what: Alteration,
-        dry_run: bool,
-        reply: oneshot::Sender<Vec<Result<(), Refused>>>,
-    },
-    /// An event on the numbered stream of an executor.
-    Executor(RunId, u64, ExecutorEvent),
-    /// The agents of these runs enforce this time limit now, in milliseconds.
-    TimeLimit(Vec<RunId>, u64),
-}
-
-/// The state that the event loop shares with the gRPC services.
-#[derive(Debug)]
-pub(crate) struct Shared {
-    queue: RwLock<Queue>,
-    commands: mpsc::Sender<Command>,
-    pub(crate) changed: watch::Sender<u64>,
-    framework: OnceLock<String>,
-    ready: watch::Sender<bool>,
-    roles: Vec<String>,
-    session: Session,
-    clock: fn() -> Timestamp,
-    /// Held while a time limit is sent to agents, so that the last change wins everywhere.
-    changing_time_limit: tokio::sync::Mutex<()>,
-}
-
-impl std::fmt::Debug for Command {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Submit { .. } => "Submit",
-            Self::Alter { .. } => "Alter",
-            Self::Executor(..) => "Executor",
-            Self::TimeLimit(..) => "TimeLimit",
-        })
-    }
-}
-
-impl Shared {
-    pub(crate) fn new(
-        session: Session,
-        roles: Vec<String>,
-        clock: fn() -> Timestamp,
-    ) -> (Arc<Self>, mpsc::Receiver<Command>) {
-        let (commands, receiver) = mpsc::channel(MAX_CALLS);
-        let shared = Self {
-            queue: RwLock::new(Queue::new()),
-            commands,
-            changed: watch::Sender::new(0),
-            framework: OnceLock::new(),
-            ready: watch::Sender::new(false),
-            roles,
-            session,
-            clock,
-            changing_time_limit: tokio::sync::Mutex::default(),
-        };
-        (Arc::new(shared), receiver)
-    }
-
-    // A panic in a closure ends the loop, and with it the process; readers may go on until then.
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Queue) -> T) -> T {
-        change(&mut self.queue.write().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    pub(crate) fn read<T>(&self, read: impl FnOnce(&Queue) -> T) -> T {
-        read(&self.queue.read().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    pub(crate) fn ready(&self, framework: String) {
-        let _only_once = self.framework.set(framework);
-        self.ready.send_replace(true);
-    }
-
-    /// Wakes the watchers if the queue has changed.
-    pub(crate) fn notify_watchers(&self) {
-        let revision = self.read(Queue::revision);
-        self.changed
-            .send_if_modified(|seen| std::mem::replace(seen, revision) != revision);
-    }
-
-    /// A sender of commands to the event loop.
-    pub(crate) fn commands(&self) -> mpsc::Sender<Command> {
-        self.commands.clone()
-    }
-
-    pub(crate) fn framework(&self) -> &str {
-        self.framework.get().map_or("", String::as_str)
-    }
-}
 
 /// The error for a change that the broker's store did not accept.
 pub(crate) fn not_stored(error: &Error) -> Refused {
@@ -306,7 +205,7 @@ impl Api {
             dry_run,
             reply,
         };
-        let sent = in_time(self.shared.commands.send(command)).await?;
+        let sent = in_time(self.shared.commands().send(command)).await?;
         sent.map_err(|_closed| stopping())?;
         let answers = in_time(answer).await?.map_err(|_closed| stopping())?;
         Ok(answers.into_iter().map(verdict).collect())
@@ -398,7 +297,7 @@ impl BatchService for Api {
             input,
             reply,
         };
-        let sent = in_time(self.shared.commands.send(command)).await?;
+        let sent = in_time(self.shared.commands().send(command)).await?;
         sent.map_err(|_closed| stopping())?;
         let answer = in_time(answer).await?.map_err(|_closed| stopping())?;
         let (job, elements) = answer.map_err(|refused| status(&refused))?;

@@ -10,8 +10,9 @@ use mete_sdk::{Code, Error, Reason, RunId, Session, TaskPhase};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::queue::{Refused, TIME_LIMIT_LABEL};
-use crate::service::{Command, Shared};
+use crate::launch::TIME_LIMIT_LABEL;
+use crate::queue::Refused;
+use crate::shared::{Command, Shared};
 
 /// Runs in one call to the masters, and so the most calls to agents at a time.
 const BATCH: usize = 128;

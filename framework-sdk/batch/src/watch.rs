@@ -9,7 +9,7 @@ use tonic::Status;
 
 use crate::element::Element;
 use crate::job::Job;
-use crate::service::Shared;
+use crate::shared::Shared;
 
 /// Elements per message; well below the message size limit.
 const ELEMENTS: usize = 500;

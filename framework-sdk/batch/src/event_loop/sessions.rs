@@ -10,8 +10,9 @@ use mete_sdk::RunId;
 use tokio::sync::mpsc;
 
 use super::EventLoop;
-use crate::executor_service::{ExecutorEvent, run_of};
+use crate::job::run_id;
 use crate::queue::Order;
+use crate::shared::ExecutorEvent;
 
 /// Group commit does not wait for a task that has already run longer than this.
 const SHORT_TASK: Duration = Duration::from_millis(100);
@@ -77,7 +78,7 @@ impl EventLoop {
         match said {
             ExecutorEvent::Attached { ready, line, reply } => {
                 let work = ready.work.as_ref();
-                let work = work.and_then(|work| run_of(&work.task, work.attempt));
+                let work = work.and_then(|work| run_id(&work.task, work.attempt));
                 let heard = ready.results.iter().map(|result| result.number).max();
                 let answer = self.shared.change(|queue| {
                     for result in &ready.results {

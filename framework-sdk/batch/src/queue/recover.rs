@@ -46,7 +46,7 @@ impl Queue {
                 State::Cancelling => kills.push(info.run.clone()),
                 State::Pending => {
                     present.started = warnings::launched(&info.labels);
-                    let limit = info.labels.get(warnings::TIME_LIMIT_LABEL);
+                    let limit = info.labels.get(crate::launch::TIME_LIMIT_LABEL);
                     present.limit_ms = limit.and_then(|it| it.parse().ok()).unwrap_or(0);
                     self.warnings.add(&job.spec, (number, at), present);
                     self.warnings.recall(job, at, info.run.attempt);

@@ -47,13 +47,6 @@ pub(super) fn configures_executor(name: &str) -> bool {
     name.starts_with("METE_")
 }
 
-impl Job {
-    /// Whether this is the private session of a `--reuse` array.
-    pub(crate) fn spawns(&self) -> bool {
-        self.spec.session.is_some_and(|it| it.spawns)
-    }
-}
-
 impl Queue {
     /// Submits the private session of a validated job that has not been added yet.
     pub(super) fn submit_executors(

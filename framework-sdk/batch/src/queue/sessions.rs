@@ -130,14 +130,6 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
     Ok(())
 }
 
-impl Job {
-    /// Whether its elements are tasks that run in a session's executors.
-    #[must_use]
-    pub fn is_in_session(&self) -> bool {
-        !self.spec.in_session.is_empty()
-    }
-}
-
 impl Queue {
     /// Validates a spec against the open sessions, and fills in what it inherits from its own.
     ///

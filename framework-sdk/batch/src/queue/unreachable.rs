@@ -9,7 +9,7 @@ use mete_sdk::model::Span;
 use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 
 use super::{Queue, Refused};
-use crate::element::{Attempt, Element, State};
+use crate::element::State;
 use crate::retry::{End, Next};
 
 /// What happens to jobs on a node that stays unreachable.
@@ -49,16 +49,6 @@ pub(super) fn as_node_loss(update: &TaskUpdate) -> Cow<'_, TaskUpdate> {
         update.to_mut().phase = TaskPhase::Lost;
     }
     update
-}
-
-impl Element {
-    /// The present attempt, if it has not ended and its node is unreachable.
-    #[must_use]
-    pub fn unreachable(&self) -> Option<&Attempt> {
-        let is_live = matches!(self.state, State::Running | State::Cancelling);
-        let present = self.present.as_deref().filter(|_| is_live);
-        present.filter(|present| present.reason == Code::NodeUnreachable.as_str())
-    }
 }
 
 impl Queue {

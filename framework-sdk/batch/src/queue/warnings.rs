@@ -11,13 +11,8 @@ use super::select::run_of;
 use super::{Queue, Refused};
 use crate::element::{Attempt, State};
 use crate::job::Job;
+use crate::launch::LAUNCHED_LABEL;
 use crate::retry::End;
-
-/// The run label that holds the launch time, in milliseconds since the Unix epoch.
-pub(crate) const LAUNCHED_LABEL: &str = "launched";
-
-/// The run label that holds its time limit in milliseconds, which may differ from the job's.
-pub(crate) const TIME_LIMIT_LABEL: &str = "time-limit-ms";
 
 /// Deadlines arrive as remaining time, so two within this many milliseconds count as the same.
 const SAME_DEADLINE: u64 = 1_000;

@@ -145,9 +145,7 @@ impl Queue {
     /// Applies the result of a task.
     pub fn result(&mut self, executor: &RunId, result: &wire::TaskResult, now: Timestamp) {
         let work = result.work.as_ref();
-        let Some(run) =
-            work.and_then(|work| crate::executor_service::run_of(&work.task, work.attempt))
-        else {
+        let Some(run) = work.and_then(|work| crate::job::run_id(&work.task, work.attempt)) else {
             return;
         };
         if let Some((number, _, executor)) = self.executor(executor)

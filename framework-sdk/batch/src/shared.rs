@@ -1,0 +1,120 @@
+//! The state that the event loop shares with the gRPC services: the locked queue and the channel
+//! that carries commands to the loop.
+
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+
+use mete_proto::batch::v1 as wire;
+use mete_sdk::model::Timestamp;
+use mete_sdk::{RunId, Session};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::input::Input;
+use crate::queue::{Alteration, Queue, Refused};
+
+/// Capacity of the event loop's command channel.
+const MAX_CALLS: usize = 1024;
+
+/// A request to the event loop.
+#[derive(Debug)]
+pub(crate) enum Command {
+    Submit {
+        spec: Box<wire::JobSpec>,
+        key: String,
+        input: Input,
+        reply: oneshot::Sender<Result<(String, usize), Refused>>,
+    },
+    Alter {
+        jobs: Vec<String>,
+        what: Alteration,
+        dry_run: bool,
+        reply: oneshot::Sender<Vec<Result<(), Refused>>>,
+    },
+    /// An event on the numbered stream of an executor.
+    Executor(RunId, u64, ExecutorEvent),
+    /// The agents of these runs enforce this time limit now, in milliseconds.
+    TimeLimit(Vec<RunId>, u64),
+}
+
+/// A message from an executor, or the end of its stream.
+#[derive(Debug)]
+pub(crate) enum ExecutorEvent {
+    /// It has connected or reconnected.
+    Attached {
+        ready: wire::Ready,
+        line: mpsc::Sender<wire::AttachResponse>,
+        reply: oneshot::Sender<Result<(), Refused>>,
+    },
+    /// A task has ended.
+    Result(Box<wire::TaskResult>),
+    /// Its program has started or finished loading.
+    Loading(bool),
+    /// The stream has ended.
+    Detached,
+}
+
+/// The state that the event loop shares with the gRPC services.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    queue: RwLock<Queue>,
+    commands: mpsc::Sender<Command>,
+    pub(crate) changed: watch::Sender<u64>,
+    framework: OnceLock<String>,
+    pub(crate) ready: watch::Sender<bool>,
+    pub(crate) roles: Vec<String>,
+    pub(crate) session: Session,
+    pub(crate) clock: fn() -> Timestamp,
+    /// Held while a time limit is sent to agents, so that the last change wins everywhere.
+    pub(crate) changing_time_limit: tokio::sync::Mutex<()>,
+}
+
+impl Shared {
+    pub(crate) fn new(
+        session: Session,
+        roles: Vec<String>,
+        clock: fn() -> Timestamp,
+    ) -> (Arc<Self>, mpsc::Receiver<Command>) {
+        let (commands, receiver) = mpsc::channel(MAX_CALLS);
+        let shared = Self {
+            queue: RwLock::new(Queue::new()),
+            commands,
+            changed: watch::Sender::new(0),
+            framework: OnceLock::new(),
+            ready: watch::Sender::new(false),
+            roles,
+            session,
+            clock,
+            changing_time_limit: tokio::sync::Mutex::default(),
+        };
+        (Arc::new(shared), receiver)
+    }
+
+    // A panic in a closure ends the loop, and with it the process; readers may go on until then.
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Queue) -> T) -> T {
+        change(&mut self.queue.write().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Queue) -> T) -> T {
+        read(&self.queue.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) fn ready(&self, framework: String) {
+        let _only_once = self.framework.set(framework);
+        self.ready.send_replace(true);
+    }
+
+    /// Wakes the watchers if the queue has changed.
+    pub(crate) fn notify_watchers(&self) {
+        let revision = self.read(Queue::revision);
+        self.changed
+            .send_if_modified(|seen| std::mem::replace(seen, revision) != revision);
+    }
+
+    /// A sender of commands to the event loop.
+    pub(crate) fn commands(&self) -> mpsc::Sender<Command> {
+        self.commands.clone()
+    }
+
+    pub(crate) fn framework(&self) -> &str {
+        self.framework.get().map_or("", String::as_str)
+    }
+}
