@@ -116,6 +116,15 @@ impl fmt::Display for Dependency {
     }
 }
 
+impl Dependency {
+    /// Whether any condition is `aftercorr`.
+    pub(crate) fn is_per_element(&self) -> bool {
+        let wanted = After::Corresponding;
+        let is_it = |it: &Condition| matches!(it, Condition::Job { after, .. } if *after == wanted);
+        self.conditions.iter().any(is_it)
+    }
+}
+
 impl FromStr for Dependency {
     type Err = BadDependency;
 
@@ -138,16 +147,8 @@ impl FromStr for Dependency {
                 )));
             }
         }
-        let by_element = |condition: &Condition| {
-            matches!(
-                condition,
-                Condition::Job {
-                    after: After::Corresponding,
-                    ..
-                }
-            )
-        };
-        if read.any && read.conditions.iter().any(by_element) {
+
+        if read.any && read.is_per_element() {
             return Err(BadDependency(
                 "aftercorr cannot be combined with '?'".to_owned(),
             ));

@@ -469,6 +469,33 @@ impl Job {
     pub(crate) fn spawns(&self) -> bool {
         self.spec.session.is_some_and(|it| it.spawns)
     }
+
+    /// The run of an element's current or next attempt.
+    pub(crate) fn run(&self, at: usize) -> Option<RunId> {
+        run_id(&self.task(at), self.elements.get(at)?.attempt())
+    }
+
+    /// The positions of the elements in `state`.
+    pub(crate) fn positions(&self, state: State) -> Vec<usize> {
+        let elements = self.elements.iter().enumerate();
+        elements
+            .filter_map(|(at, it)| (it.state == state).then_some(at))
+            .collect()
+    }
+
+    /// The runs of the elements in state `Running`.
+    pub(crate) fn running(&self) -> impl Iterator<Item = RunId> {
+        let positions = self.positions(State::Running).into_iter();
+        positions.filter_map(|at| self.run(at))
+    }
+
+    /// Whether the job keeps waiting for a dependency that can never be met.
+    pub(crate) fn keeps_unmet(&self) -> bool {
+        self.spec
+            .conditions
+            .as_ref()
+            .is_some_and(|it| it.keep_unmet)
+    }
 }
 
 /// The user-visible form of a state.

@@ -12,7 +12,7 @@ use prost::Message;
 
 use crate::details::{self, Kind, PageId};
 use crate::element::{Attempt, Element, STORED_BYTES};
-use crate::job::Job;
+use crate::job::{Job, wire_usage};
 use crate::task_records;
 
 /// Elements in one record.
@@ -294,11 +294,7 @@ pub fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
             ended_ms: present.ended.0,
             reason: present.reason.clone(),
             message: present.message.clone(),
-            usage: present.usage.map(|usage| mete_proto::types::v1::Usage {
-                cpu_ms: usage.cpu_ms,
-                memory_peak_bytes: usage.memory_peak.0,
-                wall_ms: usage.wall_ms,
-            }),
+            usage: present.usage.map(wire_usage),
         });
     }
     Some((ended_key(job.number, page), record.encode_to_vec()))

@@ -20,7 +20,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 use crate::demand;
 use crate::input::Input;
 use crate::job::Job;
-use crate::queue::{Alteration, Queue, Refused};
+use crate::queue::{Alteration, Queue, Refused, resolve, user_signals, would_block};
 use crate::shared::{Command, Shared};
 use crate::signals;
 use crate::task_records;
@@ -80,11 +80,7 @@ pub(crate) fn not_stored(error: &Error) -> Refused {
     } else {
         format!("request rejected because the queue could not be stored: {why}")
     };
-    Refused {
-        code,
-        detail,
-        field: "",
-    }
+    Refused::new(code, detail)
 }
 
 /// Waits for the event loop, with a timeout.
@@ -96,13 +92,7 @@ async fn in_time<T>(what: impl Future<Output = T>) -> Result<T, Status> {
                 "the batch framework did not process the request within {ANSWER_TIMEOUT:?} but may \
                  still do so; a submit can be repeated with the same idempotency key"
             );
-            let code = Code::Unknown;
-            let field = "";
-            status(&Refused {
-                code,
-                detail,
-                field,
-            })
+            status(&Refused::new(Code::Unknown, detail))
         })
 }
 
@@ -176,14 +166,13 @@ impl Api {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(stopping()),
             Err(_late) => {
-                let refused = Refused {
-                    code: Code::Busy,
-                    detail: format!(
+                let refused = Refused::new(
+                    Code::Busy,
+                    format!(
                         "the batch framework is not connected to a master yet ({:?})",
                         *self.shared.session.connection().borrow()
                     ),
-                    field: "",
-                };
+                );
                 Err(status(&refused))
             }
         }
@@ -270,7 +259,7 @@ impl BatchService for Api {
         if request.dry_run {
             let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))
                 .map_err(|refused| status(&refused))?;
-            let resolved = self.shared.read(|queue| queue.resolve(&mut job));
+            let resolved = self.shared.read(|queue| resolve(queue.table(), &mut job));
             resolved.map_err(|refused| status(&refused))?;
             let elements = u32::try_from(job.elements.len()).unwrap_or(u32::MAX);
             let grants = match job.spec.reuse {
@@ -278,7 +267,9 @@ impl BatchService for Api {
                 most => job.wanted().min(most),
             };
             let now = (self.shared.clock)();
-            let blocked = self.shared.read(|queue| queue.would_block(&job, now));
+            let blocked = self
+                .shared
+                .read(|queue| would_block(queue.table(), &job, now));
             return Ok(Response::new(wire::SubmitResponse {
                 waits: blocked
                     .as_ref()
@@ -351,7 +342,7 @@ impl BatchService for Api {
             .map_err(|_| status(&Refused::field("page_token", "invalid token")))?;
         let most = page(request.page_size);
         let response = self.shared.read(|queue| {
-            let (name, index) = queue.split(&request.job);
+            let (name, index) = queue.table().split(&request.job);
             let job = queue.find(name)?;
             let mut listed = (from..job.elements.len()).filter(|at| job.is_listed(*at));
             let positions: Vec<usize> = match index {
@@ -478,7 +469,9 @@ impl BatchService for Api {
         }
         let mut jobs = Vec::new();
         for job in &request.jobs {
-            let found = self.shared.read(|queue| queue.signal(job, number));
+            let found = self
+                .shared
+                .read(|queue| user_signals(queue.table(), job, number));
             let sent = match found {
                 Ok(_) if request.dry_run => Ok(()),
                 Ok(signals) => signals::send(&self.shared.session, signals).await,
@@ -530,11 +523,10 @@ impl BatchService for Api {
 }
 
 fn not_read(error: &Error) -> Refused {
-    Refused {
-        code: error.code().unwrap_or(Code::Internal),
-        detail: format!("cannot read the broker's store: {error}"),
-        field: "",
-    }
+    Refused::new(
+        error.code().unwrap_or(Code::Internal),
+        format!("cannot read the broker's store: {error}"),
+    )
 }
 
 fn check_jobs(jobs: &[String]) -> Result<(), Status> {

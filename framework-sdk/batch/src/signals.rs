@@ -36,11 +36,7 @@ pub(crate) async fn send(session: &Session, signals: Vec<Signal>) -> Result<(), 
             None => break,
             Some(Ok(Ok(()))) => {}
             Some(Ok(Err(why))) => refused.push(why),
-            Some(Err(broken)) => refused.push(Refused {
-                code: Code::Internal,
-                detail: broken.to_string(),
-                field: "",
-            }),
+            Some(Err(broken)) => refused.push(Refused::new(Code::Internal, broken.to_string())),
         }
     }
     let failed = refused.len();
@@ -78,10 +74,11 @@ async fn one(session: &Session, mut signal: Signal) -> Result<(), Refused> {
             detail,
         )))
     });
-    sent.map_err(|error| Refused {
-        code: error.code().unwrap_or(Code::Internal),
-        detail: format!("{run}: {error}"),
-        field: "",
+    sent.map_err(|error| {
+        Refused::new(
+            error.code().unwrap_or(Code::Internal),
+            format!("{run}: {error}"),
+        )
     })
 }
 

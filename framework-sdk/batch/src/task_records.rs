@@ -20,7 +20,8 @@ pub(crate) const INPUT: &str = "input/";
 /// Key prefix of answer records.
 pub(crate) const ANSWERS: &str = "answer/";
 
-type Record = (Vec<u8>, Vec<u8>);
+/// A key and its value.
+pub(crate) type Record = (Vec<u8>, Vec<u8>);
 
 /// The key prefixes of one job's input and answers.
 pub(crate) fn prefixes(number: u64) -> [Vec<u8>; 2] {

@@ -52,16 +52,15 @@ pub(crate) async fn apply(shared: &Shared, session: &Session, job: &str) -> Resu
     let Some((run, reason)) = missed.first() else {
         return Ok(());
     };
-    Err(Refused {
-        code: reason.known_code().unwrap_or(Code::Internal),
-        detail: format!(
+    Err(Refused::new(
+        reason.known_code().unwrap_or(Code::Internal),
+        format!(
             "the new time limit applies to later attempts, but is not confirmed for {} of the \
              running elements; {run}: {}",
             missed.len(),
             reason.detail
         ),
-        field: "",
-    })
+    ))
 }
 
 /// Returns the runs whose agents enforce the new limit.

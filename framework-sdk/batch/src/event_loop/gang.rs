@@ -7,7 +7,7 @@ use std::sync::Arc;
 use mete_sdk::{Offers, RunId};
 
 use super::{EventLoop, place_of};
-use crate::element::Element;
+use crate::element::{Element, State};
 use crate::launch::LaunchTemplate;
 use crate::queue::Queue;
 
@@ -38,8 +38,18 @@ fn port(job: u64, rank: usize) -> u16 {
 
 impl RankMap {
     fn of(queue: &Queue, name: &str) -> Self {
-        let ranks = queue.ranks(name);
-        let number = queue.find(name).map_or(0, |job| job.number);
+        let job = queue.find(name).ok();
+        let number = job.map_or(0, |job| job.number);
+        let elements = job.into_iter().flat_map(|job| job.elements.iter());
+        let running = elements
+            .clone()
+            .enumerate()
+            .filter(|(_, it)| it.state == State::Running);
+        let ranks = running.map(|(rank, element)| {
+            let place = element.present.as_deref().cloned().unwrap_or_default();
+            (rank, place.node, place.node_address)
+        });
+        let ranks: Vec<(usize, String, String)> = ranks.collect();
         let ports: Vec<u16> = ranks.iter().map(|(rank, ..)| port(number, *rank)).collect();
         // Prefer the host of the node's address, because a node name need not resolve.
         let host = ranks.first().map(|(_, node, address)| {
@@ -60,10 +70,7 @@ impl RankMap {
         let local = local.collect();
         let nodes: Vec<&str> = ranks.iter().map(|(_, node, _)| node.as_str()).collect();
         let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
-        let elements = queue
-            .find(name)
-            .into_iter()
-            .flat_map(|job| job.elements.iter());
+
         Self {
             job: name.to_owned(),
             generation: elements.map(Element::attempt).max().unwrap_or(1),

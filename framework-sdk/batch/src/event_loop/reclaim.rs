@@ -91,10 +91,8 @@ impl EventLoop {
 
     /// Schedules warnings for the final victims and drains the executors among them.
     fn leave(&self, runs: &[RunId], deadline: Timestamp, because: &str) {
-        self.shared.change(|queue| {
-            queue.evicted_at(runs, deadline, because);
-            queue.drain_executors(runs);
-        });
+        self.shared
+            .change(|queue| queue.evicted_at(runs, deadline, because));
     }
 }
 

@@ -1,14 +1,16 @@
-//! User commands that change existing jobs: requeue, hold, release and set.
+//! User commands that change existing jobs: cancel, requeue, hold, release and set.
+
+use std::collections::BTreeSet;
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, RunId};
+use mete_sdk::{Code, Reason, RunId};
 
-use super::select::run_of;
-use super::{MAX_RETRIES, Queue, Refused, conditions, end_rules, gang};
+use super::{MAX_RETRIES, Queue, Refused, conditions, end_rules, gang, unreachable};
 use crate::element::State;
 use crate::job::Job;
 use crate::records;
+use crate::retry::Next;
 
 /// An element's attempt count must fit in one byte.
 const MAX_ATTEMPTS: u8 = 250;
@@ -68,7 +70,7 @@ impl Queue {
             Alteration::Requeue => self.run_again(selector, dry_run, now),
             Alteration::Change(changes) => {
                 self.change(selector, changes, dry_run)?;
-                let spec = &self.named(selector)?.spec;
+                let spec = &self.jobs.named(selector)?.spec;
                 if spec.reuse > 0 && changes.priority.is_some() {
                     // The claim belongs to the job's executors.
                     let theirs = wire::Changes {
@@ -89,11 +91,11 @@ impl Queue {
         dry_run: bool,
         now: Timestamp,
     ) -> Result<Vec<RunId>, Refused> {
-        let (number, mut positions) = self.select(selector)?;
+        let (number, mut positions) = self.jobs.select(selector)?;
         let Some(job) = self.jobs.get(&number) else {
             return Ok(Vec::new());
         };
-        let session = self.named(&job.spec.in_session);
+        let session = self.jobs.named(&job.spec.in_session);
         let is_closed = |it: &Job| it.is_over() || (job.is_over() && job.spec.reuse > 0);
         if job.is_in_session() && session.ok().is_none_or(is_closed) {
             let detail = format!("the executors of '{selector}' have ended; submit the job again");
@@ -102,7 +104,7 @@ impl Queue {
         if job.spec.gang {
             positions = (0..job.elements.len()).collect();
         }
-        self.check_reachable(number, &positions)?;
+        unreachable::check_reachable(job, &positions)?;
         let states = positions.into_iter().filter_map(|at| {
             let element = job.elements.get(at)?;
             let goes = element.state == State::Running || element.state.is_final();
@@ -120,8 +122,10 @@ impl Queue {
             return Err(Refused::field("jobs", detail));
         }
         let running = states.iter().filter(|it| it.1 == State::Running);
-        let mut running = running.filter_map(|(at, _, _)| run_of(job, *at));
-        if job.is_in_session() && running.any(|run| self.works_on(&run).is_none()) {
+        let mut running = running.filter_map(|(at, _, _)| job.run(*at));
+        if job.is_in_session()
+            && running.any(|run| self.sessions.works_on(&self.jobs, &run).is_none())
+        {
             let detail =
                 format!("nothing was requeued: an executor of '{selector}' is not connected");
             return Err(Refused::new(Code::NotReady, detail));
@@ -134,9 +138,9 @@ impl Queue {
             if state == State::Running {
                 if let Some(job) = self.jobs.get_mut(&number) {
                     job.requeued.insert(at);
-                    ending.extend(run_of(job, at));
+                    ending.extend(job.run(at));
                 }
-                self.dirty_jobs.insert(number);
+                self.dirty.mark_job(number);
             } else {
                 self.wait_again(number, at, now);
             }
@@ -158,7 +162,7 @@ impl Queue {
             let detail = format!("cannot change '{selector}': only whole jobs can be changed");
             return Err(Refused::field("jobs", detail));
         }
-        let job = self.named(selector)?;
+        let job = self.jobs.named(selector)?;
         if job.is_over() {
             let detail = format!("'{selector}' has already ended");
             return Err(Refused::new(Code::AlreadyTerminal, detail));
@@ -180,7 +184,7 @@ impl Queue {
         let fresh = Job::new(number, spec, job.key.clone(), job.submitted);
         let mut fresh = fresh.map_err(|bad| Refused::field("changes", bad.fault))?;
         if changes.dependency.is_some() {
-            self.resolve(&mut fresh)?;
+            conditions::resolve(&self.jobs, &mut fresh)?;
         }
         gang::check(&fresh)?;
         end_rules::check(&fresh)?;
@@ -196,40 +200,121 @@ impl Queue {
         job.spec = fresh.spec;
         job.depends = fresh.depends;
         job.throttle = fresh.throttle;
-        let name = job.name.clone();
         if changes.dependency.is_some() {
-            let mut ready = conditions::ready(job);
-            let delayed = self.delayed.iter().filter(|(_, job, _)| *job == number);
-            delayed.for_each(|(_, _, at)| {
-                ready.remove(*at);
-            });
-            self.ready.insert(number, ready);
+            self.pending.reset_job(job);
             self.conditions.remove(number, &old);
         }
-        if let Some(job) = self.jobs.get(&number) {
-            self.conditions.add(job);
-        }
+        self.conditions.add(job);
+        self.outbox.spec_changed(job);
         if changes.time_limit_ms.is_some() {
-            self.send_timeouts(number);
+            self.sessions.send_timeouts(&self.jobs, number);
         }
-        self.follow_parents(number);
-        self.restated.insert(name);
-        self.dirty_jobs.insert(number);
-        self.dirty_demand.insert(number);
-        self.session_changed(number);
-        self.revision = self.revision.saturating_add(1);
+        self.conditions.replay_parents(&self.jobs, number);
+        self.dirty.mark_job(number);
+        self.demand_changed(number);
+        self.outbox.bump_revision();
         Ok(())
     }
 
-    /// Has the claim of every unfinished job sent again.
-    pub(crate) fn resend_all_claims(&mut self) {
-        let open = self.jobs.values().filter(|job| !job.is_over());
-        self.restated.extend(open.map(|job| job.name.clone()));
-        self.touch_all_demand();
+    /// Cancels a job or some of its elements, and returns the runs to kill.
+    ///
+    /// # Errors
+    /// `NOT_FOUND`, `AMBIGUOUS`, `INVALID`, or `ALREADY_TERMINAL` if all of them have
+    /// ended.
+    pub fn cancel(
+        &mut self,
+        selector: &str,
+        dry_run: bool,
+        now: Timestamp,
+    ) -> Result<Vec<RunId>, Refused> {
+        let (number, positions) = self.jobs.select(selector)?;
+        let live: Vec<usize> = match self.jobs.get(&number) {
+            Some(job) => positions
+                .into_iter()
+                .filter(|at| job.elements.get(*at).is_some_and(|e| !e.state.is_final()))
+                .collect(),
+            None => Vec::new(),
+        };
+        if live.is_empty() {
+            let detail = format!("'{selector}' has already ended");
+            return Err(Refused::new(Code::AlreadyTerminal, detail));
+        }
+        let mut kills = Vec::new();
+        if dry_run {
+            return Ok(kills);
+        }
+        self.cancel_failure(number);
+        for at in live {
+            let Some(job) = self.jobs.get_mut(&number) else {
+                break;
+            };
+            let state = job.elements.get(at).map(|element| element.state);
+            if state == Some(State::Pending) {
+                self.end(number, at, State::Cancelled, now);
+                continue;
+            }
+            job.set(at, State::Cancelling);
+            kills.extend(job.run(at));
+            self.changed(number, at);
+        }
+        // A gang with too few members left would wait forever.
+        let is_short = |job: &Job| {
+            let waiting = usize::try_from(job.counts().pending).unwrap_or(usize::MAX);
+            job.counts().running == 0 && (1..job.min_size()).contains(&waiting)
+        };
+        if self.jobs.get(&number).is_some_and(is_short) {
+            self.follow_gang(number, Next::Final(State::Cancelled), now);
+        }
+        Ok(kills)
     }
 
-    /// The jobs whose claim or task spec has changed since the last call.
-    pub fn take_changed_specs(&mut self) -> std::collections::BTreeSet<String> {
-        std::mem::take(&mut self.restated)
+    /// An unreachable node on which one of the selected elements runs.
+    #[must_use]
+    pub fn unreachable_node(&self, selector: &str) -> Option<&str> {
+        let (number, positions) = self.jobs.select(selector).ok()?;
+        unreachable::node_among(self.jobs.get(&number)?, &positions)
+    }
+
+    /// A job's time limit in milliseconds, and the runs of it that agents have.
+    pub(crate) fn time_limit_targets(&self, job: &str) -> Result<(u64, Vec<RunId>), Refused> {
+        let job = self.jobs.named(job)?;
+        let elements = job.elements.touched().iter().enumerate();
+        let running = elements.filter(|(_, it)| it.state == State::Running && !job.is_in_session());
+        let runs = running.filter_map(|(at, _)| job.run(at));
+        Ok((job.spec.time_limit_ms, runs.collect()))
+    }
+
+    /// The executors that may be running a job's elements and do not get its new time
+    /// limit.
+    pub(crate) fn executors_without_timeout(
+        &self,
+        job: &str,
+    ) -> Result<Vec<(RunId, Reason)>, Refused> {
+        self.sessions.executors_without_timeout(&self.jobs, job)
+    }
+
+    /// Whether this attempt has been launched and is not over.
+    pub(crate) fn is_running(&self, run: &RunId) -> bool {
+        let element = self
+            .jobs
+            .locate(run)
+            .and_then(|(number, at)| self.jobs.get(&number)?.elements.get(at));
+        element.is_some_and(|it| it.state == State::Running && it.attempt() == run.attempt)
+    }
+
+    /// Moves the warning signals of runs that have another limit now.
+    pub(crate) fn time_limit_changed(&mut self, runs: &[RunId], limit_ms: u64) {
+        let running = runs.iter().filter(|run| self.is_running(run));
+        let changed: BTreeSet<(u64, usize)> =
+            running.filter_map(|run| self.jobs.locate(run)).collect();
+        self.warnings.remove(&changed);
+        for (number, at) in changed {
+            if let Some(job) = self.jobs.get_mut(&number)
+                && let Some(present) = job.elements.get_mut(at).and_then(|it| it.present.as_mut())
+            {
+                present.limit_ms = limit_ms;
+                self.warnings.add(&job.spec, (number, at), present);
+            }
+        }
     }
 }

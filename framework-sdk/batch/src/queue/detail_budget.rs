@@ -1,13 +1,41 @@
 //! Enforces the per-job and global limits on the details of ended elements.
 
-use super::Queue;
-use crate::details::{self, Details, Dropped, Kind};
-use crate::records;
+use std::collections::BTreeSet;
 
-impl Queue {
+use super::dirty::DirtyRecords;
+use super::table::JobTable;
+use crate::details::{self, Details, Dropped, Kind};
+use crate::job::Job;
+
+#[derive(Debug, Default)]
+pub(super) struct DetailBudget {
+    /// Jobs that have details.
+    jobs: BTreeSet<u64>,
+    /// The total cost of all details.
+    bytes: usize,
+}
+
+impl DetailBudget {
+    pub(super) fn add_job(&mut self, job: &Job) {
+        self.bytes = self.bytes.saturating_add(job.details.bytes());
+        if !job.details.is_empty() {
+            self.jobs.insert(job.number);
+        }
+    }
+
+    pub(super) fn remove_job(&mut self, job: &Job) {
+        self.bytes = self.bytes.saturating_sub(job.details.bytes());
+        self.jobs.remove(&job.number);
+    }
+
     /// Keeps the details of an ended element, and evicts pages that exceed a limit.
-    pub(super) fn keep_details(&mut self, number: u64, at: usize) {
-        let Some(job) = self.jobs.get_mut(&number) else {
+    pub(super) fn keep(
+        &mut self,
+        jobs: &mut JobTable,
+        dirty: &mut DirtyRecords,
+        (number, at): (u64, usize),
+    ) {
+        let Some(job) = jobs.get_mut(&number) else {
             return;
         };
         let Some(element) = job.elements.get_mut(at) else {
@@ -20,23 +48,29 @@ impl Queue {
         let (kind, cost) = (Kind::of(element.state), details::cost(present));
         let position = u32::try_from(at).unwrap_or(u32::MAX);
         let page = job.details.push(kind, position, cost);
-        self.dirty_details.insert((number, page));
-        self.detail_bytes = self.detail_bytes.saturating_add(cost);
-        self.detailed.insert(number);
-        self.drop_details(number, |details| details.trim(kind));
-        while self.detail_bytes > details::MAX_BYTES {
+        dirty.mark_page(number, page);
+        self.bytes = self.bytes.saturating_add(cost);
+        self.jobs.insert(number);
+        self.evict(jobs, dirty, number, |details| details.trim(kind));
+        while self.bytes > details::MAX_BYTES {
             // Evict from the oldest job first.
-            let Some(oldest) = self.detailed.first().copied() else {
+            let Some(oldest) = self.jobs.first().copied() else {
                 return;
             };
-            self.drop_details(oldest, Details::drop_oldest);
+            self.evict(jobs, dirty, oldest, Details::drop_oldest);
         }
     }
 
     /// Evicts the page that `which` selects, if any.
-    fn drop_details(&mut self, number: u64, which: impl FnOnce(&mut Details) -> Option<Dropped>) {
-        let Some(job) = self.jobs.get_mut(&number) else {
-            self.detailed.remove(&number);
+    fn evict(
+        &mut self,
+        jobs: &mut JobTable,
+        dirty: &mut DirtyRecords,
+        number: u64,
+        which: impl FnOnce(&mut Details) -> Option<Dropped>,
+    ) {
+        let Some(job) = jobs.get_mut(&number) else {
+            self.jobs.remove(&number);
             return;
         };
         let before = job.details.bytes();
@@ -47,13 +81,12 @@ impl Queue {
                     element.present = None;
                 }
             }
-            self.dirty_details.remove(&(number, dropped.page));
-            self.deleted.push(records::ended_key(number, dropped.page));
+            dirty.delete_page(number, dropped.page);
             let freed = before.saturating_sub(job.details.bytes());
-            self.detail_bytes = self.detail_bytes.saturating_sub(freed);
+            self.bytes = self.bytes.saturating_sub(freed);
         }
         if job.details.is_empty() {
-            self.detailed.remove(&number);
+            self.jobs.remove(&number);
         }
     }
 }

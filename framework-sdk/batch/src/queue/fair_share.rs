@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 
 use mete_proto::batch::v1::{FairRecord, FairUser, JobSpec};
-use mete_sdk::model::Timestamp;
+use mete_sdk::model::{Span, Timestamp};
 use prost::Message;
 
-use super::Queue;
+use super::outbox::Outbox;
+use super::table::JobTable;
 use crate::job::Job;
 
 /// The largest penalty, equal to six hours of waiting.
@@ -113,65 +114,57 @@ impl FairShare {
         });
         penalty.collect()
     }
-}
 
-impl Queue {
     /// Recomputes the penalties once a minute. Returns the next timer.
-    pub(super) fn update_fair_share(&mut self, now: Timestamp) -> Option<Timestamp> {
-        let updated = self.fair.updated?;
-        let next = Timestamp(updated.0.saturating_add(UPDATE_INTERVAL));
+    pub(super) fn update(
+        &mut self,
+        jobs: &JobTable,
+        outbox: &mut Outbox,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        let updated = self.updated?;
+        let next = updated.after(Span(UPDATE_INTERVAL));
         if now < next {
             return Some(next);
         }
-        self.fair.decay(now.since(updated).0);
-        let penalty = self.fair.shares();
-        self.fair.updated = (!self.fair.used.is_empty()).then_some(now);
-        self.fair.changed = true;
-        if penalty != self.fair.penalty {
-            let old = std::mem::replace(&mut self.fair.penalty, penalty);
-            let waiting = self.jobs.values().filter(|job| job.counts().pending > 0);
+        self.decay(now.since(updated).0);
+        let penalty = self.shares();
+        self.updated = (!self.used.is_empty()).then_some(now);
+        self.changed = true;
+        if penalty != self.penalty {
+            let old = std::mem::replace(&mut self.penalty, penalty);
+            let waiting = jobs.values().filter(|job| job.counts().pending > 0);
             let moved = waiting.filter(|job| {
                 let before = old.get(&who(&job.spec)).copied().unwrap_or(0);
-                before != self.fair.penalty(job)
+                before != self.penalty(job)
             });
-            for job in moved {
-                self.restated.insert(job.name.clone());
-                self.dirty_demand.insert(job.number);
-            }
+            moved.for_each(|job| outbox.spec_changed(job));
         }
-        self.fair
-            .updated
-            .map(|at| Timestamp(at.0.saturating_add(UPDATE_INTERVAL)))
-    }
-
-    /// A job's priority after the fair-share penalty.
-    #[must_use]
-    pub fn priority(&self, job: &Job) -> i32 {
-        job.spec.priority.saturating_sub(self.fair.penalty(job))
+        self.updated.map(|at| at.after(Span(UPDATE_INTERVAL)))
     }
 
     /// The usage record, if it has changed.
-    pub(super) fn take_fair(&mut self) -> Option<(Vec<u8>, Vec<u8>)> {
-        if !std::mem::take(&mut self.fair.changed) {
+    pub(super) fn take_record(&mut self) -> Option<(Vec<u8>, Vec<u8>)> {
+        if !std::mem::take(&mut self.changed) {
             return None;
         }
-        let users = self.fair.used.iter().map(|((role, user), used)| FairUser {
+        let users = self.used.iter().map(|((role, user), used)| FairUser {
             role: role.clone(),
             user: user.clone(),
             used: *used,
         });
         let record = FairRecord {
             users: users.collect(),
-            looked_ms: self.fair.updated.map_or(0, |at| at.0),
+            looked_ms: self.updated.map_or(0, |at| at.0),
         };
         Some((KEY.as_bytes().to_vec(), record.encode_to_vec()))
     }
 
     /// Restores the usage record. An unreadable one counts as empty.
-    pub fn read_fair(&mut self, record: &[u8]) {
+    pub(super) fn restore(&mut self, record: &[u8]) {
         let record = FairRecord::decode(record).unwrap_or_default();
         let users = record.users.into_iter();
-        self.fair.used = users.map(|it| ((it.role, it.user), it.used)).collect();
-        self.fair.updated = (!self.fair.used.is_empty()).then_some(Timestamp(record.looked_ms));
+        self.used = users.map(|it| ((it.role, it.user), it.used)).collect();
+        self.updated = (!self.used.is_empty()).then_some(Timestamp(record.looked_ms));
     }
 }

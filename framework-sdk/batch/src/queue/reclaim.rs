@@ -9,8 +9,8 @@ use mete_sdk::RunId;
 use mete_sdk::model::Timestamp;
 use mete_sdk::model::quota::{Charge, Kind};
 
-use super::Queue;
-use super::select::run_of;
+use super::sessions::Sessions;
+use super::table::JobTable;
 use crate::demand;
 use crate::element::State;
 use crate::job::Job;
@@ -101,92 +101,92 @@ fn cheapest<'a>(mut units: Vec<Candidate<'a>>, need: &Charge) -> Vec<Candidate<'
     units
 }
 
-impl Queue {
-    /// Answers a notice that suggests these victims.
-    #[must_use]
-    pub fn answer(&self, asked: &[RunId], now: Timestamp) -> ReclaimAnswer {
-        let asked: BTreeSet<(u64, usize)> =
-            asked.iter().filter_map(|run| self.locate(run)).collect();
-        let is_asked = |unit: &Candidate<'_>| asked.contains(&(unit.job.number, unit.at));
-        let mut units: BTreeMap<&str, Vec<Candidate<'_>>> = BTreeMap::new();
-        let roles = asked.iter().filter_map(|(number, _)| self.jobs.get(number));
-        let roles: BTreeSet<&str> = roles.map(|job| job.spec.role.as_str()).collect();
-        for unit in self.units(&roles, now) {
-            units.entry(unit.agent).or_default().push(unit);
-        }
-        let (mut suggested, mut chosen) = (Vec::new(), Vec::new());
-        let mut most = Charge::default();
-        for here in units.values() {
-            let these: Vec<Candidate<'_>> =
-                here.iter().filter(|unit| is_asked(unit)).cloned().collect();
-            if these.is_empty() {
-                continue;
-            }
-            let need = sum(&these);
-            if !covers(&most, &need) {
-                most.clone_from(&need);
-            }
-            chosen.extend(cheapest(here.clone(), &need));
-            suggested.extend(these);
-        }
-        let before = loss(&suggested);
-        if loss(&chosen) < before {
-            let runs = chosen.iter().filter_map(|unit| run_of(unit.job, unit.at));
-            return ReclaimAnswer::Others(runs.collect());
-        }
-        if before.together == 0 {
-            return ReclaimAnswer::Accept;
-        }
-        // Look for agents on which no gang has to be preempted.
-        let single = |here: &&Vec<Candidate<'_>>| {
-            let single = here.iter().filter(|unit| !unit.job.spec.gang);
-            !here.iter().any(is_asked) && covers(&sum(single), &most)
-        };
-        let mut elsewhere: Vec<&Vec<Candidate<'_>>> = units.values().filter(single).collect();
-        elsewhere.sort_by_key(|here| loss(here.iter().filter(|unit| !unit.job.spec.gang)));
-        let agents = elsewhere.iter().filter_map(|here| here.first());
-        let agents = agents.map(|unit| unit.agent.to_owned());
-        let agents: Vec<String> = agents.take(MAX_AGENTS).collect();
-        if agents.is_empty() {
-            let together = before.together;
-            return ReclaimAnswer::Decline(format!(
-                "{together} gang members would have to restart"
-            ));
-        }
-        ReclaimAnswer::Elsewhere(agents)
+/// Answers a notice that suggests these victims.
+pub(super) fn answer(
+    jobs: &JobTable,
+    sessions: &Sessions,
+    asked: &[RunId],
+    now: Timestamp,
+) -> ReclaimAnswer {
+    let asked: BTreeSet<(u64, usize)> = asked.iter().filter_map(|run| jobs.locate(run)).collect();
+    let is_asked = |unit: &Candidate<'_>| asked.contains(&(unit.job.number, unit.at));
+    let mut units: BTreeMap<&str, Vec<Candidate<'_>>> = BTreeMap::new();
+    let roles = asked.iter().filter_map(|(number, _)| jobs.get(number));
+    let roles: BTreeSet<&str> = roles.map(|job| job.spec.role.as_str()).collect();
+    for unit in candidates(jobs, sessions, &roles, now) {
+        units.entry(unit.agent).or_default().push(unit);
     }
+    let (mut suggested, mut chosen) = (Vec::new(), Vec::new());
+    let mut most = Charge::default();
+    for here in units.values() {
+        let these: Vec<Candidate<'_>> =
+            here.iter().filter(|unit| is_asked(unit)).cloned().collect();
+        if these.is_empty() {
+            continue;
+        }
+        let need = sum(&these);
+        if !covers(&most, &need) {
+            most.clone_from(&need);
+        }
+        chosen.extend(cheapest(here.clone(), &need));
+        suggested.extend(these);
+    }
+    let before = loss(&suggested);
+    if loss(&chosen) < before {
+        let runs = chosen.iter().filter_map(|unit| unit.job.run(unit.at));
+        return ReclaimAnswer::Others(runs.collect());
+    }
+    if before.together == 0 {
+        return ReclaimAnswer::Accept;
+    }
+    // Look for agents on which no gang has to be preempted.
+    let single = |here: &&Vec<Candidate<'_>>| {
+        let single = here.iter().filter(|unit| !unit.job.spec.gang);
+        !here.iter().any(is_asked) && covers(&sum(single), &most)
+    };
+    let mut elsewhere: Vec<&Vec<Candidate<'_>>> = units.values().filter(single).collect();
+    elsewhere.sort_by_key(|here| loss(here.iter().filter(|unit| !unit.job.spec.gang)));
+    let agents = elsewhere.iter().filter_map(|here| here.first());
+    let agents = agents.map(|unit| unit.agent.to_owned());
+    let agents: Vec<String> = agents.take(MAX_AGENTS).collect();
+    if agents.is_empty() {
+        let together = before.together;
+        return ReclaimAnswer::Decline(format!("{together} gang members would have to restart"));
+    }
+    ReclaimAnswer::Elsewhere(agents)
+}
 
-    /// The running elements of these roles.
-    fn units<'a>(
-        &'a self,
-        roles: &'a BTreeSet<&str>,
-        now: Timestamp,
-    ) -> impl Iterator<Item = Candidate<'a>> {
-        let jobs = self.jobs.values();
-        let jobs = jobs.filter(|job| roles.contains(job.spec.role.as_str()));
-        // Tasks of a session hold nothing: their executors do.
-        let jobs = jobs.filter(|job| job.counts().running > 0 && !job.is_in_session());
-        jobs.flat_map(move |job| {
-            let charge = demand::shape(&job.spec)
-                .map_or_else(|_| Charge::default(), |shape| Charge::of_shape(&shape));
-            let elements = job.elements.iter().enumerate();
-            let running = elements.filter(|(_, element)| element.state == State::Running);
-            running.filter_map(move |(at, element)| {
-                let present = element.present.as_deref()?;
-                let ran = match self.works_since(job, at) {
-                    Some(since) => since.map_or(0, |since| now.since(since).0),
-                    None if present.running => now.since(present.started).0,
-                    None => 0,
-                };
-                let cpu = charge.get(&Kind::Cpu);
-                Some(Candidate {
-                    job,
-                    at,
-                    agent: &present.agent,
-                    charge: charge.clone(),
-                    work: u128::from(cpu).saturating_mul(u128::from(ran)),
-                })
+/// The running elements of these roles.
+fn candidates<'a>(
+    jobs: &'a JobTable,
+    sessions: &'a Sessions,
+    roles: &'a BTreeSet<&str>,
+    now: Timestamp,
+) -> impl Iterator<Item = Candidate<'a>> {
+    let jobs = jobs.values();
+    let jobs = jobs.filter(|job| roles.contains(job.spec.role.as_str()));
+    // Tasks of a session hold nothing: their executors do.
+    let jobs = jobs.filter(|job| job.counts().running > 0 && !job.is_in_session());
+    jobs.flat_map(move |job| {
+        let charge = demand::shape(&job.spec)
+            .map_or_else(|_| Charge::default(), |shape| Charge::of_shape(&shape));
+        let elements = job.elements.iter().enumerate();
+        let running = elements.filter(|(_, element)| element.state == State::Running);
+        running.filter_map(move |(at, element)| {
+            let present = element.present.as_deref()?;
+            let ran = match sessions.works_since(job, at) {
+                Some(since) => since.map_or(0, |since| now.since(since).0),
+                None if present.running => now.since(present.started).0,
+                None => 0,
+            };
+            let cpu = charge.get(&Kind::Cpu);
+            Some(Candidate {
+                job,
+                at,
+                agent: &present.agent,
+                charge: charge.clone(),
+                work: u128::from(cpu).saturating_mul(u128::from(ran)),
             })
         })
-    }
+    })
 }

@@ -15,7 +15,7 @@ impl Queue {
         let mut kills = Vec::new();
         let mut alive: BTreeSet<(u64, usize)> = BTreeSet::new();
         for info in runs {
-            let Some((number, at)) = self.locate(&info.run) else {
+            let Some((number, at)) = self.jobs.locate(&info.run) else {
                 if !info.phase.is_terminal() {
                     kills.push(info.run.clone());
                 }
@@ -42,35 +42,26 @@ impl Queue {
                 .agent
                 .map(|agent| agent.to_string())
                 .unwrap_or_default();
-            match element.state {
-                State::Cancelling => kills.push(info.run.clone()),
-                State::Pending => {
-                    present.started = warnings::launched(&info.labels);
-                    let limit = info.labels.get(crate::launch::TIME_LIMIT_LABEL);
-                    present.limit_ms = limit.and_then(|it| it.parse().ok()).unwrap_or(0);
-                    self.warnings.add(&job.spec, (number, at), present);
-                    self.warnings.recall(job, at, info.run.attempt);
-                    job.set(at, State::Running);
-                    self.unqueue(number, at);
-                }
-                State::Running
-                | State::Completed
-                | State::Failed
-                | State::Timeout
-                | State::Cancelled
-                | State::NodeFail
-                | State::OutOfMemory
-                | State::Deadline
-                | State::Evicted => {}
+            if element.state == State::Cancelling {
+                kills.push(info.run.clone());
+            } else if element.state == State::Pending {
+                present.started = warnings::launched(&info.labels);
+                let limit = info.labels.get(crate::launch::TIME_LIMIT_LABEL);
+                present.limit_ms = limit.and_then(|it| it.parse().ok()).unwrap_or(0);
+                self.warnings.add(&job.spec, (number, at), present);
+                self.warnings.recall(job, at, info.run.attempt);
+                job.set(at, State::Running);
+                self.pending.remove(number, at);
             }
         }
         self.settle_absent(&alive, now);
-        self.expect_executors(&alive, now);
-        kills.extend(self.recover_gangs(now));
-        let jobs: Vec<u64> = self.jobs.keys().copied().collect();
-        jobs.iter().for_each(|number| self.follow_parents(*number));
-        self.dirty_demand.extend(jobs);
-        self.revision = self.revision.saturating_add(1);
+        self.sessions.expect_executors(&self.jobs, &alive, now);
+        kills.extend(self.gangs.recover(&self.jobs, now));
+        for job in self.jobs.values() {
+            self.conditions.replay_parents(&self.jobs, job.number);
+        }
+        self.touch_all_demand();
+        self.outbox.bump_revision();
         kills
     }
 
@@ -94,7 +85,7 @@ impl Queue {
                 if let Some(element) = job.elements.get_mut(at) {
                     element.present = None;
                 }
-                self.ready.entry(number).or_default().insert(at);
+                self.pending.make_ready(number, at);
             }
         }
     }

@@ -2,11 +2,9 @@
 //! setting up a task per element. It is opt-in because the elements then share limits.
 
 use mete_proto::batch::v1 as wire;
-use mete_sdk::model::Timestamp;
 
+use super::Refused;
 use super::sessions::MAX_EXECUTORS;
-use super::{Queue, Refused};
-use crate::input::Input;
 use crate::job::Job;
 
 /// The executor's own overhead in memory and threads.
@@ -47,52 +45,39 @@ pub(super) fn configures_executor(name: &str) -> bool {
     name.starts_with("METE_")
 }
 
-impl Queue {
-    /// Submits the private session of a validated job that has not been added yet.
-    pub(super) fn submit_executors(
-        &mut self,
-        job: &mut Job,
-        now: Timestamp,
-    ) -> Result<(), Refused> {
-        let mut spec = wire::JobSpec {
-            name: format!("{:.54}-executors", job.spec.name),
-            full_name: String::new(),
-            session: Some(wire::Session {
-                max: job.spec.reuse,
-                idle_ms: IDLE,
-                closing: true,
-                spawns: true,
-                ..wire::Session::default()
-            }),
-            // These settings apply to the elements, not to the executors.
-            array: String::new(),
-            throttle: 0,
-            retries: 0,
-            time_limit_ms: 0,
-            conditions: None,
-            slurm_names: false,
-            reuse: 0,
-            ends: job.spec.ends.as_ref().map(|ends| wire::Ends {
-                end_with_device: ends.end_with_device,
-                ..wire::Ends::default()
-            }),
-            ..job.spec.clone()
-        };
-        if let Some(shape) = spec.shape.as_mut().filter(|it| it.memory_bytes > 0) {
-            shape.memory_bytes = shape.memory_bytes.saturating_add(OWN_MEMORY);
-        }
-        spec.environment
-            .retain(|name, _| !configures_executor(name));
-        if spec.pids_limit > 0 {
-            spec.pids_limit = spec.pids_limit.saturating_add(OWN_THREADS);
-        }
-        let session = self.submit_with(spec, Input::default(), String::new(), now)?;
-        // Number the job after its session, so that the session is stored and read first.
-        job.number = self.next_number;
-        job.name = format!("{}-{}", job.spec.name, job.number);
-        job.spec.in_session = session.name;
-        // Executors are charged, their tasks are not.
-        job.spec.shape = None;
-        Ok(())
+/// The spec of the private session that runs a job's elements.
+pub(super) fn session_spec(job: &Job) -> wire::JobSpec {
+    let mut spec = wire::JobSpec {
+        name: format!("{:.54}-executors", job.spec.name),
+        full_name: String::new(),
+        session: Some(wire::Session {
+            max: job.spec.reuse,
+            idle_ms: IDLE,
+            closing: true,
+            spawns: true,
+            ..wire::Session::default()
+        }),
+        // These settings apply to the elements, not to the executors.
+        array: String::new(),
+        throttle: 0,
+        retries: 0,
+        time_limit_ms: 0,
+        conditions: None,
+        slurm_names: false,
+        reuse: 0,
+        ends: job.spec.ends.as_ref().map(|ends| wire::Ends {
+            end_with_device: ends.end_with_device,
+            ..wire::Ends::default()
+        }),
+        ..job.spec.clone()
+    };
+    if let Some(shape) = spec.shape.as_mut().filter(|it| it.memory_bytes > 0) {
+        shape.memory_bytes = shape.memory_bytes.saturating_add(OWN_MEMORY);
     }
+    spec.environment
+        .retain(|name, _| !configures_executor(name));
+    if spec.pids_limit > 0 {
+        spec.pids_limit = spec.pids_limit.saturating_add(OWN_THREADS);
+    }
+    spec
 }

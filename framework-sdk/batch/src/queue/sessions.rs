@@ -6,19 +6,22 @@
 //! A task whose executor is disconnected waits until that executor has certainly ended, and after a
 //! restart no task is assigned until every executor has reported its work.
 
-mod streams;
+mod executors;
 mod timeouts;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_proto::batch::v1 as wire;
-use mete_sdk::model::Timestamp;
+use mete_sdk::model::{Span, Timestamp};
 use mete_sdk::{Code, RunId};
 
-use super::{Alteration, Queue, Refused};
+use super::Refused;
+use super::outbox::Outbox;
+use super::table::JobTable;
 use crate::element::State;
 use crate::input::Input;
 use crate::job::Job;
+pub(super) use executors::framework_status;
 
 /// Executors that a session may start in its life; its job has an element for each.
 const MAX_STARTS: u32 = 10_000;
@@ -59,7 +62,7 @@ pub enum Order {
 }
 
 /// A running executor.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Executor {
     /// Its stream is open.
     here: bool,
@@ -102,14 +105,6 @@ pub(super) struct Sessions {
     answers: BTreeMap<u64, Vec<wire::Answer>>,
 }
 
-fn refused(code: Code, detail: String) -> Refused {
-    Refused {
-        code,
-        detail,
-        field: "",
-    }
-}
-
 /// Validates a job's session and `--reuse` settings.
 pub(super) fn check(job: &Job) -> Result<(), Refused> {
     super::reuse::check(&job.spec)?;
@@ -130,14 +125,30 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
     Ok(())
 }
 
-impl Queue {
+/// What the queue must do for a session after [`Sessions::maintain`].
+pub(super) enum Upkeep {
+    /// Call again at this time.
+    Wait(Timestamp),
+    /// Cancel the session's job, which has this id.
+    Stop(String),
+    /// The session has ended: end the pending tasks of these jobs with this state and reason.
+    Closed(BTreeSet<u64>, State, Code, String),
+}
+
+impl Sessions {
+    /// The job numbers of the open sessions.
+    pub(super) fn numbers(&self) -> Vec<u64> {
+        self.open.keys().copied().collect()
+    }
+
     /// Validates a spec against the open sessions, and fills in what it inherits from its own.
     ///
     /// # Errors
     /// `INVALID`, `NOT_FOUND`, `BUSY`, or `ALREADY_TERMINAL` if the session has ended or is
     /// draining.
-    pub(crate) fn join_session(
+    pub(super) fn admit(
         &self,
+        jobs: &JobTable,
         spec: &mut wire::JobSpec,
         input: &Input,
     ) -> Result<(), Refused> {
@@ -147,9 +158,12 @@ impl Queue {
             } else {
                 (MAX_SESSIONS, "sessions are already open")
             };
-            let open = self.sessions.open.keys().filter_map(|it| self.jobs.get(it));
+            let open = self.open.keys().filter_map(|it| jobs.get(it));
             if open.filter(|it| it.spawns() == new.spawns).count() >= most {
-                return Err(refused(Code::Busy, format!("{most} {what}; stop some")));
+                return Err(Refused::new(
+                    Code::Busy,
+                    format!("{most} {what}; stop some"),
+                ));
             }
         }
         if spec.session.is_some() && spec.array.is_empty() {
@@ -164,14 +178,14 @@ impl Queue {
                 "only tasks of a session have input",
             ));
         }
-        let session = self.named(&spec.in_session)?;
+        let session = jobs.named(&spec.in_session)?;
         let Some(settings) = &session.spec.session else {
             let detail = format!("{} is not a session", session.name);
             return Err(Refused::field("spec.in_session", detail));
         };
         if session.is_over() || settings.closing {
             let detail = format!("session {} is stopping or has ended", session.name);
-            return Err(refused(Code::AlreadyTerminal, detail));
+            return Err(Refused::new(Code::AlreadyTerminal, detail));
         }
         let most = crate::array::MAX_ELEMENTS;
         if !(1..=most).contains(&input.len()) {
@@ -194,35 +208,23 @@ impl Queue {
     }
 
     /// Registers an unfinished job as a session, or with its session.
-    pub(super) fn enter_session(&mut self, number: u64) {
-        let Some(job) = self.jobs.get(&number).filter(|job| !job.is_over()) else {
+    pub(super) fn register(&mut self, jobs: &JobTable, outbox: &mut Outbox, number: u64) {
+        let Some(job) = jobs.get(&number).filter(|job| !job.is_over()) else {
             return;
         };
         if job.spec.session.is_some() {
-            self.sessions.open.entry(number).or_default();
-        } else if let Some(session) = self.by_name.get(&job.spec.in_session).copied() {
-            let open = self.sessions.open.entry(session).or_default();
+            self.open.entry(number).or_default();
+        } else if let Some(session) = jobs.number_of(&job.spec.in_session) {
+            let open = self.open.entry(session).or_default();
             open.jobs.insert(number);
-            self.dirty_demand.insert(session);
+            outbox.touch(session);
         }
     }
 
-    /// The session of a job with tasks.
-    fn session_of(&self, number: u64) -> Option<u64> {
-        let job = self.jobs.get(&number)?;
-        self.by_name.get(&job.spec.in_session).copied()
-    }
-
-    /// Marks the demand of a job's session for recomputation.
-    pub(super) fn session_changed(&mut self, number: u64) {
-        self.dirty_demand.extend(self.session_of(number));
-    }
-
     /// The number of a session's tasks that are running or may run.
-    fn open_tasks(&self, session: u64) -> u32 {
-        let jobs = self.sessions.open.get(&session).into_iter();
-        let jobs = jobs.flat_map(|session| &session.jobs);
-        let jobs = jobs.filter_map(|number| self.jobs.get(number));
+    fn open_tasks(&self, jobs: &JobTable, session: u64) -> u32 {
+        let numbers = self.open.get(&session).into_iter().flat_map(|it| &it.jobs);
+        let jobs = numbers.filter_map(|number| jobs.get(number));
         let open = jobs.map(|job| {
             let counts = job.counts();
             let waiting = if job.blocked.is_some() {
@@ -236,137 +238,74 @@ impl Queue {
     }
 
     /// Executors that a session wants launched now.
-    pub(super) fn executors_wanted(&self, job: &Job) -> u32 {
+    pub(super) fn executors_wanted(&self, jobs: &JobTable, job: &Job) -> u32 {
         let Some(session) = &job.spec.session else {
             return 0;
         };
-        let open = self.open_tasks(job.number);
+        let open = self.open_tasks(jobs, job.number);
         let least = if session.closing { 0 } else { session.min };
         let wanted = open.clamp(least, session.max);
         wanted.saturating_sub(job.counts().running)
     }
 
-    fn executor(&mut self, run: &RunId) -> Option<(u64, usize, &mut Executor)> {
-        let (number, at) = self.locate(run)?;
-        let session = self.sessions.open.get_mut(&number)?;
+    fn executor(&mut self, jobs: &JobTable, run: &RunId) -> Option<(u64, usize, &mut Executor)> {
+        let (number, at) = jobs.locate(run)?;
+        let session = self.open.get_mut(&number)?;
         Some((number, at, session.executors.get_mut(&at)?))
     }
 
     /// The task that this run works on, if it is an executor.
-    pub(super) fn work_of(&mut self, run: &RunId) -> Option<RunId> {
-        self.executor(run)?.2.work.clone()
+    pub(super) fn work_of(&mut self, jobs: &JobTable, run: &RunId) -> Option<RunId> {
+        self.executor(jobs, run)?.2.work.clone()
     }
 
     /// When an executor started its current task, which is the only work lost if it is preempted.
     /// The outer `None` means that the element is not an executor.
     pub(super) fn works_since(&self, job: &Job, at: usize) -> Option<Option<Timestamp>> {
         job.spec.session.as_ref()?;
-        let session = self.sessions.open.get(&job.number);
+        let session = self.open.get(&job.number);
         let executor = session.and_then(|session| session.executors.get(&at));
         Some(executor.and_then(|it| it.work.as_ref().map(|_| it.since)))
     }
 
-    fn stop_session(&mut self, name: &str, now: Timestamp) {
-        // An error means that the session has already ended.
-        if let Ok(runs) = self.alter(name, &Alteration::Cancel, false, now) {
-            self.kills.extend(runs);
-        }
-    }
-
-    /// Stops idle executors, kills disconnected ones and closes finished sessions. Returns the next
-    /// timer.
-    pub(super) fn maintain_sessions(&mut self, now: Timestamp) -> Option<Timestamp> {
-        let mut next = None;
-        let sessions: Vec<u64> = self.sessions.open.keys().copied().collect();
-        for number in sessions {
-            let Some(job) = self.jobs.get(&number) else {
-                self.sessions.open.remove(&number);
-                continue;
-            };
-            let name = job.name.clone();
-            if job.is_over() {
-                self.end_tasks(number, now);
-                // Wake the loop at once to store and report this.
-                next = Some(now);
-                continue;
-            }
-            let Some(mut settings) = job.spec.session else {
-                continue;
-            };
-            let (open, running) = (self.open_tasks(number), job.counts().running);
-            if let Some(session) = self.sessions.open.get_mut(&number) {
-                session
-                    .jobs
-                    .retain(|job| self.jobs.get(job).is_some_and(|it| !it.is_over()));
-                let is_done = settings.closing && session.jobs.is_empty();
-                if is_done && running > 0 {
-                    // Let the executors exit by themselves, so that they count as completed.
-                    (settings.idle_ms, settings.min) = (1, 0);
-                } else if is_done || session.failures >= MAX_FAILURES {
-                    if !std::mem::replace(&mut session.stops, true) {
-                        self.stop_session(&name, now);
-                        next = Some(now);
-                    }
-                    continue;
-                }
-            }
-            let least = open.clamp(settings.min, settings.max);
-            let spare = running.saturating_sub(least);
-            let moment = self.retire_executors(number, (settings, spare), now);
-            next = next.into_iter().chain(moment).min();
-        }
-        next
-    }
-
-    fn retire_executors(
+    /// Stops idle executors, kills disconnected ones and closes the session if it is finished.
+    pub(super) fn maintain(
         &mut self,
+        jobs: &JobTable,
+        outbox: &mut Outbox,
         number: u64,
-        (settings, spare): (wire::Session, u32),
         now: Timestamp,
-    ) -> Option<Timestamp> {
-        let idle = if settings.idle_ms == 0 {
-            IDLE
-        } else {
-            settings.idle_ms
+    ) -> Option<Upkeep> {
+        let Some(job) = jobs.get(&number) else {
+            self.open.remove(&number);
+            return None;
         };
-        let job = self.jobs.get(&number)?;
-        let session = self.sessions.open.get_mut(&number)?;
-        let leaving = session.executors.values().filter(|it| it.leaves).count();
-        let mut spare = spare.saturating_sub(u32::try_from(leaving).unwrap_or(u32::MAX));
-        let mut next: Option<Timestamp> = None;
-        for (at, executor) in &mut session.executors {
-            let Some(run) = super::select::run_of(job, *at) else {
-                continue;
-            };
-            let bears = match (executor.here, &executor.work) {
-                (false, _) => RECONNECT_TIMEOUT,
-                (true, None) if spare > 0 && !executor.leaves => idle,
-                (true, _) => continue,
-            };
-            let until = Timestamp(executor.since.0.saturating_add(bears));
-            if until > now {
-                next = next.into_iter().chain([until]).min();
-            } else if executor.here {
-                spare = spare.saturating_sub(1);
-                executor.leaves = true;
-                self.sessions.orders.push((run, Order::Leave));
-                // Orders go out at the end of an iteration, so the loop must not sleep first.
-                next = Some(now);
-            } else {
-                // Repeat the kill if the executor still exists after another timeout.
-                executor.since = now;
-                self.kills.push(run);
-            }
+        if job.is_over() {
+            return self.close(jobs, number);
         }
-        next
+        let mut settings = job.spec.session?;
+        let (open, running) = (self.open_tasks(jobs, number), job.counts().running);
+        let session = self.open.get_mut(&number)?;
+        session
+            .jobs
+            .retain(|job| jobs.get(job).is_some_and(|it| !it.is_over()));
+        let is_done = settings.closing && session.jobs.is_empty();
+        if is_done && running > 0 {
+            // Let the executors exit by themselves, so that they count as completed.
+            (settings.idle_ms, settings.min) = (1, 0);
+        } else if is_done || session.failures >= MAX_FAILURES {
+            let is_first = !std::mem::replace(&mut session.stops, true);
+            return is_first.then(|| Upkeep::Stop(job.name.clone()));
+        }
+        let spare = running.saturating_sub(open.clamp(settings.min, settings.max));
+        self.retire_executors(job, outbox, (settings, spare), now)
+            .map(Upkeep::Wait)
     }
 
-    /// Closes an ended session and ends its pending tasks.
-    fn end_tasks(&mut self, session: u64, now: Timestamp) {
-        let Some(open) = self.sessions.open.remove(&session) else {
-            return;
-        };
-        let job = self.jobs.get(&session);
+    /// Removes an ended session, and says how its pending tasks end.
+    fn close(&mut self, jobs: &JobTable, session: u64) -> Option<Upkeep> {
+        let open = self.open.remove(&session)?;
+        let job = jobs.get(&session);
         let name = job.map_or("", |job| &job.name);
         let has_failed = open.failures >= MAX_FAILURES;
         let cancelled = |text| (State::Cancelled, Code::Dependency, text);
@@ -378,21 +317,62 @@ impl Queue {
             )),
             Some(_) | None => cancelled(format!("session {name} has ended")),
         };
-        for job in open.jobs {
-            self.end_waiting(job, state, (code, &text), now);
+        Some(Upkeep::Closed(open.jobs, state, code, text))
+    }
+
+    fn retire_executors(
+        &mut self,
+        job: &Job,
+        outbox: &mut Outbox,
+        (settings, spare): (wire::Session, u32),
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        let idle = if settings.idle_ms == 0 {
+            IDLE
+        } else {
+            settings.idle_ms
+        };
+        let session = self.open.get_mut(&job.number)?;
+        let leaving = session.executors.values().filter(|it| it.leaves).count();
+        let mut spare = spare.saturating_sub(u32::try_from(leaving).unwrap_or(u32::MAX));
+        let mut next: Option<Timestamp> = None;
+        for (at, executor) in &mut session.executors {
+            let Some(run) = job.run(*at) else {
+                continue;
+            };
+            let bears = match (executor.here, &executor.work) {
+                (false, _) => RECONNECT_TIMEOUT,
+                (true, None) if spare > 0 && !executor.leaves => idle,
+                (true, _) => continue,
+            };
+            let until = executor.since.after(Span(bears));
+            if until > now {
+                next = next.into_iter().chain([until]).min();
+            } else if executor.here {
+                spare = spare.saturating_sub(1);
+                executor.leaves = true;
+                self.orders.push((run, Order::Leave));
+                // Orders go out at the end of an iteration, so the loop must not sleep first.
+                next = Some(now);
+            } else {
+                // Repeat the kill if the executor still exists after another timeout.
+                executor.since = now;
+                outbox.kill([run]);
+            }
         }
+        next
     }
 
     /// Whether all of a job's answers have been handed out for storing.
-    pub(crate) fn has_all_answers(&self, job: &Job) -> bool {
-        !self.sessions.answers.contains_key(&job.number)
+    pub(super) fn has_all_answers(&self, job: &Job) -> bool {
+        !self.answers.contains_key(&job.number)
     }
 
     /// The records of new answers.
-    pub(super) fn take_answers(&mut self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let new = std::mem::take(&mut self.sessions.answers).into_iter();
+    pub(super) fn take_answers(&mut self, jobs: &mut JobTable) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let new = std::mem::take(&mut self.answers).into_iter();
         let records = new.flat_map(|(number, answers)| {
-            let job = self.jobs.get_mut(&number);
+            let job = jobs.get_mut(&number);
             job.map(|job| crate::task_records::answers(job, answers))
         });
         records.flatten().collect()

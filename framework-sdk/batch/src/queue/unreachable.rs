@@ -6,10 +6,11 @@
 use std::borrow::Cow;
 
 use mete_sdk::model::Span;
-use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
+use mete_sdk::{Code, TaskPhase, TaskUpdate};
 
-use super::{Queue, Refused};
+use super::Refused;
 use crate::element::State;
+use crate::job::Job;
 use crate::retry::{End, Next};
 
 /// What happens to jobs on a node that stays unreachable.
@@ -51,60 +52,22 @@ pub(super) fn as_node_loss(update: &TaskUpdate) -> Cow<'_, TaskUpdate> {
     update
 }
 
-impl Queue {
-    /// Sets the policy for lost nodes.
-    pub fn set_lost_nodes(&mut self, policy: LostNodes) {
-        self.lost_nodes = policy;
-    }
+/// An unreachable node on which one of these elements runs.
+pub(super) fn node_among<'a>(job: &'a Job, positions: &[usize]) -> Option<&'a str> {
+    let present = positions
+        .iter()
+        .find_map(|at| job.elements.get(*at)?.unreachable());
+    present.map(|present| present.node.as_str())
+}
 
-    /// Records whether the node of a live run is unreachable. The mark is not stored.
-    pub fn set_unreachable(&mut self, run: &RunId, is_unreachable: bool) {
-        if let Some(work) = self.work_of(run) {
-            self.set_unreachable(&work, is_unreachable);
-        }
-        let element = self.locate(run);
-        let element = element.and_then(|(job, at)| self.jobs.get_mut(&job)?.elements.get_mut(at));
-        let Some(element) = element.filter(|it| {
-            matches!(it.state, State::Running | State::Cancelling)
-                && it.attempt() == run.attempt
-                && it.unreachable().is_some() != is_unreachable
-        }) else {
-            return;
-        };
-        let present = element.present.get_or_insert_default();
-        (present.reason, present.message) = if is_unreachable {
-            let message = format!("node {} is unreachable; outcome unknown", present.node);
-            (Code::NodeUnreachable.to_string(), message)
-        } else {
-            Default::default()
-        };
-        self.revision = self.revision.saturating_add(1);
-    }
-
-    /// An unreachable node on which one of the selected elements runs.
-    #[must_use]
-    pub fn unreachable_node(&self, selector: &str) -> Option<&str> {
-        let (number, positions) = self.select(selector).ok()?;
-        self.unreachable_among(number, &positions)
-    }
-
-    fn unreachable_among(&self, number: u64, positions: &[usize]) -> Option<&str> {
-        let elements = &self.jobs.get(&number)?.elements;
-        let present = positions
-            .iter()
-            .find_map(|at| elements.get(*at)?.unreachable());
-        present.map(|present| present.node.as_str())
-    }
-
-    /// Refuses to requeue an attempt that cannot be stopped.
-    pub(super) fn check_reachable(&self, number: u64, positions: &[usize]) -> Result<(), Refused> {
-        let Some(node) = self.unreachable_among(number, positions) else {
-            return Ok(());
-        };
-        let detail = format!(
-            "nothing was requeued: node {node} is unreachable and the job may still run there; if \
-             the machine is down for good, run `mete node rm {node}`"
-        );
-        Err(Refused::new(Code::NodeUnreachable, detail))
-    }
+/// Refuses to requeue an attempt that cannot be stopped.
+pub(super) fn check_reachable(job: &Job, positions: &[usize]) -> Result<(), Refused> {
+    let Some(node) = node_among(job, positions) else {
+        return Ok(());
+    };
+    let detail = format!(
+        "nothing was requeued: node {node} is unreachable and the job may still run there; if \
+         the machine is down for good, run `mete node rm {node}`"
+    );
+    Err(Refused::new(Code::NodeUnreachable, detail))
 }

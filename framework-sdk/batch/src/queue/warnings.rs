@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_proto::batch::v1::{JobSpec, Warned};
-use mete_sdk::model::Timestamp;
+use mete_sdk::model::{Span, Timestamp};
 use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 
-use super::select::run_of;
-use super::{Queue, Refused};
+use super::Refused;
+use super::dirty::DirtyRecords;
+use super::table::JobTable;
 use crate::element::{Attempt, State};
 use crate::job::Job;
 use crate::launch::LAUNCHED_LABEL;
@@ -121,63 +122,67 @@ impl Warnings {
         };
         if limit > 0 && present.started.0 > 0 {
             let after = limit.saturating_sub(warning.before_ms);
-            let when = Timestamp(present.started.0.saturating_add(after));
+            let when = present.started.after(Span(after));
             self.due.insert((when, job, at, present.attempt));
         }
     }
-}
 
-impl Queue {
     /// Schedules warnings for runs that will be evicted at `deadline`.
-    pub fn evicted_at(&mut self, runs: &[RunId], deadline: Timestamp, because: &str) {
+    pub(super) fn evicted_at(
+        &mut self,
+        jobs: &JobTable,
+        runs: &[RunId],
+        deadline: Timestamp,
+        because: &str,
+    ) {
         for run in runs {
-            let Some((number, at)) = self.locate(run) else {
+            let Some((number, at)) = jobs.locate(run) else {
                 continue;
             };
-            let warning = self.jobs.get(&number).and_then(|job| job.spec.warning);
+            let warning = jobs.get(&number).and_then(|job| job.spec.warning);
             // A notice may be repeated, but the run is warned once.
-            let known = self.warnings.evicted.get(&(number, at, run.attempt));
+            let known = self.evicted.get(&(number, at, run.attempt));
             let is_known =
                 known.is_some_and(|(_, known)| known.0.abs_diff(deadline.0) < SAME_DEADLINE);
             if let Some(warning) = warning.filter(|_| !is_known) {
                 let when = Timestamp(deadline.0.saturating_sub(warning.before_ms));
-                self.warnings.due.insert((when, number, at, run.attempt));
-                self.warnings
-                    .evicted
+                self.due.insert((when, number, at, run.attempt));
+                self.evicted
                     .insert((number, at, run.attempt), (when, deadline));
                 let key = (number, at, run.attempt);
-                self.warnings.tickets.insert(key, because.to_owned());
+                self.tickets.insert(key, because.to_owned());
             }
         }
     }
 
     /// Queues the warnings that are due. Returns the next timer.
-    pub(super) fn warn(&mut self, now: Timestamp) -> Option<Timestamp> {
-        while let Some((when, number, at, attempt)) = self.warnings.due.first().copied() {
+    pub(super) fn queue_due(
+        &mut self,
+        jobs: &mut JobTable,
+        dirty: &mut DirtyRecords,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        while let Some((when, number, at, attempt)) = self.due.first().copied() {
             if when > now {
                 return Some(when);
             }
-            self.warnings.due.pop_first();
-            let Some(job) = self
-                .jobs
-                .get_mut(&number)
-                .filter(|job| takes_signals(job, at))
-            else {
+            self.due.pop_first();
+            let Some(job) = jobs.get_mut(&number).filter(|job| takes_signals(job, at)) else {
                 continue;
             };
             let element = job.elements.get(at);
             let runs = element.filter(|it| it.state == State::Running && it.attempt() == attempt);
             let present = runs.and_then(|element| element.present.as_deref());
             if let (Some(present), Some(warning), Some(run)) =
-                (present, &job.spec.warning, run_of(job, at))
+                (present, &job.spec.warning, job.run(at))
             {
-                self.warnings.signals.push(Signal {
+                self.signals.push(Signal {
                     run,
                     node_address: present.node_address.clone(),
                     number: u8::try_from(warning.signal).unwrap_or(0),
                 });
                 // Stored before it is sent; after a restart, exit code 0 would look like success.
-                let notice = self.warnings.evicted.get(&(number, at, attempt));
+                let notice = self.evicted.get(&(number, at, attempt));
                 if let Some((from, until)) = notice.filter(|(from, _)| *from == when) {
                     job.warned.push(Warned {
                         position: u32::try_from(at).unwrap_or(u32::MAX),
@@ -187,7 +192,7 @@ impl Queue {
                     });
                     job.warned
                         .drain(..job.warned.len().saturating_sub(MAX_STORED));
-                    self.dirty_jobs.insert(number);
+                    dirty.mark_job(number);
                 }
             }
         }
@@ -195,53 +200,57 @@ impl Queue {
     }
 
     /// Signals that have become due since the last call.
-    pub fn take_signals(&mut self) -> Vec<Signal> {
-        std::mem::take(&mut self.warnings.signals)
+    pub(super) fn take_signals(&mut self) -> Vec<Signal> {
+        std::mem::take(&mut self.signals)
     }
+}
 
-    /// The signals to send for `mete batch signal`.
-    ///
-    /// # Errors
-    /// As [`Queue::cancel`]; `NOT_READY` if no selected element is running.
-    pub fn signal(&self, selector: &str, number: u8) -> Result<Vec<Signal>, Refused> {
-        let (job, positions) = self.select(selector)?;
-        let Some(job) = self.jobs.get(&job) else {
-            return Ok(Vec::new());
-        };
-        if job.is_in_session() {
-            let detail = format!("'{selector}' runs in executors, which do not forward signals");
-            return Err(Refused::new(mete_sdk::Code::Unsupported, detail));
-        }
-        let elements = positions.into_iter().filter_map(|at| {
-            let element = job.elements.get(at).filter(|_| takes_signals(job, at))?;
-            let present = element.present.as_deref()?;
-            (element.state == State::Running && present.running).then_some((at, present))
-        });
-        let signals = elements.filter_map(|(at, present)| {
-            Some(Signal {
-                run: run_of(job, at)?,
-                node_address: present.node_address.clone(),
-                number,
-            })
-        });
-        let signals: Vec<Signal> = signals.take(MAX_SIGNALLED.saturating_add(1)).collect();
-        if signals.len() > MAX_SIGNALLED {
-            let detail =
-                format!("more than {MAX_SIGNALLED} elements are running; select a range of them");
-            return Err(Refused::field("jobs", detail));
-        }
-        if signals.is_empty() {
-            let over = job.is_over();
-            let code = if over {
-                mete_sdk::Code::AlreadyTerminal
-            } else {
-                mete_sdk::Code::NotReady
-            };
-            return Err(Refused::new(
-                code,
-                format!("'{selector}' has no running element"),
-            ));
-        }
-        Ok(signals)
+/// The signals to send for `mete batch signal`.
+///
+/// # Errors
+/// As for a cancel; `NOT_READY` if no selected element is running.
+pub(crate) fn user_signals(
+    jobs: &JobTable,
+    selector: &str,
+    number: u8,
+) -> Result<Vec<Signal>, Refused> {
+    let (job, positions) = jobs.select(selector)?;
+    let Some(job) = jobs.get(&job) else {
+        return Ok(Vec::new());
+    };
+    if job.is_in_session() {
+        let detail = format!("'{selector}' runs in executors, which do not forward signals");
+        return Err(Refused::new(Code::Unsupported, detail));
     }
+    let elements = positions.into_iter().filter_map(|at| {
+        let element = job.elements.get(at).filter(|_| takes_signals(job, at))?;
+        let present = element.present.as_deref()?;
+        (element.state == State::Running && present.running).then_some((at, present))
+    });
+    let signals = elements.filter_map(|(at, present)| {
+        Some(Signal {
+            run: job.run(at)?,
+            node_address: present.node_address.clone(),
+            number,
+        })
+    });
+    let signals: Vec<Signal> = signals.take(MAX_SIGNALLED.saturating_add(1)).collect();
+    if signals.len() > MAX_SIGNALLED {
+        let detail =
+            format!("more than {MAX_SIGNALLED} elements are running; select a range of them");
+        return Err(Refused::field("jobs", detail));
+    }
+    if signals.is_empty() {
+        let over = job.is_over();
+        let code = if over {
+            Code::AlreadyTerminal
+        } else {
+            Code::NotReady
+        };
+        return Err(Refused::new(
+            code,
+            format!("'{selector}' has no running element"),
+        ));
+    }
+    Ok(signals)
 }

@@ -2,58 +2,59 @@
 
 use mete_sdk::{Code, Reason, RunId};
 
-use super::super::select::run_of;
-use super::super::{Queue, Refused};
-use super::{Executor, Order};
+use super::{Executor, Order, Sessions};
 use crate::job::Job;
+use crate::queue::Refused;
+use crate::queue::table::JobTable;
 
-impl Queue {
+impl Sessions {
     /// The executors of an array that reuses grants.
-    fn executors_of(&self, job: &Job) -> Vec<(RunId, &Executor)> {
-        let session = self.session_of(job.number).filter(|_| job.spec.reuse > 0);
-        let found = session.and_then(|it| self.jobs.get(&it).zip(self.sessions.open.get(&it)));
+    fn executors_of(&self, jobs: &JobTable, job: &Job) -> Vec<(RunId, &Executor)> {
+        let session = jobs.session_of(job.number).filter(|_| job.spec.reuse > 0);
+        let found = session.and_then(|it| jobs.get(&it).zip(self.open.get(&it)));
         let all = found.into_iter().flat_map(|(job, session)| {
             let executors = session.executors.iter();
-            executors.filter_map(|(at, executor)| Some((run_of(job, *at)?, executor)))
+            executors.filter_map(|(at, executor)| Some((job.run(*at)?, executor)))
         });
         all.collect()
     }
 
     /// Sends a job's time limit to the executors that work on its elements.
-    pub(in crate::queue) fn send_timeouts(&mut self, number: u64) {
-        let Some(job) = self.jobs.get(&number) else {
+    pub(in crate::queue) fn send_timeouts(&mut self, jobs: &JobTable, number: u64) {
+        let Some(job) = jobs.get(&number) else {
             return;
         };
         let orders = self
-            .executors_of(job)
+            .executors_of(jobs, job)
             .into_iter()
             .filter_map(|(run, executor)| {
                 let work = executor.work.clone().filter(|_| executor.sets_timeout)?;
                 Some((run, Order::SetTimeout(work, job.spec.time_limit_ms)))
             });
         let orders: Vec<_> = orders.collect();
-        self.sessions.orders.extend(orders);
+        self.orders.extend(orders);
     }
 
     /// An executor that has just attached obeys [`Order::SetTimeout`]. It gets the current limit,
     /// because an order may have been lost with its last stream.
-    pub(crate) fn executor_sets_timeout(&mut self, run: &RunId) {
-        let Some((_, _, executor)) = self.executor(run) else {
+    pub(in crate::queue) fn executor_sets_timeout(&mut self, jobs: &JobTable, run: &RunId) {
+        let Some((_, _, executor)) = self.executor(jobs, run) else {
             return;
         };
         executor.sets_timeout = true;
         let work = executor.work.clone();
-        if let Some((number, _)) = work.and_then(|work| self.locate(&work)) {
-            self.send_timeouts(number);
+        if let Some((number, _)) = work.and_then(|work| jobs.locate(&work)) {
+            self.send_timeouts(jobs, number);
         }
     }
 
     /// The executors that work for a job, or may, and do not get its new time limit now.
-    pub(crate) fn executors_without_timeout(
+    pub(in crate::queue) fn executors_without_timeout(
         &self,
+        jobs: &JobTable,
         job: &str,
     ) -> Result<Vec<(RunId, Reason)>, Refused> {
-        let executors = self.executors_of(self.named(job)?).into_iter();
+        let executors = self.executors_of(jobs, jobs.named(job)?).into_iter();
         let busy = executors.filter(|(_, it)| it.unheard || it.work.is_some());
         let missed = busy.filter_map(|(run, executor)| {
             let reason = match (executor.here, executor.sets_timeout) {

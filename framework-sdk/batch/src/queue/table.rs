@@ -1,27 +1,96 @@
-//! Resolves job names and element ranges, and cancels what they select.
+//! The table of all jobs, with the indexes that resolve names, idempotency keys and run ids.
 //!
 //! A job's id is its name and a number: `train-41`. The order of matching is the id, the number,
 //! an element (`41_7`), the name, and last a prefix. The id or number of a forgotten job is never
 //! tried as a prefix.
 
-use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, RunId, TaskId};
+use std::collections::BTreeMap;
 
-use super::{Queue, Refused};
+use mete_sdk::{Code, RunId};
+
+use super::Refused;
 use crate::array::read_indices;
-use crate::element::{Element, State};
 use crate::job::Job;
-use crate::retry::Next;
 
 /// Maximum number of jobs with one name that a lookup examines.
 const MAX_SAME_NAME: usize = 10_000;
 
-impl Queue {
+/// All jobs by number, ended ones included.
+#[derive(Debug, Default)]
+pub(crate) struct JobTable {
+    jobs: BTreeMap<u64, Job>,
+    by_name: BTreeMap<String, u64>,
+    by_key: BTreeMap<String, u64>,
+    /// The highest number given out so far.
+    last_number: u64,
+}
+
+impl JobTable {
+    pub(super) fn get(&self, number: &u64) -> Option<&Job> {
+        self.jobs.get(number)
+    }
+
+    pub(super) fn get_mut(&mut self, number: &u64) -> Option<&mut Job> {
+        self.jobs.get_mut(number)
+    }
+
+    /// All jobs, oldest first.
+    pub(super) fn values(&self) -> std::collections::btree_map::Values<'_, u64, Job> {
+        self.jobs.values()
+    }
+
+    pub(super) fn next_number(&self) -> u64 {
+        self.last_number.saturating_add(1)
+    }
+
+    /// The number of the job with exactly this id.
+    pub(super) fn number_of(&self, id: &str) -> Option<u64> {
+        self.by_name.get(id).copied()
+    }
+
+    /// The number of the session that runs a job's tasks.
+    pub(super) fn session_of(&self, number: u64) -> Option<u64> {
+        self.number_of(&self.get(&number)?.spec.in_session)
+    }
+
+    /// The job that was submitted with this idempotency key. An empty key matches none.
+    pub(super) fn by_key(&self, key: &str) -> Option<&Job> {
+        self.get(self.by_key.get(key)?)
+    }
+
+    pub(super) fn insert(&mut self, job: Job) {
+        self.last_number = self.last_number.max(job.number);
+        self.by_name.insert(job.name.clone(), job.number);
+        if !job.key.is_empty() {
+            self.by_key.insert(job.key.clone(), job.number);
+        }
+        self.jobs.insert(job.number, job);
+    }
+
+    pub(super) fn remove(&mut self, number: u64) -> Option<Job> {
+        let job = self.jobs.remove(&number)?;
+        self.by_name.remove(&job.name);
+        self.by_key.remove(&job.key);
+        Some(job)
+    }
+
+    /// The job number and position of a run's element.
+    pub(super) fn locate(&self, run: &RunId) -> Option<(u64, usize)> {
+        let task = run.task.as_str();
+        let (name, index) = match task.split_once('/') {
+            Some((name, index)) => (name, index.parse().ok()?),
+            None => (task, 0),
+        };
+        let number = *self.by_name.get(name)?;
+        let job = self.jobs.get(&number)?;
+        Some((number, job.position(index)?))
+    }
+
     /// A job by its id, its name, or a unique prefix.
     ///
     /// # Errors
     /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
-    pub fn find(&self, name: &str) -> Result<&Job, Refused> {
+    pub(super) fn find(&self, name: &str) -> Result<&Job, Refused> {
         let number = match self.by_name.get(name) {
             Some(number) => *number,
             None => match self.numbered(name).or_else(|| self.called(name)) {
@@ -63,12 +132,12 @@ impl Queue {
     /// Whether `name` could be the id or number of a job that the queue no longer holds.
     fn is_forgotten(&self, name: &str) -> bool {
         let number = read_number(name.rsplit_once('-').map_or(name, |(_, number)| number));
-        number.is_some_and(|it| (1..self.next_number).contains(&it) && !self.jobs.contains_key(&it))
+        number
+            .is_some_and(|it| (1..=self.last_number).contains(&it) && !self.jobs.contains_key(&it))
     }
 
     /// Splits `train-41/1-3`, `train-41_7` or `41_7` into a job and its elements.
-    #[must_use]
-    pub fn split<'a>(&self, selector: &'a str) -> (&'a str, Option<&'a str>) {
+    pub(crate) fn split<'a>(&self, selector: &'a str) -> (&'a str, Option<&'a str>) {
         let by_underscore = || {
             let (job, range) = selector.rsplit_once('_')?;
             let is_range = range.starts_with(|first: char| first.is_ascii_digit())
@@ -83,10 +152,7 @@ impl Queue {
         self.by_name.contains_key(name) || self.numbered(name).is_some()
     }
 
-    /// Like [`Queue::find`], but rejects prefixes, so that a typo cannot change another job.
-    ///
-    /// # Errors
-    /// As [`Queue::find`].
+    /// Like [`Self::find`], but rejects prefixes, so that a typo cannot change another job.
     pub(super) fn named(&self, name: &str) -> Result<&Job, Refused> {
         let job = self.find(name)?;
         let whole = [self.called(name), self.numbered(name)];
@@ -129,57 +195,6 @@ impl Queue {
                 ))
             }
         }
-    }
-
-    /// Cancels a job or some of its elements, and returns the runs to kill.
-    ///
-    /// # Errors
-    /// `NOT_FOUND`, `AMBIGUOUS`, `INVALID`, or `ALREADY_TERMINAL` if all of them have ended.
-    pub fn cancel(
-        &mut self,
-        selector: &str,
-        dry_run: bool,
-        now: Timestamp,
-    ) -> Result<Vec<RunId>, Refused> {
-        let (number, positions) = self.select(selector)?;
-        let live: Vec<usize> = match self.jobs.get(&number) {
-            Some(job) => positions
-                .into_iter()
-                .filter(|at| job.elements.get(*at).is_some_and(|e| !e.state.is_final()))
-                .collect(),
-            None => Vec::new(),
-        };
-        if live.is_empty() {
-            let detail = format!("'{selector}' has already ended");
-            return Err(Refused::new(Code::AlreadyTerminal, detail));
-        }
-        let mut kills = Vec::new();
-        if dry_run {
-            return Ok(kills);
-        }
-        self.cancel_failure(number);
-        for at in live {
-            let Some(job) = self.jobs.get_mut(&number) else {
-                break;
-            };
-            let state = job.elements.get(at).map(|element| element.state);
-            if state == Some(State::Pending) {
-                self.end(number, at, State::Cancelled, now);
-                continue;
-            }
-            job.set(at, State::Cancelling);
-            kills.extend(run_of(job, at));
-            self.changed(number, at);
-        }
-        // A gang with too few members left would wait forever.
-        let is_short = |job: &Job| {
-            let waiting = usize::try_from(job.counts().pending).unwrap_or(usize::MAX);
-            job.counts().running == 0 && (1..job.min_size()).contains(&waiting)
-        };
-        if self.jobs.get(&number).is_some_and(is_short) {
-            self.follow_gang(number, Next::Final(State::Cancelled), now);
-        }
-        Ok(kills)
     }
 
     /// The job and the positions of the elements that a selector names.
@@ -225,9 +240,4 @@ fn read_number(text: &str) -> Option<u64> {
 fn no_job(name: &str) -> Refused {
     let detail = format!("no job '{name}'; `mete batch list -A` lists all jobs");
     Refused::new(Code::NotFound, detail)
-}
-
-pub(super) fn run_of(job: &Job, at: usize) -> Option<RunId> {
-    let attempt = job.elements.get(at).map(Element::attempt)?;
-    Some(RunId::new(TaskId::new(&job.task(at)).ok()?, attempt))
 }

@@ -1,36 +1,63 @@
-//! Requeues a whole gang after the loss of a node.
+//! Applies the end of a gang member to the others: they restart, are cancelled or continue.
 //!
 //! MPI ranks notice a lost peer and fail long before the broker notices, so the gang first looks
 //! failed. The failure is undone if one of the members being killed turns out to be lost.
 
-use mete_sdk::model::{StatusSource, Timestamp};
-use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
+use mete_sdk::model::Timestamp;
+use mete_sdk::{Code, TaskPhase, TaskUpdate};
 
+use super::gang::running;
 use super::{Queue, end_rules};
 use crate::element::State;
-use crate::retry::{End, MAX_REQUEUES};
+use crate::job::Job;
+use crate::retry::{End, MAX_REQUEUES, Next};
 
 impl Queue {
-    /// Treats runs on an unreachable node as lost. They are killed when the node returns.
-    pub fn mark_lost(&mut self, runs: &[RunId], now: Timestamp) {
-        for run in runs {
-            let lost = TaskUpdate {
-                task: run.task.clone(),
-                attempt: run.attempt,
-                sequence: 0,
-                phase: TaskPhase::Lost,
-                reason: Some(self.lost_nodes.reason()),
-                message: "its node was unreachable for too long".to_owned(),
-                source: StatusSource::Master,
-                at: now,
-                exit: None,
-                usage: None,
-                coalesced: false,
-                agent: None,
-                claim: None,
-            };
-            self.update(&lost, now);
-            self.kills.push(run.clone());
+    /// Applies the end of one member to the rest of its gang.
+    pub(super) fn follow_gang(&mut self, number: u64, next: Next, now: Timestamp) {
+        if !self.jobs.get(&number).is_some_and(|job| job.spec.gang) {
+            return;
+        }
+        let launches = |job: &Job| job.spec.launcher;
+        let anew = match next {
+            // The launcher has finished, so the placeholders are cancelled.
+            Next::Final(State::Completed) if self.jobs.get(&number).is_some_and(launches) => false,
+            Next::Final(State::Completed) => return self.end_unneeded(number, now),
+            Next::Final(_) => false,
+            Next::Again { .. } => true,
+        };
+        if anew && self.gangs.survives(&self.jobs, number, now) {
+            return;
+        }
+        let Some(job) = self.jobs.get(&number) else {
+            return;
+        };
+        let states: Vec<State> = job.elements.iter().map(|it| it.state).collect();
+        for (at, state) in states.into_iter().enumerate() {
+            if state == State::Running {
+                if let Some(job) = self.jobs.get_mut(&number) {
+                    if !anew {
+                        job.set(at, State::Cancelling);
+                    }
+                    self.outbox.kill(job.run(at));
+                }
+                self.changed(number, at);
+            } else if state == State::Completed && anew {
+                self.wait_again(number, at, now);
+            } else if state == State::Pending && !anew {
+                self.end(number, at, State::Cancelled, now);
+            }
+        }
+    }
+
+    /// Cancels the pending members of an elastic gang once its last running member has completed.
+    fn end_unneeded(&mut self, number: u64, now: Timestamp) {
+        let job = self.jobs.get(&number);
+        let Some(job) = job.filter(|job| job.is_elastic() && running(job) == 0) else {
+            return;
+        };
+        for at in job.positions(State::Pending) {
+            self.end(number, at, State::Cancelled, now);
         }
     }
 
@@ -85,17 +112,13 @@ impl Queue {
         let Some(job) = self.jobs.get_mut(&number).filter(|job| job.spec.gang) else {
             return;
         };
-        let failed = job
-            .elements
-            .iter()
-            .enumerate()
-            .filter(|(_, it)| it.state == State::Failed);
-        let failed: Vec<usize> = failed.map(|(at, _)| at).collect();
+        let failed = job.positions(State::Failed);
         failed.iter().for_each(|at| job.set(*at, State::Cancelled));
         for at in failed {
             self.changed(number, at);
             // Details are stored in separate lists for failures and other ends.
-            self.keep_details(number, at);
+            self.details
+                .keep(&mut self.jobs, &mut self.dirty, (number, at));
         }
     }
 }

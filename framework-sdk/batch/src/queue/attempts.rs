@@ -1,0 +1,328 @@
+//! The life cycle of an element's attempts: launch, statuses, and the end or retry that follows.
+
+use mete_sdk::model::{Span, StatusSource, Timestamp};
+use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
+
+use super::gang::running;
+use super::sessions::framework_status;
+use super::{Queue, Start, end_rules, unreachable};
+use crate::element::{Attempt, SetupFailures, State};
+use crate::job::run_id;
+use crate::retry::{AttemptHistory, End, Next, is_unprepared, wait};
+
+impl Queue {
+    /// Takes the next element of a job for a launch. It counts as running from here on.
+    pub fn start_next(&mut self, name: &str, place: Attempt) -> Option<Start> {
+        let number = self.jobs.number_of(name)?;
+        let wanted = self.wanted(self.jobs.get(&number)?);
+        if wanted == 0 {
+            return None;
+        }
+        self.start(number, place)
+    }
+
+    /// Starts as many ranks as there are places, in rank order, or none if the gang would stay
+    /// below its minimum.
+    pub fn start_gang(&mut self, name: &str, places: Vec<Attempt>) -> Vec<Start> {
+        let Ok(job) = self.find(name) else {
+            return Vec::new();
+        };
+        let wanted = usize::try_from(self.wanted(job)).unwrap_or(usize::MAX);
+        let started = places.len().min(wanted);
+        if started.saturating_add(running(job)) < job.min_size() {
+            return Vec::new();
+        }
+        let number = job.number;
+        let places = places.into_iter().take(started);
+        places
+            .filter_map(|place| self.start(number, place))
+            .collect()
+    }
+
+    /// Marks the job's first ready element as running.
+    pub(super) fn start(&mut self, number: u64, place: Attempt) -> Option<Start> {
+        let at = self.pending.pop_ready(number)?;
+        let job = self.jobs.get_mut(&number)?;
+        job.set(at, State::Running);
+        let task = job.task(at);
+        let index = job.indices.get(at).copied().unwrap_or(0);
+        let (array, together) = (job.is_array(), job.spec.gang);
+        let element = job.elements.get_mut(at)?;
+        let attempt = element.attempt();
+        element.present = Some(Box::new(Attempt { attempt, ..place }));
+        self.outbox.bump_revision();
+        Some(Start {
+            run: run_id(&task, attempt)?,
+            index,
+            array,
+            together,
+            rank: at,
+        })
+    }
+
+    /// Records that a launch was committed.
+    pub fn launched(&mut self, run: &RunId, now: Timestamp) {
+        if let Some((number, _)) = self.jobs.locate(run)
+            && let Some(job) = self.jobs.get_mut(&number)
+            && job.started.is_none()
+        {
+            job.started = Some(now);
+            self.dirty.mark_job(number);
+            self.conditions.changed(number);
+        }
+    }
+
+    /// Records that a launch was refused; the element becomes pending again.
+    pub fn refused(&mut self, run: &RunId, now: Timestamp) {
+        let Some((number, at)) = self.jobs.locate(run) else {
+            return;
+        };
+        let Some(job) = self.jobs.get_mut(&number) else {
+            return;
+        };
+        let Some(element) = job.elements.get_mut(at) else {
+            return;
+        };
+        if element.attempt() != run.attempt || element.present.as_ref().is_some_and(|p| p.running) {
+            return;
+        }
+        if element.state == State::Running {
+            element.present = None;
+            job.set(at, State::Pending);
+            // Back off briefly, because the cause of the refusal may persist.
+            self.pending.delay(number, at, now.after(Span(100)));
+        } else if element.state == State::Cancelling {
+            self.end(number, at, State::Cancelled, now);
+        }
+        self.outbox.touch(number);
+        self.outbox.bump_revision();
+    }
+
+    /// Applies a task status. Statuses of older attempts or unknown jobs are ignored.
+    pub fn update(&mut self, update: &TaskUpdate, now: Timestamp) {
+        let update = &*unreachable::as_node_loss(update);
+        let Some((number, at)) = self.jobs.locate(&update.run()) else {
+            return;
+        };
+        self.undo_gang_failure((number, at), update, now);
+        let Some(job) = self.jobs.get_mut(&number) else {
+            return;
+        };
+        let Some(element) = job.elements.get_mut(at) else {
+            return;
+        };
+        if element.state.is_final() || element.attempt() != update.attempt {
+            return;
+        }
+        let present = element.present.get_or_insert_default();
+        present.attempt = update.attempt;
+        if (update.phase == TaskPhase::Running || update.is_terminal()) && !present.running {
+            present.running = true;
+            // If the first status is already terminal, derive the start from the run time.
+            let ran = update.usage.filter(|_| update.phase.is_terminal());
+            let ran = ran.map_or(0, |usage| usage.wall_ms);
+            present.started = Timestamp(update.at.0.saturating_sub(ran));
+            self.warnings.add(&job.spec, (number, at), present);
+            // An earlier process may have launched it and crashed before storing that.
+            if job.started.is_none() {
+                job.started = Some(present.started);
+                self.dirty.mark_job(number);
+            }
+        }
+        if !update.phase.is_terminal() {
+            if element.state == State::Pending {
+                self.pending.remove(number, at);
+                if let Some(job) = self.jobs.get_mut(&number) {
+                    job.set(at, State::Running);
+                }
+            }
+            self.outbox.bump_revision();
+            return;
+        }
+        note_end(present, update, element.state == State::Cancelling);
+        let ran = present.ended.since(present.started).0;
+        element.exit = update.exit;
+        let cancelling = element.state == State::Cancelling;
+        let mut end = self.warnings.end_of((number, at), update, present);
+        // The attempt may have ended by itself, or at its time limit, before the kill arrived.
+        if job.requeued.remove(&at) {
+            self.dirty.mark_job(number);
+            (end.phase, end.reason) = (TaskPhase::Killed, Some(Code::KilledByFramework));
+        }
+        let node = present.node.clone();
+        let (unprepared, unprepared_nodes) = note_unprepared(&mut element.unprepared, end, node);
+        let tries = AttemptHistory {
+            failures: element.attempts.saturating_sub(element.requeues),
+            requeues: element.requeues,
+            unprepared,
+            unprepared_nodes,
+            retries: job.spec.retries,
+        };
+        self.fair.charge(&job.spec, ran, now);
+        let next = end_rules::judge(&job.spec, end, cancelling, tries, now);
+        let next = self.lost_nodes.judge(end, next);
+        if matches!(next, Next::Final(_))
+            && let Some(unprepared) = element.unprepared.take()
+        {
+            present.message = given_up(&unprepared, &present.message);
+        }
+        match next {
+            Next::Final(state) => self.end(number, at, state, now),
+            Next::Again { free } => self.requeue((number, at), end, free, now),
+        }
+        self.follow_gang(number, next, now);
+        if let Some(task) = self
+            .sessions
+            .executor_ended(&self.jobs, (number, at), update)
+        {
+            self.update(&task, update.at);
+        }
+    }
+
+    /// Treats runs on an unreachable node as lost. They are killed when the node returns.
+    pub fn mark_lost(&mut self, runs: &[RunId], now: Timestamp) {
+        for run in runs {
+            let text = "its node was unreachable for too long".to_owned();
+            let lost = TaskUpdate {
+                source: StatusSource::Master,
+                ..framework_status(
+                    run,
+                    TaskPhase::Lost,
+                    Some(self.lost_nodes.reason()),
+                    text,
+                    now,
+                )
+            };
+            self.update(&lost, now);
+            self.outbox.kill([run.clone()]);
+        }
+    }
+
+    /// Records whether the node of a live run is unreachable. The mark is not stored.
+    pub fn set_unreachable(&mut self, run: &RunId, is_unreachable: bool) {
+        if let Some(work) = self.sessions.work_of(&self.jobs, run) {
+            self.set_unreachable(&work, is_unreachable);
+        }
+        let element = self.jobs.locate(run);
+        let element = element.and_then(|(job, at)| self.jobs.get_mut(&job)?.elements.get_mut(at));
+        let Some(element) = element.filter(|it| {
+            matches!(it.state, State::Running | State::Cancelling)
+                && it.attempt() == run.attempt
+                && it.unreachable().is_some() != is_unreachable
+        }) else {
+            return;
+        };
+        let present = element.present.get_or_insert_default();
+        (present.reason, present.message) = if is_unreachable {
+            let message = format!("node {} is unreachable; outcome unknown", present.node);
+            (Code::NodeUnreachable.to_string(), message)
+        } else {
+            Default::default()
+        };
+        self.outbox.bump_revision();
+    }
+
+    /// Moves an element to a final state.
+    pub(super) fn end(&mut self, number: u64, at: usize, state: State, now: Timestamp) {
+        self.pending.remove(number, at);
+        let Some(job) = self.jobs.get_mut(&number) else {
+            return;
+        };
+        // An element that never ran, or whose end time is unknown, ends now.
+        let mut ended = now;
+        if let Some(element) = job.elements.get_mut(at)
+            && let Some(present) = &element.present
+            // An element that waits for a retry still holds the previous attempt.
+            && present.attempt == element.attempt()
+        {
+            if present.ended > Timestamp::default() {
+                ended = present.ended;
+            }
+            element.attempts = element.attempts.saturating_add(1);
+        }
+        job.set(at, state);
+        if job.started.is_none() {
+            job.started = Some(now);
+        }
+        if job.is_over() {
+            job.ended = Some(job.over_since(ended));
+            self.conditions.job_ended(&self.jobs, number);
+        }
+        self.conditions.element_ended(number, at);
+        self.changed(number, at);
+        self.details
+            .keep(&mut self.jobs, &mut self.dirty, (number, at));
+    }
+
+    fn requeue(&mut self, (number, at): (u64, usize), end: End, free: bool, now: Timestamp) {
+        self.pending.remove(number, at);
+        let Some(job) = self.jobs.get_mut(&number) else {
+            return;
+        };
+        end_rules::note_past(job, at, end);
+        job.set(at, State::Pending);
+        let Some(element) = job.elements.get_mut(at) else {
+            return;
+        };
+        element.attempts = element.attempts.saturating_add(1);
+        if free {
+            element.requeues = element.requeues.saturating_add(1);
+        }
+        let wait = u64::try_from(wait(end, element.attempts).as_millis()).unwrap_or(u64::MAX);
+        self.pending.delay(number, at, now.after(Span(wait)));
+        self.changed(number, at);
+    }
+
+    /// Makes an ended element pending again, without backoff.
+    pub(super) fn wait_again(&mut self, number: u64, at: usize, now: Timestamp) {
+        if let Some(job) = self.jobs.get_mut(&number) {
+            job.set(at, State::Pending);
+            job.ended = None;
+        }
+        self.pending.delay(number, at, now);
+        self.sessions.register(&self.jobs, &mut self.outbox, number);
+        self.changed(number, at);
+    }
+
+    /// Tells every part that an element's stored state has changed.
+    pub(super) fn changed(&mut self, number: u64, at: usize) {
+        self.dirty.mark_element(number, at);
+        self.conditions.changed(number);
+        self.demand_changed(number);
+        self.outbox.bump_revision();
+    }
+}
+
+/// Records how a run ended. A requested kill gets no reason.
+fn note_end(present: &mut Attempt, update: &TaskUpdate, cancelling: bool) {
+    let asked_for = |code: &Code| cancelling && *code == Code::KilledByFramework;
+    let reason = update.reason.filter(|code| !asked_for(code));
+    present.ended = update.at;
+    present.reason = reason.map_or_else(String::new, |code| code.as_str().to_owned());
+    present.message.clone_from(&update.message);
+    present.usage = update.usage;
+}
+
+/// Counts consecutive setup failures, including this attempt, and their distinct nodes.
+fn note_unprepared(known: &mut Option<Box<SetupFailures>>, end: End, node: String) -> (u8, u8) {
+    if !is_unprepared(end) {
+        *known = None;
+        return (0, 0);
+    }
+    let unprepared = known.get_or_insert_default();
+    unprepared.attempts = unprepared.attempts.saturating_add(1);
+    unprepared.nodes.insert(node);
+    let nodes = u8::try_from(unprepared.nodes.len()).unwrap_or(u8::MAX);
+    (unprepared.attempts, nodes)
+}
+
+/// The message for an element that failed setup too often.
+fn given_up(unprepared: &SetupFailures, message: &str) -> String {
+    let nodes: Vec<&str> = unprepared.nodes.iter().map(String::as_str).collect();
+    format!(
+        "gave up after {} attempts in a row failed during setup (on {}); check the job's \
+         requests, such as its memory; last error: {message}",
+        unprepared.attempts,
+        nodes.join(", ")
+    )
+}

@@ -1,0 +1,157 @@
+//! Acts on start conditions: blocks and unblocks jobs, and ends those whose dependency or deadline
+//! cannot be met.
+
+use mete_sdk::Code;
+use mete_sdk::model::Timestamp;
+
+use super::Queue;
+use super::conditions::{self, corresponding};
+use crate::element::{Attempt, State};
+
+impl Queue {
+    /// Evaluates the jobs whose conditions may have changed. Returns the next timer.
+    pub(super) fn evaluate_conditions(&mut self, now: Timestamp) -> Option<Timestamp> {
+        self.conditions.expire_timers(now);
+        // Ending a job here may release or cancel others.
+        loop {
+            while let Some((parent, at)) = self.conditions.pop_ended() {
+                self.follow_element(parent, at, now);
+            }
+            let Some(number) = self.conditions.pop_job() else {
+                break;
+            };
+            self.evaluate(number, now);
+        }
+        self.conditions.next_timer()
+    }
+
+    fn evaluate(&mut self, number: u64, now: Timestamp) {
+        let again = self.enforce_deadline(number, now);
+        let Some(job) = self.jobs.get(&number) else {
+            return;
+        };
+        if job.is_over() {
+            self.conditions.remove(number, &job.depends);
+            return;
+        }
+        let (blocked, never, later) = conditions::blocked(&self.jobs, job, now);
+        self.conditions.set_timer(number, again);
+        self.conditions.set_timer(number, later);
+        if let Some(blocked) = blocked.as_ref().filter(|_| never && !job.keeps_unmet()) {
+            let text = blocked.detail.clone();
+            self.end_waiting(number, State::Cancelled, (Code::Dependency, &text), now);
+            return;
+        }
+        if job.blocked == blocked {
+            return;
+        }
+        if let Some(job) = self.jobs.get_mut(&number) {
+            job.blocked = blocked;
+        }
+        self.demand_changed(number);
+        self.outbox.bump_revision();
+    }
+
+    /// Releases or cancels the elements that wait for this one through `aftercorr`.
+    fn follow_element(&mut self, parent: u64, at: usize, now: Timestamp) {
+        let Some(job) = self.jobs.get(&parent) else {
+            return;
+        };
+        let (Some(index), Some(element)) = (job.indices.get(at), job.elements.get(at)) else {
+            return;
+        };
+        let (index, state) = (*index, element.state);
+        for number in self.conditions.dependents(parent) {
+            let Some(child) = self.jobs.get(&number) else {
+                continue;
+            };
+            let waits = corresponding(&child.depends).any(|number| number == parent);
+            let Some(at) = child.position(index).filter(|_| waits) else {
+                continue;
+            };
+            let is_pending = child.elements.get(at).map(|it| it.state) == Some(State::Pending);
+            if !is_pending {
+                continue;
+            }
+            let done = |parent: u64| {
+                let parent = self.jobs.get(&parent);
+                let element = parent.and_then(|it| it.elements.get(it.position(index)?));
+                element.is_some_and(|element| element.state == State::Completed)
+            };
+
+            if corresponding(&child.depends).all(done) {
+                self.pending.make_ready(number, at);
+                self.outbox.touch(number);
+            } else if state != State::Completed && state.is_final() && !child.keeps_unmet() {
+                let text = format!("element {index} of a job that it depends on did not succeed");
+                self.end_one(
+                    (number, at),
+                    State::Cancelled,
+                    (Code::Dependency, &text),
+                    now,
+                );
+            }
+        }
+    }
+
+    /// Ends pending elements that can no longer finish in time, and kills running ones at the
+    /// deadline. Returns the next timer.
+    fn enforce_deadline(&mut self, number: u64, now: Timestamp) -> Option<Timestamp> {
+        let job = self.jobs.get(&number).filter(|job| !job.is_over())?;
+        let deadline = job.spec.conditions.as_ref()?.deadline_ms;
+        if deadline == 0 {
+            return None;
+        }
+        let latest = Timestamp(deadline.saturating_sub(job.spec.time_limit_ms));
+        if now < latest {
+            return Some(latest);
+        }
+        let why = (
+            Code::Deadline,
+            "the job could not finish before its deadline",
+        );
+        self.end_waiting(number, State::Deadline, why, now);
+        if now.0 < deadline {
+            return Some(Timestamp(deadline));
+        }
+        for at in self.jobs.get(&number)?.positions(State::Running) {
+            if let Some(job) = self.jobs.get_mut(&number) {
+                job.set(at, State::Cancelling);
+                self.outbox.kill(job.run(at));
+            }
+            self.changed(number, at);
+        }
+        None
+    }
+
+    /// Ends all pending elements of a job.
+    pub(super) fn end_waiting(
+        &mut self,
+        number: u64,
+        state: State,
+        why: (Code, &str),
+        now: Timestamp,
+    ) {
+        let job = self.jobs.get(&number);
+        for at in job.map_or_else(Vec::new, |job| job.positions(State::Pending)) {
+            self.end_one((number, at), state, why, now);
+        }
+    }
+
+    /// Ends a pending element with a reason.
+    fn end_one(
+        &mut self,
+        (number, at): (u64, usize),
+        state: State,
+        (code, text): (Code, &str),
+        now: Timestamp,
+    ) {
+        let job = self.jobs.get_mut(&number);
+        if let Some(element) = job.and_then(|job| job.elements.get_mut(at)) {
+            let present: &mut Attempt = element.present.get_or_insert_default();
+            code.as_str().clone_into(&mut present.reason);
+            text.clone_into(&mut present.message);
+        }
+        self.end(number, at, state, now);
+    }
+}

@@ -1,0 +1,157 @@
+//! The pending elements of all jobs: those ready for launch, and those waiting out a backoff.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use mete_sdk::model::Timestamp;
+
+use super::outbox::Outbox;
+use crate::element::State;
+use crate::job::Job;
+
+/// Elements that wait for another job's elements (`aftercorr`) are in neither set.
+#[derive(Debug, Default)]
+pub(super) struct Pending {
+    ready: BTreeMap<u64, Ready>,
+    /// When each element's backoff expires, with its job and position.
+    delayed: BTreeSet<(Timestamp, u64, usize)>,
+}
+
+impl Pending {
+    pub(super) fn add_job(&mut self, job: &Job) {
+        self.ready.insert(job.number, ready(job));
+    }
+
+    /// Recomputes a job's ready elements after its dependencies have changed.
+    pub(super) fn reset_job(&mut self, job: &Job) {
+        let mut ready = ready(job);
+        let delayed = self.delayed.iter().filter(|it| it.1 == job.number);
+        delayed.for_each(|(_, _, at)| ready.remove(*at));
+        self.ready.insert(job.number, ready);
+    }
+
+    /// Drops an ended job, which has no delayed elements.
+    pub(super) fn forget_job(&mut self, number: u64) {
+        self.ready.remove(&number);
+    }
+
+    /// Drops a job in any state.
+    pub(super) fn withdraw_job(&mut self, number: u64) {
+        self.forget_job(number);
+        self.delayed.retain(|(_, job, _)| *job != number);
+    }
+
+    pub(super) fn ready_count(&self, number: u64) -> usize {
+        self.ready.get(&number).map_or(0, Ready::len)
+    }
+
+    pub(super) fn pop_ready(&mut self, number: u64) -> Option<usize> {
+        self.ready.get_mut(&number)?.pop_first()
+    }
+
+    pub(super) fn make_ready(&mut self, number: u64, at: usize) {
+        self.ready.entry(number).or_default().insert(at);
+    }
+
+    pub(super) fn delay(&mut self, number: u64, at: usize, until: Timestamp) {
+        self.delayed.insert((until, number, at));
+    }
+
+    pub(super) fn remove(&mut self, number: u64, at: usize) {
+        if let Some(ready) = self.ready.get_mut(&number) {
+            ready.remove(at);
+        }
+        self.delayed
+            .retain(|(_, job, element)| (*job, *element) != (number, at));
+    }
+
+    /// Makes the elements whose backoff has expired ready. Returns the next timer.
+    pub(super) fn release(&mut self, outbox: &mut Outbox, now: Timestamp) -> Option<Timestamp> {
+        while let Some((when, number, at)) = self.delayed.first().copied() {
+            if when > now {
+                return Some(when);
+            }
+            self.delayed.pop_first();
+            self.make_ready(number, at);
+            outbox.touch(number);
+        }
+        None
+    }
+}
+
+/// The job's initially ready elements. With `aftercorr` there are none: they are released one by
+/// one.
+fn ready(job: &Job) -> Ready {
+    if job.depends.is_per_element() {
+        return Ready::default();
+    }
+    let touched = job.elements.touched();
+    let elements = touched.iter().enumerate();
+    let pending = elements.filter(|(_, element)| element.state == State::Pending);
+    Ready::new(
+        pending.map(|(at, _)| at).collect(),
+        touched.len()..job.elements.len(),
+    )
+}
+
+/// A set of positions, kept as a range plus exceptions so that a large array takes constant space.
+#[derive(Debug, Default)]
+struct Ready {
+    /// All of them lie before `rest`, unless that is empty.
+    single: BTreeSet<usize>,
+    /// Up to the job's last element.
+    rest: Range<usize>,
+}
+
+impl Ready {
+    fn new(single: BTreeSet<usize>, rest: Range<usize>) -> Self {
+        Self { single, rest }
+    }
+
+    fn len(&self) -> usize {
+        self.single.len().saturating_add(self.rest.len())
+    }
+
+    fn pop_first(&mut self) -> Option<usize> {
+        self.single.pop_first().or_else(|| self.rest.next())
+    }
+
+    fn insert(&mut self, at: usize) {
+        if !self.rest.contains(&at) {
+            self.single.insert(at);
+        }
+    }
+
+    fn remove(&mut self, at: usize) {
+        if self.rest.contains(&at) {
+            self.single.extend(self.rest.start..at);
+            self.rest.start = at.saturating_add(1);
+        }
+        self.single.remove(&at);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn it_is_a_set(steps in proptest::collection::vec((0..3, 0_usize..12), 0..40)) {
+            let mut ready = Ready::new(BTreeSet::new(), 3..12);
+            let mut plain: BTreeSet<usize> = (3..12).collect();
+            for (step, at) in steps {
+                if step == 0 {
+                    ready.insert(at);
+                    plain.insert(at);
+                } else if step == 1 {
+                    ready.remove(at);
+                    plain.remove(&at);
+                } else {
+                    assert_eq!(ready.pop_first(), plain.pop_first());
+                }
+                assert_eq!(ready.len(), plain.len());
+            }
+        }
+    }
+}

@@ -1,0 +1,305 @@
+//! Runs the tasks of sessions: assigns them to executors, applies their results, and stops
+//! sessions.
+
+use mete_proto::batch::v1 as wire;
+use mete_sdk::model::Timestamp;
+use mete_sdk::{Code, Exit, RunId, TaskPhase, TaskUpdate};
+
+use super::reuse::configures_executor;
+use super::sessions::{Upkeep, framework_status};
+use super::{Order, Queue, Refused, Start};
+use crate::element::{Attempt, State};
+use crate::job::{Job, run_id};
+use crate::launch::LaunchTemplate;
+use crate::task_spec::TIME_LIMIT;
+
+impl Queue {
+    /// Registers an executor that has connected or reconnected, with its current task.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if the run is not an executor; `ALREADY_TERMINAL` if it has ended.
+    pub fn attach(
+        &mut self,
+        run: &RunId,
+        work: Option<RunId>,
+        now: Timestamp,
+    ) -> Result<(), Refused> {
+        let element = self.jobs.locate(run).and_then(|(number, at)| {
+            let job = self
+                .jobs
+                .get(&number)
+                .filter(|job| job.spec.session.is_some())?;
+            Some((number, at, job.elements.get(at)?))
+        });
+        let Some((number, at, element)) = element else {
+            let detail = format!("{run} is not an executor of a session");
+            return Err(Refused::new(Code::NotFound, detail));
+        };
+        if element.state.is_final() || element.attempt() != run.attempt {
+            let detail = format!("{run} has ended");
+            return Err(Refused::new(Code::AlreadyTerminal, detail));
+        }
+        let place = element.present.as_deref().cloned().unwrap_or_default();
+        let unwanted = work
+            .clone()
+            .filter(|work| !self.is_wanted_on(work, place, now));
+        let given = self
+            .sessions
+            .attach(run, (number, at), work.clone(), unwanted, now);
+        // The order was lost with the previous stream.
+        if let Some(given) = given.filter(|given| Some(given) != work.as_ref()) {
+            let text = "the task never reached its executor".to_owned();
+            self.update(
+                &framework_status(&given, TaskPhase::Lost, None, text, now),
+                now,
+            );
+        }
+        Ok(())
+    }
+
+    /// Adopts a task that an executor reports as running. Returns whether it should continue.
+    fn is_wanted_on(&mut self, work: &RunId, place: Attempt, now: Timestamp) -> bool {
+        let found = self.jobs.locate(work).filter(|(number, _)| {
+            let job = self.jobs.get(number);
+            job.is_some_and(Job::is_in_session)
+        });
+        let Some((job, at)) =
+            found.and_then(|(number, at)| Some((self.jobs.get_mut(&number)?, at)))
+        else {
+            return false;
+        };
+        let element = job.elements.get_mut(at);
+        let Some(element) = element.filter(|element| element.attempt() == work.attempt) else {
+            return false;
+        };
+        if element.state != State::Pending {
+            return element.state == State::Running;
+        }
+        element.present = Some(Box::new(at_work(place, work.attempt, now)));
+        job.set(at, State::Running);
+        let number = job.number;
+        self.pending.remove(number, at);
+        true
+    }
+
+    /// Records that an executor obeys [`Order::SetTimeout`].
+    pub(crate) fn executor_sets_timeout(&mut self, run: &RunId) {
+        self.sessions.executor_sets_timeout(&self.jobs, run);
+    }
+
+    /// Records whether an executor's program is loading.
+    pub fn loads(&mut self, run: &RunId, loads: bool, now: Timestamp) {
+        self.sessions.loads(&self.jobs, run, loads, now);
+    }
+
+    /// Records that an executor's stream has ended.
+    pub fn detach(&mut self, run: &RunId, now: Timestamp) {
+        self.sessions.detach(&self.jobs, run, now);
+    }
+
+    /// Stops those of the runs that are tasks of executors, and returns the others.
+    pub fn abandon(&mut self, runs: Vec<RunId>) -> Vec<RunId> {
+        self.sessions.abandon(&self.jobs, runs)
+    }
+
+    /// Applies the result of a task.
+    pub fn result(&mut self, executor: &RunId, result: &wire::TaskResult, now: Timestamp) {
+        let work = result.work.as_ref();
+        let Some(run) = work.and_then(|work| run_id(&work.task, work.attempt)) else {
+            return;
+        };
+        self.sessions.finish_task(&self.jobs, executor, &run, now);
+        let Some((number, at)) = self.jobs.locate(&run) else {
+            return;
+        };
+        let Some(job) = self.jobs.get(&number).filter(|job| job.is_in_session()) else {
+            return;
+        };
+        let element = job.elements.get(at);
+        let is_open = |state: State| !state.is_final();
+        if !element.is_some_and(|it| is_open(it.state) && it.attempt() == run.attempt) {
+            return;
+        }
+        let index = job.indices.get(at).copied().unwrap_or(0);
+        let mut end = ended(&run, result);
+        if result.outcome() == wire::Outcome::Ok
+            && job.spec.reuse == 0
+            && let Err(why) = self.sessions.keep_answer(
+                &mut self.jobs,
+                number,
+                (index, run.attempt),
+                &result.output,
+            )
+        {
+            end.phase = TaskPhase::Failed;
+            end.reason = Some(Code::StoreFull);
+            end.message = why;
+        }
+        self.update(&end, now);
+        self.abort_if_failed(number, at, now);
+    }
+
+    /// Stops a session with `abort_on_failure` if this task has failed.
+    fn abort_if_failed(&mut self, number: u64, at: usize, now: Timestamp) {
+        let job = self.jobs.get(&number);
+        let element = job.and_then(|job| job.elements.get(at));
+        let has_failed = |state: State| {
+            matches!(
+                state,
+                State::Failed | State::Timeout | State::OutOfMemory | State::NodeFail
+            )
+        };
+        if !element.is_some_and(|element| has_failed(element.state)) {
+            return;
+        }
+        let session = self
+            .jobs
+            .session_of(number)
+            .and_then(|it| self.jobs.get(&it));
+        let aborts = |job: &&Job| job.spec.session.is_some_and(|it| it.abort_on_failure);
+        if let Some(name) = session.filter(aborts).map(|job| job.name.clone()) {
+            self.stop_session(&name, now);
+        }
+    }
+
+    /// Assigns tasks to idle executors and returns all pending orders. Skips jobs for which `waits`
+    /// is true, because they are not stored yet.
+    pub fn dispatch(&mut self, waits: impl Fn(u64) -> bool, now: Timestamp) -> Vec<(RunId, Order)> {
+        for session in self.sessions.numbers() {
+            while let Some((executor, place)) = self.sessions.idle_executor(&self.jobs, session) {
+                let Some(job) = self
+                    .sessions
+                    .next_job(&self.jobs, &self.pending, session, &waits)
+                else {
+                    break;
+                };
+                let node = place.node.clone();
+                let Some(start) = self.start(job, at_work(place, 0, now)) else {
+                    break;
+                };
+                self.launched(&start.run, now);
+                let (input, limit) = self
+                    .task_of((session, job), &start, &node)
+                    .unwrap_or_default();
+                self.sessions
+                    .assign(&self.jobs, executor, (start.run, input, limit), now);
+            }
+        }
+        self.sessions.take_orders()
+    }
+
+    /// The input of a task, and how long it may take in milliseconds.
+    fn task_of(
+        &self,
+        (session, job): (u64, u64),
+        start: &Start,
+        node: &str,
+    ) -> Option<(String, u64)> {
+        let job = self.jobs.get(&job)?;
+        if job.spec.reuse == 0 {
+            let limit = self.jobs.get(&session)?.spec.session?.task_timeout_ms;
+            return Some((job.input.line(start.rank)?.to_owned(), limit));
+        }
+        let mut own = LaunchTemplate::of(job)
+            .launch(start, node, Timestamp::default())
+            .environment;
+        own.insert("METE_JOB".to_owned(), job.name.clone());
+        let limit = Some(job.spec.time_limit_ms).filter(|it| *it > 0);
+        own.extend(limit.map(|it| (TIME_LIMIT.to_owned(), (it / 1000).to_string())));
+        let kept_back = job
+            .spec
+            .environment
+            .iter()
+            .filter(|(name, _)| configures_executor(name));
+        for (name, value) in kept_back {
+            own.entry(name.clone()).or_insert_with(|| value.clone());
+        }
+        Some((serde_json::to_string(&own).ok()?, job.spec.time_limit_ms))
+    }
+
+    /// Does the periodic work of all sessions. Returns the next timer.
+    pub(super) fn maintain_sessions(&mut self, now: Timestamp) -> Option<Timestamp> {
+        let mut next = None;
+        for number in self.sessions.numbers() {
+            // After a stop or close, wake the loop at once to store and report it.
+            match self
+                .sessions
+                .maintain(&self.jobs, &mut self.outbox, number, now)
+            {
+                None => {}
+                Some(Upkeep::Wait(until)) => next = next.into_iter().chain([until]).min(),
+                Some(Upkeep::Stop(name)) => {
+                    self.stop_session(&name, now);
+                    next = Some(now);
+                }
+                Some(Upkeep::Closed(jobs, state, code, text)) => {
+                    for job in jobs {
+                        self.end_waiting(job, state, (code, &text), now);
+                    }
+                    next = Some(now);
+                }
+            }
+        }
+        next
+    }
+
+    fn stop_session(&mut self, name: &str, now: Timestamp) {
+        // An error means that the session has already ended.
+        if let Ok(runs) = self.cancel(name, false, now) {
+            self.outbox.kill(runs);
+        }
+    }
+}
+
+/// The attempt of a task that starts in an executor.
+fn at_work(place: Attempt, attempt: u32, now: Timestamp) -> Attempt {
+    Attempt {
+        attempt,
+        node: place.node,
+        agent: place.agent,
+        node_address: place.node_address,
+        started: now,
+        running: true,
+        ..Attempt::default()
+    }
+}
+
+/// Converts a task's result to a status.
+fn ended(run: &RunId, result: &wire::TaskResult) -> TaskUpdate {
+    use wire::Outcome;
+    let number = u8::try_from(result.exit.unsigned_abs())
+        .unwrap_or(u8::MAX)
+        .max(1);
+    let (phase, reason, exit) = match result.outcome() {
+        Outcome::Ok => (TaskPhase::Finished, None, Some(Exit::Code(0))),
+        Outcome::Timeout => (TaskPhase::Failed, Some(Code::TimeLimit), None),
+        Outcome::Abandoned => (TaskPhase::Killed, Some(Code::KilledByFramework), None),
+        Outcome::Failed | Outcome::Crashed if result.out_of_memory => {
+            let exit = match result.exit {
+                ..0 => Some(Exit::Signal(number)),
+                0 => None,
+                1.. => Some(Exit::Code(number)),
+            };
+            (TaskPhase::Failed, Some(Code::OutOfMemory), exit)
+        }
+        Outcome::Failed if result.exit < 0 => (
+            TaskPhase::Failed,
+            Some(Code::Signal),
+            Some(Exit::Signal(number)),
+        ),
+        Outcome::Failed | Outcome::Crashed | Outcome::Unspecified => (
+            TaskPhase::Failed,
+            Some(Code::ExitCode),
+            Some(Exit::Code(number)),
+        ),
+    };
+    let message = if phase == TaskPhase::Finished {
+        String::new()
+    } else {
+        result.output.clone()
+    };
+    TaskUpdate {
+        exit,
+        ..framework_status(run, phase, reason, message, Timestamp(result.ended_ms))
+    }
+}
