@@ -1,37 +1,20 @@
 //! Parses Slurm-style array specs: `0-99`, `0-99:2` or `1,3,7`, with an optional `%8` throttle.
 
-use std::fmt;
+pub(crate) const MAX_ELEMENTS: usize = 1_000_000;
 
-/// Maximum number of elements in one array.
-pub const MAX_ELEMENTS: usize = 1_000_000;
+pub(crate) const MAX_INDEX: u32 = 9_999_999;
 
-/// The largest array index.
-pub const MAX_INDEX: u32 = 9_999_999;
-
-/// A parsed array spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Array {
+pub(crate) struct Array {
     /// Sorted, unique and not empty.
     pub indices: Vec<u32>,
     /// Maximum number of elements that run at a time; 0 for no limit.
     pub throttle: u32,
 }
 
-/// An invalid array spec.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BadArray(String);
-
-impl fmt::Display for BadArray {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}; use ranges such as 0-99, 0-99:2 or 1,3,7, and append %8 to run 8 at a time",
-            self.0
-        )
-    }
-}
-
-impl std::error::Error for BadArray {}
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}; use ranges such as 0-99, 0-99:2 or 1,3,7, and append %8 to run 8 at a time")]
+pub(crate) struct BadArray(String);
 
 impl std::str::FromStr for Array {
     type Err = BadArray;
@@ -59,7 +42,7 @@ impl std::str::FromStr for Array {
 ///
 /// # Errors
 /// The text is malformed or has too many elements.
-pub fn read_indices(text: &str) -> Result<Vec<u32>, BadArray> {
+pub(crate) fn read_indices(text: &str) -> Result<Vec<u32>, BadArray> {
     let mut indices = Vec::new();
     for part in text.split(',') {
         let (range, step) = match part.split_once(':') {

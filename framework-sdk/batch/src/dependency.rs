@@ -10,7 +10,7 @@ const MAX_CONDITIONS: usize = 1_000;
 
 /// The state that the other job must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum After {
+pub(crate) enum After {
     /// It has started, or ended without running.
     Begun,
     /// It has ended.
@@ -38,9 +38,8 @@ impl After {
     }
 }
 
-/// One condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Condition {
+pub(crate) enum Condition {
     /// A condition on another job.
     Job {
         /// The state that it must reach.
@@ -58,29 +57,19 @@ pub enum Condition {
 
 /// What a job waits for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Dependency {
+pub(crate) struct Dependency {
     /// In the order in which they were written.
     pub conditions: Vec<Condition>,
     /// Any one condition suffices; otherwise all must hold.
     pub any: bool,
 }
 
-/// An invalid dependency spec.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BadDependency(pub(crate) String);
-
-impl fmt::Display for BadDependency {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}; use afterok:JOB, after, afterany, afternotok, aftercorr or singleton, joined by \
-             ',' (all) or '?' (any)",
-            self.0
-        )
-    }
-}
-
-impl std::error::Error for BadDependency {}
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0}; use afterok:JOB, after, afterany, afternotok, aftercorr or singleton, joined by \
+     ',' (all) or '?' (any)"
+)]
+pub(crate) struct BadDependency(pub(crate) String);
 
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

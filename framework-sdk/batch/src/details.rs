@@ -9,30 +9,28 @@ use std::collections::VecDeque;
 use crate::element::{Attempt, State};
 
 /// Elements in one page.
-pub const PAGE: usize = 64;
+pub(crate) const PAGE: usize = 64;
 
 /// Elements per job and kind whose details are kept. Up to one more page may be.
-pub const MAX_PER_KIND: usize = 16_384;
+pub(crate) const MAX_PER_KIND: usize = 16_384;
 
 /// Budget for the details of all jobs, as counted by [`cost`].
-pub const MAX_BYTES: usize = 16 << 20;
+pub(crate) const MAX_BYTES: usize = 16 << 20;
 
 /// Longer messages are truncated.
-pub const MAX_MESSAGE_BYTES: usize = 512;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 512;
 
 /// The list that a page belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// Completed, or cancelled.
     Other,
-    /// Failed in any way.
     Failed,
 }
 
 impl Kind {
     /// The list for an element that ended in `state`.
-    #[must_use]
-    pub fn of(state: State) -> Self {
+    pub(crate) fn of(state: State) -> Self {
         match state {
             State::Failed
             | State::Timeout
@@ -51,8 +49,7 @@ impl Kind {
 
 /// Identifies a page within its job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PageId {
-    /// Its list.
+pub(crate) struct PageId {
     pub kind: Kind,
     /// Increases with each new page and is never reused.
     pub number: u32,
@@ -65,9 +62,8 @@ struct Page {
     bytes: usize,
 }
 
-/// The pages of one job.
 #[derive(Clone, Debug, Default)]
-pub struct Details {
+pub(crate) struct Details {
     failed: VecDeque<Page>,
     other: VecDeque<Page>,
     /// The number of the next page, of either kind.
@@ -75,18 +71,15 @@ pub struct Details {
     bytes: usize,
 }
 
-/// A page that was evicted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dropped {
-    /// Its id.
+pub(crate) struct Dropped {
     pub page: PageId,
     /// Positions of the elements that were in it.
     pub positions: Vec<u32>,
 }
 
 /// The bytes that an element's details count against the budget.
-#[must_use]
-pub fn cost(present: &Attempt) -> usize {
+pub(crate) fn cost(present: &Attempt) -> usize {
     const FIXED: usize = 64;
     [
         present.node.len(),
@@ -100,7 +93,7 @@ pub fn cost(present: &Attempt) -> usize {
 }
 
 /// Cuts a message that is too long to be kept.
-pub fn cut(message: &mut String) {
+pub(crate) fn cut(message: &mut String) {
     if message.len() > MAX_MESSAGE_BYTES {
         message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES.saturating_sub(3)));
         message.push('…');
@@ -123,19 +116,15 @@ impl Details {
     }
 
     /// The total [`cost`] of all pages.
-    #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether there is no page.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.failed.is_empty() && self.other.is_empty()
     }
 
-    /// All pages.
-    pub fn ids(&self) -> impl Iterator<Item = PageId> {
+    pub(crate) fn ids(&self) -> impl Iterator<Item = PageId> {
         [Kind::Other, Kind::Failed].into_iter().flat_map(|kind| {
             self.pages(kind).iter().map(move |page| PageId {
                 kind,
@@ -145,8 +134,7 @@ impl Details {
     }
 
     /// Positions of the elements of a page, in the order in which they ended.
-    #[must_use]
-    pub fn positions(&self, id: PageId) -> Option<&[u32]> {
+    pub(crate) fn positions(&self, id: PageId) -> Option<&[u32]> {
         let pages = self.pages(id.kind);
         let at = pages.binary_search_by_key(&id.number, |page| page.number);
         at.ok()
@@ -155,7 +143,7 @@ impl Details {
     }
 
     /// Appends an element that has just ended, and returns the page that must be written.
-    pub fn push(&mut self, kind: Kind, position: u32, cost: usize) -> PageId {
+    pub(crate) fn push(&mut self, kind: Kind, position: u32, cost: usize) -> PageId {
         let next = self.next;
         let pages = self.pages_mut(kind);
         let fresh = pages.back().is_none_or(|page| page.positions.len() >= PAGE);
@@ -177,13 +165,13 @@ impl Details {
     }
 
     /// Drops the oldest page of a kind if the job exceeds its limit.
-    pub fn trim(&mut self, kind: Kind) -> Option<Dropped> {
+    pub(crate) fn trim(&mut self, kind: Kind) -> Option<Dropped> {
         let most = MAX_PER_KIND.div_ceil(PAGE).saturating_add(1);
         (self.pages(kind).len() > most).then(|| self.drop_first(kind))?
     }
 
     /// Drops the oldest page of successes, or if there is none, of failures.
-    pub fn drop_oldest(&mut self) -> Option<Dropped> {
+    pub(crate) fn drop_oldest(&mut self) -> Option<Dropped> {
         self.drop_first(Kind::Other)
             .or_else(|| self.drop_first(Kind::Failed))
     }
@@ -201,7 +189,7 @@ impl Details {
     }
 
     /// Adds a page read from the store. Pages of one kind must arrive newest first.
-    pub fn restore(&mut self, id: PageId, positions: Vec<u32>, bytes: usize) {
+    pub(crate) fn restore(&mut self, id: PageId, positions: Vec<u32>, bytes: usize) {
         self.next = self.next.max(id.number.saturating_add(1));
         self.bytes = self.bytes.saturating_add(bytes);
         self.pages_mut(id.kind).push_front(Page {

@@ -7,14 +7,13 @@ use mete_sdk::{Code, Exit};
 
 /// The state of an element. The order of the variants is part of the stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum State {
+pub(crate) enum State {
     /// Waiting for its first or next launch.
     Pending,
     /// Launched and not ended.
     Running,
     /// A kill was requested; it may still be running.
     Cancelling,
-    /// Exit code 0.
     Completed,
     /// Non-zero exit code, killed by a signal, or could not be started.
     Failed,
@@ -48,8 +47,7 @@ impl State {
     ];
 
     /// Whether the element has ended.
-    #[must_use]
-    pub fn is_final(self) -> bool {
+    pub(crate) fn is_final(self) -> bool {
         self >= Self::Completed
     }
 
@@ -64,12 +62,10 @@ impl State {
 }
 
 /// Bytes of one element in the store.
-pub const STORED_BYTES: usize = 4;
+pub(crate) const STORED_BYTES: usize = 4;
 
-/// One element.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Element {
-    /// Its state.
+pub(crate) struct Element {
     pub state: State,
     /// The number of attempts that have ended.
     pub attempts: u8,
@@ -86,33 +82,27 @@ pub struct Element {
 
 /// Consecutive attempts that failed with `PREPARE_FAILED`. Not stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SetupFailures {
-    /// How many.
+pub(crate) struct SetupFailures {
     pub attempts: u8,
-    /// On which nodes.
     pub nodes: BTreeSet<String>,
 }
 
 /// An element's current or last attempt. It is stored once the element has ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Attempt {
+pub(crate) struct Attempt {
     /// The attempt, from 1.
     pub attempt: u32,
-    /// Node's name.
     pub node: String,
-    /// Its agent.
     pub agent: String,
     /// The address of the agent's node API.
     pub node_address: String,
     /// When the command began.
     pub started: Timestamp,
-    /// When it ended.
     pub ended: Timestamp,
     /// The reason code of its end.
     pub reason: String,
     /// A description of its end.
     pub message: String,
-    /// What it used.
     pub usage: Option<Usage>,
     /// A `Running` status was received.
     pub running: bool,
@@ -138,7 +128,7 @@ impl Default for Element {
 
 /// The elements of a job, allocated lazily: those after the last modified one take no memory.
 #[derive(Clone, Debug)]
-pub struct Elements {
+pub(crate) struct Elements {
     touched: Vec<Element>,
     len: usize,
 }
@@ -182,16 +172,14 @@ impl Elements {
 
 impl Element {
     /// The number of the present or next attempt.
-    #[must_use]
-    pub fn attempt(&self) -> u32 {
+    pub(crate) fn attempt(&self) -> u32 {
         u32::from(self.attempts).saturating_add(1)
     }
 
     /// The stored form: state, attempts, requeues with the kind of exit, and exit code or signal.
     ///
     /// `Running` is not stored: what runs is in the broker's own snapshot.
-    #[must_use]
-    pub fn to_bytes(&self) -> [u8; STORED_BYTES] {
+    pub(crate) fn to_bytes(&self) -> [u8; STORED_BYTES] {
         let state = if self.state == State::Running {
             State::Pending
         } else {
@@ -210,9 +198,7 @@ impl Element {
         ]
     }
 
-    /// Decodes the stored form.
-    #[must_use]
-    pub fn from_bytes(bytes: [u8; STORED_BYTES]) -> Option<Self> {
+    pub(crate) fn from_bytes(bytes: [u8; STORED_BYTES]) -> Option<Self> {
         let [state, attempts, requeues, exit] = bytes;
         Some(Self {
             state: State::from_byte(state)?,
@@ -229,8 +215,7 @@ impl Element {
     }
 
     /// The present attempt, if it has not ended and its node is unreachable.
-    #[must_use]
-    pub fn unreachable(&self) -> Option<&Attempt> {
+    pub(crate) fn unreachable(&self) -> Option<&Attempt> {
         let is_live = matches!(self.state, State::Running | State::Cancelling);
         let present = self.present.as_deref().filter(|_| is_live);
         present.filter(|present| present.reason == Code::NodeUnreachable.as_str())

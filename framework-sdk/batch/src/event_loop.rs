@@ -99,7 +99,6 @@ fn refusal(in_flight: &HashMap<String, u32>) -> Refuse {
     }
 }
 
-/// A kill request in flight.
 struct Killing {
     runs: Vec<RunId>,
     verdicts: JoinHandle<Result<Vec<std::result::Result<(), Reason>>>>,

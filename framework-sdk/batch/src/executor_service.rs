@@ -25,7 +25,6 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Outgoing messages buffered per executor. One that stops reading is disconnected.
 const SEND_BUFFER: usize = 64;
 
-/// The service.
 #[derive(Debug)]
 pub(crate) struct Executors {
     api: Api,

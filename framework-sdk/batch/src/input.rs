@@ -3,17 +3,16 @@
 use std::ops::Range;
 
 /// Maximum size of a job's input.
-pub const MAX_BYTES: usize = 16 << 20;
+pub(crate) const MAX_BYTES: usize = 16 << 20;
 
 /// Maximum size of one line.
-pub const MAX_LINE_BYTES: usize = 4 << 10;
+pub(crate) const MAX_LINE_BYTES: usize = 4 << 10;
 
 /// Size of one store record.
 const PIECE: usize = 200 << 10;
 
-/// A line for each task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Input {
+pub(crate) struct Input {
     text: String,
     /// Where each line ends.
     ends: Vec<usize>,
@@ -24,7 +23,7 @@ impl Input {
     ///
     /// # Errors
     /// The input is not UTF-8, or it or one of its lines is too long.
-    pub fn read(bytes: &[u8]) -> Result<Self, String> {
+    pub(crate) fn read(bytes: &[u8]) -> Result<Self, String> {
         if bytes.len() > MAX_BYTES {
             let detail = format!("{} bytes exceed the limit of {MAX_BYTES}", bytes.len());
             return Err(detail + "; put large data in files and pass their names");
@@ -56,21 +55,16 @@ impl Input {
         Ok(input)
     }
 
-    /// How many lines there are.
-    #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Whether there is no line.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 
     /// The line at a zero-based position.
-    #[must_use]
-    pub fn line(&self, at: usize) -> Option<&str> {
+    pub(crate) fn line(&self, at: usize) -> Option<&str> {
         let from = match at.checked_sub(1) {
             Some(before) => *self.ends.get(before)?,
             None => 0,
@@ -79,14 +73,12 @@ impl Input {
     }
 
     /// How many store records the input takes.
-    #[must_use]
-    pub fn pieces(&self) -> usize {
+    pub(crate) fn pieces(&self) -> usize {
         self.text.len().div_ceil(PIECE)
     }
 
     /// The content of one store record.
-    #[must_use]
-    pub fn piece(&self, piece: usize) -> &[u8] {
+    pub(crate) fn piece(&self, piece: usize) -> &[u8] {
         let from = piece.saturating_mul(PIECE);
         let to = from.saturating_add(PIECE).min(self.text.len());
         let range: Range<usize> = from..to;

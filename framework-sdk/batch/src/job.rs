@@ -13,18 +13,15 @@ use crate::details::Details;
 use crate::element::{Element, Elements, State};
 use crate::input::Input;
 
-/// A job in the queue.
 #[derive(Clone, Debug)]
-pub struct Job {
+pub(crate) struct Job {
     /// Counts from 1; never used twice.
     pub number: u64,
     /// `name-number`.
     pub name: String,
-    /// As submitted.
     pub spec: wire::JobSpec,
     /// The submit's idempotency key.
     pub key: String,
-    /// When it was submitted.
     pub submitted: Timestamp,
     /// When its first element was launched.
     pub started: Option<Timestamp>,
@@ -38,7 +35,6 @@ pub struct Job {
     pub throttle: u32,
     /// Which ended elements still have their details.
     pub details: Details,
-    /// What it waits for.
     pub depends: Dependency,
     /// Why no element may be launched at present.
     pub blocked: Option<Blocked>,
@@ -59,34 +55,27 @@ pub struct Job {
 
 /// Why a job may not launch elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Blocked {
+pub(crate) struct Blocked {
     /// `HELD`, `BEGIN_TIME` or `DEPENDENCY`.
     pub code: Code,
-    /// A description for users.
     pub detail: String,
 }
 
-/// An invalid job spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BadSpec {
-    /// The field at fault.
+pub(crate) struct BadSpec {
     pub field: &'static str,
-    /// What is wrong with it.
     pub fault: String,
 }
 
 /// The number of elements in each state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
-    /// Waiting for a launch.
+pub(crate) struct Counts {
     pub pending: u32,
     /// Launched and not ended, including those being cancelled.
     pub running: u32,
-    /// Completed.
     pub completed: u32,
     /// Ended in any other way than completion or cancellation.
     pub failed: u32,
-    /// Cancelled.
     pub cancelled: u32,
 }
 
@@ -112,7 +101,7 @@ impl Job {
     ///
     /// # Errors
     /// The array or dependency spec is invalid.
-    pub fn new(
+    pub(crate) fn new(
         number: u64,
         spec: wire::JobSpec,
         key: String,
@@ -170,7 +159,7 @@ impl Job {
     }
 
     /// Recomputes the counts after the elements were read from the store.
-    pub fn recount(&mut self) {
+    pub(crate) fn recount(&mut self) {
         self.counts = Counts::default();
         let untouched = self
             .elements
@@ -184,8 +173,7 @@ impl Job {
     }
 
     /// The name as the user gave it.
-    #[must_use]
-    pub fn full_name(&self) -> &str {
+    pub(crate) fn full_name(&self) -> &str {
         match self.spec.full_name.as_str() {
             "" => &self.spec.name,
             full => full,
@@ -193,14 +181,12 @@ impl Job {
     }
 
     /// Whether the job was submitted with an array spec.
-    #[must_use]
-    pub fn is_array(&self) -> bool {
+    pub(crate) fn is_array(&self) -> bool {
         !self.spec.array.is_empty()
     }
 
     /// The minimum number of elements that must run together; 1 unless the job is a gang.
-    #[must_use]
-    pub fn min_size(&self) -> usize {
+    pub(crate) fn min_size(&self) -> usize {
         let all = self.elements.len();
         match usize::try_from(self.spec.gang_min).unwrap_or(all) {
             _ if !self.spec.gang => 1,
@@ -210,25 +196,22 @@ impl Job {
     }
 
     /// Whether the job is a gang that may run with fewer than all its elements.
-    #[must_use]
-    pub fn is_elastic(&self) -> bool {
+    pub(crate) fn is_elastic(&self) -> bool {
         self.spec.gang && self.min_size() < self.elements.len()
     }
 
     /// The number of elements in each state.
-    #[must_use]
-    pub fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> Counts {
         self.counts
     }
 
     /// Whether all elements have ended.
-    #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.counts.pending == 0 && self.counts.running == 0
     }
 
     /// Moves an element to another state.
-    pub fn set(&mut self, at: usize, state: State) {
+    pub(crate) fn set(&mut self, at: usize, state: State) {
         let Some(element) = self.elements.get_mut(at) else {
             return;
         };
@@ -240,8 +223,7 @@ impl Job {
     }
 
     /// The task id of an element.
-    #[must_use]
-    pub fn task(&self, at: usize) -> String {
+    pub(crate) fn task(&self, at: usize) -> String {
         match self.indices.get(at) {
             Some(index) if self.is_array() => format!("{}/{index}", self.name),
             _ => self.name.clone(),
@@ -249,14 +231,12 @@ impl Job {
     }
 
     /// The position of an index.
-    #[must_use]
-    pub fn position(&self, index: u32) -> Option<usize> {
+    pub(crate) fn position(&self, index: u32) -> Option<usize> {
         self.indices.binary_search(&index).ok()
     }
 
     /// How many elements the throttle allows to be launched.
-    #[must_use]
-    pub fn wanted(&self) -> u32 {
+    pub(crate) fn wanted(&self) -> u32 {
         if self.throttle == 0 {
             return self.counts.pending;
         }
@@ -267,16 +247,14 @@ impl Job {
 
     /// The job's end time: the latest end of any element, or `last` if that is later. It may be
     /// long before the framework learned of it.
-    #[must_use]
-    pub fn over_since(&self, last: Timestamp) -> Timestamp {
+    pub(crate) fn over_since(&self, last: Timestamp) -> Timestamp {
         let ended = self.elements.iter().filter_map(|it| it.present.as_ref());
         let latest = ended.map(|present| present.ended).chain([last]).max();
         latest.max(self.started).unwrap_or(last)
     }
 
     /// The job's state, derived from its elements.
-    #[must_use]
-    pub fn state(&self) -> wire::JobState {
+    pub(crate) fn state(&self) -> wire::JobState {
         let counts = self.counts;
         let is_open = self.spec.session.is_some() && !self.is_over();
         if counts.running > 0 || is_open {
@@ -347,8 +325,7 @@ impl Job {
     }
 
     /// The job's summary.
-    #[must_use]
-    pub fn row(&self) -> wire::JobRow {
+    pub(crate) fn row(&self) -> wire::JobRow {
         let (exit_code, exit_signal) = self.exits();
         let touched = self.elements.touched();
         let reason = (touched.iter().filter_map(Element::unreachable))
@@ -418,8 +395,7 @@ impl Job {
     }
 
     /// One element in protobuf form.
-    #[must_use]
-    pub fn element(&self, at: usize, framework: &str) -> Option<wire::Element> {
+    pub(crate) fn element(&self, at: usize, framework: &str) -> Option<wire::Element> {
         let element = self.elements.get(at)?;
         let present = element.present.as_deref().cloned().unwrap_or_default();
         let state = wire_state(element.state);
@@ -460,8 +436,7 @@ impl Job {
     }
 
     /// Whether its elements are tasks that run in a session's executors.
-    #[must_use]
-    pub fn is_in_session(&self) -> bool {
+    pub(crate) fn is_in_session(&self) -> bool {
         !self.spec.in_session.is_empty()
     }
 

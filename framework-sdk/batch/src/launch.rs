@@ -34,12 +34,9 @@ pub(crate) const TIME_LIMIT_LABEL: &str = "time-limit-ms";
 
 /// An element that was chosen for a launch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Start {
-    /// The run.
+pub(crate) struct Start {
     pub run: RunId,
-    /// The element's index.
     pub index: u32,
-    /// Its job is an array.
     pub array: bool,
     /// Its job is a gang.
     pub together: bool,

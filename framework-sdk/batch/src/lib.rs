@@ -6,22 +6,21 @@
 //! killed at any moment. On restart it reads the store and reconciles it with the broker's snapshot
 //! of its runs. It answers offers immediately and never holds them.
 
-pub mod array;
-pub mod dependency;
-pub mod details;
-pub mod element;
-pub mod input;
-pub mod job;
-pub mod queue;
-pub mod records;
-pub mod retry;
-
 mod argv;
+mod array;
 mod demand;
+mod dependency;
+mod details;
+mod element;
 mod event_loop;
 mod executor_service;
+mod input;
+mod job;
 mod launch;
 mod launcher;
+pub mod queue;
+mod records;
+mod retry;
 mod service;
 mod shared;
 mod signals;

@@ -1,11 +1,11 @@
 //! The job queue: a pure state machine. It consumes commands, statuses and the time, and produces
 //! store writes, demand, launches and kills.
 //!
-//! The caller must store what [`Queue::take_writes`] returns before it answers a submit or
+//! The caller must store what `Queue::take_writes` returns before it answers a submit or
 //! acknowledges a status. After a crash between the two, the status is delivered again, and
 //! applying it twice changes nothing.
 //!
-//! [`Queue`] is composed of parts that own their state and never call back into it. The transitions
+//! `Queue` is composed of parts that own their state and never call back into it. The transitions
 //! that span several parts are its methods: submission here, and the others in `attempts`,
 //! `gang_ends`, `blocking`, `tasks`, `alter` and `recover`.
 
@@ -38,19 +38,19 @@ use mete_sdk::{Code, RunId};
 
 use crate::input::Input;
 use crate::job::Job;
-pub use crate::launch::Start;
+pub(crate) use crate::launch::Start;
 use crate::records;
-pub use alter::Alteration;
+pub(crate) use alter::Alteration;
 pub(crate) use conditions::{resolve, would_block};
-pub use fair_share::KEY as FAIR_SHARE_KEY;
-pub use reclaim::ReclaimAnswer;
-pub use sessions::Order;
+pub(crate) use fair_share::KEY as FAIR_SHARE_KEY;
+pub(crate) use reclaim::ReclaimAnswer;
+pub(crate) use sessions::Order;
 pub use unreachable::LostNodes;
-pub use warnings::Signal;
+pub(crate) use warnings::Signal;
 pub(crate) use warnings::user_signals;
 
 /// Maximum number of jobs, including ended ones.
-pub const MAX_JOBS: usize = 10_000;
+pub(crate) const MAX_JOBS: usize = 10_000;
 
 /// How long an ended job is kept, in milliseconds.
 const KEEP_ENDED: u64 = 7 * 24 * 3_600_000;
@@ -61,8 +61,7 @@ const MAX_RETRIES: u32 = 100;
 
 /// A rejected request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
-    /// Stable code.
+pub(crate) struct Refused {
     pub code: Code,
     /// Lower-case sentence.
     pub detail: String,
@@ -90,12 +89,9 @@ impl Refused {
 
 /// An accepted job.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Submitted {
-    /// Its number.
+pub(crate) struct Submitted {
     pub number: u64,
-    /// Its name.
     pub name: String,
-    /// How many elements it has.
     pub elements: usize,
     /// False if the idempotency key matched an existing job.
     pub fresh: bool,
@@ -112,9 +108,8 @@ impl Submitted {
     }
 }
 
-/// The job queue.
 #[derive(Debug, Default)]
-pub struct Queue {
+pub(crate) struct Queue {
     jobs: table::JobTable,
     pending: pending::Pending,
     conditions: conditions::Conditions,
@@ -129,20 +124,17 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// An empty queue.
-    #[must_use]
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::default()
     }
 
     /// Increases with each change that watchers can see.
-    #[must_use]
-    pub fn revision(&self) -> u64 {
+    pub(crate) fn revision(&self) -> u64 {
         self.outbox.revision()
     }
 
     /// All jobs, oldest first.
-    pub fn jobs(&self) -> impl DoubleEndedIterator<Item = &Job> {
+    pub(crate) fn jobs(&self) -> impl DoubleEndedIterator<Item = &Job> {
         self.jobs.values()
     }
 
@@ -154,7 +146,7 @@ impl Queue {
     ///
     /// # Errors
     /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
-    pub fn find(&self, name: &str) -> Result<&Job, Refused> {
+    pub(crate) fn find(&self, name: &str) -> Result<&Job, Refused> {
         self.jobs.find(name)
     }
 
@@ -171,7 +163,7 @@ impl Queue {
     ///
     /// # Errors
     /// `INVALID` with the field, or `BUSY` when the queue is full.
-    pub fn submit(
+    pub(crate) fn submit(
         &mut self,
         spec: wire::JobSpec,
         key: String,
@@ -184,7 +176,7 @@ impl Queue {
     ///
     /// # Errors
     /// As [`Queue::submit`]; `ALREADY_TERMINAL` if the session has ended or is draining.
-    pub fn submit_with(
+    pub(crate) fn submit_with(
         &mut self,
         mut spec: wire::JobSpec,
         input: Input,
@@ -225,7 +217,7 @@ impl Queue {
     ///
     /// # Errors
     /// `INVALID` with the field.
-    pub fn check(
+    pub(crate) fn check(
         mut spec: wire::JobSpec,
         key: String,
         number: u64,
@@ -303,7 +295,7 @@ impl Queue {
     }
 
     /// Forgets the oldest quarter of the ended jobs, to make space in a full store.
-    pub fn forget_oldest(&mut self) {
+    pub(crate) fn forget_oldest(&mut self) {
         let mut ended: Vec<(Timestamp, u64)> = self
             .jobs
             .values()
@@ -342,7 +334,7 @@ impl Queue {
     }
 
     /// The jobs whose demand may have changed, each with the number of launches that it wants.
-    pub fn take_demand(&mut self) -> Vec<(String, u32)> {
+    pub(crate) fn take_demand(&mut self) -> Vec<(String, u32)> {
         let dirty = self.outbox.take_demand();
         dirty
             .iter()
@@ -352,14 +344,14 @@ impl Queue {
     }
 
     /// Marks a job's demand for recomputation.
-    pub fn touch_demand(&mut self, name: &str) {
+    pub(crate) fn touch_demand(&mut self, name: &str) {
         if let Some(number) = self.jobs.number_of(name) {
             self.outbox.touch(number);
         }
     }
 
     /// Marks every job's demand for recomputation.
-    pub fn touch_all_demand(&mut self) {
+    pub(crate) fn touch_all_demand(&mut self) {
         self.jobs
             .values()
             .for_each(|job| self.outbox.touch(job.number));
@@ -382,7 +374,7 @@ impl Queue {
 
     /// Runs everything that is due: conditions, gang timeouts, backoff, warning signals, fair share
     /// and sessions. Returns the time of the next timer.
-    pub fn tick(&mut self, now: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn tick(&mut self, now: Timestamp) -> Option<Timestamp> {
         let timers = [
             self.evaluate_conditions(now),
             self.gangs.expire(&self.jobs, &mut self.outbox, now),
@@ -396,7 +388,7 @@ impl Queue {
     }
 
     /// Removes a job that could not be stored and was therefore never acknowledged.
-    pub fn withdraw(&mut self, number: u64) {
+    pub(crate) fn withdraw(&mut self, number: u64) {
         if let Some(job) = self.jobs.remove(number) {
             self.pending.withdraw_job(number);
             self.conditions.remove(number, &job.depends);
@@ -406,7 +398,7 @@ impl Queue {
     }
 
     /// The records to write and delete since the last call.
-    pub fn take_writes(&mut self) -> records::Writes {
+    pub(crate) fn take_writes(&mut self) -> records::Writes {
         let answers = self.sessions.take_answers(&mut self.jobs);
         let mut writes = self.dirty.take(&self.jobs, answers);
         writes.puts.extend(self.fair.take_record());
@@ -419,46 +411,43 @@ impl Queue {
     }
 
     /// The runs to kill since the last call.
-    pub fn take_kills(&mut self) -> Vec<RunId> {
+    pub(crate) fn take_kills(&mut self) -> Vec<RunId> {
         self.outbox.take_kills()
     }
 
     /// The warning signals that have become due since the last call.
-    pub fn take_signals(&mut self) -> Vec<Signal> {
+    pub(crate) fn take_signals(&mut self) -> Vec<Signal> {
         self.warnings.take_signals()
     }
 
     /// The jobs whose claim or task spec has changed since the last call.
-    pub fn take_changed_specs(&mut self) -> BTreeSet<String> {
+    pub(crate) fn take_changed_specs(&mut self) -> BTreeSet<String> {
         self.outbox.take_changed_specs()
     }
 
     /// Answers a preemption notice that suggests these victims.
-    #[must_use]
-    pub fn answer(&self, victims: &[RunId], now: Timestamp) -> ReclaimAnswer {
+    pub(crate) fn answer(&self, victims: &[RunId], now: Timestamp) -> ReclaimAnswer {
         reclaim::answer(&self.jobs, &self.sessions, victims, now)
     }
 
     /// Schedules warnings for the victims of a preemption, and drains the executors among them.
-    pub fn evicted_at(&mut self, runs: &[RunId], deadline: Timestamp, because: &str) {
+    pub(crate) fn evicted_at(&mut self, runs: &[RunId], deadline: Timestamp, because: &str) {
         self.warnings
             .evicted_at(&self.jobs, runs, deadline, because);
         self.sessions.drain_executors(&self.jobs, runs);
     }
 
     /// A job's priority after the fair-share penalty.
-    #[must_use]
-    pub fn priority(&self, job: &Job) -> i32 {
+    pub(crate) fn priority(&self, job: &Job) -> i32 {
         job.spec.priority.saturating_sub(self.fair.penalty(job))
     }
 
     /// Restores the fair-share record.
-    pub fn read_fair(&mut self, record: &[u8]) {
+    pub(crate) fn read_fair(&mut self, record: &[u8]) {
         self.fair.restore(record);
     }
 
-    /// Sets the policy for lost nodes.
-    pub fn set_lost_nodes(&mut self, policy: LostNodes) {
+    pub(crate) fn set_lost_nodes(&mut self, policy: LostNodes) {
         self.lost_nodes = policy;
     }
 }

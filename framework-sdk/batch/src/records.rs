@@ -23,27 +23,26 @@ const PIECE: usize = 4096;
 const MAX_REQUEUED: usize = 256;
 
 /// The largest job record; the store takes 256 KiB.
-pub const MAX_JOB_BYTES: usize = 240 << 10;
+pub(crate) const MAX_JOB_BYTES: usize = 240 << 10;
 
 /// How many leading deletes and puts one write contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Part {
+pub(crate) struct Part {
     deletes: usize,
     puts: usize,
 }
 
 /// Pending changes to the store. They may be split across writes, since each record stands alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Writes {
+pub(crate) struct Writes {
     /// Key and value.
     pub puts: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Keys.
     pub deletes: Vec<Vec<u8>>,
 }
 
 impl Writes {
     /// Merges in newer changes and sorts by key. The last change to a key wins.
-    pub fn merge(&mut self, newer: Self) {
+    pub(crate) fn merge(&mut self, newer: Self) {
         let mut puts: BTreeMap<Vec<u8>, Vec<u8>> =
             std::mem::take(&mut self.puts).into_iter().collect();
         let mut deletes: BTreeSet<Vec<u8>> =
@@ -61,7 +60,7 @@ impl Writes {
     }
 
     /// Drops the pending puts of a job that was never stored.
-    pub fn withdraw(&mut self, number: u64) {
+    pub(crate) fn withdraw(&mut self, number: u64) {
         let [input, answers] = task_records::prefixes(number);
         let all = [job_key(number), ended_prefix(number), input, answers];
         let is_of_it = |key: &[u8]| all.iter().any(|prefix| key.starts_with(prefix));
@@ -69,15 +68,13 @@ impl Writes {
     }
 
     /// Whether this job's record is still unwritten.
-    #[must_use]
-    pub fn has_job(&self, number: u64) -> bool {
+    pub(crate) fn has_job(&self, number: u64) -> bool {
         let wanted = job_key(number);
         self.puts.iter().any(|(key, _)| *key == wanted)
     }
 
     /// The next write: as many changes as fit in `most` bytes, but at least one.
-    #[must_use]
-    pub fn part(&self, most: usize) -> (Part, Write) {
+    pub(crate) fn part(&self, most: usize) -> (Part, Write) {
         let mut part = Part::default();
         let mut write = Write::new();
         for key in &self.deletes {
@@ -99,27 +96,23 @@ impl Writes {
     }
 
     /// Removes the changes that were written.
-    pub fn written(&mut self, part: Part) {
+    pub(crate) fn written(&mut self, part: Part) {
         self.deletes.drain(..part.deletes.min(self.deletes.len()));
         self.puts.drain(..part.puts.min(self.puts.len()));
     }
 
-    /// Nothing has changed.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.puts.is_empty() && self.deletes.is_empty()
     }
 }
 
 /// How many records the elements of a job take.
-#[must_use]
-pub fn pieces(elements: usize) -> usize {
+pub(crate) fn pieces(elements: usize) -> usize {
     elements.div_ceil(PIECE)
 }
 
 /// The record that an element is in.
-#[must_use]
-pub fn piece_of(at: usize) -> usize {
+pub(crate) fn piece_of(at: usize) -> usize {
     at / PIECE
 }
 
@@ -138,8 +131,7 @@ fn ended_prefix(number: u64) -> Vec<u8> {
 
 /// The key of a detail page. It sorts before all job keys: pending writes go out in key order, and
 /// details must not be stored after the states that they describe.
-#[must_use]
-pub fn ended_key(number: u64, page: PageId) -> Vec<u8> {
+pub(crate) fn ended_key(number: u64, page: PageId) -> Vec<u8> {
     let kind = match page.kind {
         Kind::Failed => 'f',
         Kind::Other => 'o',
@@ -150,8 +142,7 @@ pub fn ended_key(number: u64, page: PageId) -> Vec<u8> {
 }
 
 /// All keys of a job, except those of its details.
-#[must_use]
-pub fn keys(number: u64, pieces: usize) -> Vec<Vec<u8>> {
+pub(crate) fn keys(number: u64, pieces: usize) -> Vec<Vec<u8>> {
     let pieces = (0..pieces).map(|piece| piece_key(number, piece));
     std::iter::once(job_key(number)).chain(pieces).collect()
 }
@@ -172,21 +163,16 @@ fn record(job: &Job) -> wire::JobRecord {
     }
 }
 
-/// Bytes of a job's record.
-#[must_use]
-pub fn job_bytes(job: &Job) -> usize {
+pub(crate) fn job_bytes(job: &Job) -> usize {
     record(job).encoded_len()
 }
 
-/// A job's record.
-#[must_use]
-pub fn job(job: &Job) -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn job(job: &Job) -> (Vec<u8>, Vec<u8>) {
     (job_key(job.number), record(job).encode_to_vec())
 }
 
 /// A record of a job's elements.
-#[must_use]
-pub fn piece(job: &Job, piece: usize) -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn piece(job: &Job, piece: usize) -> (Vec<u8>, Vec<u8>) {
     let from = piece.saturating_mul(PIECE);
     let elements: Vec<u8> = job
         .elements
@@ -206,7 +192,7 @@ pub fn piece(job: &Job, piece: usize) -> (Vec<u8>, Vec<u8>) {
 /// # Errors
 /// A record is corrupt. The framework must not start with an incomplete queue, because it could run
 /// elements twice.
-pub fn read(records: &[(Vec<u8>, Vec<u8>)]) -> Result<Vec<Job>, String> {
+pub(crate) fn read(records: &[(Vec<u8>, Vec<u8>)]) -> Result<Vec<Job>, String> {
     let mut jobs: Vec<Job> = Vec::new();
     for (key, value) in records {
         let name = String::from_utf8_lossy(key);
@@ -269,8 +255,7 @@ fn read_piece(job: &mut Job, piece: usize, bytes: &[u8]) -> Result<(), &'static 
 }
 
 /// Encodes a page of details; `None` if the page has been evicted.
-#[must_use]
-pub fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
+pub(crate) fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
     let mut record = wire::EndedRecord::default();
     for position in job.details.positions(page)? {
         let at = usize::try_from(*position).unwrap_or(usize::MAX);
@@ -303,7 +288,7 @@ pub fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
 /// Restores details from the records under `ended/`, in any order. Returns the keys of unusable
 /// records with a reason, for the caller to delete. They are not fatal, because details affect no
 /// scheduling decision.
-pub fn read_ended(
+pub(crate) fn read_ended(
     jobs: &mut [Job],
     records: &[(Vec<u8>, Vec<u8>)],
 ) -> Vec<(Vec<u8>, &'static str)> {

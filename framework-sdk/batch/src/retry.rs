@@ -8,18 +8,18 @@ use mete_sdk::{Code, Exit, TaskPhase};
 use crate::element::State;
 
 /// Maximum number of requeues after infrastructure failures.
-pub const MAX_REQUEUES: u8 = 10;
+pub(crate) const MAX_REQUEUES: u8 = 10;
 
 /// Maximum number of consecutive setup failures. Beyond it, the likelier cause is the request, such
 /// as a memory limit too small for any process.
-pub const MAX_SETUP_FAILURES: u8 = 6;
+pub(crate) const MAX_SETUP_FAILURES: u8 = 6;
 
 /// Consecutive setup failures on this many different nodes rule out the node as the cause.
-pub const MAX_SETUP_FAILURE_NODES: u8 = 3;
+pub(crate) const MAX_SETUP_FAILURE_NODES: u8 = 3;
 
 /// What becomes of an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub(crate) enum Next {
     /// It ends in this state.
     Final(State),
     /// It gets another attempt after the backoff.
@@ -31,18 +31,15 @@ pub enum Next {
 
 /// How an attempt ended.
 #[derive(Clone, Copy, Debug)]
-pub struct End {
-    /// Its last phase.
+pub(crate) struct End {
     pub phase: TaskPhase,
-    /// Its stable reason.
     pub reason: Option<Code>,
-    /// How the process ended.
     pub exit: Option<Exit>,
 }
 
 /// An element's earlier attempts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AttemptHistory {
+pub(crate) struct AttemptHistory {
     /// Attempts in which the command failed.
     pub failures: u8,
     /// Attempts lost to the infrastructure.
@@ -56,20 +53,16 @@ pub struct AttemptHistory {
 }
 
 /// Whether the node failed to set up the process, so that the command never ran.
-#[must_use]
-pub fn is_unprepared(end: End) -> bool {
+pub(crate) fn is_unprepared(end: End) -> bool {
     end.phase == TaskPhase::Failed && end.reason == Some(Code::PrepareFailed)
 }
 
-/// Whether the attempt was preempted.
-#[must_use]
 fn is_evicted(end: End) -> bool {
     end.phase == TaskPhase::Killed && end.reason == Some(Code::Evicted)
 }
 
 /// Decides whether an element ends or is retried.
-#[must_use]
-pub fn judge(end: End, cancelling: bool, tries: AttemptHistory) -> Next {
+pub(crate) fn judge(end: End, cancelling: bool, tries: AttemptHistory) -> Next {
     if cancelling && end.phase != TaskPhase::Finished {
         return Next::Final(State::Cancelled);
     }
@@ -114,8 +107,7 @@ pub fn judge(end: End, cancelling: bool, tries: AttemptHistory) -> Next {
 }
 
 /// Exponential backoff from one second to one minute. A preempted element has none.
-#[must_use]
-pub fn wait(end: End, attempts: u8) -> Duration {
+pub(crate) fn wait(end: End, attempts: u8) -> Duration {
     if is_evicted(end) {
         return Duration::ZERO;
     }

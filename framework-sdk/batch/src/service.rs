@@ -99,7 +99,6 @@ async fn in_time<T>(what: impl Future<Output = T>) -> Result<T, Status> {
 /// Maximum length of an error message, in bytes.
 const MAX_ERROR_BYTES: usize = 1_000;
 
-/// The service.
 #[derive(Clone, Debug)]
 pub(crate) struct Api {
     shared: Arc<Shared>,

@@ -44,7 +44,6 @@ fn apart<'a>(key: &'a [u8], prefix: &str) -> Option<(u64, &'a str)> {
     Some((u64::from_str_radix(number, 16).ok()?, rest))
 }
 
-/// The input of a job.
 pub(crate) fn input(job: &Job) -> impl Iterator<Item = Record> {
     let pieces = 0..job.input.pieces();
     pieces.map(|piece| {

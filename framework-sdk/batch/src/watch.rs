@@ -24,7 +24,6 @@ struct Watcher {
     next: usize,
 }
 
-/// The result of one scan.
 struct Scan {
     row: wire::JobRow,
     changed: Vec<wire::Element>,

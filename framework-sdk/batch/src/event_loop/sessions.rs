@@ -17,7 +17,6 @@ use crate::shared::ExecutorEvent;
 /// Group commit does not wait for a task that has already run longer than this.
 const SHORT_TASK: Duration = Duration::from_millis(100);
 
-/// An open stream to an executor.
 struct ExecutorStream {
     stream: u64,
     words: mpsc::Sender<wire::AttachResponse>,

@@ -17,12 +17,10 @@ const MAX_ATTEMPTS: u8 = 250;
 
 /// A change to a job.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Alteration {
-    /// Cancel it.
+pub(crate) enum Alteration {
     Cancel,
     /// Run it again from the beginning.
     Requeue,
-    /// Change its settings.
     Change(wire::Changes),
 }
 
@@ -58,7 +56,7 @@ impl Queue {
     ///
     /// # Errors
     /// `NOT_FOUND`, `AMBIGUOUS`, `INVALID`, or `ALREADY_TERMINAL`.
-    pub fn alter(
+    pub(crate) fn alter(
         &mut self,
         selector: &str,
         what: &Alteration,
@@ -221,7 +219,7 @@ impl Queue {
     /// # Errors
     /// `NOT_FOUND`, `AMBIGUOUS`, `INVALID`, or `ALREADY_TERMINAL` if all of them have
     /// ended.
-    pub fn cancel(
+    pub(crate) fn cancel(
         &mut self,
         selector: &str,
         dry_run: bool,
@@ -269,8 +267,7 @@ impl Queue {
     }
 
     /// An unreachable node on which one of the selected elements runs.
-    #[must_use]
-    pub fn unreachable_node(&self, selector: &str) -> Option<&str> {
+    pub(crate) fn unreachable_node(&self, selector: &str) -> Option<&str> {
         let (number, positions) = self.jobs.select(selector).ok()?;
         unreachable::node_among(self.jobs.get(&number)?, &positions)
     }

@@ -12,7 +12,7 @@ use crate::retry::{AttemptHistory, End, Next, is_unprepared, wait};
 
 impl Queue {
     /// Takes the next element of a job for a launch. It counts as running from here on.
-    pub fn start_next(&mut self, name: &str, place: Attempt) -> Option<Start> {
+    pub(crate) fn start_next(&mut self, name: &str, place: Attempt) -> Option<Start> {
         let number = self.jobs.number_of(name)?;
         let wanted = self.wanted(self.jobs.get(&number)?);
         if wanted == 0 {
@@ -23,7 +23,7 @@ impl Queue {
 
     /// Starts as many ranks as there are places, in rank order, or none if the gang would stay
     /// below its minimum.
-    pub fn start_gang(&mut self, name: &str, places: Vec<Attempt>) -> Vec<Start> {
+    pub(crate) fn start_gang(&mut self, name: &str, places: Vec<Attempt>) -> Vec<Start> {
         let Ok(job) = self.find(name) else {
             return Vec::new();
         };
@@ -61,7 +61,7 @@ impl Queue {
     }
 
     /// Records that a launch was committed.
-    pub fn launched(&mut self, run: &RunId, now: Timestamp) {
+    pub(crate) fn launched(&mut self, run: &RunId, now: Timestamp) {
         if let Some((number, _)) = self.jobs.locate(run)
             && let Some(job) = self.jobs.get_mut(&number)
             && job.started.is_none()
@@ -73,7 +73,7 @@ impl Queue {
     }
 
     /// Records that a launch was refused; the element becomes pending again.
-    pub fn refused(&mut self, run: &RunId, now: Timestamp) {
+    pub(crate) fn refused(&mut self, run: &RunId, now: Timestamp) {
         let Some((number, at)) = self.jobs.locate(run) else {
             return;
         };
@@ -99,7 +99,7 @@ impl Queue {
     }
 
     /// Applies a task status. Statuses of older attempts or unknown jobs are ignored.
-    pub fn update(&mut self, update: &TaskUpdate, now: Timestamp) {
+    pub(crate) fn update(&mut self, update: &TaskUpdate, now: Timestamp) {
         let update = &*unreachable::as_node_loss(update);
         let Some((number, at)) = self.jobs.locate(&update.run()) else {
             return;
@@ -180,7 +180,7 @@ impl Queue {
     }
 
     /// Treats runs on an unreachable node as lost. They are killed when the node returns.
-    pub fn mark_lost(&mut self, runs: &[RunId], now: Timestamp) {
+    pub(crate) fn mark_lost(&mut self, runs: &[RunId], now: Timestamp) {
         for run in runs {
             let text = "its node was unreachable for too long".to_owned();
             let lost = TaskUpdate {
@@ -199,7 +199,7 @@ impl Queue {
     }
 
     /// Records whether the node of a live run is unreachable. The mark is not stored.
-    pub fn set_unreachable(&mut self, run: &RunId, is_unreachable: bool) {
+    pub(crate) fn set_unreachable(&mut self, run: &RunId, is_unreachable: bool) {
         if let Some(work) = self.sessions.work_of(&self.jobs, run) {
             self.set_unreachable(&work, is_unreachable);
         }

@@ -27,7 +27,7 @@ const HALF_LIFE: u64 = 86_400_000;
 const MAX_USERS: usize = 1_000;
 
 /// The store key of the usage record.
-pub const KEY: &str = "fair";
+pub(crate) const KEY: &str = "fair";
 
 /// Usage by role and user, in milli-CPU seconds.
 #[derive(Debug, Default)]

@@ -53,7 +53,6 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
     Ok(())
 }
 
-/// The number of running elements.
 pub(super) fn running(job: &Job) -> usize {
     usize::try_from(job.counts().running).unwrap_or(usize::MAX)
 }

@@ -20,14 +20,13 @@ const MAX_AGENTS: usize = 100;
 
 /// The answer to a preemption notice.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ReclaimAnswer {
+pub(crate) enum ReclaimAnswer {
     /// Accept the suggested victims.
     Accept,
     /// These runs in place of the suggested ones.
     Others(Vec<RunId>),
     /// Preempt on these agents instead.
     Elsewhere(Vec<String>),
-    /// Decline, for this reason.
     Decline(String),
 }
 

@@ -11,7 +11,7 @@ use crate::element::State;
 impl Queue {
     /// Reconciles the queue with the broker's runs. Returns the runs to kill: cancelled and stale
     /// ones, and those of unknown jobs.
-    pub fn recover(&mut self, runs: &[RunInfo], now: Timestamp) -> Vec<RunId> {
+    pub(crate) fn recover(&mut self, runs: &[RunInfo], now: Timestamp) -> Vec<RunId> {
         let mut kills = Vec::new();
         let mut alive: BTreeSet<(u64, usize)> = BTreeSet::new();
         for info in runs {

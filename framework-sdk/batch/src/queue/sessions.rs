@@ -50,7 +50,7 @@ const MAX_FAILURES: u32 = 5;
 
 /// An instruction to an executor.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Order {
+pub(crate) enum Order {
     /// Run this attempt with this input and timeout in milliseconds (0 for none).
     Run(RunId, String, u64),
     /// Stop this attempt.
@@ -61,7 +61,6 @@ pub enum Order {
     Leave,
 }
 
-/// A running executor.
 #[derive(Debug, Default)]
 struct Executor {
     /// Its stream is open.

@@ -18,7 +18,7 @@ impl Queue {
     ///
     /// # Errors
     /// `NOT_FOUND` if the run is not an executor; `ALREADY_TERMINAL` if it has ended.
-    pub fn attach(
+    pub(crate) fn attach(
         &mut self,
         run: &RunId,
         work: Option<RunId>,
@@ -88,22 +88,22 @@ impl Queue {
     }
 
     /// Records whether an executor's program is loading.
-    pub fn loads(&mut self, run: &RunId, loads: bool, now: Timestamp) {
+    pub(crate) fn loads(&mut self, run: &RunId, loads: bool, now: Timestamp) {
         self.sessions.loads(&self.jobs, run, loads, now);
     }
 
     /// Records that an executor's stream has ended.
-    pub fn detach(&mut self, run: &RunId, now: Timestamp) {
+    pub(crate) fn detach(&mut self, run: &RunId, now: Timestamp) {
         self.sessions.detach(&self.jobs, run, now);
     }
 
     /// Stops those of the runs that are tasks of executors, and returns the others.
-    pub fn abandon(&mut self, runs: Vec<RunId>) -> Vec<RunId> {
+    pub(crate) fn abandon(&mut self, runs: Vec<RunId>) -> Vec<RunId> {
         self.sessions.abandon(&self.jobs, runs)
     }
 
     /// Applies the result of a task.
-    pub fn result(&mut self, executor: &RunId, result: &wire::TaskResult, now: Timestamp) {
+    pub(crate) fn result(&mut self, executor: &RunId, result: &wire::TaskResult, now: Timestamp) {
         let work = result.work.as_ref();
         let Some(run) = work.and_then(|work| run_id(&work.task, work.attempt)) else {
             return;
@@ -164,7 +164,11 @@ impl Queue {
 
     /// Assigns tasks to idle executors and returns all pending orders. Skips jobs for which `waits`
     /// is true, because they are not stored yet.
-    pub fn dispatch(&mut self, waits: impl Fn(u64) -> bool, now: Timestamp) -> Vec<(RunId, Order)> {
+    pub(crate) fn dispatch(
+        &mut self,
+        waits: impl Fn(u64) -> bool,
+        now: Timestamp,
+    ) -> Vec<(RunId, Order)> {
         for session in self.sessions.numbers() {
             while let Some((executor, place)) = self.sessions.idle_executor(&self.jobs, session) {
                 let Some(job) = self

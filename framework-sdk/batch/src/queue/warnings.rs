@@ -37,14 +37,11 @@ pub(super) struct Warnings {
     signals: Vec<Signal>,
 }
 
-/// A signal to be sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Signal {
-    /// To which run.
+pub(crate) struct Signal {
     pub run: RunId,
     /// The node API of its agent.
     pub node_address: String,
-    /// Its number.
     pub number: u8,
 }
 
