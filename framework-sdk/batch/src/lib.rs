@@ -6,26 +6,26 @@
 //! killed at any moment. On restart it reads the store and reconciles it with the broker's snapshot
 //! of its runs. It answers offers immediately and never holds them.
 
-pub mod array;
-pub mod dependency;
-pub mod details;
-pub mod element;
-pub mod executor;
-pub mod input;
-pub mod job;
-pub mod queue;
-pub mod records;
-pub mod retry;
-pub mod submit;
-
 mod argv;
+mod array;
 mod demand;
+mod dependency;
+mod details;
+mod element;
 mod event_loop;
+pub mod executor;
 mod executor_service;
+mod input;
+mod job;
 mod launch;
 mod launcher;
+pub mod queue;
+mod records;
+mod retry;
 mod service;
+mod shared;
 mod signals;
+pub mod submit;
 mod task_records;
 mod task_spec;
 #[cfg(test)]
@@ -49,7 +49,8 @@ use tonic::transport::server::Connected;
 
 use crate::event_loop::EventLoop;
 use crate::executor_service::Executors;
-use crate::service::{Api, Shared};
+use crate::service::Api;
+use crate::shared::Shared;
 
 /// The framework's settings.
 #[derive(Clone, Debug)]

@@ -20,7 +20,8 @@ pub(crate) const INPUT: &str = "input/";
 /// Key prefix of answer records.
 pub(crate) const ANSWERS: &str = "answer/";
 
-type Record = (Vec<u8>, Vec<u8>);
+/// A key and its value.
+pub(crate) type Record = (Vec<u8>, Vec<u8>);
 
 /// The key prefixes of one job's input and answers.
 pub(crate) fn prefixes(number: u64) -> [Vec<u8>; 2] {
@@ -43,7 +44,6 @@ fn apart<'a>(key: &'a [u8], prefix: &str) -> Option<(u64, &'a str)> {
     Some((u64::from_str_radix(number, 16).ok()?, rest))
 }
 
-/// The input of a job.
 pub(crate) fn input(job: &Job) -> impl Iterator<Item = Record> {
     let pieces = 0..job.input.pieces();
     pieces.map(|piece| {

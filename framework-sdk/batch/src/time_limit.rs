@@ -10,8 +10,9 @@ use mete_sdk::{Code, Error, Reason, RunId, Session, TaskPhase};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::queue::{Refused, TIME_LIMIT_LABEL};
-use crate::service::{Command, Shared};
+use crate::launch::TIME_LIMIT_LABEL;
+use crate::queue::Refused;
+use crate::shared::{Command, Shared};
 
 /// Runs in one call to the masters, and so the most calls to agents at a time.
 const BATCH: usize = 128;
@@ -51,16 +52,15 @@ pub(crate) async fn apply(shared: &Shared, session: &Session, job: &str) -> Resu
     let Some((run, reason)) = missed.first() else {
         return Ok(());
     };
-    Err(Refused {
-        code: reason.known_code().unwrap_or(Code::Internal),
-        detail: format!(
+    Err(Refused::new(
+        reason.known_code().unwrap_or(Code::Internal),
+        format!(
             "the new time limit applies to later attempts, but is not confirmed for {} of the \
              running elements; {run}: {}",
             missed.len(),
             reason.detail
         ),
-        field: "",
-    })
+    ))
 }
 
 /// Returns the runs whose agents enforce the new limit.
