@@ -141,7 +141,7 @@ fn settle(core: &Core, items: Vec<Item>, verdicts: Vec<Verdict>) -> Vec<Item> {
         let code = refused.as_ref().and_then(Reason::known_code);
         match refused {
             Some(_) if code.is_some_and(Code::is_retryable) => later.push((run, sequence)),
-            // Runs that the broker does not know any more need no acknowledgement either.
+            // Runs that the master does not know any more need no acknowledgement either.
             Some(reason) if code != Some(Code::NotFound) => {
                 tracing::error!(%run, sequence, %reason, "the master rejected the acknowledgement of a status update");
             }

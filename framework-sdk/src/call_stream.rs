@@ -17,7 +17,6 @@ use tonic::{Status, Streaming};
 use crate::client::FrameworkServiceClient;
 use crate::core::{Core, Link, locked};
 
-/// The capacity of the outgoing queue.
 const OUTGOING: usize = 512;
 
 /// Larger calls use unary RPCs, because they would delay others and an oversized one would end the

@@ -398,7 +398,7 @@ impl Claim {
         Ok(shape)
     }
 
-    /// The claim as the broker knows it.
+    /// The claim as the master knows it.
     ///
     /// # Errors
     /// [`Error::Invalid`] for texts that are not permitted, or when the role is neither said nor

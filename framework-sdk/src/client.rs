@@ -21,7 +21,7 @@ pub use mete_proto::framework::v1::framework_service_client::FrameworkServiceCli
 
 use crate::error::{Error, FieldError, FieldErrors, Reason};
 
-/// The largest message that is taken; the broker sends at most 4 MiB.
+/// The largest message that is taken; the master sends at most 4 MiB.
 const LARGEST_MESSAGE: usize = 8 << 20;
 
 /// Creates a client of the framework service on an open channel.

@@ -21,7 +21,7 @@ use crate::offer_queue::OfferQueue;
 use crate::session::{Connection, SessionConfig};
 use crate::view::View;
 
-/// Unanswered calls at most; the broker refuses from 1 024 on.
+/// Unanswered calls at most; the master refuses from 1 024 on.
 const WINDOW: usize = 512;
 
 /// Where calls go at the moment.
@@ -231,7 +231,6 @@ impl Core {
         self.connection.send_replace(Connection::Closed);
     }
 
-    /// Why the session is over, if it is.
     pub(crate) fn closed(&self) -> Option<Error> {
         match &*self.link.borrow() {
             LinkState::Closed(why) => Some(why.clone()),
@@ -239,7 +238,6 @@ impl Core {
         }
     }
 
-    /// Waits until the session is over.
     pub(crate) async fn until_closed(&self) -> Error {
         let mut states = self.link.subscribe();
         let state = states

@@ -41,7 +41,7 @@ pub(crate) struct DemandQueue {
     sending: bool,
 }
 
-/// Returns once the broker has the change.
+/// Returns once the master has the change.
 pub(crate) async fn declare(core: &Arc<Core>, change: Change) -> Result<()> {
     let (done, heard) = oneshot::channel();
     {

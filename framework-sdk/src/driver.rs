@@ -28,7 +28,6 @@ use crate::wire;
 /// Redirects followed in a row before backing off: two masters may point at each other.
 const REDIRECTS_AT_ONCE: u32 = 3;
 
-/// Longest time to connect to one master.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The fraction of the heartbeat timeout after which the other masters are asked who leads. One
@@ -105,7 +104,7 @@ impl Driver {
             if self.generation != served {
                 self.core.link.send_if_modified(down);
                 self.core.connection.send_replace(Connection::Connecting);
-                // The broker takes them back when the stream ends.
+                // The master takes them back when the stream ends.
                 self.core.offers.clear();
                 self.core.events.push(Event::Disconnected(end.to_string()));
             }

@@ -176,7 +176,6 @@ impl Error {
         })
     }
 
-    /// The same of several fields.
     pub(crate) fn fields(fields: Vec<FieldError>) -> Self {
         let detail = String::new();
         Self::Invalid(FieldErrors { detail, fields })

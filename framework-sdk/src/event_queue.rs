@@ -12,7 +12,7 @@ use tokio::sync::{Notify, mpsc};
 use crate::event::Event;
 use crate::task::TaskUpdate;
 
-/// Events that wait for the handler; beyond it reading stops, and the broker merges statuses.
+/// Events that wait for the handler; beyond it reading stops, and the master merges statuses.
 const MAX_WAITING: usize = 65_536;
 
 #[derive(Debug, Default)]

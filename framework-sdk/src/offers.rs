@@ -22,7 +22,7 @@ use crate::session::Session;
 use crate::task::{Launch, TaskSpec};
 use crate::wire;
 
-/// Launches in one accept; the broker refuses more.
+/// Launches in one accept; the master refuses more.
 const MAX_LAUNCHES: usize = 10_000;
 
 /// Resources of one agent, offered to one role until the offer expires. A launch may still fail.

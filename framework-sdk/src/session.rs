@@ -30,13 +30,11 @@ use crate::store::Store;
 use crate::task::{ClaimInfo, RunInfo};
 use crate::wire;
 
-/// Tasks of one claim, those launched included: the broker takes no more.
+/// Tasks of one claim, those launched included: the master takes no more.
 const MAX_CLAIM_COUNT: u32 = 100_000;
 
-/// Kills in one call.
 const KILLS_AT_ONCE: usize = 4_096;
 
-/// The timeout of a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A framework's registration settings and master addresses.
@@ -230,13 +228,13 @@ impl Session {
         self.core.view().run(run).cloned()
     }
 
-    /// A run that is not over, or whose end the broker does not yet know to be acknowledged.
+    /// A run that is not over, or whose end the master does not yet know to be acknowledged.
     #[must_use]
     pub fn unacknowledged_run(&self, run: &RunId) -> Option<RunInfo> {
         self.core.view().unacknowledged_run(run).cloned()
     }
 
-    /// A claim as the broker has it.
+    /// Returns a declared claim as the master has it.
     #[must_use]
     pub fn claim(&self, id: &str) -> Option<ClaimInfo> {
         let id = ClaimId::new(id).ok()?;
@@ -539,7 +537,7 @@ impl Session {
             let mut view = self.core.view();
             for (run, sequence) in items {
                 if sequence == 0 {
-                    // Found out by the session itself: the broker has nothing to forget.
+                    // Found out by the session itself: the master has nothing to forget.
                     view.forget(&run);
                 } else {
                     view.handled(&run, sequence);

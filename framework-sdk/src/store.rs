@@ -13,7 +13,6 @@ use crate::calls::ask;
 use crate::core::Core;
 use crate::error::{Error, KeyConflict, Result};
 
-/// Keys in one read.
 const KEYS_AT_ONCE: usize = 8;
 
 /// Records asked for in one page.

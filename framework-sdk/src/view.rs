@@ -45,7 +45,6 @@ struct Run {
     since: u64,
 }
 
-/// The session's cache of runs and claims.
 #[derive(Debug, Default)]
 pub(crate) struct View {
     runs: HashMap<RunId, Run>,
@@ -180,7 +179,6 @@ impl View {
         self.declaring.clear();
     }
 
-    /// Notes the claims as the broker now has them.
     pub(crate) fn declared(&mut self, upsert: &[mete_model::Claim], remove: &[ClaimId]) {
         for claim in upsert {
             match self.claims.get_mut(&claim.id) {
@@ -234,7 +232,6 @@ impl View {
         self.confirm(run, true);
     }
 
-    /// A new size was committed.
     pub(crate) fn resized(&mut self, run: &RunId, size: &mete_model::Size) {
         if let Some(known) = self.runs.get_mut(run) {
             known.info.resources = size.grant(&known.info.resources);
@@ -323,7 +320,6 @@ impl View {
         }
     }
 
-    /// Whether a status was handled already.
     pub(crate) fn is_handled(&self, run: &RunId, sequence: u64) -> bool {
         match self.runs.get(run) {
             Some(known) => sequence > 0 && sequence <= known.handled,
@@ -331,14 +327,13 @@ impl View {
         }
     }
 
-    /// Notes that a status was handled.
     pub(crate) fn handled(&mut self, run: &RunId, sequence: u64) {
         if let Some(known) = self.runs.get_mut(run) {
             known.handled = known.handled.max(sequence);
         }
     }
 
-    /// The broker has an acknowledgement up to `sequence`; an ended run may now be forgotten.
+    /// The master has an acknowledgement up to `sequence`; an ended run may now be forgotten.
     pub(crate) fn acknowledged(&mut self, run: &RunId, sequence: u64) {
         let over = self
             .runs
@@ -357,7 +352,6 @@ impl View {
         }
     }
 
-    /// Forgets a run that the broker does not know either.
     pub(crate) fn forget(&mut self, run: &RunId) {
         let last = self.runs.get(run).map_or(0, |known| known.received);
         self.acknowledged(run, last);

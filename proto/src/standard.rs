@@ -2,7 +2,6 @@
 
 use tonic::service::RoutesBuilder;
 
-/// Name of the health service.
 const HEALTH: &str = "grpc.health.v1.Health";
 
 /// Adds health and reflection. `services` are the full names of the server's own services, such as

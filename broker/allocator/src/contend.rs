@@ -25,7 +25,6 @@ pub(crate) enum Domain {
 /// Amounts borrowed from the view until the round changes them.
 pub(crate) type Held<'a> = Cow<'a, [u64]>;
 
-/// Adds so many times a charge.
 pub(crate) fn add_times(held: &mut Held<'_>, charge: &[(usize, u64)], times: u32) {
     let held = held.to_mut();
     for (kind, amount) in charge {
@@ -49,7 +48,6 @@ struct Source<'a> {
     places: btree_set::Iter<'a, QueueKey>,
 }
 
-/// A claim that is next.
 pub(crate) struct Next<'a> {
     pub(crate) place: &'a QueueKey,
     pub(crate) domain: Domain,
@@ -89,7 +87,6 @@ pub(crate) struct Occupancy {
 }
 
 impl Occupancy {
-    /// No time at all.
     pub(crate) const NONE: Self = Self { lasts: 0, stops: 0 };
 
     pub(crate) fn of(claim: &ClaimView) -> Self {
@@ -189,7 +186,6 @@ impl<'a> Contender<'a> {
         of_touched.into_iter().chain(of_shapes)
     }
 
-    /// Takes the next claim.
     pub(crate) fn take(&mut self, open: &[Option<usize>]) -> Option<Next<'a>> {
         match self.taken {
             Cursor::None => {
@@ -285,7 +281,6 @@ impl Line {
     }
 }
 
-/// A role of the round.
 #[derive(Debug)]
 pub(crate) struct RoleState<'a> {
     /// Its number in the view.
@@ -322,7 +317,6 @@ impl<'a> RoleState<'a> {
         (self.weight.milli == 0, share, 0)
     }
 
-    /// Its place in the order.
     pub(crate) fn rank(&self, turn: PassKey, number: usize) -> Rank<'a> {
         Reverse((turn, self.path, number))
     }

@@ -68,7 +68,7 @@ impl Direct {
         }
     }
 
-    /// The first kind that no agent has and of which there are fewer free pieces than a task wants.
+    /// The first counted resource of which a task needs more than is free.
     fn short_of_pieces(&self, view: &View, task: &Charge) -> Option<Short> {
         task.counted().iter().find_map(|(name, want)| {
             let kind = Kind::Counted(name.clone());

@@ -19,7 +19,6 @@ const MAX_REMEMBERED: usize = 64;
 /// Agents that are looked at for the one with the most huge pages.
 const MAX_SCANNED_AGENTS: usize = 4096;
 
-/// The agents that a round has filled.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Exhausted {
     /// The least of each number that anything needs; `None`: all agents stay in the trees.

@@ -28,7 +28,6 @@ use crate::share::{Share, Weight};
 use crate::view::free::Free;
 use crate::view::{ClaimView, Queue, QueueKey, ShapeEntry, View, Want};
 
-/// A claim that the round has examined.
 #[derive(Clone, Debug)]
 pub(crate) struct ExaminedClaim<'a> {
     pub(crate) framework: FrameworkId,
@@ -315,7 +314,7 @@ impl<'a> Fill<'a> {
         *known
     }
 
-    /// The place of what is out to a framework; they are asked for in the order of frameworks.
+    /// The index of a framework's outstanding offers. Frameworks must be requested in id order.
     fn out_of(&mut self, framework: FrameworkId) -> Option<usize> {
         let last = self.out.last();
         if last.is_none_or(|last| last.framework != framework) {
@@ -534,7 +533,7 @@ impl<'a> Fill<'a> {
         }
     }
 
-    /// The number of a contender's head among the looked-at claims, a new one the first time.
+    /// The index of a contender's head among the examined claims, added on first use.
     fn look(&mut self, number: usize, head: Head<'a>) -> Option<usize> {
         if head.looked.is_some() {
             return head.looked;

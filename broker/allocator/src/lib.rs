@@ -37,8 +37,8 @@
 //! - **P9** The same view and dirty set give the same round, whatever patches led there.
 //! - **P10** A gang is placed whole: a round brings it to its minimum or leaves it unchanged, and
 //!   respects its constraints.
-//! - **P11** Capacity with a backfill reservation ([`reservation`]) goes to no task that would delay the
-//!   reserving claim.
+//! - **P11** Capacity with a backfill reservation ([`reservation`]) goes to no task that would
+//!   delay the reserving claim.
 //!
 //! # Cost
 //!

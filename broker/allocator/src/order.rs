@@ -61,8 +61,8 @@ impl Scale {
         quarter.checked_shr(halvings).unwrap_or(0)
     }
 
-    /// Tasks that may go out to a framework which has `offered` out: at the most a quarter of the
-    /// cluster (halved after expiries), but always one task of the claim.
+    /// How many more tasks fit under a framework's offer cap: a quarter of the cluster, halved
+    /// after expiries, but at least one task.
     pub(crate) fn room(&self, offered: &[u64], entry: &ShapeEntry, halvings: u32) -> u32 {
         let tasks = entry
             .charge

@@ -15,7 +15,6 @@ use crate::view::{Requester, View};
 
 /// Less than this is nothing that a framework could start a task on.
 const MIN_CPU: MilliCpu = MilliCpu(100);
-/// The same for memory.
 const MIN_MEMORY: Bytes = Bytes(32 << 20);
 
 /// A framework that takes plain offers in one role.
@@ -26,7 +25,7 @@ pub(crate) struct Taker<'a> {
     /// The role's number in the view.
     entry: Option<usize>,
     held: Amounts,
-    /// The place of what is out to it.
+    /// The index of its outstanding offers.
     out: usize,
     /// Every agent, not only the dirty ones.
     everywhere: bool,

@@ -11,8 +11,7 @@ use crate::explain::{Explanation, explain};
 use crate::round::{Dirty, Limits, Placement, Waiting};
 use crate::view::{Change, ClaimView, View};
 
-/// Rounds at the most. The cap on what is out to one framework makes several of a large claim; more
-/// than these come only where the cap is down to a task or two.
+/// Maximum rounds. The offer cap splits a large claim over several.
 const ROUNDS: usize = 64;
 
 /// What one claim would get.
@@ -78,7 +77,7 @@ pub fn preview(
         .collect()
 }
 
-/// Books a placement as a grant: held by the framework, and no longer out to it.
+/// Books a placement as a grant.
 fn accept(view: &mut View, placement: &Placement) {
     let framework = placement.framework;
     view.take_counted(&placement.resources.counted);

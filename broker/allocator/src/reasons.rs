@@ -27,7 +27,6 @@ struct Verdict {
 }
 
 impl<'a> Fill<'a> {
-    /// A reason for each looked-at claim that still waits.
     pub(crate) fn reasons(&mut self) -> Vec<Waiting> {
         let mut verdicts: Vec<Option<Verdict>> = vec![None; self.shapes.len()];
         let mut waiting = Vec::new();
@@ -180,7 +179,6 @@ impl Fill<'_> {
     }
 }
 
-/// So many tasks together.
 fn together(task: &[(usize, u64)], tasks: u32) -> Vec<(usize, u64)> {
     let task = task.iter();
     task.map(|(kind, want)| (*kind, want.saturating_mul(u64::from(tasks))))
@@ -252,7 +250,7 @@ fn decide(
     None
 }
 
-/// The pieces that are missing for the next task, or for all that have to start together.
+/// The counted resource that the next task or gang lacks.
 fn short_of_pieces(
     scratch: &Scratch<'_>,
     looked: &ExaminedClaim<'_>,
@@ -402,8 +400,7 @@ pub(crate) fn runs_when_empty(view: &View, want: &Want, need: &Free) -> bool {
     })
 }
 
-/// The failing number, if no agent could run the shape when empty, or there are never enough pieces
-/// of what no agent has.
+/// The shortage, if no empty agent could run the shape or a counted resource's total is too low.
 pub(crate) fn infeasible(view: &View, shape: &ShapeState<'_>) -> Option<Short> {
     let least = shape.want.terms.min;
     let pieces = view.short_of_pieces(shape.entry, least, |kind| view.active.get(kind));
@@ -458,7 +455,6 @@ pub(crate) fn short(
     Some((Code::NoShape, short))
 }
 
-/// The arithmetic of a miss.
 pub(crate) fn short_of(miss: &Miss) -> Short {
     let (kind, want, have) = miss.amounts();
     Short { kind, want, have }

@@ -348,8 +348,8 @@ pub fn scenario_in_tree(
 }
 
 /// Guarantees every role of a scenario half of an equal part of the CPU and memory, and limits it
-/// to a quarter of the cluster. Each ancestor owns a sixteenth more than its children, and is limited
-/// to half of the cluster.
+/// to a quarter of the cluster. Each ancestor owns a sixteenth more than its children, and is
+/// limited to half of the cluster.
 pub fn promise(view: &mut View) {
     let capacity = view.capacity();
     let paths: Vec<RolePath> = view.roles.keys().cloned().collect();
@@ -458,7 +458,6 @@ pub fn contested_kinds(roles: u32, seed: u64) -> View {
     view
 }
 
-/// A framework that has nothing yet.
 fn only_in(role: &RolePath) -> FrameworkView {
     FrameworkView {
         connected: true,

@@ -213,7 +213,7 @@ struct Reserver<'a> {
     of_roles: BTreeMap<RolePath, Option<Vec<End<'a>>>>,
     /// By the view's number of a role: what it holds, roles below included.
     held: Vec<Amounts>,
-    /// By number: kinds that are guaranteed or limited somewhere. All have a say if none is.
+    /// By kind: whether some role has a guarantee or limit for it. If none has, all kinds count.
     managed: Vec<bool>,
     searches: usize,
     /// Nothing that was found earlier counts.
@@ -269,7 +269,7 @@ impl<'a> Reserver<'a> {
             least: place::least(claim, view.members(key.0, &key.1)).min(claim.remaining),
             quota,
         };
-        // Nobody knows when pieces come free that no agent has: room for it would lie idle.
+        // Nobody knows when counted resources become free, so the reserved agents would idle.
         if view.tasks_with_pieces(entry, &scratch.taken) < head.least {
             return None;
         }
@@ -473,7 +473,6 @@ impl<'a> Reserver<'a> {
         ends.take_while(move |end| end.at <= at)
     }
 
-    /// Where the tasks could start at a moment.
     fn places_at(
         &self,
         view: &View,

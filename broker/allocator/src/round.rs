@@ -143,7 +143,7 @@ pub struct Round {
     pub bundles: BTreeSet<(FrameworkId, ClaimId)>,
     /// The backfill window of claims that were placed for less than their expected runtime.
     pub holes: BTreeMap<(FrameworkId, ClaimId), Span>,
-    /// One for each looked-at claim that still waits.
+    /// One for each examined claim that still waits.
     pub waiting: Vec<Waiting>,
     /// The limits ended it: call again with `Dirty::all`.
     pub unfinished: bool,

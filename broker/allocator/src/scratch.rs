@@ -32,7 +32,6 @@ pub(crate) struct Exclusions<'a> {
 }
 
 impl Exclusions<'_> {
-    /// Nothing does.
     pub(crate) const NOTHING: Exclusions<'static> = Exclusions {
         refused: None,
         requester: None,
@@ -43,7 +42,6 @@ impl Exclusions<'_> {
     }
 }
 
-/// A shape as a round sees it.
 #[derive(Clone, Debug)]
 pub(crate) struct ShapeState<'a> {
     pub(crate) shape: &'a Shape,
@@ -95,10 +93,9 @@ pub(crate) struct Touched {
     last: Option<usize>,
 }
 
-/// A placement in the making.
 #[derive(Clone, Debug)]
 pub(crate) struct Draft {
-    /// The number of the looked-at claim, or of the plain contender.
+    /// The index of the examined claim, or of the taker of a plain offer.
     pub(crate) to: usize,
     pub(crate) agent: AgentId,
     /// 0 for a plain offer.
@@ -190,7 +187,6 @@ impl<'a> Scratch<'a> {
         }
     }
 
-    /// Looks at a shape for the first time.
     pub(crate) fn shape(&self, want: &'a Want, entry: &'a ShapeEntry) -> ShapeState<'a> {
         let shape = &want.shape;
         let groups = self
@@ -318,8 +314,8 @@ impl<'a> Scratch<'a> {
         Some(refusal.hides(Some(shape.shape), now.as_ref(), topology))
     }
 
-    /// Tasks that may go to an agent beside what is kept there for others, `most` at the most.
-    /// Where nothing is kept they are not counted.
+    /// How many tasks, up to `most`, fit on an agent without delaying its reservations. Returns
+    /// `most` if it has none.
     pub(crate) fn beside(
         &self,
         shape: &ShapeState<'_>,
@@ -616,7 +612,6 @@ impl<'a> Scratch<'a> {
     }
 }
 
-/// Takes over what is free by amount.
 fn set_amounts(names: &mut Resources, free: &Free) {
     names.cpu.0 = free.cpu;
     names.memory.0 = free.memory;

@@ -12,7 +12,6 @@ use crate::view::free::Free;
 /// Agents that fit and are compared before the best of them is taken. The order of the trees is
 /// best fit already; comparing a few more balances CPU against memory.
 const COMPARED: usize = 6;
-/// The same for shapes with devices.
 const COMPARED_DEVICES: usize = 16;
 
 /// Agents of one group that were compared and not taken yet, in the order of the tree.
@@ -39,7 +38,6 @@ pub(crate) struct Search {
 }
 
 impl Search {
-    /// Begins anew.
     pub(crate) fn begin(
         &mut self,
         scratch: &Scratch<'_>,
@@ -90,7 +88,6 @@ impl Search {
         Some(Found { entry, group })
     }
 
-    /// Begins with one more group.
     fn open(&mut self, group: usize, walk: Walk) {
         if self.sides.len() <= self.begun {
             self.sides.push(GroupScan::default());
@@ -200,7 +197,6 @@ impl Scratch<'_> {
     }
 }
 
-/// Agents that are compared.
 fn compared(without_devices: bool) -> usize {
     if without_devices {
         COMPARED

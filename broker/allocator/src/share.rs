@@ -16,7 +16,6 @@ pub(crate) struct Weight {
 }
 
 impl Weight {
-    /// A weight of 1.
     pub(crate) const ONE: Self = Self {
         milli: 1000,
         times: 1,
@@ -56,7 +55,6 @@ pub(crate) struct Share {
 }
 
 impl Share {
-    /// Nothing.
     pub(crate) const ZERO: Self = Self {
         rough: 0,
         amount: 0,
@@ -70,7 +68,6 @@ impl Share {
         Self::weighted(amount, capacity, Weight::new(weight_milli))
     }
 
-    /// The same with a weight that is at hand.
     pub(crate) fn weighted(amount: u64, capacity: u64, weight: Weight) -> Self {
         if amount == 0 {
             return Self::ZERO;
@@ -107,7 +104,6 @@ impl Share {
             .unwrap_or(u128::MAX)
     }
 
-    /// Compares without the rough numbers.
     fn compare_exactly(self, other: Self) -> Ordering {
         let (left, right) = ((self.num(), self.den()), (other.num(), other.den()));
         match (left.1, right.1) {

@@ -1,6 +1,5 @@
 //! A sparse, paged array from an agent's slot number to an index.
 
-/// Entries per page.
 const PAGE: usize = 256;
 
 /// Maps an agent's slot to its index in `Scratch::touched`. Pages are allocated on demand, so a

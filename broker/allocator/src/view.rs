@@ -159,7 +159,8 @@ pub struct Promised {
     pub under_limits: BTreeMap<RolePath, mete_model::quota::Charge>,
     /// By role with a reserve: what their victims hold of it. The reserve is idle once these leave.
     pub leaving: BTreeMap<RolePath, mete_model::quota::Charge>,
-    /// By role with a reserve: what their claims will take. Other claims cannot use that reserve too.
+    /// By role with a reserve: what their claims will take. Other claims cannot use that reserve
+    /// too.
     pub arriving: BTreeMap<RolePath, mete_model::quota::Charge>,
 }
 

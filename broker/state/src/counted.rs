@@ -56,7 +56,6 @@ impl State {
         wish
     }
 
-    /// What a ticket's live victims hold.
     pub(crate) fn counted_of_live(&self, ticket: &Ticket) -> Counts {
         let mut held = Counts::NONE;
         for (_, victim) in ticket.live() {

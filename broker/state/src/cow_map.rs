@@ -14,7 +14,6 @@ const LEAF: usize = 128;
 
 type Leaf<K, V> = Vec<(K, V)>;
 
-/// A copy-on-write sorted map.
 #[derive(Clone, Debug)]
 pub(crate) struct CowMap<K, V> {
     /// In order; none is empty.
@@ -49,7 +48,6 @@ impl<K, V> CowMap<K, V> {
         self.len == 0
     }
 
-    /// Entries in order of their keys.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         let entries = self.leaves.iter().flat_map(|leaf| leaf.iter());
         entries.map(|(key, value)| (key, value))
@@ -63,7 +61,6 @@ impl<K, V> CowMap<K, V> {
         self.iter().map(|(_, value)| value)
     }
 
-    /// The entry with the lowest key.
     pub(crate) fn first(&self) -> Option<(&K, &V)> {
         self.iter().next()
     }
@@ -86,7 +83,6 @@ impl<K: Ord, V> CowMap<K, V> {
         self.get(key).is_some()
     }
 
-    /// Entries from a key on, in order.
     pub(crate) fn range_from<'a, Q: Ord + ?Sized>(
         &'a self,
         from: Bound<&Q>,
@@ -186,7 +182,6 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
         done
     }
 
-    /// Takes an entry out.
     pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,

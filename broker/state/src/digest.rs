@@ -8,7 +8,6 @@ use std::hash::{Hash, Hasher};
 
 use crate::state::State;
 
-/// FNV-1a, 64 bits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Fnv(u64);
 

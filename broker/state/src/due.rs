@@ -15,7 +15,6 @@ use crate::state::State;
 /// The actor recorded when the failover timeout tears a framework down.
 pub const FAILOVER_TIMEOUT: &str = "failover timeout";
 
-/// A timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {
     /// An agent that is gone, or unreachable and without runs, is forgotten.
@@ -72,7 +71,6 @@ impl Timers {
         lapsed.map(|(_, timer)| *timer)
     }
 
-    /// The first of a kind.
     pub(crate) fn first(&self, kind: impl Fn(&Timer) -> bool) -> Option<Timer> {
         let mut timers = self.order.keys().map(|(_, timer)| *timer);
         timers.find(kind)
@@ -148,7 +146,6 @@ impl State {
         self.timers.set(timer, when);
     }
 
-    /// The same for all timers of an agent.
     pub(crate) fn refresh_agent(&mut self, id: AgentId) {
         self.refresh_timer(Timer::Agent(id));
         self.refresh_timer(Timer::Runs(id));
@@ -212,7 +209,6 @@ impl State {
         }
     }
 
-    /// Works out all timers anew.
     pub(crate) fn rebuilt_timers(&self) -> Timers {
         let mut timers = Timers::default();
         let agents = self.agents.keys().copied().map(Timer::Agent);

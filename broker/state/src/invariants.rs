@@ -57,7 +57,6 @@ impl fmt::Display for Violation {
     }
 }
 
-/// One check of the whole state.
 type Check = fn(&State, &mut Found);
 
 /// All checks, of the records and of the data derived from them.
@@ -298,7 +297,6 @@ fn amounts(state: &State, holdings: &Holdings, id: AgentId, found: &mut Found) {
     }
 }
 
-/// What an agent has to give.
 fn total_of(agent: &Agent) -> Resources {
     if agent.condition == AgentCondition::Gone {
         Resources::default()

@@ -173,12 +173,11 @@ impl Ledger {
         &self.all
     }
 
-    /// The lowest band that anything runs in.
     pub(crate) fn lowest_band(&self) -> Option<Band> {
         self.bands.keys().next().copied()
     }
 
-    /// Where the live tasks of a claim are whose tasks mind one another's places.
+    /// A claim's live tasks per agent, if it has gang, affinity or spread terms.
     pub(crate) fn members(
         &self,
         framework: FrameworkId,
@@ -191,7 +190,6 @@ impl Ledger {
         members.map(|agents| &**agents)
     }
 
-    /// The gate of a claim's tasks.
     pub(crate) fn gate(&self, framework: FrameworkId, claim: &ClaimId) -> Gate {
         let gate = self.gates.get(&(framework, claim.clone()));
         gate.copied().unwrap_or_default()
@@ -221,7 +219,6 @@ impl Ledger {
         }
     }
 
-    /// Books what the run holds.
     pub(crate) fn book(&mut self, run: &Run) {
         self.pass_gate(run, None, Stage::of(run));
         if let Some(key) = member_of(run) {
@@ -321,13 +318,12 @@ impl Ledger {
         }
     }
 
-    /// Every agent and what it has given away.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (AgentId, &Holdings)> {
         self.agents.iter().map(|(id, holdings)| (*id, &**holdings))
     }
 }
 
-/// The claim that counts the run among its members, if its tasks mind one another's places.
+/// The claim that lists the run as a member, if any.
 fn member_of(run: &Run) -> Option<(FrameworkId, ClaimId)> {
     let has_left = run.kill.is_some() && run.terms.is_gang();
     if run.terms.are_usual() || !run.terms.mind_others() || has_left {

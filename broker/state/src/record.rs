@@ -324,7 +324,6 @@ pub struct Places {
 }
 
 impl Places {
-    /// Nothing at all.
     const NONE: Self = Self {
         replaceable: None,
         replaces: None,

@@ -55,7 +55,6 @@ pub(crate) struct Calls {
     pub(crate) items: usize,
 }
 
-/// One framework's store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Store {
     pub(crate) records: CowMap<Vec<u8>, StoreRecord>,

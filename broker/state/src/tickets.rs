@@ -29,7 +29,7 @@ pub(crate) struct Tickets {
 pub(crate) struct Index {
     pub(crate) by_agent: CowMap<AgentId, BTreeSet<TicketId>>,
     pub(crate) by_claim: CowMap<(FrameworkId, ClaimId), BTreeSet<TicketId>>,
-    /// Runs that have not ended and are to make room: each in one ticket.
+    /// The ticket of each live victim.
     pub(crate) by_run: CowMap<(FrameworkId, RunId), TicketId>,
 }
 
@@ -241,7 +241,6 @@ impl State {
         common(&wish, &place.freed)
     }
 
-    /// What a place's live victims hold.
     pub(crate) fn held_by_live(&self, place: &Place) -> Resources {
         let mut held = Resources::default();
         for victim in place.live() {

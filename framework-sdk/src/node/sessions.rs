@@ -19,10 +19,9 @@ use crate::client::{Advice, advise};
 use crate::error::{Error, Reason, Result};
 use crate::wire;
 
-/// Pieces on their way to the node at the most.
+/// Maximum chunks queued for the node.
 pub(super) const MAX_QUEUED_CHUNKS: usize = 16;
 
-/// The longest piece, in bytes.
 pub(super) const MAX_CHUNK_BYTES: usize = 64 << 10;
 
 /// The size of a terminal.

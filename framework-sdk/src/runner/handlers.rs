@@ -33,7 +33,6 @@ const REFUSE_AFTER_FAILURE: Refuse = Refuse::For(Duration::from_secs(1));
 /// How long a handler may go on after the process was told to stop.
 const HANDLER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What came of calling a handler.
 enum Outcome {
     Done,
     Failed,
@@ -301,7 +300,7 @@ impl<F: Framework> Handlers<F> {
 
     fn note(&mut self, outcome: &Outcome) {
         if matches!(outcome, Outcome::Panicked) {
-            // What the framework knew may be half changed: it hears anew where things stand.
+            // The framework's state may be inconsistent, so deliver a new snapshot.
             let connected = Connected {
                 resumed: true,
                 snapshot: self.session.snapshot(),

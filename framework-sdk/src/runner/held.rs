@@ -49,7 +49,6 @@ impl Held {
         }
     }
 
-    /// When something is due next.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.runs.values().filter_map(|held| held.due).min()
     }

@@ -48,7 +48,6 @@ pub(super) enum Away {
     Back,
 }
 
-/// The tasks of one kind.
 #[derive(Debug, Default)]
 pub(super) struct Group {
     count: u32,

@@ -130,7 +130,6 @@ impl Builder {
     }
 }
 
-/// The master process of a test.
 #[derive(Debug)]
 struct Master {
     handle: mete_broker::handle::Handle,

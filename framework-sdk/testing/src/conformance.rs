@@ -29,10 +29,8 @@ const CONVERGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a framework that keeps tasks running must leave them alone.
 const STEADY_FOR: Duration = Duration::from_secs(30);
 
-/// Nodes of each trial.
 const NODES: u32 = 2;
 
-/// CPUs of each node.
 const CPUS: u32 = 8;
 
 /// The name of the framework under test. A restarted process takes over under the same name.
@@ -115,7 +113,6 @@ impl<F: Framework, M: Fn() -> F + Send + Sync> Subject for FromFactory<M> {
     }
 }
 
-/// A framework with its own event loop.
 struct WithOwnLoop<S>(S);
 
 impl<S: Fn(&TestBroker) -> Running + Send + Sync> Subject for WithOwnLoop<S> {
@@ -182,7 +179,6 @@ impl<'a> Trial<'a> {
         }
     }
 
-    /// Waits until this holds.
     async fn until(&self, what: &str, condition: impl FnMut() -> bool) -> Result<(), String> {
         wait::try_until(what, CONVERGE_TIMEOUT, condition)
             .await

@@ -312,7 +312,6 @@ impl Faults {
         self.drops.subscribe()
     }
 
-    /// Waits while nothing passes.
     pub(crate) async fn while_silent(&self) {
         let mut silent = self.silent.subscribe();
         // The sender lives as long as these rules.

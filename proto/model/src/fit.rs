@@ -205,7 +205,6 @@ fn minds_places(shape: &Shape) -> bool {
     shape.cores > 0 || !shape.layout.is_any()
 }
 
-/// Free CPU for a task.
 fn usable_cpu(shape: &Shape, free: &Resources, topology: Option<&Topology>) -> MilliCpu {
     if shape.cores > 0 {
         free.cpu

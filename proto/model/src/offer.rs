@@ -31,6 +31,6 @@ pub struct Offer {
     pub resources: Resources,
     /// When it was made.
     pub made: Timestamp,
-    /// When it lapses.
+    /// When it expires.
     pub expires: Timestamp,
 }

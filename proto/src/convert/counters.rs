@@ -81,7 +81,6 @@ fn read_amounts(
     (read.len() == amounts.len()).then(|| read.into_iter().collect())
 }
 
-/// Writes counters.
 pub(super) fn write_counters(counters: &Counters) -> Option<wire::Counters> {
     let amounts = |counts: &Counts| {
         let amounts = counts.iter();

@@ -24,7 +24,6 @@ pub fn read_framework(text: &str, at: At<'_>, faults: &mut Faults) -> Option<Fra
     noted(text.parse(), at, faults)
 }
 
-/// Characters of a framework's name at the most.
 const MAX_FRAMEWORK_NAME_LEN: usize = 128;
 
 /// Checks a framework's name by the masters' rule.

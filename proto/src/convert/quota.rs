@@ -231,7 +231,6 @@ pub(super) fn read_counts(
     Some(counts.into_iter().collect())
 }
 
-/// Writes cluster-wide counted resources.
 pub(super) fn write_counts(counts: &Counts) -> Vec<wire::Amount> {
     let write = |(name, amount): (&CountedName, u64)| wire::Amount {
         kind: Kind::Counted(name.clone()).to_string(),

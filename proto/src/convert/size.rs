@@ -10,7 +10,6 @@ use super::resources::{read_resources, write_resources};
 use super::text::read_name;
 use crate::types::v1 as wire;
 
-/// Of a container's name, in bytes.
 const MAX_NAME_LEN: usize = 63;
 
 /// Reads a size. [`Size::fault`] checks whether a given run may take it.

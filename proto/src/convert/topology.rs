@@ -19,7 +19,6 @@ const MAX_NODES: usize = 1024;
 /// Sizes of huge pages that one machine has; architectures have up to eight.
 const MAX_SIZES: usize = 16;
 
-/// Physical cores of one machine.
 const MAX_CORES: usize = mete_model::cpu_set::LARGEST_CPU as usize + 1;
 
 fn is_too_long(count: usize, most: usize, at: At<'_>, faults: &mut Faults) -> bool {
@@ -63,7 +62,6 @@ pub(super) fn read_local(
     (read.len() == amounts.len()).then(|| read.into_iter().collect())
 }
 
-/// Writes memory by NUMA node.
 pub(super) fn write_local(local: &Local) -> Vec<wire::LocalAmount> {
     let write = |(of, amount): (&NodeMemory, u64)| wire::LocalAmount {
         node: of.node,
@@ -92,7 +90,6 @@ pub(super) fn read_pages(pages: &[wire::Pages], at: At<'_>, faults: &mut Faults)
     (read.len() == pages.len()).then(|| read.into_iter().collect())
 }
 
-/// Writes huge pages.
 pub(super) fn write_pages(pages: &Pages) -> Vec<wire::Pages> {
     let write = |(size, count): (&Bytes, u64)| wire::Pages {
         size_bytes: size.0,
@@ -120,7 +117,6 @@ pub(super) fn read_layout(
     })
 }
 
-/// Writes a layout.
 pub(super) fn write_layout(layout: Layout) -> Option<wire::Layout> {
     (!layout.is_any()).then(|| wire::Layout {
         whole_cores: layout.whole_cores,

@@ -84,7 +84,7 @@ impl<'a> Fill<'a> {
         }
     }
 
-    /// What is out to a framework now; `before` is what was out before the round.
+    /// A framework's outstanding offers now; `before` is their amount before the round.
     fn amounts_out<'b>(&'b self, framework: FrameworkId, before: &'b [u64]) -> &'b [u64] {
         let known = self
             .out

@@ -71,7 +71,7 @@ impl Fill<'_> {
         None
     }
 
-    /// The numbers among the looked-at claims of all sets that wait with this one, itself too.
+    /// The indexes among the examined claims of this set and all that wait with it.
     fn look_at_sets(&mut self, number: usize, head: usize) -> Option<Vec<usize>> {
         let (view, looked) = (self.view, self.looked.get(head)?);
         let (framework, own) = (looked.framework, looked.id);

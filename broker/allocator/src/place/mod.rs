@@ -29,7 +29,6 @@ static NEAR: LazyLock<Vec<Together>> = LazyLock::new(|| {
     [NODE, "rack", "zone"].map(level).to_vec()
 });
 
-/// What is to be placed.
 pub(crate) struct PlacementRequest<'a> {
     pub(crate) shape: &'a ShapeState<'a>,
     pub(crate) hidden: Exclusions<'a>,
@@ -37,7 +36,6 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) members: Option<&'a BTreeMap<AgentId, u32>>,
     /// So many tasks, or none.
     pub(crate) least: u32,
-    /// At the most.
     pub(crate) most: u32,
 }
 

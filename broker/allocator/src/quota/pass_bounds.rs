@@ -24,7 +24,6 @@ pub(crate) struct TightestBound {
 }
 
 impl TightestBound {
-    /// The same for so many tasks together.
     pub(crate) fn times(self, tasks: u32) -> Self {
         Self {
             want: self.want.saturating_mul(u64::from(tasks)),
@@ -73,8 +72,7 @@ impl RoleTable {
         }
     }
 
-    /// Tasks that a role may still get in a pass: within every limit on its path, and within what
-    /// is due there of the kinds that have a say.
+    /// Tasks that a role may still get in a pass, within its limits and the pass's bounds.
     pub(crate) fn room(&self, role: usize, task: &[(usize, u64)], pass: Pass) -> Allowance {
         let has_say = |(kind, _): &(usize, u64)| self.counts(*kind, pass);
         if pass != Pass::Spill && !task.iter().any(has_say) {

@@ -18,7 +18,6 @@ use crate::view::{RoleEntry, View};
 
 /// What a framework that takes plain offers wants at the least, in milli-CPU.
 const PLAIN_CPU: u64 = 1000;
-/// The same in bytes.
 const PLAIN_MEMORY: u64 = 1 << 30;
 
 /// Amounts by role and kind.
@@ -36,7 +35,6 @@ impl Rows {
         }
     }
 
-    /// As many, all of one amount.
     fn filled(&self, amount: u64) -> Self {
         Self {
             kinds: self.kinds,
@@ -138,7 +136,6 @@ pub(crate) struct RoleTable {
 }
 
 impl RoleTable {
-    /// Works out everything.
     pub(crate) fn of(view: &View) -> Self {
         let mut role_table = Self::tree(view);
         role_table.promise(view);
@@ -280,7 +277,6 @@ impl RoleTable {
         std::iter::successors(Some(place), |place| self.above(*place))
     }
 
-    /// Whether there is no role below.
     pub(crate) fn is_leaf(&self, place: usize) -> bool {
         let node = self.nodes.get(place);
         node.is_some_and(|node| node.first_below.is_none())

@@ -102,8 +102,8 @@ impl<'a> AgentSearch<'a> {
         &self.trial
     }
 
-    /// The plan without the siblings that only keep an ancestor within its guarantee or target. That
-    /// they could leave is enough: they would free nothing that the claim needs.
+    /// The plan without the siblings that only keep an ancestor within its guarantee or target.
+    /// That they could leave is enough: they would free nothing that the claim needs.
     pub(super) fn into_needed(mut self) -> Trial {
         if self.judge.path.len() > 1 {
             self.trial.bounds_ancestors = false;
@@ -124,7 +124,7 @@ impl<'a> AgentSearch<'a> {
             // What a gang owns beyond its minimum comes in the same grace.
             claim.count.min(super::MOST_TASKS).max(claim.most())
         } else if rule == Cause::R2L {
-            // A lump that passes the target is served alone.
+            // A large claim that exceeds the target gets only its minimum.
             claim.least()
         } else {
             claim.most()
@@ -148,8 +148,8 @@ impl<'a> AgentSearch<'a> {
         self.lay_out(&self.rooms(&close), &mut { MAX_LAYOUTS })
     }
 
-    /// Agents for a gang, with their room if every role left that gives anything. What is short, and
-    /// so who may be taken, depends on the whole layout.
+    /// Agents for a gang, with their room if every role left that gives anything. What is short,
+    /// and so who may be taken, depends on the whole layout.
     fn rooms(&self, close: &[usize]) -> Vec<(usize, u32)> {
         let (judge, planner) = (self.judge, self.judge.planner);
         let agents = if self.agents.len() > CANDIDATE_AGENTS {
@@ -391,7 +391,6 @@ impl<'a> AgentSearch<'a> {
     }
 }
 
-/// A trial as an answer.
 pub(super) fn answer(judge: &Judge<'_>, trial: &Trial) -> Plan {
     let shape = &judge.claim.shape;
     let mut plan = Plan {
@@ -428,7 +427,6 @@ pub(super) fn answer(judge: &Judge<'_>, trial: &Trial) -> Plan {
     plan
 }
 
-/// Agents that may serve a claim, in order.
 pub(super) fn agents_for(judge: &Judge<'_>) -> Vec<usize> {
     let agents = &judge.planner.cluster().agents;
     let mut chosen: Vec<usize> = match &judge.claim.agents {

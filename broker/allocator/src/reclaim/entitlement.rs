@@ -43,12 +43,12 @@ pub(super) fn is_by_right(rule: Cause) -> bool {
 }
 
 impl Judge<'_> {
-    /// Whether a kind has a say in a rule: everybody has a fair part of every kind.
+    /// Whether a rule applies to a kind. Fair share applies to every kind.
     pub(super) fn counts(&self, rule: Cause, kind: usize) -> bool {
         self.managed[kind] || rule.is_fair()
     }
 
-    /// Kinds that are short and have a say.
+    /// The short kinds to which the rule applies.
     pub(super) fn judged<'s>(&'s self, contest: &'s Contest) -> impl Iterator<Item = usize> + 's {
         (0..self.shape.len())
             .filter(|kind| contest.short[*kind] && self.counts(contest.rule, *kind))
@@ -65,7 +65,8 @@ impl Judge<'_> {
         self.tasks_in(kind, owned.saturating_sub(self.committed(role, kind)))
     }
 
-    /// The levels that own something for so many tasks, lowest first; the lowest alone if none does.
+    /// The levels that own something for so many tasks, lowest first; the lowest alone if none
+    /// does.
     pub(super) fn scopes(&self, tasks: u32) -> Vec<usize> {
         let levels = (0..self.path.len()).take(self.claim.levels.unwrap_or(usize::MAX));
         let levels = levels.filter(|level| !self.planner.is_root(self.path[*level]));
@@ -181,7 +182,7 @@ impl Judge<'_> {
     /// Whether so much is more than fair share gives a role.
     fn passes_target(&self, rule: Cause, role: usize, kind: usize, want: u64) -> bool {
         let target = self.target.at(role, kind);
-        // A lump may pass the target of a role that is below it.
+        // A large claim may exceed the target of a role that is below it.
         let is_lump = rule == Cause::R2L && self.used.at(role, kind) < target;
         want > target && !is_lump
     }

@@ -1,7 +1,8 @@
 //! The per-claim context of the preemption rules: every role's usage, guarantee, target, limit and
 //! reserves, in the kinds that concern the claim.
 //!
-//! [`super::entitlement`] has the rules for the claimant and [`super::victim_rules`] those for victims.
+//! [`super::entitlement`] has the rules for the claimant and [`super::victim_rules`] those for
+//! victims.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -289,7 +290,6 @@ impl<'a> Judge<'a> {
         (self.want(kind, tasks), removed)
     }
 
-    /// What a role uses after a trial.
     pub(super) fn used_after(&self, trial: &Trial, role: usize, kind: usize) -> u64 {
         let (more, less) = self.change(trial, role, kind);
         let used = self.used.at(role, kind);
@@ -302,7 +302,6 @@ impl<'a> Judge<'a> {
         used.saturating_add(self.reserved.at(role, kind))
     }
 
-    /// The same after a trial.
     pub(super) fn committed_after(
         &self,
         (trial, reserved): (&Trial, &Reserved),
@@ -318,7 +317,6 @@ impl<'a> Judge<'a> {
         self.path.get(self.meets[role]) == Some(&role)
     }
 
-    /// What so many tasks want of a kind.
     pub(super) fn want(&self, kind: usize, tasks: u32) -> u64 {
         let one = self.shape.get(kind).copied().unwrap_or(0);
         one.saturating_mul(u64::from(tasks))
@@ -405,7 +403,6 @@ impl<'a> Judge<'a> {
         self.carve(agent, (&self.claim.shape, free), most).1
     }
 
-    /// What one task lacks on an agent.
     pub(super) fn miss(&self, agent: usize, free: &Resources) -> Option<Miss> {
         let topology = self.planner.cluster().agents[agent].topology.as_deref();
         fit_on(&self.claim.shape, &self.suitable(agent, free), topology).err()
@@ -423,7 +420,6 @@ impl<'a> Judge<'a> {
             .fold(0, u64::saturating_add)
     }
 
-    /// A refusal for people.
     pub(super) fn explain(&self, refusal: Refusal) -> NoPlan {
         let bound = |role: usize, kind: usize, want: u64, bounds: &Grid| Bound {
             role,

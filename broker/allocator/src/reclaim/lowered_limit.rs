@@ -8,9 +8,9 @@ use super::problem::Cluster;
 
 /// Indexes of the units that a role, or one below it, must give up to be within its limit again.
 ///
-/// What roles below it borrow goes first. Then the lowest band; in it what ends no gang, then what the framework prefers to give up, then the
-/// youngest. A gang that would fall below its minimum goes whole; what is then not needed any more
-/// stays.
+/// What roles below it borrow goes first. Then the lowest band; in it what ends no gang, then what
+/// the framework prefers to give up, then the youngest. A gang that would fall below its minimum
+/// goes whole; what is then not needed any more stays.
 #[must_use]
 pub fn over_limit(cluster: &Cluster<'_>, role: usize) -> Vec<usize> {
     let Some(limited) = cluster.roles.get(role) else {
@@ -75,8 +75,8 @@ impl LimitCut<'_> {
         stay
     }
 
-    /// Moves the units to the front that can go, in this order, while each role below `top` keeps its
-    /// guarantee in the kinds that are above the limit.
+    /// Moves the units to the front that can go, in this order, while each role below `top` keeps
+    /// its guarantee in the kinds that are above the limit.
     fn borrowed_first(&self, top: usize, stay: Vec<usize>) -> Vec<usize> {
         let (roles, units) = (&self.cluster.roles, &self.cluster.units);
         let over = self
@@ -183,7 +183,6 @@ fn is_least(cluster: &Cluster<'_>, gang: Option<usize>, units: usize) -> bool {
     min.is_some_and(|min| u32::try_from(units).is_ok_and(|units| units <= *min))
 }
 
-/// Whether `role` is `top` or below it.
 fn is_below(cluster: &Cluster<'_>, role: usize, top: usize) -> bool {
     let mut next = Some(role);
     while let Some(role) = next.filter(|role| *role >= top) {

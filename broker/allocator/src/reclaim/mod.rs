@@ -13,8 +13,9 @@
 //!   are limited by the [`Pace`].
 //!
 //! Only kinds that are short, on the chosen agents or under a limit, are considered. `agent_search`
-//! chooses agents, `victim_search` chooses victims and `cost` ranks them. `entitlement` and `victim_rules` hold
-//! the rules, which are checked as a victim set grows and again after it is trimmed.
+//! chooses agents, `victim_search` chooses victims and `cost` ranks them. `entitlement` and
+//! `victim_rules` hold the rules, which are checked as a victim set grows and again after it is
+//! trimmed.
 //!
 //! If enough is idle but fragmented, [`Planner::move_for`] finds units that can restart elsewhere.
 //! Build one [`Planner`] per round, or call [`plan`] for a single claim.

@@ -27,7 +27,7 @@ impl Planner<'_> {
     pub fn move_for(&self, claim: &Claimant) -> Option<Plan> {
         let judge = Judge::new(self, claim).ok()?;
         let is_idle = |kind: usize| {
-            // What no agent has is a matter of limits.
+            // Counted resources are handled as limits.
             !judge.is_on_agents(kind) || self.idle(&judge.kinds[kind]) >= judge.shape[kind]
         };
         if claim.least() > 1 || !judge.is_due() || !(0..judge.shape.len()).all(is_idle) {

@@ -34,7 +34,8 @@ pub struct Planner<'a> {
     charges: Vec<OnceCell<Charge>>,
     edges: Vec<OnceCell<Edges>>,
     totals: Vec<OnceCell<Charge>>,
-    /// By role: room under its limit that tickets free beyond their need, and only at their deadline.
+    /// By role: room under its limit that tickets free beyond their need, and only at their
+    /// deadline.
     deferred: BTreeMap<usize, Charge>,
     has_reserves: bool,
     /// Index of the role above all, where there is one.
@@ -226,7 +227,6 @@ impl<'a> Planner<'a> {
         &self.cluster.units[place]
     }
 
-    /// What a unit counts.
     pub(super) fn charge(&self, unit: usize) -> &Charge {
         self.charges[unit].get_or_init(|| Charge::of(&self.cluster.units[unit].resources))
     }
@@ -324,8 +324,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Kinds that no agent has, and kinds with a reserve, are bounded for the cluster as a whole: by the
-/// limit of a role above all others, whose units may be anywhere.
+/// Bounds counted resources and reserved kinds cluster-wide, as the limit of a synthetic root role.
 fn add_root(cluster: &mut Cluster<'_>) -> Option<usize> {
     let reserved = cluster.roles.iter().flat_map(|role| role.reserve.iter());
     let reserved = reserved.map(|(kind, _)| (kind.clone(), cluster.capacity.get(kind)));

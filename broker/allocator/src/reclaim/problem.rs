@@ -15,7 +15,7 @@ pub struct Cluster<'a> {
     pub roles: Vec<Role>,
     /// Kinds for which some role has a guarantee above zero. Others veto nothing.
     pub managed: BTreeSet<Kind>,
-    /// How many there are of kinds that no agent has, for example licences.
+    /// The totals of cluster-wide counted resources, such as licences.
     pub counted: Amounts,
     /// What all roles together can use. Only kinds with a reserve matter.
     pub capacity: Charge,
@@ -54,7 +54,7 @@ pub enum Rules {
     Guarantee,
     /// Up to its role's target as well: `R2`.
     Fair,
-    /// It has waited long: a lump may pass the target, `R2L`.
+    /// The claim has waited long, so it may exceed the target: `R2L`.
     Starved,
 }
 
@@ -79,7 +79,7 @@ pub struct Role {
     pub target: Charge,
     /// The role's own limit; a kind that is absent is not limited.
     pub limit: Amounts,
-    /// Never pushed below its guarantee for the sake of a lump.
+    /// An indivisible victim never takes the role below its guarantee.
     pub strict_owner: bool,
 }
 
@@ -92,7 +92,7 @@ pub struct Agent {
     pub ending: Vec<Ending>,
     /// Unreachable, or no place for new tasks: nothing is planned onto it.
     pub away: bool,
-    /// How its parts lie to each other; `None` = in one place.
+    /// The hardware topology, if known.
     pub topology: Option<Arc<Topology>>,
 }
 
@@ -122,7 +122,7 @@ pub struct Unit<'a> {
     pub age: u64,
     /// Since its start or its last checkpoint, whichever is later, ms: what would be lost.
     pub unsaved: u64,
-    /// How often it was started anew.
+    /// How often it has restarted.
     pub restarts: u32,
     /// Of units of the same role and band the framework gives up the lower first.
     pub preference: i32,

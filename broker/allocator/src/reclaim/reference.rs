@@ -15,10 +15,8 @@ use super::{Agent, Claimant, Cluster, Problem, Role, Unit};
 /// Roles that borrow; one more owns and waits.
 const BORROWERS: u64 = 20;
 
-/// Units on each agent.
 const UNITS: u32 = 10;
 
-/// What one unit holds.
 fn unit() -> Resources {
     Resources {
         cpu: MilliCpu(1000),

@@ -108,7 +108,6 @@ impl Trial {
         }
     }
 
-    /// Whether the tasks on an agent fit.
     pub(super) fn has_room(&self, judge: &Judge<'_>, agent: usize) -> bool {
         let tasks = self.tasks_on(agent);
         tasks == 0 || judge.count(agent, &self.free(judge, agent), tasks) >= tasks
@@ -147,7 +146,6 @@ impl Trial {
         }
     }
 
-    /// Takes units, as the pick at `at`.
     pub(super) fn take(&mut self, judge: &Judge<'_>, at: usize, pick: Vec<usize>) {
         for &place in &pick {
             let unit = judge.planner.unit(place);
@@ -173,7 +171,6 @@ impl Trial {
         self.picks.insert(at, pick);
     }
 
-    /// Takes back the pick at `at`.
     pub(super) fn put_back(&mut self, judge: &Judge<'_>, at: usize) -> Vec<usize> {
         let pick = self.picks.remove(at);
         for &place in &pick {
@@ -199,7 +196,6 @@ impl Trial {
         pick
     }
 
-    /// Takes picks, after those that are there.
     pub(super) fn take_all(&mut self, judge: &Judge<'_>, picks: Vec<Vec<usize>>) {
         for pick in picks {
             self.take(judge, self.picks.len(), pick);
@@ -238,7 +234,6 @@ impl Trial {
         agents.all(|agent| self.has_room(judge, agent))
     }
 
-    /// Says so of each victim alone.
     pub(super) fn victims_are_open(&self, judge: &Judge<'_>) -> bool {
         let mut units = self.taken.iter();
         units.all(|unit| judge.is_open(*unit, &self.contest))

@@ -1,7 +1,7 @@
 //! Chooses victims for tasks whose agents are fixed, by a depth-first branch-and-bound search.
 //!
-//! The first descent is greedy, in the order of [`victim_rank`]. The search backtracks if that fails
-//! or frees more than is missing, until its budget runs out.
+//! The first descent is greedy, in the order of [`victim_rank`]. The search backtracks if that
+//! fails or frees more than is missing, until its budget runs out.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -66,7 +66,8 @@ impl<'a> VictimSearch<'a> {
         let mut best: Option<(Cost, Vec<Vec<usize>>)> = None;
         // Units that are not tried in this branch, nor any like them.
         let mut excluded: Vec<usize> = Vec::new();
-        // For each pick: its unit, how many were excluded before it, and whether it wastes anything.
+        // For each pick: its unit, how many were excluded before it, and whether it wastes
+        // anything.
         let mut branch: Vec<(usize, usize, bool)> = Vec::new();
         loop {
             if let Some(need) = self.need(trial, agents) {
@@ -106,7 +107,8 @@ impl<'a> VictimSearch<'a> {
             .is_some()
     }
 
-    /// Takes a unit, with its gang if that ends, unless that is illegal or costs as much as `bound`.
+    /// Takes a unit, with its gang if that ends, unless that is illegal or costs as much as
+    /// `bound`.
     fn pick(&mut self, trial: &mut Trial, unit: usize, bound: Option<(&Cost, usize)>) -> bool {
         let (judge, end) = (self.judge, trial.picks.len());
         let pick = trial.bundle(judge, unit);

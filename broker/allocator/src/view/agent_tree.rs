@@ -44,17 +44,15 @@ impl Key {
     }
 }
 
-/// One agent in the order.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
     pub(crate) agent: AgentId,
-    /// The agent's number in the view; it has no say in the order.
+    /// The agent's index in the view. It does not affect the order.
     pub(crate) slot: usize,
     pub(crate) free: Free,
 }
 
 impl Entry {
-    /// Its place in the order.
     pub(crate) fn key(&self) -> Key {
         Key::of(self.agent, &self.free)
     }
@@ -112,7 +110,6 @@ impl Leaf {
         }
     }
 
-    /// Counts an entry in.
     fn count(&mut self, free: &Free) {
         let before = self.most.numbers();
         self.most.raise(free);
@@ -293,14 +290,12 @@ pub(crate) struct Walk {
     entry: usize,
 }
 
-/// The ordered set.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tree {
     blocks: Vec<Block>,
 }
 
 impl Tree {
-    /// Whether nothing is in it.
     pub(crate) fn is_empty(&self) -> bool {
         self.blocks.is_empty()
     }
@@ -418,7 +413,6 @@ impl Tree {
         best
     }
 
-    /// All agents in order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Entry> {
         self.blocks
             .iter()

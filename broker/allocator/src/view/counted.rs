@@ -23,7 +23,6 @@ impl View {
         &self.counted
     }
 
-    /// Pieces count in the sums like an agent of their own.
     pub(super) fn patch_counted(&mut self, now: CountedView) {
         let before = std::mem::replace(&mut self.counted, now.clone());
         let (had, has) = (self.pairs_of(&before.total), self.pairs_of(&now.total));
@@ -62,7 +61,6 @@ impl View {
         claims
     }
 
-    /// Pieces that are taken are not free any more.
     pub(crate) fn take_counted(&mut self, taken: &Counts) {
         if !taken.is_empty() {
             let mut now = self.counted.clone();
@@ -71,7 +69,7 @@ impl View {
         }
     }
 
-    /// Tasks of a shape for which there are pieces; the largest number if it wants none.
+    /// How many tasks the free counted resources allow; `u32::MAX` if the shape needs none.
     pub(crate) fn tasks_with_pieces(&self, shape: &ShapeEntry, taken: &Sums) -> u32 {
         let tasks = shape.counted.iter().map(|(kind, want)| {
             let free = self.free.get(*kind).saturating_sub(taken.get(*kind));
@@ -80,8 +78,7 @@ impl View {
         u32::try_from(tasks.min().unwrap_or(u64::MAX)).unwrap_or(u32::MAX)
     }
 
-    /// The first kind of which a task wants more pieces than there are, with what it wants and what
-    /// there is. `of` gives what there is.
+    /// The first counted resource that `tasks` tasks lack, with the need and the amount from `of`.
     pub(crate) fn short_of_pieces(
         &self,
         shape: &ShapeEntry,

@@ -26,7 +26,6 @@ pub(crate) struct Free {
 }
 
 impl Free {
-    /// The numbers of some resources.
     pub(crate) fn of(resources: &Resources) -> Self {
         let mut free = Self {
             cpu: resources.cpu.0,
@@ -45,7 +44,6 @@ impl Free {
         free
     }
 
-    /// The needs of one task.
     pub(crate) fn need(shape: &Shape) -> Self {
         let mut need = Self {
             cpu: shape.cpu_in_all().0,
@@ -87,10 +85,8 @@ impl Free {
         self.best = self.best.max(other.best);
     }
 
-    /// How many numbers there are.
     pub(crate) const NUMBERS: usize = 7;
 
-    /// All numbers.
     pub(crate) fn numbers(&self) -> [u64; Self::NUMBERS] {
         [
             self.devices,
@@ -103,7 +99,6 @@ impl Free {
         ]
     }
 
-    /// One of them.
     pub(crate) fn number(&self, number: usize) -> u64 {
         match number {
             0 => self.devices,

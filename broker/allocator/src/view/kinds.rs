@@ -29,22 +29,18 @@ impl Kinds {
         number
     }
 
-    /// The number of a kind that was met.
     pub(crate) fn find(&self, kind: &Kind) -> Option<usize> {
         self.numbers.get(kind).copied()
     }
 
-    /// How many there are.
     pub(crate) fn count(&self) -> usize {
         self.names.len()
     }
 
-    /// The kind with a number.
     pub(crate) fn name(&self, number: usize) -> Option<&Kind> {
         self.names.get(number)
     }
 
-    /// A charge as pairs of number and amount.
     pub(crate) fn pairs(&mut self, charge: &Charge) -> Vec<(usize, u64)> {
         charge
             .iter()
@@ -52,7 +48,6 @@ impl Kinds {
             .collect()
     }
 
-    /// A charge as amounts.
     pub(crate) fn amounts(&mut self, charge: &Charge) -> Amounts {
         let mut amounts = Amounts::new();
         for (kind, amount) in charge.iter() {
@@ -105,12 +100,10 @@ impl View {
     }
 }
 
-/// The amount of one kind.
 pub(crate) fn amount(amounts: &[u64], number: usize) -> u64 {
     amounts.get(number).copied().unwrap_or(0)
 }
 
-/// Adds to one kind.
 pub(crate) fn add(amounts: &mut Amounts, number: usize, more: u64) {
     if amounts.len() <= number {
         amounts.resize(number.saturating_add(1), 0);
@@ -120,7 +113,6 @@ pub(crate) fn add(amounts: &mut Amounts, number: usize, more: u64) {
     }
 }
 
-/// Sets one kind.
 pub(crate) fn set(amounts: &mut Amounts, number: usize, sum: u64) {
     if amounts.len() <= number {
         amounts.resize(number.saturating_add(1), 0);
@@ -136,7 +128,6 @@ pub(crate) fn set(amounts: &mut Amounts, number: usize, sum: u64) {
 pub(crate) struct Sums(Vec<u128>);
 
 impl Sums {
-    /// Adds a charge.
     pub(crate) fn add(&mut self, pairs: &[(usize, u64)]) {
         for (number, more) in pairs {
             if self.0.len() <= *number {
@@ -148,7 +139,6 @@ impl Sums {
         }
     }
 
-    /// Adds a charge so many times.
     pub(crate) fn add_times(&mut self, pairs: &[(usize, u64)], count: u32) {
         for (number, more) in pairs {
             self.add(&[(*number, more.saturating_mul(u64::from(count)))]);
@@ -170,12 +160,10 @@ impl Sums {
         u64::try_from(sum).unwrap_or(u64::MAX)
     }
 
-    /// All of them as amounts.
     pub(crate) fn amounts(&self) -> Amounts {
         (0..self.0.len()).map(|number| self.get(number)).collect()
     }
 
-    /// Whether all are zero.
     pub(crate) fn is_zero(&self) -> bool {
         self.0.iter().all(|sum| *sum == 0)
     }

@@ -28,22 +28,18 @@ impl<K: Ord + Clone, V> Numbered<K, V> {
         Some((key, *number))
     }
 
-    /// The value of a key.
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
         self.at(*self.numbers.get(key)?)
     }
 
-    /// The value with a number.
     pub(crate) fn at(&self, number: usize) -> Option<&V> {
         self.values.get(number)?.as_ref().map(|(_, value)| value)
     }
 
-    /// The key with a number.
     pub(crate) fn key(&self, number: usize) -> Option<&K> {
         self.values.get(number)?.as_ref().map(|(key, _)| key)
     }
 
-    /// The value with a number, to be changed.
     pub(crate) fn at_mut(&mut self, number: usize) -> Option<&mut V> {
         let value = self.values.get_mut(number)?.as_mut();
         value.map(|(_, value)| value)
@@ -64,7 +60,6 @@ impl<K: Ord + Clone, V> Numbered<K, V> {
         number
     }
 
-    /// Takes a key out.
     pub(crate) fn remove(&mut self, key: &K) {
         if let Some(number) = self.numbers.remove(key) {
             if let Some(place) = self.values.get_mut(number) {

@@ -10,7 +10,6 @@ use super::free::Free;
 use super::store::{AgentEntry, FrameworkEntry, View};
 use super::{AgentView, Change, ClaimView, FrameworkView, RefusalView, RoleView, Site};
 
-/// What a framework holds, by role.
 type Held = BTreeMap<RolePath, Vec<(usize, u64)>>;
 
 impl View {

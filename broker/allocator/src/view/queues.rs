@@ -47,7 +47,7 @@ impl QueueKey {
 pub(crate) struct ShapeEntry {
     pub(crate) need: Free,
     pub(crate) charge: Vec<(usize, u64)>,
-    /// The part of it that no agent has.
+    /// The counted resources in the charge.
     pub(crate) counted: Vec<(usize, u64)>,
     /// Queues with claims of it.
     pub(super) queues: usize,
@@ -96,7 +96,6 @@ impl View {
         held
     }
 
-    /// Says anew of each queue of a framework what follows from the framework.
     pub(super) fn settle_queues(&mut self, framework: FrameworkId) {
         let Some(mut queues) = self.queues.remove(&framework) else {
             return;

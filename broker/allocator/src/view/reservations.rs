@@ -1,5 +1,5 @@
-//! Stores backfill reservations, and checks whether a placement would delay one. [`crate::reservation`]
-//! computes them.
+//! Stores backfill reservations, and checks whether a placement would delay one.
+//! [`crate::reservation`] computes them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +61,6 @@ impl ReservedQuota {
         most.saturating_sub(taken)
     }
 
-    /// Whether anything of a kind is kept.
     pub(crate) fn has(&self, kind: usize) -> bool {
         amount(&self.wanted, kind) > 0
     }
@@ -95,10 +94,8 @@ pub struct ReservedSlots {
     pub freed: Resources,
 }
 
-/// A claim and its framework.
 type Key = (FrameworkId, ClaimId);
 
-/// All reservations, with their indexes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reservations {
     by_claim: BTreeMap<Key, Reservation>,
@@ -160,12 +157,10 @@ impl View {
         !self.reservations.by_claim.is_empty()
     }
 
-    /// Whether an agent has any reservation.
     pub(crate) fn has_reservation_on(&self, agent: AgentId) -> bool {
         self.has_reservations() && self.reservations.by_agent.contains_key(&agent)
     }
 
-    /// Claims with a reservation on an agent.
     pub(crate) fn reservations_on(&self, agent: AgentId) -> impl Iterator<Item = &Key> {
         let all = self.reservations.by_agent.get(&agent).into_iter().flatten();
         all.map(|(_, key)| key)

@@ -8,7 +8,6 @@ use super::kinds::{Amounts, Sums};
 use super::store::View;
 use crate::share::Weight;
 
-/// A role of the tree.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RoleEntry {
     pub(crate) weight: Weight,
@@ -165,7 +164,6 @@ impl View {
     }
 }
 
-/// The role above.
 fn above(path: &RolePath) -> Option<RolePath> {
     let text = path.as_str();
     RolePath::new(text.get(..text.rfind('/')?)?).ok()

@@ -25,7 +25,7 @@ pub struct Site {
     pub labels: Attributes,
     /// Attributes of its devices.
     pub devices: BTreeMap<DeviceId, Attributes>,
-    /// How its parts lie to each other; `None` = in one place.
+    /// The hardware topology, if known.
     pub topology: Option<Arc<Topology>>,
 }
 
@@ -108,12 +108,11 @@ members {members:?}
         self.sites.get(&agent)
     }
 
-    /// How the parts of an agent lie to each other; `None` = in one place.
     pub(crate) fn topology(&self, agent: AgentId) -> Option<&Topology> {
         self.sites.get(&agent)?.topology.as_deref()
     }
 
-    /// Counts the tasks of a placement among those of their claim, if they mind one another.
+    /// Adds a placement to its claim's members, if the claim has gang, affinity or spread terms.
     pub(crate) fn join(&mut self, placement: &Placement) {
         let framework = placement.framework;
         let Some(id) = &placement.claim else {

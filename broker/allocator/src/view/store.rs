@@ -373,7 +373,7 @@ impl View {
         Some((want, self.shapes.at(number)?))
     }
 
-    /// Where the tasks of a claim are whose tasks mind one another's places.
+    /// A claim's tasks per agent, if it has gang, affinity or spread terms.
     #[must_use]
     pub fn members(
         &self,
@@ -386,7 +386,6 @@ impl View {
         self.members.get(&(framework, claim.clone()))
     }
 
-    /// Amounts by number as a charge.
     pub(crate) fn charge_of_amounts(&self, amounts: &[u64]) -> Charge {
         self.charge_of(|number| amount(amounts, number))
     }
@@ -417,7 +416,6 @@ impl View {
         pairs
     }
 
-    /// The kind with a number.
     pub(crate) fn kind_name(&self, number: usize) -> Option<&Kind> {
         self.kinds.name(number)
     }

@@ -10,7 +10,6 @@ use mete_model::quota::Charge;
 use super::View;
 use super::kinds::{Amounts, Sums, add};
 
-/// The labels of a node that are taints.
 type TaintSet = BTreeMap<String, String>;
 
 #[derive(Clone, Debug, Default)]

@@ -9,7 +9,6 @@ use crate::limits::ITEMS_OF_A_CALL;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// What a framework has handled.
 #[derive(Debug)]
 pub(crate) struct Acknowledgement<'a> {
     framework: FrameworkId,

@@ -342,7 +342,6 @@ fn tell_frameworks(
     }
 }
 
-/// A change of an agent's condition.
 #[derive(Debug)]
 pub(crate) struct Condition {
     agent: AgentId,
@@ -405,7 +404,6 @@ impl Plan for Condition {
     }
 }
 
-/// A validated removal of an agent.
 #[derive(Debug)]
 pub(crate) struct Remove {
     agent: AgentId,

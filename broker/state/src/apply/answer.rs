@@ -216,7 +216,6 @@ fn refit(
     Ok(())
 }
 
-/// The agent's hardware topology.
 fn topology(state: &State, agent: AgentId) -> Option<&Topology> {
     state.agent(agent)?.inventory.topology.as_deref()
 }

@@ -201,7 +201,6 @@ fn items_above(calls: &Calls, answered: u64) -> usize {
     above.map(|(_, kept)| items(&kept.verdict)).sum()
 }
 
-/// Counted anew, for the invariants.
 pub(crate) fn items_of(calls: &Calls) -> usize {
     calls
         .verdicts

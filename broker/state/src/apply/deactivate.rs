@@ -14,7 +14,6 @@ use crate::state::{Preview, State};
 /// From this level on every master knows deactivated agents.
 const LEVEL: u32 = 1;
 
-/// What becomes of an agent's activity.
 #[derive(Debug)]
 pub(crate) struct Activate {
     agent: AgentId,

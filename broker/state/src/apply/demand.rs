@@ -15,7 +15,6 @@ use crate::record::ClaimRecord;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// A change of demand.
 #[derive(Debug)]
 pub(crate) struct Update<'a> {
     framework: FrameworkId,
@@ -114,7 +113,6 @@ impl State {
         })
     }
 
-    /// The role's `max_band`.
     pub(crate) fn highest_band(&self, role: &RolePath) -> Band {
         let role = self.role(role);
         role.map_or_else(Band::default, |role| role.quota.max_band)

@@ -16,7 +16,6 @@ use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 use crate::ticket::{Place, Ticket, TicketPhase};
 
-/// A drain begun, changed or ended.
 #[derive(Debug)]
 pub(crate) struct DrainChange {
     agent: AgentId,

@@ -179,7 +179,6 @@ impl Plan for Subscription<'_> {
     }
 }
 
-/// New settings for a framework.
 #[derive(Debug)]
 pub(crate) struct SettingsChange {
     framework: FrameworkId,

@@ -29,7 +29,7 @@ pub(crate) fn ready(state: &State, ctx: &mut ApplyContext, framework: FrameworkI
         return;
     }
     let agents = state.places_of(framework, claim).into_iter().flatten();
-    // A task that does not mind the others' places is not listed by its own.
+    // A claim without gang, affinity or spread terms has no member list.
     let agents = agents.map(|(agent, _)| *agent).chain([run.agent]);
     let agents: BTreeSet<AgentId> = agents.collect();
     for agent in agents {

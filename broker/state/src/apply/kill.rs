@@ -13,7 +13,6 @@ use crate::record::{Kill, Run};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// Runs to be ended.
 #[derive(Debug)]
 pub(crate) struct Killing<'a> {
     runs: Vec<(FrameworkId, &'a RunId)>,

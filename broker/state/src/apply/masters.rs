@@ -14,7 +14,6 @@ use crate::record::{DesiredMembership, Master};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// A master that is to join.
 #[derive(Debug)]
 pub(crate) struct Add<'a> {
     add: &'a AddMaster,
@@ -202,7 +201,6 @@ impl Plan for Set {
     }
 }
 
-/// A master whose record goes.
 #[derive(Debug)]
 pub(crate) struct Remove {
     node: u64,
@@ -250,7 +248,6 @@ pub(super) fn all_know(state: &State, level: u32, what: &str) -> Result<(), Reje
     Err(Rejection::new(Code::Unsupported, detail))
 }
 
-/// A level to be raised.
 #[derive(Debug)]
 pub(crate) struct RaiseLevel {
     level: u32,

@@ -74,7 +74,6 @@ impl ApplyContext {
         self.effects.push(effect);
     }
 
-    /// What has changed so far.
     pub(crate) fn changes(&self) -> impl Iterator<Item = &Change> {
         self.changes.iter()
     }
@@ -88,7 +87,7 @@ impl ApplyContext {
         self.changed(Change::Agent(run.agent));
         self.changed(Change::Framework(run.framework));
         if let Some(claim) = run.claim.as_ref().filter(|_| run.terms.mind_others()) {
-            // Where its tasks are has a say in where the next ones go.
+            // Its members' locations affect where the next tasks go.
             self.changed(Change::Claim(run.framework, claim.clone()));
         }
         for path in run.role.with_ancestors() {

@@ -20,7 +20,6 @@ use crate::state::State;
 /// Roles by path. Ancestors sort before their descendants.
 pub(super) type Tree<'a> = BTreeMap<&'a str, (Cow<'a, RoleQuota>, &'a Percentages)>;
 
-/// The current roles.
 pub(super) fn tree(state: &State) -> Tree<'_> {
     let roles = state.roles().map(|role| {
         let quota = Cow::Borrowed(&role.quota);
@@ -48,7 +47,8 @@ pub(super) fn refresh(state: &mut State, ctx: &mut ApplyContext) {
     }
 }
 
-/// Computes the amount of every percentage. Returns the kinds for which it used the nodes' capacity.
+/// Computes the amount of every percentage. Returns the kinds for which it used the nodes'
+/// capacity.
 pub(super) fn resolve(tree: &mut Tree<'_>, state: &State, root: &RootQuota) -> BTreeSet<Kind> {
     let mut of_nodes = BTreeSet::new();
     let mut capacity = |kind: &Kind| {
@@ -107,8 +107,8 @@ pub(super) fn check(tree: &Tree<'_>, root: &RootQuota) -> Result<(), Rejection> 
     faults.result()
 }
 
-/// Refuses to remove a role whose guarantee is the base of a percentage, which would then apply to a
-/// larger base unchecked.
+/// Refuses to remove a role whose guarantee is the base of a percentage, which would then apply to
+/// a larger base unchecked.
 pub(super) fn check_removal(state: &State, removed: &RolePath) -> Result<(), Rejection> {
     let tree = tree(state);
     for (path, (_, percent)) in &tree {

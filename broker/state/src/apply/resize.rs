@@ -17,7 +17,6 @@ use crate::state::{Preview, State};
 /// From this level on every master knows runs that change their size.
 const LEVEL: u32 = 1;
 
-/// A validated resize that fits.
 #[derive(Debug)]
 pub(crate) struct Resize<'a> {
     framework: FrameworkId,

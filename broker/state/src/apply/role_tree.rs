@@ -15,11 +15,10 @@ use crate::command::AgentCondition;
 use crate::rejection::Rejection;
 use crate::state::State;
 
-/// Checks the tree as it would be after a change of the roles in `changed`. `of_nodes` has the kinds
-/// with a percentage of the nodes' capacity.
+/// Checks the tree as it would be after a change of the roles in `changed`. `of_nodes` has the
+/// kinds with a percentage of the nodes' capacity.
 ///
-/// # Errors
-/// `INVALID` with the role, the kind and both numbers.
+/// # Errors `INVALID` with the role, the kind and both numbers.
 pub(super) fn check<'a>(
     state: &State,
     (mut tree, of_nodes): (Tree<'_>, BTreeSet<Kind>),
@@ -228,7 +227,6 @@ impl Limit<'_> {
         })
     }
 
-    /// Counts what is launched.
     pub(crate) fn take(&mut self, more: &Charge) {
         self.used.add(more);
     }

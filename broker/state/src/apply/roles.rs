@@ -80,7 +80,6 @@ pub(super) fn known_to_all(state: &State) -> Result<(), Rejection> {
     masters::all_know(state, QUOTA_LEVEL, "quotas")
 }
 
-/// Several roles and the root.
 pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Rejection> {
     known_to_all(state)?;
     if !change.extras.is_empty() {
@@ -318,7 +317,6 @@ impl Changing {
     }
 }
 
-/// A role to be removed.
 pub(crate) fn remove(state: &State, path: &RolePath, actor: &str) -> Result<Changing, Rejection> {
     let mut faults = Faults::default();
     faults.words("actor", actor);

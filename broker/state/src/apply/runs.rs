@@ -202,7 +202,7 @@ pub(crate) fn kill(
     id: &RunId,
     request: &Kill,
 ) {
-    // A framework that ends a run which is to make room hands it back.
+    // A framework that kills a victim hands it back.
     let reclaimed = (request.by == Code::KilledByFramework)
         .then(|| state.ticket_of_run(framework, id))
         .flatten()

@@ -304,7 +304,7 @@ fn spare(state: &State, ticket: &mut Ticket) {
     if !may_spare(state, ticket) {
         return;
     }
-    // Pieces that no agent has may come from anywhere.
+    // Counted resources may come from any agent.
     let wanted = ticket.counted_need();
     let mut pieces = if wanted.is_empty() {
         Counts::NONE
@@ -443,7 +443,6 @@ pub(crate) fn finish(
     state.refresh_timer(Timer::Ticket(id));
 }
 
-/// A run of a framework that is to make room.
 type Asked = (FrameworkId, mete_model::RunId);
 
 fn asked(ticket: &Ticket) -> BTreeSet<Asked> {

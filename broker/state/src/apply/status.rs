@@ -12,7 +12,6 @@ use crate::limits::{ITEMS_OF_A_CALL, STATUS_BYTES};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// Statuses of a known agent.
 #[derive(Debug)]
 pub(crate) struct Record<'a> {
     agent: AgentId,

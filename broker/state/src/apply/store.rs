@@ -16,7 +16,6 @@ use crate::record::StoreRecord;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State, Store};
 
-/// A write and what becomes of it.
 #[derive(Debug)]
 pub(crate) struct Write<'a> {
     framework: FrameworkId,

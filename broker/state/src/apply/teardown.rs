@@ -14,7 +14,6 @@ use crate::record::{Kill, Tombstone};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// A framework that ends, or has.
 #[derive(Debug)]
 pub(crate) struct Teardown<'a> {
     framework: FrameworkId,

@@ -9,7 +9,6 @@ use crate::effect::{Change, Verdict};
 use crate::limits::TOMBSTONES;
 use crate::state::{Preview, State};
 
-/// What lapses now.
 #[derive(Debug)]
 pub(crate) struct Tick {
     agents: Vec<AgentId>,

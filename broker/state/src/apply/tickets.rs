@@ -204,7 +204,7 @@ pub(crate) fn victims(runs: &[(FrameworkId, RunId)]) -> Vec<Victim> {
     runs.iter().map(live).collect()
 }
 
-/// Puts a new ticket, and tells the frameworks whose runs are to make room.
+/// Stores a new ticket and notifies the victims' frameworks.
 pub(crate) fn begin(state: &mut State, ctx: &mut ApplyContext, mut ticket: Ticket) {
     if is_told(state, &ticket) {
         ticket.phase = TicketPhase::Notified;
@@ -476,7 +476,7 @@ fn evict_run(
     runs::kill(state, ctx, framework, id, &request);
 }
 
-/// Ends runs that are to make room, each for its ticket, before its deadline.
+/// Evicts victims before their tickets' deadlines.
 pub(crate) fn evict_early(
     state: &mut State,
     ctx: &mut ApplyContext,

@@ -15,7 +15,6 @@ use crate::state::{Preview, State};
 /// From this level on every master knows changed time limits.
 const LEVEL: u32 = 2;
 
-/// A checked command.
 #[derive(Debug)]
 pub(crate) struct RecordTimeLimit<'a> {
     framework: FrameworkId,

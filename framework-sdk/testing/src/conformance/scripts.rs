@@ -140,7 +140,6 @@ scripts! {
 }
 
 impl Script {
-    /// Handlers that fail in this script.
     pub(super) fn failures(self) -> Failures {
         let mut failures = Failures::default();
         if self == Self::UpdateFails {
@@ -365,7 +364,6 @@ impl Script {
     }
 }
 
-/// Waits until a task runs.
 async fn running(trial: &Trial<'_>) -> Result<(), String> {
     let faults = trial.broker.faults().clone();
     trial

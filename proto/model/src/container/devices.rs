@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use super::{Container, ContainerGroup, Restart};
 use crate::{DeviceShare, DeviceWant};
 
-/// Devices by the names of containers.
 type Divided<'a> = BTreeMap<&'a str, Vec<DeviceShare>>;
 
 impl ContainerGroup {

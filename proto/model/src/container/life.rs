@@ -138,14 +138,12 @@ pub struct LastWord {
 }
 
 impl Security {
-    /// The length of all its texts.
     pub(super) fn bytes(&self) -> usize {
         let lists = self.add_capabilities.iter().chain(&self.drop_capabilities);
         let texts = lists.chain([&self.seccomp, &self.apparmor]);
         texts.map(String::len).fold(0, usize::saturating_add)
     }
 
-    /// The rule that a profile breaks, if any.
     pub(super) fn fault(&self) -> Option<(&'static str, &'static str)> {
         let good = |profile: &str| {
             let named = profile.strip_prefix("localhost/").unwrap_or_default();
@@ -163,7 +161,6 @@ impl Security {
 }
 
 impl Action {
-    /// The length of all its texts.
     pub(super) fn bytes(&self) -> usize {
         let sum = |texts: &mut dyn Iterator<Item = &String>| {
             texts.map(String::len).fold(0, usize::saturating_add)
@@ -180,7 +177,6 @@ impl Action {
         }
     }
 
-    /// The rule that it breaks, if any.
     fn fault(&self) -> Option<&'static str> {
         let is_text = |text: &str| !text.contains(['\0', '\r', '\n']);
         match self {
@@ -212,7 +208,6 @@ impl Probes {
             .filter_map(|(field, probe)| Some((field, probe.as_ref()?)))
     }
 
-    /// Every rule that they break.
     pub(super) fn faults(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         self.all().filter_map(|(field, probe)| {
             let rule = if matches!(probe.action, Action::Sleep(_)) {
@@ -230,7 +225,6 @@ impl Probes {
 }
 
 impl Hooks {
-    /// Every rule that they break.
     pub(super) fn faults(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let both = [
             ("hooks.post_start", &self.post_start),

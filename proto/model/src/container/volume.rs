@@ -124,7 +124,6 @@ pub struct Mount {
 }
 
 impl Volume {
-    /// The rule that its source breaks, if any.
     pub(super) fn fault(&self) -> Option<&'static str> {
         match &self.source {
             Source::Host { path, .. } if !is_path(path) => Some("must be an absolute path"),

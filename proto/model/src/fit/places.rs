@@ -327,7 +327,7 @@ fn nodes_with_something(free: &Resources) -> Vec<u32> {
     nodes
 }
 
-/// Huge pages for a task that does not mind where they are.
+/// Huge pages from any NUMA node.
 pub(super) fn pages_anywhere(shape: &Shape, free: &Resources) -> Result<Local, Miss> {
     if shape.pages.is_empty() {
         return Ok(Local::NONE);
