@@ -58,6 +58,7 @@ mod direct;
 mod exhausted;
 pub mod explain;
 mod fill;
+mod nearest;
 mod order;
 mod place;
 mod plain_offers;

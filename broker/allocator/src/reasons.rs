@@ -3,15 +3,14 @@
 use std::borrow::Cow;
 use std::ops::ControlFlow;
 
-use mete_model::{AgentId, ClaimId, Code, FrameworkId, Miss, Resources, fit_on};
+use mete_model::{ClaimId, Code, FrameworkId, Miss, Resources, fit_on};
 
-use crate::exhausted::nearest_when_empty;
 use crate::fill::{ExaminedClaim, Fill};
+use crate::nearest::nearest_when_empty;
 use crate::place;
 use crate::round::{Pass, Short, Waiting};
-use crate::scratch::{Exclusions, Refused, Scratch, ShapeState, has_classes};
-use crate::view::free::Free;
-use crate::view::{View, Want};
+use crate::scratch::{Exclusions, Refused, Scratch, ShapeState};
+use crate::view::{View, fits, runs_when_empty};
 
 /// What holds for a shape whoever asks for it; worked out once.
 #[derive(Clone, Debug, Default)]
@@ -350,15 +349,6 @@ fn each_fit_before(
     }
 }
 
-/// The numbers cover it already: only some shapes need names to be sure.
-fn fits(view: &View, want: &Want, agent: AgentId, free: &Resources) -> bool {
-    let Want { shape, terms } = want;
-    let named = || view.suitable(terms, agent, Cow::Borrowed(free));
-    view.admits(terms, agent)
-        && (shape.is_numbers() && !view.has_isolated()
-            || fit_on(shape, &named(), view.topology(agent)).is_ok())
-}
-
 fn judge(view: &View, scratch: &mut Scratch<'_>, shape: &ShapeState<'_>) -> Verdict {
     let fits = !shape.dead && scratch.search(shape, Exclusions::NOTHING).is_some();
     let mut bookers = Vec::new();
@@ -378,26 +368,6 @@ fn judge(view: &View, scratch: &mut Scratch<'_>, shape: &ShapeState<'_>) -> Verd
         bookers,
         short: short(view, scratch, shape),
     }
-}
-
-/// Whether some agent could run the shape when empty.
-pub(crate) fn runs_when_empty(view: &View, want: &Want, need: &Free) -> bool {
-    let mut groups = view.groups.iter();
-    groups.any(|(classes, group)| {
-        let mut found = false;
-        if has_classes(classes, &want.shape) {
-            group.total.scan(need, |entry| {
-                let total = view.agent(entry.agent).map(|agent| &agent.total);
-                found = total.is_some_and(|total| fits(view, want, entry.agent, total));
-                if found {
-                    ControlFlow::Break(())
-                } else {
-                    ControlFlow::Continue(())
-                }
-            });
-        }
-        found
-    })
 }
 
 /// The shortage, if no empty agent could run the shape or a counted resource's total is too low.

@@ -15,7 +15,7 @@ use crate::slot_map::SlotMap;
 use crate::view::agent_tree::{Entry, Key, Tree};
 use crate::view::free::Free;
 use crate::view::kinds::Sums;
-use crate::view::{AgentEntry, RefusalView, Requester, ShapeEntry, View, Want};
+use crate::view::{AgentEntry, RefusalView, Requester, ShapeEntry, View, Want, has_classes};
 
 /// Thousandths of a device in a tenth of one.
 const TENTH: i64 = 100;
@@ -616,12 +616,4 @@ fn set_amounts(names: &mut Resources, free: &Free) {
     names.cpu.0 = free.cpu;
     names.memory.0 = free.memory;
     names.disk.0 = free.disk;
-}
-
-/// Whether a group's classes hold one for every device that the shape wants.
-pub(crate) fn has_classes(classes: &[ClassPath], shape: &Shape) -> bool {
-    shape
-        .devices
-        .iter()
-        .all(|want| classes.iter().any(|class| class.is_within(&want.class)))
 }

@@ -8,6 +8,7 @@
 
 pub(crate) mod agent_tree;
 mod counted;
+mod feasible;
 pub(crate) mod free;
 pub(crate) mod kinds;
 mod numbered;
@@ -20,6 +21,7 @@ mod store;
 mod taints;
 
 pub use counted::CountedView;
+pub(crate) use feasible::{fits, has_classes, runs_when_empty};
 pub(crate) use patch::classes_of;
 pub(crate) use queues::{Queue, QueueKey, ShapeEntry, urgency};
 pub(crate) use reservations::{QuotaReservation, Requester, ReservedQuota, place_in_role};

@@ -12,9 +12,8 @@ use mete_model::{RolePath, Span};
 use super::companions::rank;
 use super::divide::{Member, divide};
 use super::reserves::Reserves;
-use crate::reasons::runs_when_empty;
 use crate::view::kinds::{Amounts, amount};
-use crate::view::{RoleEntry, View};
+use crate::view::{RoleEntry, View, runs_when_empty};
 
 /// What a framework that takes plain offers wants at the least, in milli-CPU.
 const PLAIN_CPU: u64 = 1000;

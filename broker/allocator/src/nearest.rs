@@ -1,0 +1,95 @@
+//! Finds the agent that comes closest to fitting a shape, for the figures in a waiting reason.
+
+use std::borrow::Cow;
+
+use mete_model::{Resources, Shape};
+
+use crate::scratch::{Scratch, ShapeState};
+use crate::view::View;
+use crate::view::agent_tree::{Entry, Tree};
+use crate::view::free::Free;
+
+/// Agents that are looked at for the one with the most huge pages.
+const MAX_SCANNED_AGENTS: usize = 4096;
+
+impl Scratch<'_> {
+    /// The agent that now comes closest to fitting the shape.
+    pub(crate) fn nearest(&self, shape: &ShapeState<'_>) -> Option<Entry> {
+        let exhausted = self.exhausted.closest.iter().map(|(group, entry)| {
+            let no_devices = has_no_devices(shape, *group);
+            let progress = entry.free.progress_without(&shape.entry.need, no_devices);
+            (progress, *entry)
+        });
+        let trees = || self.groups.iter().map(|(_, tree)| tree.as_ref());
+        let first = first_of_most(in_trees(trees(), shape).chain(exhausted))?;
+        let has = |entry: &Entry| self.resources(entry);
+        Some(with_most_pages(shape, trees(), first, has))
+    }
+}
+
+/// The agent that would come closest to fitting a shape if nothing ran.
+pub(crate) fn nearest_when_empty(view: &View, shape: &ShapeState<'_>) -> Option<Entry> {
+    let trees = || view.groups.values().map(|group| &group.total);
+    let first = first_of_most(in_trees(trees(), shape))?;
+    let has = |entry: &Entry| Some(Cow::Borrowed(&view.agent(entry.agent)?.total));
+    Some(with_most_pages(shape, trees(), first, has))
+}
+
+/// An agent, and how far it gets with a shape.
+type Progress = ((u8, u64), Entry);
+
+fn in_trees<'a>(
+    trees: impl Iterator<Item = &'a Tree>,
+    shape: &ShapeState<'_>,
+) -> impl Iterator<Item = Progress> {
+    trees.enumerate().filter_map(|(group, tree)| {
+        let no_devices = has_no_devices(shape, group);
+        tree.nearest(&shape.entry.need, no_devices)
+    })
+}
+
+/// Whether a group has no devices for a shape that wants some.
+fn has_no_devices(shape: &ShapeState<'_>, group: usize) -> bool {
+    !shape.shape.devices.is_empty() && !shape.groups.contains(&group)
+}
+
+/// The first of equals, as `max_by` would give the last.
+fn first_of_most<K: PartialOrd>(agents: impl Iterator<Item = (K, Entry)>) -> Option<(K, Entry)> {
+    agents.reduce(|best, next| if next.0 > best.0 { next } else { best })
+}
+
+/// Of the agents whose numbers all reach the need, the one that comes closest with its huge pages:
+/// those are in no tree. `first` is the closest by numbers.
+fn with_most_pages<'a, 'r>(
+    shape: &ShapeState<'_>,
+    trees: impl Iterator<Item = &'a Tree>,
+    first: Progress,
+    has: impl Fn(&Entry) -> Option<Cow<'r, Resources>>,
+) -> Entry {
+    if shape.shape.pages.is_empty() || first.0 != Free::ALL {
+        return first.1;
+    }
+    let need = &shape.entry.need;
+    let alike = trees.enumerate().flat_map(|(group, tree)| {
+        let no_devices = has_no_devices(shape, group);
+        tree.iter()
+            .filter(move |entry| entry.free.progress_without(need, no_devices) == Free::ALL)
+    });
+    let pages = alike.take(MAX_SCANNED_AGENTS).filter_map(|entry| {
+        let has = has(entry)?;
+        Some((progress_of_pages(shape.shape, &has), *entry))
+    });
+    first_of_most(pages).map_or(first.1, |(_, entry)| entry)
+}
+
+/// How many sizes of huge pages are there, and how many pages of the first that is short.
+fn progress_of_pages(shape: &Shape, has: &Resources) -> (usize, u64) {
+    for (at, (size, want)) in shape.pages.iter().enumerate() {
+        let here = has.local.iter().filter(|(of, _)| of.page == Some(*size));
+        let have = here.fold(0_u64, |sum, (_, pages)| sum.saturating_add(pages));
+        if have < want {
+            return (at, have);
+        }
+    }
+    (usize::MAX, 0)
+}
