@@ -6,11 +6,10 @@ use std::sync::Arc;
 
 use mete_model::quota::{Cause, ExtrasChange, RolePatch, RootPatch, TicketId};
 use mete_model::{
-    AgentId, Claim, ClaimId, Code, FrameworkId, Inventory, NodeKey, Resources, RolePath, RunId,
-    Size, Span, Status, TaskPhase, TaskSpec, Timestamp,
+    AgentId, Claim, ClaimId, FrameworkId, Inventory, NodeKey, Resources, RolePath, RunId, Size,
+    Span, Status, TaskPhase, TaskSpec, Timestamp,
 };
 
-use crate::record::DesiredMembership;
 use crate::ticket::{AnswerKind, Claimant};
 
 /// A command and the time its leader stamped it with.
@@ -576,11 +575,13 @@ pub struct StoreDelete {
     pub expected: Option<u64>,
 }
 
-/// The phase and reason of a run that the master ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MasterEnd {
-    /// The phase it ends in.
-    pub phase: TaskPhase,
-    /// Why.
-    pub reason: Code,
+/// A master's desired Raft membership.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum DesiredMembership {
+    /// Receives the log and has no vote.
+    Learner,
+    /// Has a vote as soon as it has caught up.
+    Voter,
+    /// Is on its way out.
+    Leaving,
 }

@@ -6,8 +6,6 @@ use std::hash::{Hash, Hasher};
 
 use mete_model::{Span, Timestamp};
 
-use crate::record::Agent;
-
 /// The actor recorded for an automatic deactivation of a flapping agent.
 pub const FLAPPING: &str = "flapping";
 
@@ -94,19 +92,5 @@ impl Activity {
             }
             Some(_) | None => {}
         }
-    }
-}
-
-impl Agent {
-    /// Why it gets no new work though it may be ready; `None` if it does.
-    #[must_use]
-    pub fn deactivation(&self) -> Option<&Deactivation> {
-        self.activity.deactivation()
-    }
-
-    /// Whether the agent is neither deactivated nor draining.
-    #[must_use]
-    pub fn takes_new_work(&self) -> bool {
-        self.drain().is_none() && self.deactivation().is_none()
     }
 }

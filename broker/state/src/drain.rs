@@ -2,14 +2,11 @@
 
 use std::hash::{Hash, Hasher};
 
-use mete_model::{AgentId, Span, Timestamp};
-
-use crate::record::Agent;
-use crate::state::State;
+use mete_model::{Span, Timestamp};
 
 /// An agent's drain, if any. The empty value does not affect hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Draining(Option<Box<Drain>>);
+pub struct Draining(pub(crate) Option<Box<Drain>>);
 
 /// A drain that was asked for and not ended.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -35,22 +32,5 @@ impl Hash for Draining {
 impl From<Option<Drain>> for Draining {
     fn from(drain: Option<Drain>) -> Self {
         Self(drain.map(Box::new))
-    }
-}
-
-impl Agent {
-    /// The drain in effect, if any.
-    #[must_use]
-    pub fn drain(&self) -> Option<&Drain> {
-        self.draining.0.as_deref()
-    }
-}
-
-impl State {
-    /// The agent is drained, and nothing runs there any more.
-    #[must_use]
-    pub fn is_drained(&self, agent: AgentId) -> bool {
-        let drains = self.agent(agent).is_some_and(|it| it.drain().is_some());
-        drains && self.names_on(agent).next().is_none()
     }
 }

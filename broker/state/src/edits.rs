@@ -7,7 +7,6 @@ use mete_model::quota::{RoleExtras, RoleQuota, RootQuota};
 use mete_model::{RolePath, Timestamp};
 
 use crate::limits::{KINDS_IN_EDITS, ROLE_EDITS};
-use crate::state::State;
 
 /// One change of a role, or of what is set at the root.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -86,12 +85,5 @@ impl Edits {
 
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &RoleEdit> {
         self.list.iter().map(|edit| &**edit)
-    }
-}
-
-impl State {
-    /// The last changes of the role tree, oldest first.
-    pub fn role_edits(&self) -> impl DoubleEndedIterator<Item = &RoleEdit> {
-        self.edits.iter()
     }
 }

@@ -31,6 +31,7 @@ pub mod drain;
 pub mod due;
 pub mod edits;
 pub mod effect;
+mod fnv;
 mod history;
 pub mod invariants;
 mod ledger;
@@ -44,7 +45,9 @@ mod specs;
 mod state;
 pub mod texts;
 pub mod ticket;
+mod ticket_queries;
 mod tickets;
+mod timers;
 
 /// The highest feature level that this release supports. Any change in behaviour is gated on a new
 /// level, so that two releases never apply a command differently.
@@ -53,15 +56,17 @@ pub const LEVEL: u32 = 2;
 /// The level that roles need for `insist` and percentages.
 pub const EXTRAS_LEVEL: u32 = 2;
 
-pub use command::{AgentCondition, Caller, ChangeRoles, Command, OpenTicket, PlacePlan, Stamped};
+pub use command::{
+    AgentCondition, Caller, ChangeRoles, Command, DesiredMembership, OpenTicket, PlacePlan, Stamped,
+};
 pub use deactivation::{Activity, Deactivation};
 pub use drain::{Drain, Draining};
 pub use edits::{Edited, RoleEdit};
 pub use effect::{Change, Effect, ItemVerdict, LaunchVerdict, Outcome, StoreVerdict, Verdict};
 pub use invariants::Violation;
 pub use record::{
-    Agent, ClaimRecord, DesiredMembership, EndedRun, Framework, Kill, Master, Meta, Places,
-    Replacement, Resizing, Restored, Role, Run, StoreRecord, StoredVerdict, Tombstone,
+    Agent, ClaimRecord, EndedRun, Framework, Kill, Master, Meta, Places, Replacement, Resizing,
+    Restored, Role, Run, StoreRecord, StoredVerdict, Tombstone,
 };
 pub use rejection::{FieldFault, Rejection};
 pub use restore::RestoreParams;

@@ -106,3 +106,6 @@ pub const EARMARK: Span = Span::seconds(30);
 pub const EVICTION_GRACE: Span = Span::seconds(10);
 /// Commands that one call of `State::due` gives at the most.
 pub const DUE_AT_ONCE: usize = 1_000;
+
+/// After a restore, incarnations jump to the next multiple of this.
+pub const RESTORE_INCARNATIONS: u64 = 1_000_000;

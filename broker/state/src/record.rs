@@ -13,9 +13,9 @@ use mete_model::{
     RunId, Size, Span, Status, TaskPhase, TaskSpec, Terms, Timestamp,
 };
 
-use crate::command::{AgentCondition, FrameworkSettings};
-use crate::deactivation::Activity;
-use crate::drain::Draining;
+use crate::command::{AgentCondition, DesiredMembership, FrameworkSettings};
+use crate::deactivation::{Activity, Deactivation};
+use crate::drain::{Drain, Draining};
 use crate::effect::Verdict;
 use crate::texts::Texts;
 use crate::ticket::Reclaimed;
@@ -116,17 +116,6 @@ impl Hash for Master {
     }
 }
 
-/// A master's desired Raft membership.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum DesiredMembership {
-    /// Receives the log and has no vote.
-    Learner,
-    /// Has a vote as soon as it has caught up.
-    Voter,
-    /// Is on its way out.
-    Leaving,
-}
-
 /// A machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Agent {
@@ -150,6 +139,26 @@ pub struct Agent {
     pub draining: Draining,
     /// The log index of the last change.
     pub revision: u64,
+}
+
+impl Agent {
+    /// Why it gets no new work though it may be ready; `None` if it does.
+    #[must_use]
+    pub fn deactivation(&self) -> Option<&Deactivation> {
+        self.activity.deactivation()
+    }
+
+    /// Whether the agent is neither deactivated nor draining.
+    #[must_use]
+    pub fn takes_new_work(&self) -> bool {
+        self.drain().is_none() && self.deactivation().is_none()
+    }
+
+    /// The drain in effect, if any.
+    #[must_use]
+    pub fn drain(&self) -> Option<&Drain> {
+        self.draining.0.as_deref()
+    }
 }
 
 /// A framework that is not torn down.

@@ -11,14 +11,12 @@ use mete_model::{AgentId, FrameworkId, GrantId, Timestamp};
 use crate::apply::{ApplyContext, drain};
 use crate::command::AgentCondition;
 use crate::effect::Change;
+pub use crate::limits::RESTORE_INCARNATIONS;
 use crate::record::{Agent, Restored};
 use crate::state::State;
 
 /// How far revisions and grant ids jump: a year and a half of 20,000 commits per second.
 pub const RESTORE_REVISIONS: u64 = 1_000_000_000_000;
-
-/// Incarnations jump to the next multiple of this.
-pub const RESTORE_INCARNATIONS: u64 = 1_000_000;
 
 /// The parameters of a restore that the backup's records do not contain.
 #[derive(Clone, Copy, Debug)]

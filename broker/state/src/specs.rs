@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mete_model::TaskSpec;
 
-use crate::digest::Fnv;
+use crate::fnv::Fnv;
 
 /// Distinct specs by their hash; a second spec of one hash is simply not shared.
 #[derive(Debug, Default)]

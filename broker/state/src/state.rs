@@ -1,5 +1,5 @@
-//! The [`State`] type: applying and checking commands, and read accessors with a stable order. The
-//! rules of each command are in `apply/`.
+//! The [`State`] type and its read accessors, which iterate in a stable order. `apply/` holds
+//! everything that changes it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,25 +10,19 @@ use mete_model::{
     Timestamp,
 };
 
-use crate::apply::{
-    ApplyContext, Plan, acknowledge, agents, answer, calls, deactivate, demand, drain, frameworks,
-    kill, launch, masters, replace, resize, roles, settle, status, store, teardown, tick, tickets,
-    time_limit,
-};
-use crate::command::{Command, Stamped};
+use crate::command::DesiredMembership;
 use crate::cow_map::CowMap;
-use crate::due::Timers;
-use crate::edits::Edits;
-use crate::effect::{Outcome, Verdict};
+use crate::edits::{Edits, RoleEdit};
+use crate::effect::Verdict;
 use crate::history::History;
 use crate::ledger::Ledger;
 use crate::record::{
-    Agent, ClaimRecord, DesiredMembership, EndedRun, Framework, Master, Meta, Restored, Role, Run,
-    StoreRecord, StoredVerdict, Tombstone,
+    Agent, ClaimRecord, EndedRun, Framework, Master, Meta, Restored, Role, Run, StoreRecord,
+    StoredVerdict, Tombstone,
 };
-use crate::rejection::Rejection;
 use crate::specs::Specs;
 use crate::tickets::Tickets;
+use crate::timers::Timers;
 
 /// What applying a command would do, as far as can be said without doing it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,280 +84,11 @@ pub struct State {
     pub(crate) specs: Specs,
 }
 
-/// Dispatches a command to its validation function, and evaluates `$then` with the plan.
-macro_rules! plan {
-    ($state:expr, $at:expr, $command:expr, $plan:ident => $then:expr) => {
-        match $command {
-            Command::AdmitAgent(admit) => {
-                let $plan = agents::admit($state, admit)?;
-                $then
-            }
-            Command::SetAgentCondition { agent, condition } => {
-                let $plan = agents::set_condition($state, *agent, *condition)?;
-                $then
-            }
-            Command::MarkReplaceable { agent } => {
-                let $plan = replace::mark($state, $at, *agent)?;
-                $then
-            }
-            Command::RemoveAgent { agent, actor } => {
-                let $plan = agents::remove($state, *agent, actor)?;
-                $then
-            }
-            Command::DeactivateAgent {
-                agent,
-                pause,
-                reason,
-                actor,
-            } => {
-                let $plan = deactivate::deactivate($state, $at, *agent, *pause, reason, actor)?;
-                $then
-            }
-            Command::ReactivateAgent { agent, actor } => {
-                let $plan = deactivate::reactivate($state, $at, *agent, actor)?;
-                $then
-            }
-            Command::Subscribe(subscribe) => {
-                let $plan = frameworks::subscribe($state, subscribe)?;
-                $then
-            }
-            Command::Disconnect {
-                framework,
-                incarnation,
-            } => {
-                let $plan = frameworks::disconnect($state, *framework, *incarnation)?;
-                $then
-            }
-            Command::UpdateFramework { caller, settings } => {
-                let $plan = frameworks::update($state, caller.framework, settings)?;
-                $then
-            }
-            Command::UpdateDemand {
-                caller,
-                version,
-                upsert,
-                remove,
-            } => {
-                let $plan = demand::update($state, caller.framework, *version, upsert, remove)?;
-                $then
-            }
-            Command::Suppress {
-                caller,
-                roles,
-                suppressed,
-            } => {
-                let $plan = frameworks::suppress($state, caller.framework, roles, *suppressed)?;
-                $then
-            }
-            Command::SuppressByOperator {
-                framework,
-                suppress,
-                revive,
-                actor,
-            } => {
-                let $plan =
-                    frameworks::suppress_by_operator($state, *framework, suppress, revive, actor)?;
-                $then
-            }
-            Command::Launch(launch) => {
-                let $plan = launch::launch($state, launch)?;
-                $then
-            }
-            Command::LaunchTogether(together) => {
-                let $plan = launch::together($state, together)?;
-                $then
-            }
-            Command::Kill {
-                caller,
-                runs,
-                grace,
-                reason,
-            } => {
-                let $plan = kill::by_framework($state, caller.framework, runs, *grace, reason)?;
-                $then
-            }
-            Command::KillByOperator {
-                runs,
-                grace,
-                reason,
-                actor,
-            } => {
-                let $plan = kill::by_operator($state, runs, *grace, reason, actor)?;
-                $then
-            }
-            Command::RecordStatuses { agent, statuses } => {
-                let $plan = status::record($state, *agent, statuses)?;
-                $then
-            }
-            Command::Acknowledge { caller, items } => {
-                let $plan = acknowledge::acknowledge($state, caller.framework, items)?;
-                $then
-            }
-            Command::WriteStore {
-                caller,
-                puts,
-                deletes,
-            } => {
-                let $plan = store::write($state, caller.framework, puts, deletes)?;
-                $then
-            }
-            Command::Teardown { caller } => {
-                let $plan = teardown::by_framework($state, caller)?;
-                $then
-            }
-            Command::RemoveFramework { framework, actor } => {
-                let $plan = teardown::by_operator($state, *framework, actor)?;
-                $then
-            }
-            Command::ExpireFramework {
-                framework,
-                incarnation,
-            } => {
-                let $plan = teardown::by_time($state, $at, *framework, *incarnation);
-                $then
-            }
-            Command::SetRole {
-                path,
-                weight_milli,
-                actor,
-            } => {
-                let $plan = roles::set($state, path, *weight_milli, actor)?;
-                $then
-            }
-            Command::ChangeRoles(change) => {
-                let $plan = roles::change($state, change)?;
-                $then
-            }
-            Command::RemoveRole { path, actor } => {
-                let $plan = roles::remove($state, path, actor)?;
-                $then
-            }
-            Command::OpenTicket(open) => {
-                let $plan = tickets::open($state, open)?;
-                $then
-            }
-            Command::RecordTimeLimit {
-                caller,
-                runs,
-                limit,
-                labels,
-            } => {
-                let $plan = time_limit::record($state, *caller, runs, *limit, labels)?;
-                $then
-            }
-            Command::Resize { caller, run, size } => {
-                let $plan = resize::resize($state, *caller, run, size)?;
-                $then
-            }
-            Command::AnswerReclaim {
-                caller,
-                ticket,
-                said,
-            } => {
-                let $plan = answer::answer($state, caller.framework, *ticket, said)?;
-                $then
-            }
-            Command::EvictTicket { ticket } => {
-                let $plan = tickets::evict($state, $at, *ticket);
-                $then
-            }
-            Command::ExpireTicket { ticket } => {
-                let $plan = tickets::expire($state, $at, *ticket);
-                $then
-            }
-            Command::CancelTicket {
-                ticket,
-                keep,
-                reason,
-                actor,
-            } => {
-                let $plan = tickets::cancel($state, (*ticket, *keep), reason, actor)?;
-                $then
-            }
-            Command::DrainAgent {
-                agent,
-                within,
-                kill_grace,
-                actor,
-            } => {
-                let $plan = drain::drain($state, $at, *agent, (*within, *kill_grace), actor)?;
-                $then
-            }
-            Command::EndDrain { agent, actor } => {
-                let $plan = drain::end_drain($state, *agent, actor)?;
-                $then
-            }
-            Command::AddMaster(add) => {
-                let $plan = masters::add($state, add)?;
-                $then
-            }
-            Command::SetMaster(set) => {
-                let $plan = masters::set($state, set)?;
-                $then
-            }
-            Command::RemoveMaster { node, actor } => {
-                let $plan = masters::remove($state, *node, actor)?;
-                $then
-            }
-            Command::RaiseLevel { level } => {
-                let $plan = masters::raise_level($state, *level);
-                $then
-            }
-            Command::Tick => {
-                let $plan = tick::tick($state, $at);
-                $then
-            }
-        }
-    };
-}
-
 impl State {
     /// The empty state of a new cluster.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
-    }
-
-    /// Applies the command at log index `revision`.
-    ///
-    /// # Errors
-    /// The [`Rejection`]: nothing at all has changed, here and on every other replica.
-    pub fn apply(&mut self, revision: u64, stamped: &Stamped) -> Result<Outcome, Rejection> {
-        let command = &stamped.command;
-        if let Some(first) = calls::answered(self, command)? {
-            return Ok(Outcome {
-                verdict: first.verdict,
-                revision: first.revision,
-                ..Outcome::default()
-            });
-        }
-        let at = self.meta.clock.max(stamped.at);
-        let mut ctx = ApplyContext::new(revision, at);
-        let verdict = plan!(self, at, command, plan => {
-            // Nothing below can fail.
-            self.meta.revision = revision;
-            self.meta.clock = at;
-            plan.write(self, &mut ctx)
-        });
-        settle::settle(self, &mut ctx);
-        calls::remember(self, command, revision, &verdict);
-        Ok(ctx.into_outcome(verdict))
-    }
-
-    /// Says what [`State::apply`] would do now; changes nothing.
-    ///
-    /// # Errors
-    /// The [`Rejection`] that applying would give.
-    pub fn check(&self, stamped: &Stamped) -> Result<Preview, Rejection> {
-        let command = &stamped.command;
-        if let Some(first) = calls::answered(self, command)? {
-            return Ok(Preview::Repeat {
-                revision: first.revision,
-                verdict: first.verdict,
-            });
-        }
-        let at = self.meta.clock.max(stamped.at);
-        Ok(plan!(self, at, command, plan => plan.preview()))
     }
 
     /// A cheap read-only copy with one framework's record, runs and claims, and all agents. No
@@ -557,6 +282,13 @@ impl State {
         names.filter_map(|(framework, run)| self.run(*framework, run))
     }
 
+    /// The agent is drained, and nothing runs there any more.
+    #[must_use]
+    pub fn is_drained(&self, agent: AgentId) -> bool {
+        let drains = self.agent(agent).is_some_and(|it| it.drain().is_some());
+        drains && self.names_on(agent).next().is_none()
+    }
+
     // Frameworks and roles.
 
     /// All frameworks that are not torn down, by id.
@@ -648,6 +380,11 @@ impl State {
     #[must_use]
     pub fn used_in_all(&self) -> &Charge {
         self.ledger.all()
+    }
+
+    /// The last changes of the role tree, oldest first.
+    pub fn role_edits(&self) -> impl DoubleEndedIterator<Item = &RoleEdit> {
+        self.edits.iter()
     }
 
     // Claims.

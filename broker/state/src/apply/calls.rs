@@ -10,10 +10,9 @@ use mete_model::{Code, FrameworkId};
 
 use crate::command::{Caller, Command};
 use crate::effect::Verdict;
-use crate::limits::{UNANSWERED_CALLS, UNANSWERED_ITEMS};
+use crate::limits::{RESTORE_INCARNATIONS, UNANSWERED_CALLS, UNANSWERED_ITEMS};
 use crate::record::{Framework, StoredVerdict, Tombstone};
 use crate::rejection::Rejection;
-use crate::restore::RESTORE_INCARNATIONS;
 use crate::state::{Calls, State};
 
 /// The first verdict if the command repeats a call, or `None` if it is new.

@@ -10,7 +10,6 @@ use mete_model::{ClaimId, Code, FrameworkId, RolePath};
 use super::validate::Faults;
 use super::{ApplyContext, Plan, calls, preview_of};
 use crate::command::{FrameworkSettings, Subscribe};
-use crate::due::Timer;
 use crate::effect::{Change, Effect, Verdict};
 use crate::limits::{
     FRAMEWORKS, LONGEST_FRAMEWORK_NAME, LONGEST_NAME, NEVER, ROLES_OF_A_FRAMEWORK,
@@ -18,6 +17,7 @@ use crate::limits::{
 use crate::record::{ClaimRecord, Framework};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
+use crate::timers::Timer;
 
 /// A validated subscription.
 #[derive(Debug)]

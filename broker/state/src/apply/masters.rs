@@ -7,10 +7,10 @@ use mete_model::Code;
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, preview_of};
-use crate::command::{AddMaster, SetMaster};
+use crate::command::{AddMaster, DesiredMembership, SetMaster};
 use crate::effect::{Change, Verdict};
 use crate::limits::{LONGEST_ADDRESS, MASTERS};
-use crate::record::{DesiredMembership, Master};
+use crate::record::Master;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 

@@ -10,6 +10,7 @@ pub(crate) mod answer;
 pub(crate) mod calls;
 pub(crate) mod deactivate;
 pub(crate) mod demand;
+mod dispatch;
 pub(crate) mod drain;
 pub(crate) mod frameworks;
 mod freed_quota;

@@ -10,11 +10,11 @@ use mete_model::{AgentId, Code, FrameworkId, Keep, RunId, Span, TaskPhase, Times
 
 use super::{ApplyContext, Plan, preview_of, runs};
 use crate::command::{AgentCondition, HeldRun};
-use crate::due::Timer;
 use crate::effect::{Change, Effect, Verdict};
 use crate::record::{Kill, Places, Run};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
+use crate::timers::Timer;
 
 /// The runs of one agent whose `replace_after` has passed.
 #[derive(Debug)]

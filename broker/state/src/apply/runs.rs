@@ -9,13 +9,13 @@ use std::sync::Arc;
 use mete_model::{Code, FrameworkId, RunId, Status, StatusSource, TaskPhase};
 
 use super::{ApplyContext, gates, replace, resize};
-use crate::due::Timer;
 use crate::effect::{Change, Effect};
 use crate::ledger::Stage;
 use crate::limits::STATUSES_OF_A_RUN;
 use crate::record::{Kill, Run};
 use crate::state::State;
 use crate::ticket::Ticket;
+use crate::timers::Timer;
 
 /// Records a status that is newer than all others of a live run.
 pub(crate) fn record(

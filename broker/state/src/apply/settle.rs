@@ -11,12 +11,12 @@ use mete_model::{AgentId, Code, Counts, FrameworkId, Resources};
 
 use super::ApplyContext;
 use super::freed_quota::FreedQuota;
-use crate::due::Timer;
 use crate::effect::{Change, Effect};
 use crate::limits::EARMARK;
 use crate::record::Run;
 use crate::state::State;
 use crate::ticket::{Claimant, Place, QuotaKinds, Ticket, TicketPhase, Victim, VictimEnd};
+use crate::timers::Timer;
 
 /// Reconciles every open ticket that the command affected.
 pub(crate) fn settle(state: &mut State, ctx: &mut ApplyContext) {

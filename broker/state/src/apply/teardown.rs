@@ -8,11 +8,11 @@ use mete_model::{Code, FrameworkId, RunId, Timestamp};
 use super::validate::Faults;
 use super::{ApplyContext, Plan, preview_of, runs};
 use crate::command::Caller;
-use crate::due::{FAILOVER_TIMEOUT, Timer};
 use crate::effect::{Change, Effect, Verdict};
 use crate::record::{Kill, Tombstone};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
+use crate::timers::{FAILOVER_TIMEOUT, Timer};
 
 #[derive(Debug)]
 pub(crate) struct Teardown<'a> {

@@ -4,10 +4,10 @@ use mete_model::{AgentId, FrameworkId, Timestamp};
 
 use super::{ApplyContext, Plan, preview_of};
 use crate::command::AgentCondition;
-use crate::due::Timer;
 use crate::effect::{Change, Verdict};
 use crate::limits::TOMBSTONES;
 use crate::state::{Preview, State};
+use crate::timers::Timer;
 
 #[derive(Debug)]
 pub(crate) struct Tick {

@@ -14,13 +14,13 @@ use super::validate::Faults;
 use super::{ApplyContext, Plan, launch, masters, preview_of, roles, runs};
 use crate::command::{OpenTicket, PlacePlan};
 use crate::counted::counted_of;
-use crate::due::Timer;
 use crate::effect::{Change, Effect, Verdict};
 use crate::limits::{ITEMS_OF_A_CALL, TICKETS};
 use crate::record::{Kill, Run};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 use crate::ticket::{Place, QuotaKinds, Ticket, TicketPhase, Victim, VictimEnd};
+use crate::timers::Timer;
 
 /// A validated plan.
 #[derive(Debug)]
