@@ -56,7 +56,7 @@ impl Refuse {
         let duration_ms = match self {
             Self::UntilDemandChanges => 0,
             // Nothing at all would read as "until demand changes".
-            Self::For(duration) => wire::span(duration).0.max(1),
+            Self::For(duration) => crate::util::span(duration).0.max(1),
         };
         fw::Refuse { duration_ms }
     }

@@ -4,7 +4,6 @@
 //! immediately on a new stream. The queue holds one item per run, which bounds its size. An item is
 //! dropped only if the master rejects it as invalid.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,8 +13,9 @@ use mete_proto::framework::v1 as fw;
 use mete_proto::types::v1::Verdict;
 
 use crate::calls::ask;
-use crate::core::{Backoff, Core, LinkState, locked};
+use crate::core::{Backoff, Core, LinkState};
 use crate::error::{Error, Reason};
+use crate::util::locked;
 use crate::wire;
 
 /// A run, and up to which of its statuses it was handled.
@@ -23,20 +23,6 @@ type Item = (RunId, u64);
 
 /// Items in one call; with the longest task ids about 1 MiB.
 const MAX_ITEMS: usize = 4_096;
-
-#[derive(Debug, Default)]
-pub(crate) struct AcknowledgeQueue {
-    /// Highest sequence for each run; cumulative, so the highest is enough.
-    items: BTreeMap<RunId, u64>,
-    sending: bool,
-}
-
-impl AcknowledgeQueue {
-    fn note(&mut self, run: RunId, sequence: u64) {
-        let highest = self.items.entry(run).or_default();
-        *highest = (*highest).max(sequence);
-    }
-}
 
 /// Records that `run` was handled up to `sequence`, and schedules the acknowledgement.
 pub(crate) fn acknowledge(core: &Arc<Core>, items: impl IntoIterator<Item = (RunId, u64)>) {

@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use crate::client::FrameworkServiceClient;
-use crate::core::{Core, Link, locked};
+use crate::util::locked;
 
 const OUTGOING: usize = 512;
 
@@ -46,26 +46,14 @@ impl Drop for CallStream {
     }
 }
 
-/// Opens the link's stream of calls, unless the link is lost first. Nobody waits for it.
-pub(crate) async fn open_for(core: Arc<Core>, link: Arc<Link>) {
-    let generation = link.generation;
-    let opened = tokio::select! {
-        opened = CallStream::open(link.client.clone()) => opened,
-        () = core.link_lost(generation) => return,
-    };
-    match opened {
-        // It is opened once.
-        Ok(calls) => drop(link.calls.set(calls)),
-        Err(status) => tracing::debug!(%status, "no call stream; using unary calls"),
-    }
-}
-
 impl CallStream {
     /// Opens the stream.
     ///
     /// # Errors
     /// What the master says.
-    async fn open(mut client: FrameworkServiceClient<Channel>) -> Result<Self, Box<Status>> {
+    pub(crate) async fn open(
+        mut client: FrameworkServiceClient<Channel>,
+    ) -> Result<Self, Box<Status>> {
         let (outgoing, calls) = mpsc::channel(OUTGOING);
         let answers = client.calls(ReceiverStream::new(calls)).await?.into_inner();
         let waiting = Arc::<Mutex<Waiting>>::default();

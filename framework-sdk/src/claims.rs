@@ -259,7 +259,7 @@ impl Claim {
     /// [`Slot::longest`](crate::Slot::longest) reports the time they get.
     #[must_use]
     pub fn shortest(mut self, time: Duration) -> Self {
-        self.terms.shortest = Some(crate::wire::span(time));
+        self.terms.shortest = Some(crate::util::span(time));
         self
     }
 
@@ -311,7 +311,7 @@ impl Claim {
     /// How long a task needs to stop or to write a checkpoint.
     #[must_use]
     pub fn stop_time(mut self, time: Duration) -> Self {
-        self.terms.stop_time = Some(crate::wire::span(time));
+        self.terms.stop_time = Some(crate::util::span(time));
         self
     }
 
@@ -319,7 +319,7 @@ impl Claim {
     /// `starve_after`. Later claims of the role may then wait if they would overlap its start.
     #[must_use]
     pub fn reserve_after(mut self, time: Duration) -> Self {
-        self.terms.reserve_after = Some(crate::wire::span(time));
+        self.terms.reserve_after = Some(crate::util::span(time));
         self
     }
 
@@ -422,7 +422,7 @@ impl Claim {
             count: self.count,
             priority: self.priority,
             labels: self.labels.clone(),
-            expected_runtime: self.expected_runtime.map(crate::wire::span),
+            expected_runtime: self.expected_runtime.map(crate::util::span),
             terms: self.terms()?,
         })
     }

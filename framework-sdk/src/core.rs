@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use mete_model::RolePath;
@@ -11,18 +11,33 @@ use rand::RngExt as _;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tonic::transport::Channel;
 
-use crate::acknowledge::AcknowledgeQueue;
 use crate::call_stream::CallStream;
 use crate::client::{FrameworkServiceClient, SharedDial};
-use crate::demand::DemandQueue;
+use crate::config::SessionConfig;
 use crate::error::{Error, Reason, Result};
 use crate::event_queue::EventQueue;
 use crate::offer_queue::OfferQueue;
-use crate::session::{Connection, SessionConfig};
+use crate::outbox::{AcknowledgeQueue, DemandQueue};
+use crate::util::locked;
 use crate::view::View;
 
 /// Unanswered calls at most; the master refuses from 1 024 on.
 const WINDOW: usize = 512;
+
+/// The state of the session's event stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Connection {
+    /// Looking for the leader.
+    Connecting,
+    /// The stream is open.
+    Connected {
+        /// The leader's address.
+        address: String,
+    },
+    /// The session has ended.
+    Closed,
+}
 
 /// Where calls go at the moment.
 #[derive(Clone, Debug)]
@@ -119,11 +134,6 @@ pub(crate) struct Core {
     pub(crate) wake: Notify,
     run_number: AtomicU64,
     teardown_asked: AtomicBool,
-}
-
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No holder of these locks can panic half-way through a change that others would misread.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Core {

@@ -3,7 +3,7 @@
 //! An unchanged claim is not sent. If a merged update is refused, each change is resent separately,
 //! so that every caller gets the result of its own change.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::{ClaimId, Code};
@@ -13,33 +13,16 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 
 use crate::calls::ask;
-use crate::core::{Core, locked};
+use crate::core::Core;
 use crate::error::{Error, Result};
+use crate::outbox::{Change, Part};
+use crate::util::locked;
 
 /// Parts merged into one update stay below this, far from the largest message.
 const MERGED_BYTES: usize = 512 << 10;
 
 /// Times that a version may turn out to be too low before the caller hears of it.
 const VERSION_TRIES: u32 = 5;
-
-/// Claims to put and claims to withdraw, in one step.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Change {
-    pub(crate) upsert: Vec<mete_model::Claim>,
-    pub(crate) remove: Vec<ClaimId>,
-}
-
-#[derive(Debug)]
-struct Part {
-    change: Change,
-    done: oneshot::Sender<Result<()>>,
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct DemandQueue {
-    parts: VecDeque<Part>,
-    sending: bool,
-}
 
 /// Returns once the master has the change.
 pub(crate) async fn declare(core: &Arc<Core>, change: Change) -> Result<()> {

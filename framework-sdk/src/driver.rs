@@ -14,13 +14,11 @@ use tokio::time::Instant;
 use tonic::Streaming;
 
 use crate::acknowledge::acknowledge;
-use crate::call_stream::open_for;
+use crate::call_stream::CallStream;
 use crate::client::{Advice, advise, framework_client};
-use crate::core::{Backoff, Core, Identity, Link, LinkState};
+use crate::core::{Backoff, Connection, Core, Identity, Link, LinkState};
 use crate::error::{Error, Result};
 use crate::event::{Connected, Event, Rescinded, Snapshot};
-use crate::offers::Offer;
-use crate::session::Connection;
 use crate::task::TaskUpdate;
 use crate::view::{Receipt, ReceivedSnapshot};
 use crate::wire;
@@ -158,7 +156,7 @@ impl Driver {
 
         let (identity, connected) = self.snapshot(&mut stream).await?;
         self.identity = Some(identity.clone());
-        *crate::core::locked(&self.core.identity) = Some(identity.clone());
+        *crate::util::locked(&self.core.identity) = Some(identity.clone());
         self.generation += 1;
         self.backoff.reset();
         self.redirects = 0;
@@ -175,7 +173,7 @@ impl Driver {
             *state = LinkState::Up(Arc::clone(&link));
             true
         });
-        tokio::spawn(open_for(Arc::clone(&self.core), link));
+        tokio::spawn(open_call_stream(Arc::clone(&self.core), link));
         self.core.connection.send_replace(Connection::Connected {
             address: address.to_owned(),
         });
@@ -187,7 +185,7 @@ impl Driver {
 
     fn subscribe_request(&self) -> fw::SubscribeRequest {
         let config = &self.core.config;
-        let roles = crate::core::locked(&self.core.roles).clone();
+        let roles = crate::util::locked(&self.core.roles).clone();
         let (suppressed_roles, resume_revision) = {
             let view = self.core.view();
             (view.suppressed.clone(), view.resume_revision())
@@ -197,7 +195,9 @@ impl Driver {
             roles: roles.iter().map(ToString::to_string).collect(),
             suppressed_roles,
             incarnation: self.identity.as_ref().map_or(0, |id| id.incarnation),
-            failover_timeout_ms: config.failover_timeout.map(|span| wire::span(span).0),
+            failover_timeout_ms: config
+                .failover_timeout
+                .map(|span| crate::util::span(span).0),
             ephemeral: config.ephemeral,
             plain_offers: config.plain_offers,
             labels: config.labels.clone(),
@@ -378,7 +378,7 @@ impl Driver {
         let now = Instant::now();
         let mut offers = Vec::with_capacity(wire_offers.offers.len());
         for offer in wire_offers.offers {
-            match Offer::from_wire(offer, now) {
+            match wire::offer_from(offer, now) {
                 Ok(offer) => offers.push(offer),
                 Err(error) => tracing::warn!(%error, "skipped an unreadable offer; it will expire"),
             }
@@ -471,5 +471,19 @@ impl std::fmt::Display for End {
             Self::Lost { why, .. } => f.write_str(why),
             Self::Over(error) => error.fmt(f),
         }
+    }
+}
+
+/// Opens the link's stream of calls, unless the link is lost first. Nobody waits for it.
+async fn open_call_stream(core: Arc<Core>, link: Arc<Link>) {
+    let generation = link.generation;
+    let opened = tokio::select! {
+        opened = CallStream::open(link.client.clone()) => opened,
+        () = core.link_lost(generation) => return,
+    };
+    match opened {
+        // It is opened once.
+        Ok(calls) => drop(link.calls.set(calls)),
+        Err(status) => tracing::debug!(%status, "no call stream; using unary calls"),
     }
 }

@@ -8,7 +8,7 @@ use mete_model::OfferId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::offers::Offer;
+use crate::offer::Offer;
 
 /// Offers that may wait; beyond it the oldest is dropped: it would lapse first.
 const MAX_WAITING: usize = 100_000;

@@ -8,89 +8,21 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mete_model::{
-    AgentId, ClaimId, Code, Enforcement, OfferId, Resources, RolePath, RunId, Shape, Topology,
-};
-use mete_proto::framework::v1 as fw;
+use mete_model::{AgentId, ClaimId, Code, OfferId, Resources, RolePath, RunId, Shape};
 use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::accept::{Accept, Accepting, LaunchVerdict, Mode, Place, Placed, Refuse, not_sent};
 use crate::claims::Claim;
-use crate::error::{Error, Result};
+use crate::error::Result;
+use crate::offer::Offer;
 use crate::session::Session;
 use crate::task::{Launch, TaskSpec};
-use crate::wire;
 
 /// Launches in one accept; the master refuses more.
 const MAX_LAUNCHES: usize = 10_000;
 
-/// Resources of one agent, offered to one role until the offer expires. A launch may still fail.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Offer {
-    /// The offer's id, valid within the leader's term.
-    pub id: OfferId,
-    /// The role to charge.
-    pub role: RolePath,
-    /// The claim that the offer was made for; `None` for a plain offer.
-    pub claim: Option<ClaimId>,
-    /// How many tasks of the claim's shape fit in the offer; 0 for a plain offer.
-    pub slots: u32,
-    /// The id of the first offer of its bundle, or `None` if it is in no bundle. A bundle is used
-    /// in one accept or declined as a whole.
-    pub bundle: Option<OfferId>,
-    /// How many offers the bundle has.
-    pub(crate) bundle_offers: u32,
-    /// See [`Slot::longest`].
-    pub longest: Option<Duration>,
-    /// The agent that has the resources.
-    pub agent: AgentId,
-    /// The node's name.
-    pub node: String,
-    /// The `host:port` of the agent's node API; empty if it has none.
-    pub node_address: String,
-    /// The version of the agent's topology when the offer was made.
-    pub topology_epoch: u64,
-    /// The offered resources, with cores and devices identified by name.
-    pub resources: Resources,
-    /// The agent's hardware topology; `None` if it is flat or the offer has no named resources.
-    pub topology: Option<Arc<Topology>>,
-    /// Labels of the node.
-    pub labels: BTreeMap<String, String>,
-    /// How the agent enforces each kind of resource.
-    pub enforcement: BTreeMap<String, Enforcement>,
-    pub(crate) deadline: Instant,
-}
-
 impl Offer {
-    pub(crate) fn from_wire(wire: fw::Offer, now: Instant) -> Result<Self> {
-        Ok(Self {
-            id: wire::offer_id_from(wire.id)?,
-            role: RolePath::new(&wire.role)?,
-            claim: match wire.claim.as_str() {
-                "" => None,
-                id => Some(ClaimId::new(id)?),
-            },
-            slots: wire.slots,
-            bundle: match wire.bundle {
-                None => None,
-                id => Some(wire::offer_id_from(id)?),
-            },
-            bundle_offers: wire.bundle_offers,
-            longest: wire.longest_ms.map(Duration::from_millis),
-            agent: wire::agent_from(&wire.agent_id)
-                .ok_or_else(|| Error::Protocol("an offer has no agent id".to_owned()))?,
-            node: wire.node,
-            node_address: wire.node_address,
-            topology_epoch: wire.topology_epoch,
-            resources: wire::resources_from(wire.resources)?,
-            topology: wire::topology_from(wire.topology),
-            labels: wire.labels,
-            enforcement: wire::enforcement_from(&wire.enforcement),
-            deadline: now + Duration::from_millis(wire.expires_in_ms),
-        })
-    }
-
     fn place(&self) -> Place {
         Place {
             agent: Some(self.agent),
@@ -98,12 +30,6 @@ impl Offer {
             node_address: self.node_address.clone(),
             role: Some(self.role.clone()),
         }
-    }
-
-    /// The time until the offer expires, on this process's clock.
-    #[must_use]
-    pub fn expires_in(&self) -> Duration {
-        self.deadline.saturating_duration_since(Instant::now())
     }
 }
 

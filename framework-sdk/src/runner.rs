@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::client::SharedDial;
+use crate::config::SessionConfig;
 use crate::error::{Error, Result};
 use crate::framework::Framework;
-use crate::session::{Session, SessionConfig};
+use crate::session::Session;
 
 mod handlers;
 mod held;

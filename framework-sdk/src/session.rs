@@ -4,30 +4,30 @@
 //! stream open. The handle numbers calls and retries them until they are answered. Each method
 //! documents its guarantees; all calls fail immediately once the session is closed.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::quota::TicketId;
-use mete_model::{AgentId, ClaimId, Code, OfferId, RolePath, RunId, TaskId};
-use mete_proto::convert::{
-    At, Faults, check_framework_name, read_roles, write_offer_id, write_run,
-};
+use mete_model::{AgentId, ClaimId, Code, OfferId, RunId, TaskId};
+use mete_proto::convert::{write_offer_id, write_run};
 use mete_proto::framework::v1::{self as fw, answer_reclaim_request::Answer};
 use tokio::sync::{mpsc, watch};
 
 use crate::accept::{Accept, Accepting, LaunchVerdict, Refuse};
 use crate::calls::ask;
 use crate::claims::Claim;
-use crate::client::{SharedDial, TcpDial};
-use crate::core::{Core, locked};
-use crate::demand::{Change, declare};
+use crate::config::{SessionConfig, roles_of};
+use crate::core::{Connection, Core};
+use crate::demand::declare;
 use crate::driver::Driver;
-use crate::error::{Error, FieldError, Reason, Result};
-use crate::event::{Events, Snapshot};
+use crate::error::{Error, Reason, Result};
+use crate::event::Snapshot;
+use crate::event_stream::Events;
 use crate::node::{LogOptions, Logs, NodeClient};
+use crate::outbox::Change;
 use crate::store::Store;
 use crate::task::{ClaimInfo, RunInfo};
+use crate::util::locked;
 use crate::wire;
 
 /// Tasks of one claim, those launched included: the master takes no more.
@@ -36,105 +36,6 @@ const MAX_CLAIM_COUNT: u32 = 100_000;
 const KILLS_AT_ONCE: usize = 4_096;
 
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A framework's registration settings and master addresses.
-#[derive(Clone, Debug)]
-pub struct SessionConfig {
-    /// The `host:port` of each known master. One is enough to discover the others.
-    pub masters: Vec<String>,
-    /// The framework's name. The name and the principal together identify the framework.
-    pub name: String,
-    /// The roles that grants may be charged to. At least one is required.
-    pub roles: Vec<String>,
-    /// How long tasks keep running while the framework is disconnected; `None` means 7 days.
-    pub failover_timeout: Option<Duration>,
-    /// Whether the framework is torn down when its last event stream closes.
-    pub ephemeral: bool,
-    /// Whether to receive plain offers: whole-node offers that need no claim.
-    pub plain_offers: bool,
-    /// Labels for display; the master does not interpret them.
-    pub labels: BTreeMap<String, String>,
-    /// The `host:port` of the framework's own API; empty if it has none.
-    pub service_address: String,
-    /// Heartbeat timeout: the session reconnects if the stream is idle for this long.
-    pub silence: Duration,
-    /// The dialer that opens connections.
-    pub dial: SharedDial,
-}
-
-impl SessionConfig {
-    /// Creates a default configuration for a framework with one role.
-    #[must_use]
-    pub fn new(masters: Vec<String>, name: &str, role: &str) -> Self {
-        Self {
-            masters,
-            name: name.to_owned(),
-            roles: vec![role.to_owned()],
-            failover_timeout: None,
-            ephemeral: false,
-            plain_offers: false,
-            labels: BTreeMap::new(),
-            service_address: String::new(),
-            silence: Duration::from_secs(10),
-            dial: Arc::new(TcpDial::default()),
-        }
-    }
-}
-
-impl SessionConfig {
-    /// Validates the name and roles by the master's rules, as [`Session::open`] does.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`], listing every invalid field.
-    pub fn check(&self) -> Result<()> {
-        let mut faults = Faults::new();
-        check_framework_name(&self.name, At::root("name"), &mut faults);
-        check_roles(&self.roles, &mut faults);
-        refuse(&faults)
-    }
-}
-
-fn check_roles(roles: &[String], faults: &mut Faults) {
-    if roles.is_empty() {
-        faults.add(At::root("roles"), "at least one is needed");
-    }
-    let _sorted = read_roles(roles, At::root("roles"), faults);
-}
-
-fn refuse(faults: &Faults) -> Result<()> {
-    if faults.is_empty() {
-        return Ok(());
-    }
-    let fields = faults.list().iter().map(|fault| FieldError {
-        field: fault.field.clone(),
-        fault: fault.fault.clone(),
-    });
-    Err(Error::fields(fields.collect()))
-}
-
-/// Roles in the order in which they were given.
-fn roles_of(roles: &[String]) -> Result<Vec<RolePath>> {
-    let mut faults = Faults::new();
-    check_roles(roles, &mut faults);
-    refuse(&faults)?;
-    let read: Result<Vec<_>, _> = roles.iter().map(|role| RolePath::new(role)).collect();
-    Ok(read?)
-}
-
-/// The state of the session's event stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Connection {
-    /// Looking for the leader.
-    Connecting,
-    /// The stream is open.
-    Connected {
-        /// The leader's address.
-        address: String,
-    },
-    /// The session has ended.
-    Closed,
-}
 
 /// A session with the master. Dropping every handle does not close it: it runs until a fatal error,
 /// [`Session::disconnect`], [`Session::sever`] or [`Session::teardown`].
@@ -431,7 +332,7 @@ impl Session {
             let request = fw::KillRequest {
                 header: None,
                 runs: part.iter().map(write_run).collect(),
-                grace_ms: grace.map(|grace| wire::span(grace).0),
+                grace_ms: grace.map(|grace| crate::util::span(grace).0),
                 reason: reason.to_owned(),
             };
             let answer = ask(&self.core, request).await?;
@@ -619,7 +520,9 @@ impl Session {
                 .filter(|role| named.contains(role))
                 .collect(),
             roles: named,
-            failover_timeout_ms: config.failover_timeout.map(|span| wire::span(span).0),
+            failover_timeout_ms: config
+                .failover_timeout
+                .map(|span| crate::util::span(span).0),
             plain_offers: config.plain_offers,
             labels: config.labels.clone(),
             service_address: config.service_address.clone(),

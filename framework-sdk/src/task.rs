@@ -90,14 +90,14 @@ impl TaskSpec {
     /// Sets the time from SIGTERM to SIGKILL. The default is 10 s.
     #[must_use]
     pub fn kill_grace(mut self, grace: Duration) -> Self {
-        self.run.kill_grace = Some(crate::wire::span(grace));
+        self.run.kill_grace = Some(crate::util::span(grace));
         self
     }
 
     /// Sets the maximum run time.
     #[must_use]
     pub fn time_limit(mut self, limit: Duration) -> Self {
-        self.run.time_limit = Some(crate::wire::span(limit));
+        self.run.time_limit = Some(crate::util::span(limit));
         self
     }
 
@@ -105,7 +105,7 @@ impl TaskSpec {
     /// default none may until the agent returns or is gone. See [`crate::Launch::replaces`].
     #[must_use]
     pub fn replace_after(mut self, patience: Duration) -> Self {
-        self.run.partition.replace_after = Some(crate::wire::span(patience));
+        self.run.partition.replace_after = Some(crate::util::span(patience));
         self
     }
 
@@ -121,7 +121,7 @@ impl TaskSpec {
     /// not exceed `replace_after`. Containers do not support it.
     #[must_use]
     pub fn stop_if_silent(mut self, silence: Duration) -> Self {
-        self.run.partition.stop_if_silent = Some(crate::wire::span(silence));
+        self.run.partition.stop_if_silent = Some(crate::util::span(silence));
         self
     }
 
@@ -167,7 +167,7 @@ impl TaskSpec {
     #[must_use]
     pub fn fake(mut self, runs_for: Duration, exit_code: u8) -> Self {
         self.run.fake = FakeTask {
-            run: crate::wire::span(runs_for),
+            run: crate::util::span(runs_for),
             exit_code,
         };
         self

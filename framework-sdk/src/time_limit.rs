@@ -10,7 +10,7 @@ use mete_proto::framework::v1 as fw;
 use crate::calls::ask_within;
 use crate::error::{Error, Result};
 use crate::session::Session;
-use crate::wire::span;
+use crate::util::span;
 use crate::{Code, Reason};
 
 const TIMEOUT: Duration = Duration::from_secs(5);

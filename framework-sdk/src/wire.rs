@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::{
-    AgentId, ClaimId, Device, Enforcement, Exit, OfferId, Resources, RolePath, RunId, Span,
-    TaskPhase, Timestamp, Topology,
+    AgentId, ClaimId, Device, Enforcement, Exit, OfferId, Resources, RolePath, RunId, TaskPhase,
+    Timestamp, Topology,
 };
 use mete_proto::convert::{
     At, Faults, read_agent, read_claim, read_device, read_enforcement, read_exit, read_offer_id,
@@ -22,12 +22,8 @@ use tokio::time::Instant;
 
 use crate::error::{Error, Reason, Result};
 use crate::event::{AgentChanged, Reclaim, Replaceable};
+use crate::offer::Offer;
 use crate::task::{AgentCondition, ClaimInfo, RunInfo, TaskUpdate};
-
-/// A length of time in whole milliseconds.
-pub(crate) fn span(duration: Duration) -> Span {
-    Span(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
-}
 
 fn malformed(what: &str, why: impl std::fmt::Display) -> Error {
     Error::Protocol(format!("{what}: {why}"))
@@ -220,5 +216,33 @@ pub(crate) fn verdict_from(wire: Option<pb::Verdict>) -> Result<(), Reason> {
         code: wire.code,
         detail: wire.detail,
         facts: wire.facts,
+    })
+}
+
+pub(crate) fn offer_from(wire: fw::Offer, now: Instant) -> Result<Offer> {
+    Ok(Offer {
+        id: offer_id_from(wire.id)?,
+        role: RolePath::new(&wire.role)?,
+        claim: match wire.claim.as_str() {
+            "" => None,
+            id => Some(ClaimId::new(id)?),
+        },
+        slots: wire.slots,
+        bundle: match wire.bundle {
+            None => None,
+            id => Some(offer_id_from(id)?),
+        },
+        bundle_offers: wire.bundle_offers,
+        longest: wire.longest_ms.map(Duration::from_millis),
+        agent: agent_from(&wire.agent_id)
+            .ok_or_else(|| Error::Protocol("an offer has no agent id".to_owned()))?,
+        node: wire.node,
+        node_address: wire.node_address,
+        topology_epoch: wire.topology_epoch,
+        resources: resources_from(wire.resources)?,
+        topology: topology_from(wire.topology),
+        labels: wire.labels,
+        enforcement: enforcement_from(&wire.enforcement),
+        deadline: now + Duration::from_millis(wire.expires_in_ms),
     })
 }

@@ -207,7 +207,7 @@ impl NodeClient {
     ) -> Result<()> {
         let request = pb::SetTimeLimitRequest {
             run: Some(reference(framework_id, run)),
-            time_limit_ms: limit.map_or(0, |limit| crate::wire::span(limit).0),
+            time_limit_ms: limit.map_or(0, |limit| crate::util::span(limit).0),
         };
         let answer = self.client().await?.set_time_limit(request).await;
         answer.map(drop).map_err(|status| refused(&status))

@@ -15,9 +15,11 @@ use super::held::Held;
 use crate::accept::{LaunchVerdict, Refuse};
 use crate::core::Backoff;
 use crate::error::{Error, Result};
-use crate::event::{Connected, Event, Events};
+use crate::event::{Connected, Event};
+use crate::event_stream::Events;
 use crate::framework::Framework;
-use crate::offers::{Offer, Offers};
+use crate::offer::Offer;
+use crate::offers::Offers;
 use crate::session::Session;
 use crate::task::TaskUpdate;
 
