@@ -10,230 +10,82 @@ use crate::effect::Outcome;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
+/// A `match` that evaluates `$then` in every arm, because each arm's plan has its own type.
+macro_rules! match_plan {
+    ($command:expr, $plan:ident => $then:expr; $($pattern:pat => $validate:expr,)*) => {
+        match $command {
+            $($pattern => {
+                let $plan = $validate;
+                $then
+            })*
+        }
+    };
+}
+
 /// Dispatches a command to its validation function, and evaluates `$then` with the plan.
 macro_rules! plan {
     ($state:expr, $at:expr, $command:expr, $plan:ident => $then:expr) => {
-        match $command {
-            Command::AdmitAgent(admit) => {
-                let $plan = agents::admit($state, admit)?;
-                $then
-            }
-            Command::SetAgentCondition { agent, condition } => {
-                let $plan = agents::set_condition($state, *agent, *condition)?;
-                $then
-            }
-            Command::MarkReplaceable { agent } => {
-                let $plan = replace::mark($state, $at, *agent)?;
-                $then
-            }
-            Command::RemoveAgent { agent, actor } => {
-                let $plan = agents::remove($state, *agent, actor)?;
-                $then
-            }
-            Command::DeactivateAgent {
-                agent,
-                pause,
-                reason,
-                actor,
-            } => {
-                let $plan = deactivate::deactivate($state, $at, *agent, *pause, reason, actor)?;
-                $then
-            }
-            Command::ReactivateAgent { agent, actor } => {
-                let $plan = deactivate::reactivate($state, $at, *agent, actor)?;
-                $then
-            }
-            Command::Subscribe(subscribe) => {
-                let $plan = frameworks::subscribe($state, subscribe)?;
-                $then
-            }
-            Command::Disconnect {
-                framework,
-                incarnation,
-            } => {
-                let $plan = frameworks::disconnect($state, *framework, *incarnation)?;
-                $then
-            }
-            Command::UpdateFramework { caller, settings } => {
-                let $plan = frameworks::update($state, caller.framework, settings)?;
-                $then
-            }
-            Command::UpdateDemand {
-                caller,
-                version,
-                upsert,
-                remove,
-            } => {
-                let $plan = demand::update($state, caller.framework, *version, upsert, remove)?;
-                $then
-            }
-            Command::Suppress {
-                caller,
-                roles,
-                suppressed,
-            } => {
-                let $plan = frameworks::suppress($state, caller.framework, roles, *suppressed)?;
-                $then
-            }
-            Command::SuppressByOperator {
-                framework,
-                suppress,
-                revive,
-                actor,
-            } => {
-                let $plan =
-                    frameworks::suppress_by_operator($state, *framework, suppress, revive, actor)?;
-                $then
-            }
-            Command::Launch(launch) => {
-                let $plan = launch::launch($state, launch)?;
-                $then
-            }
-            Command::LaunchTogether(together) => {
-                let $plan = launch::together($state, together)?;
-                $then
-            }
-            Command::Kill {
-                caller,
-                runs,
-                grace,
-                reason,
-            } => {
-                let $plan = kill::by_framework($state, caller.framework, runs, *grace, reason)?;
-                $then
-            }
-            Command::KillByOperator {
-                runs,
-                grace,
-                reason,
-                actor,
-            } => {
-                let $plan = kill::by_operator($state, runs, *grace, reason, actor)?;
-                $then
-            }
-            Command::RecordStatuses { agent, statuses } => {
-                let $plan = status::record($state, *agent, statuses)?;
-                $then
-            }
-            Command::Acknowledge { caller, items } => {
-                let $plan = acknowledge::acknowledge($state, caller.framework, items)?;
-                $then
-            }
-            Command::WriteStore {
-                caller,
-                puts,
-                deletes,
-            } => {
-                let $plan = store::write($state, caller.framework, puts, deletes)?;
-                $then
-            }
-            Command::Teardown { caller } => {
-                let $plan = teardown::by_framework($state, caller)?;
-                $then
-            }
-            Command::RemoveFramework { framework, actor } => {
-                let $plan = teardown::by_operator($state, *framework, actor)?;
-                $then
-            }
-            Command::ExpireFramework {
-                framework,
-                incarnation,
-            } => {
-                let $plan = teardown::by_time($state, $at, *framework, *incarnation);
-                $then
-            }
-            Command::SetRole {
-                path,
-                weight_milli,
-                actor,
-            } => {
-                let $plan = roles::set($state, path, *weight_milli, actor)?;
-                $then
-            }
-            Command::ChangeRoles(change) => {
-                let $plan = roles::change($state, change)?;
-                $then
-            }
-            Command::RemoveRole { path, actor } => {
-                let $plan = roles::remove($state, path, actor)?;
-                $then
-            }
-            Command::OpenTicket(open) => {
-                let $plan = tickets::open($state, open)?;
-                $then
-            }
-            Command::RecordTimeLimit {
-                caller,
-                runs,
-                limit,
-                labels,
-            } => {
-                let $plan = time_limit::record($state, *caller, runs, *limit, labels)?;
-                $then
-            }
-            Command::Resize { caller, run, size } => {
-                let $plan = resize::resize($state, *caller, run, size)?;
-                $then
-            }
-            Command::AnswerReclaim {
-                caller,
-                ticket,
-                said,
-            } => {
-                let $plan = answer::answer($state, caller.framework, *ticket, said)?;
-                $then
-            }
-            Command::EvictTicket { ticket } => {
-                let $plan = tickets::evict($state, $at, *ticket);
-                $then
-            }
-            Command::ExpireTicket { ticket } => {
-                let $plan = tickets::expire($state, $at, *ticket);
-                $then
-            }
-            Command::CancelTicket {
-                ticket,
-                keep,
-                reason,
-                actor,
-            } => {
-                let $plan = tickets::cancel($state, (*ticket, *keep), reason, actor)?;
-                $then
-            }
-            Command::DrainAgent {
-                agent,
-                within,
-                kill_grace,
-                actor,
-            } => {
-                let $plan = drain::drain($state, $at, *agent, (*within, *kill_grace), actor)?;
-                $then
-            }
-            Command::EndDrain { agent, actor } => {
-                let $plan = drain::end_drain($state, *agent, actor)?;
-                $then
-            }
-            Command::AddMaster(add) => {
-                let $plan = masters::add($state, add)?;
-                $then
-            }
-            Command::SetMaster(set) => {
-                let $plan = masters::set($state, set)?;
-                $then
-            }
-            Command::RemoveMaster { node, actor } => {
-                let $plan = masters::remove($state, *node, actor)?;
-                $then
-            }
-            Command::RaiseLevel { level } => {
-                let $plan = masters::raise_level($state, *level);
-                $then
-            }
-            Command::Tick => {
-                let $plan = tick::tick($state, $at);
-                $then
-            }
-        }
+        match_plan!($command, $plan => $then;
+            Command::AdmitAgent(admit) => agents::admit($state, admit)?,
+            Command::SetAgentCondition { agent, condition } =>
+                agents::set_condition($state, *agent, *condition)?,
+            Command::MarkReplaceable { agent } => replace::mark($state, $at, *agent)?,
+            Command::RemoveAgent { agent, actor } => agents::remove($state, *agent, actor)?,
+            Command::DeactivateAgent { agent, pause, reason, actor } =>
+                deactivate::deactivate($state, $at, *agent, *pause, reason, actor)?,
+            Command::ReactivateAgent { agent, actor } =>
+                deactivate::reactivate($state, $at, *agent, actor)?,
+            Command::Subscribe(subscribe) => frameworks::subscribe($state, subscribe)?,
+            Command::Disconnect { framework, incarnation } =>
+                frameworks::disconnect($state, *framework, *incarnation)?,
+            Command::UpdateFramework { caller, settings } =>
+                frameworks::update($state, caller.framework, settings)?,
+            Command::UpdateDemand { caller, version, upsert, remove } =>
+                demand::update($state, caller.framework, *version, upsert, remove)?,
+            Command::Suppress { caller, roles, suppressed } =>
+                frameworks::suppress($state, caller.framework, roles, *suppressed)?,
+            Command::SuppressByOperator { framework, suppress, revive, actor } =>
+                frameworks::suppress_by_operator($state, *framework, suppress, revive, actor)?,
+            Command::Launch(launch) => launch::launch($state, launch)?,
+            Command::LaunchTogether(together) => launch::together($state, together)?,
+            Command::Kill { caller, runs, grace, reason } =>
+                kill::by_framework($state, caller.framework, runs, *grace, reason)?,
+            Command::KillByOperator { runs, grace, reason, actor } =>
+                kill::by_operator($state, runs, *grace, reason, actor)?,
+            Command::RecordStatuses { agent, statuses } =>
+                status::record($state, *agent, statuses)?,
+            Command::Acknowledge { caller, items } =>
+                acknowledge::acknowledge($state, caller.framework, items)?,
+            Command::WriteStore { caller, puts, deletes } =>
+                store::write($state, caller.framework, puts, deletes)?,
+            Command::Teardown { caller } => teardown::by_framework($state, caller)?,
+            Command::RemoveFramework { framework, actor } =>
+                teardown::by_operator($state, *framework, actor)?,
+            Command::ExpireFramework { framework, incarnation } =>
+                teardown::by_time($state, $at, *framework, *incarnation),
+            Command::SetRole { path, weight_milli, actor } =>
+                roles::set($state, path, *weight_milli, actor)?,
+            Command::ChangeRoles(change) => roles::change($state, change)?,
+            Command::RemoveRole { path, actor } => roles::remove($state, path, actor)?,
+            Command::OpenTicket(open) => tickets::open($state, open)?,
+            Command::RecordTimeLimit { caller, runs, limit, labels } =>
+                time_limit::record($state, *caller, runs, *limit, labels)?,
+            Command::Resize { caller, run, size } => resize::resize($state, *caller, run, size)?,
+            Command::AnswerReclaim { caller, ticket, said } =>
+                answer::answer($state, caller.framework, *ticket, said)?,
+            Command::EvictTicket { ticket } => tickets::evict($state, $at, *ticket),
+            Command::ExpireTicket { ticket } => tickets::expire($state, $at, *ticket),
+            Command::CancelTicket { ticket, keep, reason, actor } =>
+                tickets::cancel($state, (*ticket, *keep), reason, actor)?,
+            Command::DrainAgent { agent, within, kill_grace, actor } =>
+                drain::drain($state, $at, *agent, (*within, *kill_grace), actor)?,
+            Command::EndDrain { agent, actor } => drain::end_drain($state, *agent, actor)?,
+            Command::AddMaster(add) => masters::add($state, add)?,
+            Command::SetMaster(set) => masters::set($state, set)?,
+            Command::RemoveMaster { node, actor } => masters::remove($state, *node, actor)?,
+            Command::RaiseLevel { level } => masters::raise_level($state, *level),
+            Command::Tick => tick::tick($state, $at),
+        )
     };
 }
 
