@@ -1,4 +1,7 @@
-//! Agent connections (links): registration, heartbeats, status reports and disconnection.
+//! The leader's connections to agents (links): registration, heartbeats, status reports and
+//! disconnection.
+//!
+//! [`Agents`] decides what to send and when an agent has failed, but proposes nothing itself.
 
 mod fencing;
 pub mod flapping;
@@ -8,7 +11,7 @@ pub mod presence;
 pub mod recovering;
 pub mod replacements;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use mete_model::{AgentId, FrameworkId, Inventory, RunId, Span, Status};
@@ -16,19 +19,23 @@ use mete_proto::agent::v1::master_message::Message;
 use mete_proto::agent::v1::{MasterBeacon, Redirect, Welcome};
 use mete_proto::convert::write_run_ref;
 use mete_proto::types::v1::RunRef;
-use mete_state::command::AdmitAgent;
-use mete_state::{AgentCondition, Command, Effect, Preview, State};
+use mete_state::command::{AdmitAgent, HeldRun};
+use mete_state::{AgentCondition, Command, State};
 
-use crate::event::LinkId;
-use crate::leader::agents::fencing::Rivals;
-use crate::leader::agents::lease::{LeaseConfirmation, LeaseRound};
-use crate::leader::applied::Waiting;
-use crate::leader::dispatch::{Dispatched, discards};
-use crate::leader::offers::book::RescindReason;
-use crate::leader::preflight;
-use crate::leader::{LeaderTerm, Now};
+use crate::config::Timing;
+use crate::event::{LinkId, Monotonic};
+use crate::leader::clock::Now;
+use crate::leader::counters::Counters;
+use crate::leader::dispatch::{Dispatched, ToAgent, discards};
+use crate::mint::Mint;
 use crate::request::Refusal;
 use crate::session::agent::AgentOutbox;
+use fencing::Rivals;
+use flapping::Flapping;
+use lease::{LeaseConfirmation, LeaseRound};
+use presence::Presence;
+use recovering::RecoveringAgents;
+use replacements::Replacements;
 
 /// The highest status sequence number accepted from an agent. The master needs higher numbers for
 /// the terminal statuses that it generates itself.
@@ -41,12 +48,12 @@ const MAX_DISCARDS_PER_WELCOME: usize = 500;
 
 /// One open stream of an agent.
 #[derive(Debug)]
-pub(crate) struct Link {
+struct Link {
     outbox: Arc<AgentOutbox>,
     /// The agent's registration, with its latest inventory.
-    pub(crate) hello: AdmitAgent,
+    hello: AdmitAgent,
     /// The first confirmation round that covers the registration.
-    pub(crate) came: LeaseRound,
+    came: LeaseRound,
     /// Set once the agent is admitted.
     agent: Option<AgentId>,
     /// The agent's latest heartbeat number, and the round that covers it.
@@ -58,34 +65,29 @@ pub(crate) struct Link {
     /// Statuses received but not proposed yet.
     statuses: Vec<(FrameworkId, Status)>,
     /// Other processes that asked for this agent's identity.
-    pub(crate) rivals: Rivals,
+    rivals: Rivals,
 }
 
 impl Link {
-    /// Rises with each heartbeat.
-    pub(crate) fn progress(&self) -> u64 {
-        self.progress.0
-    }
-
     /// Advances the acknowledged heartbeat as far as confirmed rounds allow.
-    fn settle(&mut self, assurance: &LeaseConfirmation) {
+    fn settle(&mut self, lease: &LeaseConfirmation) {
         for (progress, poll) in [self.polled, self.progress] {
-            if assurance.covers(poll) {
+            if lease.covers(poll) {
                 self.assured = progress;
             }
         }
     }
 
-    fn progressed(&mut self, progress: u64, assurance: &LeaseConfirmation) {
-        self.settle(assurance);
-        if self.progress.1 != assurance.next() {
-            self.polled = self.progress;
-        }
-        self.progress = (progress, assurance.next());
+    fn end(&self, why: &Refusal) {
+        end_outbox(&self.outbox, why);
     }
 
-    pub(crate) fn end(&self, why: &Refusal) {
-        end_outbox(&self.outbox, why);
+    fn progressed(&mut self, progress: u64, lease: &LeaseConfirmation) {
+        self.settle(lease);
+        if self.progress.1 != lease.next() {
+            self.polled = self.progress;
+        }
+        self.progress = (progress, lease.next());
     }
 }
 
@@ -102,35 +104,92 @@ pub(crate) fn end_outbox(outbox: &AgentOutbox, why: &Refusal) {
     });
 }
 
-impl LeaderTerm {
-    pub(crate) fn hello(
+/// The first result of a registration.
+pub(crate) enum Arrival {
+    /// The link is closed.
+    Refused,
+    /// The state knows the agent.
+    Known,
+    New,
+}
+
+/// The agents' links, and what this leader knows about their liveness.
+#[derive(Debug)]
+pub(crate) struct Agents {
+    term: u64,
+    timing: Timing,
+    links: BTreeMap<LinkId, Link>,
+    /// When each admitted link is due its next heartbeat. All links share one interval, so the
+    /// queue is sorted and only its front is examined.
+    beacons: VecDeque<(Monotonic, LinkId)>,
+    /// Links with buffered statuses, in order of arrival.
+    status_links: Vec<(LinkId, Now)>,
+    presence: Presence,
+    recovering: RecoveringAgents,
+    lease: LeaseConfirmation,
+    flapping: Flapping,
+    replacements: Replacements,
+}
+
+impl Agents {
+    /// Every agent that is ready in the state starts out as recovering.
+    pub(crate) fn begin(term: u64, timing: Timing, state: &State, now: Now) -> Self {
+        Self {
+            term,
+            timing,
+            links: BTreeMap::new(),
+            beacons: VecDeque::new(),
+            status_links: Vec::new(),
+            presence: Presence::new(timing.presence(), now.monotonic, ready_agents(state)),
+            recovering: RecoveringAgents::begin(ready_agents(state)),
+            lease: LeaseConfirmation::default(),
+            flapping: Flapping::begin(timing.flaps, now),
+            replacements: Replacements::begin(now, timing.silence.0),
+        }
+    }
+
+    pub(crate) fn presence(&self) -> &Presence {
+        &self.presence
+    }
+
+    pub(crate) fn recovering(&self) -> &RecoveringAgents {
+        &self.recovering
+    }
+
+    pub(crate) fn is_connected(&self, agent: AgentId) -> bool {
+        self.presence.link(agent).is_some()
+    }
+
+    /// Opens a link unless the rate limit or fencing refuses it, and fills in the agent's id.
+    pub(crate) fn open_link(
         &mut self,
         link: LinkId,
-        mut hello: AdmitAgent,
+        hello: &mut AdmitAgent,
         outbox: Arc<AgentOutbox>,
+        mint: &mut dyn Mint,
         state: &State,
         now: Now,
-    ) {
+    ) -> Arrival {
         if outbox.is_closed() {
-            return;
+            return Arrival::Refused;
         }
         if let Err(again_in) = self.presence.admit(now.monotonic) {
             let detail = "too many agents are connecting at once; retry later";
             end_outbox(&outbox, &Refusal::busy(detail, Span(again_in)));
-            return;
+            return Arrival::Refused;
         }
         // An agent that was removed for good registers as a new one, and its old runs are
         // discarded.
         let known = state.agent_of_key(hello.node_key);
         let known = known.filter(|known| known.condition != AgentCondition::Gone);
         let known = known.map(|known| known.id);
-        hello.agent = known.unwrap_or_else(|| self.mint.agent());
-        if let Some(refusal) = self.fence_agent(&hello, state, now) {
+        hello.agent = known.unwrap_or_else(|| mint.agent());
+        if let Some(refusal) = self.fence_agent(hello, state, now) {
             tracing::warn!(node = %hello.node_name, %refusal, "refused a second agent for a node");
             end_outbox(&outbox, &refusal);
-            return;
+            return Arrival::Refused;
         }
-        let came = self.assurance.next();
+        let came = self.lease.next();
         let entry = Link {
             outbox,
             hello: hello.clone(),
@@ -144,63 +203,32 @@ impl LeaderTerm {
         };
         self.links.insert(link, entry);
         if known.is_some() {
-            // A returning agent usually changes nothing, so check it once, after confirmation.
-            self.welcome_when_confirmed(link);
+            Arrival::Known
         } else {
-            self.admit(link, hello, state, now);
+            Arrival::New
         }
     }
 
-    /// Proposes the admission, unless it changes nothing.
-    pub(crate) fn admit(&mut self, link: LinkId, hello: AdmitAgent, state: &State, now: Now) {
-        let known = hello.agent;
-        // Only a confirmed leader may welcome an agent. A commit or a quorum read confirms it.
-        let is_assured = self
-            .links
-            .get(&link)
-            .is_none_or(|entry| entry.agent.is_some() || self.assurance.covers(entry.came));
-        let command = Command::AdmitAgent(hello);
-        let (command, checked) = self.check(state, command, now);
-        match checked {
-            Err(refusal) => self.reject_link(link, &refusal),
-            Ok(Preview::NoChange(_) | Preview::Repeat { .. }) if !is_assured => {
-                self.welcome_when_confirmed(link);
-            }
-            Ok(Preview::NoChange(mete_state::Verdict::Admitted { agent, discard })) => {
-                self.welcome(link, agent, &discard, state, now);
-            }
-            Ok(Preview::NoChange(_) | Preview::Repeat { .. }) => {
-                self.welcome(link, known, &[], state, now);
-            }
-            Ok(Preview::Change) => {
-                self.log(command, now, Waiting::Admit { link });
-            }
-        }
-    }
-
-    fn reject_link(&mut self, link: LinkId, refusal: &Refusal) {
+    /// Closes a link whose registration or statuses were refused.
+    pub(crate) fn reject_link(&mut self, link: LinkId, refusal: &Refusal) {
         if let Some(link) = self.links.remove(&link) {
             tracing::warn!(node = %link.hello.node_name, %refusal, "refused to register an agent");
             link.end(refusal);
         }
     }
 
-    /// The admission was rejected when it applied.
-    pub(crate) fn admission_refused(&mut self, link: LinkId, refusal: &Refusal) {
-        self.reject_link(link, refusal);
-    }
-
-    /// Welcomes an admitted agent and sends it everything that it is owed.
-    pub(crate) fn welcome(
+    /// Sends the welcome to an admitted agent, unless it has one. Returns false if the link has
+    /// closed.
+    pub(crate) fn send_welcome(
         &mut self,
         link: LinkId,
         agent: AgentId,
         discard: &[(FrameworkId, RunId)],
-        state: &State,
+        masters: &[String],
         now: Now,
-    ) {
+    ) -> bool {
         let Some(entry) = self.links.get_mut(&link) else {
-            return;
+            return false;
         };
         let is_first = entry.agent.is_none();
         entry.agent = Some(agent);
@@ -215,7 +243,7 @@ impl LeaderTerm {
                 term: self.term,
                 beacon_ms: self.timing.beacon.0,
                 discard,
-                masters: self.masters.clone(),
+                masters: masters.to_vec(),
             };
             entry.outbox.put(|queue| {
                 queue.open(
@@ -227,10 +255,20 @@ impl LeaderTerm {
             let due = now.monotonic.after(self.timing.beacon.0);
             self.beacons.push_back((due, link));
         }
-        if self.presence.is_awaited(agent) {
-            self.returning.back(agent, state.revision());
-            self.tell_ready(agent, state, now);
+        true
+    }
+
+    /// Notes the return of a recovering agent; false if it was not recovering.
+    pub(crate) fn recover(&mut self, agent: AgentId, revision: u64) -> bool {
+        let is_awaited = self.presence.is_awaited(agent);
+        if is_awaited {
+            self.recovering.back(agent, revision);
         }
+        is_awaited
+    }
+
+    /// Makes this the agent's link, and closes its previous one.
+    pub(crate) fn connect(&mut self, agent: AgentId, link: LinkId, now: Now) {
         if let Some(older) = self.presence.here(agent, link, now.monotonic)
             && older != link
             && let Some(older) = self.links.remove(&older)
@@ -242,47 +280,25 @@ impl LeaderTerm {
             older.end(&refusal);
             self.flapping.lost(agent, now);
         }
-        self.stale.agent(agent);
-        self.send_owed_to_agent(agent, state);
     }
 
-    /// Tells frameworks that a recovering agent is ready. Its return logs no command, so no effect
-    /// would tell them.
-    fn tell_ready(&mut self, agent: AgentId, state: &State, now: Now) {
-        let condition = AgentCondition::Ready;
-        let mut frameworks: Vec<FrameworkId> =
-            state.names_on(agent).map(|(name, _)| *name).collect();
-        // Runs are sorted by framework, so duplicates are adjacent.
-        frameworks.dedup();
-        let mut dispatched = Dispatched::default();
-        for framework in frameworks {
-            let effect = Effect::TellAgent {
-                framework,
-                agent,
-                condition,
-            };
-            dispatched.add(state, state.revision(), &effect);
-        }
-        for (framework, events) in dispatched.frameworks {
-            self.send_to_framework(framework, events, now);
-        }
+    /// Connects an agent without a link, for a dry run.
+    pub(crate) fn connect_simulated(&mut self, agent: AgentId, link: LinkId, now: Now) {
+        self.presence.here(agent, link, now.monotonic);
     }
 
     /// Resends everything that the agent is owed. Agents ignore duplicates.
-    fn send_owed_to_agent(&mut self, agent: AgentId, state: &State) {
+    pub(crate) fn send_owed(&self, agent: AgentId, state: &State, counters: &mut Counters) {
         let mut dispatched = Dispatched::default();
         for effect in state.owed_to_agent(agent) {
             dispatched.add(state, state.revision(), &effect);
         }
-        self.send_to_agents(dispatched.agents);
+        self.send(dispatched.agents, counters);
     }
 
     /// Queues messages for agents. Messages for a full outbox or a disconnected agent are dropped
     /// and recomputed from the state later.
-    pub(crate) fn send_to_agents(
-        &mut self,
-        batches: BTreeMap<AgentId, crate::leader::dispatch::ToAgent>,
-    ) {
+    pub(crate) fn send(&self, batches: BTreeMap<AgentId, ToAgent>, counters: &mut Counters) {
         for (agent, batch) in batches {
             let Some(link) = self.presence.link(agent) else {
                 continue;
@@ -307,17 +323,12 @@ impl LeaderTerm {
                      when it reconnects";
                 link.end(&Refusal::busy(detail, Span::seconds(1)));
             }
-            self.counters.outbox_overflows = self.counters.outbox_overflows.saturating_add(dropped);
+            counters.outbox_overflows = counters.outbox_overflows.saturating_add(dropped);
         }
     }
 
-    pub(crate) fn agent_drained(&mut self, link: LinkId, state: &State) {
-        if let Some(agent) = self.presence.agent(link) {
-            self.send_owed_to_agent(agent, state);
-        }
-    }
-
-    pub(crate) fn statuses(
+    /// Buffers statuses until [`Self::flush_statuses`].
+    pub(crate) fn buffer_statuses(
         &mut self,
         link: LinkId,
         mut statuses: Vec<(FrameworkId, Status)>,
@@ -346,8 +357,13 @@ impl LeaderTerm {
         }
     }
 
-    /// Proposes the buffered statuses, one command per agent.
-    pub(crate) fn flush_statuses(&mut self) {
+    pub(crate) fn has_statuses(&self) -> bool {
+        !self.status_links.is_empty()
+    }
+
+    /// Passes the buffered statuses to `propose` as commands, each with its time of arrival, its
+    /// link and its number of statuses.
+    pub(crate) fn flush_statuses(&mut self, mut propose: impl FnMut(Command, Now, LinkId, u64)) {
         for (link, now) in std::mem::take(&mut self.status_links) {
             let Some(agent) = self.presence.agent(link) else {
                 continue;
@@ -360,118 +376,24 @@ impl LeaderTerm {
                 let rest = statuses.split_off(statuses.len().min(MAX_STATUSES_PER_COMMAND));
                 let count = u64::try_from(statuses.len()).unwrap_or(u64::MAX);
                 let command = Command::RecordStatuses { agent, statuses };
-                self.log(command, now, Waiting::Statuses { link, count });
+                propose(command, now, link, count);
                 statuses = rest;
             }
         }
     }
 
-    pub(crate) fn beacon(&mut self, link: LinkId, progress: u64, now: Now) {
+    pub(crate) fn receive_heartbeat(&mut self, link: LinkId, progress: u64, now: Now) {
         let Some(entry) = self.links.get_mut(&link) else {
             return;
         };
         // A heartbeat without progress comes from the network thread, not the work loop.
         if progress > entry.progress.0 {
-            entry.progressed(progress, &self.assurance);
+            entry.progressed(progress, &self.lease);
             self.presence.heard(link, now.monotonic);
         }
     }
 
-    pub(crate) fn inventory(
-        &mut self,
-        link: LinkId,
-        inventory: Inventory,
-        state: &State,
-        now: Now,
-    ) {
-        let Some(agent) = self.presence.agent(link) else {
-            return;
-        };
-        let Some(entry) = self.links.get_mut(&link) else {
-            return;
-        };
-        entry.hello.inventory = inventory;
-        self.admit_again(agent, state, now);
-    }
-
-    /// Admits a connected agent again, because its inventory changed or it returned while it was
-    /// being marked unreachable.
-    pub(crate) fn admit_again(&mut self, agent: AgentId, state: &State, now: Now) {
-        let Some(link) = self.presence.link(agent) else {
-            return;
-        };
-        let Some(entry) = self.links.get(&link) else {
-            return;
-        };
-        let mut hello = entry.hello.clone();
-        hello.agent = agent;
-        // Its tasks have not changed, so the state knows what it holds.
-        hello.held = preflight::held_by_state(state, agent);
-        self.admit(link, hello, state, now);
-    }
-
-    pub(crate) fn agent_closed(&mut self, link: LinkId, now: Now) {
-        let link_was = self.links.remove(&link);
-        let ended_here = link_was.is_some_and(|link| link.outbox.put(|queue| queue.is_ended()));
-        if let Some(agent) = self.presence.closed(link) {
-            if !ended_here {
-                self.flapping.lost(agent, now);
-            }
-            self.agent_is_away(agent, now);
-        }
-    }
-
-    /// Rescinds the open offers of a disconnected agent.
-    fn agent_is_away(&mut self, agent: AgentId, now: Now) {
-        let open = self.book.open_of_agent(agent);
-        self.rescind(&open, RescindReason::Agent, now);
-        self.stale.agent(agent);
-    }
-
-    /// Marks agents unreachable whose heartbeats have timed out.
-    pub(crate) fn declare_unreachable(&mut self, state: &State, now: Now) {
-        for agent in self.presence.overdue(now.monotonic) {
-            if self.losses.is_agent_in_flight(agent) {
-                continue;
-            }
-            if let Some(link) = self.presence.silent(agent)
-                && let Some(link) = self.links.remove(&link)
-            {
-                let detail = "the agent's heartbeat timed out";
-                link.end(&Refusal::new(mete_model::Code::Unreachable, detail));
-                self.flapping.lost(agent, now);
-            }
-            self.agent_is_away(agent, now);
-            let is_ready = state
-                .agent(agent)
-                .is_some_and(|agent| agent.condition == AgentCondition::Ready);
-            if is_ready {
-                self.losses.log_agent(agent);
-                let condition = AgentCondition::Unreachable;
-                let command = Command::SetAgentCondition { agent, condition };
-                self.log(command, now, Waiting::Lost(agent));
-            } else {
-                self.presence.forget(agent);
-                self.returning.lost(agent);
-            }
-        }
-    }
-
-    /// An operator has removed the agent.
-    pub(crate) fn agent_removed(&mut self, agent: AgentId, now: Now) {
-        if let Some(link) = self.presence.forget(agent)
-            && let Some(link) = self.links.remove(&link)
-        {
-            let detail = "an operator removed this node permanently";
-            link.end(&Refusal::new(mete_model::Code::GoneByOperator, detail));
-        }
-        self.declines.forget_agent(agent);
-        self.flapping.forget(agent);
-        self.returning.lost(agent);
-        self.agent_is_away(agent, now);
-    }
-
-    pub(crate) fn send_beacons(&mut self, now: Now) {
+    pub(crate) fn send_heartbeats(&mut self, now: Now) {
         let next = now.monotonic.after(self.timing.beacon.0);
         while let Some((due, link)) = self.beacons.front().copied()
             && due <= now.monotonic
@@ -479,7 +401,7 @@ impl LeaderTerm {
             self.beacons.pop_front();
             // A closed link leaves the queue.
             if let Some(entry) = self.links.get_mut(&link) {
-                entry.settle(&self.assurance);
+                entry.settle(&self.lease);
                 let beacon = MasterBeacon {
                     term: self.term,
                     heard: Some(entry.assured),
@@ -491,4 +413,125 @@ impl LeaderTerm {
             }
         }
     }
+
+    /// Stores a new inventory. Returns the link's agent, if it is admitted.
+    pub(crate) fn set_inventory(&mut self, link: LinkId, inventory: Inventory) -> Option<AgentId> {
+        let agent = self.presence.agent(link)?;
+        self.links.get_mut(&link)?.hello.inventory = inventory;
+        Some(agent)
+    }
+
+    /// A new registration for a connected agent.
+    pub(crate) fn readmission(
+        &self,
+        agent: AgentId,
+        state: &State,
+    ) -> Option<(LinkId, AdmitAgent)> {
+        let link = self.presence.link(agent)?;
+        let mut hello = self.links.get(&link)?.hello.clone();
+        hello.agent = agent;
+        // Its tasks have not changed, so the state knows what it holds.
+        hello.held = held_by_state(state, agent);
+        Some((link, hello))
+    }
+
+    /// Forgets a closed link. Returns its agent if that is now disconnected.
+    pub(crate) fn link_closed(&mut self, link: LinkId, now: Now) -> Option<AgentId> {
+        let link_was = self.links.remove(&link);
+        let ended_here = link_was.is_some_and(|link| link.outbox.put(|queue| queue.is_ended()));
+        let agent = self.presence.closed(link)?;
+        if !ended_here {
+            self.flapping.lost(agent, now);
+        }
+        Some(agent)
+    }
+
+    /// Starts the heartbeat timeout for ready agents that are not tracked.
+    pub(crate) fn track_ready(&mut self, state: &State, now: Now) {
+        self.presence
+            .await_others(ready_agents(state), now.monotonic);
+    }
+
+    /// Closes the link of an agent whose heartbeat has timed out.
+    pub(crate) fn time_out(&mut self, agent: AgentId, now: Now) {
+        if let Some(link) = self.presence.silent(agent)
+            && let Some(link) = self.links.remove(&link)
+        {
+            let detail = "the agent's heartbeat timed out";
+            link.end(&Refusal::new(mete_model::Code::Unreachable, detail));
+            self.flapping.lost(agent, now);
+        }
+    }
+
+    /// Stops tracking a disconnected agent that the state does not list as ready.
+    pub(crate) fn untrack(&mut self, agent: AgentId) {
+        self.presence.forget(agent);
+        self.recovering.lost(agent);
+    }
+
+    /// The log has marked the agent unreachable.
+    pub(crate) fn marked_unreachable(&mut self, agent: AgentId, now: Now) {
+        self.presence.lost(agent);
+        self.recovering.lost(agent);
+        self.replacements.lost(agent, now);
+    }
+
+    /// The log has admitted the agent or marked it gone.
+    pub(crate) fn clear_unreachable(&mut self, agent: AgentId) {
+        self.replacements.found(agent);
+    }
+
+    /// An operator has reactivated the agent.
+    pub(crate) fn reactivated(&mut self, agent: AgentId) {
+        self.flapping.forget(agent);
+    }
+
+    /// An operator has removed the agent.
+    pub(crate) fn removed(&mut self, agent: AgentId) {
+        if let Some(link) = self.presence.forget(agent)
+            && let Some(link) = self.links.remove(&link)
+        {
+            let detail = "an operator removed this node permanently";
+            link.end(&Refusal::new(mete_model::Code::GoneByOperator, detail));
+        }
+        self.replacements.found(agent);
+        self.flapping.forget(agent);
+        self.recovering.lost(agent);
+    }
+
+    /// See [`Flapping::next_deactivation`].
+    pub(crate) fn next_deactivation(&mut self, state: &State, now: Now) -> Option<Command> {
+        self.flapping.next_deactivation(state, now)
+    }
+
+    /// See [`Replacements::next_agent`].
+    pub(crate) fn next_replaceable(&mut self, state: &State, now: Now) -> Option<AgentId> {
+        self.replacements
+            .next_agent(&self.presence, self.timing.silence, state, now)
+    }
+
+    /// Closes every link at the end of the term.
+    pub(crate) fn end_all(&self, why: &Refusal) {
+        for link in self.links.values() {
+            link.end(why);
+        }
+    }
+}
+
+fn ready_agents(state: &State) -> impl Iterator<Item = AgentId> {
+    let ready = state
+        .agents()
+        .filter(|agent| agent.condition == AgentCondition::Ready);
+    ready.map(|agent| agent.id)
+}
+
+/// The runs that the state records on an agent.
+fn held_by_state(state: &State, agent: AgentId) -> Vec<HeldRun> {
+    let held = state.runs_on(agent).map(|run| HeldRun {
+        framework: run.framework,
+        run: run.id.clone(),
+        phase: run.phase,
+        last_sequence: run.sequence,
+    });
+    held.collect()
 }

@@ -26,14 +26,13 @@ use mete_state::{
 };
 use tokio::sync::oneshot;
 
-use crate::config::Timing;
-use crate::event::{Event, LinkId, Monotonic, StreamId};
-use crate::leader::offers::declines::Declines;
-use crate::leader::{LeaderTerm, Now};
+use crate::event::{Event, Monotonic};
+use crate::leader::clock::Now;
+use crate::leader::term::LeaderTerm;
 use crate::machine::Done;
-use crate::mint::Counted;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Request};
 
+pub use crate::leader::term::simulation::DryRunInput;
 pub use quota::{Edit, ForecastVictim, QuotaForecast};
 pub use tickets::forecast;
 
@@ -49,53 +48,6 @@ const CLAIMS_PER_ROUND: usize = 128;
 /// Limit for commands that trigger further commands within one round.
 const MAX_PASSES: usize = 100;
 
-/// The state and connections that a dry run starts from. Cheap to take on the event loop.
-#[derive(Debug)]
-pub struct DryRunInput {
-    state: State,
-    term: u64,
-    timing: Timing,
-    agents: Vec<AgentId>,
-    frameworks: Vec<FrameworkId>,
-    declines: Declines,
-}
-
-impl LeaderTerm {
-    /// Captures the input of a dry run.
-    #[must_use]
-    pub fn dry_run_input(&self, state: &State) -> DryRunInput {
-        let frameworks = state.frameworks().map(|framework| framework.id);
-        DryRunInput {
-            state: state.clone(),
-            term: self.term,
-            timing: self.timing,
-            agents: self.presence.connected_agents().collect(),
-            frameworks: frameworks
-                .filter(|id| self.streams.is_connected(*id))
-                .collect(),
-            declines: self.declines.clone(),
-        }
-    }
-
-    /// Connects the simulated agents and frameworks.
-    fn attend(&mut self, input: DryRunInput, state: &State, now: Now) {
-        for (number, agent) in (1..).zip(input.agents) {
-            self.presence.here(agent, LinkId(number), now.monotonic);
-            self.stale.agent(agent);
-        }
-        for (number, id) in (1..).zip(input.frameworks) {
-            if let Some(framework) = state.framework(id) {
-                self.streams
-                    .connect_simulated(id, framework.incarnation, StreamId(number));
-                self.stale.framework(id);
-            }
-        }
-        let declined = input.declines.iter().map(|(key, _)| key.clone());
-        self.stale.declined(declined.collect());
-        self.declines = input.declines;
-    }
-}
-
 /// Forecasts the effect of a change to the role tree. It copies the whole state and runs several
 /// allocation rounds, so it must not run on the event loop.
 ///
@@ -106,7 +58,7 @@ pub fn forecast_quota_change(
     change: ChangeRoles,
 ) -> Result<QuotaForecast, Rejection> {
     let mut dry_run = DryRun::begin(input)?;
-    dry_run.term.reclaim.disable_fair_share();
+    dry_run.term.disable_fair_share();
     let change = Command::ChangeRoles(change);
     let stamped = Stamped {
         at: dry_run.now.at,
@@ -138,7 +90,7 @@ struct DryRun {
     index: u64,
     launched: u64,
     spec: Arc<TaskSpec>,
-    /// Runs that were told to stop.
+    /// Runs that are being killed.
     stopping: BTreeSet<(FrameworkId, RunId)>,
     /// Roles above their limit whose `limit_delay` has been simulated.
     waited_for: BTreeSet<RolePath>,
@@ -169,9 +121,8 @@ impl DryRun {
             at: state.clock(),
             monotonic: Monotonic::default(),
         };
-        let (timing, mint) = (input.timing, Box::new(Counted::new(0)));
-        let mut term = LeaderTerm::begin(input.term, timing, mint, String::new(), &state, now);
-        term.attend(input, &state, now);
+        let pause = input.timing.full_round;
+        let term = LeaderTerm::simulate(input, &state, now);
         let stopping = state.all_runs().filter(|run| run.kill.is_some());
         let stopping = stopping.map(|run| (run.framework, run.id.clone()));
         Ok(Self {
@@ -181,7 +132,7 @@ impl DryRun {
             state,
             term,
             now,
-            pause: timing.full_round,
+            pause,
             launched: 0,
             spec: Arc::new(TaskSpec {
                 command: vec!["rehearsed".to_owned()],
@@ -200,7 +151,7 @@ impl DryRun {
                 continue;
             }
             quiet = quiet.saturating_add(1);
-            let others = self.term.reasons.waiting().div_ceil(CLAIMS_PER_ROUND);
+            let others = self.term.reasons().waiting().div_ceil(CLAIMS_PER_ROUND);
             if quiet < QUIET_ROUNDS.saturating_add(others) {
                 continue;
             }
@@ -222,7 +173,7 @@ impl DryRun {
         self.carry_out();
         self.evict();
         self.end();
-        self.term.streams.discard_events();
+        self.term.discard_events();
         is_unfinished || self.state.revision() != before
     }
 
@@ -310,7 +261,7 @@ impl DryRun {
     /// Every framework takes all that it is offered.
     fn accept(&mut self) {
         let mut together: BTreeMap<OfferId, Vec<Offer>> = BTreeMap::new();
-        for booked in self.term.book.iter().filter(|booked| !booked.accepted) {
+        for booked in self.term.book().iter().filter(|booked| !booked.accepted) {
             let offer = &booked.offer;
             let key = offer.bundle.unwrap_or(offer.id);
             together.entry(key).or_default().push(offer.clone());

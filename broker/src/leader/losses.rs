@@ -7,10 +7,9 @@
 use std::collections::BTreeSet;
 
 use mete_model::{AgentId, FrameworkId};
-use mete_state::{AgentCondition, State};
 
 use crate::event::Monotonic;
-use crate::leader::{LeaderTerm, Now};
+use crate::leader::clock::Now;
 
 /// Milliseconds between two scans, and the backoff after a refusal.
 const SCAN_INTERVAL: u64 = 1000;
@@ -34,6 +33,20 @@ impl Losses {
             again: now.monotonic.after(SCAN_INTERVAL),
             refused_until: now.monotonic,
         }
+    }
+
+    /// Whether a scan is due. If so, schedules the next one.
+    pub(crate) fn start_scan(&mut self, now: Now) -> bool {
+        let is_due = now.monotonic >= self.again;
+        if is_due {
+            self.again = now.monotonic.after(SCAN_INTERVAL);
+        }
+        is_due
+    }
+
+    /// Whether the backoff after the last refusal has passed.
+    pub(crate) fn may_propose(&self, now: Now) -> bool {
+        now.monotonic >= self.refused_until
     }
 
     pub(crate) fn is_agent_in_flight(&self, agent: AgentId) -> bool {
@@ -66,29 +79,5 @@ impl Losses {
     pub(crate) fn refused_framework(&mut self, framework: FrameworkId, now: Now) {
         self.settled_framework(framework);
         self.refused_until = now.monotonic.after(SCAN_INTERVAL);
-    }
-}
-
-impl LeaderTerm {
-    /// Proposes the losses that the state does not record yet.
-    pub(crate) fn find_losses(&mut self, state: &State, now: Now) {
-        if now.monotonic >= self.losses.again {
-            self.losses.again = now.monotonic.after(SCAN_INTERVAL);
-            let ready = state
-                .agents()
-                .filter(|agent| agent.condition == AgentCondition::Ready);
-            self.presence
-                .await_others(ready.map(|agent| agent.id), now.monotonic);
-            if now.monotonic >= self.losses.refused_until {
-                self.disconnect_missing(state, now);
-                let away = state.frameworks().filter(|record| record.away.is_some());
-                for framework in away.map(|record| record.id).collect::<Vec<_>>() {
-                    self.log_reconnect(framework, state, now);
-                }
-            }
-        }
-        if now.monotonic >= self.losses.refused_until {
-            self.declare_unreachable(state, now);
-        }
     }
 }

@@ -1,13 +1,182 @@
-//! Offers: the allocator's view, allocation rounds, outstanding offers, declines and direct grants.
+//! Decides which framework is offered which resources, and tracks each offer until it ends.
+//!
+//! [`Offers`] keeps the allocator's view up to date, runs allocation rounds, and validates accepts,
+//! declines and direct grants. It reads the connections of agents and frameworks and sends offers
+//! to frameworks, but proposes no commands itself. None of it is replicated.
 
 pub mod accept;
 mod backfill;
+pub(crate) mod balance;
 pub mod book;
 pub mod declines;
+mod declining;
+pub(crate) mod earmarks;
 pub mod free;
 pub mod grants;
 pub(crate) mod launches;
+mod penalties;
 pub mod reasons;
+mod rescind;
 pub(crate) mod round;
 pub mod targets;
 pub mod view;
+
+use mete_allocator::View;
+use mete_model::{AgentId, FrameworkId};
+use mete_state::{Change, State};
+
+use crate::config::Timing;
+use crate::event::Monotonic;
+use crate::leader::agents::Agents;
+use crate::leader::clock::Now;
+use crate::leader::frameworks::Frameworks;
+use book::OfferBook;
+use declines::Declines;
+use earmarks::Earmarks;
+use grants::Grants;
+use penalties::Penalties;
+use reasons::Reasons;
+use targets::PublishedTargets;
+use view::{Stale, ViewCache, ViewSources};
+
+/// What [`Offers`] reads from the rest of the leader.
+#[derive(Clone, Copy)]
+pub(crate) struct Context<'a> {
+    state: &'a State,
+    agents: &'a Agents,
+    frameworks: &'a Frameworks,
+    now: Now,
+}
+
+impl<'a> Context<'a> {
+    pub(crate) fn new(
+        agents: &'a Agents,
+        frameworks: &'a Frameworks,
+        state: &'a State,
+        now: Now,
+    ) -> Self {
+        Self {
+            state,
+            agents,
+            frameworks,
+            now,
+        }
+    }
+}
+
+/// The offers of one term, and the inputs and results of its allocation rounds.
+#[derive(Debug)]
+pub(crate) struct Offers {
+    timing: Timing,
+    book: OfferBook,
+    declines: Declines,
+    earmarks: Earmarks,
+    grants: Grants,
+    penalties: Penalties,
+    cache: ViewCache,
+    stale: Stale,
+    published: PublishedTargets,
+    reasons: Reasons,
+    last_full_round: Option<Monotonic>,
+    /// The replicated state may be corrupt, so no new offers are made.
+    stopped: bool,
+}
+
+impl Offers {
+    /// Builds the view, with no agent or framework connected.
+    pub(crate) fn begin(term: u64, timing: Timing, state: &State) -> Self {
+        let book = OfferBook::new(term, timing.offer_lifetime);
+        let declines = Declines::default();
+        let cache = ViewCache::build(ViewSources {
+            state,
+            book: &book,
+            declines: &declines,
+            agent_is_here: &|_| false,
+            framework_is_here: &|_| false,
+            penalty_of: &|_| 0,
+            offered_of_ticket: &|_, _| None,
+        });
+        Self {
+            timing,
+            book,
+            declines,
+            earmarks: Earmarks::default(),
+            grants: Grants::default(),
+            penalties: Penalties::default(),
+            cache,
+            stale: Stale::default(),
+            published: PublishedTargets::begin(),
+            reasons: Reasons::default(),
+            last_full_round: None,
+            stopped: false,
+        }
+    }
+
+    pub(crate) fn book(&self) -> &OfferBook {
+        &self.book
+    }
+
+    pub(crate) fn declines(&self) -> &Declines {
+        &self.declines
+    }
+
+    pub(crate) fn earmarks(&self) -> &Earmarks {
+        &self.earmarks
+    }
+
+    pub(crate) fn view(&self) -> &View {
+        self.cache.view()
+    }
+
+    pub(crate) fn published(&self) -> &PublishedTargets {
+        &self.published
+    }
+
+    pub(crate) fn reasons(&self) -> &Reasons {
+        &self.reasons
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.stopped
+    }
+
+    pub(crate) fn set_stopped(&mut self, stopped: bool) {
+        self.stopped = stopped;
+    }
+
+    /// Marks an object that a command has changed, for the next update of the view.
+    pub(crate) fn note_change(&mut self, change: &Change) {
+        self.stale.changed(change);
+    }
+
+    /// Marks an agent that has connected.
+    pub(crate) fn note_agent(&mut self, agent: AgentId) {
+        self.stale.agent(agent);
+    }
+
+    /// Marks a framework that has connected or disconnected.
+    pub(crate) fn note_framework(&mut self, framework: FrameworkId) {
+        self.stale.framework(framework);
+    }
+
+    /// Penalises these frameworks for an unused earmark each, and forgets removed frameworks.
+    pub(crate) fn penalise(&mut self, frameworks: Vec<FrameworkId>, state: &State) {
+        self.penalties
+            .keep(|framework| state.framework(framework).is_some());
+        for framework in frameworks {
+            self.penalties.lapsed(framework);
+            self.stale.framework(framework);
+        }
+    }
+
+    /// Sizes of the collections, for leak tests.
+    #[cfg(test)]
+    pub(crate) fn sizes(&self) -> Vec<usize> {
+        let others = [
+            self.declines.iter().count(),
+            self.reasons.waiting(),
+            self.grants.frameworks(),
+        ];
+        [&self.book.sizes()[..], &others].concat()
+    }
+}

@@ -4,7 +4,6 @@
 //! cluster. The allocator's planner chooses the victims. The state validates each ticket again when
 //! it applies, and carries it out.
 
-mod balance;
 mod cycles;
 mod domains;
 mod excess;
@@ -18,24 +17,22 @@ mod super_gangs;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mete_allocator::reclaim::{self, MOST_TASKS, NoPlan, Rules};
-use mete_allocator::{Placement, Short, Targets, Waiting as StillWaiting};
-use mete_model::quota::{Band, Charge, Kind, ReclaimPolicy, RoleQuota, TicketId};
-use mete_model::{AgentId, Code, FrameworkId, OfferId, Resources, RolePath, Span, Timestamp};
-use mete_state::{
-    ClaimRecord, Claimant, Command, OpenTicket, Preview, QuotaKinds, Role, State, Ticket,
-    TicketPhase,
-};
+use mete_allocator::{Short, Targets, Waiting as StillWaiting};
+use mete_model::quota::{Band, Charge, Kind, ReclaimPolicy, RoleQuota};
+use mete_model::{Code, FrameworkId, RolePath, Span, Timestamp};
+use mete_state::{ClaimRecord, Command, OpenTicket, QuotaKinds, State, Ticket, TicketPhase};
 
-use crate::leader::applied::Waiting;
-use crate::leader::offers::book::{OfferBook, OfferOutcome, OfferSpec};
-use crate::leader::offers::round;
-use crate::leader::{LeaderTerm, Now};
-pub(crate) use balance::promised;
+use crate::leader::clock::Now;
+use crate::leader::offers::Offers;
+use crate::leader::offers::balance::above_limit;
 use domains::Group;
 use fair_share::{BelowTarget, fair_wait, is_due, is_within};
 use history::History;
-use lapses::{Penalties, RecentLapses};
+use lapses::RecentLapses;
 use planning::{Found, Planning, Sources};
+
+pub(crate) use excess::excess;
+pub(crate) use lapses::cancel_declined;
 
 /// Claims planned in one round, least recently examined first.
 const MAX_CLAIMS: usize = 128;
@@ -49,12 +46,6 @@ const OWNER_HEAD_START: u64 = 16;
 /// The leader's in-memory preemption state.
 #[derive(Debug, Default)]
 pub(crate) struct Preemption {
-    /// Outstanding offers of earmarks, by ticket and agent.
-    offers: BTreeMap<(TicketId, AgentId), Earmarked>,
-    /// Tickets that may have an earmark that is not offered yet.
-    awake: BTreeSet<TicketId>,
-    /// Ticket commands in flight. Nothing is planned until they have applied.
-    on_the_way: usize,
     /// The result of each claim's last plan.
     verdicts: BTreeMap<ClaimKey, Verdict>,
     /// Roles that hold more than their limit, and since when.
@@ -65,18 +56,9 @@ pub(crate) struct Preemption {
     lacking: BelowTarget,
     /// Recent preemptions.
     past: History,
-    /// Frameworks that left earmarks unused.
-    penalties: Penalties,
 }
 
 type ClaimKey = (FrameworkId, mete_model::ClaimId);
-
-#[derive(Debug)]
-struct Earmarked {
-    offer: OfferId,
-    resources: Resources,
-    slots: u32,
-}
 
 /// Why a claim got no ticket, and in which round.
 #[derive(Clone, Debug)]
@@ -88,49 +70,11 @@ struct Verdict {
 }
 
 impl Preemption {
-    /// The part of a ticket's earmark on an agent that is currently offered to its claim.
-    pub(crate) fn offered(&self, ticket: TicketId, agent: AgentId) -> Option<&Resources> {
-        let earmarked = self.offers.get(&(ticket, agent))?;
-        Some(&earmarked.resources)
-    }
-
-    /// Whether the offer is of an earmark.
-    pub(crate) fn is_earmarked(&self, offer: OfferId) -> bool {
-        self.offers.values().any(|it| it.offer == offer)
-    }
-
-    /// Marks a changed ticket, which may have more to offer.
-    pub(crate) fn wake(&mut self, ticket: TicketId) {
-        self.awake.insert(ticket);
-    }
-
-    /// How many times a framework's waiting demand is halved.
-    pub(crate) fn penalty_of(&self, framework: FrameworkId) -> u32 {
-        self.penalties.of(framework)
-    }
-
-    /// A framework has accepted an offer.
-    pub(crate) fn accepted(&mut self, framework: FrameworkId) {
-        self.penalties.accepted(framework);
-    }
-
-    /// A ticket command has applied or was refused.
-    pub(crate) fn arrived(&mut self) {
-        self.on_the_way = self.on_the_way.saturating_sub(1);
-    }
-
     /// The round in which a claim was last planned. The sets of a super-gang share one turn.
     fn looked_at(&self, record: &ClaimRecord, state: &State) -> u64 {
         let all = state.waiting_sets(record).chain([record]);
         let verdicts = all.filter_map(|it| self.verdicts.get(&(it.framework, it.claim.id.clone())));
         verdicts.map(|verdict| verdict.round).max().unwrap_or(0)
-    }
-
-    /// The number of tasks in the offers of these tickets.
-    fn slots_of(&self, tickets: &[&Ticket]) -> u32 {
-        let all = self.offers.iter();
-        let own = all.filter(|((of, _), _)| tickets.iter().any(|ticket| ticket.id == *of));
-        own.fold(0, |sum, (_, earmarked)| sum.saturating_add(earmarked.slots))
     }
 
     /// Limits preemption to guarantees, bands and limits.
@@ -171,187 +115,38 @@ impl Preemption {
         }
         waiting
     }
-}
 
-/// Whether the planner's reason is more informative than the allocator's.
-fn overrides(found: Code, reason: Code) -> bool {
-    wants_room(reason) && (reason, found) != (Code::QuotaLimit, Code::NoShape)
-}
-
-/// Whether every master can apply a ticket whose victims free quota and not only room.
-fn knows_quota_tickets(state: &State) -> bool {
-    state.level() >= QuotaKinds::LEVEL
-}
-
-/// Reasons that preemption could lift.
-fn wants_room(reason: Code) -> bool {
-    !matches!(
-        reason,
-        Code::Offered
-            | Code::FrameworkAway
-            | Code::Infeasible
-            | Code::Declined
-            | Code::NoAgents
-            | Code::NotDecided
-            | Code::NothingWaits
-    )
-}
-
-impl LeaderTerm {
-    /// Forgets earmark offers that have ended. A decline cancels the ticket, because its claim does
-    /// not want the resources.
-    pub(crate) fn look_at_earmarked(&mut self, state: &State, now: Now) {
-        let mut declined: Vec<TicketId> = Vec::new();
-        let book: &OfferBook = &self.book;
-        let awake = &mut self.reclaim.awake;
-        self.reclaim.offers.retain(|(ticket, _), earmarked| {
-            if book.get(earmarked.offer).is_some() {
-                return true;
-            }
-            awake.insert(*ticket);
-            let ended = book.ended(earmarked.offer);
-            if ended.is_some_and(|ended| matches!(ended.how, OfferOutcome::Declined(_))) {
-                declined.push(*ticket);
-            }
-            false
-        });
-        for ticket in declined {
-            let cancel = Command::CancelTicket {
-                ticket,
-                keep: 0,
-                reason: lapses::why_declined(ticket, state).to_owned(),
-                actor: String::new(),
-            };
-            self.log_preemption(cancel, state, now);
+    /// Starts a planning round: reads the tickets that have ended, and wakes the open ones.
+    pub(crate) fn begin_round(&mut self, offers: &mut Offers, state: &State, now: Now) {
+        self.rounds = self.rounds.saturating_add(1);
+        offers.penalise(self.past.read(state, now.at), state);
+        self.past
+            .cycles
+            .expire(state, offers.published().revision, now.at);
+        for ticket in state.open_tickets().filter(|it| it.claimant.is_some()) {
+            offers.wake_ticket(ticket.id);
         }
-    }
-
-    /// Offers the tickets' earmarked resources to their claims.
-    pub(crate) fn offer_earmarks(&mut self, state: &State, now: Now) {
-        for id in std::mem::take(&mut self.reclaim.awake) {
-            let ticket = state.ticket(id).filter(|ticket| !ticket.phase.is_over());
-            if let Some((ticket, claimant)) =
-                ticket.and_then(|it| Some((it, it.claimant.as_ref()?)))
-            {
-                self.offer_earmark(ticket, claimant, state, now);
-            }
-        }
-    }
-
-    /// The ticket's ready earmarks that are not offered yet.
-    fn earmarks_of(
-        &self,
-        ticket: &Ticket,
-        record: &ClaimRecord,
-        state: &State,
-    ) -> Vec<(TicketId, OfferSpec)> {
-        let (framework, claim, role) = (record.framework, &record.claim.id, &record.claim.role);
-        // A gang is offered as a whole, so it waits while any of its agents is disconnected.
-        let is_away = |(agent, _): &(AgentId, _)| self.presence.link(*agent).is_none();
-        if record.claim.terms.is_gang() && state.earmarks(ticket).iter().any(is_away) {
-            return Vec::new();
-        }
-        let offered = self.book.slots_of(framework, claim);
-        let mut wanted = record.remaining().saturating_sub(offered);
-        let mut parts = Vec::new();
-        for (agent, slots) in state.earmarks(ticket) {
-            let is_offered = self.reclaim.offered(ticket.id, agent).is_some();
-            if is_offered || self.presence.link(agent).is_none() {
-                continue;
-            }
-            let taken = slots
-                .len()
-                .min(usize::try_from(wanted).unwrap_or(usize::MAX));
-            let slots = slots.get(..taken).unwrap_or_default();
-            if slots.is_empty() {
-                break;
-            }
-            let mut resources = Resources::default();
-            slots.iter().for_each(|slot| resources.add(slot));
-            let slots = u32::try_from(taken).unwrap_or(u32::MAX);
-            wanted = wanted.saturating_sub(slots);
-            let placement = Placement {
-                framework,
-                role: role.clone(),
-                claim: Some(claim.clone()),
-                agent,
-                resources,
-                slots,
-            };
-            parts.push((ticket.id, round::wanted(placement, state)));
-        }
-        parts
-    }
-
-    fn offer_earmark(&mut self, ticket: &Ticket, claimant: &Claimant, state: &State, now: Now) {
-        let (framework, claim) = (claimant.framework, &claimant.claim);
-        let settings = state.framework(framework).map(|known| &known.settings);
-        let (Some(record), Some(settings)) = (state.claim(framework, claim), settings) else {
-            return;
-        };
-        let role = &record.claim.role;
-        if !self.streams.is_connected(framework) || settings.suppressed.contains(role) {
-            return;
-        }
-        let parts = if state.missing_sets(record) > 1 {
-            self.earmarks_of_sets(record, state)
-        } else {
-            self.earmarks_of(ticket, record, state)
-        };
-        let (tickets, parts): (Vec<TicketId>, Vec<OfferSpec>) = parts.into_iter().unzip();
-        let earmarked = parts.iter().zip(tickets).map(|(part, ticket)| {
-            let key = (ticket, part.agent);
-            (key, part.resources.clone(), part.slots)
-        });
-        let earmarked: Vec<_> = earmarked.collect();
-        let made = if record.claim.terms.is_gang() && parts.len() > 1 {
-            self.book.make_bundle(parts, now.at, now.monotonic)
-        } else {
-            let parts = parts.into_iter();
-            parts
-                .map(|part| self.book.make(part, now.at, now.monotonic))
-                .collect()
-        };
-        for ((key, resources, slots), offer) in earmarked.into_iter().zip(&made) {
-            let earmarked = Earmarked {
-                offer: *offer,
-                resources,
-                slots,
-            };
-            self.reclaim.offers.insert(key, earmarked);
-        }
-        self.send_offers(framework, (&made, &BTreeMap::new()), state, now);
     }
 
     /// Plans tickets for entitled claims, and for roles that have exceeded their limit for too
     /// long.
-    pub(crate) fn plan_preemption(&mut self, state: &State, now: Now) {
-        if self.reclaim.on_the_way > 0 {
-            return;
-        }
-        self.reclaim.rounds = self.reclaim.rounds.saturating_add(1);
-        self.read_past(state, now);
-        let open = state.open_tickets().filter(|it| it.claimant.is_some());
-        self.reclaim.awake.extend(open.map(|ticket| ticket.id));
-        self.shrink_tickets(state, now);
-        for cancel in super_gangs::cancel_incomplete(state).chain(lapses::cancel_too_small(state)) {
-            self.log_preemption(cancel, state, now);
-        }
+    pub(crate) fn plan(&mut self, offers: &Offers, state: &State, now: Now) -> Vec<Command> {
         let limits = self.limits_passed(state, now);
-        let candidates = self.candidates(state, now);
-        self.forget_verdicts(state);
+        let candidates = self.candidates(offers, state, now);
+        self.forget_verdicts(offers, state);
         if limits.is_empty() && candidates.is_empty() {
-            return;
+            return Vec::new();
         }
         let graces = candidates.iter().map(|candidate| candidate.grace);
         let mut planning = Planning::of(Sources {
             state,
-            view: self.kept.view(),
-            targets: &self.published.targets,
-            revision: self.published.revision,
-            book: &self.book,
-            declines: &self.declines,
-            reclaim: &self.reclaim,
+            view: offers.view(),
+            targets: &offers.published().targets,
+            revision: offers.published().revision,
+            book: offers.book(),
+            declines: offers.declines(),
+            earmarks: offers.earmarks(),
+            preemption: self,
             now: now.at,
             soon: graces.min().unwrap_or_default(),
         });
@@ -364,80 +159,43 @@ impl LeaderTerm {
                     .map(Command::OpenTicket),
             );
         }
-        let (verdicts, planned) = plan_all(&mut planning, candidates, (state, self.reclaim.rounds));
+        let (verdicts, planned) = plan_all(&mut planning, candidates, (state, self.rounds));
         commands.extend(super_gangs::enough_or_none(planned, state).map(Command::OpenTicket));
-        self.reclaim.verdicts.extend(verdicts);
-        for command in commands {
-            self.log_preemption(command, state, now);
-        }
+        self.verdicts.extend(verdicts);
+        commands
     }
 
     /// Forgets the results for claims that have stopped waiting or lost their entitlement.
-    fn forget_verdicts(&mut self, state: &State) {
-        let mut verdicts = std::mem::take(&mut self.reclaim.verdicts);
-        verdicts.retain(|key, verdict| {
-            let waits = self.reasons.get(key.0, &key.1).is_some();
-            waits && (!verdict.is_owned || self.asks_for_its_own(state, key))
+    fn forget_verdicts(&mut self, offers: &Offers, state: &State) {
+        self.verdicts.retain(|key, verdict| {
+            let waits = offers.reasons().get(key.0, &key.1).is_some();
+            waits && (!verdict.is_owned || asks_for_its_own(offers, state, key))
         });
-        self.reclaim.verdicts = verdicts;
-    }
-
-    /// Shrinks tickets that would give their roles more than their guarantees.
-    pub(crate) fn shrink_tickets(&mut self, state: &State, now: Now) {
-        for smaller in excess::excess(state, &self.published.targets) {
-            self.log_preemption(smaller, state, now);
-        }
-    }
-
-    /// Reads the tickets that have ended since the last round.
-    fn read_past(&mut self, state: &State, now: Now) {
-        let Preemption {
-            past, penalties, ..
-        } = &mut self.reclaim;
-        penalties.keep(|framework| state.framework(framework).is_some());
-        for framework in past.read(state, now.at) {
-            penalties.lapsed(framework);
-            self.stale.framework(framework);
-        }
-        past.cycles.expire(state, self.published.revision, now.at);
-    }
-
-    fn log_preemption(&mut self, command: Command, state: &State, now: Now) {
-        match self.check(state, command, now) {
-            (command, Ok(Preview::Change)) => {
-                self.reclaim.on_the_way = self.reclaim.on_the_way.saturating_add(1);
-                self.log(command, now, Waiting::Preemption);
-            }
-            (_, Ok(_)) => {}
-            (command, Err(refusal)) => {
-                tracing::debug!(?command, %refusal, "own command failed its check")
-            }
-        }
-    }
-
-    /// Whether a claim still asks for resources that its role owns.
-    fn asks_for_its_own(&self, state: &State, (framework, id): &ClaimKey) -> bool {
-        state.claim(*framework, id).is_some_and(|record| {
-            let (role, shape) = (&record.claim.role, &record.claim.shape);
-            (self.published.targets).owns(role, &Charge::of_shape(shape))
-        })
     }
 
     /// The claims that may preempt: by guarantee, by band, or by fair share once their role has
     /// been below its target for several rounds.
-    fn candidates<'a>(&mut self, state: &'a State, now: Now) -> Vec<Candidate<'a>> {
+    fn candidates<'a>(
+        &mut self,
+        offers: &Offers,
+        state: &'a State,
+        now: Now,
+    ) -> Vec<Candidate<'a>> {
         let mut candidates: Vec<Candidate<'a>> = Vec::new();
-        let pace = fair_share::pace(state, &self.kept.view().capacity(), now.at);
-        let (targets, round) = (&self.published.targets, self.reclaim.rounds);
+        let pace = fair_share::pace(state, &offers.view().capacity(), now.at);
+        let (targets, round) = (&offers.published().targets, self.rounds);
         let mut lacking: BTreeSet<RolePath> = BTreeSet::new();
         let usual = RoleQuota::default();
         let mut trust = RecentLapses::of(state, now.at);
-        for waiting in self.reasons.iter().filter(|it| wants_room(it.reason)) {
+        for waiting in offers.reasons().iter().filter(|it| wants_room(it.reason)) {
             let Some(record) = state.claim(waiting.framework, &waiting.claim) else {
                 continue;
             };
             let claim = &record.claim;
-            let pause = (self.reclaim.past.cycles).pause(&(record.framework, claim.id.clone()));
+            let pause = self
+                .past
+                .cycles
+                .pause(&(record.framework, claim.id.clone()));
             if pause == Some(cycles::Pause::All) {
                 continue;
             }
@@ -467,7 +225,7 @@ impl LeaderTerm {
             if !is_owed && !lacks_part {
                 continue;
             }
-            if self.goes_later(record, &task) {
+            if goes_later(offers, record, &task) {
                 continue;
             }
             let tickets: Vec<&Ticket> = state
@@ -475,9 +233,9 @@ impl LeaderTerm {
                 .collect();
             let promised = tickets.iter().map(|ticket| ticket.slots()).sum::<usize>();
             let promised = u32::try_from(promised).unwrap_or(u32::MAX);
-            let offered = self.book.slots_of(record.framework, &claim.id);
+            let offered = offers.book().slots_of(record.framework, &claim.id);
             // Idle resources come first: nothing is preempted for tasks that have an offer.
-            let idle = offered.saturating_sub(self.reclaim.slots_of(&tickets));
+            let idle = offered.saturating_sub(offers.earmarks().slots_of(&tickets));
             let tasks = super_gangs::wanted(record, state).saturating_sub(promised);
             let tasks = tasks.saturating_sub(idle);
             let may_take =
@@ -485,14 +243,14 @@ impl LeaderTerm {
             if tasks == 0 || !may_take {
                 continue;
             }
-            let is_settled = self.reclaim.lacking.is_settled(&claim.role, round);
+            let is_settled = self.lacking.is_settled(&claim.role, round);
             if lacks_part {
                 lacking.insert(claim.role.clone());
             }
             let Some(rules) = rules(lacks_part && is_settled, starves, is_owed) else {
                 continue;
             };
-            let looked_at = self.reclaim.looked_at(record, state);
+            let looked_at = self.looked_at(record, state);
             let is_turn = is_due(looked_at, round) && is_within(&pace, &task);
             if !is_owed && !is_turn {
                 continue;
@@ -512,59 +270,99 @@ impl LeaderTerm {
                 is_owned,
             });
         }
-        self.reclaim.lacking.note(lacking, round);
-        self.select_for_round(candidates, state)
-    }
-
-    /// Whether the role's quota is reserved for earlier claims.
-    fn goes_later(&self, record: &ClaimRecord, task: &Charge) -> bool {
-        let view = self.kept.view();
-        let mut with_first = view.kept_before(record.framework, &record.claim.id);
-        if with_first.is_zero() {
-            return false;
-        }
-        with_first.add(task);
-        let (targets, role) = (&self.published.targets, &record.claim.role);
-        targets.permits(role, task) && !targets.permits(role, &with_first)
-    }
-
-    /// Selects and orders the candidates for this round.
-    fn select_for_round<'a>(
-        &self,
-        mut candidates: Vec<Candidate<'a>>,
-        state: &State,
-    ) -> Vec<Candidate<'a>> {
-        candidates.sort_by_key(|candidate| {
-            let claim = &candidate.record.claim;
-            let ahead = if candidate.is_owned {
-                OWNER_HEAD_START
-            } else {
-                0
-            };
-            (
-                candidate.looked_at.saturating_sub(ahead),
-                std::cmp::Reverse((candidate.band, claim.priority)),
-                candidate.record.submitted,
-            )
-        });
-        let agents = self.kept.view().agents().count();
-        let most = MAX_AGENTS.checked_div(agents).unwrap_or(MAX_CLAIMS);
-        super_gangs::with_one_super_gang(candidates, most.clamp(1, MAX_CLAIMS), state)
+        self.lacking.note(lacking, round);
+        select_for_round(offers, candidates, state)
     }
 
     /// Roles that have exceeded their limit for longer than their `limit_delay`.
     fn limits_passed(&mut self, state: &State, now: Now) -> Vec<RolePath> {
-        let mut since = std::mem::take(&mut self.reclaim.over_limit);
+        let mut since = std::mem::take(&mut self.over_limit);
         let mut due = Vec::new();
         for role in above_limit(state) {
             let began = since.remove(&role.path).unwrap_or(now.at);
             if began.after(role.quota.limit_delay) <= now.at {
                 due.push(role.path.clone());
             }
-            self.reclaim.over_limit.insert(role.path.clone(), began);
+            self.over_limit.insert(role.path.clone(), began);
         }
         due
     }
+}
+
+/// Whether the planner's reason is more informative than the allocator's.
+fn overrides(found: Code, reason: Code) -> bool {
+    wants_room(reason) && (reason, found) != (Code::QuotaLimit, Code::NoShape)
+}
+
+/// Whether every master can apply a ticket whose victims free quota and not only room.
+fn knows_quota_tickets(state: &State) -> bool {
+    state.level() >= QuotaKinds::LEVEL
+}
+
+/// Reasons that preemption could lift.
+fn wants_room(reason: Code) -> bool {
+    !matches!(
+        reason,
+        Code::Offered
+            | Code::FrameworkAway
+            | Code::Infeasible
+            | Code::Declined
+            | Code::NoAgents
+            | Code::NotDecided
+            | Code::NothingWaits
+    )
+}
+
+/// Whether a claim still asks for resources that its role owns.
+fn asks_for_its_own(offers: &Offers, state: &State, (framework, id): &ClaimKey) -> bool {
+    state.claim(*framework, id).is_some_and(|record| {
+        let (role, shape) = (&record.claim.role, &record.claim.shape);
+        offers
+            .published()
+            .targets
+            .owns(role, &Charge::of_shape(shape))
+    })
+}
+
+/// Whether the role's quota is reserved for earlier claims.
+fn goes_later(offers: &Offers, record: &ClaimRecord, task: &Charge) -> bool {
+    let view = offers.view();
+    let mut with_first = view.kept_before(record.framework, &record.claim.id);
+    if with_first.is_zero() {
+        return false;
+    }
+    with_first.add(task);
+    let (targets, role) = (&offers.published().targets, &record.claim.role);
+    targets.permits(role, task) && !targets.permits(role, &with_first)
+}
+
+/// Selects and orders the candidates for this round.
+fn select_for_round<'a>(
+    offers: &Offers,
+    mut candidates: Vec<Candidate<'a>>,
+    state: &State,
+) -> Vec<Candidate<'a>> {
+    candidates.sort_by_key(|candidate| {
+        let claim = &candidate.record.claim;
+        let ahead = if candidate.is_owned {
+            OWNER_HEAD_START
+        } else {
+            0
+        };
+        (
+            candidate.looked_at.saturating_sub(ahead),
+            std::cmp::Reverse((candidate.band, claim.priority)),
+            candidate.record.submitted,
+        )
+    });
+    let agents = offers.view().agents().count();
+    let most = MAX_AGENTS.checked_div(agents).unwrap_or(MAX_CLAIMS);
+    super_gangs::with_one_super_gang(candidates, most.clamp(1, MAX_CLAIMS), state)
+}
+
+/// Cancels tickets that can no longer start their gang or super-gang.
+pub(crate) fn cancel_useless(state: &State) -> impl Iterator<Item = Command> {
+    super_gangs::cancel_incomplete(state).chain(lapses::cancel_too_small(state))
 }
 
 type Verdicts = Vec<(ClaimKey, Verdict)>;
@@ -646,17 +444,6 @@ fn rules(lacks_part: bool, starves: bool, is_owed: bool) -> Option<Rules> {
         (true, false) => Some(Rules::Fair),
         (false, _) => is_owed.then_some(Rules::Guarantee),
     }
-}
-
-/// Roles that hold more than their limit.
-pub(crate) fn above_limit(state: &State) -> impl Iterator<Item = &Role> {
-    state.roles().filter(|role| {
-        let mut limits = role.quota.limit.iter().peekable();
-        limits.peek().is_some() && {
-            let used = state.used_by_role(&role.path);
-            limits.any(|(kind, limit)| used.get(kind) > *limit)
-        }
-    })
 }
 
 /// A claim that may preempt.

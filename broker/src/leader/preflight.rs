@@ -4,45 +4,30 @@
 //! logged, because a panic on apply would stop every master on every restart.
 
 use mete_model::quota::{RolePatch, RootPatch};
-use mete_model::{AgentId, Code, RolePath};
-use mete_state::command::{AddMaster, HeldRun, SetMaster};
+use mete_model::{Code, RolePath};
+use mete_state::command::{AddMaster, SetMaster};
 use mete_state::{Caller, Command, Preview, Seat, Stamped, State};
 
 use crate::guard;
-use crate::leader::{LeaderTerm, Now};
+use crate::leader::counters::Counters;
 use crate::request::{FrameworkAction, OperatorAction, Refusal};
 
-impl LeaderTerm {
-    /// Checks the command against the state without applying it, and returns it with the result.
-    pub(crate) fn check(
-        &mut self,
-        state: &State,
-        command: Command,
-        now: Now,
-    ) -> (Command, Result<Preview, Refusal>) {
-        let stamped = Stamped {
-            at: now.at,
-            command,
-        };
-        let mut checked = self.check_stamped(state, &stamped);
-        if let Ok(Preview::NoChange(verdict) | Preview::Repeat { verdict, .. }) = &mut checked {
-            self.annotate_kills(&stamped.command, verdict, state);
-        }
-        (stamped.command, checked)
-    }
-
-    fn check_stamped(&mut self, state: &State, stamped: &Stamped) -> Result<Preview, Refusal> {
-        match guard::run_guarded_here(|| state.check(stamped)) {
-            Ok(checked) => checked.map_err(Refusal::from),
-            Err(panic) => {
-                self.counters.quarantined = self.counters.quarantined.saturating_add(1);
-                tracing::error!(%panic, ?stamped, "refused a command whose check panicked");
-                let detail = format!(
-                    "internal error: checking this call panicked ({panic}); nothing was changed; \
-                     please report this bug together with the call"
-                );
-                Err(Refusal::new(Code::Internal, detail))
-            }
+/// Runs `State::check` under the panic guard.
+pub(crate) fn check(
+    state: &State,
+    stamped: &Stamped,
+    counters: &mut Counters,
+) -> Result<Preview, Refusal> {
+    match guard::run_guarded_here(|| state.check(stamped)) {
+        Ok(checked) => checked.map_err(Refusal::from),
+        Err(panic) => {
+            counters.quarantined = counters.quarantined.saturating_add(1);
+            tracing::error!(%panic, ?stamped, "refused a command whose check panicked");
+            let detail = format!(
+                "internal error: checking this call panicked ({panic}); nothing was changed; \
+                 please report this bug together with the call"
+            );
+            Err(Refusal::new(Code::Internal, detail))
         }
     }
 }
@@ -248,15 +233,4 @@ fn reseated(state: &State, node: u64, seat: Seat, actor: String) -> Result<Comma
         birth: None,
         actor,
     }))
-}
-
-/// The runs that the state records on an agent.
-pub(crate) fn held_by_state(state: &State, agent: AgentId) -> Vec<HeldRun> {
-    let held = state.runs_on(agent).map(|run| HeldRun {
-        framework: run.framework,
-        run: run.id.clone(),
-        phase: run.phase,
-        last_sequence: run.sequence,
-    });
-    held.collect()
 }

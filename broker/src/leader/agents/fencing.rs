@@ -11,7 +11,8 @@ use mete_model::{Code, Inventory, Span};
 use mete_state::command::AdmitAgent;
 use mete_state::{Agent, AgentCondition, State};
 
-use crate::leader::{LeaderTerm, Now};
+use super::Agents;
+use crate::leader::clock::Now;
 use crate::request::Refusal;
 
 /// Bounds of the delay before a refused agent asks again, in milliseconds.
@@ -44,7 +45,7 @@ impl Process {
 /// Processes that asked for a connected agent's identity, each with that agent's heartbeat count
 /// at the first request.
 #[derive(Debug, Default)]
-pub(crate) struct Rivals(VecDeque<(Process, u64)>);
+pub(super) struct Rivals(VecDeque<(Process, u64)>);
 
 impl Rivals {
     /// Whether the connected agent has sent a heartbeat since `rival` first asked. Until then, its
@@ -59,9 +60,9 @@ impl Rivals {
     }
 }
 
-impl LeaderTerm {
+impl Agents {
     /// Why this agent may not register now, if so.
-    pub(crate) fn fence_agent(
+    pub(super) fn fence_agent(
         &mut self,
         hello: &AdmitAgent,
         state: &State,
@@ -96,7 +97,7 @@ impl LeaderTerm {
             let must_wait = is_elsewhere && may_have_processes(state, holder);
             return must_wait.then(|| may_return(holder, left));
         };
-        let (rival, progress) = (Process::of(hello), link.progress());
+        let (rival, progress) = (Process::of(hello), link.progress.0);
         if rival == Process::of(&link.hello) {
             return None;
         }

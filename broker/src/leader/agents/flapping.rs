@@ -11,9 +11,9 @@ use mete_model::{AgentId, Span};
 use mete_state::deactivation::FLAPPING;
 use mete_state::{Command, State};
 
+use super::replacements::is_mass_outage;
 use crate::event::Monotonic;
-use crate::leader::agents::replacements::is_mass_outage;
-use crate::leader::{LeaderTerm, Now};
+use crate::leader::clock::Now;
 
 /// When an agent counts as flapping, and how long it is deactivated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl FlapPolicy {
 
 /// Recent losses of agents.
 #[derive(Debug)]
-pub(crate) struct Flapping {
+pub(super) struct Flapping {
     flaps: FlapPolicy,
     /// Each agent's latest losses, at most `flaps.losses` of them.
     losses: BTreeMap<AgentId, VecDeque<Monotonic>>,
@@ -59,7 +59,7 @@ pub(crate) struct Flapping {
 }
 
 impl Flapping {
-    pub(crate) fn begin(flaps: FlapPolicy, now: Now) -> Self {
+    pub(super) fn begin(flaps: FlapPolicy, now: Now) -> Self {
         Self {
             flaps,
             losses: BTreeMap::new(),
@@ -69,7 +69,7 @@ impl Flapping {
     }
 
     /// Records a loss.
-    pub(crate) fn lost(&mut self, agent: AgentId, now: Now) {
+    pub(super) fn lost(&mut self, agent: AgentId, now: Now) {
         let Some(most) = usize::try_from(self.flaps.losses)
             .ok()
             .filter(|most| *most > 0)
@@ -87,9 +87,39 @@ impl Flapping {
     }
 
     /// Forgets the losses of a reactivated or removed agent.
-    pub(crate) fn forget(&mut self, agent: AgentId) {
+    pub(super) fn forget(&mut self, agent: AgentId) {
         self.losses.remove(&agent);
         self.unsteady.remove(&agent);
+    }
+
+    /// The command that deactivates one flapping agent. It is returned again until it has applied.
+    pub(super) fn next_deactivation(&mut self, state: &State, now: Now) -> Option<Command> {
+        self.age(now);
+        let agent = self.unsteady.first().copied()?;
+        let known = state.agent(agent);
+        let Some(known) = known.filter(|known| known.deactivation().is_none()) else {
+            self.unsteady.remove(&agent);
+            return None;
+        };
+        let (shaky, (_, agents)) = (self.shaky(now), state.unreachable_agents());
+        if is_mass_outage(shaky, agents) {
+            tracing::warn!(
+                shaky,
+                agents,
+                "too many agents are flapping, which suggests a network fault; none is \
+                 deactivated"
+            );
+            self.unsteady.clear();
+            return None;
+        }
+        let flaps = self.flaps;
+        let pause = flaps.pause_after(known.activity.times(state.clock()));
+        Some(Command::DeactivateAgent {
+            agent,
+            pause: Some(pause),
+            reason: format!("lost {} times within {}", flaps.losses, flaps.within),
+            actor: FLAPPING.to_owned(),
+        })
     }
 
     /// The number of agents that are at most one loss below the threshold.
@@ -116,41 +146,6 @@ impl Flapping {
 fn count(losses: &VecDeque<Monotonic>, flaps: &FlapPolicy, now: Now) -> usize {
     let counts = |at: &&Monotonic| now.monotonic.since(**at) < flaps.within.0;
     losses.iter().filter(counts).count()
-}
-
-impl LeaderTerm {
-    /// Deactivates one flapping agent. A refused command is retried on the next call.
-    pub(crate) fn deactivate_flapping(&mut self, state: &State, now: Now) {
-        self.flapping.age(now);
-        let Some(agent) = self.flapping.unsteady.first().copied() else {
-            return;
-        };
-        let known = state.agent(agent);
-        let Some(known) = known.filter(|known| known.deactivation().is_none()) else {
-            self.flapping.unsteady.remove(&agent);
-            return;
-        };
-        let (shaky, (_, agents)) = (self.flapping.shaky(now), state.unreachable_agents());
-        if is_mass_outage(shaky, agents) {
-            tracing::warn!(
-                shaky,
-                agents,
-                "too many agents are flapping, which suggests a network fault; none is \
-                 deactivated"
-            );
-            self.flapping.unsteady.clear();
-            return;
-        }
-        let flaps = self.flapping.flaps;
-        let pause = flaps.pause_after(known.activity.times(state.clock()));
-        let command = Command::DeactivateAgent {
-            agent,
-            pause: Some(pause),
-            reason: format!("lost {} times within {}", flaps.losses, flaps.within),
-            actor: FLAPPING.to_owned(),
-        };
-        self.log_own(command, state, now);
-    }
 }
 
 #[cfg(test)]

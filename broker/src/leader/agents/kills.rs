@@ -4,9 +4,9 @@
 use mete_model::{Code, FrameworkId, RunId};
 use mete_state::{Command, State, Verdict};
 
-use crate::leader::LeaderTerm;
+use super::Agents;
 
-impl LeaderTerm {
+impl Agents {
     /// Adds a note to each run whose kill has to wait for a recovering agent.
     pub(crate) fn annotate_kills(&self, command: &Command, verdict: &mut Verdict, state: &State) {
         let Verdict::Killed(items) = verdict else {

@@ -6,11 +6,11 @@
 //! example because its process was paused, must therefore not extend the lease. Confirmation rounds
 //! are Raft quorum reads: any later leader began after the round that succeeded.
 
-use mete_state::State;
+use mete_state::command::AdmitAgent;
 
+use super::Agents;
 use crate::event::{LinkId, Monotonic};
-use crate::leader::applied::Waiting;
-use crate::leader::{LeaderTerm, Now, Token};
+use crate::leader::clock::Now;
 
 /// Milliseconds between two rounds, which is how much an acknowledgement may lag.
 const ROUND_INTERVAL: u64 = 500;
@@ -42,54 +42,51 @@ impl LeaseConfirmation {
     }
 }
 
-impl LeaderTerm {
-    /// Welcomes the stream once a majority has confirmed this leader.
-    pub(crate) fn welcome_when_confirmed(&mut self, link: LinkId) {
-        self.assurance.unwelcomed.push(link);
-        self.start_lease_round();
-    }
-
-    /// Starts a round periodically while agents are connected.
-    pub(crate) fn renew_lease(&mut self, now: Now) {
-        if now.monotonic >= self.assurance.again && !self.links.is_empty() {
-            self.assurance.again = now.monotonic.after(ROUND_INTERVAL);
-            self.start_lease_round();
+impl Agents {
+    /// Whether a periodic round is due. Rounds run only while agents are connected.
+    pub(crate) fn is_lease_round_due(&mut self, now: Now) -> bool {
+        let is_due = now.monotonic >= self.lease.again && !self.links.is_empty();
+        if is_due {
+            self.lease.again = now.monotonic.after(ROUND_INTERVAL);
         }
+        is_due
     }
 
-    fn start_lease_round(&mut self) {
-        if self.assurance.in_flight {
-            return;
+    /// Starts a round, unless one is in flight.
+    pub(crate) fn start_lease_round(&mut self) -> Option<LeaseRound> {
+        if std::mem::replace(&mut self.lease.in_flight, true) {
+            return None;
         }
-        let poll = self.assurance.next();
-        self.assurance.asked = poll;
-        self.assurance.in_flight = true;
-        let token: Token = self.next_token();
-        self.waiting.insert(token, Waiting::Lease(poll));
-        self.work.reads.push(token);
+        self.lease.asked = self.lease.next();
+        Some(self.lease.asked)
     }
 
-    /// A quorum has confirmed the round.
-    pub(crate) fn assured(&mut self, poll: LeaseRound, state: &State, now: Now) {
-        self.assurance.confirmed = poll;
-        self.assurance.in_flight = false;
-        for link in std::mem::take(&mut self.assurance.unwelcomed) {
-            let Some(entry) = self.links.get(&link) else {
-                continue;
-            };
-            if self.assurance.covers(entry.came) {
-                let hello = entry.hello.clone();
-                self.admit(link, hello, state, now);
-            } else {
-                // It registered while this round was in flight.
-                self.welcome_when_confirmed(link);
-            }
-        }
+    /// Records a successful round, and returns the links whose welcome was deferred.
+    pub(crate) fn lease_round_succeeded(&mut self, round: LeaseRound) -> Vec<LinkId> {
+        self.lease.confirmed = round;
+        self.lease.in_flight = false;
+        std::mem::take(&mut self.lease.unwelcomed)
     }
 
-    /// The round failed or timed out.
     pub(crate) fn lease_round_failed(&mut self, now: Now) {
-        self.assurance.in_flight = false;
-        self.assurance.again = now.monotonic.after(ROUND_INTERVAL);
+        self.lease.in_flight = false;
+        self.lease.again = now.monotonic.after(ROUND_INTERVAL);
+    }
+
+    /// Defers the link's welcome until the next successful round.
+    pub(crate) fn defer_welcome(&mut self, link: LinkId) {
+        self.lease.unwelcomed.push(link);
+    }
+
+    /// Whether the link may be welcomed without logging a command.
+    pub(crate) fn may_welcome(&self, link: LinkId) -> bool {
+        let entry = self.links.get(&link);
+        entry.is_none_or(|entry| entry.agent.is_some() || self.lease.covers(entry.came))
+    }
+
+    /// An open link's registration, and whether a successful round covers it.
+    pub(crate) fn registration(&self, link: LinkId) -> Option<(&AdmitAgent, bool)> {
+        let entry = self.links.get(&link)?;
+        Some((&entry.hello, self.lease.covers(entry.came)))
     }
 }

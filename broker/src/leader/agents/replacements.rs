@@ -13,11 +13,11 @@ use std::collections::BTreeMap;
 
 use mete_model::partition::SILENT_GRACE;
 use mete_model::{AgentId, Span};
-use mete_state::{Command, State};
+use mete_state::State;
 
+use super::presence::Presence;
 use crate::event::Monotonic;
-use crate::leader::applied::Waiting;
-use crate::leader::{LeaderTerm, Now};
+use crate::leader::clock::Now;
 
 /// Milliseconds between marking one agent and the next.
 const MARK_INTERVAL: u64 = 1000;
@@ -27,7 +27,7 @@ const OUTAGE_DIVISOR: usize = 5;
 
 /// The pacing state.
 #[derive(Debug)]
-pub(crate) struct Replacements {
+pub(super) struct Replacements {
     began: Monotonic,
     again: Monotonic,
     held: bool,
@@ -36,7 +36,7 @@ pub(crate) struct Replacements {
 }
 
 impl Replacements {
-    pub(crate) fn begin(began: Now, window: u64) -> Self {
+    pub(super) fn begin(began: Now, window: u64) -> Self {
         Self {
             began: began.monotonic,
             again: began.monotonic.after(window),
@@ -45,12 +45,54 @@ impl Replacements {
         }
     }
 
-    pub(crate) fn lost(&mut self, agent: AgentId, now: Now) {
+    pub(super) fn lost(&mut self, agent: AgentId, now: Now) {
         self.lost.insert(agent, now.monotonic);
     }
 
-    pub(crate) fn found(&mut self, agent: AgentId) {
+    pub(super) fn found(&mut self, agent: AgentId) {
         self.lost.remove(&agent);
+    }
+
+    /// The agent whose overdue runs are to be marked replaceable now, if any.
+    pub(super) fn next_agent(
+        &mut self,
+        presence: &Presence,
+        timeout: Span,
+        state: &State,
+        now: Now,
+    ) -> Option<AgentId> {
+        if now.monotonic < self.again {
+            return None;
+        }
+        if state.replaceable_agents(now.at).next().is_none() {
+            self.held = false;
+            return None;
+        }
+        self.again = now.monotonic.after(MARK_INTERVAL);
+        let (unreachable, agents) = state.unreachable_agents();
+        let held = is_mass_outage(unreachable, agents);
+        if held && !self.held {
+            tracing::error!(
+                unreachable,
+                agents,
+                "too many agents are unreachable: no run is replaced until more reconnect or are \
+                 removed"
+            );
+        }
+        self.held = held;
+        if held {
+            return None;
+        }
+        let may_be = |agent: &AgentId| {
+            // A reconnected agent is about to be admitted.
+            let is_back = presence.link(*agent).is_some();
+            let silence = state.longest_silence(*agent, now.at);
+            let is_over = |silence| self.is_over(*agent, silence, timeout, now);
+            !is_back && silence.is_none_or(is_over)
+        };
+        let agent = state.replaceable_agents(now.at).find(may_be)?;
+        tracing::warn!(%agent, "agent has been unreachable for too long; its runs may be replaced");
+        Some(agent)
     }
 
     /// Whether a lease of length `silence` and its grace have run out. If this leader saw the agent
@@ -71,48 +113,6 @@ impl Replacements {
 #[must_use]
 pub fn is_mass_outage(unreachable: usize, agents: usize) -> bool {
     unreachable > 1 && unreachable.saturating_mul(OUTAGE_DIVISOR) > agents
-}
-
-impl LeaderTerm {
-    /// Marks the overdue runs of one agent as replaceable.
-    pub(crate) fn mark_replaceable(&mut self, state: &State, now: Now) {
-        if self.due_in_flight > 0 || now.monotonic < self.replacements.again {
-            return;
-        }
-        if state.replaceable_agents(now.at).next().is_none() {
-            self.replacements.held = false;
-            return;
-        }
-        self.replacements.again = now.monotonic.after(MARK_INTERVAL);
-        let (unreachable, agents) = state.unreachable_agents();
-        let held = is_mass_outage(unreachable, agents);
-        if held && !self.replacements.held {
-            tracing::error!(
-                unreachable,
-                agents,
-                "too many agents are unreachable: no run is replaced until more reconnect or are \
-                 removed"
-            );
-        }
-        self.replacements.held = held;
-        if held {
-            return;
-        }
-        let may_be = |agent: &AgentId| {
-            // A reconnected agent is about to be admitted.
-            let is_back = self.presence.link(*agent).is_some();
-            let silence = state.longest_silence(*agent, now.at);
-            let timeout = self.timing.silence;
-            let is_over = |silence| (self.replacements).is_over(*agent, silence, timeout, now);
-            !is_back && silence.is_none_or(is_over)
-        };
-        let Some(agent) = state.replaceable_agents(now.at).find(may_be) else {
-            return;
-        };
-        tracing::warn!(%agent, "agent has been unreachable for too long; its runs may be replaced");
-        self.due_in_flight = self.due_in_flight.saturating_add(1);
-        self.log(Command::MarkReplaceable { agent }, now, Waiting::Due);
-    }
 }
 
 #[cfg(test)]

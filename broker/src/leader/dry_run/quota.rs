@@ -80,7 +80,7 @@ pub(super) struct Baseline {
 
 impl DryRun {
     pub(super) fn baseline(&self) -> Baseline {
-        let waiting = self.term.reasons.iter();
+        let waiting = self.term.reasons().iter();
         let waiting = waiting.map(|it| ((it.framework, it.claim.clone()), it.remaining));
         Baseline {
             index: self.index,
@@ -127,7 +127,7 @@ impl DryRun {
                 outlook.leaves.extend(self.leaving(run));
             }
         }
-        let more = self.term.reasons.iter().filter(|it| {
+        let more = self.term.reasons().iter().filter(|it| {
             let key = (it.framework, it.claim.clone());
             let before = baseline.waiting.get(&key).copied();
             it.remaining > before.unwrap_or(0)

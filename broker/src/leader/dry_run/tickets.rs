@@ -27,7 +27,7 @@ pub fn forecast(input: DryRunInput, framework: FrameworkId, claims: Vec<Claim>) 
     };
     dry_run.command(declare).ok()?;
     dry_run.round();
-    let extra = dry_run.term.reasons.waiting().div_ceil(CLAIMS_PER_ROUND);
+    let extra = dry_run.term.reasons().waiting().div_ceil(CLAIMS_PER_ROUND);
     for _ in 0..QUIET_ROUNDS.saturating_add(extra.min(MAX_EXTRA_ROUNDS)) {
         dry_run.round();
     }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::FrameworkId;
 use mete_state::{Caller, State};
 
+use super::call_order::{BufferedCall, CallOrder, MAX_TOTAL_BUFFERED_BYTES};
 use crate::event::ReplyTo;
-use crate::leader::frameworks::call_order::{BufferedCall, CallOrder, MAX_TOTAL_BUFFERED_BYTES};
 use crate::request::Refusal;
 use crate::weight::Budget;
 
@@ -15,9 +15,9 @@ use crate::weight::Budget;
 pub(crate) struct CallOrders {
     /// The shared budget for buffered calls.
     bytes: Budget,
-    pub(crate) by_framework: BTreeMap<FrameworkId, (u64, CallOrder)>,
+    by_framework: BTreeMap<FrameworkId, (u64, CallOrder)>,
     /// Frameworks with buffered calls.
-    pub(crate) holding: BTreeSet<FrameworkId>,
+    holding: BTreeSet<FrameworkId>,
 }
 
 impl Default for CallOrders {
@@ -95,6 +95,50 @@ impl CallOrders {
     /// Frameworks with buffered calls.
     pub(crate) fn holding(&self) -> Vec<FrameworkId> {
         self.holding.iter().copied().collect()
+    }
+
+    /// Notes that the framework has buffered calls.
+    pub(crate) fn mark_holding(&mut self, framework: FrameworkId) {
+        self.holding.insert(framework);
+    }
+
+    /// Clears that mark if the framework's buffer is empty.
+    pub(crate) fn unmark_if_empty(&mut self, framework: FrameworkId) {
+        let order = self.by_framework.get(&framework);
+        if !order.is_some_and(|(_, order)| order.is_holding()) {
+            self.holding.remove(&framework);
+        }
+    }
+
+    /// The framework's call order, if it has one.
+    pub(crate) fn get_mut(&mut self, framework: FrameworkId) -> Option<&mut CallOrder> {
+        self.by_framework
+            .get_mut(&framework)
+            .map(|(_, order)| order)
+    }
+
+    /// Removes the framework's call order if it belongs to an incarnation before `present`.
+    pub(crate) fn remove_older(
+        &mut self,
+        framework: FrameworkId,
+        present: u64,
+    ) -> Option<CallOrder> {
+        let (incarnation, _) = self.by_framework.get(&framework)?;
+        if *incarnation >= present {
+            return None;
+        }
+        self.by_framework.remove(&framework).map(|(_, order)| order)
+    }
+
+    /// Removes any one call order, at the end of the term.
+    pub(crate) fn pop(&mut self) -> Option<CallOrder> {
+        self.by_framework.pop_first().map(|(_, (_, order))| order)
+    }
+
+    /// Sizes of the collections, for leak tests.
+    #[cfg(test)]
+    pub(crate) fn sizes(&self) -> [usize; 2] {
+        [self.by_framework.len(), self.holding.len()]
     }
 
     /// Forgets a removed framework and returns the reply channels that still wait.

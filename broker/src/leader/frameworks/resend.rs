@@ -9,14 +9,14 @@ use mete_proto::framework::v1::Event;
 use mete_state::owed::owed_statuses;
 use mete_state::{AgentCondition, Effect, State};
 
+use super::snapshot::ITEMS_PER_STEP;
 use crate::leader::agents::recovering::RecoveringAgents;
 use crate::leader::dispatch::{Dispatched, ToFramework};
-use crate::leader::frameworks::snapshot::ITEMS_PER_STEP;
 use crate::session::framework::{Source, Step};
 
 /// Produces the owed events in small steps: statuses, then agent conditions, then replaceable runs.
 #[derive(Debug)]
-pub(crate) struct ResendSource {
+pub(super) struct ResendSource {
     /// The framework's part of the state.
     part: State,
     framework: FrameworkId,
@@ -42,7 +42,7 @@ enum Next {
 
 impl ResendSource {
     /// `part` is `State::part_of` the framework.
-    pub(crate) fn new(
+    pub(super) fn new(
         part: State,
         framework: FrameworkId,
         returning: RecoveringAgents,

@@ -9,7 +9,7 @@ use mete_model::{AgentId, Code, FrameworkId, Offer, OfferId, Resources, RolePath
 use mete_state::command::{Launch, LaunchTask, LaunchTogether};
 use mete_state::{Caller, Command, LaunchVerdict};
 
-use crate::leader::offers::book::{OfferBook, OfferOutcome, RescindReason};
+use super::book::{OfferBook, OfferOutcome, RescindReason};
 use crate::request::{Accept, AcceptLaunch};
 
 /// The maximum number of offers in one accept.
@@ -101,7 +101,7 @@ pub fn judge(
     }
 }
 
-struct Offers {
+struct NamedOffers {
     role: RolePath,
     /// The bundle that all the offers belong to, if any.
     bundle: Option<OfferId>,
@@ -110,7 +110,7 @@ struct Offers {
     claims: BTreeSet<Option<mete_model::ClaimId>>,
 }
 
-impl Offers {
+impl NamedOffers {
     fn add(&mut self, offer: &Offer) {
         let epoch = self.epochs.entry(offer.agent);
         let epoch = epoch.or_insert(offer.topology_epoch);
@@ -128,9 +128,9 @@ fn judge_offers(
     framework: FrameworkId,
     ids: &[OfferId],
     agent_is_here: &dyn Fn(AgentId) -> bool,
-) -> Result<Offers, Denial> {
+) -> Result<NamedOffers, Denial> {
     let mut seen = BTreeSet::new();
-    let mut offers: Option<Offers> = None;
+    let mut offers: Option<NamedOffers> = None;
     for id in ids {
         if !seen.insert(*id) {
             return Err((
@@ -152,7 +152,7 @@ fn judge_offers(
             Some(booked) => &booked.offer,
             None => return Err(why_gone(book, *id, framework, agent_is_here)),
         };
-        let offers = offers.get_or_insert_with(|| Offers {
+        let offers = offers.get_or_insert_with(|| NamedOffers {
             role: booked.role.clone(),
             bundle: booked.bundle,
             epochs: BTreeMap::from([(booked.agent, booked.topology_epoch)]),
@@ -241,7 +241,7 @@ pub fn why_gone(
     }
 }
 
-fn judge_launches(accept: &Accept, offers: Offers) -> Validated {
+fn judge_launches(accept: &Accept, offers: NamedOffers) -> Validated {
     if offers.bundle.is_some() && accept.each_alone {
         let detail = "a bundle must be accepted as a whole; omit the accept's mode";
         let refused = accept.launches.iter();
@@ -269,7 +269,7 @@ fn judge_launches(accept: &Accept, offers: Offers) -> Validated {
 }
 
 /// For an all-or-nothing call with a refused launch, the verdicts that refuse every launch.
-pub(crate) fn none_if_one_is_refused(
+pub(super) fn none_if_one_is_refused(
     launches: &[AcceptLaunch],
     refused: &[Option<LaunchVerdict>],
     each_alone: bool,
@@ -288,7 +288,7 @@ pub(crate) fn none_if_one_is_refused(
 }
 
 /// Groups consecutive launches on the same agent.
-pub(crate) fn parts<'a>(
+pub(super) fn parts<'a>(
     passed: impl Iterator<Item = (AgentId, &'a AcceptLaunch)>,
     epochs: &BTreeMap<AgentId, u64>,
 ) -> Vec<AgentLaunches> {
@@ -308,7 +308,7 @@ pub(crate) fn parts<'a>(
 }
 
 /// The launch's agent. A launch may omit it if all offers are from one agent.
-fn agent_of(launch: &AcceptLaunch, offers: &Offers) -> Option<AgentId> {
+fn agent_of(launch: &AcceptLaunch, offers: &NamedOffers) -> Option<AgentId> {
     let mut agents = offers.together.keys().copied();
     let only = agents.next().filter(|_| agents.next().is_none());
     launch.agent.or(only)
@@ -317,7 +317,7 @@ fn agent_of(launch: &AcceptLaunch, offers: &Offers) -> Option<AgentId> {
 /// Subtracts the launch from the remaining offers, or explains why it does not fit.
 fn judge_launch(
     launch: &AcceptLaunch,
-    offers: &Offers,
+    offers: &NamedOffers,
     left: &mut BTreeMap<AgentId, Resources>,
 ) -> Option<String> {
     if !offers.claims.contains(&launch.claim) {

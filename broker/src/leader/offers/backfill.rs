@@ -8,16 +8,17 @@ use mete_allocator::shadow::{End, Facts, NEVER};
 use mete_model::{AgentId, FrameworkId, Offer, RolePath, Timestamp};
 use mete_state::{Run, State};
 
-use crate::leader::{LeaderTerm, Now};
+use super::Offers;
+use crate::leader::clock::Now;
 
 /// The maximum number of runs examined per round to predict when roles have free quota. Large roles
 /// free quota all the time, so only small ones need the prediction.
 const MAX_RUNS_EXAMINED: usize = 16_384;
 
-impl LeaderTerm {
+impl Offers {
     /// Updates the backfill reservations before a round.
-    pub(crate) fn update_reservations(&mut self, state: &State, now: Now) {
-        if self.kept.note_ahead_of(&self.published.targets) {
+    pub(super) fn update_reservations(&mut self, state: &State, now: Now) {
+        if self.cache.note_ahead_of(&self.published.targets) {
             self.renew_targets(state, now);
         }
         // Offered tasks count as running, so reservations are planned after them.
@@ -57,7 +58,7 @@ impl LeaderTerm {
                     .collect(),
             )
         };
-        self.kept.update_reservations(Facts {
+        self.cache.update_reservations(Facts {
             targets: &self.published.targets,
             ends: &ends,
             of_role: &of_role,

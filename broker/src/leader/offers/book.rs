@@ -195,7 +195,7 @@ pub struct OfferBook {
     touched: Touched,
     counts: Counts,
     /// Offered amounts of cluster-wide counted resources, such as licences.
-    pub(crate) counted: mete_model::Counts,
+    pub(super) counted: mete_model::Counts,
 }
 
 impl OfferBook {

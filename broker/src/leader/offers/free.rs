@@ -10,7 +10,8 @@ use std::str::FromStr;
 use mete_model::{AgentId, Code, Resources};
 use mete_state::{AgentCondition, State};
 
-use crate::leader::LeaderTerm;
+use super::Offers;
+use crate::leader::agents::Agents;
 use crate::request::Refusal;
 
 /// How many removed agents are remembered for change listings.
@@ -102,20 +103,21 @@ pub struct Page {
     pub next: Option<PageCursor>,
 }
 
-impl LeaderTerm {
-    /// Lists one page of the current free resources. Changes made between two pages appear in the
-    /// next change listing.
-    ///
-    /// # Errors
-    /// `COMPACTED` if the earlier pages came from another leader.
-    pub fn free_page(&self, state: &State, asked: PageRequest) -> Result<Page, Refusal> {
-        let changes = self.kept.changes();
+impl Offers {
+    /// Lists one page; fails if the earlier pages came from another leader.
+    pub(crate) fn free_page(
+        &self,
+        agents: &Agents,
+        state: &State,
+        asked: PageRequest,
+    ) -> Result<Page, Refusal> {
+        let changes = self.cache.changes();
         let now = ViewVersion {
-            term: self.term,
+            term: self.book.term(),
             change: changes.count,
         };
         let (basis, since, after) = match asked.next {
-            Some(next) if next.since.is_some() && next.basis.term != self.term => {
+            Some(next) if next.since.is_some() && next.basis.term != self.book.term() => {
                 let detail =
                     "the leader changed between two pages; read the view again from the start";
                 return Err(Refusal::new(Code::Compacted, detail));
@@ -124,12 +126,12 @@ impl LeaderTerm {
             None => {
                 let known = asked.since.filter(|since| {
                     let range = changes.forgotten..=changes.count;
-                    since.term == self.term && range.contains(&since.change)
+                    since.term == self.book.term() && range.contains(&since.change)
                 });
                 (now, known.map(|since| since.change), Bound::Unbounded)
             }
         };
-        let mut agents: Vec<AgentId> = match since {
+        let mut ids: Vec<AgentId> = match since {
             None => {
                 let all = state.agents_from(after).map(|agent| agent.id);
                 all.take(asked.size.saturating_add(1)).collect()
@@ -146,18 +148,18 @@ impl LeaderTerm {
                 all.into_iter().take(asked.size.saturating_add(1)).collect()
             }
         };
-        let is_last = agents.len() <= asked.size;
-        agents.truncate(asked.size);
-        let next = agents.last().filter(|_| !is_last);
+        let is_last = ids.len() <= asked.size;
+        ids.truncate(asked.size);
+        let next = ids.last().filter(|_| !is_last);
         let next = next.map(|after| PageCursor {
             basis,
             since,
             after: *after,
         });
         let whole = since.is_none();
-        let free = agents
+        let free = ids
             .into_iter()
-            .map(|agent| (agent, self.startable(agent, state)));
+            .map(|agent| (agent, self.startable(agent, agents, state)));
         let free = free.filter(|(_, free)| !whole || free.is_some());
         Ok(Page {
             revision: state.revision(),
@@ -169,10 +171,10 @@ impl LeaderTerm {
     }
 
     /// The agent's free resources, if it can start tasks.
-    fn startable(&self, agent: AgentId, state: &State) -> Option<Resources> {
+    fn startable(&self, agent: AgentId, agents: &Agents, state: &State) -> Option<Resources> {
         let record = state.agent(agent)?;
         let is_ready = record.condition == AgentCondition::Ready && record.takes_new_work();
-        if !is_ready || !self.agent_is_here(agent) {
+        if !is_ready || !agents.is_connected(agent) {
             return None;
         }
         let mut free = self.free_on(agent, state);

@@ -13,12 +13,11 @@ use mete_model::quota::Charge;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, OfferId, Resources, RolePath};
 use mete_state::{Caller, Command, LaunchVerdict, State};
 
-use crate::event::ReplyTo;
-use crate::leader::calls::Handled;
-use crate::leader::offers::accept::{self, ValidLaunches, Validated, refusal};
-use crate::leader::offers::book::{OfferSpec, RescindReason};
-use crate::leader::offers::view;
-use crate::leader::{LeaderTerm, Now};
+use super::accept::{self, ValidLaunches, Validated, refusal};
+use super::book::{OfferSpec, RescindReason};
+use super::round::PatchMode;
+use super::{Context, Offers, view};
+use crate::leader::counters::Counters;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Grant, Refusal};
 
 /// The call that a launch comes from.
@@ -69,7 +68,7 @@ pub struct Launches {
 
 /// Launch counters, and cached quota for direct grants.
 #[derive(Debug, Default)]
-pub(crate) struct Grants {
+pub(super) struct Grants {
     /// What each role may still take. Valid until the view changes.
     dues: Option<Direct>,
     launches: BTreeMap<FrameworkId, Launches>,
@@ -77,7 +76,7 @@ pub(crate) struct Grants {
 
 impl Grants {
     /// Drops the cached quota.
-    pub(crate) fn invalidate_quota(&mut self) {
+    pub(super) fn invalidate_quota(&mut self) {
         self.dues = None;
     }
 
@@ -91,7 +90,7 @@ impl Grants {
     }
 }
 
-fn offers_stopped_refusal() -> Refusal {
+pub(crate) fn offers_stopped_refusal() -> Refusal {
     let detail = "the leader grants no resources while the replicated state may be corrupt; \
          see `mete status`";
     Refusal::new(Code::Busy, detail)
@@ -106,7 +105,7 @@ fn is_conflict(code: Code) -> bool {
 }
 
 /// Replaces the advice in the verdicts of a direct grant, whose framework expects no offer.
-pub(crate) fn with_direct_advice(mut verdicts: Vec<LaunchVerdict>) -> Vec<LaunchVerdict> {
+pub(super) fn with_direct_advice(mut verdicts: Vec<LaunchVerdict>) -> Vec<LaunchVerdict> {
     for verdict in &mut verdicts {
         if let Some(facts) = verdict.detail.strip_suffix("wait for the next offer") {
             verdict.detail = format!("{facts}read the view again");
@@ -128,49 +127,23 @@ struct AgentCapacity {
     others: Resources,
 }
 
-impl LeaderTerm {
-    pub(crate) fn grant(
-        &mut self,
-        caller: Caller,
-        grant: Grant,
-        replies: Vec<ReplyTo>,
-        state: &State,
-        now: Now,
-    ) -> Handled {
-        let Some(replies) = self.filter_repeat(caller, &grant.launches, replies, state) else {
-            return Handled::Yes;
-        };
-        if self.are_offers_stopped() {
-            self.refuse_all(replies, &offers_stopped_refusal());
-            return Handled::Yes;
-        }
-        let judged = self.judge_grant(caller, &grant, state, now);
-        self.launch_judged(
-            caller,
-            (LaunchCall::Grant(grant), judged),
-            replies,
-            state,
-            now,
-        )
-    }
-
+impl Offers {
     /// Validates and books the growth of a resized run like a direct grant without a claim. Returns
     /// `None` if the command grows no run.
     pub(crate) fn hold_growth(
         &mut self,
         command: &Command,
-        state: &State,
-        now: Now,
+        cx: Context<'_>,
     ) -> Result<Option<Vec<OfferId>>, Refusal> {
         let Command::Resize { caller, run, size } = command else {
             return Ok(None);
         };
-        let run = state.run(caller.framework, run);
+        let run = cx.state.run(caller.framework, run);
         let growth = run.map(|run| (run, size.growth(&run.resources)));
         let Some((run, resources)) = growth.filter(|(_, growth)| !growth.is_zero()) else {
             return Ok(None);
         };
-        if self.are_offers_stopped() {
+        if self.stopped {
             return Err(offers_stopped_refusal());
         }
         let launch = AcceptLaunch {
@@ -189,7 +162,7 @@ impl LeaderTerm {
             each_alone: false,
             topology_epochs: BTreeMap::new(),
         };
-        if let Validated::Refused(verdicts) = self.judge_grant(*caller, &grant, state, now)
+        if let Validated::Refused(verdicts) = self.judge_grant(*caller, &grant, cx)
             && let Some(no) = verdicts.into_iter().next()
         {
             return Err(Refusal::new(
@@ -197,16 +170,22 @@ impl LeaderTerm {
                 format!("resize {}: {}", run.id, no.detail),
             ));
         }
-        Ok(Some(self.hold(*caller, &grant, &[None], state, now)))
+        Ok(Some(self.hold(*caller, &grant, &[None], cx)))
     }
 
-    fn judge_grant(&mut self, caller: Caller, grant: &Grant, state: &State, now: Now) -> Validated {
+    /// Validates a direct grant.
+    pub(crate) fn judge_grant(
+        &mut self,
+        caller: Caller,
+        grant: &Grant,
+        cx: Context<'_>,
+    ) -> Validated {
         let mut here: BTreeMap<AgentId, AgentCapacity> = BTreeMap::new();
         let placed = grant.launches.iter().map(|launch| {
             let agent = agent_of(launch);
             let found = here.entry(agent);
-            let here = found.or_insert_with(|| self.free_for(caller.framework, agent, state));
-            self.place(launch, agent, here, now).err()
+            let here = found.or_insert_with(|| self.free_for(caller.framework, agent, cx.state));
+            self.place(launch, agent, here, cx).err()
         });
         let mut refused: Vec<Option<LaunchVerdict>> = placed.collect();
         let launches = &grant.launches;
@@ -214,12 +193,7 @@ impl LeaderTerm {
             return Validated::Refused(no);
         }
         let left = here.into_iter().map(|(agent, here)| (agent, here.left));
-        self.check_quota(
-            (caller.framework, grant),
-            left.collect(),
-            &mut refused,
-            state,
-        );
+        self.check_quota((caller.framework, grant), left.collect(), &mut refused, cx);
         if let Some(no) = accept::none_if_one_is_refused(launches, &refused, grant.each_alone) {
             return Validated::Refused(no);
         }
@@ -258,9 +232,8 @@ impl LeaderTerm {
     }
 
     /// The agent's resources that are neither granted, offered nor earmarked for a ticket.
-    pub(crate) fn free_on(&self, agent: AgentId, state: &State) -> Resources {
-        let reclaim = &self.reclaim;
-        let offered = |ticket, agent| reclaim.offered(ticket, agent);
+    pub(super) fn free_on(&self, agent: AgentId, state: &State) -> Resources {
+        let offered = |ticket, agent| self.earmarks.offered(ticket, agent);
         let mut free = view::for_offers(state, agent, &offered);
         if let Some(offered) = self.book.offered_of_agent(agent) {
             free.saturating_subtract(offered);
@@ -284,9 +257,9 @@ impl LeaderTerm {
         launch: &AcceptLaunch,
         agent: AgentId,
         here: &mut AgentCapacity,
-        now: Now,
+        cx: Context<'_>,
     ) -> Result<(), LaunchVerdict> {
-        if self.presence.link(agent).is_none() {
+        if !cx.agents.is_connected(agent) {
             let detail = format!("agent {agent} is not connected; read the view again");
             return Err(refusal(Code::AgentUnavailable, detail));
         }
@@ -302,7 +275,7 @@ impl LeaderTerm {
         let open = self.book.open_of_agent(agent).into_iter();
         let expires = open.filter_map(|id| Some(self.book.get(id)?.expires.0));
         let within = expires.max().unwrap_or_default();
-        let within = within.saturating_sub(now.monotonic.0);
+        let within = within.saturating_sub(cx.now.monotonic.0);
         let detail = format!(
             "agent {agent}: {shortage}, not counting offers to other frameworks that end within \
              {within} ms; read the view again"
@@ -318,11 +291,11 @@ impl LeaderTerm {
         (framework, grant): (FrameworkId, &Grant),
         mut left: BTreeMap<AgentId, Resources>,
         refused: &mut [Option<LaunchVerdict>],
-        state: &State,
+        cx: Context<'_>,
     ) {
         if self.grants.dues.is_none() {
-            self.look(state);
-            self.grants.dues = Some(Direct::of(self.kept.view()));
+            self.patch(cx, PatchMode::MarkDirty);
+            self.grants.dues = Some(Direct::of(self.cache.view()));
         }
         let mut offered: BTreeMap<&ClaimId, u32> = BTreeMap::new();
         for claim in grant
@@ -351,7 +324,7 @@ impl LeaderTerm {
                 *offered = offered.saturating_sub(1);
                 continue;
             }
-            let record = claim.and_then(|claim| state.claim(framework, claim));
+            let record = claim.and_then(|claim| cx.state.claim(framework, claim));
             let terms = record.map(|record| &*record.claim.terms);
             let left = left.entry(agent).or_default();
             let taking = Taking {
@@ -362,7 +335,7 @@ impl LeaderTerm {
                 agent,
                 left,
             };
-            if let Err(withheld) = dues.take(self.kept.view(), taking) {
+            if let Err(withheld) = dues.take(self.cache.view(), taking) {
                 *no = Some(quota_refusal(&grant.role, withheld));
                 left.add(&launch.resources);
             }
@@ -371,13 +344,12 @@ impl LeaderTerm {
 
     /// Books a grant's resources until its command has applied. Rescinds the framework's own offers
     /// if they are in the way.
-    pub(crate) fn hold(
+    pub(super) fn hold(
         &mut self,
         caller: Caller,
         grant: &Grant,
         refused: &[Option<LaunchVerdict>],
-        state: &State,
-        now: Now,
+        cx: Context<'_>,
     ) -> Vec<OfferId> {
         let mut wanted: BTreeMap<(AgentId, Option<&ClaimId>), (Resources, u32)> = BTreeMap::new();
         let launches = grant.launches.iter().zip(refused);
@@ -394,9 +366,9 @@ impl LeaderTerm {
                 .take_while(|((at, _), _)| *at == agent);
             let mut all = Resources::default();
             here.for_each(|(_, (resources, _))| all.add(resources));
-            if !self.free_on(agent, state).contains(&all) {
+            if !self.free_on(agent, cx.state).contains(&all) {
                 let own = self.own_offers(caller.framework, agent);
-                self.rescind(&own, RescindReason::Granted, now);
+                self.rescind(&own, RescindReason::Granted, cx.frameworks, cx.now);
             }
         }
         let held = wanted
@@ -411,7 +383,7 @@ impl LeaderTerm {
                     topology_epoch: grant.topology_epochs.get(&agent).copied().unwrap_or(0),
                     resources,
                 };
-                self.book.hold(wanted, now.at, now.monotonic)
+                self.book.hold(wanted, cx.now.at, cx.now.monotonic)
             });
         held.collect()
     }
@@ -423,6 +395,7 @@ impl LeaderTerm {
         direct: bool,
         verdicts: &[LaunchVerdict],
         state: &State,
+        counters: &mut Counters,
     ) {
         let count = |holds: &dyn Fn(Code) -> bool| {
             let those = verdicts.iter().filter(|verdict| holds(verdict.code));
@@ -431,12 +404,11 @@ impl LeaderTerm {
         let granted = count(&|code| code == Code::Ok);
         let conflicts = count(&is_conflict);
         let refused = count(&|code| code != Code::Ok);
-        let all = &mut self.counters;
-        all.launches = all.launches.saturating_add(granted);
-        all.launches_refused = all.launches_refused.saturating_add(refused);
-        all.conflicts = all.conflicts.saturating_add(conflicts);
+        counters.launches = counters.launches.saturating_add(granted);
+        counters.launches_refused = counters.launches_refused.saturating_add(refused);
+        counters.conflicts = counters.conflicts.saturating_add(conflicts);
         if direct {
-            all.direct_grants = all.direct_grants.saturating_add(granted);
+            counters.direct_grants = counters.direct_grants.saturating_add(granted);
             if refused > 0 {
                 // The cached quota was charged for launches that were then refused.
                 self.grants.invalidate_quota();
@@ -459,8 +431,7 @@ impl LeaderTerm {
     }
 
     /// The framework's launch outcomes in this term.
-    #[must_use]
-    pub fn launches_of(&self, framework: FrameworkId) -> Launches {
+    pub(crate) fn launches_of(&self, framework: FrameworkId) -> Launches {
         let known = self.grants.launches.get(&framework);
         known.copied().unwrap_or_default()
     }

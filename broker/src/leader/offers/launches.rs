@@ -2,32 +2,40 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::{AgentId, Code, OfferId, Resources, RolePath};
+use mete_model::{AgentId, Code, FrameworkId, OfferId, Resources, RolePath};
 use mete_state::{Caller, LaunchVerdict, State};
 
-use crate::leader::offers::accept::{self, ValidLaunches};
-use crate::leader::offers::declines::CallPosition;
-use crate::leader::offers::grants::{self, LaunchCall};
-use crate::leader::{LeaderTerm, Now};
-use crate::request::Refuse;
+use super::accept::{self, ValidLaunches, Validated};
+use super::declines::CallPosition;
+use super::grants::{self, LaunchCall};
+use super::{Context, Offers};
+use crate::leader::agents::Agents;
+use crate::leader::clock::Now;
+use crate::leader::counters::Counters;
+use crate::request::{Accept, Refuse};
 
 /// What the leader needs to finish a launch call once it has applied.
 #[derive(Debug)]
 pub(crate) struct PendingLaunch {
     /// A direct grant: `offers` are placeholders in the book.
-    pub(crate) direct: bool,
-    pub(crate) offers: Vec<OfferId>,
-    pub(crate) role: RolePath,
+    direct: bool,
+    offers: Vec<OfferId>,
+    role: RolePath,
     /// The offered resources by agent.
-    pub(crate) offered: BTreeMap<AgentId, Resources>,
+    offered: BTreeMap<AgentId, Resources>,
     /// Each proposed task's agent and resources.
-    pub(crate) asked: Vec<(AgentId, Resources)>,
-    pub(crate) refused: Vec<Option<LaunchVerdict>>,
-    pub(crate) unused_reason: String,
-    pub(crate) unused_refuse: Option<Refuse>,
+    asked: Vec<(AgentId, Resources)>,
+    refused: Vec<Option<LaunchVerdict>>,
+    unused_reason: String,
+    unused_refuse: Option<Refuse>,
 }
 
 impl PendingLaunch {
+    /// The accepted offers, or the placeholders of a direct grant.
+    pub(crate) fn offers(&self) -> &[OfferId] {
+        &self.offers
+    }
+
     pub(crate) fn new(
         basis: &LaunchCall,
         passed: ValidLaunches,
@@ -54,7 +62,51 @@ impl PendingLaunch {
     }
 }
 
-impl LeaderTerm {
+impl Offers {
+    /// Validates an accept, after adding the rest of any bundle that it names.
+    pub(crate) fn judge_accept(
+        &self,
+        framework: FrameworkId,
+        accept: &mut Accept,
+        agents: &Agents,
+    ) -> Validated {
+        accept.offers = self.book.with_bundles(&accept.offers);
+        accept::judge(&self.book, framework, accept, &|agent| {
+            agents.is_connected(agent)
+        })
+    }
+
+    /// Keeps the resources of a launch call booked while its command is in flight.
+    pub(crate) fn book_launch(
+        &mut self,
+        caller: Caller,
+        call: &LaunchCall,
+        launch: &mut PendingLaunch,
+        cx: Context<'_>,
+    ) {
+        match call {
+            LaunchCall::Offers(accept) => {
+                for offer in &accept.offers {
+                    self.book.accept(*offer);
+                }
+            }
+            LaunchCall::Grant(grant) => {
+                launch.offers = self.hold(caller, grant, &launch.refused, cx);
+            }
+        }
+    }
+
+    /// Reopens accepted offers and drops placeholders, because their command was not logged.
+    pub(crate) fn reopen(&mut self, ids: &[OfferId]) {
+        ids.iter().for_each(|id| self.book.reopen(*id));
+    }
+
+    /// Drops the placeholders of a resize that has applied: its growth is granted or free.
+    pub(crate) fn settle_growth(&mut self, held: &[OfferId]) {
+        self.reopen(held);
+        self.grants.invalidate_quota();
+    }
+
     /// Finishes a launch call: releases its offers, records a decline for the unused part if the
     /// call asked for one, and returns all verdicts.
     pub(crate) fn settle(
@@ -64,6 +116,7 @@ impl LeaderTerm {
         verdicts: Vec<LaunchVerdict>,
         state: &State,
         now: Now,
+        counters: &mut Counters,
     ) -> Vec<LaunchVerdict> {
         let mut unused = accept.offered;
         let mut granted: u64 = 0;
@@ -76,7 +129,7 @@ impl LeaderTerm {
             }
         }
         if granted > 0 {
-            self.reclaim.accepted(caller.framework);
+            self.penalties.accepted(caller.framework);
         }
         let made = self.book.last_made(&accept.offers);
         for offer in &accept.offers {
@@ -94,13 +147,13 @@ impl LeaderTerm {
                 let key = (caller.framework, accept.role.clone(), agent);
                 let reason = &accept.unused_reason;
                 let made = (made, Some(CallPosition::of(caller)));
-                let declined_resources = self.declined_resources(state, agent, unused, made);
+                let returned = self.declined_resources(state, agent, unused, made);
                 self.declines
-                    .note(key, declined_resources, refuse, reason, now.monotonic);
+                    .note(key, returned, refuse, reason, now.monotonic);
             }
         }
         let all = accept::merge(accept.refused, verdicts);
-        self.count_launches(caller.framework, accept.direct, &all, state);
+        self.count_launches(caller.framework, accept.direct, &all, state, counters);
         if accept.direct {
             grants::with_direct_advice(all)
         } else {

@@ -4,18 +4,19 @@
 
 use std::collections::BTreeMap;
 
-use mete_allocator::{Limits, Placement, Round, allocate};
+use mete_allocator::{Limits, Placement, Round, Targets, Waiting, allocate};
+use mete_model::quota::Charge;
 use mete_model::{ClaimId, FrameworkId, OfferId, Span};
 use mete_proto::convert::write_offer;
-use mete_proto::framework::v1::{Offer as WireOffer, Offers};
+use mete_proto::framework::v1::Offer as WireOffer;
 use mete_state::State;
 use prost::Message as _;
 
-use crate::event::Monotonic;
-use crate::leader::offers::book::{OfferSpec, RescindReason};
-use crate::leader::offers::view::ViewSources;
-use crate::leader::preemption::above_limit;
-use crate::leader::{LeaderTerm, Now};
+use super::balance::above_limit;
+use super::book::OfferSpec;
+use super::view::ViewSources;
+use super::{Context, Offers};
+use crate::leader::counters::Counters;
 
 /// Bounds the work of one round. The next round continues it.
 const LIMITS: Limits = Limits {
@@ -26,105 +27,106 @@ const LIMITS: Limits = Limits {
 /// Approximate size limit of one event with offers.
 const EVENT_BYTES: usize = 1 << 20;
 
-/// When rounds ran.
-#[derive(Debug, Default)]
-pub(crate) struct Rounds {
-    last_full: Option<Monotonic>,
+/// How a round ended.
+pub(crate) enum RoundEnd {
+    /// It was incremental, or there was nothing to do.
+    Partial,
+    /// It considered every claim, so the waiting reasons and targets are current.
+    Full,
+    /// It reached its work limit. Another round should follow at once.
+    Unfinished,
 }
 
-impl LeaderTerm {
-    /// Updates the view and makes offers. Returns whether another round should follow at once.
-    pub fn round(&mut self, state: &State, now: Now) -> bool {
-        self.look_at_earmarked(state, now);
-        self.kept.set_clock(now.at);
-        self.patch(state, PatchMode::MarkDirty);
-        if self.offers_stopped {
-            return false;
+impl Offers {
+    /// Updates the view and makes offers. `explain` refines the reason of each claim that still
+    /// waits, given the targets and the free capacity.
+    pub(crate) fn round(
+        &mut self,
+        cx: Context<'_>,
+        explain: impl Fn(Waiting, &Targets, &Charge) -> Waiting,
+        counters: &mut Counters,
+    ) -> RoundEnd {
+        self.cache.set_clock(cx.now.at);
+        self.patch(cx, PatchMode::MarkDirty);
+        if self.stopped {
+            return RoundEnd::Partial;
         }
         // Earmarks go first, so that their claims are not offered other resources.
-        self.offer_earmarks(state, now);
-        self.patch(state, PatchMode::MarkDirty);
+        self.offer_earmarks(cx);
+        self.patch(cx, PatchMode::MarkDirty);
         let full_is_due = self
-            .rounds
-            .last_full
-            .is_none_or(|last| now.monotonic.since(last) >= self.timing.full_round.0);
-        if full_is_due && (self.reasons.anything_waits() || above_limit(state).next().is_some()) {
-            self.kept.mark_all_dirty();
+            .last_full_round
+            .is_none_or(|last| cx.now.monotonic.since(last) >= self.timing.full_round.0);
+        if full_is_due && (self.reasons.anything_waits() || above_limit(cx.state).next().is_some())
+        {
+            self.cache.mark_all_dirty();
         }
-        if !self.kept.is_dirty() {
+        if !self.cache.is_dirty() {
             // There is nothing to offer, but targets may still have changed.
-            self.publish_targets(state, now);
-            return false;
+            self.publish_targets(cx.state, cx.now);
+            return RoundEnd::Partial;
         }
-        self.update_reservations(state, now);
-        let dirty = self.kept.take_dirty();
+        self.update_reservations(cx.state, cx.now);
+        let dirty = self.cache.take_dirty();
         if dirty.all {
-            self.rounds.last_full = Some(now.monotonic);
-            self.counters.full_rounds = self.counters.full_rounds.saturating_add(1);
+            self.last_full_round = Some(cx.now.monotonic);
+            counters.full_rounds = counters.full_rounds.saturating_add(1);
         }
-        let round = allocate(self.kept.view(), &dirty, LIMITS);
-        self.counters.rounds = self.counters.rounds.saturating_add(1);
+        let round = allocate(self.cache.view(), &dirty, LIMITS);
+        counters.rounds = counters.rounds.saturating_add(1);
         let examined = u64::try_from(round.agents_examined).unwrap_or(u64::MAX);
-        self.counters.agents_examined = self.counters.agents_examined.saturating_add(examined);
+        counters.agents_examined = counters.agents_examined.saturating_add(examined);
         let unfinished = round.unfinished;
         let looked_at = dirty.claims;
-        self.carry_out(round, state, now);
+        self.carry_out(round, cx, explain);
         for (framework, claim) in looked_at {
-            self.maybe_served(framework, &claim, state);
+            self.maybe_served(framework, &claim, cx.state);
         }
-        self.patch(state, PatchMode::Quiet);
-        self.publish_targets(state, now);
+        self.patch(cx, PatchMode::Quiet);
+        self.publish_targets(cx.state, cx.now);
         if unfinished {
-            self.kept.mark_all_dirty();
+            self.cache.mark_all_dirty();
+            RoundEnd::Unfinished
         } else if dirty.all {
-            self.renew_targets(state, now);
-            self.plan_preemption(state, now);
+            self.renew_targets(cx.state, cx.now);
+            RoundEnd::Full
+        } else {
+            RoundEnd::Partial
         }
-        unfinished
     }
 
-    /// Stops or resumes new offers. Everything else continues.
-    pub fn stop_offers(&mut self, stopped: bool) {
-        self.offers_stopped = stopped;
-    }
-
-    /// Whether offers are stopped because the replicated state may be corrupt.
-    #[must_use]
-    pub fn are_offers_stopped(&self) -> bool {
-        self.offers_stopped
-    }
-
-    /// Brings the view up to date between two rounds.
-    pub(crate) fn look(&mut self, state: &State) {
-        self.patch(state, PatchMode::MarkDirty);
-    }
-
-    fn patch(&mut self, state: &State, patching: PatchMode) {
+    pub(super) fn patch(&mut self, cx: Context<'_>, patching: PatchMode) {
         self.grants.invalidate_quota();
         self.stale.touched(self.book.take_touched());
         self.stale.declined(self.declines.take_touched());
         let stale = std::mem::take(&mut self.stale);
         self.published.is_stale |= !stale.is_empty();
-        let (presence, streams, reclaim) = (&self.presence, &self.streams, &self.reclaim);
+        let (penalties, earmarks) = (&self.penalties, &self.earmarks);
         let facts = ViewSources {
-            state,
+            state: cx.state,
             book: &self.book,
             declines: &self.declines,
-            agent_is_here: &|agent| presence.link(agent).is_some(),
-            framework_is_here: &|framework| streams.is_connected(framework),
-            penalty_of: &|framework| reclaim.penalty_of(framework),
-            offered_of_ticket: &|ticket, agent| reclaim.offered(ticket, agent),
+            agent_is_here: &|agent| cx.agents.is_connected(agent),
+            framework_is_here: &|framework| cx.frameworks.is_connected(framework),
+            penalty_of: &|framework| penalties.of(framework),
+            offered_of_ticket: &|ticket, agent| earmarks.offered(ticket, agent),
         };
-        let counted = self.kept.view().counted().total.clone();
+        let counted = self.cache.view().counted().total.clone();
         match patching {
-            PatchMode::MarkDirty => self.kept.patch(stale, facts),
-            PatchMode::Quiet => self.kept.patch_quietly(stale, facts),
+            PatchMode::MarkDirty => self.cache.patch(stale, facts),
+            PatchMode::Quiet => self.cache.patch_quietly(stale, facts),
         }
         // Counted totals are set at the root, which commands do not report as a changed object.
-        self.published.is_stale |= counted != self.kept.view().counted().total;
+        self.published.is_stale |= counted != self.cache.view().counted().total;
     }
 
-    fn carry_out(&mut self, round: Round, state: &State, now: Now) {
+    fn carry_out(
+        &mut self,
+        round: Round,
+        cx: Context<'_>,
+        explain: impl Fn(Waiting, &Targets, &Charge) -> Waiting,
+    ) {
+        let Context { state, now, .. } = cx;
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
         let mut bundles: BTreeMap<(FrameworkId, ClaimId), Vec<OfferSpec>> = BTreeMap::new();
         for placement in round.placements {
@@ -157,12 +159,11 @@ impl LeaderTerm {
             self.maybe_served(*framework, claim, state);
         }
         for (framework, offers) in by_framework {
-            self.send_offers(framework, (&offers, &round.holes), state, now);
+            self.send_offers(framework, (&offers, &round.holes), cx);
         }
-        let free = self.kept.view().free();
+        let free = self.cache.view().free();
         for waiting in round.waiting {
-            let facts = (&self.published.targets, &free);
-            let waiting = self.reclaim.explained(waiting, state, facts);
+            let waiting = explain(waiting, &self.published.targets, &free);
             self.reasons.note(waiting, now.at);
         }
     }
@@ -177,12 +178,11 @@ impl LeaderTerm {
         }
     }
 
-    pub(crate) fn send_offers(
+    pub(super) fn send_offers(
         &mut self,
         framework: FrameworkId,
         (ids, holes): (&[OfferId], &BTreeMap<(FrameworkId, ClaimId), Span>),
-        state: &State,
-        now: Now,
+        cx: Context<'_>,
     ) {
         let mut event: Vec<WireOffer> = Vec::new();
         let mut event_ids: Vec<OfferId> = Vec::new();
@@ -193,7 +193,7 @@ impl LeaderTerm {
             let Some(booked) = self.book.get(*id) else {
                 continue;
             };
-            let Some(agent) = state.agent(booked.offer.agent) else {
+            let Some(agent) = cx.state.agent(booked.offer.agent) else {
                 continue;
             };
             let bundle = booked.offer.bundle;
@@ -202,7 +202,7 @@ impl LeaderTerm {
                 counted = (bundle, u32::try_from(parts).unwrap_or(u32::MAX));
             }
             let (node, inventory) = (&agent.node_name, &agent.inventory);
-            let mut offer = write_offer(&booked.offer, node, inventory, now.at, counted.1);
+            let mut offer = write_offer(&booked.offer, node, inventory, cx.now.at, counted.1);
             let hole = booked
                 .offer
                 .claim
@@ -215,34 +215,18 @@ impl LeaderTerm {
             if bytes >= EVENT_BYTES {
                 bytes = 0;
                 let (offers, ids) = (std::mem::take(&mut event), std::mem::take(&mut event_ids));
-                self.push_offers(framework, offers, ids, now);
+                let dropped = cx.frameworks.send_offers(framework, offers, ids);
+                self.rescind_undelivered(&dropped, cx.now);
             }
         }
         if !event.is_empty() {
-            self.push_offers(framework, event, event_ids, now);
+            let dropped = cx.frameworks.send_offers(framework, event, event_ids);
+            self.rescind_undelivered(&dropped, cx.now);
         }
-    }
-
-    fn push_offers(
-        &mut self,
-        framework: FrameworkId,
-        offers: Vec<WireOffer>,
-        ids: Vec<OfferId>,
-        now: Now,
-    ) {
-        let dropped = match self.outbox_of(framework) {
-            Some(outbox) => {
-                outbox
-                    .put(|queue| queue.push_offers(Offers { offers }, ids))
-                    .dropped_offers
-            }
-            None => ids,
-        };
-        self.rescind_quietly(&dropped, RescindReason::FrameworkAway, now);
     }
 }
 
-pub(crate) fn wanted(placement: Placement, state: &State) -> OfferSpec {
+pub(super) fn wanted(placement: Placement, state: &State) -> OfferSpec {
     let agent = state.agent(placement.agent);
     OfferSpec {
         framework: placement.framework,
@@ -257,7 +241,7 @@ pub(crate) fn wanted(placement: Placement, state: &State) -> OfferSpec {
 
 /// Whether a patch marks its changes for the next round.
 #[derive(Clone, Copy)]
-enum PatchMode {
+pub(super) enum PatchMode {
     MarkDirty,
     Quiet,
 }

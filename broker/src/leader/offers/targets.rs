@@ -5,8 +5,9 @@ use mete_allocator::{Targets, targets};
 use mete_model::Span;
 use mete_state::State;
 
+use super::Offers;
 use crate::event::Monotonic;
-use crate::leader::{LeaderTerm, Now};
+use crate::leader::clock::Now;
 
 const MIN_INTERVAL: Span = Span(200);
 
@@ -19,12 +20,12 @@ pub struct PublishedTargets {
     pub revision: u64,
     at: Option<Monotonic>,
     /// An input of the targets has changed.
-    pub(crate) is_stale: bool,
+    pub(super) is_stale: bool,
 }
 
 impl PublishedTargets {
     /// Empty targets that are due at once.
-    pub(crate) fn begin() -> Self {
+    pub(super) fn begin() -> Self {
         Self {
             is_stale: true,
             ..Self::default()
@@ -52,16 +53,16 @@ impl PublishedTargets {
     }
 }
 
-impl LeaderTerm {
+impl Offers {
     /// Recomputes stale targets, subject to the rate limit.
-    pub(crate) fn publish_targets(&mut self, state: &State, now: Now) {
+    pub(super) fn publish_targets(&mut self, state: &State, now: Now) {
         if self.published.is_due(now) {
             self.work_out_targets(state, now);
         }
     }
 
     /// Recomputes stale targets at once, for decisions that must not use old ones.
-    pub(crate) fn renew_targets(&mut self, state: &State, now: Now) {
+    pub(super) fn renew_targets(&mut self, state: &State, now: Now) {
         if self.published.is_stale {
             self.work_out_targets(state, now);
         }
@@ -70,14 +71,8 @@ impl LeaderTerm {
     fn work_out_targets(&mut self, state: &State, now: Now) {
         self.published.at = Some(now.monotonic);
         self.published.is_stale = false;
-        let targets = targets(self.kept.view());
-        self.kept.caught_up(&targets);
+        let targets = targets(self.cache.view());
+        self.cache.caught_up(&targets);
         self.published.put(targets, state.revision());
-    }
-
-    /// What every role is entitled to, as last published.
-    #[must_use]
-    pub fn published(&self) -> &PublishedTargets {
-        &self.published
     }
 }

@@ -14,10 +14,10 @@ use mete_model::quota::{Band, Charge, TicketId};
 use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, Timestamp};
 use mete_state::{AgentCondition, Change, ClaimRecord, State};
 
-use crate::leader::offers::book::{OfferBook, Touched};
-use crate::leader::offers::declines::{Decline, Declines, Key};
-use crate::leader::offers::free::AgentChanges;
-use crate::leader::preemption::promised;
+use super::balance::promised;
+use super::book::{OfferBook, Touched};
+use super::declines::{Decline, Declines, Key};
+use super::free::AgentChanges;
 
 /// The inputs of the view.
 #[derive(Clone, Copy)]
@@ -270,7 +270,7 @@ impl ViewCache {
 
     /// Whether a changed claim needs newer targets for its backfill reservation. Each claim counts
     /// once, because one that a limit blocks also exceeds the new targets.
-    pub(crate) fn note_ahead_of(&mut self, targets: &Targets) -> bool {
+    pub(super) fn note_ahead_of(&mut self, targets: &Targets) -> bool {
         let before = self.ahead.len();
         let changed = self.dirty.claims.iter();
         let ahead = changed.filter(|key| shadow::is_ahead_of(targets, &self.view, key));
@@ -417,7 +417,7 @@ fn agent_view(facts: ViewSources<'_>, id: AgentId) -> Option<AgentView> {
 
 /// The agent's free resources less ticket earmarks. Earmarks that are already offered are not
 /// subtracted, because the caller subtracts outstanding offers.
-pub(crate) fn for_offers<'a>(
+pub(super) fn for_offers<'a>(
     state: &State,
     agent: AgentId,
     offered_of_ticket: &dyn Fn(TicketId, AgentId) -> Option<&'a Resources>,

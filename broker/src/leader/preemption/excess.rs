@@ -14,7 +14,7 @@ const SERVED: &str = "its role has found elsewhere what it owns";
 
 /// The commands that shrink such tickets, newest first. Tickets whose victims are already stopping
 /// stay as they are.
-pub(super) fn excess(state: &State, targets: &Targets) -> Vec<Command> {
+pub(crate) fn excess(state: &State, targets: &Targets) -> Vec<Command> {
     let by_right = |ticket: &&Ticket| {
         let is_waiting = ticket.phase < TicketPhase::Releasing;
         is_waiting && matches!(ticket.cause, Cause::R1 | Cause::R1L)

@@ -17,40 +17,6 @@ const DECLINED: &str = "the claim declined what was set aside for it";
 
 const TOO_SMALL: &str = "its gang now needs room for more tasks";
 
-/// The weight never falls below 1/1024.
-const MAX_PENALTY: u32 = 10;
-
-/// Penalties for unused earmarks. Each lapse halves the weight of a framework's waiting demand in
-/// the targets, and each accept doubles it again.
-#[derive(Debug, Default)]
-pub(super) struct Penalties(BTreeMap<FrameworkId, u32>);
-
-impl Penalties {
-    /// How many times the weight is halved.
-    pub(super) fn of(&self, framework: FrameworkId) -> u32 {
-        self.0.get(&framework).copied().unwrap_or(0)
-    }
-
-    pub(super) fn lapsed(&mut self, framework: FrameworkId) {
-        let penalty = self.0.entry(framework).or_default();
-        *penalty = penalty.saturating_add(1).min(MAX_PENALTY);
-    }
-
-    pub(super) fn accepted(&mut self, framework: FrameworkId) {
-        let left = self.of(framework).saturating_sub(1);
-        if left == 0 {
-            self.0.remove(&framework);
-        } else {
-            self.0.insert(framework, left);
-        }
-    }
-
-    /// Forgets frameworks that are gone.
-    pub(super) fn keep(&mut self, is_there: impl Fn(FrameworkId) -> bool) {
-        self.0.retain(|framework, _| is_there(*framework));
-    }
-}
-
 /// How long a lapse is remembered.
 const MEMORY: Span = Span::minutes(10);
 
@@ -137,12 +103,17 @@ pub(super) fn cancel_too_small(state: &State) -> impl Iterator<Item = Command> {
     })
 }
 
-/// The reason for cancelling a ticket whose offer was declined. A gang that cannot use the offer is
-/// not penalised.
-pub(super) fn why_declined(ticket: TicketId, state: &State) -> &'static str {
-    match state.ticket(ticket) {
+/// Cancels a ticket whose offer was declined. A gang that cannot use the offer is not penalised.
+pub(crate) fn cancel_declined(ticket: TicketId, state: &State) -> Command {
+    let reason = match state.ticket(ticket) {
         Some(ticket) if is_too_small(ticket, state) => TOO_SMALL,
         Some(_) | None => DECLINED,
+    };
+    Command::CancelTicket {
+        ticket,
+        keep: 0,
+        reason: reason.to_owned(),
+        actor: String::new(),
     }
 }
 

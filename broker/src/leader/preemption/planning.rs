@@ -17,13 +17,14 @@ use mete_model::{
 use mete_state::limits::{EVICTION_GRACE, ITEMS_OF_A_CALL};
 use mete_state::{Claimant, OpenTicket, PlacePlan, QuotaKinds, Run, State};
 
-use super::balance::Balance;
 use super::domains::{Group, groups};
 use super::fair_share::{MOVE_AFTER, moves, pace};
 use super::roles::Roles;
 use super::{Candidate, Preemption, knows_quota_tickets};
+use crate::leader::offers::balance::Balance;
 use crate::leader::offers::book::OfferBook;
 use crate::leader::offers::declines::Declines;
+use crate::leader::offers::earmarks::Earmarks;
 
 /// The inputs of a planning round.
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +36,8 @@ pub(super) struct Sources<'a> {
     pub(super) revision: u64,
     pub(super) book: &'a OfferBook,
     pub(super) declines: &'a Declines,
-    pub(super) reclaim: &'a Preemption,
+    pub(super) earmarks: &'a Earmarks,
+    pub(super) preemption: &'a Preemption,
     pub(super) now: Timestamp,
     /// Runs that are certain to end within this time are awaited instead of preempted.
     pub(super) soon: Span,
@@ -115,7 +117,7 @@ impl<'a> Planning<'a> {
 
     /// Pauses fair share between roles that are thrashing.
     fn set_apart(&self, cluster: &mut Cluster<'a>) {
-        for (by, from) in self.sources.reclaim.past.thrashing(self.sources.now) {
+        for (by, from) in self.sources.preemption.past.thrashing(self.sources.now) {
             if let Some((by, from)) = self.roles.leaf(by).zip(self.roles.leaf(from)) {
                 cluster.apart.extend([(by, from), (from, by)]);
             }
@@ -124,7 +126,7 @@ impl<'a> Planning<'a> {
 
     fn take_units(&mut self, cluster: &mut Cluster<'a>) {
         let Sources { state, view, .. } = self.sources;
-        let spared = self.sources.reclaim.past.spared();
+        let spared = self.sources.preemption.past.spared();
         let quotas = self.roles.paths().iter().map(|role| state.role(role));
         let quotas: Vec<Option<&RoleQuota>> = quotas.map(|role| Some(&role?.quota)).collect();
         let mut gangs: BTreeMap<(FrameworkId, &'a ClaimId), usize> = BTreeMap::new();
@@ -434,7 +436,7 @@ impl<'a> Planning<'a> {
         let declined = declined.filter(|(key, _)| key.1 == *role);
         let declined: BTreeSet<AgentId> = declined.map(|(key, _)| key.2).collect();
         let Sources { state, view, .. } = self.sources;
-        let round = self.sources.reclaim.rounds;
+        let round = self.sources.preemption.rounds;
         groups(
             (state, view),
             candidate.record,

@@ -104,7 +104,7 @@ impl<'a> Roles<'a> {
             for place in &ticket.places {
                 let need = Charge::of(&place.need());
                 on_path(path, &|role| role.promised.add(&need));
-                if let Some(offered) = sources.reclaim.offered(ticket.id, place.agent) {
+                if let Some(offered) = sources.earmarks.offered(ticket.id, place.agent) {
                     let offered = Charge::of(offered);
                     on_path(path, &|role| role.promised.subtract(&offered));
                 }

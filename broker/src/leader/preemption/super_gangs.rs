@@ -1,14 +1,11 @@
 //! Preemption for super-gangs, which is all or nothing: every set that is needed gets a ticket,
 //! even if its resources are idle, and they are offered as one bundle when all are ready.
 
-use mete_model::quota::TicketId;
 use mete_model::{FrameworkId, RolePath, Sets};
 use mete_state::command::OpenTicket;
 use mete_state::{ClaimRecord, Command, State, Ticket};
 
 use super::Candidate;
-use crate::leader::LeaderTerm;
-use crate::leader::offers::book::OfferSpec;
 
 /// The number of tasks to preempt for. A set of a super-gang that has not started asks only for its
 /// minimum.
@@ -109,25 +106,4 @@ pub(super) fn with_one_super_gang<'a>(
     let first = sets.first().and_then(|it| gang_of(it.record));
     candidates.extend(sets.iter().filter(|it| gang_of(it.record) == first));
     candidates
-}
-
-impl LeaderTerm {
-    /// The ready earmarks of a super-gang's sets, once enough sets are ready to start.
-    pub(super) fn earmarks_of_sets(
-        &self,
-        record: &ClaimRecord,
-        state: &State,
-    ) -> Vec<(TicketId, OfferSpec)> {
-        let ready = state.waiting_sets(record).filter_map(|set| {
-            let ticket = state
-                .tickets_of_claim(set.framework, &set.claim.id)
-                .next()?;
-            Some(self.earmarks_of(ticket, set, state)).filter(|parts| !parts.is_empty())
-        });
-        let ready: Vec<_> = ready.collect();
-        if ready.len() < state.missing_sets(record) {
-            return Vec::new();
-        }
-        ready.into_iter().flatten().collect()
-    }
 }

@@ -9,18 +9,18 @@ use std::collections::BTreeMap;
 use mete_allocator::Promised;
 use mete_model::quota::Charge;
 use mete_model::{Resources, RolePath};
-use mete_state::{Run, State, Ticket};
+use mete_state::{Role, Run, State, Ticket};
 
 /// What a ticket needs, and what its live victims hold, by role.
 #[derive(Debug)]
-pub(super) struct Balance<'a> {
+pub(crate) struct Balance<'a> {
     role: Option<&'a RolePath>,
     need: Charge,
     victims: BTreeMap<&'a RolePath, Charge>,
 }
 
 impl<'a> Balance<'a> {
-    pub(super) fn new<'s>(
+    pub(crate) fn new<'s>(
         role: Option<&'a RolePath>,
         slots: impl Iterator<Item = &'s Resources>,
         runs: impl Iterator<Item = &'a Run>,
@@ -38,7 +38,7 @@ impl<'a> Balance<'a> {
         }
     }
 
-    pub(super) fn of(ticket: &'a Ticket, state: &'a State) -> Self {
+    pub(crate) fn of(ticket: &'a Ticket, state: &'a State) -> Self {
         let slots = ticket.places.iter().flat_map(|place| &place.slots);
         let runs = ticket
             .live()
@@ -57,7 +57,7 @@ impl<'a> Balance<'a> {
     }
 
     /// What the victims hold beyond the need, under each of their limits and in the cluster.
-    pub(super) fn surplus(&self, state: &'a State) -> BTreeMap<Option<&'a RolePath>, Charge> {
+    pub(crate) fn surplus(&self, state: &'a State) -> BTreeMap<Option<&'a RolePath>, Charge> {
         let limited = self
             .victims
             .keys()
@@ -72,7 +72,7 @@ impl<'a> Balance<'a> {
 }
 
 /// What open tickets count on under limits, and which reserves they will leave idle or use.
-pub(crate) fn promised(state: &State) -> Promised {
+pub(super) fn promised(state: &State) -> Promised {
     let mut promised = Promised::default();
     for ticket in state.open_tickets() {
         let balance = Balance::of(ticket, state);
@@ -113,4 +113,15 @@ fn add_to_reserving(
             .filter_map(|it| RolePath::new(it).ok());
         path.for_each(|it| sums.entry(it).or_default().add(amount));
     }
+}
+
+/// Roles that hold more than their limit.
+pub(crate) fn above_limit(state: &State) -> impl Iterator<Item = &Role> {
+    state.roles().filter(|role| {
+        let mut limits = role.quota.limit.iter().peekable();
+        limits.peek().is_some() && {
+            let used = state.used_by_role(&role.path);
+            limits.any(|(kind, limit)| used.get(kind) > *limit)
+        }
+    })
 }

@@ -3,28 +3,25 @@
 //! A framework's calls are first put in numbered order. Each call is then checked against the state
 //! and either proposed as a command or answered without one.
 
-use std::collections::BTreeMap;
+use mete_model::{Code, FrameworkId};
+use mete_state::{Caller, Command, Preview, State, Verdict};
 
-use mete_model::{AgentId, Code, FrameworkId, OfferId, Resources};
-use mete_state::{Caller, Command, ItemVerdict, Preview, State, Verdict};
-
-use crate::event::{Monotonic, ReplyTo};
-use crate::leader::applied::{Call, CallKind, UnloggedAnswer, Waiting};
+use super::LeaderTerm;
+use crate::event::ReplyTo;
+use crate::leader::clock::Now;
 use crate::leader::frameworks::call_order::{Arrived, WINDOW};
+use crate::leader::offers::Context;
 use crate::leader::offers::accept::{self, MAX_OFFERS_PER_ACCEPT, Validated};
-use crate::leader::offers::book::RescindReason;
-use crate::leader::offers::declines::{CallPosition, DeclinedResources};
-use crate::leader::offers::grants::LaunchCall;
+use crate::leader::offers::grants::{LaunchCall, offers_stopped_refusal};
 use crate::leader::offers::launches::PendingLaunch;
+use crate::leader::pending::{Call, CallKind, UnloggedAnswer, Waiting};
 use crate::leader::preflight::{framework_command, operator_command};
-use crate::leader::{LeaderTerm, Now};
-use crate::output::Output;
 use crate::request::{
-    Accept, AcceptLaunch, FrameworkAction, OperatorAction, Refusal, Refuse, Reply, Request,
+    Accept, AcceptLaunch, FrameworkAction, Grant, OperatorAction, Refusal, Reply, Request,
 };
 
 /// Whether a call could be evaluated.
-pub(crate) enum Handled {
+enum Handled {
     /// It was answered or proposed.
     Yes,
     /// It must wait until the calls before it have applied.
@@ -32,7 +29,7 @@ pub(crate) enum Handled {
 }
 
 impl LeaderTerm {
-    pub(crate) fn call(&mut self, request: Request, reply: ReplyTo, state: &State, now: Now) {
+    pub(super) fn call(&mut self, request: Request, reply: ReplyTo, state: &State, now: Now) {
         self.counters.calls = self.counters.calls.saturating_add(1);
         match request {
             Request::Framework { caller, action } => {
@@ -74,7 +71,7 @@ impl LeaderTerm {
                 self.advance(caller.framework, state, now);
             }
             Arrived::Waits => {
-                self.orders.holding.insert(caller.framework);
+                self.orders.mark_holding(caller.framework);
                 self.advance(caller.framework, state, now);
             }
             Arrived::WindowFull(reply) => {
@@ -97,7 +94,7 @@ impl LeaderTerm {
     }
 
     /// Handles the framework's buffered calls that are next in order.
-    pub(crate) fn advance(&mut self, framework: FrameworkId, state: &State, now: Now) {
+    pub(super) fn advance(&mut self, framework: FrameworkId, state: &State, now: Now) {
         while let Some((incarnation, call, held)) = self.orders.take_next(framework) {
             let caller = Caller {
                 framework,
@@ -109,14 +106,7 @@ impl LeaderTerm {
                 return;
             }
         }
-        let is_holding = self
-            .orders
-            .by_framework
-            .get(&framework)
-            .is_some_and(|(_, order)| order.is_holding());
-        if !is_holding {
-            self.orders.holding.remove(&framework);
-        }
+        self.orders.unmark_if_empty(framework);
     }
 
     /// Handles the next call in order; false if it had to be put back.
@@ -135,7 +125,7 @@ impl LeaderTerm {
         let order = self.orders.of(caller);
         let call = (action, replies);
         order.put_back(caller.call, caller.answered, call, now.monotonic);
-        self.orders.holding.insert(caller.framework);
+        self.orders.mark_holding(caller.framework);
         false
     }
 
@@ -156,12 +146,14 @@ impl LeaderTerm {
                 refuse,
             } => {
                 let answer = fence_of(state, caller).map(|_| {
-                    let verdicts = self.decline(caller, &offers, (refuse, &reason), state, now);
+                    let verdicts =
+                        self.offers
+                            .decline(caller, &offers, (refuse, &reason), state, now);
                     Reply::Offers { verdicts }
                 });
                 match answer {
                     // A decline touches only this leader's offers, so it needs no confirmation.
-                    Ok(_) => self.answer_all(replies, &answer),
+                    Ok(_) => self.pending.answer_all(replies, &answer),
                     Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
                 }
                 Handled::Yes
@@ -235,7 +227,8 @@ impl LeaderTerm {
                 );
             }
             Ok(Preview::NoChange(_) | Preview::Change) => {
-                match self.hold_growth(&command, state, now) {
+                let cx = Context::new(&self.agents, &self.frameworks, state, now);
+                match self.offers.hold_growth(&command, cx) {
                     Ok(held) => self.send_call(
                         caller,
                         command,
@@ -253,7 +246,7 @@ impl LeaderTerm {
     /// A revive that finds nothing suppressed still lifts declines.
     fn nothing_changed(&mut self, caller: Caller, kind: &CallKind) {
         if let CallKind::Revive { roles } = kind {
-            self.revived(caller, roles);
+            self.offers.revived(caller, roles);
         }
     }
 
@@ -273,7 +266,7 @@ impl LeaderTerm {
             replies,
             kind,
         }));
-        self.log(command, now, waiting);
+        self.pending.propose(command, now, waiting);
     }
 
     fn accept(
@@ -295,11 +288,9 @@ impl LeaderTerm {
             self.refuse_all(replies, &Refusal::field("offers", fault));
             return Handled::Yes;
         }
-        // Naming one offer of a bundle accepts the whole bundle.
-        accept.offers = self.book.with_bundles(&accept.offers);
-        let presence = &self.presence;
-        let is_connected = |agent| presence.link(agent).is_some();
-        let judged = accept::judge(&self.book, caller.framework, &accept, &is_connected);
+        let judged = self
+            .offers
+            .judge_accept(caller.framework, &mut accept, &self.agents);
         self.launch_judged(
             caller,
             (LaunchCall::Offers(accept), judged),
@@ -309,9 +300,35 @@ impl LeaderTerm {
         )
     }
 
+    fn grant(
+        &mut self,
+        caller: Caller,
+        grant: Grant,
+        replies: Vec<ReplyTo>,
+        state: &State,
+        now: Now,
+    ) -> Handled {
+        let Some(replies) = self.filter_repeat(caller, &grant.launches, replies, state) else {
+            return Handled::Yes;
+        };
+        if self.are_offers_stopped() {
+            self.refuse_all(replies, &offers_stopped_refusal());
+            return Handled::Yes;
+        }
+        let cx = Context::new(&self.agents, &self.frameworks, state, now);
+        let judged = self.offers.judge_grant(caller, &grant, cx);
+        self.launch_judged(
+            caller,
+            (LaunchCall::Grant(grant), judged),
+            replies,
+            state,
+            now,
+        )
+    }
+
     /// Answers a repeated launch call, or one from a stale incarnation. Returns the replies if the
     /// call is new.
-    pub(crate) fn filter_repeat(
+    fn filter_repeat(
         &mut self,
         caller: Caller,
         launches: &[AcceptLaunch],
@@ -341,7 +358,7 @@ impl LeaderTerm {
         None
     }
 
-    pub(crate) fn launch_judged(
+    fn launch_judged(
         &mut self,
         caller: Caller,
         (basis, judged): (LaunchCall, Validated),
@@ -351,7 +368,9 @@ impl LeaderTerm {
     ) -> Handled {
         match judged {
             Validated::Refused(verdicts) => {
-                self.count_launches(caller.framework, basis.is_direct(), &verdicts, state);
+                let (direct, counters) = (basis.is_direct(), &mut self.counters);
+                self.offers
+                    .count_launches(caller.framework, direct, &verdicts, state, counters);
                 let reply = Reply::Applied {
                     revision: state.revision(),
                     verdict: Verdict::Launched(verdicts),
@@ -376,7 +395,14 @@ impl LeaderTerm {
         let mut on_the_way = PendingLaunch::new(&basis, passed, asked);
         let Some(command) = command else {
             // Nothing to launch: the offers are declined.
-            let verdicts = self.settle(caller, on_the_way, Vec::new(), state, now);
+            let verdicts = self.offers.settle(
+                caller,
+                on_the_way,
+                Vec::new(),
+                state,
+                now,
+                &mut self.counters,
+            );
             let reply = Reply::Applied {
                 revision: state.revision(),
                 verdict: Verdict::Launched(verdicts),
@@ -394,7 +420,14 @@ impl LeaderTerm {
             Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
             Ok(Preview::NoChange(Verdict::Launched(verdicts))) if !is_busy => {
                 // The state refuses every launch: log nothing and release the offers.
-                let verdicts = self.settle(caller, on_the_way, verdicts, state, now);
+                let verdicts = self.offers.settle(
+                    caller,
+                    on_the_way,
+                    verdicts,
+                    state,
+                    now,
+                    &mut self.counters,
+                );
                 let reply = Reply::Applied {
                     revision: state.revision(),
                     verdict: Verdict::Launched(verdicts),
@@ -402,115 +435,13 @@ impl LeaderTerm {
                 self.answer_confirmed(Some(caller), replies, Ok(reply));
             }
             Ok(Preview::NoChange(_) | Preview::Change | Preview::Repeat { .. }) => {
-                match &basis {
-                    LaunchCall::Offers(accept) => {
-                        for offer in &accept.offers {
-                            self.book.accept(*offer);
-                        }
-                    }
-                    LaunchCall::Grant(grant) => {
-                        let refused = &on_the_way.refused;
-                        on_the_way.offers = self.hold(caller, grant, refused, state, now);
-                    }
-                }
+                let cx = Context::new(&self.agents, &self.frameworks, state, now);
+                self.offers.book_launch(caller, &basis, &mut on_the_way, cx);
                 let kind = CallKind::Accept(Box::new(on_the_way));
                 self.send_call(caller, command, replies, kind, now);
             }
         }
         Handled::Yes
-    }
-
-    /// Declines offers and records the decline.
-    fn decline(
-        &mut self,
-        caller: Caller,
-        offers: &[OfferId],
-        (refuse, reason): (Refuse, &str),
-        state: &State,
-        now: Now,
-    ) -> Vec<ItemVerdict> {
-        let mut declined_resources: BTreeMap<crate::leader::offers::declines::Key, Resources> =
-            BTreeMap::new();
-        let made = (self.book.last_made(offers), Some(CallPosition::of(caller)));
-        let mut verdicts = Vec::with_capacity(offers.len());
-        // Declining one offer of a bundle declines the whole bundle.
-        let bundled = self.book.with_bundles(offers);
-        let bundled = bundled.into_iter().filter(|id| !offers.contains(id));
-        let bundled: Vec<OfferId> = bundled.collect();
-        for id in offers.iter().chain(&bundled) {
-            let is_ours = self
-                .book
-                .get(*id)
-                .is_some_and(|booked| booked.offer.framework == caller.framework);
-            let declined = if is_ours {
-                self.book.decline(*id, reason, now.at)
-            } else {
-                None
-            };
-            let (code, detail) = match declined {
-                Some(offer) => {
-                    let key = (offer.framework, offer.role, offer.agent);
-                    declined_resources
-                        .entry(key)
-                        .or_default()
-                        .add(&offer.resources);
-                    (Code::Ok, String::new())
-                }
-                None => self.why_not_declined(caller, *id),
-            };
-            verdicts.push(ItemVerdict { code, detail });
-        }
-        verdicts.truncate(offers.len());
-        for (key, resources) in declined_resources {
-            let declined_resources = self.declined_resources(state, key.2, resources, made);
-            self.declines
-                .note(key, declined_resources, refuse, reason, now.monotonic);
-        }
-        verdicts
-    }
-
-    /// Describes declined resources, together with everything now free on their agent.
-    pub(crate) fn declined_resources(
-        &self,
-        state: &State,
-        agent: AgentId,
-        resources: Resources,
-        (made, place): (Monotonic, Option<CallPosition>),
-    ) -> DeclinedResources {
-        let mut free = state.free(agent).cloned().unwrap_or_default();
-        if let Some(offered) = self.book.offered_of_agent(agent) {
-            free.saturating_subtract(offered);
-        }
-        DeclinedResources {
-            resources,
-            free,
-            made,
-            place,
-        }
-    }
-
-    fn why_not_declined(&self, caller: Caller, id: OfferId) -> (Code, String) {
-        use crate::leader::offers::book::OfferOutcome;
-        let ended = self.book.ended(id);
-        let declined_before = ended.is_some_and(|ended| {
-            ended.offer.framework == caller.framework
-                && matches!(ended.how, OfferOutcome::Declined(_))
-        });
-        if declined_before {
-            return (Code::Ok, String::new());
-        }
-        match self.book.get(id) {
-            Some(booked) if booked.offer.framework == caller.framework => (
-                Code::OfferRescinded,
-                format!("offer {id} is already used by an earlier accept"),
-            ),
-            Some(_) => (
-                Code::NotFound,
-                format!("offer {id} was made to another framework"),
-            ),
-            // A disconnected agent makes no difference to a decline.
-            None => accept::why_gone(&self.book, id, caller.framework, &|_| true),
-        }
     }
 
     fn operator_call(
@@ -523,7 +454,9 @@ impl LeaderTerm {
         now: Now,
     ) {
         if let OperatorAction::RescindOffers { offers } = &action {
-            let verdicts = self.rescind_by_operator(offers, dry_run, now);
+            let verdicts = self
+                .offers
+                .rescind_by_operator(offers, dry_run, &self.frameworks, now);
             self.answer_confirmed(None, vec![reply], Ok(Reply::Offers { verdicts }));
             return;
         }
@@ -548,53 +481,22 @@ impl LeaderTerm {
                 self.answer_confirmed(None, vec![reply], Ok(Reply::Applied { revision, verdict }));
             }
             Ok(Preview::Change) => {
-                self.log(command, now, Waiting::Operator { reply });
+                self.pending
+                    .propose(command, now, Waiting::Operator { reply });
             }
         }
     }
 
-    fn rescind_by_operator(
-        &mut self,
-        offers: &[OfferId],
-        dry_run: bool,
-        now: Now,
-    ) -> Vec<ItemVerdict> {
-        let verdicts = offers
-            .iter()
-            .map(|id| match self.book.get(*id) {
-                Some(booked) if booked.accepted => ItemVerdict {
-                    code: Code::OfferRescinded,
-                    detail: format!("offer {id} is already accepted and cannot be rescinded"),
-                },
-                Some(_) => ItemVerdict {
-                    code: Code::Ok,
-                    detail: String::new(),
-                },
-                None => ItemVerdict {
-                    code: Code::NotFound,
-                    detail: format!("offer {id} is not outstanding"),
-                },
-            })
-            .collect();
-        if !dry_run {
-            self.rescind(offers, RescindReason::Operator, now);
-        }
-        verdicts
-    }
-
     fn read_point(&mut self, caller: Option<Caller>, reply: ReplyTo) {
-        let token = self.next_token();
-        self.waiting.insert(token, Waiting::Read { caller, reply });
-        self.work.reads.push(token);
+        self.pending.confirm(Waiting::Read { caller, reply });
     }
 
     /// Refuses buffered calls whose predecessors did not arrive in time.
-    pub(crate) fn refuse_gaps(&mut self, state: &State, now: Now) {
-        let holding: Vec<FrameworkId> = self.orders.holding.iter().copied().collect();
-        for framework in holding {
+    pub(super) fn refuse_gaps(&mut self, state: &State, now: Now) {
+        for framework in self.orders.holding() {
             self.advance(framework, state, now);
-            let Some((_, order)) = self.orders.by_framework.get_mut(&framework) else {
-                self.orders.holding.remove(&framework);
+            let Some(order) = self.orders.get_mut(framework) else {
+                self.orders.unmark_if_empty(framework);
                 continue;
             };
             let missing = order.next();
@@ -609,22 +511,11 @@ impl LeaderTerm {
     }
 
     /// Refuses the buffered calls of an incarnation older than `present`.
-    pub(crate) fn end_order(&mut self, framework: FrameworkId, present: u64) {
-        let is_older = self
-            .orders
-            .by_framework
-            .get(&framework)
-            .is_some_and(|(incarnation, _)| *incarnation < present);
-        if is_older && let Some((_, order)) = self.orders.by_framework.remove(&framework) {
+    pub(super) fn end_order(&mut self, framework: FrameworkId, present: u64) {
+        if let Some(order) = self.orders.remove_older(framework, present) {
             let detail = format!("superseded by incarnation {present}; stop this process");
             let refusal = Refusal::new(Code::StaleIncarnation, detail);
             self.refuse_all(order.into_replies().collect(), &refusal);
-        }
-    }
-
-    pub(crate) fn end_orders(&mut self) {
-        for (_, (_, order)) in std::mem::take(&mut self.orders.by_framework) {
-            self.refuse_all(order.into_replies().collect(), &Refusal::unknown());
         }
     }
 
@@ -639,19 +530,17 @@ impl LeaderTerm {
         // A retryable refusal is harmless even from a deposed leader.
         if matches!(&answer, Err(refusal) if refusal.code().is_retryable()) {
             self.keep_place(caller);
-            return self.answer_all(replies, &answer);
+            return self.pending.answer_all(replies, &answer);
         }
-        let token = self.next_token();
         let unlogged = Box::new(UnloggedAnswer {
             caller,
             replies,
             answer,
         });
-        self.waiting.insert(token, Waiting::Answer(unlogged));
-        self.work.reads.push(token);
+        self.pending.confirm(Waiting::Answer(unlogged));
     }
 
-    pub(crate) fn refuse_confirmed(
+    fn refuse_confirmed(
         &mut self,
         caller: Option<Caller>,
         replies: Vec<ReplyTo>,
@@ -662,7 +551,7 @@ impl LeaderTerm {
     }
 
     /// Refuses a call whose answer could not be confirmed.
-    pub(crate) fn refuse_unlogged(
+    pub(super) fn refuse_unlogged(
         &mut self,
         caller: Option<Caller>,
         replies: Vec<ReplyTo>,
@@ -681,20 +570,9 @@ impl LeaderTerm {
         }
     }
 
-    pub(crate) fn answer_all(
-        &mut self,
-        replies: impl IntoIterator<Item = ReplyTo>,
-        answer: &Result<Reply, Refusal>,
-    ) {
-        for to in replies {
-            let answer = answer.clone();
-            self.outputs.push(Output::Reply { to, answer });
-        }
-    }
-
-    pub(crate) fn refuse_all(&mut self, replies: Vec<ReplyTo>, refusal: &Refusal) {
+    pub(super) fn refuse_all(&mut self, replies: Vec<ReplyTo>, refusal: &Refusal) {
         self.counters.calls_refused = self.counters.calls_refused.saturating_add(1);
-        self.answer_all(replies, &Err(refusal.clone()));
+        self.pending.answer_all(replies, &Err(refusal.clone()));
     }
 }
 

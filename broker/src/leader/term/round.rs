@@ -1,0 +1,58 @@
+//! Runs an allocation round and, after a full one, proposes the tickets that preemption plans.
+
+use mete_state::{Command, State};
+
+use super::LeaderTerm;
+use crate::leader::clock::Now;
+use crate::leader::offers::Context;
+use crate::leader::offers::round::RoundEnd;
+use crate::leader::pending::Waiting;
+use crate::leader::preemption;
+
+impl LeaderTerm {
+    /// Updates the view and makes offers. Returns whether another round should follow at once.
+    pub fn round(&mut self, state: &State, now: Now) -> bool {
+        for ticket in self.offers.take_declined_earmarks() {
+            self.log_preemption(preemption::cancel_declined(ticket, state), state, now);
+        }
+        let cx = Context::new(&self.agents, &self.frameworks, state, now);
+        let preemption = &self.preemption;
+        let end = self.offers.round(
+            cx,
+            |waiting, targets, free| preemption.explained(waiting, state, (targets, free)),
+            &mut self.counters,
+        );
+        match end {
+            RoundEnd::Partial => {}
+            RoundEnd::Full => self.plan_preemption(state, now),
+            RoundEnd::Unfinished => return true,
+        }
+        false
+    }
+
+    fn plan_preemption(&mut self, state: &State, now: Now) {
+        // A plan must see the tickets of the previous one.
+        if self.pending.in_flight().preemption > 0 {
+            return;
+        }
+        self.preemption.begin_round(&mut self.offers, state, now);
+        self.shrink_tickets(state, now);
+        for cancel in preemption::cancel_useless(state) {
+            self.log_preemption(cancel, state, now);
+        }
+        for command in self.preemption.plan(&self.offers, state, now) {
+            self.log_preemption(command, state, now);
+        }
+    }
+
+    /// Shrinks tickets that would give their roles more than their guarantees.
+    pub(super) fn shrink_tickets(&mut self, state: &State, now: Now) {
+        for command in preemption::excess(state, &self.offers.published().targets) {
+            self.log_preemption(command, state, now);
+        }
+    }
+
+    fn log_preemption(&mut self, command: Command, state: &State, now: Now) {
+        self.log_if_change(command, Waiting::Preemption, state, now);
+    }
+}
