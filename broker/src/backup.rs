@@ -211,18 +211,12 @@ impl StateCopy {
     }
 
     /// Writes the backup; gives the state's digest.
-    ///
-    /// # Errors
-    /// Whatever `out` gives.
     pub fn write(&self, out: impl Write) -> io::Result<u64> {
         write(&self.image, &self.at, &self.head, out)
     }
 }
 
 /// Writes a backup of `image`, the state at `at`; gives its digest.
-///
-/// # Errors
-/// Whatever `out` gives.
 pub fn write(
     image: &StateImage,
     at: &Applied,
@@ -265,9 +259,6 @@ pub struct Backup {
 }
 
 /// Reads and checks a whole backup.
-///
-/// # Errors
-/// [`BackupError`].
 pub fn read(path: &Path) -> Result<Backup, BackupError> {
     let failed = |action| move |source| from_io(action, path, source);
     let file = File::open(path).map_err(failed("open"))?;

@@ -194,7 +194,7 @@ impl Handle {
     /// A shared copy of the state at `revision` or later. With 0 it may be up to a second old.
     ///
     /// # Errors
-    /// `BUSY` when the loop does not get to it.
+    /// `BUSY` if the request queue stays full.
     pub async fn copy(&self, revision: u64) -> Result<Arc<State>, Refusal> {
         let make = async || self.read(|master| master.read_state(State::clone)).await;
         self.inside.copies.get(revision, make).await
@@ -203,7 +203,7 @@ impl Handle {
     /// A copy of the state as it is now; see [`Handle::copy`].
     ///
     /// # Errors
-    /// `BUSY` when the loop does not get to it.
+    /// `BUSY` if the request queue stays full.
     pub async fn current_copy(&self) -> Result<Arc<State>, Refusal> {
         // Ask the loop: a low-priority thread must not hold the lock even briefly.
         let present = self.read(|master| master.read_state(State::revision));

@@ -108,9 +108,6 @@ impl Opened {
     }
 
     /// Flushes and closes a master that has not run.
-    ///
-    /// # Errors
-    /// [`Fault`] when the disk refuses.
     pub fn close(self) -> Result<(), Fault> {
         close(self.master)
     }
@@ -153,9 +150,6 @@ impl Opened {
 }
 
 /// Opens the store and rebuilds the state. Blocks: not for a thread that serves.
-///
-/// # Errors
-/// [`RunError`] with a code and what to do.
 pub fn open(config: &Config, mint: Box<dyn IdSource>) -> Result<Opened, RunError> {
     config.check()?;
     let store = open_store(config)?;
@@ -163,9 +157,6 @@ pub fn open(config: &Config, mint: Box<dyn IdSource>) -> Result<Opened, RunError
 }
 
 /// The same on a store that is open already: for tests and simulators that keep the disk.
-///
-/// # Errors
-/// [`RunError`] with a code and what to do.
 pub fn open_on(
     config: &Config,
     store: Box<dyn LogStore>,
@@ -441,9 +432,6 @@ async fn wait_for(mut ended: watch::Receiver<bool>) {
 }
 
 /// Serves one source of connections until `shutdown`: TCP, or memory in tests.
-///
-/// # Errors
-/// What the transport says.
 pub async fn serve<I, IO>(
     routes: Routes,
     incoming: I,

@@ -43,9 +43,6 @@ impl StateCache {
     }
 
     /// A copy at `revision` or later, from the cache or else from `make`.
-    ///
-    /// # Errors
-    /// What `make` says.
     pub(crate) async fn get(
         &self,
         revision: u64,

@@ -337,9 +337,6 @@ fn warnings(
 }
 
 /// The Raft membership as this master sees it.
-///
-/// # Errors
-/// `BUSY` when the loop does not get to it.
 pub async fn raft(handle: &Handle) -> Result<wire::GetRaftResponse, ReadError> {
     Ok(handle.read(masters).await?)
 }

@@ -235,18 +235,12 @@ impl Feed {
     }
 
     /// Where changes after `revision` begin.
-    ///
-    /// # Errors
-    /// [`Compacted`] with the oldest revision that a watch may begin after.
     pub fn place_after(&self, revision: u64) -> Result<Cursor, Compacted> {
         self.inside().changes.place_after(revision)
     }
 
     /// Up to `most` changes from `place` on, without those that a later change of the same object
     /// supersedes. For runs, the reader has to check that by the run's revision.
-    ///
-    /// # Errors
-    /// [`Compacted`] when the place is no longer held.
     pub fn changes(&self, place: Cursor, most: usize) -> Result<Batch<Change>, Compacted> {
         let inside = self.inside();
         let mut batch = inside.changes.take(place, most, inside.revision)?;
@@ -257,9 +251,6 @@ impl Feed {
     }
 
     /// Where events after `revision` begin.
-    ///
-    /// # Errors
-    /// [`Compacted`] with the oldest revision that a watch may begin after.
     pub fn events_after(&self, revision: u64) -> Result<Cursor, Compacted> {
         self.inside().events.place_after(revision)
     }
@@ -276,9 +267,6 @@ impl Feed {
     }
 
     /// Events from `place` on, at most `most` of them.
-    ///
-    /// # Errors
-    /// [`Compacted`] when the place is no longer held.
     pub fn events(&self, place: Cursor, most: usize) -> Result<Batch<ClusterEvent>, Compacted> {
         let inside = self.inside();
         inside.events.take(place, most, inside.revision)

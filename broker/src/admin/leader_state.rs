@@ -45,9 +45,6 @@ enum LeaderFields {
 }
 
 /// Adds to `rows` what the leader knows of `changes`, one for one.
-///
-/// # Errors
-/// `BUSY` when the loop does not get to it.
 pub async fn add(
     handle: &Handle,
     changes: Vec<Change>,
@@ -214,9 +211,6 @@ fn apply(row: &mut Row, fact: LeaderFields) {
 }
 
 /// Up to `most` open offers after number `after`, in order, each with its number.
-///
-/// # Errors
-/// `BUSY` when the loop does not get to it.
 pub async fn offers(
     handle: &Handle,
     state: &State,
@@ -247,9 +241,6 @@ pub async fn offers(
 
 /// Up to `most` ended offers before history position `before`, newest first, each with its
 /// position.
-///
-/// # Errors
-/// `BUSY` when the loop does not get to it.
 pub async fn ended_offers(
     handle: &Handle,
     state: &State,
@@ -319,9 +310,6 @@ fn offer_row(state: &State, offer: &Offer, row: wire::OfferRow) -> wire::Object 
 }
 
 /// One open or recently ended offer.
-///
-/// # Errors
-/// `BUSY` when the loop does not get to it.
 pub async fn offer(handle: &Handle, id: OfferId) -> Result<Option<wire::Object>, Refusal> {
     let ended = handle
         .read(move |master| {
@@ -342,9 +330,6 @@ pub async fn offer(handle: &Handle, id: OfferId) -> Result<Option<wire::Object>,
 }
 
 /// Those of `agents` that have not reconnected since this leader was elected.
-///
-/// # Errors
-/// `BUSY` when the loop does not get to it.
 pub async fn recovering(
     handle: &Handle,
     agents: Vec<AgentId>,
@@ -364,9 +349,6 @@ pub async fn recovering(
 }
 
 /// Why claims wait, as the leader last decided.
-///
-/// # Errors
-/// `BUSY` when the loop does not get to it.
 pub async fn reasons(
     handle: &Handle,
     claims: Vec<(FrameworkId, ClaimId)>,

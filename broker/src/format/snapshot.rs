@@ -64,9 +64,6 @@ pub enum SnapshotError {
 }
 
 /// Writes records as a stream of pieces.
-///
-/// # Errors
-/// Whatever `out` gives.
 pub fn write_parts(parts: impl Iterator<Item = Part>, out: &mut dyn Write) -> io::Result<()> {
     let mut total: u64 = 0;
     let mut piece = Piece::default();

@@ -653,9 +653,6 @@ impl<M: Machine> Replica<M> {
     }
 
     /// Ends gracefully: everything written lazily is flushed, and the log's end marked as flushed.
-    ///
-    /// # Errors
-    /// [`Fault`] when the disk refuses.
     pub fn close(mut self) -> Result<M, Fault> {
         self.store.close()?;
         Ok(self.machine)

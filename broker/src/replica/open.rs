@@ -199,9 +199,6 @@ fn found_if_new<M: Machine>(
 
 /// Begins the log of a new store with `machine` as it is at `index`, and with `node` as the only
 /// member: all that came before is in the machine.
-///
-/// # Errors
-/// [`Fault`] when the disk refuses.
 pub fn refound<M: Machine>(
     store: &mut dyn LogStore,
     machine: &M,

@@ -36,9 +36,6 @@ pub enum SendError {
 
 impl<T> Sink<T> {
     /// Sends a message, waiting a limited time for space.
-    ///
-    /// # Errors
-    /// [`SendError`].
     pub async fn send(&self, message: T) -> Result<(), SendError> {
         match self.sender.send_timeout(Ok(message), self.patience).await {
             Ok(()) => Ok(()),

@@ -175,9 +175,6 @@ fn parse_current(dir: &Path, text: &str) -> Result<u64, OpenError> {
 /// Deletes the remains of an unfinished bootstrap.
 ///
 /// Call it under the lock only, and only when [`look`] found nothing.
-///
-/// # Errors
-/// [`OpenError::Io`].
 pub fn clear_unfinished(dir: &Path) -> Result<(), OpenError> {
     for (name, path) in entries(dir).map_err(OpenError::io("list", dir))? {
         if name.starts_with(GENERATION) {
@@ -190,9 +187,6 @@ pub fn clear_unfinished(dir: &Path) -> Result<(), OpenError> {
 }
 
 /// Marks the directory as a store that is being made.
-///
-/// # Errors
-/// [`OpenError::Io`].
 pub fn begin_founding(dir: &Path) -> Result<(), OpenError> {
     let mark = dir.join(FOUNDING);
     File::create(&mark).map_err(OpenError::io("create", &mark))?;
@@ -200,9 +194,6 @@ pub fn begin_founding(dir: &Path) -> Result<(), OpenError> {
 }
 
 /// Finishes a bootstrap; the store exists from here on.
-///
-/// # Errors
-/// [`OpenError::Io`].
 pub fn end_founding(dir: &Path, generation: u64) -> Result<(), OpenError> {
     set_current(dir, generation).map_err(OpenError::io("write CURRENT in", dir))?;
     let mark = dir.join(FOUNDING);
@@ -210,18 +201,12 @@ pub fn end_founding(dir: &Path, generation: u64) -> Result<(), OpenError> {
 }
 
 /// Names `generation` as the live one, atomically and durably.
-///
-/// # Errors
-/// The I/O error.
 pub fn set_current(dir: &Path, generation: u64) -> io::Result<()> {
     prepare_current(dir, generation)?;
     switch_current(dir)
 }
 
 /// The first half: writes what CURRENT will say, and changes nothing.
-///
-/// # Errors
-/// The I/O error.
 pub fn prepare_current(dir: &Path, generation: u64) -> io::Result<()> {
     let mut file = File::create(dir.join(CURRENT_NEW))?;
     writeln!(file, "{GENERATION}{generation:06}")?;
@@ -229,9 +214,6 @@ pub fn prepare_current(dir: &Path, generation: u64) -> io::Result<()> {
 }
 
 /// The second half. After an error, either generation may be the live one.
-///
-/// # Errors
-/// The I/O error.
 pub fn switch_current(dir: &Path) -> io::Result<()> {
     fs::rename(dir.join(CURRENT_NEW), dir.join(CURRENT))?;
     sync_dir(dir)
@@ -239,9 +221,6 @@ pub fn switch_current(dir: &Path) -> io::Result<()> {
 
 /// Takes away what a crash may have left: generations that are not live, snapshots without a
 /// manifest, unfinished files. Quarantined things stay, and what has arrived of a newer snapshot.
-///
-/// # Errors
-/// [`OpenError::Io`].
 pub fn clean(dir: &Path, live: u64, snapshot: Option<&str>) -> Result<(), OpenError> {
     let live = generation_path(dir, live);
     let newest = snapshot.and_then(index_of).unwrap_or(0);
@@ -291,9 +270,6 @@ fn entries(dir: &Path) -> io::Result<Vec<(String, PathBuf)>> {
 }
 
 /// Moves a damaged store out of the way without touching its content. Gives the new place.
-///
-/// # Errors
-/// [`OpenError::Io`].
 pub fn quarantine(dir: &Path, label: &str) -> Result<PathBuf, OpenError> {
     let base = dir
         .file_name()
@@ -308,17 +284,11 @@ pub fn quarantine(dir: &Path, label: &str) -> Result<PathBuf, OpenError> {
 }
 
 /// Syncs a directory's names.
-///
-/// # Errors
-/// The I/O error.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
 /// Free bytes that an ordinary user may still write below `path`.
-///
-/// # Errors
-/// The I/O error.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     let stats = rustix::fs::statvfs(path)?;
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))

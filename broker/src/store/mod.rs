@@ -154,9 +154,6 @@ pub struct Loaded {
 /// as a gap in the log or an overwrite inside the snapshot, panic.
 pub trait LogStore: Send + std::fmt::Debug {
     /// Does the work that appends have deferred. Called at the end of a step.
-    ///
-    /// # Errors
-    /// [`Fault`] when the disk refuses.
     fn settle(&mut self) -> Result<(), Fault> {
         Ok(())
     }
@@ -178,16 +175,10 @@ pub trait LogStore: Send + std::fmt::Debug {
     fn take_flush_time(&mut self) -> Option<Duration>;
 
     /// Writes hard state and applied index in one record, durable with the next append.
-    ///
-    /// # Errors
-    /// [`Fault`] when the disk refuses.
     fn save_applied(&mut self, hard: &HardState, applied: &Applied) -> Result<(), Fault>;
 
     /// Forgets entries below `first_kept`, as far as whole records allow; carried by the next
     /// append. The caller trims only below the live snapshot.
-    ///
-    /// # Errors
-    /// [`Fault`] when the disk refuses.
     fn trim(&mut self, first_kept: u64) -> Result<(), Fault>;
 
     /// Begins a new snapshot. The writer may move to another thread.
@@ -203,16 +194,10 @@ pub trait LogStore: Send + std::fmt::Debug {
 
     /// Makes a finished snapshot of our own the live one and deletes the older file. Durable on
     /// return. The log stays.
-    ///
-    /// # Errors
-    /// [`Fault`] when the disk refuses.
     fn publish_snapshot(&mut self, manifest: &Manifest) -> Result<(), Fault>;
 
     /// Makes a received snapshot the live one: the log is emptied, hard state and applied index
     /// move with it in one atomic write. Durable on return.
-    ///
-    /// # Errors
-    /// [`Fault`] when the disk refuses.
     fn install_snapshot(&mut self, manifest: &Manifest, hard: &HardState) -> Result<(), Fault>;
 
     /// Deletes a finished snapshot that will not be used. What cannot be deleted now, the next
@@ -244,9 +229,6 @@ pub trait LogStore: Send + std::fmt::Debug {
     fn tidy(&mut self) -> Result<Option<MaintenanceError>, Fault>;
 
     /// Flushes what was written lazily and marks the log's end as flushed, before a graceful end.
-    ///
-    /// # Errors
-    /// [`Fault`] when the disk refuses.
     fn close(&mut self) -> Result<(), Fault>;
 }
 

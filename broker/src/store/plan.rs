@@ -71,9 +71,6 @@ impl ChunkMap {
     ///
     /// `stamp` gives the sequence of the first record written; each further record takes the next
     /// one, and `stamp` is left at the next free one. `read` fetches a record that has to be cut.
-    ///
-    /// # Errors
-    /// What `read` gives.
     pub fn append<E>(
         &mut self,
         stamp: &mut Stamp,

@@ -127,9 +127,6 @@ impl SledStore {
     }
 
     /// Opens the store that is in the directory.
-    ///
-    /// # Errors
-    /// [`OpenError`]: every variant says what to do.
     pub fn open(settings: Settings) -> Result<Self, OpenError> {
         if layout::look(&settings.dir)? == Found::Nothing {
             return Err(OpenError::Missing { dir: settings.dir });

@@ -42,9 +42,6 @@ pub struct Framed<W> {
 
 impl<W: Write> Framed<W> {
     /// Begins with the header.
-    ///
-    /// # Errors
-    /// Whatever `out` gives.
     pub fn begin(mut out: W, cluster: &ClusterId, at: &Applied) -> io::Result<Self> {
         out.write_all(&header(cluster, at))?;
         Ok(Self {
@@ -56,9 +53,6 @@ impl<W: Write> Framed<W> {
     }
 
     /// Ends with the footer and gives `out` back with the number of content bytes.
-    ///
-    /// # Errors
-    /// Whatever `out` gives.
     pub fn end(mut self, digest: u64) -> io::Result<(W, u64)> {
         self.complete(digest)?;
         Ok((self.out, self.bytes))
@@ -136,9 +130,6 @@ impl Drop for FileWriter {
 
 impl FileWriter {
     /// Begins the file for the machine at `at` in the store's directory.
-    ///
-    /// # Errors
-    /// The I/O error.
     pub fn create(
         dir: &Path,
         cluster: &ClusterId,
