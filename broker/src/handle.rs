@@ -5,7 +5,7 @@
 //! shared state directly, and long reads use a copy ([`Handle::copy`]).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLockReadGuard};
 use std::time::Duration;
 
 use mete_model::{Code, FrameworkId, Span};
@@ -13,8 +13,9 @@ use mete_state::State;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 
 use crate::event::{Event, LinkId, Look, StreamId, SubscribeRequest};
+use crate::machine::SharedState;
 use crate::master::Master;
-use crate::request::{FrameworkAction, Leader, Refusal, Reply, Request};
+use crate::request::{FrameworkAction, KnownLeader, Leader, Refusal, Reply, Request};
 use crate::session::agent::AgentOutbox;
 use crate::session::framework::FrameworkOutbox;
 use crate::session::outbox::Listener;
@@ -25,9 +26,6 @@ const FULL_QUEUE_WAIT: Duration = Duration::from_millis(500);
 
 /// The retry delay suggested with `BUSY`.
 const BUSY_RETRY_DELAY: Span = Span(500);
-
-/// The state, shared between the loop and readers.
-pub type SharedState = Arc<RwLock<State>>;
 
 /// Kibibytes of events that may wait for the loop.
 const QUEUE_KIBIBYTES: u32 = 256 << 10;
@@ -41,18 +39,6 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Agent hellos that are read concurrently. The rest stay unread, so they delay no other caller.
 const MAX_CONCURRENT_HELLOS: usize = 256;
-
-/// The current leader, as the event loop last published it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum KnownLeader {
-    /// No leader is known.
-    #[default]
-    Nobody,
-    /// This master.
-    Here,
-    /// Another one.
-    There(Leader),
-}
 
 /// A queued event with its share of the queue's byte budget.
 type Queued = (Event, OwnedSemaphorePermit);

@@ -42,6 +42,7 @@ pub mod session;
 mod state_cache;
 pub mod state_checks;
 pub mod store;
+pub mod transport;
 
 pub use config::{Config, Storage, Timing};
 pub use error::RunError;

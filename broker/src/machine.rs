@@ -12,10 +12,12 @@ use mete_model::Timestamp;
 use mete_state::{Command, LEVEL, Outcome, Part, Rejection, State};
 
 use crate::format;
-use crate::handle::SharedState;
 use crate::replica::{Encoding, Image, Machine, RestoreError};
 use crate::state_checks::StateChecks;
 use crate::store::TooNew;
+
+/// The state, shared between the loop and readers.
+pub type SharedState = Arc<RwLock<State>>;
 
 /// An applied command and its outcome.
 #[derive(Clone, Debug)]

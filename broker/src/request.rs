@@ -344,6 +344,18 @@ pub struct Leader {
     pub term: u64,
 }
 
+/// The current leader, as the event loop last published it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum KnownLeader {
+    /// No leader is known.
+    #[default]
+    Nobody,
+    /// This master.
+    Here,
+    /// Another one.
+    There(Leader),
+}
+
 /// A refused call. Nothing was done, unless the code is `UNKNOWN`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {

@@ -38,8 +38,8 @@ use crate::master::Master;
 use crate::output::Output;
 use crate::replica::Replica;
 use crate::rpc;
-use crate::session::peers::{Links, PeerContext, PeerDial, Sorted, sort};
 use crate::store::{Fault, LogStore, MemoryDisk, MemoryStore, Settings, SledStore};
+use crate::transport::{Links, PeerContext, PeerDial, Sorted, sort};
 
 /// Events that one turn takes in: all of them share one flush.
 const MAX_EVENTS_PER_TURN: usize = 4_096;
@@ -49,9 +49,6 @@ const PEER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long open calls may take to end when the process ends.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The largest message that is taken or sent.
-pub(crate) const MESSAGE_BYTES: usize = 4 << 20;
 
 /// Where a master listens. All are bound already, so that port 0 works and tests know the port.
 #[derive(Debug, Default)]

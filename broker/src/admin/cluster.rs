@@ -12,11 +12,11 @@ use mete_state::{Agent, AgentCondition, Seat, State};
 use super::rows::{add_amounts, amounts, standing};
 use super::{Feed, ReadError, freshness, leader_state, list};
 use crate::event::PeerHealth;
-use crate::handle::{Handle, KnownLeader};
+use crate::handle::Handle;
 use crate::master::Master;
 use crate::reconfiguration::Quorum;
 use crate::replica::{MaintenanceFailure, Role};
-use crate::request::Refusal;
+use crate::request::{KnownLeader, Refusal};
 
 /// Maximum number of nodes named in warnings.
 const MAX_NAMED: usize = 5;

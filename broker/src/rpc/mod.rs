@@ -33,8 +33,10 @@ use tonic::service::Routes;
 use self::low_priority::LowPriority;
 use crate::admin::Feed;
 use crate::handle::Handle;
-use crate::server::MESSAGE_BYTES;
-use crate::session::peers;
+use crate::transport;
+
+/// Maximum size of a gRPC message, in either direction.
+const MESSAGE_BYTES: usize = 4 << 20;
 
 /// What a master serves, as reflection lists it.
 const SERVICES: &[&str] = &[
@@ -74,8 +76,8 @@ pub fn routes(handle: &Handle, feed: &Arc<Feed>, readers: tokio::runtime::Handle
     let events = events_service::Events::new(handle.clone(), Arc::clone(feed));
     let events = EventServiceServer::new(events);
     let masters = PeerServiceServer::new(peer_service::Peers::new(handle.clone()))
-        .max_decoding_message_size(peers::MESSAGE_BYTES)
-        .max_encoding_message_size(peers::MESSAGE_BYTES);
+        .max_decoding_message_size(transport::MESSAGE_BYTES)
+        .max_encoding_message_size(transport::MESSAGE_BYTES);
     let mut routes = Routes::builder();
     routes
         .add_service(frameworks)

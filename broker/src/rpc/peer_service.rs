@@ -13,8 +13,8 @@ use super::refusal::to_status;
 use super::status;
 use crate::event::{Event, PeerEvent, PeerHealth, PeerIdentity};
 use crate::handle::Handle;
-use crate::session::peers::{Offer, PartialSnapshot, SnapshotReceiver};
 use crate::state_checks::StateDigest;
+use crate::transport::{Offer, PartialSnapshot, SnapshotReceiver};
 
 /// The service.
 #[derive(Clone, Debug)]

@@ -217,7 +217,7 @@ mod tests {
     use super::*;
     use crate::event::PeerIdentity;
     use crate::handle::channel;
-    use crate::session::peers::PeerDial;
+    use crate::transport::PeerDial;
 
     #[tokio::test]
     async fn where_nobody_listens_the_master_is_known_to_be_gone() {

@@ -21,6 +21,7 @@ use tokio::task::AbortHandle;
 
 use crate::event::{PeerHealth, PeerIdentity};
 use crate::handle::Handle;
+use crate::output::Outlet;
 use crate::replica::{FRAME_LIMIT, Outgoing};
 use crate::store::ClusterId;
 
@@ -35,34 +36,6 @@ const QUEUE_BYTES: usize = 32 << 20;
 
 /// Bytes of a batch at which no more frames join it.
 const BATCH_BYTES: usize = 1 << 20;
-
-/// The event loop's interface to the peer transport. It must not block, and it may drop messages,
-/// because Raft resends them.
-pub trait Outlet: Send {
-    /// One message or snapshot for another master.
-    fn send(&mut self, outgoing: Outgoing);
-
-    /// Where each master is dialled, by node id, this one included. Replaces what was known.
-    fn directory(&mut self, addresses: &BTreeMap<u64, String>);
-
-    /// Sets the health that is reported to all peers.
-    fn health(&mut self, health: PeerHealth);
-
-    /// A peer has connected, so a pending reconnect to it can skip its backoff.
-    fn arrived(&mut self, _node: u64) {}
-}
-
-/// The transport of a master without peers.
-#[derive(Debug, Default)]
-pub struct Nobody;
-
-impl Outlet for Nobody {
-    fn send(&mut self, _outgoing: Outgoing) {}
-
-    fn directory(&mut self, _addresses: &BTreeMap<u64, String>) {}
-
-    fn health(&mut self, _health: PeerHealth) {}
-}
 
 /// The context shared by all outgoing peer connections.
 #[derive(Clone, Debug)]
