@@ -495,8 +495,7 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
     });
     config.founders = Vec::new();
     let store = Box::new(SledStore::open(settings())?);
-    let opened = crate::server::open_on(&config, store, Box::new(RandomIds))?;
-    opened.close()?;
+    Master::open(&config, store, Box::new(RandomIds), String::new())?.close()?;
     Ok(founded)
 }
 

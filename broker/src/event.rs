@@ -3,6 +3,7 @@
 //! Time is an input too: each [`Turn`] carries both clocks, so the same loop runs on real time, on
 //! tokio's virtual time and in the simulator.
 
+use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 
@@ -10,7 +11,6 @@ use mete_model::{FrameworkId, Inventory, Status, Timestamp};
 use mete_state::command::{AdmitAgent, FrameworkSettings};
 use tokio::sync::oneshot;
 
-use crate::master::Master;
 use crate::replica::Received;
 use crate::request::{Refusal, Reply, Request};
 use crate::session::agent::AgentOutbox;
@@ -244,7 +244,12 @@ impl PeerHealth {
 }
 
 /// A read-only query. It runs on the event loop's thread, so it must be short.
-pub struct Look(pub Box<dyn FnOnce(&Master) + Send>);
+///
+/// Its argument is the `Master`. The type is erased because the master and the leader import this
+/// module; `Handle::read` restores it.
+pub struct Look(pub Box<QueryFn>);
+
+type QueryFn = dyn FnOnce(&dyn Any) + Send;
 
 /// A framework's request to subscribe.
 #[derive(Clone, Debug)]

@@ -4,6 +4,7 @@
 //! full, the call fails with `BUSY`; it never blocks the calling thread. Short reads lock the
 //! shared state directly, and long reads use a copy ([`Handle::copy`]).
 
+use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLockReadGuard};
 use std::time::Duration;
@@ -161,7 +162,8 @@ impl Handle {
         look: impl FnOnce(&Master) -> T + Send + 'static,
     ) -> Result<T, Refusal> {
         let (sender, answer) = oneshot::channel();
-        let look = move |master: &Master| {
+        let look = move |master: &dyn Any| {
+            let master = master.downcast_ref().expect("the loop passes the master");
             // Whoever asked may have gone away meanwhile.
             drop(sender.send(look(master)));
         };
