@@ -4,8 +4,9 @@
 //! full, the call fails with `BUSY`; it never blocks the calling thread. Short reads lock the
 //! shared state directly, and long reads use a copy ([`Handle::copy`]).
 
+use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLockReadGuard};
 use std::time::Duration;
 
 use mete_model::{Code, FrameworkId, Span};
@@ -13,8 +14,9 @@ use mete_state::State;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 
 use crate::event::{Event, LinkId, Look, StreamId, SubscribeRequest};
+use crate::machine::SharedState;
 use crate::master::Master;
-use crate::request::{FrameworkAction, Leader, Refusal, Reply, Request};
+use crate::request::{FrameworkAction, KnownLeader, Leader, Refusal, Reply, Request};
 use crate::session::agent::AgentOutbox;
 use crate::session::framework::FrameworkOutbox;
 use crate::session::outbox::Listener;
@@ -25,9 +27,6 @@ const FULL_QUEUE_WAIT: Duration = Duration::from_millis(500);
 
 /// The retry delay suggested with `BUSY`.
 const BUSY_RETRY_DELAY: Span = Span(500);
-
-/// The state, shared between the loop and readers.
-pub type SharedState = Arc<RwLock<State>>;
 
 /// Kibibytes of events that may wait for the loop.
 const QUEUE_KIBIBYTES: u32 = 256 << 10;
@@ -41,18 +40,6 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Agent hellos that are read concurrently. The rest stay unread, so they delay no other caller.
 const MAX_CONCURRENT_HELLOS: usize = 256;
-
-/// The current leader, as the event loop last published it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum KnownLeader {
-    /// No leader is known.
-    #[default]
-    Nobody,
-    /// This master.
-    Here,
-    /// Another one.
-    There(Leader),
-}
 
 /// A queued event with its share of the queue's byte budget.
 type Queued = (Event, OwnedSemaphorePermit);
@@ -175,7 +162,8 @@ impl Handle {
         look: impl FnOnce(&Master) -> T + Send + 'static,
     ) -> Result<T, Refusal> {
         let (sender, answer) = oneshot::channel();
-        let look = move |master: &Master| {
+        let look = move |master: &dyn Any| {
+            let master = master.downcast_ref().expect("the loop passes the master");
             // Whoever asked may have gone away meanwhile.
             drop(sender.send(look(master)));
         };
@@ -194,7 +182,7 @@ impl Handle {
     /// A shared copy of the state at `revision` or later. With 0 it may be up to a second old.
     ///
     /// # Errors
-    /// `BUSY` when the loop does not get to it.
+    /// `BUSY` if the request queue stays full.
     pub async fn copy(&self, revision: u64) -> Result<Arc<State>, Refusal> {
         let make = async || self.read(|master| master.read_state(State::clone)).await;
         self.inside.copies.get(revision, make).await
@@ -203,7 +191,7 @@ impl Handle {
     /// A copy of the state as it is now; see [`Handle::copy`].
     ///
     /// # Errors
-    /// `BUSY` when the loop does not get to it.
+    /// `BUSY` if the request queue stays full.
     pub async fn current_copy(&self) -> Result<Arc<State>, Refusal> {
         // Ask the loop: a low-priority thread must not hold the lock even briefly.
         let present = self.read(|master| master.read_state(State::revision));

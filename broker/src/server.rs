@@ -38,8 +38,8 @@ use crate::master::Master;
 use crate::output::Output;
 use crate::replica::Replica;
 use crate::rpc;
-use crate::session::peers::{Links, PeerContext, PeerDial, Sorted, sort};
 use crate::store::{Fault, LogStore, MemoryDisk, MemoryStore, Settings, SledStore};
+use crate::transport::{Links, PeerContext, PeerDial, Sorted, sort};
 
 /// Events that one turn takes in: all of them share one flush.
 const MAX_EVENTS_PER_TURN: usize = 4_096;
@@ -49,9 +49,6 @@ const PEER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long open calls may take to end when the process ends.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The largest message that is taken or sent.
-pub(crate) const MESSAGE_BYTES: usize = 4 << 20;
 
 /// Where a master listens. All are bound already, so that port 0 works and tests know the port.
 #[derive(Debug, Default)]
@@ -108,9 +105,6 @@ impl Opened {
     }
 
     /// Flushes and closes a master that has not run.
-    ///
-    /// # Errors
-    /// [`Fault`] when the disk refuses.
     pub fn close(self) -> Result<(), Fault> {
         close(self.master)
     }
@@ -153,9 +147,6 @@ impl Opened {
 }
 
 /// Opens the store and rebuilds the state. Blocks: not for a thread that serves.
-///
-/// # Errors
-/// [`RunError`] with a code and what to do.
 pub fn open(config: &Config, mint: Box<dyn IdSource>) -> Result<Opened, RunError> {
     config.check()?;
     let store = open_store(config)?;
@@ -163,9 +154,6 @@ pub fn open(config: &Config, mint: Box<dyn IdSource>) -> Result<Opened, RunError
 }
 
 /// The same on a store that is open already: for tests and simulators that keep the disk.
-///
-/// # Errors
-/// [`RunError`] with a code and what to do.
 pub fn open_on(
     config: &Config,
     store: Box<dyn LogStore>,
@@ -441,9 +429,6 @@ async fn wait_for(mut ended: watch::Receiver<bool>) {
 }
 
 /// Serves one source of connections until `shutdown`: TCP, or memory in tests.
-///
-/// # Errors
-/// What the transport says.
 pub async fn serve<I, IO>(
     routes: Routes,
     incoming: I,
