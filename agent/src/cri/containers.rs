@@ -4,16 +4,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mete_model::container::{Action, GroupEnd};
+use mete_model::container::Action;
 use mete_model::{Container, Span};
 use mete_proto::internal::v1::{ContainerRestart, ContainerStep};
 use mete_proto::types::v1::ContainerPhase;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::actions::{Outcome, Target};
 use super::api::ContainerStatus;
-use super::probes::{Kind, ProbeResult, ProbeStart, ProbeTasks};
+use super::client::CriError;
+use super::images::Images;
+use super::probes::{Kind, ProbeResult, ProbeStart, Prober};
 use super::run::{CALL_TIMEOUT, Halt, Run};
+use super::start::{has_sandbox_ended, start_container};
 use crate::runtime::Ending;
 use crate::runtime::records::now_ms;
 
@@ -37,12 +40,12 @@ pub(super) enum Phase {
 
 /// The in-memory restart state of a container.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RestartState {
+struct RestartState {
     /// The runtime has said that it runs or has run.
     has_begun: bool,
     over: Option<i32>,
     /// The end of its backoff.
-    pub(super) until: Option<Instant>,
+    until: Option<Instant>,
     /// The attempt number of its next start.
     next: Option<u32>,
     /// Its last backoff; `None` if this agent process has not applied one.
@@ -51,11 +54,36 @@ pub(super) struct RestartState {
     fault: Option<String>,
 }
 
-impl Run {
-    /// The container as it was asked for.
-    pub(super) fn container(&self, name: &str) -> Container {
-        let found = self.group.all().find(|container| container.name == name);
-        found.cloned().unwrap_or_default()
+/// Starts, probes and restarts the containers of one run.
+#[derive(Default)]
+pub(super) struct Containers {
+    lives: BTreeMap<String, RestartState>,
+    images: Images,
+    prober: Prober,
+}
+
+impl Containers {
+    /// Resolves the images of a job before anything starts.
+    pub(super) async fn resolve_images(&mut self, run: &mut Run) -> Result<(), Halt> {
+        self.images.resolve_all(run).await
+    }
+
+    /// Reloads the run's spec. A container with a new image leaves its backoff.
+    pub(super) async fn reload(&mut self, run: &mut Run) {
+        for name in run.state.reload().await {
+            self.life(&name).until = None;
+        }
+    }
+
+    /// Waits for a probe result, the end of a backoff, or `latest`.
+    pub(super) async fn changed(&self, latest: Instant) {
+        let backoffs = self.lives.values().filter_map(|life| life.until);
+        let next = backoffs.fold(latest, Instant::min);
+        let _either_way = timeout_at(next, self.prober.changed()).await;
+    }
+
+    pub(super) fn stop_probes(&mut self) {
+        self.prober = Prober::default();
     }
 
     fn life(&mut self, name: &str) -> &mut RestartState {
@@ -63,19 +91,19 @@ impl Run {
     }
 
     /// Whether a container has exited and will not restart.
-    pub(super) fn is_over(&self, name: &str) -> bool {
+    fn is_over(&self, name: &str) -> bool {
         self.lives.get(name).is_some_and(|life| life.over.is_some())
     }
 
     /// Whether a container is in backoff.
-    pub(super) fn is_put_off(&self, name: &str) -> bool {
+    fn is_put_off(&self, name: &str) -> bool {
         let life = self.lives.get(name);
         life.is_some_and(|life| life.until.is_some_and(|until| until > Instant::now()))
     }
 
     /// Ends a container that the runtime has lost, with its last known exit code if there is one.
-    pub(super) async fn end_lost(&mut self, step: &ContainerStep) {
-        let state = self.state(&step.name);
+    async fn end_lost(&mut self, run: &mut Run, step: &ContainerStep) {
+        let state = run.state.of(&step.name);
         if state.phase() == ContainerPhase::Ended {
             let over = Some(state.exit_code);
             *self.life(&step.name) = RestartState {
@@ -84,23 +112,13 @@ impl Run {
             };
             return;
         }
-        self.end_one(step, &ContainerStatus::default()).await;
-    }
-
-    /// Backs off after an error outside the start itself.
-    pub(super) async fn put_off(&mut self, step: &ContainerStep, why: &Ending) -> Result<(), Halt> {
-        let life = self.life(&step.name).clone();
-        self.not_begun(step, life, why).await.map(drop)
-    }
-
-    /// Whether the run is a pod: a container that fails to start is retried and ends nothing.
-    pub(super) fn is_pod(&self) -> bool {
-        self.group.end == GroupEnd::All
+        self.end_one(run, step, &ContainerStatus::default()).await;
     }
 
     /// Takes the next step for one container, and returns its phase.
     pub(super) async fn reconcile(
         &mut self,
+        run: &mut Run,
         sandbox: &str,
         step: &ContainerStep,
     ) -> Result<Phase, Halt> {
@@ -111,21 +129,20 @@ impl Run {
         if life.until.is_some_and(|until| until > Instant::now()) {
             return Ok(Phase::Waiting);
         }
-        let begun = self.begun(&step.name).map(|begun| begun.id.clone());
-        let has_other_image = self
-            .begun(&step.name)
-            .is_some_and(|it| !it.image.is_empty() && it.image != step.image);
+        let begun = run.state.id_of(&step.name);
+        let last = run.state.begun(&step.name);
+        let has_other_image = last.is_some_and(|it| !it.image.is_empty() && it.image != step.image);
         match begun.filter(|_| life.has_begun) {
-            None => self.begin_one(sandbox, step, life).await,
-            Some(id) if self.has_ended(&id).await? => {
-                let status = self.status(&id).await?;
-                Ok(self.end_one(step, &status).await)
+            None => self.begin_one(run, sandbox, step, life).await,
+            Some(id) if run.has_ended(&id).await? => {
+                let status = run.status(&id).await?;
+                Ok(self.end_one(run, step, &status).await)
             }
             Some(_) if has_other_image => {
-                Box::pin(self.restart_for(step, "image")).await?;
+                Box::pin(self.restart_for(run, step, "image")).await?;
                 Ok(Phase::Waiting)
             }
-            Some(_) if self.state(&step.name).started => Ok(Phase::Running),
+            Some(_) if run.state.of(&step.name).started => Ok(Phase::Running),
             Some(_) => Ok(Phase::Starting),
         }
     }
@@ -133,31 +150,29 @@ impl Run {
     /// Starts a container, or finds that it has started.
     async fn begin_one(
         &mut self,
+        run: &mut Run,
         sandbox: &str,
         step: &ContainerStep,
         life: RestartState,
     ) -> Result<Phase, Halt> {
-        let before = self.begun(&step.name).cloned();
+        let before = run.state.begun(&step.name).cloned();
         let last = before.as_ref().map_or(0, |before| before.attempt);
         let attempt = life.next.unwrap_or(last);
-        let begun = self.start_container(sandbox, step, attempt).await;
-        let now = self.begun(&step.name).map(|begun| begun.id.clone());
+        let begun = start_container(run, &mut self.images, sandbox, step, attempt).await;
+        let now = run.state.id_of(&step.name);
         let old = before
             .clone()
             .filter(|before| Some(&before.id) != now.as_ref());
         if let Some(old) = old {
             // The old attempt was kept as evidence of its exit.
-            let client = self.client.clone();
+            let client = run.cx.client.clone();
             let remove = async move { client.remove(&old.id).await };
             // At the latest it is removed with the sandbox.
-            let _kept = self.mutate(remove).await?;
+            let _kept = run.mutate(remove).await?;
         }
-        let is_task = self
-            .asked
-            .containers
-            .first()
-            .is_some_and(|task| task.name == step.name);
-        let ends = !self.is_pod() && !self.is_ephemeral(&step.name);
+        let first = run.state.asked().containers.first();
+        let is_task = first.is_some_and(|task| task.name == step.name);
+        let ends = !run.state.is_pod() && !run.state.is_ephemeral(&step.name);
         match begun {
             Ok(_id) => {
                 *self.life(&step.name) = RestartState {
@@ -165,44 +180,45 @@ impl Run {
                     pause: life.pause,
                     ..RestartState::default()
                 };
-                self.has_begun(step).await
+                self.has_begun(run, step).await
             }
             Err(None) => Err(None),
             Err(Some(why)) if ends && (before.is_none() || is_task) => Err(Some(why)),
             Err(Some(_))
-                if self.is_pod()
-                    && !self.is_ephemeral(&step.name)
-                    && self.has_sandbox_ended(sandbox).await =>
+                if run.state.is_pod()
+                    && !run.state.is_ephemeral(&step.name)
+                    && has_sandbox_ended(run, sandbox).await =>
             {
                 Err(Some(Ending::PrepareFailed {
-                    stage: self.stage.clone(),
+                    stage: run.stage().to_owned(),
                     text: "the sandbox has stopped; launch the task again".to_owned(),
                 }))
             }
-            Err(Some(why)) => self.not_begun(step, life, &why).await,
+            Err(Some(why)) => self.not_begun(run, step, life, &why).await,
         }
     }
 
     /// Handles a failed start that does not end the run.
     async fn not_begun(
         &mut self,
+        run: &mut Run,
         step: &ContainerStep,
         life: RestartState,
         why: &Ending,
     ) -> Result<Phase, Halt> {
         let container = &step.name;
-        tracing::warn!(run = %self.name, container, ?why, "container failed to start");
+        tracing::warn!(run = %run.cx.name, container, ?why, "container failed to start");
         // Resolve the tag again next time.
-        self.images.remove(&step.image);
-        let begun = self.begun(&step.name).cloned();
+        self.images.forget(&step.image);
+        let begun = run.state.begun(&step.name).cloned();
         if let Some(begun) = &begun
             && life.next.unwrap_or(0) <= begun.attempt
-            && let Ok(status) = self.client.status(&begun.id).await
+            && let Ok(status) = run.cx.client.status(&begun.id).await
             && (status.finished_at > 0 || *why == Ending::Unknown)
         {
             // A failed start counts as an exit. So does one during which the runtime was killed:
             // that attempt may have run.
-            return Ok(self.end_one(step, &status).await);
+            return Ok(self.end_one(run, step, &status).await);
         }
         let pause = longer(life.pause.unwrap_or_default());
         *self.life(&step.name) = RestartState {
@@ -212,105 +228,81 @@ impl Run {
             ..RestartState::default()
         };
         let (reason, text) = reason_of(why, life.pause.is_none_or(|pause| pause.is_zero()));
-        self.set_waiting(&step.name, reason, &text).await;
+        run.state.set_waiting(&step.name, reason, &text).await;
         Ok(Phase::Waiting)
     }
 
     /// Runs the postStart hook of a started container, then starts its probes.
-    async fn has_begun(&mut self, step: &ContainerStep) -> Result<Phase, Halt> {
-        let Some(begun) = self.begun(&step.name).cloned() else {
+    async fn has_begun(&mut self, run: &mut Run, step: &ContainerStep) -> Result<Phase, Halt> {
+        let Some(begun) = run.state.begun(&step.name).cloned() else {
             return Ok(Phase::Waiting);
         };
-        let container = self.container(&step.name);
-        let processes = self.processes_of(&begun.id);
-        let main = self.shared.blocking(move || processes.main()).await;
-        match main.flatten() {
-            Some(main) => drop(self.held.insert(step.name.clone(), main)),
-            None => drop(self.held.remove(&step.name)),
-        }
+        let container = run.state.container(&step.name);
+        run.state.hold_main(&step.name, &begun.id).await;
         // An earlier agent process may have come as far.
-        if !self.is_recorded(&step.name, &begun.id) {
+        if !run.state.is_recorded(&step.name, &begun.id) {
             if let Some(hook) = &container.hooks.post_start {
-                let target = self.target(&begun.id);
-                let outcome = self.interruptible(target.act(hook, HOOK_TIMEOUT)).await?;
+                let target = run.state.target(&begun.id);
+                let outcome = run.interruptible(target.act(hook, HOOK_TIMEOUT)).await?;
                 if let Outcome::Bad(why) = outcome {
                     let why = format!("postStart hook failed: {why}");
-                    self.stop_one(&step.name, None, why).await?;
+                    self.stop_one(run, &step.name, None, why).await?;
                 }
             }
-            let status = self.status(&begun.id).await?;
-            self.set_running(&container, &begun, &status).await;
+            let status = run.status(&begun.id).await?;
+            run.state.set_running(&container, &begun, &status).await;
         }
-        self.begin_probes(&container, &begun.id);
-        Ok(match self.state(&step.name).started {
+        self.begin_probes(run, &container, &begun.id);
+        Ok(match run.state.of(&step.name).started {
             true => Phase::Running,
             false => Phase::Starting,
         })
     }
 
-    /// A container's preStop hook.
-    pub(super) fn hook_before_stop(&self, id: &str) -> Option<Action> {
-        let mut begun = self.progress.begun.iter();
-        let begun = begun.find(|begun| begun.id == id)?;
-        self.container(&begun.name).hooks.pre_stop
-    }
-
-    pub(super) fn target(&self, id: &str) -> Target {
-        let address = self.progress.addresses.first().cloned();
-        Target {
-            client: self.client.clone(),
-            container: id.to_owned(),
-            address: address.unwrap_or_else(|| "127.0.0.1".to_owned()),
-        }
-    }
-
-    fn begin_probes(&mut self, container: &Container, id: &str) {
-        let target = self.target(id);
-        let state = self.state(&container.name);
+    fn begin_probes(&mut self, run: &Run, container: &Container, id: &str) {
+        let target = run.state.target(id);
+        let state = run.state.of(&container.name);
         let begun = ProbeStart {
             name: container.name.clone(),
             at_ms: state.started_ms,
             is_started: state.started,
             is_ready: state.ready,
         };
-        let probing = ProbeTasks::begin(&container.probes, &begun, &target, &self.findings);
-        if probing.is_idle() {
-            self.probing.remove(&container.name);
-        } else {
-            self.probing.insert(container.name.clone(), probing);
-        }
+        self.prober.start(&container.probes, &begun, &target);
     }
 
     /// Applies the probe results that arrived since the last call.
-    pub(super) async fn apply_probe_results(&mut self) -> Result<(), Halt> {
-        for finding in self.findings.take() {
-            let probing = self.probing.get(&finding.name);
-            if probing.is_some_and(|probing| probing.id == finding.id) {
-                self.apply_probe_result(finding).await?;
+    pub(super) async fn apply_probe_results(&mut self, run: &mut Run) -> Result<(), Halt> {
+        for finding in self.prober.take_results() {
+            if self.prober.is_current(&finding) {
+                self.apply_probe_result(run, finding).await?;
             }
         }
         Ok(())
     }
 
-    async fn apply_probe_result(&mut self, finding: ProbeResult) -> Result<(), Halt> {
+    async fn apply_probe_result(
+        &mut self,
+        run: &mut Run,
+        finding: ProbeResult,
+    ) -> Result<(), Halt> {
         let ProbeResult {
             name,
             id,
             kind,
             fault,
         } = finding;
-        let container = self.container(&name);
+        let container = run.state.container(&name);
         match (kind, fault) {
             (Kind::Startup, None) => {
-                let state = self.state(&name);
-                state.started = true;
-                state.ready = container.probes.readiness.is_none();
-                self.begin_probes(&container, &id);
+                let is_ready = container.probes.readiness.is_none();
+                run.state.set_started(&name, is_ready);
+                self.begin_probes(run, &container, &id);
             }
             (Kind::Readiness, fault) => {
                 let container = &name;
-                tracing::info!(run = %self.name, container, ?fault, "readiness changed");
-                self.state(&name).ready = fault.is_none();
+                tracing::info!(run = %run.cx.name, container, ?fault, "readiness changed");
+                run.state.set_ready(&name, fault.is_none());
             }
             (Kind::Liveness, None) => {}
             (Kind::Startup | Kind::Liveness, Some(fault)) => {
@@ -321,67 +313,73 @@ impl Run {
                 };
                 let grace = probe.as_ref().and_then(|probe| probe.grace);
                 let why = format!("{} probe failed: {fault}", kind.word());
-                return self.stop_one(&name, grace, why).await;
+                return self.stop_one(run, &name, grace, why).await;
             }
         }
-        self.publish();
-        self.save().await;
+        run.state.publish();
+        run.state.save().await;
         Ok(())
     }
 
     /// Stops one container while the run goes on. A later reconcile sees its exit.
-    async fn stop_one(&mut self, name: &str, grace: Option<Span>, why: String) -> Result<(), Halt> {
-        tracing::info!(run = %self.name, container = name, why, "stopping a container");
-        self.probing.remove(name);
+    async fn stop_one(
+        &mut self,
+        run: &mut Run,
+        name: &str,
+        grace: Option<Span>,
+        why: String,
+    ) -> Result<(), Halt> {
+        tracing::info!(run = %run.cx.name, container = name, why, "stopping a container");
+        self.prober.stop(name);
         self.life(name).fault = Some(why);
-        let Some(id) = self.begun(name).map(|begun| begun.id.clone()) else {
+        let Some(id) = run.state.id_of(name) else {
             return Ok(());
         };
-        let grace = grace.map_or(self.asked.kill_grace_ms, |grace| grace.0);
+        let grace = grace.map_or(run.state.asked().kill_grace_ms, |grace| grace.0);
         let grace = Duration::from_millis(grace);
-        let hook = self.container(name).hooks.pre_stop;
-        let (target, force_at) = (self.target(&id), Instant::now() + grace);
+        let hook = run.state.container(name).hooks.pre_stop;
+        let (target, force_at) = (run.state.target(&id), Instant::now() + grace);
         let stop = async move { stop(&target, hook, force_at).await };
-        let _seen_later = self.mutate(stop).await?;
-        self.shared.poll_soon.notify_one();
+        let _seen_later = run.mutate(stop).await?;
+        run.cx.shared.poll_soon.notify_one();
         Ok(())
     }
 
     /// Stops a container to restart it at once, whatever its policy. Returns whether it exited.
     pub(super) async fn restart_for(
         &mut self,
+        run: &mut Run,
         step: &ContainerStep,
         new: &str,
     ) -> Result<bool, Halt> {
-        let mut all = self.progress.begun.iter_mut();
-        let Some(begun) = all.find(|begun| begun.name == step.name) else {
+        let Some(id) = run.state.mark_restart(&step.name) else {
             return Ok(true);
         };
-        begun.begins_anew = true;
-        let id = begun.id.clone();
         // Record this first, so that no agent process takes the exit for the container's own.
-        if !self.save().await {
+        if !run.state.save().await {
             return Ok(false);
         }
-        self.stop_one(
-            &step.name,
-            None,
-            format!("restarting to apply the new {new}"),
-        )
-        .await?;
-        let status = self.status(&id).await?;
+        let why = format!("restarting to apply the new {new}");
+        self.stop_one(run, &step.name, None, why).await?;
+        let status = run.status(&id).await?;
         if status.finished_at > 0 {
-            self.end_one(step, &status).await;
+            self.end_one(run, step, &status).await;
         }
         Ok(status.finished_at > 0)
     }
 
     /// Records a container's exit and applies its restart policy.
-    async fn end_one(&mut self, step: &ContainerStep, status: &ContainerStatus) -> Phase {
-        self.probing.remove(&step.name);
+    async fn end_one(
+        &mut self,
+        run: &mut Run,
+        step: &ContainerStep,
+        status: &ContainerStatus,
+    ) -> Phase {
+        self.prober.stop(&step.name);
         let fault = self.life(&step.name).fault.take();
-        let (code, ran) = self.set_ended(&step.name, status, fault).await;
-        if let Some(begun) = self.begun(&step.name).filter(|begun| begun.begins_anew) {
+        let (code, ran) = run.state.set_ended(&step.name, status, fault).await;
+        let last = run.state.begun(&step.name);
+        if let Some(begun) = last.filter(|begun| begun.begins_anew) {
             *self.life(&step.name) = RestartState {
                 next: Some(begun.attempt.saturating_add(1)),
                 ..RestartState::default()
@@ -400,10 +398,10 @@ impl Run {
             };
             return Phase::Exited(code);
         }
-        let attempt = self.begun(&step.name).map_or(0, |begun| begun.attempt);
+        let attempt = run.state.begun(&step.name).map_or(0, |begun| begun.attempt);
         let last = self.life(&step.name).pause;
-        let pause = pause_after(ran, last, self.state(&step.name).restarts);
-        let since = now_ms().saturating_sub(self.state(&step.name).ended_ms);
+        let pause = pause_after(ran, last, run.state.of(&step.name).restarts);
+        let since = now_ms().saturating_sub(run.state.of(&step.name).ended_ms);
         let left = pause.saturating_sub(Duration::from_millis(since));
         *self.life(&step.name) = RestartState {
             until: Some(Instant::now() + left),
@@ -413,10 +411,54 @@ impl Run {
         };
         if !left.is_zero() {
             let text = format!("restarting after a backoff of {pause:?}");
-            self.set_waiting(&step.name, "CrashLoopBackOff", &text)
+            run.state
+                .set_waiting(&step.name, "CrashLoopBackOff", &text)
                 .await;
         }
         Phase::Waiting
+    }
+
+    /// Starts and supervises ephemeral containers. They neither delay nor end the run.
+    pub(super) async fn reconcile_ephemeral(
+        &mut self,
+        run: &mut Run,
+        sandbox: &str,
+    ) -> Result<(), Halt> {
+        for step in run.state.asked().guests.clone() {
+            if self.is_lost(run, &step).await? {
+                self.end_lost(run, &step).await;
+                continue;
+            }
+            let is_fetched = match self.is_put_off(&step.name) {
+                true => Ok(true),
+                false => self.images.prefetch(run, &step).await?,
+            };
+            match is_fetched {
+                Ok(true) => {
+                    self.reconcile(run, sandbox, &step).await?;
+                }
+                Ok(false) => {}
+                Err(why) => {
+                    let life = self.life(&step.name).clone();
+                    self.not_begun(run, &step, life, &why).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the container was removed from the runtime by someone else.
+    async fn is_lost(&mut self, run: &mut Run, step: &ContainerStep) -> Result<bool, Halt> {
+        let Some(id) = run.state.id_of(&step.name) else {
+            return Ok(false);
+        };
+        if self.is_over(&step.name) || run.cx.shared.listings.borrow().contains_key(&id) {
+            return Ok(false);
+        }
+        // A list may be older than the container.
+        let id = id.as_str();
+        let status = run.ask(|cx| async move { cx.client.status(id).await });
+        Ok(matches!(status.await?, Err(CriError::NotFound(_))))
     }
 }
 
@@ -447,7 +489,7 @@ pub(super) async fn stop(
     target: &Target,
     hook: Option<Action>,
     force_at: Instant,
-) -> Result<(), super::client::CriError> {
+) -> Result<(), CriError> {
     let left = || force_at.saturating_duration_since(Instant::now());
     if let Some(hook) = hook {
         // Whatever comes of it, the container is to end.
@@ -457,9 +499,7 @@ pub(super) async fn stop(
     let stopped = target.client.stop(&target.container, grace);
     match timeout(grace.saturating_add(CALL_TIMEOUT), stopped).await {
         Ok(stopped) => stopped,
-        Err(_late) => Err(super::client::CriError::Unavailable(
-            "the stop timed out".into(),
-        )),
+        Err(_late) => Err(CriError::Unavailable("the stop timed out".into())),
     }
 }
 
@@ -494,8 +534,6 @@ fn reason_of(why: &Ending, is_first: bool) -> (&'static str, String) {
     };
     (reason, format!("{stage}: {text}"))
 }
-
-pub(super) type RestartStates = BTreeMap<String, RestartState>;
 
 #[cfg(test)]
 mod tests {

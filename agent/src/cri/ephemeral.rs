@@ -6,9 +6,8 @@ use mete_proto::internal::v1::{ContainerRun, ContainerStep};
 use mete_proto::node::v1::SupplyRequest;
 
 use super::api::{ContainerConfig, NamespaceMode};
-use super::client::CriError;
 use super::plan::guest;
-use super::run::{Halt, Run};
+use super::run::Run;
 use crate::runtime::RunName;
 
 /// The run's spec with the framework's changes applied; `None` if nothing changed.
@@ -58,75 +57,17 @@ pub(super) fn changed(
     Ok((now != *asked).then_some(now))
 }
 
-impl Run {
-    /// Reloads the run's spec from its record.
-    pub(super) async fn reload(&mut self) {
-        let record = self.record.clone();
-        let Some(Ok(asked)) = self.shared.blocking(move || record.asked()).await else {
-            return;
-        };
-        let wire = asked.group.clone().unwrap_or_default();
-        if let Some(group) = read_group(wire, At::root("group"), &mut Faults::new()) {
-            // Another image is tried at once.
-            let steps = self
-                .asked
-                .init
-                .iter()
-                .chain(&self.asked.containers)
-                .zip(asked.init.iter().chain(&asked.containers));
-            for (_, step) in steps.filter(|(before, now)| before.image != now.image) {
-                self.lives.entry(step.name.clone()).or_default().until = None;
-            }
-            self.group = group;
-            self.asked = asked;
-        }
-        self.publish();
-    }
-
-    /// Starts and supervises ephemeral containers. They neither delay nor end the run.
-    pub(super) async fn reconcile_ephemeral(&mut self, sandbox: &str) -> Result<(), Halt> {
-        for step in self.asked.guests.clone() {
-            if self.is_lost(&step).await? {
-                self.end_lost(&step).await;
-            } else if self.is_fetched(&step).await? {
-                self.reconcile(sandbox, &step).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether the container was removed from the runtime by someone else.
-    async fn is_lost(&mut self, step: &ContainerStep) -> Result<bool, Halt> {
-        let Some(id) = self.begun(&step.name).map(|begun| begun.id.clone()) else {
-            return Ok(false);
-        };
-        if self.is_over(&step.name) || self.shared.listings.borrow().contains_key(&id) {
-            return Ok(false);
-        }
-        // A list may be older than the container.
-        let status = self.ask(|client| {
-            let id = id.clone();
-            async move { client.status(&id).await }
-        });
-        Ok(matches!(status.await?, Err(CriError::NotFound(_))))
-    }
-
-    pub(super) fn is_ephemeral(&self, name: &str) -> bool {
-        self.asked.guests.iter().any(|step| step.name == name)
-    }
-
-    /// Joins the PID namespace of the target container, if there is one.
-    pub(super) fn join_pid_namespace(&self, step: &ContainerStep, wanted: &mut ContainerConfig) {
-        let Some(beside) = self.begun(&step.beside).map(|begun| begun.id.clone()) else {
-            return;
-        };
-        let linux = wanted.linux.get_or_insert_default();
-        let security = linux.security_context.get_or_insert_default();
-        let namespaces = security.namespace_options.get_or_insert_default();
-        if namespaces.pid() == NamespaceMode::Container {
-            namespaces.set_pid(NamespaceMode::Target);
-            namespaces.target_id = beside;
-        }
+/// Joins the PID namespace of the target container, if there is one.
+pub(super) fn join_pid_namespace(run: &Run, step: &ContainerStep, wanted: &mut ContainerConfig) {
+    let Some(beside) = run.state.id_of(&step.beside) else {
+        return;
+    };
+    let linux = wanted.linux.get_or_insert_default();
+    let security = linux.security_context.get_or_insert_default();
+    let namespaces = security.namespace_options.get_or_insert_default();
+    if namespaces.pid() == NamespaceMode::Container {
+        namespaces.set_pid(NamespaceMode::Target);
+        namespaces.target_id = beside;
     }
 }
 

@@ -1,18 +1,20 @@
 //! Resolves a run's images to ids, and pulls them as their pull policy requires.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mete_model::container::GroupEnd;
 use mete_proto::internal::v1::{ContainerPull, ContainerStep};
 use mete_proto::node::v1::RegistryLogin;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::api::AuthConfig;
+use super::api::{AuthConfig, ContainerState};
 use super::client::CriError;
 use super::progress::ProgressFile;
-use super::retry::is_temporary;
-use super::run::{Halt, RETRY_INTERVAL, Run};
+use super::retry::{back_off, is_temporary};
+use super::run::{Halt, RETRY_INTERVAL, Run, at};
 use super::watchdog;
 use crate::runtime::Ending;
 
@@ -41,79 +43,97 @@ fn login_for(image: &str, logins: &[RegistryLogin]) -> Option<AuthConfig> {
 }
 
 /// A background pull. Dropping it cancels the pull.
-pub(super) struct BackgroundPull {
+struct BackgroundPull {
     fetched: oneshot::Receiver<Result<String, CriError>>,
     _task: JoinSet<()>,
 }
 
-impl Run {
+/// The images of one run.
+#[derive(Default)]
+pub(super) struct Images {
+    /// Resolved ids, by image name.
+    ids: BTreeMap<String, String>,
+    pulls: BTreeMap<String, BackgroundPull>,
+}
+
+impl Images {
     /// Resolves the image of every container that has not started.
-    pub(super) async fn find_images(&mut self) -> Result<(), Halt> {
-        if self.is_pod() {
+    pub(super) async fn resolve_all(&mut self, run: &mut Run) -> Result<(), Halt> {
+        if run.state.is_pod() {
             // Each container waits for its own.
             return Ok(());
         }
-        let all = self.asked.init.iter().chain(&self.asked.containers);
-        let waiting = all.filter(|step| self.begun(&step.name).is_none());
+        let all = run.state.steps();
+        let waiting = all.filter(|step| run.state.begun(&step.name).is_none());
         let steps: Vec<ContainerStep> = waiting.cloned().collect();
         for step in steps {
-            self.image_of(&step).await?;
+            self.resolve(run, &step).await?;
         }
         Ok(())
     }
 
     /// The id of a container's image. It is cached, because a tag can move.
-    pub(super) async fn image_of(&mut self, step: &ContainerStep) -> Result<String, Halt> {
-        if let Some(id) = self.images.get(&step.image) {
+    pub(super) async fn resolve(
+        &mut self,
+        run: &mut Run,
+        step: &ContainerStep,
+    ) -> Result<String, Halt> {
+        if let Some(id) = self.ids.get(&step.image) {
             return Ok(id.clone());
         }
-        let id = self.find_image(step).await?;
-        self.images.insert(step.image.clone(), id.clone());
+        let id = match known_image(run, step).await? {
+            Some(id) => id,
+            None => pull(run, &step.image).await?,
+        };
+        self.ids.insert(step.image.clone(), id.clone());
         Ok(id)
     }
 
-    /// Whether an ephemeral container can go on to start. Its image is pulled in the background, so
-    /// that the other containers stay supervised.
-    pub(super) async fn is_fetched(&mut self, step: &ContainerStep) -> Result<bool, Halt> {
-        let (name, image) = (&step.name, &step.image);
-        let needs_none = self.begun(name).is_some() || self.images.contains_key(image);
-        if needs_none || self.is_put_off(name) {
-            return Ok(true);
+    /// Pulls an ephemeral container's image in the background, so that the other containers stay
+    /// supervised. Returns whether the container can go on to start, or why the pull failed.
+    pub(super) async fn prefetch(
+        &mut self,
+        run: &mut Run,
+        step: &ContainerStep,
+    ) -> Result<Result<bool, Ending>, Halt> {
+        let image = &step.image;
+        if run.state.begun(&step.name).is_some() || self.ids.contains_key(image) {
+            return Ok(Ok(true));
         }
-        let Some(fetching) = self.fetching.get_mut(image) else {
-            return match self.known_image(step).await {
+        let Some(pull) = self.pulls.get_mut(image) else {
+            return match known_image(run, step).await {
                 // The start runs into the same error and reports it.
-                Ok(Some(_)) | Err(Some(_)) => Ok(true),
+                Ok(Some(_)) | Err(Some(_)) => Ok(Ok(true)),
                 Err(None) => Err(None),
-                Ok(None) => self.fetch(image).await.map(|()| false),
+                Ok(None) => self.fetch(run, image).await.map(|()| Ok(false)),
             };
         };
-        let fetched = match fetching.fetched.try_recv() {
+        let fetched = match pull.fetched.try_recv() {
             Ok(fetched) => fetched,
-            Err(oneshot::error::TryRecvError::Empty) => return Ok(false),
+            Err(oneshot::error::TryRecvError::Empty) => return Ok(Ok(false)),
             Err(oneshot::error::TryRecvError::Closed) => {
                 Err(CriError::Unavailable("pull aborted".to_owned()))
             }
         };
-        self.fetching.remove(image);
-        match fetched {
-            Ok(id) => {
-                self.images.insert(image.clone(), id);
-                Ok(true)
-            }
-            Err(failed) => {
-                let (stage, text) = (format!("pull the image {image}"), failed.to_string());
-                let why = Ending::PrepareFailed { stage, text };
-                self.put_off(step, &why).await.map(|()| false)
-            }
+        self.pulls.remove(image);
+        if let Ok(id) = &fetched {
+            self.ids.insert(image.clone(), id.clone());
         }
+        Ok(fetched
+            .map(|_| true)
+            .map_err(at(&format!("pull the image {image}"))))
     }
 
-    async fn fetch(&mut self, image: &str) -> Result<(), Halt> {
-        let supplies = self.supplies().await?.unwrap_or_default();
+    /// Forgets an image's id, so that its tag is resolved again.
+    pub(super) fn forget(&mut self, image: &str) {
+        self.ids.remove(image);
+    }
+
+    async fn fetch(&mut self, run: &Run, image: &str) -> Result<(), Halt> {
+        let supplies = run.supplies().await?.unwrap_or_default();
         let login = login_for(image, &supplies.logins);
-        let (client, sandbox) = (self.client.clone(), self.sandbox.clone());
-        let (name, desk) = (image.to_owned(), Arc::clone(&self.desk));
+        let (client, sandbox) = (run.cx.client.clone(), run.cx.sandbox.clone());
+        let (name, desk) = (image.to_owned(), Arc::clone(&run.cx.desk));
         let (tell, fetched) = oneshot::channel();
         let mut task = JoinSet::new();
         task.spawn(async move {
@@ -126,92 +146,99 @@ impl Run {
             fetched,
             _task: task,
         };
-        self.fetching.insert(image.to_owned(), fetching);
+        self.pulls.insert(image.to_owned(), fetching);
         Ok(())
     }
+}
 
-    async fn find_image(&mut self, step: &ContainerStep) -> Result<String, Halt> {
-        match self.known_image(step).await? {
-            Some(id) => Ok(id),
-            None => self.pull(&step.image).await,
+/// The id of a local image that the pull policy accepts; `None` if it must be pulled.
+async fn known_image(run: &mut Run, step: &ContainerStep) -> Result<Option<String>, Halt> {
+    let name = step.image.as_str();
+    run.set_stage(format!("find the image {name}"));
+    let known = run.query(|cx| async move { cx.client.image(name).await });
+    let known = known.await?.map(|image| image.id);
+    // One that an earlier agent process has fetched for this run is not fetched again.
+    let is_begun = !run.state.progress().begun.is_empty();
+    match (known, step.pull()) {
+        (Some(id), ContainerPull::Always) if is_begun => Ok(Some(id)),
+        (Some(id), ContainerPull::Missing | ContainerPull::Never | ContainerPull::Unspecified) => {
+            Ok(Some(id))
         }
+        (None, ContainerPull::Never) => Err(Some(Ending::PrepareFailed {
+            stage: run.stage().to_owned(),
+            text: "the image is not on this node and its pull policy is never; import the \
+                   image or change the policy"
+                .to_owned(),
+        })),
+        (None | Some(_), _) => Ok(None),
     }
+}
 
-    /// The id of a local image that the pull policy accepts; `None` if it must be pulled.
-    async fn known_image(&mut self, step: &ContainerStep) -> Result<Option<String>, Halt> {
-        let name = step.image.clone();
-        self.stage = format!("find the image {name}");
-        let known = self.ask(|client| {
-            let name = name.clone();
-            async move { client.image(&name).await }
-        });
-        let known = known.await?.map_err(|failed| self.failed(&failed))?;
-        let known = known.map(|image| image.id);
-        // One that an earlier agent process has fetched for this run is not fetched again.
-        let is_begun = !self.progress.begun.is_empty();
-        match (known, step.pull()) {
-            (Some(id), ContainerPull::Always) if is_begun => Ok(Some(id)),
-            (
-                Some(id),
-                ContainerPull::Missing | ContainerPull::Never | ContainerPull::Unspecified,
-            ) => Ok(Some(id)),
-            (None, ContainerPull::Never) => Err(Some(Ending::PrepareFailed {
-                stage: std::mem::take(&mut self.stage),
-                text: "the image is not on this node and its pull policy is never; import the \
-                 image or change the policy"
-                    .to_owned(),
-            })),
-            (None | Some(_), _) => Ok(None),
-        }
-    }
-
-    /// Pulls an image. Temporary errors are retried until the launch timeout.
-    async fn pull(&mut self, name: &str) -> Result<String, Halt> {
-        self.stage = format!("pull the image {name}");
-        let (client, sandbox) = (self.client.clone(), self.sandbox.clone());
-        let mut progress = ProgressFile::new(&self.stage, self.asked.log_directory.as_ref());
-        let supplies = self.supplies().await?.unwrap_or_default();
-        let login = login_for(name, &supplies.logins);
-        let mut failures = 0_u32;
-        loop {
-            let task_left = self.task_left();
-            // A cancelled pull leaves layers that the next one reuses.
-            let pulled = self.interruptible(Box::pin(async {
-                tokio::select! {
-                    pulled = client.pull(name, login.clone(), &sandbox) => Some(pulled),
-                    () = task_left => None,
-                    () = progress.follow(&client) => None,
+/// Pulls an image. Temporary errors are retried until the launch timeout.
+async fn pull(run: &mut Run, name: &str) -> Result<String, Halt> {
+    run.set_stage(format!("pull the image {name}"));
+    let (client, sandbox) = (run.cx.client.clone(), run.cx.sandbox.clone());
+    let mut progress = ProgressFile::new(run.stage(), run.state.asked().log_directory.as_ref());
+    let supplies = run.supplies().await?.unwrap_or_default();
+    let login = login_for(name, &supplies.logins);
+    let mut failures = 0_u32;
+    loop {
+        let task_left = task_left(run);
+        // A cancelled pull leaves layers that the next one reuses.
+        let pulled = run.interruptible(Box::pin(async {
+            tokio::select! {
+                pulled = client.pull(name, login.clone(), &sandbox) => Some(pulled),
+                () = task_left => None,
+                () = progress.follow(&client) => None,
+            }
+        }));
+        match pulled.await? {
+            Some(Ok(id)) => return Ok(id),
+            Some(Err(failed)) => {
+                let has_time = watchdog::now(run.state.asked()) < run.state.asked().ready_by_ms;
+                let may_pass = failed.is_unavailable() || (has_time && is_temporary(&failed));
+                // A pod's container backs off by itself, so that the others are looked after.
+                if run.state.is_pod() || !may_pass {
+                    return Err(run.failed(&failed));
                 }
-            }));
-            match pulled.await? {
-                Some(Ok(id)) => return Ok(id),
-                Some(Err(failed)) => {
-                    let has_time = watchdog::now(&self.asked) < self.asked.ready_by_ms;
-                    let may_pass = failed.is_unavailable() || (has_time && is_temporary(&failed));
-                    // A pod's container backs off by itself, so that the others are looked after.
-                    if self.is_pod() || !may_pass {
-                        return Err(self.failed(&failed));
-                    }
-                    failures = failures.saturating_add(1);
-                    self.back_off(&mut progress, &failed, failures).await?;
+                failures = failures.saturating_add(1);
+                back_off(run, &mut progress, &failed, failures).await?;
+            }
+            // The task may have exited, and its end does not wait for another image.
+            None => {
+                if has_task_ended(run).await? {
+                    return Err(None);
                 }
-                // The task may have exited, and its end does not wait for another image.
-                None => {
-                    if self.has_task_ended().await? {
-                        return Err(None);
-                    }
-                    self.interruptible(sleep(RETRY_INTERVAL)).await?;
-                }
+                run.interruptible(sleep(RETRY_INTERVAL)).await?;
             }
         }
     }
+}
 
-    /// Turns a runtime error into a failure of the current stage.
-    pub(super) fn failed(&self, failed: &CriError) -> Halt {
-        Some(Ending::PrepareFailed {
-            stage: self.stage.clone(),
-            text: failed.to_string(),
-        })
+/// The id of the container whose exit ends the run. A pod has none.
+fn task(run: &Run) -> Option<String> {
+    let is_task = run.state.group().end == GroupEnd::First;
+    let task = run.state.asked().containers.first().filter(|_| is_task)?;
+    run.state.id_of(&task.name)
+}
+
+/// Waits until the task is no longer listed as running; for ever if it has not begun.
+fn task_left(run: &Run) -> impl Future<Output = ()> + Send + use<> {
+    let (task, mut listings) = (task(run), run.cx.shared.listings.clone());
+    async move {
+        let Some(task) = task else {
+            return std::future::pending().await;
+        };
+        let runs = Some(ContainerState::ContainerRunning);
+        let left = listings.wait_for(|listing| listing.get(&task).copied() != runs);
+        let _with_the_agent = left.await.map(drop);
+    }
+}
+
+async fn has_task_ended(run: &mut Run) -> Result<bool, Halt> {
+    match task(run) {
+        Some(task) => run.has_ended(&task).await,
+        None => Ok(false),
     }
 }
 

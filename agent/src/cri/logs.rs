@@ -1,50 +1,32 @@
 //! Rotates container logs. The runtime writes them; the agent renames full files and has the
 //! runtime reopen them.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use mete_proto::types::v1::ContainerPhase;
 
 use super::run::Run;
-use crate::runtime::logs::{CONTAINERS, CURRENT, file_path};
+use crate::runtime::logs::{CURRENT, file_path};
 
-impl Run {
-    /// Where a container's log is; that of the first is the task's.
-    pub(super) fn log_directory(&self, container: &str) -> PathBuf {
-        let directory = PathBuf::from(&self.asked.log_directory);
-        let first = self.asked.containers.first().map(|first| &*first.name);
-        if Some(container) == first {
-            directory
-        } else {
-            directory.join(CONTAINERS).join(container)
-        }
-    }
-
-    /// Rotates the logs that are full.
-    pub(super) async fn rotate_logs(&self) {
-        let (limit, files) = (self.asked.log_file_bytes, self.asked.log_files.max(1));
-        let writes = |name: &str| {
-            let state = self.states.get(name);
-            state.is_none_or(|state| state.phase() != ContainerPhase::Ended)
-        };
-        for begun in self.progress.begun.iter().filter(|it| writes(&it.name)) {
-            let directory = self.log_directory(&begun.name);
-            let aside = self
-                .shared
-                .blocking(move || rotate(&directory, limit, files))
-                .await;
-            match aside {
-                Some(Ok(true)) => {
-                    // On failure the container has exited, or the next check retries.
-                    if let Err(failed) = self.client.reopen_log(&begun.id).await {
-                        tracing::debug!(run = %self.name, %failed, "cannot reopen a container log");
-                    }
+/// Rotates the logs that are full.
+pub(super) async fn rotate_logs(run: &Run) {
+    let (asked, progress) = (run.state.asked(), run.state.progress());
+    let (limit, files) = (asked.log_file_bytes, asked.log_files.max(1));
+    let writes = |name: &str| run.state.of(name).phase() != ContainerPhase::Ended;
+    for begun in progress.begun.iter().filter(|it| writes(&it.name)) {
+        let directory = run.state.log_directory(&begun.name);
+        let aside = run.blocking(move || rotate(&directory, limit, files)).await;
+        match aside {
+            Some(Ok(true)) => {
+                // On failure the container has exited, or the next check retries.
+                if let Err(failed) = run.cx.client.reopen_log(&begun.id).await {
+                    tracing::debug!(run = %run.cx.name, %failed, "cannot reopen a container log");
                 }
-                Some(Err(error)) => {
-                    tracing::warn!(run = %self.name, %error, "cannot rotate a container log");
-                }
-                Some(Ok(false)) | None => {}
             }
+            Some(Err(error)) => {
+                tracing::warn!(run = %run.cx.name, %error, "cannot rotate a container log");
+            }
+            Some(Ok(false)) | None => {}
         }
     }
 }

@@ -9,12 +9,13 @@
 //! runtime      the entry point; sessions, group_api, time_limit: its node API calls
 //! plan         translates a launch into CRI configs; cores: divides exclusive cores
 //! record       a run's files, for recovery
-//! supervisor   one async task per run; run: its requests and deadlines
+//! supervisor   one async task per run; composes the parts below
+//! run          a run's requests and deadlines; context: its fixed handles
 //! start        creates the sandbox and containers; prepare, images, dra, retry: their inputs
 //! containers   restarts and hooks; probes, actions, tls: health checks
 //! ephemeral    ephemeral containers; resize: in-place resize; logs: rotation
 //! finish       stops a run and cleans up
-//! state        container states; status_cache: for watchers; progress: pull progress
+//! state        spec, progress and container states; status_cache, progress: for watchers
 //! volumes      volumes and mounts; supplies: projected files
 //! listing      polls all containers; processes: finds them through cgroups
 //! helpers      spawns the deadline watchdog and the connection holder
@@ -26,6 +27,7 @@ mod api;
 mod client;
 pub(crate) mod connection;
 mod containers;
+mod context;
 mod cores;
 mod dra;
 mod ephemeral;

@@ -548,3 +548,8 @@ pub(super) fn devices(edits: &Edits) -> Vec<Device> {
     });
     nodes.collect()
 }
+
+/// Whether an init container is a sidecar.
+pub(super) fn is_sidecar(step: &ContainerStep) -> bool {
+    step.restart() == ContainerRestart::Always
+}

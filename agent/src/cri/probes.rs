@@ -47,7 +47,7 @@ pub(super) struct ProbeResult {
 
 /// The latest unread result of each of a run's probes.
 #[derive(Debug, Default)]
-pub(super) struct ProbeResults {
+struct ProbeResults {
     found: Mutex<BTreeMap<(String, Kind), ProbeResult>>,
     changed: Notify,
 }
@@ -63,22 +63,14 @@ impl ProbeResults {
             .insert((finding.name.clone(), finding.kind), finding);
         self.changed.notify_one();
     }
-
-    pub(super) fn take(&self) -> Vec<ProbeResult> {
-        std::mem::take(&mut *self.found()).into_values().collect()
-    }
-
-    /// Waits for a result. One that arrived earlier is not missed.
-    pub(super) async fn changed(&self) {
-        self.changed.notified().await;
-    }
 }
 
-/// The probe tasks of one container attempt. Dropping it stops them.
-#[derive(Debug)]
-pub(super) struct ProbeTasks {
-    pub(super) id: String,
-    tasks: JoinSet<()>,
+/// Runs the probes of one run's containers. Dropping it stops them.
+#[derive(Debug, Default)]
+pub(super) struct Prober {
+    /// By container name: the id of the probed attempt, and its probe tasks.
+    tasks: BTreeMap<String, (String, JoinSet<()>)>,
+    results: Arc<ProbeResults>,
 }
 
 /// A container's state when its probes start.
@@ -92,14 +84,9 @@ pub(super) struct ProbeStart {
     pub(super) is_ready: bool,
 }
 
-impl ProbeTasks {
+impl Prober {
     /// Starts the startup probe or, once that has passed, the other two.
-    pub(super) fn begin(
-        probes: &Probes,
-        begun: &ProbeStart,
-        target: &Target,
-        findings: &Arc<ProbeResults>,
-    ) -> Self {
+    pub(super) fn start(&mut self, probes: &Probes, begun: &ProbeStart, target: &Target) {
         let all = [
             (Kind::Startup, &probes.startup, !begun.is_started, false),
             (Kind::Liveness, &probes.liveness, begun.is_started, true),
@@ -113,21 +100,40 @@ impl ProbeTasks {
         let mut tasks = JoinSet::new();
         for (kind, probe, is_due, known) in all {
             if let Some(probe) = probe.as_ref().filter(|_| is_due) {
-                let (probe, findings) = (probe.clone(), Arc::clone(findings));
+                let (probe, findings) = (probe.clone(), Arc::clone(&self.results));
                 let (begun, target) = (begun.clone(), target.clone());
                 tasks.spawn(async move {
                     Box::pin(run_probe(kind, &probe, (&begun, known), &target, &findings)).await;
                 });
             }
         }
-        Self {
-            id: target.container.clone(),
-            tasks,
+        if tasks.is_empty() {
+            self.stop(&begun.name);
+        } else {
+            let id = target.container.clone();
+            self.tasks.insert(begun.name.clone(), (id, tasks));
         }
     }
 
-    pub(super) fn is_idle(&self) -> bool {
-        self.tasks.is_empty()
+    pub(super) fn stop(&mut self, name: &str) {
+        self.tasks.remove(name);
+    }
+
+    pub(super) fn take_results(&self) -> Vec<ProbeResult> {
+        std::mem::take(&mut *self.results.found())
+            .into_values()
+            .collect()
+    }
+
+    /// Whether a result is of an attempt that is still probed.
+    pub(super) fn is_current(&self, result: &ProbeResult) -> bool {
+        let probed = self.tasks.get(&result.name);
+        probed.is_some_and(|(id, _)| *id == result.id)
+    }
+
+    /// Waits for a result. One that arrived earlier is not missed.
+    pub(super) async fn changed(&self) {
+        self.results.changed.notified().await;
     }
 }
 

@@ -179,6 +179,12 @@ pub(super) fn run_of(labels: &std::collections::BTreeMap<String, String>) -> Opt
     RunName::parse(labels.get(plan::RUN)?)
 }
 
+/// Whether the containers share a PID namespace with each other or with the node.
+pub(super) fn shares_processes(asked: &ContainerRun) -> bool {
+    let shared = asked.group.as_ref().and_then(|group| group.shared.as_ref());
+    shared.is_some_and(|shared| shared.node_processes || shared.group_processes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -42,21 +42,19 @@ pub(super) fn is_temporary(failed: &CriError) -> bool {
     SIGNS.iter().any(|sign| text.contains(sign)) && !text.contains("cni plugin not initialized")
 }
 
-impl Run {
-    /// Waits after the `failures`th error in a row. The error shows in the task's progress, and in
-    /// its end if the launch times out.
-    pub(super) async fn back_off(
-        &mut self,
-        progress: &mut ProgressFile,
-        failed: &CriError,
-        failures: u32,
-    ) -> Result<(), Halt> {
-        let pause = RETRY_INTERVAL.saturating_mul(2_u32.saturating_pow(failures));
-        let pause = pause.min(MAX_BACKOFF);
-        self.stage = progress.retry(&failed.to_string());
-        tracing::warn!(run = %self.name, stage = self.stage, ?pause, "backing off");
-        self.interruptible(sleep(pause)).await
-    }
+/// Waits after the `failures`th error in a row. The error shows in the task's progress, and in
+/// its end if the launch times out.
+pub(super) async fn back_off(
+    run: &mut Run,
+    progress: &mut ProgressFile,
+    failed: &CriError,
+    failures: u32,
+) -> Result<(), Halt> {
+    let pause = RETRY_INTERVAL.saturating_mul(2_u32.saturating_pow(failures));
+    let pause = pause.min(MAX_BACKOFF);
+    run.set_stage(progress.retry(&failed.to_string()));
+    tracing::warn!(run = %run.cx.name, stage = run.stage(), ?pause, "backing off");
+    run.interruptible(sleep(pause)).await
 }
 
 #[cfg(test)]

@@ -1,35 +1,22 @@
-//! Drives one run from launch to end, as one async task.
-//!
-//! Each step checks what already exists, so a run adopted from a previous agent process takes the
-//! same path as a new one.
+//! Makes a run's steps interruptible. While a step waits for the container runtime, [`Run`] handles
+//! start, signal and stop requests and enforces the deadlines. Once the run is stopping, every wait
+//! returns a [`Halt`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mete_model::ContainerGroup;
-use mete_proto::convert::{At, Faults, read_group};
 use mete_proto::internal::v1::{ContainerProgress, ContainerRun};
-use mete_proto::types::v1::ContainerState;
-use prost::Message;
-use tokio::sync::watch;
+use mete_proto::node::v1::SupplyRequest;
+use rustix::process::Signal;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::api::PodSandboxConfig;
-use super::client::{Client, CriError};
-use super::containers::RestartStates;
-use super::images::BackgroundPull;
-use super::listing::Listing;
-use super::probes::{ProbeResults, ProbeTasks};
-use super::processes::{HeldProcess, Processes};
-use super::record::{Record, nest};
-use super::runtime::Shared;
-use super::start;
-use super::volumes::Volumes;
+use super::api::{ContainerState, ContainerStatus};
+use super::client::CriError;
+use super::context::RunContext;
+use super::state::RunState;
 use super::watchdog;
-use crate::isolate::Nest;
-use crate::runtime::desk::Desk;
-use crate::runtime::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent};
+use crate::runtime::{Ending, RuntimeEvent};
 
 /// A year: no deadline.
 const NEVER: Duration = Duration::from_secs(366 * 86_400);
@@ -42,211 +29,70 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// containers' statuses decide the outcome.
 pub(super) type Halt = Option<Ending>;
 
-/// One run's task.
+/// What every step of a run works with.
 pub(super) struct Run {
-    pub(super) shared: Arc<Shared>,
-    pub(super) client: Client,
-    pub(super) desk: Arc<Desk>,
-    pub(super) name: RunName,
-    pub(super) record: Record,
-    pub(super) asked: ContainerRun,
-    pub(super) sandbox: PodSandboxConfig,
-    pub(super) nest: Nest,
-    pub(super) progress: ContainerProgress,
-    /// The ids of images by their names.
-    pub(super) images: BTreeMap<String, String>,
-    /// Images that are being fetched beside everything else, by name.
-    pub(super) fetching: BTreeMap<String, BackgroundPull>,
-    /// When all that is left is ended by force; set with the first stop.
-    pub(super) force_at: Option<Instant>,
-    /// The gate was reached.
-    pub(super) is_ready: bool,
-    /// It was not reached in time.
-    pub(super) is_late: bool,
-    /// What is under way, for people.
-    pub(super) stage: String,
-    /// The main process of each container that runs: it may end while the runtime is away.
-    pub(super) held: BTreeMap<String, HeldProcess>,
-    /// As it was asked for; with no containers for a run that an earlier release began.
-    pub(super) group: ContainerGroup,
-    /// The run's reference, for those who are told of its containers.
-    pub(super) reference: Arc<[u8]>,
-    pub(super) files: Volumes,
-    /// How each container is, by name.
-    pub(super) states: BTreeMap<String, ContainerState>,
-    pub(super) lives: RestartStates,
-    pub(super) probing: BTreeMap<String, ProbeTasks>,
-    pub(super) findings: Arc<ProbeResults>,
-    pub(super) awaits_supplies: bool,
-    /// The list of containers that was looked at last.
-    pub(super) listings: watch::Receiver<Listing>,
-    /// When the logs are looked at again.
-    pub(super) logs_at: Instant,
-    pub(super) has_told_start: bool,
-    pub(super) stalled: Option<super::resize::Stalled>,
+    pub(super) cx: Arc<RunContext>,
+    pub(super) state: RunState,
+    /// When the remaining processes are killed; set by the first stop.
+    force_at: Option<Instant>,
+    /// The run has reached its start gate.
+    is_ready: bool,
+    /// The launch timeout expired before that.
+    is_late: bool,
+    /// The step in progress, for error messages.
+    stage: String,
 }
 
-/// Runs a new launch to its end.
-pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launch) {
-    let run = launch.run.clone();
-    let work = {
-        let shared = Arc::clone(&shared);
-        move || start::begin(&shared, &launch)
-    };
-    let ended = match shared.blocking(work).await {
-        Some(Ok(())) => return adopted(shared, desk, run).await,
-        Some(Err(ending)) => Ended::bare(ending),
-        None => Ended::bare(Ending::NeverStarted),
-    };
-    over(&shared, &desk, run, ended).await;
-}
-
-/// Runs a recorded run to its end, whichever agent process launched it.
-pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, run: RunName) {
-    let record = shared.record(&run);
-    let work = {
-        let (record, run, boot) = (record.clone(), run.clone(), shared.boot_id.clone());
-        let inside = Arc::clone(&shared);
-        move || {
-            let state = record.inspect(run, &boot).state;
-            let (asked, progress) = (record.asked(), record.progress());
-            if let (FoundState::Alive, Ok(asked)) = (&state, &asked)
-                && let Err(error) = inside.guard_deadlines(asked)
-            {
-                tracing::warn!(%error, "no watchdog: time limits need a running agent");
-            }
-            if let (FoundState::Alive, Ok(asked), Ok(progress)) = (&state, &asked, &progress) {
-                let nest = nest(asked).0;
-                for begun in &progress.begun {
-                    // The exec sessions of the previous agent process have lost their clients.
-                    Processes::of(&nest, &begun.id, shares_processes(asked)).end_commands();
-                }
-            }
-            (state, asked, progress)
-        }
-    };
-    let ended = match shared.blocking(work).await {
-        Some((FoundState::Alive, Ok(asked), Ok(progress))) => {
-            let begun = Run::new(&shared, Arc::clone(&desk), run.clone(), (asked, progress));
-            match begun {
-                Some(run) => Box::pin(run.live()).await,
-                None => Ended::bare(Ending::Unknown),
-            }
-        }
-        Some((FoundState::Ended(ended), ..)) => ended,
-        Some((FoundState::Lost(ending), ..)) => Ended::bare(ending),
-        Some((FoundState::NeverStarted, ..)) => Ended::bare(Ending::NeverStarted),
-        Some((FoundState::Alive, ..)) | None => Ended::bare(Ending::Unknown),
-    };
-    over(&shared, &desk, run, ended).await;
-}
-
-async fn over(shared: &Arc<Shared>, desk: &Desk, run: RunName, ended: Ended) {
-    shared.drivers.release(run.as_str()).await;
-    shared.desks.leave(&run);
-    let told = RuntimeEvent::Ended {
-        run: run.clone(),
-        ended,
-    };
-    shared.tell(told).await;
-    if desk.is_forgotten() {
-        let inside = Arc::clone(shared);
-        shared.blocking(move || inside.forget(&run)).await;
+/// Turns an error into a failure of `stage`.
+pub(super) fn at<E: std::fmt::Display>(stage: &str) -> impl FnOnce(E) -> Ending {
+    move |error| Ending::PrepareFailed {
+        stage: stage.to_owned(),
+        text: error.to_string(),
     }
-}
-
-/// Whether the containers share a PID namespace with each other or with the node.
-pub(super) fn shares_processes(asked: &ContainerRun) -> bool {
-    let shared = asked.group.as_ref().and_then(|group| group.shared.as_ref());
-    shared.is_some_and(|shared| shared.node_processes || shared.group_processes)
 }
 
 impl Run {
-    fn new(
-        shared: &Arc<Shared>,
-        desk: Arc<Desk>,
-        name: RunName,
-        (asked, progress): (ContainerRun, ContainerProgress),
-    ) -> Option<Self> {
-        let mut sandbox = PodSandboxConfig::decode(asked.sandbox.clone()).ok()?;
-        sandbox.linux.get_or_insert_default().cgroup_parent = asked.cgroup_parent.clone();
-        let group = asked.group.clone().unwrap_or_default();
-        // It was validated before it was recorded. Records of older releases have no group.
-        let group = read_group(group, At::root("group"), &mut Faults::new()).unwrap_or_default();
-        // A stop that an earlier agent process was asked for is under way.
-        let left =
-            Duration::from_millis(progress.force_at_ms.saturating_sub(watchdog::now(&asked)));
-        let force_at = (progress.stop_ms != 0).then(|| Instant::now() + left.min(NEVER));
-        Some(Self {
-            client: shared.client.clone()?,
-            record: shared.record(&name),
-            nest: nest(&asked).0,
+    pub(super) fn new(cx: RunContext, asked: ContainerRun, progress: ContainerProgress) -> Self {
+        // A stop that a previous agent process began continues with its remaining grace.
+        let left = progress.force_at_ms.saturating_sub(watchdog::now(&asked));
+        let left = Duration::from_millis(left).min(NEVER);
+        let cx = Arc::new(cx);
+        Self {
+            force_at: (progress.stop_ms != 0).then(|| Instant::now() + left),
             is_ready: progress.opened_ms != 0,
             is_late: false,
-            images: BTreeMap::new(),
-            fetching: BTreeMap::new(),
             stage: String::new(),
-            held: BTreeMap::new(),
-            reference: Arc::from(&*asked.reference),
-            files: shared.record(&name).files(&asked),
-            states: progress
-                .states
-                .iter()
-                .map(|state| (state.name.clone(), state.clone()))
-                .collect(),
-            lives: RestartStates::default(),
-            probing: BTreeMap::new(),
-            findings: Arc::default(),
-            awaits_supplies: group.awaits_supplies,
-            listings: shared.listings.clone(),
-            logs_at: Instant::now(),
-            has_told_start: false,
-            stalled: None,
-            group,
-            shared: Arc::clone(shared),
-            desk,
-            name,
-            sandbox,
-            asked,
-            progress,
-            force_at,
-        })
+            state: RunState::new(Arc::clone(&cx), asked, progress),
+            cx,
+        }
     }
 
-    async fn live(mut self) -> Ended {
-        self.await_earlier_sandbox().await;
-        let halt = self.go().await.err().flatten();
-        self.finish(halt).await
+    pub(super) fn force_at(&self) -> Option<Instant> {
+        self.force_at
     }
 
-    /// Starts and supervises the run until its task exits or it halts.
-    async fn go(&mut self) -> Result<(), Halt> {
-        if self.force_at.is_some() || self.progress.end.is_some() {
-            return Err(None);
-        }
-        if !self.group.awaits_supplies {
-            self.find_images().await?;
-        }
-        let sandbox = self.make_sandbox().await?;
-        self.find_address(&sandbox).await?;
+    pub(super) fn is_late(&self) -> bool {
+        self.is_late
+    }
+
+    pub(super) fn stage(&self) -> &str {
+        &self.stage
+    }
+
+    pub(super) fn set_stage(&mut self, stage: String) {
+        self.stage = stage;
+    }
+
+    /// Reports the run as prepared, which ends the launch timeout, and waits until it may start.
+    pub(super) async fn pass_gate(&mut self) -> Result<(), Halt> {
         self.is_ready = true;
-        let (run, pid) = (self.name.clone(), 0);
-        self.shared.tell(RuntimeEvent::Prepared { run, pid }).await;
-        self.pass_gate().await?;
-        self.await_supplies().await?;
-        self.prepare_claims().await?;
-        self.make_files().await?;
-        self.run_init_containers(&sandbox).await?;
-        self.begin_all(&sandbox).await?;
-        self.watch(&sandbox).await
-    }
-
-    async fn pass_gate(&mut self) -> Result<(), Halt> {
-        if self.progress.opened_ms == 0 && self.asked.go_at_once {
-            self.open(BTreeMap::new()).await;
+        let (shared, run, pid) = (&self.cx.shared, self.cx.name.clone(), 0);
+        shared.tell(RuntimeEvent::Prepared { run, pid }).await;
+        if self.state.progress().opened_ms == 0 && self.state.asked().go_at_once {
+            self.state.record_open(BTreeMap::new()).await;
         }
-        while self.progress.opened_ms == 0 {
-            let (desk, deadline) = (Arc::clone(&self.desk), self.next_deadline());
+        while self.state.progress().opened_ms == 0 {
+            let (desk, deadline) = (Arc::clone(&self.cx.desk), self.next_deadline());
             tokio::select! {
                 () = desk.changed() => self.handle_requests().await,
                 () = sleep_until(deadline) => self.check_deadlines().await,
@@ -258,28 +104,12 @@ impl Run {
         Ok(())
     }
 
-    async fn open(&mut self, environment: BTreeMap<String, String>) {
-        self.progress.opened_ms = watchdog::now(&self.asked);
-        self.progress.environment = environment;
-        self.save().await;
-    }
-
-    /// Writes the progress record; returns whether that succeeded. The next save repairs a failure.
-    pub(super) async fn save(&self) -> bool {
-        let (record, mut progress) = (self.record.clone(), self.progress.clone());
-        progress.states = self.states.values().cloned().collect();
-        let written = self
-            .shared
-            .blocking(move || record.write_progress(&progress))
-            .await;
-        match written {
-            Some(Ok(())) => true,
-            Some(Err(error)) => {
-                tracing::warn!(run = %self.name, %error, "cannot record the run's progress");
-                false
-            }
-            None => false,
-        }
+    /// See [`Shared::blocking`](super::runtime::Shared::blocking).
+    pub(super) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        self.cx.shared.blocking(work).await
     }
 
     /// Awaits `work` while handling requests and deadlines. Halts once the run is stopping.
@@ -287,7 +117,7 @@ impl Run {
         &mut self,
         work: impl Future<Output = T>,
     ) -> Result<T, Halt> {
-        let desk = Arc::clone(&self.desk);
+        let desk = Arc::clone(&self.cx.desk);
         tokio::pin!(work);
         while self.force_at.is_none() {
             let deadline = self.next_deadline();
@@ -319,10 +149,10 @@ impl Run {
     /// Repeats an idempotent call until the runtime answers.
     pub(super) async fn ask<T, F: Future<Output = Result<T, CriError>>>(
         &mut self,
-        call: impl Fn(Client) -> F,
+        call: impl Fn(Arc<RunContext>) -> F,
     ) -> Result<Result<T, CriError>, Halt> {
         loop {
-            match self.interruptible(call(self.client.clone())).await? {
+            match self.interruptible(call(Arc::clone(&self.cx))).await? {
                 Err(failed) if failed.is_unavailable() => {
                     self.interruptible(sleep(RETRY_INTERVAL)).await?
                 }
@@ -331,13 +161,21 @@ impl Run {
         }
     }
 
+    /// Like [`Self::ask`], but an error fails the current stage.
+    pub(super) async fn query<T, F: Future<Output = Result<T, CriError>>>(
+        &mut self,
+        call: impl Fn(Arc<RunContext>) -> F,
+    ) -> Result<T, Halt> {
+        self.ask(call).await?.map_err(|failed| self.failed(&failed))
+    }
+
     /// Handles the pending start, signal and stop requests.
     pub(super) async fn handle_requests(&mut self) {
-        let orders = self.desk.take();
+        let orders = self.cx.desk.take();
         if let Some(environment) = orders.go
-            && self.progress.opened_ms == 0
+            && self.state.progress().opened_ms == 0
         {
-            self.open(environment).await;
+            self.state.record_open(environment).await;
         }
         for signal in orders.signals {
             self.signal_task(signal).await;
@@ -356,39 +194,39 @@ impl Run {
             return;
         }
         self.force_at = Some(force_at);
-        let now = watchdog::now(&self.asked);
+        let now = watchdog::now(self.state.asked());
         let force_at_ms = now.saturating_add(u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
-        self.progress.force_at_ms = force_at_ms;
+        self.state.mark_stop(now, force_at_ms);
         if is_first {
-            self.progress.stop_ms = now;
-            self.shared.guard_stops().await;
+            self.cx.shared.guard_stops().await;
         }
-        self.save().await;
+        self.state.save().await;
         if is_first {
-            let run = self.name.clone();
+            let run = self.cx.name.clone();
             let stopping = RuntimeEvent::Stopping { run, force_at_ms };
-            self.shared.tell(stopping).await;
+            self.cx.shared.tell(stopping).await;
         }
     }
 
     /// The launch timeout, time limit and `stop_if_silent` deadline, by [`watchdog::now`].
     fn deadlines(&self) -> [Option<u64>; 3] {
-        let ready = (!self.is_ready).then_some(self.asked.ready_by_ms);
-        let contact = Some(&self.shared.contact);
-        let [limit, silent] = watchdog::deadlines(&self.asked, &self.progress, contact);
+        let ready = (!self.is_ready).then_some(self.state.asked().ready_by_ms);
+        let contact = Some(&self.cx.shared.contact);
+        let [limit, silent] =
+            watchdog::deadlines(self.state.asked(), self.state.progress(), contact);
         [ready, limit, silent]
     }
 
     fn next_deadline(&self) -> Instant {
         let next = self.deadlines().into_iter().flatten().min();
         let left = next.map_or(NEVER, |at| {
-            Duration::from_millis(at.saturating_sub(watchdog::now(&self.asked)))
+            Duration::from_millis(at.saturating_sub(watchdog::now(self.state.asked())))
         });
         Instant::now() + left.min(NEVER)
     }
 
     async fn check_deadlines(&mut self) {
-        let now = watchdog::now(&self.asked);
+        let now = watchdog::now(self.state.asked());
         let [ready, limit, silent] = self
             .deadlines()
             .map(|end| end.is_some_and(|end| end <= now));
@@ -396,13 +234,75 @@ impl Run {
             self.is_late = true;
             self.stop(Duration::ZERO).await;
         } else if limit {
-            self.progress.time_limit = true;
-            let grace = self.asked.kill_grace_ms;
+            self.state.mark_expired(true);
+            let grace = self.state.asked().kill_grace_ms;
             self.stop(Duration::from_millis(grace)).await;
         } else if silent {
-            self.progress.out_of_contact = true;
-            let grace = watchdog::silent_grace(&self.asked);
+            self.state.mark_expired(false);
+            let grace = watchdog::silent_grace(self.state.asked());
             self.stop(Duration::from_millis(grace)).await;
+        }
+    }
+
+    /// A container's status. Retries every error, but halts the run if the container is gone.
+    pub(super) async fn status(&mut self, id: &str) -> Result<ContainerStatus, Halt> {
+        let mut pause = RETRY_INTERVAL;
+        loop {
+            let status = self.ask(|cx| async move { cx.client.status(id).await });
+            match status.await? {
+                Ok(status) => return Ok(status),
+                Err(CriError::NotFound(_)) => return Err(None),
+                Err(CriError::Refused(why) | CriError::Unavailable(why)) => {
+                    if pause == RETRY_INTERVAL {
+                        tracing::warn!(run = %self.cx.name, why, "retrying a failed status call");
+                    }
+                    self.interruptible(sleep(pause)).await?;
+                    pause = (pause * 2).min(CALL_TIMEOUT);
+                }
+            }
+        }
+    }
+
+    /// Whether a container has exited. The polled list is confirmed with a status call.
+    pub(super) async fn has_ended(&mut self, id: &str) -> Result<bool, Halt> {
+        let listed = self.cx.shared.listings.borrow().get(id).copied();
+        if listed == Some(ContainerState::ContainerRunning) {
+            return Ok(false);
+        }
+        let state = self.status(id).await?.state();
+        if state != ContainerState::ContainerUnknown {
+            return Ok(state == ContainerState::ContainerExited);
+        }
+        // The runtime has lost sight of it and will never say more.
+        let processes = self.state.processes_of(id);
+        let left = self.blocking(move || processes.pids()).await;
+        Ok(left.is_some_and(|left| left.is_empty()))
+    }
+
+    /// Turns a runtime error into a failure of the current stage.
+    pub(super) fn failed(&self, failed: &CriError) -> Halt {
+        Some(Ending::PrepareFailed {
+            stage: self.stage.clone(),
+            text: failed.to_string(),
+        })
+    }
+
+    /// What the framework has sent, if it has.
+    pub(super) async fn supplies(&self) -> Result<Option<SupplyRequest>, Halt> {
+        let record = self.cx.record.clone();
+        let read = self.blocking(move || record.supplies()).await;
+        let read = read.ok_or(None)?;
+        Ok(read.map_err(at("read the framework's supplies"))?)
+    }
+
+    /// Sends a signal to the main process of the task.
+    async fn signal_task(&self, signal: u32) {
+        let task = self.state.asked().containers.first();
+        let begun = task.and_then(|task| self.state.begun(&task.name));
+        let signal = i32::try_from(signal).ok().and_then(Signal::from_named_raw);
+        if let (Some(begun), Some(signal)) = (begun, signal) {
+            let processes = self.state.processes_of(&begun.id);
+            self.blocking(move || processes.signal(signal)).await;
         }
     }
 }

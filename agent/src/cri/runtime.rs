@@ -17,8 +17,8 @@ use super::helpers::HelperSpawner;
 use super::keyed_lock::KeyedLock;
 use super::listing::{self, Listing, RuntimeHealth};
 use super::record::{Record, nest};
-use super::run;
 use super::status_cache::StatusCache;
+use super::supervisor;
 use super::watchdog::AgentLock;
 use crate::device::Drivers;
 use crate::discover::part::private_directory;
@@ -310,7 +310,8 @@ impl Runtime for CriRuntime {
             self.refuse(&launch);
         } else if let Some((desk, launch)) = self.shared.desks.enter_when_tidy(launch) {
             let shared = Arc::clone(&self.shared);
-            self.handle.spawn(run::launched(shared, desk, launch));
+            self.handle
+                .spawn(supervisor::launched(shared, desk, launch));
         }
     }
 
@@ -374,7 +375,8 @@ impl Runtime for CriRuntime {
     fn adopt(&self, run: &RunName) {
         if let Some(desk) = self.shared.desks.enter(run) {
             let shared = Arc::clone(&self.shared);
-            self.handle.spawn(run::adopted(shared, desk, run.clone()));
+            self.handle
+                .spawn(supervisor::adopted(shared, desk, run.clone()));
         }
     }
 
@@ -390,7 +392,7 @@ impl Runtime for CriRuntime {
             let (inside, name) = (Arc::clone(&shared), run.clone());
             shared.blocking(move || inside.forget(&name)).await;
             if let Some((desk, launch)) = shared.desks.tidied(&run) {
-                run::launched(shared, desk, launch).await;
+                supervisor::launched(shared, desk, launch).await;
             }
         });
     }

@@ -19,8 +19,8 @@ use tokio::time::{Instant, timeout};
 use super::api::{AttachRequest, ExecRequest};
 use super::client::{Client, CriError};
 use super::processes::{HeldProcess, Process, Processes};
-use super::record::nest;
-use super::run::shares_processes;
+use super::record::{nest, shares_processes};
+
 use super::runtime::{CriRuntime, Shared};
 use super::spdy::{self, Frame, Incoming, Outgoing};
 use crate::runtime::session::{

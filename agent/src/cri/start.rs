@@ -5,6 +5,7 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use mete_model::ContainerGroup;
@@ -19,12 +20,17 @@ use super::api::{
 };
 use super::client::CriError;
 use super::connection::CREATE_TIMEOUT;
-use super::plan::{cores_of, held, labels_of_run, plan};
+use super::dra::add_claims;
+use super::ephemeral::join_pid_namespace;
+use super::images::Images;
+use super::plan::{cores_of, held, plan};
+use super::prepare::{add_mounts, settle_user};
 use super::progress::ProgressFile;
 use super::record::Record;
-use super::retry::is_temporary;
-use super::run::{CALL_TIMEOUT, Halt, RETRY_INTERVAL, Run};
+use super::retry::{back_off, is_temporary};
+use super::run::{Halt, RETRY_INTERVAL, Run, at};
 use super::runtime::Shared;
+use super::state::NOT_STARTED;
 use super::watchdog;
 use crate::isolate::{LeafName, Seat, limit_disk};
 use crate::runtime::launch::write_grant;
@@ -33,8 +39,6 @@ use crate::runtime::{Ending, Launch, logs};
 
 /// Name of the pod cgroup below the run's group.
 const POD_CGROUP: &str = "containers";
-/// The runtime's reason for a container that failed to start.
-pub(super) const NOT_STARTED: &str = "StartError";
 /// The stage in which the sandbox is created.
 const MAKE_SANDBOX: &str = "create the sandbox";
 /// Why the first container waits while its sandbox cannot be made; the kubelet's event reason.
@@ -56,13 +60,6 @@ enum Start {
     Done,
     /// The start was cancelled before the first instruction. The container cannot be reused.
     Cancelled,
-}
-
-fn at<E: std::fmt::Display>(stage: &str) -> impl FnOnce(E) -> Ending {
-    move |error| Ending::PrepareFailed {
-        stage: stage.to_owned(),
-        text: error.to_string(),
-    }
 }
 
 /// Creates the run's directories, cgroups and records before the runtime is called. Blocks, and
@@ -176,409 +173,365 @@ pub(super) fn may_have_run(text: &str) -> bool {
     text.contains("failed to start containerd task")
 }
 
-impl Run {
-    /// Waits for a `RunPodSandbox` call of the previous agent process. The runtime lists a sandbox
-    /// only once it is complete; going on before that would create a second one, or leak the first.
-    pub(super) async fn await_earlier_sandbox(&self) {
-        let progress = &self.progress;
-        let has_gone_on = progress.sandbox_ms != 0 || !progress.begun.is_empty();
-        if progress.sandbox == 0 || has_gone_on || progress.end.is_some() {
-            return;
+/// Waits for a `RunPodSandbox` call of the previous agent process. The runtime lists a sandbox
+/// only once it is complete; going on before that would create a second one, or leak the first.
+pub(super) async fn await_earlier_sandbox(run: &Run) {
+    let progress = run.state.progress();
+    let has_gone_on = progress.sandbox_ms != 0 || !progress.begun.is_empty();
+    if progress.sandbox == 0 || has_gone_on || progress.end.is_some() {
+        return;
+    }
+    let labels = run.cx.labels();
+    let is_listed = async || {
+        let found = run.cx.client.sandboxes(labels.clone()).await;
+        found.is_ok_and(|found| found.iter().any(|it| is_last(run, it)))
+    };
+    let listed = async {
+        while !is_listed().await {
+            sleep(RETRY_INTERVAL).await;
         }
-        let labels = labels_of_run(&self.shared.agent, self.name.as_str());
-        let is_listed = async || {
-            let found = self.client.sandboxes(labels.clone()).await;
-            found.is_ok_and(|found| found.iter().any(|it| self.is_last(it)))
+    };
+    let _none_will_come = timeout(CREATE_TIMEOUT, listed).await;
+}
+
+/// Whether this is the sandbox of the latest attempt.
+fn is_last(run: &Run, sandbox: &PodSandbox) -> bool {
+    sandbox.metadata.as_ref().map(|of| of.attempt) == Some(run.state.progress().sandbox)
+}
+
+/// Returns the run's ready sandbox, creating it unless a container has already started. A pod
+/// retries every error until its launch timeout, and a job every temporary one.
+pub(super) async fn make_sandbox(run: &mut Run) -> Result<String, Halt> {
+    run.set_stage(MAKE_SANDBOX.to_owned());
+    let mut progress = ProgressFile::new(run.stage(), run.state.asked().log_directory.as_ref());
+    let first = run.state.first_container();
+    let (mut tries, mut refusals) = (0, 0_u32);
+    while tries < MAX_TRIES.saturating_add(refusals) {
+        tries = tries.saturating_add(1);
+        let found = run.query(|cx| async move { cx.client.sandboxes(cx.labels()).await });
+        let found = found.await?;
+        let is_it = |sandbox: &&PodSandbox| {
+            is_last(run, sandbox) && sandbox.state() == PodSandboxState::SandboxReady
         };
-        let listed = async {
-            while !is_listed().await {
-                sleep(RETRY_INTERVAL).await;
+        if let Some(ready) = found.iter().find(is_it) {
+            check_cgroup(run)?;
+            run.state.stop_waiting_for(&first, NO_SANDBOX).await;
+            return Ok(ready.id.clone());
+        }
+        if !run.state.progress().begun.is_empty() {
+            // The sandbox died with its containers, which must not run twice.
+            return Err(None);
+        }
+        for sandbox in found {
+            let client = run.cx.client.clone();
+            let remove = async move { client.remove_sandbox(&sandbox.id).await };
+            let _again_below = run.mutate(remove).await?;
+        }
+        // A host-network sandbox needs no CNI plugin, and may be the plugin's own pod.
+        let place = match run.state.group().network {
+            GroupNetwork::Own => {
+                let client = run.cx.client.clone();
+                let place = async move { client.sandbox_permit().await };
+                run.interruptible(place).await?
             }
+            GroupNetwork::Host => None,
         };
-        let _none_will_come = timeout(CREATE_TIMEOUT, listed).await;
-    }
-
-    /// Whether this is the sandbox of the latest attempt.
-    fn is_last(&self, sandbox: &PodSandbox) -> bool {
-        sandbox.metadata.as_ref().map(|of| of.attempt) == Some(self.progress.sandbox)
-    }
-
-    /// Returns the run's ready sandbox, creating it unless a container has already started. A pod
-    /// retries every error until its launch timeout, and a job every temporary one.
-    pub(super) async fn make_sandbox(&mut self) -> Result<String, Halt> {
-        MAKE_SANDBOX.clone_into(&mut self.stage);
-        let labels = labels_of_run(&self.shared.agent, self.name.as_str());
-        let mut progress = ProgressFile::new(&self.stage, self.asked.log_directory.as_ref());
-        let first = self.first_container();
-        let (mut tries, mut refusals) = (0, 0_u32);
-        while tries < MAX_TRIES.saturating_add(refusals) {
-            tries = tries.saturating_add(1);
-            let found = self.ask(|client| {
-                let labels = labels.clone();
-                async move { client.sandboxes(labels).await }
-            });
-            let found = found.await?.map_err(|failed| self.failed(&failed))?;
-            let is_it = |sandbox: &&PodSandbox| {
-                self.is_last(sandbox) && sandbox.state() == PodSandboxState::SandboxReady
-            };
-            if let Some(ready) = found.iter().find(is_it) {
-                self.check_cgroup()?;
-                self.stop_waiting_for(&first, NO_SANDBOX).await;
-                return Ok(ready.id.clone());
-            }
-            if !self.progress.begun.is_empty() {
-                // The sandbox died with its containers, which must not run twice.
-                return Err(None);
-            }
-            for sandbox in found {
-                let client = self.client.clone();
-                let remove = async move { client.remove_sandbox(&sandbox.id).await };
-                let _again_below = self.mutate(remove).await?;
-            }
-            // A host-network sandbox needs no CNI plugin, and may be the plugin's own pod.
-            let place = match self.group.network {
-                GroupNetwork::Own => {
-                    let client = self.client.clone();
-                    let place = async move { client.sandbox_permit().await };
-                    self.interruptible(place).await?
-                }
-                GroupNetwork::Host => None,
-            };
-            // Never reuse a name: containerd may keep both sandboxes and then fail to restart.
-            self.progress.sandbox = self.progress.sandbox.saturating_add(1);
-            if !self.save().await {
-                let text = "cannot record the sandbox attempt; see the agent's log".to_owned();
-                return Err(self.failed(&CriError::Refused(text)));
-            }
-            let mut config = self.sandbox.clone();
-            config.metadata.get_or_insert_default().attempt = self.progress.sandbox;
-            let (client, handler) = (self.client.clone(), self.group.handler.clone());
-            let made = async move {
-                let _place = place;
-                client.run_sandbox(config, handler).await
-            };
-            match self.mutate(made).await? {
-                Ok(_id) => {}
-                // For a pod, a network plugin that hangs is a failure like any other.
-                Err(failed) if failed.is_unavailable() && !self.is_pod() => {
-                    self.interruptible(sleep(RETRY_INTERVAL)).await?;
-                }
-                Err(failed) => {
-                    refusals = refusals.saturating_add(1);
-                    if !self.is_pod() && !is_temporary(&failed) && refusals >= MAX_REFUSALS {
-                        MAKE_SANDBOX.clone_into(&mut self.stage);
-                        return Err(self.failed(&failed));
-                    }
-                    self.set_waiting(&first, NO_SANDBOX, &failed.to_string())
-                        .await;
-                    self.back_off(&mut progress, &failed, refusals).await?;
-                }
-            }
+        // Never reuse a name: containerd may keep both sandboxes and then fail to restart.
+        if !run.state.record_sandbox_attempt().await {
+            let text = "cannot record the sandbox attempt; see the agent's log".to_owned();
+            return Err(run.failed(&CriError::Refused(text)));
         }
-        Err(self.failed(&CriError::Refused(
-            "the sandbox never became ready; see the container runtime's log".to_owned(),
-        )))
-    }
-
-    /// Whether the runtime lists the sandbox as not ready.
-    pub(super) async fn has_sandbox_ended(&self, id: &str) -> bool {
-        let labels = labels_of_run(&self.shared.agent, self.name.as_str());
-        let all = self.client.sandboxes(labels).await.unwrap_or_default();
-        all.iter()
-            .any(|it| it.id == id && it.state() != PodSandboxState::SandboxReady)
-    }
-
-    /// Backs off after an error; returns `false` when the retries are used up.
-    async fn may_try_again(&mut self, refusals: &mut u32) -> Result<bool, Halt> {
-        *refusals = refusals.saturating_add(1);
-        let is_one_more = *refusals < MAX_REFUSALS;
-        if is_one_more {
-            self.interruptible(sleep(RETRY_INTERVAL.saturating_mul(1 << *refusals)))
-                .await?;
-        }
-        Ok(is_one_more)
-    }
-
-    /// Checks that the sandbox's processes are in the pod cgroup, which holds the limits.
-    fn check_cgroup(&self) -> Result<(), Halt> {
-        match self.shared.isolation.populated(&self.nest.leaf) {
-            Ok(Some(true)) => Ok(()),
-            Ok(_) | Err(_) => Err(Some(Ending::PrepareFailed {
-                stage: "find the containers' cgroups".to_owned(),
-                text: format!(
-                    "the container runtime did not put the sandbox in cgroup {}; run the agent \
-                     and the runtime directly on the host, not in containers",
-                    self.nest.parent
-                ),
-            })),
-        }
-    }
-
-    /// The latest attempt of a container, if one was created.
-    pub(super) fn begun(&self, name: &str) -> Option<&ContainerBegun> {
-        self.progress.begun.iter().find(|begun| begun.name == name)
-    }
-
-    /// Creates and starts an attempt of a container, and returns its id. After a cancelled start it
-    /// goes on with the next attempt.
-    pub(super) async fn start_container(
-        &mut self,
-        sandbox: &str,
-        step: &ContainerStep,
-        attempt: u32,
-    ) -> Result<String, Halt> {
-        for attempt in attempt..attempt.saturating_add(MAX_STARTS) {
-            self.stage = format!("start the container {}", step.name);
-            let known = self
-                .begun(&step.name)
-                .filter(|begun| begun.attempt == attempt);
-            let (id, mut start) = match known.map(|begun| begun.id.clone()) {
-                Some(id) => {
-                    let status = self.status(&id).await?;
-                    let start = self.start_of(&id, &status)?;
-                    (id, start)
-                }
-                None => (self.make(sandbox, step, attempt).await?, Start::Pending),
-            };
-            if start == Start::Pending {
-                let seated = self.seat(step, &id).await?;
-                seated.map_err(at("assign the container's cores and huge pages"))?;
-                start = self.start(&id).await?;
-            }
-            if start == Start::Done {
-                return Ok(id);
-            }
-        }
-        Err(self.failed(&CriError::Refused(
-            "the start was cancelled repeatedly; see the container runtime's log".to_owned(),
-        )))
-    }
-
-    /// Assigns a container its share of the run's cores and huge pages.
-    pub(super) async fn seat(
-        &self,
-        step: &ContainerStep,
-        id: &str,
-    ) -> Result<Result<(), String>, Halt> {
-        let has_cores = self
-            .asked
-            .held
-            .as_ref()
-            .is_some_and(|held| !held.cores.is_empty());
-        let seat = has_cores.then(|| seat_of(step, id));
-        let are_divided = self
-            .group
-            .all()
-            .any(|container| !container.pages.is_empty());
-        let own = are_divided.then(|| self.container(&step.name).pages);
-        let pages = own.map(|own| own.iter().map(|(size, count)| (size.0, count)).collect());
-        if seat.is_none() && pages.is_none() {
-            return Ok(Ok(()));
-        }
-        let (isolation, nest, id) = (
-            self.shared.isolation.clone(),
-            self.nest.clone(),
-            id.to_owned(),
-        );
-        let seated = self.shared.blocking(move || {
-            pages.map_or(Ok(()), |pages| isolation.limit_pages(&nest, &id, pages))?;
-            seat.map_or(Ok(()), |seat| isolation.seat_container(&nest, seat))
-        });
-        Ok(seated.await.ok_or(None)?.map_err(|error| error.to_string()))
-    }
-
-    /// Creates an attempt of a container and records it before it is started.
-    async fn make(
-        &mut self,
-        sandbox: &str,
-        step: &ContainerStep,
-        attempt: u32,
-    ) -> Result<String, Halt> {
-        let id = self.create(sandbox, step, attempt).await?;
-        self.progress.begun.retain(|begun| begun.name != step.name);
-        self.progress.begun.push(ContainerBegun {
-            name: step.name.clone(),
-            attempt,
-            id: id.clone(),
-            life: runtime_instance(&self.shared.socket),
-            begins_anew: false,
-            image: step.image.clone(),
-        });
-        if !self.save().await {
-            let text = "cannot record the container's start; see the agent's log".to_owned();
-            return Err(self.failed(&CriError::Refused(text)));
-        }
-        Ok(id)
-    }
-
-    async fn create(
-        &mut self,
-        sandbox: &str,
-        step: &ContainerStep,
-        attempt: u32,
-    ) -> Result<String, Halt> {
-        let mut wanted = ContainerConfig::decode(step.config.clone()).unwrap_or_default();
-        wanted.metadata.get_or_insert_default().attempt = attempt;
-        let image = self.image_of(step).await?;
-        self.settle_user(&step.name, &image, &mut wanted).await?;
-        self.stage = format!("start the container {}", step.name);
-        wanted.image = Some(ImageSpec { image });
-        let given = self.progress.environment.clone().into_iter();
-        let mut supplies = self.supplies().await?.unwrap_or_default();
-        let supplied = supplies.containers.remove(&step.name).unwrap_or_default();
-        let given = given.chain(supplied.environment);
-        wanted.envs.extend(given.map(|(key, value)| KeyValue {
-            key,
-            value: value.into_bytes(),
-        }));
-        if !supplied.command.is_empty() {
-            wanted.command = supplied.command;
-        }
-        if !supplied.arguments.is_empty() {
-            wanted.args = supplied.arguments;
-        }
-        self.add_mounts(&step.name, supplied.paths, &mut wanted)
-            .await?;
-        self.add_claims(&step.name, supplies.claims, &mut wanted)
-            .await?;
-        self.check_cdi(&wanted).await?;
-        self.join_pid_namespace(step, &mut wanted);
-        if let Some(directory) = Path::new(&wanted.log_path).parent() {
-            let directory = Path::new(&self.asked.log_directory).join(directory);
-            let made = std::fs::create_dir_all(&directory);
-            made.map_err(|error| Some(at("create the container's log directory")(error)))?;
-        }
-        let labels = labels_of_run(&self.shared.agent, self.name.as_str());
-        let mut refusals = 0;
-        for _ in 0..MAX_TRIES {
-            let found = self.ask(|client| {
-                let labels = labels.clone();
-                async move { client.containers(labels).await }
-            });
-            let found = found.await?.map_err(|failed| self.failed(&failed))?;
-            let is_it = |found: &&super::api::Container| found.metadata == wanted.metadata;
-            if let Some(found) = found.iter().find(is_it) {
-                return Ok(found.id.clone());
-            }
-            let (client, sandbox) = (self.client.clone(), sandbox.to_owned());
-            let (config, of) = (wanted.clone(), self.sandbox.clone());
-            let create = async move { client.create(&sandbox, config, of).await };
-            match self.mutate(create).await? {
-                Ok(id) => return Ok(id),
-                Err(CriError::Refused(text)) if text.contains("reserve") => {
-                    self.interruptible(sleep(RETRY_INTERVAL)).await?;
-                }
-                Err(failed) if failed.is_unavailable() => {
-                    self.interruptible(sleep(RETRY_INTERVAL)).await?
-                }
-                Err(failed) => {
-                    let text = with_user(&wanted, failed.to_string());
-                    if is_task_error(&text) || !self.may_try_again(&mut refusals).await? {
-                        return Err(Some(self.not_started(&text)));
-                    }
-                }
-            }
-        }
-        Err(self.failed(&CriError::Refused(
-            "the container was never created; see the container runtime's log".to_owned(),
-        )))
-    }
-
-    /// A runtime without CDI would silently ignore the names and leave the device half set up.
-    async fn check_cdi(&mut self, wanted: &ContainerConfig) -> Result<(), Halt> {
-        let Some(device) = wanted.cdi_devices.first() else {
-            return Ok(());
+        let mut config = run.cx.sandbox.clone();
+        config.metadata.get_or_insert_default().attempt = run.state.progress().sandbox;
+        let (client, handler) = (run.cx.client.clone(), run.state.group().handler.clone());
+        let made = async move {
+            let _place = place;
+            client.run_sandbox(config, handler).await
         };
-        let about = self
-            .ask(|client| async move { client.about().await })
+        match run.mutate(made).await? {
+            Ok(_id) => {}
+            // For a pod, a network plugin that hangs is a failure like any other.
+            Err(failed) if failed.is_unavailable() && !run.state.is_pod() => {
+                run.interruptible(sleep(RETRY_INTERVAL)).await?;
+            }
+            Err(failed) => {
+                refusals = refusals.saturating_add(1);
+                if !run.state.is_pod() && !is_temporary(&failed) && refusals >= MAX_REFUSALS {
+                    run.set_stage(MAKE_SANDBOX.to_owned());
+                    return Err(run.failed(&failed));
+                }
+                run.state
+                    .set_waiting(&first, NO_SANDBOX, &failed.to_string())
+                    .await;
+                back_off(run, &mut progress, &failed, refusals).await?;
+            }
+        }
+    }
+    Err(run.failed(&CriError::Refused(
+        "the sandbox never became ready; see the container runtime's log".to_owned(),
+    )))
+}
+
+/// Whether the runtime lists the sandbox as not ready.
+pub(super) async fn has_sandbox_ended(run: &Run, id: &str) -> bool {
+    let labels = run.cx.labels();
+    let all = run.cx.client.sandboxes(labels).await.unwrap_or_default();
+    all.iter()
+        .any(|it| it.id == id && it.state() != PodSandboxState::SandboxReady)
+}
+
+/// Backs off after an error; returns `false` when the retries are used up.
+async fn may_try_again(run: &mut Run, refusals: &mut u32) -> Result<bool, Halt> {
+    *refusals = refusals.saturating_add(1);
+    let is_one_more = *refusals < MAX_REFUSALS;
+    if is_one_more {
+        run.interruptible(sleep(RETRY_INTERVAL.saturating_mul(1 << *refusals)))
             .await?;
-        let about = about.map_err(|failed| self.failed(&failed))?;
-        if about.has_cdi {
-            return Ok(());
-        }
-        Err(Some(at("check the container's devices")(format!(
-            "CDI device {} needs hooks or groups, but {} {} has no CDI support; use containerd 2, \
-             or 1.7 with enable_cdi = true",
-            device.name, about.name, about.version
-        ))))
     }
+    Ok(is_one_more)
+}
 
-    async fn start(&mut self, id: &str) -> Result<Start, Halt> {
-        self.shared.poll_soon.notify_one();
-        loop {
-            let (client, own) = (self.client.clone(), id.to_owned());
-            let started = self.mutate(async move { client.start(&own).await }).await?;
-            let Err(failed) = started else {
-                return Ok(Start::Done);
-            };
-            // A start call of a killed agent may still be running.
-            let is_busy = failed.to_string().contains("already in starting state");
-            let is_open = is_busy || failed.is_unavailable();
-            if is_open {
-                self.interruptible(sleep(RETRY_INTERVAL)).await?;
+/// Checks that the sandbox's processes are in the pod cgroup, which holds the limits.
+fn check_cgroup(run: &Run) -> Result<(), Halt> {
+    match run.cx.shared.isolation.populated(&run.cx.nest.leaf) {
+        Ok(Some(true)) => Ok(()),
+        Ok(_) | Err(_) => Err(Some(Ending::PrepareFailed {
+            stage: "find the containers' cgroups".to_owned(),
+            text: format!(
+                "the container runtime did not put the sandbox in cgroup {}; run the agent \
+                 and the runtime directly on the host, not in containers",
+                run.cx.nest.parent
+            ),
+        })),
+    }
+}
+
+/// Creates and starts an attempt of a container, and returns its id. After a cancelled start it
+/// goes on with the next attempt.
+pub(super) async fn start_container(
+    run: &mut Run,
+    images: &mut Images,
+    sandbox: &str,
+    step: &ContainerStep,
+    attempt: u32,
+) -> Result<String, Halt> {
+    for attempt in attempt..attempt.saturating_add(MAX_STARTS) {
+        run.set_stage(format!("start the container {}", step.name));
+        let last = run.state.begun(&step.name);
+        let known = last.filter(|begun| begun.attempt == attempt);
+        let (id, mut start) = match known.map(|begun| begun.id.clone()) {
+            Some(id) => {
+                let status = run.status(&id).await?;
+                let start = start_of(run, &id, &status)?;
+                (id, start)
             }
-            let status = self.status(id).await?;
-            match self.start_of(id, &status)? {
-                // The call never arrived.
-                Start::Pending if is_open => {}
-                Start::Pending => return Err(Some(self.not_started(&failed.to_string()))),
-                start @ (Start::Done | Start::Cancelled) => return Ok(start),
+            None => (
+                make(run, images, sandbox, step, attempt).await?,
+                Start::Pending,
+            ),
+        };
+        if start == Start::Pending {
+            let seated = seat(run, step, &id).await?;
+            seated.map_err(at("assign the container's cores and huge pages"))?;
+            start = call_start(run, &id).await?;
+        }
+        if start == Start::Done {
+            return Ok(id);
+        }
+    }
+    Err(run.failed(&CriError::Refused(
+        "the start was cancelled repeatedly; see the container runtime's log".to_owned(),
+    )))
+}
+
+/// Assigns a container its share of the run's cores and huge pages.
+pub(super) async fn seat(
+    run: &Run,
+    step: &ContainerStep,
+    id: &str,
+) -> Result<Result<(), String>, Halt> {
+    let held = run.state.asked().held.as_ref();
+    let has_cores = held.is_some_and(|held| !held.cores.is_empty());
+    let seat = has_cores.then(|| seat_of(step, id));
+    let mut all = run.state.group().all();
+    let are_divided = all.any(|container| !container.pages.is_empty());
+    let own = are_divided.then(|| run.state.container(&step.name).pages);
+    let pages = own.map(|own| own.iter().map(|(size, count)| (size.0, count)).collect());
+    if seat.is_none() && pages.is_none() {
+        return Ok(Ok(()));
+    }
+    let (cx, id) = (Arc::clone(&run.cx), id.to_owned());
+    let seated = run.blocking(move || {
+        let (isolation, nest) = (&cx.shared.isolation, &cx.nest);
+        pages.map_or(Ok(()), |pages| isolation.limit_pages(nest, &id, pages))?;
+        seat.map_or(Ok(()), |seat| isolation.seat_container(nest, seat))
+    });
+    Ok(seated.await.ok_or(None)?.map_err(|error| error.to_string()))
+}
+
+/// Creates an attempt of a container and records it before it is started.
+async fn make(
+    run: &mut Run,
+    images: &mut Images,
+    sandbox: &str,
+    step: &ContainerStep,
+    attempt: u32,
+) -> Result<String, Halt> {
+    let id = create(run, images, sandbox, step, attempt).await?;
+    let begun = ContainerBegun {
+        name: step.name.clone(),
+        attempt,
+        id: id.clone(),
+        life: runtime_instance(&run.cx.shared.socket),
+        begins_anew: false,
+        image: step.image.clone(),
+    };
+    if !run.state.record_container(begun).await {
+        let text = "cannot record the container's start; see the agent's log".to_owned();
+        return Err(run.failed(&CriError::Refused(text)));
+    }
+    Ok(id)
+}
+
+async fn create(
+    run: &mut Run,
+    images: &mut Images,
+    sandbox: &str,
+    step: &ContainerStep,
+    attempt: u32,
+) -> Result<String, Halt> {
+    let mut wanted = ContainerConfig::decode(step.config.clone()).unwrap_or_default();
+    wanted.metadata.get_or_insert_default().attempt = attempt;
+    let image = images.resolve(run, step).await?;
+    settle_user(run, &step.name, &image, &mut wanted).await?;
+    run.set_stage(format!("start the container {}", step.name));
+    wanted.image = Some(ImageSpec { image });
+    let given = run.state.progress().environment.clone().into_iter();
+    let mut supplies = run.supplies().await?.unwrap_or_default();
+    let supplied = supplies.containers.remove(&step.name).unwrap_or_default();
+    let given = given.chain(supplied.environment);
+    wanted.envs.extend(given.map(|(key, value)| KeyValue {
+        key,
+        value: value.into_bytes(),
+    }));
+    if !supplied.command.is_empty() {
+        wanted.command = supplied.command;
+    }
+    if !supplied.arguments.is_empty() {
+        wanted.args = supplied.arguments;
+    }
+    add_mounts(run, &step.name, supplied.paths, &mut wanted).await?;
+    add_claims(run, &step.name, supplies.claims, &mut wanted).await?;
+    check_cdi(run, &wanted).await?;
+    join_pid_namespace(run, step, &mut wanted);
+    if let Some(directory) = Path::new(&wanted.log_path).parent() {
+        let directory = Path::new(&run.state.asked().log_directory).join(directory);
+        let made = std::fs::create_dir_all(&directory);
+        made.map_err(|error| Some(at("create the container's log directory")(error)))?;
+    }
+    let mut refusals = 0;
+    for _ in 0..MAX_TRIES {
+        let found = run.query(|cx| async move { cx.client.containers(cx.labels()).await });
+        let found = found.await?;
+        let is_it = |found: &&super::api::Container| found.metadata == wanted.metadata;
+        if let Some(found) = found.iter().find(is_it) {
+            return Ok(found.id.clone());
+        }
+        let (client, sandbox) = (run.cx.client.clone(), sandbox.to_owned());
+        let (config, of) = (wanted.clone(), run.cx.sandbox.clone());
+        let create = async move { client.create(&sandbox, config, of).await };
+        match run.mutate(create).await? {
+            Ok(id) => return Ok(id),
+            Err(CriError::Refused(text)) if text.contains("reserve") => {
+                run.interruptible(sleep(RETRY_INTERVAL)).await?;
             }
-        }
-    }
-
-    /// Derives the state of a start from the container's status.
-    fn start_of(&self, id: &str, status: &ContainerStatus) -> Result<Start, Halt> {
-        let text = &status.message;
-        let begun = self.progress.begun.iter().find(|begun| begun.id == id);
-        let life = begun.map_or(0, |begun| begun.life);
-        // Records of older releases have 0 here.
-        let is_same_life = || life == 0 || life == runtime_instance(&self.shared.socket);
-        match status.reason == NOT_STARTED {
-            true if is_cancelled(text) && may_have_run(text) => Err(Some(Ending::Unknown)),
-            true if is_cancelled(text) => Ok(Start::Cancelled),
-            true => Err(Some(self.not_started(text))),
-            false if status.state() != ContainerState::ContainerCreated => Ok(Start::Done),
-            false if is_same_life() => Ok(Start::Pending),
-            // A runtime that was killed during a start reports `Created` even for a container that
-            // has since run and exited.
-            false => Err(Some(Ending::Unknown)),
-        }
-    }
-
-    /// Classifies a start error as the task's fault or the node's.
-    fn not_started(&self, text: &str) -> Ending {
-        let (stage, text) = (self.stage.clone(), text.to_owned());
-        if text.contains("OOM-killed") {
-            Ending::MemoryTooSmall { text }
-        } else if is_task_error(&text) {
-            let errno = 0;
-            Ending::ExecFailed { stage, errno, text }
-        } else {
-            Ending::PrepareFailed { stage, text }
-        }
-    }
-
-    /// A container's status. Retries every error, but halts the run if the container is gone.
-    pub(super) async fn status(&mut self, id: &str) -> Result<ContainerStatus, Halt> {
-        let mut pause = RETRY_INTERVAL;
-        loop {
-            let status = self.ask(|client| {
-                let id = id.to_owned();
-                async move { client.status(&id).await }
-            });
-            match status.await? {
-                Ok(status) => return Ok(status),
-                Err(CriError::NotFound(_)) => return Err(None),
-                Err(CriError::Refused(why) | CriError::Unavailable(why)) => {
-                    if pause == RETRY_INTERVAL {
-                        tracing::warn!(run = %self.name, why, "retrying a failed status call");
-                    }
-                    self.interruptible(sleep(pause)).await?;
-                    pause = (pause * 2).min(CALL_TIMEOUT);
+            Err(failed) if failed.is_unavailable() => {
+                run.interruptible(sleep(RETRY_INTERVAL)).await?
+            }
+            Err(failed) => {
+                let text = with_user(&wanted, failed.to_string());
+                if is_task_error(&text) || !may_try_again(run, &mut refusals).await? {
+                    return Err(Some(not_started(run, &text)));
                 }
             }
         }
+    }
+    Err(run.failed(&CriError::Refused(
+        "the container was never created; see the container runtime's log".to_owned(),
+    )))
+}
+
+/// A runtime without CDI would silently ignore the names and leave the device half set up.
+async fn check_cdi(run: &mut Run, wanted: &ContainerConfig) -> Result<(), Halt> {
+    let Some(device) = wanted.cdi_devices.first() else {
+        return Ok(());
+    };
+    let about = run.query(|cx| async move { cx.client.about().await });
+    let about = about.await?;
+    if about.has_cdi {
+        return Ok(());
+    }
+    Err(Some(at("check the container's devices")(format!(
+        "CDI device {} needs hooks or groups, but {} {} has no CDI support; use containerd 2, \
+         or 1.7 with enable_cdi = true",
+        device.name, about.name, about.version
+    ))))
+}
+
+async fn call_start(run: &mut Run, id: &str) -> Result<Start, Halt> {
+    run.cx.shared.poll_soon.notify_one();
+    loop {
+        let (client, own) = (run.cx.client.clone(), id.to_owned());
+        let started = run.mutate(async move { client.start(&own).await }).await?;
+        let Err(failed) = started else {
+            return Ok(Start::Done);
+        };
+        // A start call of a killed agent may still be running.
+        let is_busy = failed.to_string().contains("already in starting state");
+        let is_open = is_busy || failed.is_unavailable();
+        if is_open {
+            run.interruptible(sleep(RETRY_INTERVAL)).await?;
+        }
+        let status = run.status(id).await?;
+        match start_of(run, id, &status)? {
+            // The call never arrived.
+            Start::Pending if is_open => {}
+            Start::Pending => return Err(Some(not_started(run, &failed.to_string()))),
+            start @ (Start::Done | Start::Cancelled) => return Ok(start),
+        }
+    }
+}
+
+/// Derives the state of a start from the container's status.
+fn start_of(run: &Run, id: &str, status: &ContainerStatus) -> Result<Start, Halt> {
+    let text = &status.message;
+    let mut all = run.state.progress().begun.iter();
+    let begun = all.find(|begun| begun.id == id);
+    let life = begun.map_or(0, |begun| begun.life);
+    // Records of older releases have 0 here.
+    let is_same_life = || life == 0 || life == runtime_instance(&run.cx.shared.socket);
+    match status.reason == NOT_STARTED {
+        true if is_cancelled(text) && may_have_run(text) => Err(Some(Ending::Unknown)),
+        true if is_cancelled(text) => Ok(Start::Cancelled),
+        true => Err(Some(not_started(run, text))),
+        false if status.state() != ContainerState::ContainerCreated => Ok(Start::Done),
+        false if is_same_life() => Ok(Start::Pending),
+        // A runtime that was killed during a start reports `Created` even for a container that
+        // has since run and exited.
+        false => Err(Some(Ending::Unknown)),
+    }
+}
+
+/// Classifies a start error as the task's fault or the node's.
+fn not_started(run: &Run, text: &str) -> Ending {
+    let (stage, text) = (run.stage().to_owned(), text.to_owned());
+    if text.contains("OOM-killed") {
+        Ending::MemoryTooSmall { text }
+    } else if is_task_error(&text) {
+        let errno = 0;
+        Ending::ExecFailed { stage, errno, text }
+    } else {
+        Ending::PrepareFailed { stage, text }
     }
 }
 

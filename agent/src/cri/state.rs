@@ -1,29 +1,45 @@
-//! Tracks the state of a run's containers, records it, and publishes it to watchers.
+//! What is known about one run: its spec, its progress and its containers' states.
+//!
+//! Progress and states are recorded together, so that a restarted agent continues from them. States
+//! are also published to watchers.
 
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use mete_model::{Container, GroupSize};
-use mete_proto::convert::write_group_size;
-use mete_proto::internal::v1::ContainerBegun;
+use mete_model::container::{Action, GroupEnd};
+use mete_model::{Container, ContainerGroup, GroupSize};
+use mete_proto::convert::{At, Faults, read_group, write_group_size};
+use mete_proto::internal::v1::{ContainerBegun, ContainerProgress, ContainerRun, ContainerStep};
 use mete_proto::node::v1::GroupState;
 use mete_proto::types::v1::{ContainerPhase, ContainerState};
 use prost::Message;
 
+use super::actions::Target;
 use super::api::ContainerStatus;
-use super::finish::{EXIT_UNSEEN, OOM_KILLED};
-use super::processes::HeldProcess;
-use super::run::Run;
+use super::context::RunContext;
+use super::processes::{HeldProcess, Processes};
+use super::record::{end_to_wire, shares_processes};
 use super::status_cache::last_state;
-use crate::runtime::logs::{Begin, LogReader};
+use super::watchdog;
+use crate::runtime::Ended;
+use crate::runtime::logs::{Begin, CONTAINERS, LogReader};
 use crate::runtime::records::now_ms;
 
+/// The runtime's reason for an out-of-memory kill.
+pub(super) const OOM_KILLED: &str = "OOMKilled";
+/// The runtime's reason for an exit that it did not observe.
+pub(super) const EXIT_UNSEEN: &str = "Unknown";
+/// The runtime's reason for a container that failed to start.
+pub(super) const NOT_STARTED: &str = "StartError";
 /// How much of the log stands in for a missing termination message.
 const LAST_LINES: usize = 80;
 const LAST_BYTES: usize = 2048;
 /// The kubelet's exit code for an exit that was not observed.
 const UNKNOWN_EXIT_CODE: i32 = 137;
 
-fn milliseconds(nanoseconds: i64) -> u64 {
+pub(super) fn milliseconds(nanoseconds: i64) -> u64 {
     u64::try_from(nanoseconds / 1_000_000).unwrap_or(0)
 }
 
@@ -46,16 +62,270 @@ fn before(state: &mut ContainerState) -> Option<Box<ContainerState>> {
     }
 }
 
-impl Run {
-    /// The state of a container; it waits if nothing is known of it.
-    pub(super) fn state(&mut self, name: &str) -> &mut ContainerState {
+/// A run's spec, its recorded progress, and the states of its containers.
+pub(super) struct RunState {
+    cx: Arc<RunContext>,
+    asked: ContainerRun,
+    /// The parsed group of `asked`.
+    group: ContainerGroup,
+    progress: ContainerProgress,
+    states: BTreeMap<String, ContainerState>,
+    /// Each running container's main process, which may exit while the runtime is unavailable.
+    held: BTreeMap<String, HeldProcess>,
+    awaits_supplies: bool,
+    resize_fault: String,
+}
+
+/// The spec.
+impl RunState {
+    pub(super) fn new(
+        cx: Arc<RunContext>,
+        asked: ContainerRun,
+        progress: ContainerProgress,
+    ) -> Self {
+        // It was validated before it was recorded. Records of older releases have no group.
+        let group = group_of(&asked).unwrap_or_default();
+        let states = progress
+            .states
+            .iter()
+            .map(|it| (it.name.clone(), it.clone()));
+        Self {
+            states: states.collect(),
+            held: BTreeMap::new(),
+            awaits_supplies: group.awaits_supplies,
+            resize_fault: String::new(),
+            cx,
+            asked,
+            group,
+            progress,
+        }
+    }
+
+    pub(super) fn asked(&self) -> &ContainerRun {
+        &self.asked
+    }
+
+    /// The init containers, then the main containers.
+    pub(super) fn steps(&self) -> impl Iterator<Item = &ContainerStep> {
+        self.asked.init.iter().chain(&self.asked.containers)
+    }
+
+    pub(super) fn group(&self) -> &ContainerGroup {
+        &self.group
+    }
+
+    /// Reloads the spec from its record, and returns the containers whose image changed.
+    pub(super) async fn reload(&mut self) -> Vec<String> {
+        let (record, mut changed) = (self.cx.record.clone(), Vec::new());
+        let Some(Ok(asked)) = self.cx.shared.blocking(move || record.asked()).await else {
+            return changed;
+        };
+        if let Some(group) = group_of(&asked) {
+            let now = asked.init.iter().chain(&asked.containers);
+            let steps = self.steps().zip(now);
+            let steps = steps.filter(|(before, now)| before.image != now.image);
+            changed.extend(steps.map(|(_, now)| now.name.clone()));
+            (self.group, self.asked) = (group, asked);
+        }
+        self.publish();
+        changed
+    }
+
+    pub(super) fn is_ephemeral(&self, name: &str) -> bool {
+        self.asked.guests.iter().any(|step| step.name == name)
+    }
+
+    /// The container as it was asked for.
+    pub(super) fn container(&self, name: &str) -> Container {
+        let found = self.group.all().find(|container| container.name == name);
+        found.cloned().unwrap_or_default()
+    }
+
+    /// Whether the run is a pod: a container that fails to start is retried and ends nothing.
+    pub(super) fn is_pod(&self) -> bool {
+        self.group.end == GroupEnd::All
+    }
+
+    /// The container that starts first. Its state shows what the whole group waits for.
+    pub(super) fn first_container(&self) -> String {
+        let first = self.steps().next();
+        first.map(|step| step.name.clone()).unwrap_or_default()
+    }
+
+    /// Where a container's log is; that of the first is the task's.
+    pub(super) fn log_directory(&self, container: &str) -> PathBuf {
+        let directory = PathBuf::from(&self.asked.log_directory);
+        let first = self.asked.containers.first().map(|first| &*first.name);
+        if Some(container) == first {
+            directory
+        } else {
+            directory.join(CONTAINERS).join(container)
+        }
+    }
+}
+
+/// The recorded progress.
+impl RunState {
+    pub(super) fn progress(&self) -> &ContainerProgress {
+        &self.progress
+    }
+
+    /// The runtime's id of a container's latest attempt.
+    pub(super) fn id_of(&self, name: &str) -> Option<String> {
+        self.begun(name).map(|begun| begun.id.clone())
+    }
+
+    /// The latest attempt of a container, if one was created.
+    pub(super) fn begun(&self, name: &str) -> Option<&ContainerBegun> {
+        self.progress.begun.iter().find(|begun| begun.name == name)
+    }
+
+    /// A container's preStop hook.
+    pub(super) fn hook_before_stop(&self, id: &str) -> Option<Action> {
+        let mut begun = self.progress.begun.iter();
+        let begun = begun.find(|begun| begun.id == id)?;
+        self.container(&begun.name).hooks.pre_stop
+    }
+
+    pub(super) fn target(&self, id: &str) -> Target {
+        let address = self.progress.addresses.first().cloned();
+        Target {
+            client: self.cx.client.clone(),
+            container: id.to_owned(),
+            address: address.unwrap_or_else(|| "127.0.0.1".to_owned()),
+        }
+    }
+
+    pub(super) fn processes_of(&self, container: &str) -> Processes {
+        Processes::of(&self.cx.nest, container, shares_processes(&self.asked))
+    }
+
+    /// Writes the progress record; returns whether that succeeded. The next save repairs a failure.
+    pub(super) async fn save(&self) -> bool {
+        let (record, mut progress) = (self.cx.record.clone(), self.progress.clone());
+        progress.states = self.states.values().cloned().collect();
+        let write = move || record.write_progress(&progress);
+        match self.cx.shared.blocking(write).await {
+            Some(Ok(())) => true,
+            Some(Err(error)) => {
+                tracing::warn!(run = %self.cx.name, %error, "cannot record the run's progress");
+                false
+            }
+            None => false,
+        }
+    }
+
+    pub(super) async fn record_sandbox_attempt(&mut self) -> bool {
+        self.progress.sandbox = self.progress.sandbox.saturating_add(1);
+        self.save().await
+    }
+
+    pub(super) async fn record_sandbox(&mut self, addresses: Vec<String>) {
+        (self.progress.addresses, self.progress.sandbox_ms) = (addresses, now_ms());
+        self.save().await;
+    }
+
+    /// Records that the start gate is open, which starts the time limit.
+    pub(super) async fn record_open(&mut self, environment: BTreeMap<String, String>) {
+        self.progress.opened_ms = watchdog::now(&self.asked);
+        self.progress.environment = environment;
+        self.save().await;
+    }
+
+    pub(super) async fn record_container(&mut self, begun: ContainerBegun) -> bool {
+        self.progress.begun.retain(|old| old.name != begun.name);
+        self.progress.begun.push(begun);
+        self.save().await
+    }
+
+    /// Records the task's start time unless it has one, and returns it.
+    pub(super) async fn record_started(&mut self) -> u64 {
+        if self.progress.started_ms == 0 {
+            self.progress.started_ms = now_ms();
+            self.save().await;
+        }
+        self.progress.started_ms
+    }
+
+    pub(super) async fn record_end(&mut self, ended: &Ended) {
+        self.progress.end = Some(end_to_wire(ended));
+        self.save().await;
+    }
+
+    /// Marks a container's next exit as a requested restart, and returns its id.
+    pub(super) fn mark_restart(&mut self, name: &str) -> Option<String> {
+        let begun = self.progress.begun.iter_mut().find(|it| it.name == name)?;
+        begun.begins_anew = true;
+        Some(begun.id.clone())
+    }
+
+    /// Marks the run as stopping since `now`, unless it already is.
+    pub(super) fn mark_stop(&mut self, now: u64, force_at_ms: u64) {
+        self.progress.force_at_ms = force_at_ms;
+        if self.progress.stop_ms == 0 {
+            self.progress.stop_ms = now;
+        }
+    }
+
+    /// Marks the time limit as the cause of the stop, or else `stop_if_silent`.
+    pub(super) fn mark_expired(&mut self, is_time_limit: bool) {
+        self.progress.time_limit |= is_time_limit;
+        self.progress.out_of_contact |= !is_time_limit;
+    }
+}
+
+/// The published container states.
+impl RunState {
+    /// A container's state, which is "waiting" until something is known.
+    pub(super) fn of(&self, name: &str) -> &ContainerState {
+        static NEW: LazyLock<ContainerState> = LazyLock::new(|| waiting("", "ContainerCreating"));
+        self.states.get(name).unwrap_or(&NEW)
+    }
+
+    pub(super) fn has_oom_kill(&self) -> bool {
+        self.states.values().any(|state| state.reason == OOM_KILLED)
+    }
+
+    /// Opens a pidfd for a container's main process.
+    pub(super) async fn hold_main(&mut self, name: &str, id: &str) {
+        let processes = self.processes_of(id);
+        let main = self.cx.shared.blocking(move || processes.main()).await;
+        match main.flatten() {
+            Some(main) => self.held.insert(name.to_owned(), main),
+            None => self.held.remove(name),
+        };
+    }
+
+    /// A container's exit code according to the kernel.
+    pub(super) fn exit_code_of(&self, name: &str) -> Option<u8> {
+        self.held.get(name).and_then(HeldProcess::exit_code)
+    }
+
+    pub(super) fn set_started(&mut self, name: &str, is_ready: bool) {
+        self.state(name).started = true;
+        self.set_ready(name, is_ready);
+    }
+
+    pub(super) fn set_ready(&mut self, name: &str, is_ready: bool) {
+        self.state(name).ready = is_ready;
+    }
+
+    pub(super) fn set_supplied(&mut self) {
+        self.awaits_supplies = false;
+    }
+
+    pub(super) fn set_resize_fault(&mut self, fault: String) {
+        self.resize_fault = fault;
+    }
+
+    fn state(&mut self, name: &str) -> &mut ContainerState {
         let new = || waiting(name, "ContainerCreating");
         self.states.entry(name.to_owned()).or_insert_with(new)
     }
 
     /// Whether this attempt is recorded as running or ended.
-    pub(super) fn is_recorded(&mut self, name: &str, id: &str) -> bool {
-        let state = self.state(name);
+    pub(super) fn is_recorded(&self, name: &str, id: &str) -> bool {
+        let state = self.of(name);
         let is_now = state.id == id && state.phase() != ContainerPhase::Waiting;
         is_now || state.before.as_ref().is_some_and(|before| before.id == id)
     }
@@ -78,12 +348,6 @@ impl Run {
         if self.states.get(name).is_some_and(|it| it.reason == reason) {
             self.set_waiting(name, "ContainerCreating", "").await;
         }
-    }
-
-    /// The container that starts first. Its state shows what the whole group waits for.
-    pub(super) fn first_container(&self) -> String {
-        let mut all = self.asked.init.iter().chain(&self.asked.containers);
-        all.next().map(|step| step.name.clone()).unwrap_or_default()
     }
 
     pub(super) async fn set_running(
@@ -121,7 +385,7 @@ impl Run {
         status: &ContainerStatus,
         fault: Option<String>,
     ) -> (i32, Duration) {
-        let seen = self.held.get(name).and_then(HeldProcess::exit_code);
+        let seen = self.exit_code_of(name);
         let is_seen = status.reason != EXIT_UNSEEN && status.finished_at > 0;
         let code = match (is_seen, seen) {
             (true, _) => status.exit_code,
@@ -181,7 +445,7 @@ impl Run {
         let Some(word) = container.map(|container| container.last_word.clone()) else {
             return String::new();
         };
-        let (files, name) = (self.files.clone(), name.to_owned());
+        let (files, name) = (self.cx.files.clone(), name.to_owned());
         let log = self.log_directory(&name);
         let read = move || {
             let said = files.termination_message(&name);
@@ -202,19 +466,18 @@ impl Run {
             text.drain(..from);
             String::from_utf8_lossy(&text).into_owned()
         };
-        self.shared.blocking(read).await.unwrap_or_default()
+        self.cx.shared.blocking(read).await.unwrap_or_default()
     }
 
     fn group_state(&self) -> GroupState {
-        let own = self.asked.init.iter().chain(&self.asked.containers);
-        let all = own.chain(&self.asked.guests);
+        let all = self.steps().chain(&self.asked.guests);
         let state = |name: &String| {
             let known = self.states.get(name).cloned();
             known.unwrap_or_else(|| waiting(name, "ContainerCreating"))
         };
         GroupState {
             run: None,
-            health: self.shared.drivers.health(self.name.as_str()),
+            health: self.cx.shared.drivers.health(self.cx.name.as_str()),
             addresses: self.progress.addresses.clone(),
             containers: all.map(|step| state(&step.name)).collect(),
             ready_ms: self.progress.sandbox_ms,
@@ -222,18 +485,14 @@ impl Run {
             takes_partial_supplies: !self.awaits_supplies,
             over: self.progress.end.is_some(),
             size: Some(write_group_size(&GroupSize::of(&self.group))),
-            resize_fault: self
-                .stalled
-                .as_ref()
-                .map(|it| it.why.clone())
-                .unwrap_or_default(),
+            resize_fault: self.resize_fault.clone(),
         }
     }
 
     /// Publishes the current state to watchers.
     pub(super) fn publish(&self) {
-        let board = &self.shared.board;
-        board.put(&self.name, &self.reference, self.group_state());
+        let board = &self.cx.shared.board;
+        board.put(&self.cx.name, &self.cx.reference, self.group_state());
     }
 
     /// Publishes the final state and stores it beside the logs.
@@ -244,8 +503,13 @@ impl Run {
             self.group_state(),
         );
         let write = move || std::fs::write(path, state.encode_to_vec());
-        if let Some(Err(error)) = self.shared.blocking(write).await {
-            tracing::warn!(run = %self.name, %error, "cannot store the final container states");
+        if let Some(Err(error)) = self.cx.shared.blocking(write).await {
+            tracing::warn!(run = %self.cx.name, %error, "cannot store the final container states");
         }
     }
+}
+
+fn group_of(asked: &ContainerRun) -> Option<ContainerGroup> {
+    let wire = asked.group.clone().unwrap_or_default();
+    read_group(wire, At::root("group"), &mut Faults::new())
 }

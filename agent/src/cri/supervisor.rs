@@ -1,39 +1,177 @@
-//! A run's supervision loop: runs the init containers in order, starts the main containers, and
-//! reconciles all of them whenever something may have changed.
+//! Drives one run from launch to end, as one async task: creates the sandbox, runs the init
+//! containers in order, starts the main containers, and reconciles all of them whenever something
+//! may have changed. [`Supervisor`] composes the parts.
+//!
+//! Each step checks what already exists, so a run adopted from a previous agent process takes the
+//! same path as a new one.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::container::GroupEnd;
-use mete_proto::internal::v1::{ContainerRestart, ContainerStep};
-use tokio::time::{Instant, sleep_until};
+use mete_proto::internal::v1::ContainerStep;
+use tokio::sync::watch;
+use tokio::time::Instant;
 
-use super::api::ContainerState;
-use super::containers::Phase;
+use super::containers::{Containers, Phase};
+use super::context::RunContext;
+use super::finish::finish;
+use super::listing::Listing;
+use super::logs::rotate_logs;
+use super::plan::is_sidecar;
+use super::processes::Processes;
+use super::record::{nest, shares_processes};
+use super::resize::Resizer;
 use super::run::{Halt, Run};
-use crate::runtime::records::now_ms;
-use crate::runtime::{Ending, RuntimeEvent};
+use super::runtime::Shared;
+use super::state::OOM_KILLED;
+use super::{dra, prepare, start};
+use crate::runtime::desk::Desk;
+use crate::runtime::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent};
 
 /// Interval between checks of log sizes and device health.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Whether an init container is a sidecar.
-pub(super) fn is_sidecar(step: &ContainerStep) -> bool {
-    step.restart() == ContainerRestart::Always
+/// Runs a new launch to its end.
+pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launch) {
+    let run = launch.run.clone();
+    let work = {
+        let shared = Arc::clone(&shared);
+        move || start::begin(&shared, &launch)
+    };
+    let ended = match shared.blocking(work).await {
+        Some(Ok(())) => return adopted(shared, desk, run).await,
+        Some(Err(ending)) => Ended::bare(ending),
+        None => Ended::bare(Ending::NeverStarted),
+    };
+    over(&shared, &desk, run, ended).await;
 }
 
-impl Run {
+/// Runs a recorded run to its end, whichever agent process launched it.
+pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, run: RunName) {
+    let record = shared.record(&run);
+    let work = {
+        let (record, run, boot) = (record.clone(), run.clone(), shared.boot_id.clone());
+        let inside = Arc::clone(&shared);
+        move || {
+            let state = record.inspect(run, &boot).state;
+            let (asked, progress) = (record.asked(), record.progress());
+            if let (FoundState::Alive, Ok(asked)) = (&state, &asked)
+                && let Err(error) = inside.guard_deadlines(asked)
+            {
+                tracing::warn!(%error, "no watchdog: time limits need a running agent");
+            }
+            if let (FoundState::Alive, Ok(asked), Ok(progress)) = (&state, &asked, &progress) {
+                let nest = nest(asked).0;
+                for begun in &progress.begun {
+                    // The exec sessions of the previous agent process have lost their clients.
+                    Processes::of(&nest, &begun.id, shares_processes(asked)).end_commands();
+                }
+            }
+            (state, asked, progress)
+        }
+    };
+    let ended = match shared.blocking(work).await {
+        Some((FoundState::Alive, Ok(asked), Ok(progress))) => {
+            match RunContext::new(&shared, &desk, &run, &asked) {
+                Some(cx) => Box::pin(supervise(Run::new(cx, asked, progress))).await,
+                None => Ended::bare(Ending::Unknown),
+            }
+        }
+        Some((FoundState::Ended(ended), ..)) => ended,
+        Some((FoundState::Lost(ending), ..)) => Ended::bare(ending),
+        Some((FoundState::NeverStarted, ..)) => Ended::bare(Ending::NeverStarted),
+        Some((FoundState::Alive, ..)) | None => Ended::bare(Ending::Unknown),
+    };
+    over(&shared, &desk, run, ended).await;
+}
+
+async fn over(shared: &Arc<Shared>, desk: &Desk, run: RunName, ended: Ended) {
+    shared.drivers.release(run.as_str()).await;
+    shared.desks.leave(&run);
+    let told = RuntimeEvent::Ended {
+        run: run.clone(),
+        ended,
+    };
+    shared.tell(told).await;
+    if desk.is_forgotten() {
+        let inside = Arc::clone(shared);
+        shared.blocking(move || inside.forget(&run)).await;
+    }
+}
+
+/// The parts of one run.
+struct Supervisor {
+    run: Run,
+    containers: Containers,
+    resizer: Resizer,
+    /// The container list as of the last reconcile.
+    listings: watch::Receiver<Listing>,
+    /// When to check the logs again.
+    logs_at: Instant,
+    has_reported_start: bool,
+}
+
+/// Drives a run through all its steps and returns how it ended.
+async fn supervise(run: Run) -> Ended {
+    let mut supervisor = Supervisor {
+        containers: Containers::default(),
+        resizer: Resizer::default(),
+        listings: run.cx.shared.listings.clone(),
+        logs_at: Instant::now(),
+        has_reported_start: false,
+        run,
+    };
+    start::await_earlier_sandbox(&supervisor.run).await;
+    let halt = supervisor.go().await.err().flatten();
+    supervisor.containers.stop_probes();
+    finish(&mut supervisor.run, halt).await
+}
+
+impl Supervisor {
+    /// Starts and supervises the run until its task exits or it halts.
+    async fn go(&mut self) -> Result<(), Halt> {
+        let (run, containers) = (&mut self.run, &mut self.containers);
+        if run.force_at().is_some() || run.state.progress().end.is_some() {
+            return Err(None);
+        }
+        let awaits_supplies = run.state.group().awaits_supplies;
+        if !awaits_supplies {
+            containers.resolve_images(run).await?;
+        }
+        let sandbox = start::make_sandbox(run).await?;
+        prepare::find_address(run, &sandbox).await?;
+        run.pass_gate().await?;
+        if awaits_supplies {
+            prepare::await_supplies(run).await?;
+            containers.reload(run).await;
+            // Not earlier, because the supplies hold the registry logins.
+            containers.resolve_images(run).await?;
+        }
+        dra::prepare_claims(run).await?;
+        prepare::make_files(run).await?;
+        self.run_init_containers(&sandbox).await?;
+        self.begin_all(&sandbox).await?;
+        self.watch(&sandbox).await
+    }
+
+    async fn reconcile(&mut self, sandbox: &str, step: &ContainerStep) -> Result<Phase, Halt> {
+        self.containers
+            .reconcile(&mut self.run, sandbox, step)
+            .await
+    }
+
     /// Runs the init containers in order: each until it exits with 0, a sidecar until it started.
-    pub(super) async fn run_init_containers(&mut self, sandbox: &str) -> Result<(), Halt> {
-        let is_past = |step: &ContainerStep| self.begun(&step.name).is_some();
-        if self.asked.containers.iter().any(is_past) {
+    async fn run_init_containers(&mut self, sandbox: &str) -> Result<(), Halt> {
+        let is_past = |step: &ContainerStep| self.run.state.begun(&step.name).is_some();
+        if self.run.state.asked().containers.iter().any(is_past) {
             return Ok(());
         }
-        let steps = self.asked.init.clone();
+        let steps = self.run.state.asked().init.clone();
         for (index, step) in steps.iter().enumerate() {
             loop {
                 self.listings.mark_unchanged();
-                self.apply_probe_results().await?;
+                self.containers.apply_probe_results(&mut self.run).await?;
                 for beside in steps.iter().take(index).filter(|step| is_sidecar(step)) {
                     self.reconcile(sandbox, beside).await?;
                 }
@@ -48,8 +186,8 @@ impl Run {
         Ok(())
     }
 
-    fn step_failed(&mut self, name: &str, code: i32) -> Ending {
-        let for_memory = self.state(name).reason == super::finish::OOM_KILLED;
+    fn step_failed(&self, name: &str, code: i32) -> Ending {
+        let for_memory = self.run.state.of(name).reason == OOM_KILLED;
         let why = if for_memory { ", out of memory" } else { "" };
         Ending::ExecFailed {
             stage: format!("init container {name}"),
@@ -59,8 +197,8 @@ impl Run {
     }
 
     /// Starts the main containers in order.
-    pub(super) async fn begin_all(&mut self, sandbox: &str) -> Result<(), Halt> {
-        for step in self.asked.containers.clone() {
+    async fn begin_all(&mut self, sandbox: &str) -> Result<(), Halt> {
+        for step in self.run.state.asked().containers.clone() {
             self.reconcile(sandbox, &step).await?;
             self.report_started().await;
         }
@@ -69,25 +207,22 @@ impl Run {
 
     /// Reports once that the task runs, as soon as any main container was created.
     async fn report_started(&mut self) {
-        let mut all = self.asked.containers.iter();
-        if self.has_told_start || !all.any(|step| self.begun(&step.name).is_some()) {
+        let mut all = self.run.state.asked().containers.iter();
+        if self.has_reported_start || !all.any(|step| self.run.state.begun(&step.name).is_some()) {
             return;
         }
-        self.has_told_start = true;
-        if self.progress.started_ms == 0 {
-            self.progress.started_ms = now_ms();
-            self.save().await;
-        }
-        let (run, at_ms) = (self.name.clone(), self.progress.started_ms);
-        self.shared.tell(RuntimeEvent::Started { run, at_ms }).await;
+        self.has_reported_start = true;
+        let at_ms = self.run.state.record_started().await;
+        let (shared, run) = (&self.run.cx.shared, self.run.cx.name.clone());
+        shared.tell(RuntimeEvent::Started { run, at_ms }).await;
     }
 
     /// Returns when the group has ended.
-    pub(super) async fn watch(&mut self, sandbox: &str) -> Result<(), Halt> {
+    async fn watch(&mut self, sandbox: &str) -> Result<(), Halt> {
         loop {
             self.listings.mark_unchanged();
-            self.apply_probe_results().await?;
-            Box::pin(self.reconcile_size()).await?;
+            self.containers.apply_probe_results(&mut self.run).await?;
+            Box::pin(self.resizer.reconcile(&mut self.run, &mut self.containers)).await?;
             if self.reconcile_all(sandbox).await? {
                 return Ok(());
             }
@@ -99,9 +234,9 @@ impl Run {
     /// Reconciles every container. Returns whether the run has ended: with its first container or,
     /// for a pod, with the last.
     async fn reconcile_all(&mut self, sandbox: &str) -> Result<bool, Halt> {
-        let ends_with_first = self.group.end == GroupEnd::First;
+        let ends_with_first = self.run.state.group().end == GroupEnd::First;
         let mut are_over = true;
-        for (index, step) in self.asked.containers.clone().iter().enumerate() {
+        for (index, step) in self.run.state.asked().containers.clone().iter().enumerate() {
             let is_over = matches!(self.reconcile(sandbox, step).await?, Phase::Exited(_));
             if ends_with_first && index == 0 && is_over {
                 return Ok(true);
@@ -111,86 +246,41 @@ impl Run {
         if are_over && !ends_with_first {
             return Ok(true);
         }
-        for step in self
-            .asked
-            .init
-            .clone()
-            .iter()
-            .filter(|step| is_sidecar(step))
-        {
+        let init = self.run.state.asked().init.clone();
+        for step in init.iter().filter(|step| is_sidecar(step)) {
             self.reconcile(sandbox, step).await?;
         }
-        self.reconcile_ephemeral(sandbox).await?;
+        self.containers
+            .reconcile_ephemeral(&mut self.run, sandbox)
+            .await?;
         Ok(false)
     }
 
     /// Waits until something may have changed, and looks after the logs meanwhile.
     async fn next_turn(&mut self) -> Result<(), Halt> {
         if self.logs_at <= Instant::now() {
-            self.rotate_logs().await;
-            self.publish_health();
+            rotate_logs(&self.run).await;
+            // The health of DRA devices may have changed.
+            if self.run.cx.shared.drivers.serves(self.run.cx.name.as_str()) {
+                self.run.state.publish();
+            }
             self.logs_at = Instant::now() + LOG_CHECK_INTERVAL;
         }
-        let pauses = self.lives.values().filter_map(|life| life.until);
-        let next = pauses.fold(self.logs_at, Instant::min);
         // A clone also sees changes since the last reconcile began.
         let mut listings = self.listings.clone();
-        let (findings, desk) = (Arc::clone(&self.findings), Arc::clone(&self.desk));
-        let turn = self.interruptible(async move {
+        let changed = self.containers.changed(self.logs_at);
+        let desk = Arc::clone(&self.run.cx.desk);
+        let turn = self.run.interruptible(async move {
             tokio::select! {
                 // The lists end with the agent only.
                 _ = listings.changed() => false,
-                () = findings.changed() => false,
-                () = sleep_until(next) => false,
+                () = changed => false,
                 () = desk.supplied() => true,
             }
         });
         if turn.await? {
-            self.reload().await;
+            self.containers.reload(&mut self.run).await;
         }
         Ok(())
-    }
-
-    /// Whether a container has exited. The polled list is confirmed with a status call.
-    pub(super) async fn has_ended(&mut self, id: &str) -> Result<bool, Halt> {
-        let listed = self.shared.listings.borrow().get(id).copied();
-        if listed == Some(ContainerState::ContainerRunning) {
-            return Ok(false);
-        }
-        let state = self.status(id).await?.state();
-        if state != ContainerState::ContainerUnknown {
-            return Ok(state == ContainerState::ContainerExited);
-        }
-        // The runtime has lost sight of it and will never say more.
-        let processes = self.processes_of(id);
-        let left = self.shared.blocking(move || processes.pids()).await;
-        Ok(left.is_some_and(|left| left.is_empty()))
-    }
-
-    /// The id of the container whose exit ends the run. A pod has none.
-    fn task(&self) -> Option<String> {
-        let is_task = self.group.end == GroupEnd::First;
-        let task = self.asked.containers.first().filter(|_| is_task)?;
-        self.begun(&task.name).map(|begun| begun.id.clone())
-    }
-
-    /// Waits until the task is no longer listed as running; for ever if it has not begun.
-    pub(super) fn task_left(&self) -> impl Future<Output = ()> + Send + use<> {
-        let (task, mut listings) = (self.task(), self.shared.listings.clone());
-        async move {
-            let Some(task) = task else {
-                return std::future::pending().await;
-            };
-            let runs = Some(ContainerState::ContainerRunning);
-            let left = listings.wait_for(|listing| listing.get(&task).copied() != runs);
-            let _with_the_agent = left.await.map(drop);
-        }
-    }
-
-    pub(super) async fn has_task_ended(&mut self) -> Result<bool, Halt> {
-        match self.task() {
-            Some(task) => self.has_ended(&task).await,
-            None => Ok(false),
-        }
     }
 }

@@ -24,8 +24,8 @@ use rustix::process::Signal;
 
 use super::helpers::HelperSpawner;
 use super::processes::Processes;
-use super::record::{Record, nest};
-use super::run::shares_processes;
+use super::record::{Record, nest, shares_processes};
+
 use crate::isolate::Isolation;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::{RunDirectory, now_ms};

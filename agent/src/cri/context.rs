@@ -1,0 +1,60 @@
+//! The names and handles of one run, which never change.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mete_proto::internal::v1::ContainerRun;
+use prost::Message;
+
+use super::api::PodSandboxConfig;
+use super::client::Client;
+use super::plan::labels_of_run;
+use super::record::{Record, nest};
+use super::runtime::Shared;
+use super::volumes::Volumes;
+use crate::isolate::Nest;
+use crate::runtime::RunName;
+use crate::runtime::desk::Desk;
+
+pub(super) struct RunContext {
+    pub(super) shared: Arc<Shared>,
+    pub(super) client: Client,
+    pub(super) desk: Arc<Desk>,
+    pub(super) name: RunName,
+    /// The launch's opaque reference, for watchers.
+    pub(super) reference: Arc<[u8]>,
+    pub(super) record: Record,
+    pub(super) sandbox: PodSandboxConfig,
+    pub(super) nest: Nest,
+    pub(super) files: Volumes,
+}
+
+impl RunContext {
+    /// `None` if the spec is corrupt or there is no container runtime.
+    pub(super) fn new(
+        shared: &Arc<Shared>,
+        desk: &Arc<Desk>,
+        name: &RunName,
+        asked: &ContainerRun,
+    ) -> Option<Self> {
+        let mut sandbox = PodSandboxConfig::decode(asked.sandbox.clone()).ok()?;
+        sandbox.linux.get_or_insert_default().cgroup_parent = asked.cgroup_parent.clone();
+        let record = shared.record(name);
+        Some(Self {
+            shared: Arc::clone(shared),
+            client: shared.client.clone()?,
+            desk: Arc::clone(desk),
+            name: name.clone(),
+            reference: Arc::from(&*asked.reference),
+            nest: nest(asked).0,
+            files: record.files(asked),
+            record,
+            sandbox,
+        })
+    }
+
+    /// The labels of the run's sandbox and containers.
+    pub(super) fn labels(&self) -> BTreeMap<String, String> {
+        labels_of_run(&self.shared.agent, self.name.as_str())
+    }
+}
