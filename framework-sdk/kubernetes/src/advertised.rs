@@ -6,25 +6,17 @@
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, ResourceExt as _};
-use mete_sdk::model::DeviceWant;
 
-use crate::demand;
 use crate::dra::own_shape;
-use crate::nodes::MANAGER;
 use crate::pod::class_of;
-use crate::shared::{Shared, locked};
-
-/// Whether the request is for a known advertised resource.
-pub(crate) fn is_one(shared: &Shared, want: &DeviceWant) -> bool {
-    let is_noted = locked(&shared.advertised).contains(&want.class);
-    is_noted && !shared.places().has_class(&want.class)
-}
+use crate::shared::Shared;
+use crate::util::MANAGER;
 
 /// Reads the Node if the pod requests a resource that no agent has. If that fails, the resource
 /// still counts as a device and the pod waits.
 pub(crate) async fn learn(shared: &Shared, pod: &Pod, node: &str) {
     let mut wants = own_shape(shared, pod).unwrap_or_default().devices;
-    wants.retain(|want| !shared.places().has_class(&want.class));
+    wants.retain(|want| !shared.capacity.lock().has_class(&want.class));
     if wants.is_empty() {
         return;
     }
@@ -43,9 +35,8 @@ pub(crate) fn note(shared: &Shared, node: &Node) {
         .filter_map(|it| it.as_object())
         .flat_map(|it| it.keys());
     for class in fields.filter_map(|field| class_of(field.strip_prefix("f:")?).ok()) {
-        let is_new = locked(&shared.advertised).insert(class);
-        if is_new {
-            demand::invalidate(shared);
+        if shared.nodes.advertise(class) {
+            shared.requests.invalidate();
         }
     }
 }

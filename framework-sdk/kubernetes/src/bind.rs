@@ -13,14 +13,12 @@ use kube::api::PostParams;
 use mete_sdk::model::task::NODE_OVERHEAD;
 use mete_sdk::{Code, Grant, Launch, Reason, Resources, RunId, RunInfo, TaskPhase};
 use serde_json::{Value, json};
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep_until;
 
-use crate::capacity::Obstacle;
+use crate::capacity::{Obstacle, node_of_run};
 use crate::dra::{self, Chosen};
-use crate::pod_cache::{is_waiting, node_of};
-use crate::reboot::{REBOOTED, ended_attempt};
-use crate::shared::{Shared, locked};
+use crate::pod::fields::{ATTEMPT, REBOOTED, ended_attempt, is_waiting, node_of};
+use crate::shared::Shared;
 use crate::status_writer::write_with;
 use crate::{advertised, demand, pod};
 
@@ -30,10 +28,6 @@ const MAX_TRIES: u32 = 4;
 /// Timeout for the master's verdict. It is below the scheduler's timeout for the extender.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Grants within this window are sent together, as one Raft write and one allocator round. The
-/// scheduler does not wait for a bind before it places the next pod.
-const BATCH_WINDOW: Duration = Duration::from_millis(100);
-
 /// The PriorityClass of pods that their node cannot do without.
 const NODE_CRITICAL: &str = "system-node-critical";
 
@@ -41,12 +35,8 @@ const NODE_CRITICAL: &str = "system-node-critical";
 pub(crate) const NAMESPACE: &str = "namespace";
 pub(crate) const POD: &str = "pod";
 
-/// Pod annotations: the granted resources and the run's attempt.
+/// Pod annotation: the granted resources.
 const GRANTED: &str = "mete/granted";
-pub(crate) const ATTEMPT: &str = "mete/attempt";
-
-/// The verdict on a grant in flight; `None` until it is known.
-pub(crate) type Granting = watch::Receiver<Option<Result<(), Reason>>>;
 
 /// The scheduler's bind request.
 #[derive(Clone, Debug)]
@@ -63,14 +53,14 @@ pub(crate) struct BindRequest {
 /// A message that starts with a reason code. It is the same for the same cause, so that Kubernetes
 /// aggregates the pod's events.
 pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<(), String> {
-    let _one_at_a_time = shared.door(&asked.uid).await;
+    let _one_at_a_time = shared.grants.lock(&asked.uid).await;
     let pod = waiting(shared, asked).await?;
     match node_of(&pod) {
         Some(node) if node == asked.node => return Ok(()),
         Some(node) => return Err(format!("{}: the pod is bound to {node}", Code::Conflict)),
         None => {}
     }
-    if !shared.is_ours(&asked.node) {
+    if !shared.nodes.contains(&asked.node) {
         return post(shared, asked, json!({})).await.map_err(BindError::why);
     }
     let run = commit(shared, &pod, &asked.node).await?;
@@ -87,7 +77,7 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<()
                 .annotations
                 .get_or_insert_default()
                 .insert(GRANTED.to_owned(), text);
-            shared.book().note(&bound);
+            shared.pods.lock().note(&bound);
             if let Some(names) = names_of(&granted) {
                 shared.publish_event(&pod, ("Granted", &names), false);
             }
@@ -106,9 +96,9 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<()
 /// the API server refuses a stale Binding. Otherwise the cache may lag behind an earlier Binding,
 /// so the pod is read.
 async fn waiting(shared: &Shared, asked: &BindRequest) -> Result<Arc<Pod>, String> {
-    let run = shared.run_of(&asked.uid);
+    let run = shared.runs.run_of(&asked.uid);
     let is_first = run.is_ok_and(|(run, standing)| standing.is_none() && run.attempt == 1);
-    let known = shared.pod(&asked.uid).filter(|pod| is_waiting(pod));
+    let known = shared.pods.get(&asked.uid).filter(|pod| is_waiting(pod));
     // Which ResourceClaims it has may have been written a moment ago.
     if let Some(pod) = known.filter(|pod| is_first && !dra::has_claims(shared, pod)) {
         return Ok(pod);
@@ -117,7 +107,7 @@ async fn waiting(shared: &Shared, asked: &BindRequest) -> Result<Arc<Pod>, Strin
     found
         .map_err(|error| format!("{}: cannot read the pod: {error}", Code::Busy))?
         .filter(|pod| pod.metadata.uid.as_deref() == Some(&asked.uid))
-        .inspect(|pod| shared.book().note(pod))
+        .inspect(|pod| shared.pods.lock().note(pod))
         .map(Arc::new)
         .ok_or_else(|| format!("{}: the pod was deleted", Code::NotFound))
 }
@@ -147,7 +137,7 @@ pub(crate) async fn show_grant(shared: &Shared, pod: &Pod, info: &RunInfo) -> Re
         names_of(&info.resources),
     );
     let is_shown = pod::note(pod, GRANTED).map_or(names.is_none(), |shown| shown == granted);
-    let is_on_its_way = locked(&shared.granting).contains_key(&info.run);
+    let is_on_its_way = shared.grants.in_flight(&info.run).is_some();
     if is_on_its_way || (is_shown && ended_attempt(pod).is_none()) {
         return Ok(());
     }
@@ -185,12 +175,12 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
         Code::NamesTaken
     );
     for tried in 0..MAX_TRIES {
-        let (mut run, standing) = shared.run_of(uid).map_err(|error| error.to_string())?;
+        let (mut run, standing) = shared.runs.run_of(uid).map_err(|error| error.to_string())?;
         if let Some(info) = standing {
-            let is_ending = info.phase == TaskPhase::Finishing || shared.is_left(&run);
+            let is_ending = info.phase == TaskPhase::Finishing || shared.runs.is_released(&run);
             if !is_ending {
                 let has = |device| info.resources.devices.contains(device);
-                let is_there = Shared::node_of(&info).as_deref() == Some(node);
+                let is_there = node_of_run(&info).as_deref() == Some(node);
                 if is_there && chosen.devices.iter().all(has) {
                     match verdict(shared, &run).await? {
                         Ok(()) => return Ok(run),
@@ -216,7 +206,7 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
                 | Code::StaleEpoch
                 | Code::NotOffered,
             ) => {
-                shared.look.notify_one();
+                shared.capacity.request_refresh();
                 if tried + 1 < MAX_TRIES {
                     // In a large cluster, the next refresh takes up to a second.
                     tokio::time::sleep(Duration::from_millis(200 << tried)).await;
@@ -231,16 +221,6 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
     Err(last)
 }
 
-/// When to send a grant: at once, or with the next batch if one has just been sent.
-fn departure(last: &mut Option<Instant>, now: Instant) -> Instant {
-    let next = match *last {
-        Some(ahead) if ahead > now => ahead,
-        Some(past) => now.max(past + BATCH_WINDOW),
-        None => now,
-    };
-    *last.insert(next)
-}
-
 /// Sends the grant in a background task. It survives a caller's timeout, and the next bind finds
 /// it.
 async fn begin(
@@ -249,7 +229,7 @@ async fn begin(
     (run, node, chosen): (&RunId, &str, &Chosen),
 ) -> Result<(), String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let facts = shared.facts(node);
+    let facts = shared.nodes.facts(node);
     let facts = facts.ok_or_else(|| format!("{}: the node is not known", Code::Busy))?;
     let mut task = pod::task_of(pod, &facts).map_err(pod::refusal)?;
     if let Some(group) = &mut task.run.containers {
@@ -257,7 +237,8 @@ async fn begin(
     }
     let claim = demand::claim_of(shared, pod, &chosen.demand, node).await;
     let spot = shared
-        .places()
+        .capacity
+        .lock()
         .take(run, node, &chosen.shape, &chosen.devices);
     let spot = spot.map_err(|obstacle: Obstacle| obstacle.to_string())?;
     let mut launch = Launch::new(run.clone(), Arc::new(task.run));
@@ -268,11 +249,9 @@ async fn begin(
     }
     let grant = Grant::new(shared.role_of(namespace)).map_err(|error| error.to_string())?;
     let grant = grant.launch(spot, claim, launch);
-    let (tell, told) = watch::channel(None);
-    locked(&shared.granting).insert(run.clone(), told);
-    shared.attempted(run);
+    let leaves = shared.grants.begin(run);
+    shared.runs.attempted(run);
     let (shared, run) = (Arc::clone(shared), run.clone());
-    let leaves = departure(&mut locked(&shared.departure), Instant::now());
     tokio::spawn(async move {
         sleep_until(leaves).await;
         let granted = match shared.session.grant(grant).await {
@@ -291,17 +270,16 @@ async fn begin(
             }
         };
         match &granted {
-            Ok(()) => shared.places().granted(&run),
+            Ok(()) => shared.capacity.lock().granted(&run),
             Err(reason) => {
-                shared.places().put_back(&run);
+                shared.capacity.lock().put_back(&run);
                 if !reason.is(Code::AlreadyExists) {
-                    shared.not_attempted(&run);
+                    shared.runs.not_attempted(&run);
                 }
             }
         }
-        locked(&shared.granting).remove(&run);
-        tell.send_replace(Some(granted));
-        shared.nodes_changed.notify_one();
+        shared.grants.finish(&run, granted);
+        shared.nodes.notify();
     });
     Ok(())
 }
@@ -327,7 +305,7 @@ async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, String> {
 /// # Errors
 /// No master answered in time.
 async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, String> {
-    let granting = locked(&shared.granting).get(run).cloned();
+    let granting = shared.grants.in_flight(run);
     let Some(mut granting) = granting else {
         let gone = Reason::new(Code::AlreadyTerminal, "the run has ended");
         return Ok(shared.session.run(run).map(drop).ok_or(gone));
@@ -344,7 +322,7 @@ async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, Str
 
 /// Kills a run to release its grant. Its statuses are ignored from here on.
 pub(crate) async fn release(shared: &Shared, run: &RunId, why: &str) {
-    shared.left(run);
+    shared.runs.mark_released(run);
     let killed = shared
         .session
         .kill(std::slice::from_ref(run), None, why)
@@ -396,20 +374,4 @@ async fn post(shared: &Shared, asked: &BindRequest, annotations: Value) -> Resul
         true => BindError::Refused(why),
         false => BindError::Unknown(why),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_lone_grant_leaves_at_once_and_those_behind_it_together() {
-        let (begun, mut last) = (Instant::now(), None);
-        let leaves =
-            [0, 10, 90, 150, 900].map(|at| departure(&mut last, begun + Duration::from_millis(at)));
-        assert_eq!(
-            leaves.map(|at| (at - begun).as_millis()),
-            [0, 100, 100, 200, 900]
-        );
-    }
 }

@@ -1,19 +1,25 @@
 //! The framework's view of free resources on each agent that has a container runtime.
 //!
-//! It is plain data, fed with the master's free view and with offers. The extender asks it what
-//! fits, and reserves resources in it while a grant is in flight. Offered resources count as free
-//! for any pod, because a grant that names them acts as the accept.
+//! [`Capacity`] is plain data, fed with the master's free view and with offers. The extender asks
+//! it what fits, and reserves resources in it while a grant is in flight. Offered resources count
+//! as free for any pod, because a grant that names them acts as the accept.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::hash::BuildHasher as _;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
 use mete_sdk::model::container::RUNTIME;
 use mete_sdk::model::resources::Shortage;
 use mete_sdk::model::{AgentId, ClassPath, DeviceShare, Miss, OfferId, fit_on};
-use mete_sdk::{FreeAgent, Offer, Resources, RunId, Shape, Spot};
+use mete_sdk::{FreeAgent, FreeView, Offer, Resources, RunId, RunInfo, Shape, Spot};
+use tokio::sync::Notify;
+
+use crate::util::locked;
+
+/// An older view says nothing about which agents are alive.
+const MAX_AGE: Duration = Duration::from_secs(30);
 
 const MAX_NAME_LEN: usize = 253;
 
@@ -94,7 +100,7 @@ impl Capacity {
     }
 
     /// Applies the result of a refresh. Returns whether a node came or went.
-    pub(crate) fn seen<'a>(&mut self, agents: impl IntoIterator<Item = &'a FreeAgent>) -> bool {
+    fn seen<'a>(&mut self, agents: impl IntoIterator<Item = &'a FreeAgent>) -> bool {
         let looks = self.looks;
         self.taken
             .retain(|_, taken| taken.granted.is_none_or(|at| at >= looks));
@@ -321,7 +327,7 @@ impl Capacity {
 
 /// An agent's Node name. A name that Kubernetes would refuse is sanitized and gets part of the
 /// agent's id, which keeps it unique.
-pub(crate) fn node_name(node: &str, agent: AgentId) -> String {
+fn node_name(node: &str, agent: AgentId) -> String {
     let is_plain = |sign: char| sign.is_ascii_lowercase() || sign.is_ascii_digit();
     let is_part = |part: &str| {
         part.starts_with(is_plain)
@@ -340,6 +346,44 @@ pub(crate) fn node_name(node: &str, agent: AgentId) -> String {
     match plain.trim_matches('-') {
         "" => format!("node-{id}"),
         plain => format!("{plain}-{id}"),
+    }
+}
+
+/// The name of a run's node.
+pub(crate) fn node_of_run(info: &RunInfo) -> Option<String> {
+    Some(node_name(&info.node, info.agent?))
+}
+
+/// [`Capacity`] behind a lock, with its age and the signal that requests a refresh.
+#[derive(Debug, Default)]
+pub(crate) struct CapacityView {
+    capacity: Mutex<Capacity>,
+    refreshed: Mutex<Option<Instant>>,
+    requested: Notify,
+}
+
+impl CapacityView {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Capacity> {
+        locked(&self.capacity)
+    }
+
+    /// Applies the master's view. Returns whether a node came or went.
+    pub(crate) fn update(&self, view: &FreeView) -> bool {
+        let has_other_nodes = self.lock().seen(view.agents());
+        *locked(&self.refreshed) = Some(Instant::now());
+        has_other_nodes
+    }
+
+    pub(crate) fn is_fresh(&self) -> bool {
+        locked(&self.refreshed).is_some_and(|at| at.elapsed() < MAX_AGE)
+    }
+
+    pub(crate) fn request_refresh(&self) {
+        self.requested.notify_one();
+    }
+
+    pub(crate) async fn refresh_requested(&self) {
+        self.requested.notified().await;
     }
 }
 

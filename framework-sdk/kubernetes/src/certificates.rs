@@ -4,6 +4,8 @@
 //! Keys exist only in this process and in the pod's volume. A pod keeps its certificate until the
 //! next one is issued.
 
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::ByteString;
@@ -16,9 +18,10 @@ use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Resource as _, ResourceExt as _};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 
+use crate::pod::fields::{namespace_and_name, node_of};
 use crate::pod::{Credential, algorithm_of, certificates_of};
-use crate::pod_cache::{namespace_and_name, node_of};
-use crate::shared::{Shared, locked};
+use crate::shared::Shared;
+use crate::util::locked;
 
 /// Backoff after a signer has denied a request.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(300);
@@ -27,7 +30,7 @@ type Fault = Box<dyn std::error::Error + Send + Sync>;
 
 /// One certificate of a pod, from request to request.
 #[derive(Clone, Default)]
-pub(crate) struct Certificate {
+struct Certificate {
     /// The current credential, and when to renew it.
     issued: Option<(Credential, Timestamp)>,
     /// The name and key of the pending request.
@@ -58,28 +61,39 @@ impl Certificate {
     }
 }
 
-/// Requests or renews a pod's certificates, and returns those that are issued. Errors become events
-/// of the pod.
-pub(crate) async fn issued(
-    shared: &Shared,
-    pod: &Pod,
-) -> Vec<(PodCertificateProjection, Credential)> {
-    let mut all = Vec::new();
-    for (index, wanted) in certificates_of(pod).into_iter().enumerate() {
-        let key = (pod.uid().unwrap_or_default(), index);
-        let known = locked(&shared.certificates).get(&key).cloned();
-        let mut one = known.unwrap_or_default();
-        if let Err(why) = advance(shared, pod, wanted, &mut one).await {
-            let why = format!(
-                "cannot get a certificate from signer {}: {why}",
-                wanted.signer_name
-            );
-            shared.publish_event(pod, ("FailedCertificate", &why), true);
+/// The certificates of all pods, by UID and position among the pod's projections.
+#[derive(Default)]
+pub(crate) struct Issuer(Mutex<BTreeMap<(String, usize), Certificate>>);
+
+impl Issuer {
+    /// Requests or renews a pod's certificates, and returns those that are issued. Errors become
+    /// events of the pod.
+    pub(crate) async fn issued(
+        &self,
+        shared: &Shared,
+        pod: &Pod,
+    ) -> Vec<(PodCertificateProjection, Credential)> {
+        let mut all = Vec::new();
+        for (index, wanted) in certificates_of(pod).into_iter().enumerate() {
+            let key = (pod.uid().unwrap_or_default(), index);
+            let known = locked(&self.0).get(&key).cloned();
+            let mut one = known.unwrap_or_default();
+            if let Err(why) = advance(shared, pod, wanted, &mut one).await {
+                let why = format!(
+                    "cannot get a certificate from signer {}: {why}",
+                    wanted.signer_name
+                );
+                shared.publish_event(pod, ("FailedCertificate", &why), true);
+            }
+            all.extend(one.issued.clone().map(|(it, _)| (wanted.clone(), it)));
+            locked(&self.0).insert(key, one);
         }
-        all.extend(one.issued.clone().map(|(it, _)| (wanted.clone(), it)));
-        locked(&shared.certificates).insert(key, one);
+        all
     }
-    all
+
+    pub(crate) fn forget(&self, uid: &str) {
+        locked(&self.0).retain(|(pod, _), _| pod != uid);
+    }
 }
 
 async fn advance(

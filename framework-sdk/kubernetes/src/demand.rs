@@ -5,7 +5,7 @@
 //! restarts. It covers the nodes where the scheduler would put its pods if there were room, and is
 //! updated in place. Pods without such a node have no claim, so nothing is preempted for them.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,11 +17,11 @@ use mete_sdk::{Claim, Result, Shape};
 
 use crate::advertised;
 use crate::dra::{demand_of, has_claims};
-use crate::placement::{self, Cluster, Pace, Rules, anti_affinity_terms, constraints};
+use crate::placement::{self, Cluster, Pace, Rules, constraints};
+use crate::pod::fields::{is_over, is_waiting};
 use crate::pod::{resource_of, shape_of, unsupported};
-use crate::pod_cache::{is_over, is_waiting};
-use crate::reconcile::is_to_admit;
-use crate::shared::{Shared, locked, rest};
+use crate::shared::{Request, Shared};
+use crate::util::{hash, rest};
 
 /// The scheduler that calls the extender.
 const SCHEDULER: &str = "default-scheduler";
@@ -33,50 +33,31 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const CLAIM_PREFIX: &str = "pods-";
 
-/// What a pod asks for. Pods with the same `id` share a claim.
-#[derive(Debug)]
-struct Request {
-    id: String,
-    /// Without its nodes.
-    claim: Claim,
-    rules: Rules,
-}
-
-/// What is remembered between passes over the pods.
-#[derive(Debug, Default)]
-pub(crate) struct RequestCache {
-    /// By UID, with the pod as it was when its request was computed.
-    requests: HashMap<String, (Arc<Pod>, Option<Arc<Request>>)>,
-    /// The distinct anti-affinity terms of all pods, which the requests depend on.
-    terms: Vec<PodAffinityTerm>,
-}
-
 /// Marks a pod as being bound to a node until it is dropped.
 pub(crate) struct Binding<'a>(&'a Shared, &'a str);
 
 impl<'a> Binding<'a> {
     pub(crate) fn new(shared: &'a Shared, uid: &'a str, node: &str) -> Self {
-        locked(&shared.binding).insert(uid.to_owned(), node.to_owned());
+        shared.grants.begin_binding(uid, node);
         Self(shared, uid)
     }
 }
 
 impl Drop for Binding<'_> {
     fn drop(&mut self) {
-        locked(&self.0.binding).remove(self.1);
-        self.0.demand_changed.notify_one();
+        self.0.grants.end_binding(self.1);
+        self.0.requests.notify();
     }
-}
-
-/// Has every pod's request computed again.
-pub(crate) fn invalidate(shared: &Shared) {
-    locked(&shared.claims).requests.clear();
-    shared.demand_changed.notify_one();
 }
 
 /// Declares the claims whenever pods, nodes or namespaces have changed; watches with `client`.
 pub(crate) async fn run(shared: &Shared, client: Client) {
-    let (watched, watches) = placement::watch(shared, &client);
+    let (watched, watches) = placement::watch(
+        &client,
+        |node| advertised::note(shared, node),
+        || shared.requests.notify(),
+        || shared.requests.invalidate(),
+    );
     let keep = async {
         watched.until_listed().await;
         shared.watched.get_or_init(|| watched);
@@ -92,7 +73,7 @@ async fn keep(shared: &Shared) {
         let wanted = wanted(shared, None);
         let took = begun.elapsed();
         match declare(shared, &wanted).await {
-            Ok(()) => shared.demand_changed.notified().await,
+            Ok(()) => shared.requests.changed().await,
             Err(error) => {
                 tracing::warn!(%error, "cannot declare claims for pending pods; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -129,7 +110,7 @@ async fn declare(shared: &Shared, wanted: &BTreeMap<String, (Claim, u32)>) -> Re
 /// The claims of all pods that have no run yet, with their counts, or `only` that one.
 fn wanted(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Claim, u32)> {
     let pods: Vec<Arc<Pod>> = {
-        let book = shared.book();
+        let book = shared.pods.lock();
         let live = book.pods().values().filter(|pod| !is_over(pod));
         live.cloned().collect()
     };
@@ -140,7 +121,7 @@ fn wanted(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Claim, u32)>
     };
     let nodes = watched.nodes();
     let cluster = Cluster::new(&nodes, &pods, watched.namespaces(), shared.config.most_pods);
-    let binding = locked(&shared.binding).clone();
+    let binding = shared.grants.binding();
     let claims = groups.into_iter().filter_map(|(id, (request, uids))| {
         let (mut nodes, pace) = cluster.eligible(&request.rules);
         // The scheduler has decided for these, perhaps on newer facts.
@@ -169,45 +150,23 @@ fn groups<'a>(
 ) -> BTreeMap<String, (Arc<Request>, Vec<&'a str>)> {
     let waiting = pods.iter().filter_map(|pod| {
         let uid = pod.metadata.uid.as_deref()?;
-        let is_wanted = is_ours(pod) || is_to_admit(shared, pod);
-        (is_wanted && shared.run_of(uid).ok()?.1.is_none()).then_some((uid, pod))
+        let is_wanted = is_ours(pod) || shared.is_to_admit(pod);
+        (is_wanted && shared.runs.run_of(uid).ok()?.1.is_none()).then_some((uid, pod))
     });
     let waiting: Vec<_> = waiting.collect();
-    let terms = (!waiting.is_empty()).then(|| anti_affinity_terms(pods));
-    let mut known = locked(&shared.claims);
-    let mut before = std::mem::take(&mut known.requests);
-    if let Some(terms) = terms.filter(|terms| *terms != known.terms) {
-        known.terms = terms;
-        before.clear();
-    }
-    let mut groups = BTreeMap::new();
-    for (uid, pod) in waiting {
-        let kept = before.remove(uid).filter(|(old, _)| Arc::ptr_eq(old, pod));
-        // ResourceClaims change while pods do not.
-        let lasts = kept.is_some() || !has_claims(shared, pod);
-        let request = match kept {
-            Some((_, request)) => request,
-            // The extender reports why an unsupported pod cannot run.
-            None => demand_of(shared, pod)
-                .filter(|_| unsupported(pod).is_none())
-                .map(|shape| Arc::new(request(shared, pod, &shape, &known.terms))),
-        };
-        if let Some(request) = &request {
-            let group = groups.entry(request.id.clone());
-            let (_, uids) = group.or_insert_with(|| (Arc::clone(request), Vec::new()));
-            uids.push(uid);
-        }
-        if lasts {
-            let entry = (Arc::clone(pod), request);
-            known.requests.insert(uid.to_owned(), entry);
-        }
-    }
-    groups
+    // The extender reports why an unsupported pod cannot run.
+    let compute = |pod: &Pod, terms: &[PodAffinityTerm]| {
+        let shape = demand_of(shared, pod).filter(|_| unsupported(pod).is_none())?;
+        Some(request(shared, pod, &shape, terms))
+    };
+    // ResourceClaims change while pods do not.
+    let is_cacheable = |pod: &Pod| !has_claims(shared, pod);
+    shared.requests.group(pods, waiting, compute, is_cacheable)
 }
 
 /// The claim for a request on those of these nodes that take work; `None` if none does.
 fn claim_on(shared: &Shared, request: &Request, nodes: &BTreeSet<&str>) -> Option<Claim> {
-    let constraints = constraints(shared.places().nodes(), nodes)?;
+    let constraints = constraints(shared.capacity.lock().nodes(), nodes)?;
     let claim = request.claim.clone();
     Some(constraints.iter().fold(claim, |it, one| it.only_where(one)))
 }
@@ -229,12 +188,12 @@ pub(crate) async fn claim_of(
     shape: &Shape,
     node: &str,
 ) -> Option<ClaimId> {
-    let request = request(shared, pod, shape, &locked(&shared.claims).terms);
+    let request = current_request(shared, pod, shape);
     let remaining = |id: &str| shared.session.claim(id).map_or(0, |info| info.remaining());
     let mut id = request.id.clone();
     // A claim that counts one waiting pod at a time must also count all that are being bound.
     let needed = match request.rules.may_be_serial() {
-        true => locked(&shared.binding).len(),
+        true => shared.grants.binding_count(),
         false => 1,
     };
     if usize::try_from(remaining(&id)).is_ok_and(|remaining| remaining < needed) {
@@ -256,7 +215,12 @@ pub(crate) async fn claim_of(
 
 /// The name of a waiting pod's claim.
 pub(crate) fn claim_name(shared: &Shared, pod: &Pod, shape: &Shape) -> String {
-    request(shared, pod, shape, &locked(&shared.claims).terms).id
+    current_request(shared, pod, shape).id
+}
+
+fn current_request(shared: &Shared, pod: &Pod, shape: &Shape) -> Request {
+    let compute = |terms: &[PodAffinityTerm]| request(shared, pod, shape, terms);
+    shared.requests.with_terms(compute)
 }
 
 /// `terms` are the anti-affinity terms of all pods.
@@ -268,7 +232,7 @@ fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm])
     let class = spec.and_then(|spec| spec.priority_class_name.as_ref());
     let band = class.and_then(|class| shared.config.bands.get(class));
     let wants = shape_of(pod).unwrap_or_default().devices.into_iter();
-    let extended = wants.filter(|want| advertised::is_one(shared, want));
+    let extended = wants.filter(|want| shared.is_advertised(want));
     let extended = extended.map(|want| (resource_of(&want.class), u64::from(want.count)));
     let namespace_labels = shared.watched.get().and_then(|it| it.labels_of(namespace));
     let rules = Rules::of(pod, extended.collect(), terms, namespace_labels);
@@ -289,11 +253,4 @@ fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm])
         hash(&key.unwrap_or_default())
     );
     Request { id, claim, rules }
-}
-
-/// FNV-1a: the same in every release.
-pub(crate) fn hash(text: &str) -> u64 {
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    })
 }

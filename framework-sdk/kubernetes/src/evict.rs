@@ -7,9 +7,9 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::EvictParams;
 use mete_sdk::Reclaim;
 
-use crate::pod_cache::{name_of, namespace_and_name};
-use crate::reconcile::delete_params;
+use crate::pod::fields::{name_of, namespace_and_name};
 use crate::shared::Shared;
+use crate::util::delete_params;
 
 /// Retry interval while a disruption budget blocks an eviction.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,14 +22,14 @@ pub(crate) fn evict_for(shared: &Arc<Shared>, notice: Reclaim) {
     for run in notice.runs {
         let shared = Arc::clone(shared);
         // The Eviction API writes its own message, so an event names the ticket and the rule.
-        if let Some(pod) = shared.pod(run.task.as_str()) {
+        if let Some(pod) = shared.pods.get(run.task.as_str()) {
             let text = format!("preempted by {}", notice.because);
             shared.publish_event(&pod, ("Preempted", &text), false);
         }
         tokio::spawn(tokio::time::timeout_at(notice.deadline, async move {
             loop {
                 // The watch may not know it yet.
-                if let Some(pod) = shared.pod(run.task.as_str())
+                if let Some(pod) = shared.pods.get(run.task.as_str())
                     && evict(&shared, &pod).await
                 {
                     return;

@@ -62,7 +62,7 @@ impl<'a> ExtenderArgs<'a, Arc<Pod>> {
             uid,
             resource_version,
         } = pod.metadata;
-        let known = uid.and_then(|uid| shared.pod(&uid));
+        let known = uid.and_then(|uid| shared.pods.get(&uid));
         let pod = match known.filter(|it| it.metadata.resource_version == resource_version) {
             Some(pod) => pod,
             None => Arc::new(
@@ -136,17 +136,17 @@ async fn filtered<'a>(shared: &Shared, asked: ExtenderArgs<'a, Arc<Pod>>) -> Fil
         "the extender must be configured with nodeCacheCapable: true".clone_into(&mut answer.error);
         return answer;
     };
-    if let Some(node) = names.iter().find(|name| shared.is_ours(name)) {
+    if let Some(node) = names.iter().find(|name| shared.nodes.contains(name)) {
         advertised::learn(shared, &asked.pod, node).await;
     }
     let shape = own_shape(shared, &asked.pod).map_err(|why| format!("INVALID: {why}"));
     let shape = shape.and_then(|shape| pod::unsupported(&asked.pod).map_or(Ok(shape), Err));
-    let is_fresh = shared.is_fresh();
-    let misfits = shape.map(|shape| shared.places().misfits(&names, &shape));
+    let is_fresh = shared.capacity.is_fresh();
+    let misfits = shape.map(|shape| shared.capacity.lock().misfits(&names, &shape));
     for name in names {
         let obstacle = match misfits.as_ref().map(|misfits| misfits.get(name)) {
             Ok(None) if is_fresh => None,
-            _ if !shared.is_ours(name) => None,
+            _ if !shared.nodes.contains(name) => None,
             Ok(None) => Some((&mut answer.failed_nodes, NO_LEADER.to_owned())),
             Ok(Some(obstacle)) => Some((&mut answer.failed_nodes, obstacle.to_string())),
             Err(why) => Some((&mut answer.failed_and_unresolvable_nodes, why.clone())),
@@ -164,7 +164,7 @@ async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Re
     let shape = own_shape(&shared, &asked.pod).unwrap_or_default();
     let names = asked.node_names.unwrap_or_default();
     // Omit zero scores, which would only cost the scheduler parsing time.
-    let scores = shared.places().scores(names, &shape).into_iter();
+    let scores = shared.capacity.lock().scores(names, &shape).into_iter();
     let scored = scores.map(|(host, score)| Scored { host, score });
     Ok(Json(scored.collect::<Vec<_>>()).into_response())
 }

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 
 use crate::capacity::NodeCapacity;
+use crate::config::Config;
 use crate::node_object::NodeDefaults;
 use crate::pod::NodeFacts;
-use crate::run::Config;
 
 /// Resolves `host:port`.
 pub(crate) async fn addresses(address: &str) -> Vec<IpAddr> {

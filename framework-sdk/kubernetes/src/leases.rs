@@ -2,7 +2,7 @@
 //! evicts the pods of a node whose Lease expires.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
@@ -14,9 +14,7 @@ use kube::{Api, Client};
 use serde::Deserialize as _;
 use serde_json::json;
 
-use crate::demand::hash;
-use crate::nodes::MANAGER;
-use crate::shared::Shared;
+use crate::util::{MANAGER, hash, locked};
 
 /// Renewal interval. A Lease lasts four times as long.
 pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,7 +33,7 @@ const ALIVE_FOR: Duration = Duration::from_secs(60);
 
 /// The lease of one node.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Lease {
+struct Lease {
     uid: String,
     heard: Option<Instant>,
     renewed: Option<Instant>,
@@ -51,7 +49,7 @@ pub(crate) struct Lease {
 impl Lease {
     /// Records that the agent is alive and that its Node has this UID. Returns whether the Lease
     /// expired or was deleted since the last call.
-    pub(crate) fn mark_alive(&mut self, uid: &str) -> bool {
+    fn mark_alive(&mut self, uid: &str) -> bool {
         uid.clone_into(&mut self.uid);
         self.heard = Some(Instant::now());
         let has_lapsed = self.renewed.is_some_and(|at| at.elapsed() > LAPSE_AFTER);
@@ -69,29 +67,49 @@ impl Lease {
     }
 }
 
-/// Renews the Leases that are due, forever.
-pub(crate) async fn run(shared: &Arc<Shared>) {
-    let begun = Instant::now();
-    loop {
-        let due = due(&shared.leases(), (begun, Instant::now()));
-        let renewed = due.into_iter().map(|(name, lease)| async move {
-            match renew(&shared.client, &name, &lease).await {
-                Ok(written) => {
-                    if let Some(lease) = shared.leases().get_mut(&name) {
-                        lease.renewed = Some(Instant::now());
-                        lease.is_told = false;
-                        lease.was_gone |=
-                            lease.own_uid.is_some() && lease.own_uid != written.metadata.uid;
-                        lease.own_uid = written.metadata.uid;
-                        lease.version = written.metadata.resource_version;
+/// The Leases of the nodes whose agents are alive, by node name.
+#[derive(Debug, Default)]
+pub(crate) struct Leases(Mutex<BTreeMap<String, Lease>>);
+
+impl Leases {
+    /// See [`Lease::mark_alive`].
+    pub(crate) fn mark_alive(&self, node: &str, uid: &str) -> bool {
+        locked(&self.0)
+            .entry(node.to_owned())
+            .or_default()
+            .mark_alive(uid)
+    }
+
+    pub(crate) fn remove(&self, node: &str) {
+        locked(&self.0).remove(node);
+    }
+
+    /// Renews the Leases that are due, forever.
+    pub(crate) async fn run(&self, client: &Client) {
+        let begun = Instant::now();
+        loop {
+            let due = due(&locked(&self.0), (begun, Instant::now()));
+            let renewed = due.into_iter().map(|(name, lease)| async move {
+                match renew(client, &name, &lease).await {
+                    Ok(written) => {
+                        if let Some(lease) = locked(&self.0).get_mut(&name) {
+                            lease.renewed = Some(Instant::now());
+                            lease.is_told = false;
+                            lease.was_gone |=
+                                lease.own_uid.is_some() && lease.own_uid != written.metadata.uid;
+                            lease.own_uid = written.metadata.uid;
+                            lease.version = written.metadata.resource_version;
+                        }
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, node = name, "cannot renew a node's Lease")
                     }
                 }
-                Err(error) => tracing::warn!(%error, node = name, "cannot renew a node's Lease"),
-            }
-        });
-        let renewed = futures_util::stream::iter(renewed).buffer_unordered(MAX_CONCURRENT);
-        renewed.collect::<Vec<()>>().await;
-        tokio::time::sleep(POLL_INTERVAL).await;
+            });
+            let renewed = futures_util::stream::iter(renewed).buffer_unordered(MAX_CONCURRENT);
+            renewed.collect::<Vec<()>>().await;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 }
 

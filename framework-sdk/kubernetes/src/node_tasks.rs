@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::endpoint::Endpoint;
 use crate::facts::addresses;
-use crate::pod_cache::node_of;
+use crate::pod::fields::node_of;
 use crate::server::{self, Access, Pods, Rules};
 use crate::shared::Shared;
 
@@ -90,7 +90,11 @@ async fn follow(shared: Arc<Shared>, agent: String) {
     let mut groups = shared.session.node(&agent).groups(&framework);
     loop {
         match groups.next().await {
-            Ok(Some(state)) => shared.heard(state),
+            Ok(Some(state)) => {
+                if let Some(uid) = shared.runs.set_group(state) {
+                    shared.pods.requeue(uid);
+                }
+            }
             // It has waited already.
             Ok(None) | Err(Error::Unavailable(_)) => {}
             Err(error) => {
@@ -109,7 +113,7 @@ struct OfNode {
 
 impl Pods for OfNode {
     fn pods(&self) -> Vec<Arc<Pod>> {
-        let book = self.shared.book();
+        let book = self.shared.pods.lock();
         let pods = book.pods().values();
         pods.filter(|pod| node_of(pod) == Some(&self.node))
             .cloned()

@@ -28,12 +28,9 @@ use crate::node_object::{
     AGENT, NodeDefaults, PREFIX, amounts, applied, created, second, status, taints,
 };
 use crate::node_tasks::NodeTasks;
-use crate::pod_cache::node_of;
-use crate::reconcile::delete_params;
-use crate::shared::{Shared, rest};
-
-/// The field manager for server-side apply.
-pub(crate) const MANAGER: &str = "mete";
+use crate::pod::fields::node_of;
+use crate::shared::Shared;
+use crate::util::{MANAGER, delete_params, rest};
 
 /// The Service of the cluster's DNS, by convention.
 const DNS: (&str, &str) = ("kube-system", "kube-dns");
@@ -91,9 +88,9 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
     let serving = serving(shared).await;
     let basis = (&common, serving.as_ref());
     loop {
-        let asked = tokio::time::timeout(WRITE_INTERVAL.0, shared.nodes_changed.notified());
+        let asked = tokio::time::timeout(WRITE_INTERVAL.0, shared.nodes.changed());
         let _either_way = asked.await.is_ok();
-        if !shared.is_fresh() {
+        if !shared.capacity.is_fresh() {
             continue;
         }
         let begun = Instant::now();
@@ -120,7 +117,7 @@ async fn begin(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> Node
             Ok((version, ours)) => {
                 for node in ours {
                     let name = node.metadata.name.clone().unwrap_or_default();
-                    shared.own(&name, true);
+                    shared.nodes.insert(&name);
                     kept.insert(name, SyncedNode::found(node));
                 }
                 let plain = version.git_version.split(['+', '-']).next();
@@ -174,11 +171,7 @@ impl SyncedNode {
     fn mark_alive(&mut self, shared: &Shared, name: &str) {
         let was_away = self.alive.elapsed() > LAPSE_AFTER;
         self.alive = Instant::now();
-        let has_lapsed = shared
-            .leases()
-            .entry(name.to_owned())
-            .or_default()
-            .mark_alive(&self.uid);
+        let has_lapsed = shared.leases.mark_alive(name, &self.uid);
         if was_away || has_lapsed {
             // Others may have said meanwhile that it is not ready, or have deleted it.
             self.since = second(Timestamp::now());
@@ -237,7 +230,7 @@ fn sync_inputs(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> Vec<
             }
         }
     });
-    let places = shared.places();
+    let places = shared.capacity.lock();
     let names = places.nodes().keys().chain(kept.keys()).cloned();
     let names: BTreeSet<String> = names.collect();
     let unsettled = places.unsettled();
@@ -284,7 +277,7 @@ async fn sync_node(
         kept,
     } = look;
     let Some(place) = place else {
-        shared.leases().remove(&name);
+        shared.leases.remove(&name);
         let kept = kept?;
         if kept.alive.elapsed() > DELETE_AFTER && !has_pods(shared, &name) {
             return match forget(shared, &name, &kept.uid).await {
@@ -318,14 +311,14 @@ async fn sync_node(
         }
     };
     let known = facts((&name, &place), &front.addresses, common, &shared.config);
-    shared.know_node(known);
+    shared.nodes.set_facts(known);
     kept.front = Some(front);
     let written = write(&shared.client, common, (&name, &place, &held), &mut kept).await;
     if let Err(error) = written {
         if matches!(&error, kube::Error::Api(answer) if answer.code == 404) {
             // Somebody has deleted it: as long as the agent is there, so is its node.
-            shared.leases().remove(&name);
-            shared.own(&name, false);
+            shared.leases.remove(&name);
+            shared.nodes.remove(&name);
             return None;
         }
         tracing::warn!(%error, node = name, "cannot update a Node");
@@ -342,7 +335,7 @@ async fn create(shared: &Shared, name: &str, place: &NodeCapacity) -> Result<Nod
         ..PostParams::default()
     };
     // The scheduler may ask for it before we hear that it is there.
-    shared.own(name, true);
+    shared.nodes.insert(name);
     let made = match nodes.create(&params, &node).await {
         Err(kube::Error::Api(answer)) if answer.code == 409 => nodes.get(name).await,
         made => made,
@@ -355,7 +348,7 @@ async fn create(shared: &Shared, name: &str, place: &NodeCapacity) -> Result<Nod
         .flatten()
         .all(|(label, _)| label != AGENT)
     {
-        shared.own(name, false);
+        shared.nodes.remove(name);
         return Err("a Node with this name exists and does not belong to mete".to_owned());
     }
     Ok(made)
@@ -439,7 +432,7 @@ async fn write(
 }
 
 fn has_pods(shared: &Shared, node: &str) -> bool {
-    let book = shared.book();
+    let book = shared.pods.lock();
     !book.is_complete() || book.pods().values().any(|pod| node_of(pod) == Some(node))
 }
 
@@ -452,7 +445,7 @@ async fn forget(shared: &Shared, name: &str, uid: &str) -> kube::Result<()> {
         Err(kube::Error::Api(answer)) if answer.code == 404 => {}
         deleted => drop(deleted?),
     }
-    shared.own(name, false);
+    shared.nodes.remove(name);
     Ok(())
 }
 
@@ -464,7 +457,7 @@ pub(crate) async fn remove_all(shared: &Shared) {
             tracing::warn!(%error, node, "cannot delete a Node; use `kubectl delete node`");
         }
     };
-    futures_util::stream::iter(shared.own_nodes())
+    futures_util::stream::iter(shared.nodes.names())
         .for_each_concurrent(MAX_CONCURRENT, remove)
         .await;
 }

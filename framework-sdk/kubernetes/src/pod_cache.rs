@@ -3,10 +3,14 @@
 //! A relist replaces the cache only once it is complete, so a pod is never missing by mistake.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher::Event;
+use tokio::sync::Notify;
+
+use crate::util::locked;
 
 /// Pods by their UID.
 type Pods = BTreeMap<String, Arc<Pod>>;
@@ -24,7 +28,7 @@ pub(crate) struct PodCache {
 
 impl PodCache {
     /// Applies a watch event.
-    pub(crate) fn apply(&mut self, event: Event<Pod>) {
+    fn apply(&mut self, event: Event<Pod>) {
         match event {
             Event::Init => self.coming = Some(Pods::new()),
             Event::InitApply(pod) => {
@@ -84,11 +88,6 @@ impl PodCache {
     pub(crate) fn take_changed(&mut self) -> BTreeSet<String> {
         std::mem::take(&mut self.changed)
     }
-
-    /// Queues a pod for another reconcile.
-    pub(crate) fn again(&mut self, uid: String) {
-        self.changed.insert(uid);
-    }
 }
 
 fn entry(mut pod: Pod) -> Option<(String, Arc<Pod>)> {
@@ -97,47 +96,51 @@ fn entry(mut pod: Pod) -> Option<(String, Arc<Pod>)> {
     Some((pod.metadata.uid.clone()?, Arc::new(pod)))
 }
 
-/// Whether a pod is ready to be scheduled: unbound, ungated, not deleted and not finished.
-pub(crate) fn is_waiting(pod: &Pod) -> bool {
-    let Some(spec) = &pod.spec else { return false };
-    let is_gated = spec
-        .scheduling_gates
-        .as_ref()
-        .is_some_and(|gates| !gates.is_empty());
-    node_of(pod).is_none()
-        && pod.metadata.deletion_timestamp.is_none()
-        && !is_gated
-        && !is_over(pod)
+/// The cache behind a lock, with the signal that wakes the work queue.
+#[derive(Debug, Default)]
+pub(crate) struct PodStore {
+    cache: Mutex<PodCache>,
+    /// Pods that wait for a delayed requeue.
+    delayed: Mutex<BTreeSet<String>>,
+    changed: Notify,
 }
 
-/// The node that a pod is bound to.
-pub(crate) fn node_of(pod: &Pod) -> Option<&str> {
-    let spec: &PodSpec = pod.spec.as_ref()?;
-    spec.node_name.as_deref().filter(|name| !name.is_empty())
-}
+impl PodStore {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, PodCache> {
+        locked(&self.cache)
+    }
 
-/// Whether a pod's phase is terminal.
-pub(crate) fn is_over(pod: &Pod) -> bool {
-    let phase = pod
-        .status
-        .as_ref()
-        .and_then(|status| status.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed"))
-}
+    pub(crate) fn get(&self, uid: &str) -> Option<Arc<Pod>> {
+        self.lock().pods.get(uid).cloned()
+    }
 
-/// Namespace and name.
-pub(crate) fn namespace_and_name(pod: &Pod) -> (&str, &str) {
-    (
-        pod.metadata.namespace.as_deref().unwrap_or_default(),
-        pod.metadata.name.as_deref().unwrap_or_default(),
-    )
-}
+    pub(crate) fn apply(&self, event: Event<Pod>) {
+        self.lock().apply(event);
+        self.changed.notify_one();
+    }
 
-/// `namespace/name`.
-pub(crate) fn name_of(pod: &Pod) -> String {
-    let meta = &pod.metadata;
-    let part = |text: &Option<String>| text.clone().unwrap_or_default();
-    format!("{}/{}", part(&meta.namespace), part(&meta.name))
+    /// Queues a pod for another reconcile.
+    pub(crate) fn requeue(&self, uid: String) {
+        self.lock().changed.insert(uid);
+        self.changed.notify_one();
+    }
+
+    /// Queues a pod after a delay, unless such a delay is already running for it.
+    pub(crate) fn requeue_in(self: &Arc<Self>, uid: &str, delay: Duration) {
+        if !locked(&self.delayed).insert(uid.to_owned()) {
+            return;
+        }
+        let (pods, uid) = (Arc::clone(self), uid.to_owned());
+        tokio::spawn(async move {
+            tokio::time::sleep(delay).await;
+            locked(&pods.delayed).remove(&uid);
+            pods.requeue(uid);
+        });
+    }
+
+    pub(crate) async fn changed(&self) {
+        self.changed.notified().await;
+    }
 }
 
 #[cfg(test)]

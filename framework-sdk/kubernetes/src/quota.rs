@@ -17,9 +17,9 @@ use mete_sdk::model::ClassPath;
 use serde_json::{Map, Value, json};
 
 use crate::node_object::PREFIX;
-use crate::nodes::MANAGER;
 use crate::pod::resource_of;
 use crate::shared::Shared;
+use crate::util::MANAGER;
 
 const NAME: &str = "mete";
 

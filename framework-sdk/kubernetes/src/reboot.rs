@@ -10,23 +10,9 @@ use mete_sdk::{Code, TaskUpdate};
 use serde_json::{Value, json};
 
 use crate::pod::RESTARTS;
-use crate::pod_cache::is_over;
+use crate::pod::fields::{REBOOTED, is_over};
 use crate::shared::Shared;
 use crate::status_writer::write_with;
-
-/// The condition for a pending restart; its message is the attempt that ended. Unlike an
-/// annotation, a pod's owner cannot write it.
-pub(crate) const REBOOTED: &str = "mete/Rebooted";
-
-/// The attempt that a reboot ended, if the pod waits for a restart.
-pub(crate) fn ended_attempt(pod: &Pod) -> Option<u32> {
-    let mut all = pod.status.as_ref()?.conditions.iter().flatten();
-    all.find(|it| it.type_ == REBOOTED)?
-        .message
-        .as_ref()?
-        .parse()
-        .ok()
-}
 
 /// A pod with the size that it had, which need not be the one that it asks for.
 pub(crate) fn as_it_ran(pod: &Pod) -> Pod {

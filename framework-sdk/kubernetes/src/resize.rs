@@ -1,18 +1,20 @@
 //! Resizes a pod's grant in place: after a user's resize, or when init containers that needed more
 //! cores have finished.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use mete_sdk::model::{Bytes, CpuSet, Local, Miss, Size, fit_on};
+use mete_sdk::model::{Bytes, CpuSet, GroupSize, Local, Miss, Size, fit_on};
 use mete_sdk::node::groups::size_of;
-use mete_sdk::{Code, Resources, RunInfo, Shape, TaskPhase};
+use mete_sdk::{Code, Resources, RunId, RunInfo, Shape, TaskPhase};
 
 use crate::capacity::{NodeCapacity, Obstacle};
+use crate::pod::fields::node_of;
 use crate::pod::{ResizeState, TargetSize, wanted};
-use crate::pod_cache::node_of;
-use crate::shared::{Shared, locked};
+use crate::shared::Shared;
+use crate::util::locked;
 
 /// Timeout for the master's answer. The pod's status waits meanwhile.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,84 +22,103 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retry interval of a deferred resize.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Requests a resize if one is needed, and returns its state; `None` if that is not known yet.
-pub(crate) async fn resize(shared: &Arc<Shared>, pod: &Pod, info: &RunInfo) -> Option<ResizeState> {
-    let (uid, node) = (info.run.task.as_str(), node_of(pod)?);
-    let group = shared.group(&info.run)?;
-    let now = size_of(&group)?;
-    let wanted = match wanted(pod, &shared.facts(node)?, &info.resources, &now) {
-        Ok(wanted) => wanted,
-        Err(why) => return Some(ResizeState::Infeasible(why.to_string())),
-    };
-    let (shape, grant) = (&wanted.shape, &info.resources);
-    let is_granted = (shape.cores, shape.cpu, shape.memory)
-        == (grant.cores.len(), grant.shared_cpu(), grant.memory);
-    let asked = locked(&shared.sizes)
-        .get(&info.run)
-        .map(|last| *last == wanted.group);
-    let has_it = wanted.group == now && group.resize_fault.is_empty() && asked != Some(false);
-    let runs = info.phase == TaskPhase::Running;
-    if has_it && (is_granted || !runs) {
-        return Some(ResizeState::InForce);
-    }
-    if is_granted && asked == Some(true) {
-        return Some(ResizeState::InProgress(group.resize_fault));
-    }
-    if !runs {
-        return Some(ResizeState::Deferred(
-            "the pod's containers are not running".to_owned(),
-        ));
-    }
-    let sizing = match ask(shared, node, info, wanted).await {
-        Ok(()) if has_it => ResizeState::InForce,
-        Ok(()) => ResizeState::InProgress(String::new()),
-        Err(refused) => refused,
-    };
-    if matches!(sizing, ResizeState::Deferred(_)) {
-        shared.again_in(uid, RETRY_INTERVAL);
-    }
-    Some(sizing)
+#[derive(Debug, Default)]
+pub(crate) struct Resizer {
+    /// The size that this process last committed for each run.
+    sizes: Mutex<BTreeMap<RunId, GroupSize>>,
 }
 
-/// Commits a size.
-async fn ask(
-    shared: &Shared,
-    node: &str,
-    info: &RunInfo,
-    wanted: TargetSize,
-) -> Result<(), ResizeState> {
-    let place = shared.places().nodes().get(node).cloned();
-    let place = place.ok_or_else(|| ResizeState::Deferred(Obstacle::Away.to_string()))?;
-    let short = |miss| Obstacle::Short(miss).to_string();
-    let shape = Shape {
-        devices: Vec::new(),
-        ..wanted.shape
-    };
-    fit_on(&shape, &place.agent.total, place.agent.topology.as_deref())
-        .map_err(|miss| ResizeState::Infeasible(short(miss)))?;
-    let size = Size {
-        resources: refit(&shape, &info.resources, &place)
-            .map_err(|miss| ResizeState::Deferred(short(miss)))?,
-        group: wanted.group,
-        restart: wanted.restart,
-    };
-    // Without an answer it may be committed all the same.
-    locked(&shared.sizes).remove(&info.run);
-    let answer = tokio::time::timeout(CALL_TIMEOUT, shared.session.resize(&info.run, &size)).await;
-    shared.look.notify_one();
-    match answer {
-        Ok(Ok(())) => {
-            locked(&shared.sizes).insert(info.run.clone(), size.group);
-            Ok(())
+impl Resizer {
+    /// Requests a resize if one is needed, and returns its state; `None` if that is not known yet.
+    pub(crate) async fn resize(
+        &self,
+        shared: &Shared,
+        pod: &Pod,
+        info: &RunInfo,
+    ) -> Option<ResizeState> {
+        let (uid, node) = (info.run.task.as_str(), node_of(pod)?);
+        let group = shared.runs.group(&info.run)?;
+        let now = size_of(&group)?;
+        let wanted = match wanted(pod, &shared.nodes.facts(node)?, &info.resources, &now) {
+            Ok(wanted) => wanted,
+            Err(why) => return Some(ResizeState::Infeasible(why.to_string())),
+        };
+        let (shape, grant) = (&wanted.shape, &info.resources);
+        let is_granted = (shape.cores, shape.cpu, shape.memory)
+            == (grant.cores.len(), grant.shared_cpu(), grant.memory);
+        let asked = locked(&self.sizes)
+            .get(&info.run)
+            .map(|last| *last == wanted.group);
+        let has_it = wanted.group == now && group.resize_fault.is_empty() && asked != Some(false);
+        let runs = info.phase == TaskPhase::Running;
+        if has_it && (is_granted || !runs) {
+            return Some(ResizeState::InForce);
         }
-        Ok(Err(error)) if error.code() == Some(Code::Invalid) => {
-            Err(ResizeState::Infeasible(error.to_string()))
+        if is_granted && asked == Some(true) {
+            return Some(ResizeState::InProgress(group.resize_fault));
         }
-        Ok(Err(error)) => Err(ResizeState::Deferred(error.to_string())),
-        Err(_late) => Err(ResizeState::Deferred(format!(
-            "{}: no master has answered yet",
-            Code::NoLeader
-        ))),
+        if !runs {
+            return Some(ResizeState::Deferred(
+                "the pod's containers are not running".to_owned(),
+            ));
+        }
+        let sizing = match self.ask(shared, node, info, wanted).await {
+            Ok(()) if has_it => ResizeState::InForce,
+            Ok(()) => ResizeState::InProgress(String::new()),
+            Err(refused) => refused,
+        };
+        if matches!(sizing, ResizeState::Deferred(_)) {
+            shared.pods.requeue_in(uid, RETRY_INTERVAL);
+        }
+        Some(sizing)
+    }
+
+    /// Commits a size.
+    async fn ask(
+        &self,
+        shared: &Shared,
+        node: &str,
+        info: &RunInfo,
+        wanted: TargetSize,
+    ) -> Result<(), ResizeState> {
+        let place = shared.capacity.lock().nodes().get(node).cloned();
+        let place = place.ok_or_else(|| ResizeState::Deferred(Obstacle::Away.to_string()))?;
+        let short = |miss| Obstacle::Short(miss).to_string();
+        let shape = Shape {
+            devices: Vec::new(),
+            ..wanted.shape
+        };
+        fit_on(&shape, &place.agent.total, place.agent.topology.as_deref())
+            .map_err(|miss| ResizeState::Infeasible(short(miss)))?;
+        let size = Size {
+            resources: refit(&shape, &info.resources, &place)
+                .map_err(|miss| ResizeState::Deferred(short(miss)))?,
+            group: wanted.group,
+            restart: wanted.restart,
+        };
+        // Without an answer it may be committed all the same.
+        locked(&self.sizes).remove(&info.run);
+        let answer =
+            tokio::time::timeout(CALL_TIMEOUT, shared.session.resize(&info.run, &size)).await;
+        shared.capacity.request_refresh();
+        match answer {
+            Ok(Ok(())) => {
+                locked(&self.sizes).insert(info.run.clone(), size.group);
+                Ok(())
+            }
+            Ok(Err(error)) if error.code() == Some(Code::Invalid) => {
+                Err(ResizeState::Infeasible(error.to_string()))
+            }
+            Ok(Err(error)) => Err(ResizeState::Deferred(error.to_string())),
+            Err(_late) => Err(ResizeState::Deferred(format!(
+                "{}: no master has answered yet",
+                Code::NoLeader
+            ))),
+        }
+    }
+
+    pub(crate) fn forget(&self, uid: &str) {
+        locked(&self.sizes).retain(|run, _| run.task.as_str() != uid);
     }
 }
 

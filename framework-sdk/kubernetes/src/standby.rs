@@ -12,12 +12,11 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::json;
 
-use crate::demand::hash;
+use crate::config::Config;
 use crate::error::Error;
 use crate::manifests::NAMESPACE;
-use crate::nodes::MANAGER;
-use crate::run::Config;
 use crate::shared::Shared;
+use crate::util::{MANAGER, hash};
 
 /// Interval between renewals, and between a standby's polls.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
@@ -69,7 +68,7 @@ pub(crate) async fn hold(shared: &Shared) {
     let lease = LeaderLease::of(shared.client.clone(), &shared.config);
     let begun = Instant::now();
     loop {
-        if (shared.is_fresh() || begun.elapsed() < LEASE_DURATION)
+        if (shared.capacity.is_fresh() || begun.elapsed() < LEASE_DURATION)
             && let Err(error) = lease
                 .take(&shared.config.session.service_address, None)
                 .await

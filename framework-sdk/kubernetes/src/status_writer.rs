@@ -3,8 +3,9 @@
 //! Changes that others wait for are written at once, and the rest is batched. A broker status is
 //! acknowledged only after it is written.
 
-use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::api::{Patch, PatchParams};
@@ -13,9 +14,11 @@ use mete_sdk::{AgentCondition, Code, RunId, TaskUpdate};
 use serde_json::{Map, Value, json};
 
 use crate::dra;
-use crate::pod::{NodeFacts, ResizeState, StatusInputs, events_of, status_of};
-use crate::pod_cache::{is_over, namespace_and_name, node_of};
-use crate::shared::{Shared, locked};
+use crate::pod::fields::{is_over, namespace_and_name, node_of};
+use crate::pod::{Missing, NodeFacts, ResizeState, StatusInputs, events_of, status_of};
+use crate::pod_cache::PodStore;
+use crate::shared::Shared;
+use crate::util::locked;
 
 /// For an agent to say how the containers of a group have ended.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,73 +32,103 @@ const BATCH_WINDOW: Duration = Duration::from_secs(3);
 /// Lists that a strategic merge patch merges unless told to replace them.
 const MERGED_LISTS: [&str; 2] = ["podIPs", "hostIPs"];
 
-/// Updates the pod's status and acknowledges the broker's status.
-///
-/// # Errors
-/// The API server did not take it, or the agent does not yet say how the containers ended.
-pub(crate) async fn sync_status(
-    shared: &Arc<Shared>,
-    pod: &Pod,
-    update: Option<&TaskUpdate>,
-    sizing: Option<ResizeState>,
-) -> Result<(), String> {
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let run = update.map(TaskUpdate::run);
-    let Some(run) = run.or_else(|| shared.newest_run(uid)) else {
-        return Ok(());
-    };
-    let is_end = update.is_some_and(TaskUpdate::is_terminal);
-    let mut group = shared.group(&run);
-    if is_end && !is_over(pod) && group.as_ref().is_none_or(|group| !group.over) {
-        match last_state(shared, &run).await {
-            Ok(last) => group = last.or(group),
-            Err(why) if shared.reported_for(uid) < AGENT_TIMEOUT => return Err(why),
-            Err(why) => tracing::warn!(%run, why, "recording a pod's end without its agent"),
+#[derive(Debug, Default)]
+pub(crate) struct StatusWriter {
+    /// When each pod's deferred changes must be written, by UID.
+    deferred: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl StatusWriter {
+    /// Updates the pod's status and acknowledges the broker's status.
+    ///
+    /// # Errors
+    /// The API server did not take it, or the agent does not yet say how the containers ended.
+    pub(crate) async fn sync(
+        &self,
+        shared: &Shared,
+        pod: &Pod,
+        update: Option<&TaskUpdate>,
+        sizing: Option<ResizeState>,
+        lacks: Option<Missing>,
+    ) -> Result<(), String> {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let run = update.map(TaskUpdate::run);
+        let Some(run) = run.or_else(|| shared.newest_run(uid)) else {
+            return Ok(());
+        };
+        let is_end = update.is_some_and(TaskUpdate::is_terminal);
+        let mut group = shared.runs.group(&run);
+        if is_end && !is_over(pod) && group.as_ref().is_none_or(|group| !group.over) {
+            match last_state(shared, &run).await {
+                Ok(last) => group = last.or(group),
+                Err(why) if shared.runs.reported_for(uid) < AGENT_TIMEOUT => return Err(why),
+                Err(why) => tracing::warn!(%run, why, "recording a pod's end without its agent"),
+            }
         }
+        // The reason for the end arrives from the masters shortly after.
+        let waits = !is_end && group.as_ref().is_some_and(|group| group.over);
+        let is_heard_of = update.is_some() || group.is_some();
+        // What is over stays as it ended.
+        if is_heard_of && !waits && !is_over(pod) {
+            let node = node_of(pod).unwrap_or_default();
+            let facts = shared.nodes.facts(node).unwrap_or_else(|| NodeFacts {
+                name: node.to_owned(),
+                ..NodeFacts::default()
+            });
+            let now = SystemTime::now().duration_since(UNIX_EPOCH);
+            let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);
+            let mut status = status_of(
+                pod,
+                &StatusInputs {
+                    group: group.as_ref(),
+                    update,
+                    lacks: lacks.as_ref(),
+                    node: &facts,
+                    now_ms,
+                },
+            );
+            if let Some(sizing) = sizing {
+                sizing.write_into(pod, &mut status, now_ms);
+            }
+            dra::show(shared, pod, group.as_ref(), &mut status);
+            if let Some(changes) = changes(pod.status.as_ref(), &status) {
+                let can_wait = !is_end && !is_urgent(pod.status.as_ref(), &status);
+                if can_wait && self.is_deferred(&shared.pods, uid) {
+                    return Ok(());
+                }
+                write(shared, pod, changes).await?;
+                for news in events_of(pod.status.as_ref(), &status) {
+                    shared.publish_event(pod, (news.reason, &news.text), news.is_warning);
+                }
+            }
+            self.forget(uid);
+        }
+        if let Some(update) = update {
+            shared.runs.acknowledge(update);
+        }
+        Ok(())
     }
-    // The reason for the end arrives from the masters shortly after.
-    let waits = !is_end && group.as_ref().is_some_and(|group| group.over);
-    let is_heard_of = update.is_some() || group.is_some();
-    // What is over stays as it ended.
-    if is_heard_of && !waits && !is_over(pod) {
-        let node = node_of(pod).unwrap_or_default();
-        let facts = shared.facts(node).unwrap_or_else(|| NodeFacts {
-            name: node.to_owned(),
-            ..NodeFacts::default()
+
+    /// Whether a pod's changes may wait longer. The first call schedules the write, up to five
+    /// batch windows ahead when many pods are waiting.
+    fn is_deferred(&self, pods: &Arc<PodStore>, uid: &str) -> bool {
+        let mut deferred = locked(&self.deferred);
+        if let Some(until) = deferred.get(uid) {
+            return Instant::now() < *until;
+        }
+        let delay = BATCH_WINDOW * u32::try_from(1 + deferred.len() / 8).map_or(5, |it| it.min(5));
+        deferred.insert(uid.to_owned(), Instant::now() + delay);
+        let (pods, uid) = (Arc::clone(pods), uid.to_owned());
+        tokio::spawn(async move {
+            tokio::time::sleep(delay).await;
+            pods.requeue(uid);
         });
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let lacks = locked(&shared.lacking).get(uid).cloned();
-        let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);
-        let mut status = status_of(
-            pod,
-            &StatusInputs {
-                group: group.as_ref(),
-                update,
-                lacks: lacks.as_ref(),
-                node: &facts,
-                now_ms,
-            },
-        );
-        if let Some(sizing) = sizing {
-            sizing.write_into(pod, &mut status, now_ms);
-        }
-        dra::show(shared, pod, group.as_ref(), &mut status);
-        if let Some(changes) = changes(pod.status.as_ref(), &status) {
-            let can_wait = !is_end && !is_urgent(pod.status.as_ref(), &status);
-            if can_wait && shared.is_early(uid, BATCH_WINDOW) {
-                return Ok(());
-            }
-            write(shared, pod, changes).await?;
-            for news in events_of(pod.status.as_ref(), &status) {
-                shared.publish_event(pod, (news.reason, &news.text), news.is_warning);
-            }
-        }
-        shared.not_early(uid);
+        true
     }
-    if let Some(update) = update {
-        shared.told(update);
+
+    pub(crate) fn forget(&self, uid: &str) {
+        locked(&self.deferred).remove(uid);
     }
-    Ok(())
 }
 
 /// Asks the agent how the containers of an ended run have ended. `None`: it will never say.
@@ -245,7 +278,7 @@ pub(crate) async fn write_with(
         .await;
     match written {
         Ok(pod) => {
-            shared.book().note(&pod);
+            shared.pods.lock().note(&pod);
             Ok(())
         }
         Err(kube::Error::Api(answer)) if answer.code == 404 => Ok(()),

@@ -6,23 +6,27 @@
 //! last content of one that is missing.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Pod, Volume};
+use kube::Client;
 use mete_sdk::node::groups::Supplies;
 use mete_sdk::{RunId, RunInfo};
 
-use crate::pod::{AUTHORITY, Missing, Token, TokenWanted, supplies_of, wants_of};
-use crate::pod_cache::node_of;
-use crate::shared::{Shared, locked};
-use crate::{certificates, dra};
+use crate::certificates::Issuer;
+use crate::dra;
+use crate::pod::fields::node_of;
+use crate::pod::{AUTHORITY, Gatherer, Missing, Token, TokenWanted, supplies_of, wants_of};
+use crate::shared::Shared;
+use crate::util::locked;
 
 /// Refresh interval of ConfigMaps and Secrets.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What a run was sent last.
 #[derive(Debug)]
-pub(crate) struct Sent {
+struct Sent {
     run: RunId,
     supplies: Supplies,
     /// The pod's own addresses, as far as they were known.
@@ -69,89 +73,134 @@ fn asked(pod: &Pod) -> MutableFields {
     }
 }
 
-/// Sends a run its supplies unless they are up to date.
-///
-/// # Errors
-/// An object is missing or a call failed. The caller retries.
-pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let wants = wants_of(pod);
-    let node = node_of(pod).unwrap_or_default();
-    let facts = shared
-        .facts(node)
-        .ok_or("the pod's node is not known yet")?;
-    let on_host = pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
-    let group = shared.group(&info.run).unwrap_or_default();
-    let addresses = match on_host {
-        true => facts.addresses.clone(),
-        false => group.addresses,
-    };
-    if wants.address && addresses.is_empty() {
-        // Its agent tells them soon.
-        return Ok(());
+/// Sends and refreshes the supplies of all pods.
+pub(crate) struct Supplier {
+    gatherer: Gatherer,
+    certificates: Issuer,
+    /// By pod UID.
+    sent: Mutex<BTreeMap<String, Sent>>,
+    /// What keeps a pod from getting its first supplies, by UID.
+    lacking: Mutex<BTreeMap<String, Missing>>,
+}
+
+impl Supplier {
+    pub(crate) fn new(client: Client) -> Self {
+        Self {
+            gatherer: Gatherer::new(client),
+            certificates: Issuer::default(),
+            sent: Mutex::default(),
+            lacking: Mutex::default(),
+        }
     }
-    let now = Instant::now();
-    let (mut tokens, mut claims) = (BTreeMap::new(), None);
-    if let Some(sent) = locked(&shared.sent).get(uid)
-        && sent.run == info.run
-    {
-        let is_same = sent.asked == asked(pod);
-        if is_same && now < sent.again && (!wants.address || sent.addresses == addresses) {
+
+    /// Sends a run its supplies unless they are up to date.
+    ///
+    /// # Errors
+    /// An object is missing or a call failed. The caller retries.
+    pub(crate) async fn supply(
+        &self,
+        shared: &Shared,
+        pod: &Pod,
+        info: &RunInfo,
+    ) -> Result<(), String> {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let wants = wants_of(pod);
+        let node = node_of(pod).unwrap_or_default();
+        let facts = shared
+            .nodes
+            .facts(node)
+            .ok_or("the pod's node is not known yet")?;
+        let on_host = pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
+        let group = shared.runs.group(&info.run).unwrap_or_default();
+        let addresses = match on_host {
+            true => facts.addresses.clone(),
+            false => group.addresses,
+        };
+        if wants.address && addresses.is_empty() {
+            // Its agent tells them soon.
             return Ok(());
         }
-        (tokens, claims) = (sent.tokens.clone(), Some(sent.supplies.claims.clone()));
-    }
-    let mut objects = Box::pin(shared.gatherer.gather(pod, &tokens)).await;
-    objects.certificates = Box::pin(certificates::issued(shared, pod)).await;
-    let (mut supplies, missing) = supplies_of(pod, &facts, &objects, &addresses);
-    let missing = missing.into_iter().next();
-    if let Some(missing) = &missing {
-        warn(shared, pod, missing);
-        if !group.takes_partial_supplies {
-            locked(&shared.lacking).insert(uid.to_owned(), missing.clone());
-            return Err(missing.why.clone());
+        let now = Instant::now();
+        let (mut tokens, mut claims) = (BTreeMap::new(), None);
+        if let Some(sent) = locked(&self.sent).get(uid)
+            && sent.run == info.run
+        {
+            let is_same = sent.asked == asked(pod);
+            if is_same && now < sent.again && (!wants.address || sent.addresses == addresses) {
+                return Ok(());
+            }
+            (tokens, claims) = (sent.tokens.clone(), Some(sent.supplies.claims.clone()));
         }
+        let mut objects = Box::pin(self.gatherer.gather(pod, &tokens)).await;
+        objects.certificates = Box::pin(self.certificates.issued(shared, pod)).await;
+        let (mut supplies, missing) = supplies_of(pod, &facts, &objects, &addresses);
+        let missing = missing.into_iter().next();
+        if let Some(missing) = &missing {
+            warn(shared, pod, missing);
+            if !group.takes_partial_supplies {
+                locked(&self.lacking).insert(uid.to_owned(), missing.clone());
+                return Err(missing.why.clone());
+            }
+        }
+        locked(&self.lacking).remove(uid);
+        supplies.claims = match claims {
+            // They are the same for a whole run.
+            Some(claims) => claims,
+            None => Box::pin(dra::for_drivers(shared, pod)).await?,
+        };
+        let is_known = locked(&self.sent)
+            .get(uid)
+            .is_some_and(|sent| sent.run == info.run && sent.supplies == supplies);
+        if !is_known {
+            let framework = shared
+                .session
+                .framework_id()
+                .ok_or("the framework has no id yet")?;
+            let agent = shared.session.node(&shared.agent_of(info));
+            let sent = agent.supply(&framework, &info.run, supplies.clone()).await;
+            sent.map_err(|error| error.to_string())?;
+        }
+        let follows = wants.trust
+            || missing.is_some()
+            || !objects.certificates.is_empty()
+            || !wants.secrets.is_empty()
+            || wants.config_maps.iter().any(|it| it != AUTHORITY);
+        let failure = objects.failed.into_values().next();
+        let renewals = objects.tokens.values().map(|token| token.renew_at);
+        let again = renewals
+            .chain(follows.then(|| now + REFRESH_INTERVAL))
+            .chain(failure.is_some().then_some(now))
+            .min();
+        let sent = Sent {
+            run: info.run.clone(),
+            supplies,
+            addresses,
+            again: again.unwrap_or_else(|| now + Duration::from_secs(24 * 3600)),
+            tokens: objects.tokens,
+            asked: asked(pod),
+        };
+        locked(&self.sent).insert(uid.to_owned(), sent);
+        // The caller retries with backoff.
+        failure.map_or(Ok(()), Err)
     }
-    locked(&shared.lacking).remove(uid);
-    supplies.claims = match claims {
-        // They are the same for a whole run.
-        Some(claims) => claims,
-        None => Box::pin(dra::for_drivers(shared, pod)).await?,
-    };
-    let is_known = locked(&shared.sent)
-        .get(uid)
-        .is_some_and(|sent| sent.run == info.run && sent.supplies == supplies);
-    if !is_known {
-        let framework = shared
-            .session
-            .framework_id()
-            .ok_or("the framework has no id yet")?;
-        let agent = shared.session.node(&shared.agent_of(info));
-        let sent = agent.supply(&framework, &info.run, supplies.clone()).await;
-        sent.map_err(|error| error.to_string())?;
+
+    /// The pods whose supplies need a refresh.
+    pub(crate) fn due(&self) -> Vec<String> {
+        let now = Instant::now();
+        let sent = locked(&self.sent);
+        let due = sent.iter().filter(|(_, sent)| sent.again <= now);
+        due.map(|(uid, _)| uid.clone()).collect()
     }
-    let follows = wants.trust
-        || missing.is_some()
-        || !objects.certificates.is_empty()
-        || !wants.secrets.is_empty()
-        || wants.config_maps.iter().any(|it| it != AUTHORITY);
-    let failure = objects.failed.into_values().next();
-    let renewals = objects.tokens.values().map(|token| token.renew_at);
-    let again = renewals
-        .chain(follows.then(|| now + REFRESH_INTERVAL))
-        .chain(failure.is_some().then_some(now))
-        .min();
-    let sent = Sent {
-        run: info.run.clone(),
-        supplies,
-        addresses,
-        again: again.unwrap_or_else(|| now + Duration::from_secs(24 * 3600)),
-        tokens: objects.tokens,
-        asked: asked(pod),
-    };
-    locked(&shared.sent).insert(uid.to_owned(), sent);
-    // The caller retries with backoff.
-    failure.map_or(Ok(()), Err)
+
+    pub(crate) fn lacks(&self, uid: &str) -> Option<Missing> {
+        locked(&self.lacking).get(uid).cloned()
+    }
+
+    pub(crate) fn forget(&self, uid: &str) {
+        self.certificates.forget(uid);
+        locked(&self.sent).remove(uid);
+        locked(&self.lacking).remove(uid);
+    }
 }
 
 /// Publishes the kubelet's event for something that a pod lacks.
@@ -161,12 +210,4 @@ fn warn(shared: &Shared, pod: &Pod, missing: &Missing) {
         None => "FailedMount",
     };
     shared.publish_event(pod, (reason, &missing.why), true);
-}
-
-/// The pods whose supplies need a refresh.
-pub(crate) fn due(shared: &Shared) -> Vec<String> {
-    let now = Instant::now();
-    let sent = locked(&shared.sent);
-    let due = sent.iter().filter(|(_, sent)| sent.again <= now);
-    due.map(|(uid, _)| uid.clone()).collect()
 }

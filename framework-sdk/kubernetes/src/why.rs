@@ -19,8 +19,8 @@ use tokio::net::TcpStream;
 
 use crate::demand::{claim_name, is_ours};
 use crate::dra::demand_of;
+use crate::pod::fields::{is_over, is_waiting, namespace_and_name, node_of};
 use crate::pod::{NodeFacts, shape_of, task_of};
-use crate::pod_cache::{is_over, is_waiting, namespace_and_name, node_of};
 use crate::shared::Shared;
 
 /// The label of a framework that serves this endpoint.
@@ -72,7 +72,7 @@ pub(crate) async fn pod(
     Path((namespace, name)): Path<(String, String)>,
 ) -> Result<Json<Known>, StatusCode> {
     let found = {
-        let book = shared.book();
+        let book = shared.pods.lock();
         if !book.is_complete() {
             return Err(StatusCode::SERVICE_UNAVAILABLE);
         }
@@ -88,7 +88,7 @@ pub(crate) async fn pod(
     Ok(Json(Known {
         phase: phase.unwrap_or_else(|| "Pending".to_owned()),
         node: node_of(&pod).map(str::to_owned),
-        is_elsewhere: node_of(&pod).is_some_and(|node| !shared.is_ours(node)),
+        is_elsewhere: node_of(&pod).is_some_and(|node| !shared.nodes.contains(node)),
         claim,
         obstacles: obstacles(&pod, &shared.config.session.name),
     }))

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use crate::reconcile::reconcile;
-use crate::shared::Shared;
+use crate::pod_cache::PodStore;
 
 const MAX_CONCURRENT: usize = 256;
 
@@ -18,7 +17,10 @@ const RECONCILE_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
 /// Reconciles changed pods, forever.
-pub(crate) async fn run(shared: &Arc<Shared>) {
+pub(crate) async fn run<F>(pods: &Arc<PodStore>, reconcile: impl Fn(String) -> F)
+where
+    F: Future<Output = Result<(), String>> + Send + 'static,
+{
     let mut waiting: BTreeSet<String> = BTreeSet::new();
     let mut failures: BTreeMap<String, u32> = BTreeMap::new();
     let mut busy = BTreeMap::new();
@@ -26,7 +28,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
     let mut looks = JoinSet::new();
     loop {
         let done = tokio::select! {
-            () = shared.pods_changed.notified() => None,
+            () = pods.changed() => None,
             Some(done) = looks.join_next_with_id() => Some(done),
         };
         if let Some(done) = done {
@@ -39,22 +41,17 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
             if let Err(why) = done {
                 tracing::warn!(uid, why, "cannot reconcile a pod; retrying");
                 let before = failures.entry(uid.clone()).or_default();
-                shared.again_in(
-                    &uid,
-                    BACKOFF
-                        .0
-                        .saturating_mul(1 << (*before).min(5))
-                        .min(BACKOFF.1),
-                );
+                let delay = BACKOFF.0.saturating_mul(1 << (*before).min(5));
+                pods.requeue_in(&uid, delay.min(BACKOFF.1));
                 *before = before.saturating_add(1);
             } else {
                 failures.remove(&uid);
             }
         }
-        if !shared.book().is_complete() {
+        if !pods.lock().is_complete() {
             continue;
         }
-        waiting.extend(shared.book().take_changed());
+        waiting.extend(pods.lock().take_changed());
         let free = MAX_CONCURRENT.saturating_sub(busy.len());
 
         let next = waiting
@@ -64,10 +61,9 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         let next: Vec<String> = next.cloned().collect();
         for uid in next {
             looked_at.extend(waiting.take(&uid));
-            let (shared, pod) = (Arc::clone(shared), uid.clone());
+            let work = reconcile(uid.clone());
             let look = async move {
-                let looked =
-                    tokio::time::timeout(RECONCILE_TIMEOUT, reconcile(&shared, &pod)).await;
+                let looked = tokio::time::timeout(RECONCILE_TIMEOUT, work).await;
                 looked.unwrap_or_else(|_late| Err("the reconcile timed out".to_owned()))
             };
             busy.insert(looks.spawn(look).id(), uid);

@@ -15,9 +15,8 @@ use mete_sdk::{Code, Shape};
 
 use super::slices::device_name;
 use super::{CLASS, DRIVER, results, users};
-use crate::advertised;
+use crate::pod::fields::namespace_and_name;
 use crate::pod::{Obstacle, resource_of, shape_of};
-use crate::pod_cache::namespace_and_name;
 use crate::shared::Shared;
 
 /// Each DeviceClass is an extended resource of this prefix and its name.
@@ -89,7 +88,7 @@ pub(super) fn watched(shared: &Shared, pod: &Pod, name: &str) -> Option<Arc<Reso
 
 /// The device of an agent that the scheduler has chosen.
 pub(super) fn device_of(shared: &Shared, result: &DeviceRequestAllocationResult) -> Option<Device> {
-    let places = shared.places();
+    let places = shared.capacity.lock();
     let mut devices = places.nodes().get(&result.pool)?.agent.devices.iter();
     devices
         .find(|it| device_name(&it.id) == result.device)
@@ -103,7 +102,7 @@ fn is_bridged(shared: &Shared, want: &DeviceWant) -> bool {
     let mut specs = classes.iter().flatten().flat_map(|class| &class.spec);
     resource.starts_with(IMPLICIT)
         || (specs.any(|it| it.extended_resource_name.as_ref() == Some(&resource))
-            && !shared.places().has_class(&want.class))
+            && !shared.capacity.lock().has_class(&want.class))
 }
 
 /// A pod's DRA-backed extended resources.
@@ -143,7 +142,7 @@ pub(crate) fn own_shape(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
     let mut shape = shape_of(pod)?;
     shape
         .devices
-        .retain(|want| !is_bridged(shared, want) && !advertised::is_one(shared, want));
+        .retain(|want| !is_bridged(shared, want) && !shared.is_advertised(want));
     if shape.is_zero() {
         shape.cpu = MilliCpu(1);
     }
@@ -294,7 +293,7 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
                 let why = format!("driver {DRIVER} does not support adminAccess");
                 return Err(no(Code::Unsupported, &why));
             }
-            if !shared.places().nodes().contains_key(node) {
+            if !shared.capacity.lock().nodes().contains_key(node) {
                 return Err(crate::capacity::Obstacle::Away.to_string());
             }
             let device = device_of(shared, result).filter(|_| result.pool == node);

@@ -15,11 +15,8 @@ mod slices;
 
 use std::time::Duration;
 
-use k8s_openapi::api::resource::v1::{
-    DeviceClass, DeviceRequestAllocationResult, ResourceClaim, ResourceSlice,
-};
+use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 use kube::api::{Patch, PatchParams};
-use kube::runtime::reflector::Store;
 use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
@@ -27,7 +24,7 @@ use serde_json::json;
 pub(crate) use self::claims::{Chosen, chosen, demand_of, for_drivers, has_claims, own_shape};
 pub(crate) use self::health::show;
 use crate::reflect::follow;
-use crate::shared::Shared;
+use crate::shared::{DraStores, Shared};
 
 /// The driver of the devices of agents.
 const DRIVER: &str = "devices.mete";
@@ -39,14 +36,6 @@ const CLASS: &str = "mete/class";
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The watched DRA objects.
-#[derive(Debug)]
-pub(crate) struct DraStores {
-    claims: Store<ResourceClaim>,
-    classes: Store<DeviceClass>,
-    slices: Store<ResourceSlice>,
-}
-
 /// Watches DRA objects with `client`, publishes slices and clears unused allocations.
 pub(crate) async fn run(shared: &Shared, client: Client) {
     let all = watcher::Config::default;
@@ -56,15 +45,10 @@ pub(crate) async fn run(shared: &Shared, client: Client) {
         |_| (),
         |claim| {
             requeue_users(shared, claim);
-            shared.demand_changed.notify_one();
+            shared.requests.notify();
         },
     );
-    let (classes, of_classes) = follow(
-        &client,
-        all(),
-        |_| (),
-        |_| shared.demand_changed.notify_one(),
-    );
+    let (classes, of_classes) = follow(&client, all(), |_| (), |_| shared.requests.notify());
     let ours = all().fields(&format!("spec.driver={DRIVER}"));
     let (slices, of_slices) = follow(&client, ours, |_| (), |_| ());
     let known = shared.dra.get_or_init(|| DraStores {
@@ -137,8 +121,7 @@ fn users(claim: &ResourceClaim) -> impl Iterator<Item = &str> {
 }
 
 fn requeue_users(shared: &Shared, claim: &ResourceClaim) {
-    for uid in users(claim).filter(|uid| shared.pod(uid).is_some()) {
-        shared.book().again(uid.to_owned());
-        shared.pods_changed.notify_one();
+    for uid in users(claim).filter(|uid| shared.pods.get(uid).is_some()) {
+        shared.pods.requeue(uid.to_owned());
     }
 }

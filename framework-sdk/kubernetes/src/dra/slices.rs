@@ -18,11 +18,10 @@ use mete_sdk::model::device::WHOLE;
 use mete_sdk::model::{ClassPath, Device, DeviceId};
 use serde_json::{Map, Value, json};
 
-use super::{CLASS, DRIVER, DraStores, ignore_stale, requeue_users, results, users};
+use super::{CLASS, DRIVER, ignore_stale, requeue_users, results, users};
 use crate::capacity::NodeCapacity;
-use crate::demand::hash;
-use crate::nodes::MANAGER;
-use crate::shared::Shared;
+use crate::shared::{DraStores, Shared};
+use crate::util::{MANAGER, hash};
 
 /// The API server's limits on a slice and on a device's attributes.
 const MAX_DEVICES: usize = 128;
@@ -49,7 +48,7 @@ struct Change {
 
 /// Writes the pools that changed. One failed write does not stop the others.
 pub(super) async fn publish(shared: &Shared, known: &DraStores) -> kube::Result<()> {
-    if !shared.is_fresh() {
+    if !shared.capacity.is_fresh() {
         return Ok(());
     }
     let changes = changes(shared, known);
@@ -76,7 +75,7 @@ fn held(shared: &Shared, known: &DraStores) -> BTreeMap<String, BTreeSet<DeviceI
     let mut held: BTreeMap<String, BTreeSet<DeviceId>> = BTreeMap::new();
     for claim in known.claims.state() {
         for result in results(&claim).filter(|result| result.driver == DRIVER) {
-            let runs = users(&claim).filter_map(|uid| shared.run_of(uid).ok()?.1);
+            let runs = users(&claim).filter_map(|uid| shared.runs.run_of(uid).ok()?.1);
             let ids = runs.flat_map(|run| run.resources.devices).map(|it| it.id);
             let ids = ids.filter(|id| device_name(id) == result.device);
             held.entry(result.pool.clone()).or_default().extend(ids);
@@ -113,8 +112,8 @@ fn changes(shared: &Shared, known: &DraStores) -> Vec<Change> {
             .push(slice);
     }
     let (held, mut changes) = (held(shared, known), Vec::new());
-    for (node, place) in shared.places().nodes() {
-        if place.agent.devices.is_empty() || !shared.is_ours(node) {
+    for (node, place) in shared.capacity.lock().nodes() {
+        if place.agent.devices.is_empty() || !shared.nodes.contains(node) {
             continue;
         }
         let before = pools.remove(node).unwrap_or_default();
@@ -219,7 +218,7 @@ async fn write(shared: &Shared, change: Change) -> kube::Result<()> {
 
 /// The device classes and their ancestors that lack a DeviceClass, by its name.
 fn missing_classes(shared: &Shared, known: &DraStores) -> BTreeMap<String, String> {
-    let places = shared.places();
+    let places = shared.capacity.lock();
     let devices = places.nodes().values().flat_map(|it| &it.agent.devices);
     let classes: BTreeSet<&ClassPath> = devices.map(|device| &device.class).collect();
     let classes = classes.into_iter().map(ClassPath::as_str);

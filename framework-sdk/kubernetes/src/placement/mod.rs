@@ -26,8 +26,6 @@ pub(crate) use self::pod_filter::anti_affinity_terms;
 pub(crate) use self::rules::Rules;
 use crate::node_object::AGENT;
 use crate::reflect::follow;
-use crate::shared::Shared;
-use crate::{advertised, demand};
 
 type Labels = BTreeMap<String, String>;
 
@@ -60,11 +58,17 @@ impl Watched {
     }
 }
 
-/// Returns the stores and the future that fills them.
-pub(crate) fn watch(shared: &Shared, client: &Client) -> (Watched, impl Future<Output = ()>) {
+/// Returns the stores and the future that fills them. `own_node` sees each of our nodes with its
+/// managed fields; the other two are called after a change.
+pub(crate) fn watch(
+    client: &Client,
+    own_node: impl Fn(&Node) + Send,
+    nodes_changed: impl Fn(),
+    namespaces_changed: impl Fn(),
+) -> (Watched, impl Future<Output = ()>) {
     let trim = move |node: &mut Node| {
         if node.labels().contains_key(AGENT) {
-            advertised::note(shared, node);
+            own_node(node);
         }
         node.metadata.annotations = None;
         node.status = node.status.take().map(|status| NodeStatus {
@@ -73,8 +77,8 @@ pub(crate) fn watch(shared: &Shared, client: &Client) -> (Watched, impl Future<O
         });
     };
     let all = watcher::Config::default;
-    let (nodes, of_nodes) = follow(client, all(), trim, |_| shared.demand_changed.notify_one());
-    let (namespaces, of_namespaces) = follow(client, all(), |_| (), |_| demand::invalidate(shared));
+    let (nodes, of_nodes) = follow(client, all(), trim, move |_| nodes_changed());
+    let (namespaces, of_namespaces) = follow(client, all(), |_| (), move |_| namespaces_changed());
     let work = async {
         tokio::join!(of_nodes, of_namespaces);
     };

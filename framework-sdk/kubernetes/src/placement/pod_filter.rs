@@ -9,7 +9,7 @@ use kube::ResourceExt as _;
 use kube::core::{Selector, SelectorExt as _};
 
 use super::Labels;
-use crate::pod_cache::namespace_and_name;
+use crate::pod::fields::namespace_and_name;
 
 /// `None` matches nothing.
 pub(super) fn selector(selector: Option<&LabelSelector>) -> Option<Selector> {

@@ -15,6 +15,7 @@ mod device;
 mod environment;
 mod ephemeral;
 mod events;
+pub(crate) mod fields;
 mod gather;
 mod network;
 mod objects;

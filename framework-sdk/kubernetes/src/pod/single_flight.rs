@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::shared::locked;
+use crate::util::locked;
 
 /// Maximum age of a cached result.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(1);

@@ -1,0 +1,95 @@
+//! Reads a pod's identity, node and lifecycle state from its object.
+
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
+
+/// Pod annotation: the attempt of its current run.
+pub(crate) const ATTEMPT: &str = "mete/attempt";
+
+/// The condition for a pending restart; its message is the attempt that ended. Unlike an
+/// annotation, a pod's owner cannot write it.
+pub(crate) const REBOOTED: &str = "mete/Rebooted";
+
+/// Whether a pod is ready to be scheduled: unbound, ungated, not deleted and not finished.
+pub(crate) fn is_waiting(pod: &Pod) -> bool {
+    let Some(spec) = &pod.spec else { return false };
+    let is_gated = spec
+        .scheduling_gates
+        .as_ref()
+        .is_some_and(|gates| !gates.is_empty());
+    node_of(pod).is_none()
+        && pod.metadata.deletion_timestamp.is_none()
+        && !is_gated
+        && !is_over(pod)
+}
+
+/// The node that a pod is bound to.
+pub(crate) fn node_of(pod: &Pod) -> Option<&str> {
+    let spec: &PodSpec = pod.spec.as_ref()?;
+    spec.node_name.as_deref().filter(|name| !name.is_empty())
+}
+
+/// Whether a pod's phase is terminal.
+pub(crate) fn is_over(pod: &Pod) -> bool {
+    let phase = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
+}
+
+/// Namespace and name.
+pub(crate) fn namespace_and_name(pod: &Pod) -> (&str, &str) {
+    (
+        pod.metadata.namespace.as_deref().unwrap_or_default(),
+        pod.metadata.name.as_deref().unwrap_or_default(),
+    )
+}
+
+/// `namespace/name`.
+pub(crate) fn name_of(pod: &Pod) -> String {
+    let meta = &pod.metadata;
+    let part = |text: &Option<String>| text.clone().unwrap_or_default();
+    format!("{}/{}", part(&meta.namespace), part(&meta.name))
+}
+
+/// Whether the pod's object shows that it has had a run.
+pub(crate) fn has_run(pod: &Pod) -> bool {
+    let notes = pod.metadata.annotations.as_ref();
+    let status = pod.status.as_ref();
+    notes.is_some_and(|notes| notes.contains_key(ATTEMPT))
+        || status.is_some_and(|status| status.start_time.is_some())
+}
+
+/// The attempt that a reboot ended, if the pod waits for a restart.
+pub(crate) fn ended_attempt(pod: &Pod) -> Option<u32> {
+    let mut all = pod.status.as_ref()?.conditions.iter().flatten();
+    all.find(|it| it.type_ == REBOOTED)?
+        .message
+        .as_ref()?
+        .parse()
+        .ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn pod(value: serde_json::Value) -> Pod {
+        serde_json::from_value(value).expect("a pod")
+    }
+
+    #[test]
+    fn a_pod_that_a_node_has_had_is_not_taken_for_a_new_one() {
+        let spec = json!({ "containers": [] });
+        let new = json!({ "metadata": { "name": "a" }, "spec": spec });
+        assert!(!has_run(&pod(new)));
+        let bound = json!({ "metadata": { "annotations": { ATTEMPT: "1" } }, "spec": spec });
+        assert!(has_run(&pod(bound)));
+        let began = json!({ "startTime": "2026-01-01T00:00:00Z" });
+        assert!(has_run(&pod(
+            json!({ "metadata": {}, "spec": spec, "status": began })
+        )));
+    }
+}

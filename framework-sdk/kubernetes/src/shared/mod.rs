@@ -1,0 +1,194 @@
+//! Composes the state that the framework's loops share. Each part has its own locks and private
+//! fields; the methods here are the queries that span several parts.
+//!
+//! State that only the pod controller needs is in `reconcile::Reconciler`.
+
+mod grants;
+mod nodes;
+mod requests;
+mod runs;
+
+use std::sync::{Arc, OnceLock};
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
+use kube::runtime::events::{Event, EventType, Recorder, Reporter};
+use kube::runtime::reflector::Store;
+use kube::{Api, Client, Resource as _};
+use mete_sdk::model::DeviceWant;
+use mete_sdk::{RunId, RunInfo, Session, TaskId};
+use tokio::sync::watch;
+
+use self::grants::Grants;
+use self::nodes::OwnNodes;
+pub(crate) use self::requests::Request;
+use self::requests::Requests;
+use self::runs::Runs;
+use crate::capacity::{CapacityView, node_of_run};
+use crate::config::Config;
+use crate::leases::Leases;
+use crate::placement::Watched;
+use crate::pod::fields::{ATTEMPT, ended_attempt, has_run, is_over, node_of};
+use crate::pod_cache::PodStore;
+
+/// The API server rejects an event with a longer note.
+const MAX_NOTE_LEN: usize = 1024;
+
+/// The watched DRA objects.
+#[derive(Debug)]
+pub(crate) struct DraStores {
+    pub(crate) claims: Store<ResourceClaim>,
+    pub(crate) classes: Store<DeviceClass>,
+    pub(crate) slices: Store<ResourceSlice>,
+}
+
+pub(crate) struct Shared {
+    pub(crate) config: Config,
+    pub(crate) client: Client,
+    /// The API server's `host:port`.
+    pub(crate) api_server: String,
+    pub(crate) session: Session,
+    pub(crate) pods: Arc<PodStore>,
+    pub(crate) runs: Runs,
+    pub(crate) nodes: OwnNodes,
+    pub(crate) leases: Leases,
+    pub(crate) capacity: CapacityView,
+    pub(crate) requests: Requests,
+    pub(crate) grants: Grants,
+    /// Nodes and namespaces, once they are listed.
+    pub(crate) watched: OnceLock<Watched>,
+    pub(crate) dra: OnceLock<DraStores>,
+    recorder: Recorder,
+    ready: watch::Sender<bool>,
+}
+
+impl Shared {
+    /// `reached` is the API server's client and its `host:port`.
+    pub(crate) fn new(config: Config, reached: (Client, String), session: Session) -> Self {
+        let (client, api_server) = reached;
+        let reporter = Reporter {
+            controller: "mete".to_owned(),
+            instance: Some(config.session.name.clone()),
+        };
+        Self {
+            pods: Arc::default(),
+            runs: Runs::new(session.clone()),
+            nodes: OwnNodes::default(),
+            leases: Leases::default(),
+            capacity: CapacityView::default(),
+            requests: Requests::default(),
+            grants: Grants::new(),
+            watched: OnceLock::new(),
+            dra: OnceLock::new(),
+            recorder: Recorder::new(client.clone(), reporter),
+            ready: watch::Sender::new(false),
+            config,
+            client,
+            api_server,
+            session,
+        }
+    }
+
+    /// Pods of a namespace.
+    pub(crate) fn pods_in(&self, namespace: &str) -> Api<Pod> {
+        Api::namespaced(self.client.clone(), namespace)
+    }
+
+    /// The role that is charged for a namespace.
+    pub(crate) fn role_of(&self, namespace: &str) -> &str {
+        let roles = self.config.session.roles.first();
+        let own = self.config.namespaces.get(namespace).or(roles);
+        own.map_or("", String::as_str)
+    }
+
+    /// The newest run of a pod on a node of ours, also when it is over.
+    pub(crate) fn newest_run(&self, uid: &str) -> Option<RunId> {
+        let known = Some(self.runs.attempt(uid));
+        let attempt = known.filter(|attempt| *attempt > 0).or_else(|| {
+            let pod = self.pods.get(uid)?;
+            node_of(&pod).filter(|node| self.nodes.contains(node))?;
+            let notes = pod.metadata.annotations.as_ref();
+            let noted = notes.and_then(|notes| notes.get(ATTEMPT)?.parse().ok());
+            Some(noted.unwrap_or(1))
+        });
+        Some(RunId::new(TaskId::new(uid).ok()?, attempt?))
+    }
+
+    /// A pod's newest run, until its end is acknowledged.
+    fn unacknowledged_run(&self, uid: &str) -> Option<RunInfo> {
+        self.session.unacknowledged_run(&self.newest_run(uid)?)
+    }
+
+    /// Says whether a pod's run is over and that has not been acknowledged yet.
+    pub(crate) fn is_ending(&self, uid: &str) -> bool {
+        let info = self.unacknowledged_run(uid);
+        info.is_some_and(|info| info.phase.is_terminal())
+    }
+
+    /// The node that a pod is bound to, if it is ours. The pod's run proves that even while the
+    /// Node object is missing.
+    pub(crate) fn own_node_of<'a>(&self, pod: &'a Pod) -> Option<&'a str> {
+        let of_run = || node_of_run(&self.unacknowledged_run(pod.metadata.uid.as_deref()?)?);
+        node_of(pod).filter(|node| self.nodes.contains(node) || of_run().as_deref() == Some(node))
+    }
+
+    /// The current address of a run's agent, which can change when the agent restarts.
+    pub(crate) fn agent_of(&self, info: &RunInfo) -> String {
+        let node = node_of_run(info).unwrap_or_default();
+        let places = self.capacity.lock();
+        let known = places.nodes().get(&node);
+        let known = known.map(|place| place.agent.node_address.clone());
+        known.unwrap_or_else(|| info.node_address.clone())
+    }
+
+    /// Publishes an event for a pod in the background. Repeats are aggregated.
+    pub(crate) fn publish_event(&self, pod: &Pod, (reason, text): (&str, &str), is_warning: bool) {
+        let event = Event {
+            type_: match is_warning {
+                true => EventType::Warning,
+                false => EventType::Normal,
+            },
+            reason: reason.to_owned(),
+            note: text
+                .get(..text.floor_char_boundary(MAX_NOTE_LEN))
+                .map(str::to_owned),
+            action: reason.to_owned(),
+            secondary: None,
+        };
+        let (recorder, pod) = (self.recorder.clone(), pod.object_ref(&()));
+        tokio::spawn(async move {
+            if let Err(error) = recorder.publish(&event, &pod).await {
+                tracing::debug!(%error, reason = event.reason, "cannot publish an event");
+            }
+        });
+    }
+
+    /// Whether a pod on one of our nodes needs a grant: others bound it, or its node rebooted.
+    pub(crate) fn is_to_admit(&self, pod: &Pod) -> bool {
+        let is_here = node_of(pod).is_some_and(|node| self.nodes.contains(node));
+        let is_leaving = pod.metadata.deletion_timestamp.is_some() || is_over(pod);
+        is_here && !is_leaving && (!has_run(pod) || ended_attempt(pod).is_some())
+    }
+
+    /// Whether a request is for an extended resource that is advertised and that no agent has.
+    pub(crate) fn is_advertised(&self, want: &DeviceWant) -> bool {
+        self.nodes.advertises(&want.class) && !self.capacity.lock().has_class(&want.class)
+    }
+
+    /// Marks the framework as ready if runs and pods are loaded. Called after a pass over the
+    /// nodes.
+    pub(crate) fn begin(&self) {
+        if self.runs.is_loaded() && self.pods.lock().is_complete() {
+            self.ready.send_replace(true);
+        }
+    }
+
+    /// Whether the scheduler can be answered. Earlier, one of our nodes may look foreign.
+    pub(crate) fn has_begun(&self) -> bool {
+        *self.ready.borrow()
+    }
+
+    pub(crate) async fn until_begun(&self) {
+        let _sender_outlives_this = self.ready.subscribe().wait_for(|it| *it).await.is_err();
+    }
+}

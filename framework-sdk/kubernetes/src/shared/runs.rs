@@ -1,0 +1,158 @@
+//! Maps pods to their runs, and holds each run's latest status until Kubernetes has it.
+//!
+//! A run's task name is its pod's UID. Only a pod's newest attempt counts; statuses of earlier or
+//! released runs are acknowledged at once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use mete_sdk::node::groups::GroupState;
+use mete_sdk::{RunId, RunInfo, Session, Snapshot, TaskId, TaskUpdate};
+
+use crate::util::locked;
+
+pub(crate) struct Runs {
+    session: Session,
+    /// The broker has sent its list of runs.
+    is_loaded: AtomicBool,
+    /// The newest attempt, by pod UID.
+    attempts: Mutex<BTreeMap<String, u32>>,
+    /// The newest unacknowledged status and when it arrived, by pod UID.
+    reports: Mutex<BTreeMap<String, (TaskUpdate, Instant)>>,
+    /// The container states that agents have reported.
+    groups: Mutex<BTreeMap<RunId, GroupState>>,
+    /// Runs that belong to no pod and are being killed.
+    released: Mutex<BTreeSet<RunId>>,
+}
+
+impl Runs {
+    pub(super) fn new(session: Session) -> Self {
+        Self {
+            session,
+            is_loaded: AtomicBool::new(false),
+            attempts: Mutex::default(),
+            reports: Mutex::default(),
+            groups: Mutex::default(),
+            released: Mutex::default(),
+        }
+    }
+
+    pub(super) fn is_loaded(&self) -> bool {
+        self.is_loaded.load(Ordering::Acquire)
+    }
+
+    /// A pod's newest attempt; 0 if it has none.
+    pub(super) fn attempt(&self, uid: &str) -> u32 {
+        locked(&self.attempts).get(uid).copied().unwrap_or(0)
+    }
+
+    /// Adopts the runs that the broker knows.
+    pub(crate) fn load(&self, snapshot: &Snapshot) {
+        let mut attempts = locked(&self.attempts);
+        for info in &snapshot.runs {
+            let newest = attempts.entry(info.run.task.to_string()).or_default();
+            *newest = (*newest).max(info.run.attempt);
+        }
+        drop(attempts);
+        self.is_loaded.store(true, Ordering::Release);
+    }
+
+    /// A pod's live run with its details, or else the id of its next run.
+    pub(crate) fn run_of(&self, uid: &str) -> Result<(RunId, Option<RunInfo>), mete_sdk::Error> {
+        let task = TaskId::new(uid)?;
+        let attempt = self.attempt(uid);
+        if attempt > 0 {
+            let run = RunId::new(task.clone(), attempt);
+            let info = self.session.run(&run);
+            if let Some(info) = info.filter(|info| !info.phase.is_terminal()) {
+                return Ok((run, Some(info)));
+            }
+        }
+        Ok((RunId::new(task, attempt.saturating_add(1)), None))
+    }
+
+    /// Records an attempt that is about to be launched or was found to exist.
+    pub(crate) fn attempted(&self, run: &RunId) {
+        locked(&self.attempts).insert(run.task.to_string(), run.attempt);
+    }
+
+    /// Frees the attempt number of a refused launch.
+    pub(crate) fn not_attempted(&self, run: &RunId) {
+        let before = run.attempt.saturating_sub(1);
+        locked(&self.attempts).insert(run.task.to_string(), before);
+    }
+
+    pub(crate) fn mark_released(&self, run: &RunId) {
+        locked(&self.released).insert(run.clone());
+    }
+
+    pub(crate) fn is_released(&self, run: &RunId) -> bool {
+        locked(&self.released).contains(run)
+    }
+
+    /// Holds a status until [`Runs::acknowledge`] is called for it.
+    pub(crate) fn report(&self, update: TaskUpdate) {
+        let uid = update.task.to_string();
+        let attempt = self.attempt(&uid);
+        if update.run().attempt < attempt || self.is_released(&update.run()) {
+            // How an earlier attempt ends says nothing of the pod.
+            self.session.acknowledge(&update.run(), update.sequence);
+            return;
+        }
+        let newest = locked(&self.reports).insert(uid, (update.clone(), Instant::now()));
+        if let Some((before, _)) = newest
+            && before.run() != update.run()
+        {
+            // Of an earlier attempt nobody wants to know any more.
+            self.session.acknowledge(&before.run(), before.sequence);
+        }
+    }
+
+    /// A pod's status that is not yet written to Kubernetes.
+    pub(crate) fn reported(&self, uid: &str) -> Option<TaskUpdate> {
+        locked(&self.reports).get(uid).map(|it| it.0.clone())
+    }
+
+    /// How long that status has been waiting.
+    pub(crate) fn reported_for(&self, uid: &str) -> Duration {
+        let since = locked(&self.reports).get(uid).map(|it| it.1);
+        since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Acknowledges a status that was written or is not needed. A newer status is kept.
+    pub(crate) fn acknowledge(&self, update: &TaskUpdate) {
+        let uid = update.task.as_str();
+        let mut reports = locked(&self.reports);
+        let is_newest = reports.get(uid).is_some_and(|(newest, _)| {
+            newest.run() == update.run() && newest.sequence == update.sequence
+        });
+        if is_newest {
+            reports.remove(uid);
+        }
+        drop(reports);
+        self.session.acknowledge(&update.run(), update.sequence);
+    }
+
+    /// A run's container states, if its agent has reported them.
+    pub(crate) fn group(&self, run: &RunId) -> Option<GroupState> {
+        locked(&self.groups).get(run).cloned()
+    }
+
+    /// Stores an agent's container states, and returns the UID of their pod.
+    pub(crate) fn set_group(&self, state: GroupState) -> Option<String> {
+        let run = state.run.as_ref()?.run.as_ref()?;
+        let run = RunId::new(TaskId::new(&run.task).ok()?, run.attempt);
+        let uid = run.task.to_string();
+        locked(&self.groups).insert(run, state);
+        Some(uid)
+    }
+
+    /// Drops the state of a deleted pod.
+    pub(crate) fn forget(&self, uid: &str) {
+        locked(&self.attempts).remove(uid);
+        locked(&self.released).retain(|run| run.task.as_str() != uid);
+        locked(&self.groups).retain(|run, _| run.task.as_str() != uid);
+    }
+}

@@ -1,0 +1,39 @@
+//! Small helpers for locks, pacing, hashing and API calls.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use kube::api::{DeleteParams, Preconditions};
+
+/// The field manager for server-side apply.
+pub(crate) const MANAGER: &str = "mete";
+
+/// Locks a mutex and ignores poisoning: a panic ends only the work on one pod.
+pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Pauses after a pass over all pods or nodes that lasted `took`: at least `least`, and in a large
+/// cluster long enough that such passes use 2% of a core.
+pub(crate) async fn rest(took: Duration, least: Duration) {
+    const MOST: Duration = Duration::from_secs(2);
+    tokio::time::sleep(took.saturating_mul(50).min(MOST).max(least)).await;
+}
+
+/// FNV-1a: the same in every release.
+pub(crate) fn hash(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    })
+}
+
+/// Delete options with a UID precondition.
+pub(crate) fn delete_params(uid: Option<String>) -> DeleteParams {
+    DeleteParams {
+        preconditions: Some(Preconditions {
+            uid,
+            resource_version: None,
+        }),
+        ..DeleteParams::default()
+    }
+}
