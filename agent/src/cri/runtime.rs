@@ -279,7 +279,7 @@ impl CriRuntime {
         self.shared.desks.len()
     }
 
-    /// Says whether a run is watched here, or has left its records here.
+    /// Whether a run is watched here, or has left its records here.
     #[must_use]
     pub fn has(&self, run: &RunName) -> bool {
         self.shared.desks.has(run) || self.shared.record(run).0.path().exists()

@@ -104,7 +104,7 @@ fn add_unlisted(data: &Path, directory: &Path, files: &mut Vec<SuppliedFile>) ->
     Ok(())
 }
 
-/// Says whether a volume holds these files already.
+/// Whether a volume holds these files already.
 fn is_same(place: &Path, files: &[SuppliedFile], group: Option<u32>) -> bool {
     let data = place.join(DATA);
     let is_there = |file: &SuppliedFile| {

@@ -182,7 +182,7 @@ pub(crate) fn enforce_deadlines(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Says whether any process is left of the containers whose records are in a directory.
+/// Whether any process is left of the containers whose records are in a directory.
 pub(crate) fn has_containers(directory: &Path) -> bool {
     let mut runs = std::fs::read_dir(directory).into_iter().flatten().flatten();
     runs.any(|entry| {

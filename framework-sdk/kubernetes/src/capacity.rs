@@ -197,13 +197,13 @@ impl Capacity {
         &self.nodes
     }
 
-    /// Says whether any agent has a device of this class, in whatever state.
+    /// Whether any agent has a device of this class, in whatever state.
     pub(crate) fn has_class(&self, class: &ClassPath) -> bool {
         let mut all = self.nodes.values().flat_map(|it| &it.agent.devices);
         all.any(|device| device.class.is_within(class))
     }
 
-    /// Says whether a pod of this shape can be there now.
+    /// Whether a pod of this shape can be there now.
     fn fit(&self, node: &str, shape: &Shape) -> Result<Resources, Obstacle> {
         let place = self.nodes.get(node).ok_or(Obstacle::Away)?;
         let topology = place.agent.topology.as_deref();

@@ -161,7 +161,7 @@ fn list(resources: &Resources, common: &NodeDefaults) -> Map<String, Value> {
     list
 }
 
-/// The status without the resource amounts. `door` is the address of the node's kubelet API.
+/// The status without the resource amounts.
 pub(crate) fn status(
     (name, place): (&str, &NodeCapacity),
     (since, now): (&str, &str),
@@ -205,7 +205,7 @@ pub(crate) fn second(at: Timestamp) -> String {
     Timestamp::from_second(at.as_second()).map_or_else(|_| at.to_string(), |at| at.to_string())
 }
 
-/// Says whether Kubernetes takes this as a label.
+/// Whether Kubernetes takes this as a label.
 fn is_label(key: &str, value: &str) -> bool {
     let is_word = |text: &str| {
         let all = |sign: char| sign.is_ascii_alphanumeric() || "-_.".contains(sign);

@@ -79,7 +79,7 @@ impl PodCache {
         &self.pods
     }
 
-    /// Says whether a pod that is not here is gone.
+    /// Whether a pod that is not here is gone.
     pub(crate) fn is_complete(&self) -> bool {
         self.complete
     }

@@ -81,7 +81,7 @@ async fn follow(shared: &Shared) -> Result<(), String> {
     }
 }
 
-/// Says whether it is written.
+/// Whether it is written.
 async fn write(shared: &Shared, namespace: &str, mut quota: Value, revision: u64) -> bool {
     quota["metadata"]["annotations"][format!("{PREFIX}revision")] = revision.to_string().into();
     let quotas: Api<ResourceQuota> = Api::namespaced(shared.client.clone(), namespace);

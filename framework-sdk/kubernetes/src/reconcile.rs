@@ -393,7 +393,7 @@ fn taken_port(shared: &Shared, pod: &Pod) -> Option<u16> {
         .map(|it| it.host_port)
 }
 
-/// Says whether a pod is bound to where its run is. It may have gone to a node that is not ours.
+/// Whether a pod is bound to where its run is. It may have gone to a node that is not ours.
 fn is_a_pods(info: &RunInfo, is_newest: bool, pod: Option<&Pod>) -> bool {
     let node = node_of_run(info);
     is_newest && node.is_some() && pod.and_then(node_of) == node.as_deref()

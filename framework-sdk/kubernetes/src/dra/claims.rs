@@ -125,7 +125,7 @@ fn class_behind(shared: &Shared, want: &DeviceWant) -> Option<ClassPath> {
     ClassPath::new(class.annotations().get(CLASS)?).ok()
 }
 
-/// Says whether a pod has claims, or gets one when it is scheduled.
+/// Whether a pod has claims, or gets one when it is scheduled.
 pub(crate) fn has_claims(shared: &Shared, pod: &Pod) -> bool {
     !named(pod).is_empty() || !bridged(shared, pod).is_empty()
 }

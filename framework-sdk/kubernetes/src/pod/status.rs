@@ -284,8 +284,7 @@ fn runs(status: &ContainerStatus) -> bool {
     state.is_some_and(|state| state.running.is_some())
 }
 
-/// Whether everything before the containers is done: steps to their end, those that stay to their
-/// start.
+/// Whether all init containers have succeeded and all sidecars have started.
 fn is_initialized(spec: &PodSpec, steps: &[ContainerStatus]) -> bool {
     let all = spec.init_containers.iter().flatten().zip(steps);
     all.into_iter().all(|(step, status)| {

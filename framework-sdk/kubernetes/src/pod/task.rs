@@ -65,7 +65,7 @@ pub(crate) fn unsupported(pod: &Pod) -> Option<String> {
     task_of(pod, &NodeFacts::default()).err().map(refusal)
 }
 
-/// Obstacles in one sentence that begins with a code.
+/// Joins obstacles into one message that starts with a reason code.
 pub(crate) fn refusal(obstacles: Obstacles) -> String {
     let all: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
     format!("{}: {}", mete_sdk::Code::Unsupported, all.join("; "))

@@ -106,7 +106,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// Says whether more is wanted.
+    /// Whether more is wanted.
     async fn write(&mut self, lines: impl IntoIterator<Item = LogLine>) -> bool {
         let mut text = Vec::new();
         for line in lines.into_iter().filter(|line| self.wanted.wants(line)) {

@@ -119,7 +119,7 @@ impl Shared {
         self.session.unacknowledged_run(&self.newest_run(uid)?)
     }
 
-    /// Says whether a pod's run is over and that has not been acknowledged yet.
+    /// Whether a pod's run is over and that has not been acknowledged yet.
     pub(crate) fn is_ending(&self, uid: &str) -> bool {
         let info = self.unacknowledged_run(uid);
         info.is_some_and(|info| info.phase.is_terminal())
