@@ -24,8 +24,8 @@ use rustix::process::Signal;
 
 use super::helpers::HelperSpawner;
 use super::processes::Processes;
-use super::record::{Record, nest};
-use super::run::shares_processes;
+use super::record::{Record, nest, shares_processes};
+
 use crate::isolate::Isolation;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::{RunDirectory, now_ms};
@@ -182,7 +182,7 @@ pub(crate) fn enforce_deadlines(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Says whether any process is left of the containers whose records are in a directory.
+/// Whether any process is left of the containers whose records are in a directory.
 pub(crate) fn has_containers(directory: &Path) -> bool {
     let mut runs = std::fs::read_dir(directory).into_iter().flatten().flatten();
     runs.any(|entry| {

@@ -17,9 +17,9 @@ use mete_sdk::model::ClassPath;
 use serde_json::{Map, Value, json};
 
 use crate::node_object::PREFIX;
-use crate::nodes::MANAGER;
 use crate::pod::resource_of;
 use crate::shared::Shared;
+use crate::util::MANAGER;
 
 const NAME: &str = "mete";
 
@@ -81,7 +81,7 @@ async fn follow(shared: &Shared) -> Result<(), String> {
     }
 }
 
-/// Says whether it is written.
+/// Whether it is written.
 async fn write(shared: &Shared, namespace: &str, mut quota: Value, revision: u64) -> bool {
     quota["metadata"]["annotations"][format!("{PREFIX}revision")] = revision.to_string().into();
     let quotas: Api<ResourceQuota> = Api::namespaced(shared.client.clone(), namespace);
