@@ -8,14 +8,14 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 
+use crate::cgroup::{EnforcementLevel, Isolation, PartLimits, disk_enforcement};
 use crate::config::Config;
 use crate::cri;
 use crate::discover::lock::{DirectoryLock, LockError};
 use crate::discover::part::{self, could_be_private, is_in_memory};
 use crate::discover::{Inventory, discover};
-use crate::isolate::{EnforcementLevel, Isolation, PartLimits, disk_enforcement};
+use crate::host::{StartError, binding, instance, inventory, state_dir};
 use crate::runtime::{spawn, view};
-use crate::shell::{StartError, binding, instance, inventory, state_dir};
 
 /// The result of one check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

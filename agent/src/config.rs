@@ -101,7 +101,7 @@ pub struct Config {
 /// The name and the rule that it broke.
 pub fn check_node_name(name: &str) -> Result<(), BadText> {
     mete_model::text::check_node_name(name)?;
-    crate::isolate::check_name(name).map_err(|_not_one_file| {
+    crate::cgroup::check_name(name).map_err(|_not_one_file| {
         let rule = "it is used as a file name, so it has no '/' and does not begin with '.'";
         BadText::new("node name", name, rule)
     })

@@ -1,7 +1,7 @@
 //! The node agent: reports a machine's resources, runs its tasks and sends their statuses.
 //!
 //! [`core`] is a pure state machine, [`driver`] is its event loop, and [`link`] is the stream to
-//! the leader. A [`driver::Host`] carries out the actions: [`shell`] on Linux, behind the `node`
+//! the leader. A [`driver::Host`] carries out the actions: [`host`] on Linux, behind the `node`
 //! feature, or [`fake`] on any platform. The crate knows nothing of quota, offers or Raft.
 
 pub mod contact;
@@ -11,7 +11,11 @@ pub mod fake;
 pub mod link;
 
 #[cfg(feature = "node")]
+pub mod api;
+#[cfg(feature = "node")]
 mod boot_file;
+#[cfg(feature = "node")]
+pub mod cgroup;
 #[cfg(feature = "node")]
 pub mod check;
 #[cfg(feature = "node")]
@@ -25,7 +29,7 @@ pub mod device;
 #[cfg(feature = "node")]
 pub mod discover;
 #[cfg(feature = "node")]
-pub mod isolate;
+pub mod host;
 #[cfg(feature = "node")]
 pub mod kubelet;
 #[cfg(feature = "node")]
@@ -34,7 +38,3 @@ pub mod records;
 pub mod removal;
 #[cfg(feature = "node")]
 pub mod runtime;
-#[cfg(feature = "node")]
-pub mod serve;
-#[cfg(feature = "node")]
-pub mod shell;

@@ -9,9 +9,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tonic::{Request, Response, Status};
 
 use super::Devices;
+use crate::api::authority;
 use crate::kubelet::deviceplugin::registration_server::{Registration, RegistrationServer};
 use crate::kubelet::deviceplugin::{Empty, RegisterRequest};
-use crate::serve::authority;
 
 const SOCKET: &str = "kubelet.sock";
 const VERSION: &str = "v1beta1";

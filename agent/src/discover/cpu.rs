@@ -7,7 +7,7 @@ use mete_model::topology::CoreKind;
 
 use super::files::Files;
 use super::{Core, DiscoverError};
-use crate::isolate::{Controller, Hierarchies, own_threads};
+use crate::cgroup::{Controller, Hierarchies, own_threads};
 
 const FOLDER: &str = "sys/devices/system/cpu";
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::cpu::{NODES, optional_list};
 use super::files::Files;
 use super::{DiscoverError, Memory, NumaNode, PagePool};
-use crate::isolate::{Controller, Hierarchies};
+use crate::cgroup::{Controller, Hierarchies};
 
 const MEMINFO: &str = "proc/meminfo";
 

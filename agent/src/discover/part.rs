@@ -416,7 +416,7 @@ fn living(path: &Path, is_away: bool) -> std::io::Result<Option<Part>> {
 
 /// The checks that do not depend on other agents.
 fn check(agent: &str, part: &Part, machine: &Inventory) -> Result<(), PartError> {
-    if crate::isolate::check_name(agent).is_err() {
+    if crate::cgroup::check_name(agent).is_err() {
         return Err(PartError::Name {
             agent: agent.to_owned(),
         });

@@ -8,7 +8,7 @@ use std::path::Path;
 use mete_proto::exec::{Exec, OOM_COUNTER, TaskFile};
 
 use super::Launch;
-use crate::isolate::{Controller, TaskCgroup};
+use crate::cgroup::{Controller, TaskCgroup};
 
 /// Writes the files of `exec` beside the task's log, and returns the launch that uses them.
 pub(super) fn prepare(launch: &Launch, exec: Exec, cgroup: &TaskCgroup) -> io::Result<Launch> {

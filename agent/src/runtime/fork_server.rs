@@ -24,7 +24,7 @@ use rustix::process::{
 };
 
 use super::spawn::{self, Detached};
-use crate::isolate::own_threads;
+use crate::cgroup::own_threads;
 
 /// The argument that starts the fork server instead of a shim.
 pub(crate) const SERVER_FLAG: &str = "--fork-server";

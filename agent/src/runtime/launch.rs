@@ -17,11 +17,11 @@ use super::leftovers::RUN_VARIABLE;
 use super::mailbox::Mailbox;
 use super::records::{MAX_BYTES, RunDirectory, cgroup_to_wire, limits_to_wire};
 use super::{Gate, GrantFile, Launch, exec, view};
-use crate::device::slice;
-use crate::isolate::{
+use crate::cgroup::{
     CgroupName, Controller, DeviceRule, Isolation, Limits, MIN_MEMORY, TaskCgroup, limit_disk,
     resctrl,
 };
+use crate::device::slice;
 
 /// Where a task's command is looked up unless it says otherwise.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

@@ -8,7 +8,7 @@ use rustix::process::{Signal, pidfd_send_signal};
 
 use super::identity::{self, ProcessStat, describe};
 use super::{RunName, StuckProcess};
-use crate::isolate::{Isolation, TaskCgroup};
+use crate::cgroup::{Isolation, TaskCgroup};
 
 /// The variable that marks every process of a run.
 pub(crate) const RUN_VARIABLE: &str = "METE_RUN";

@@ -22,9 +22,9 @@ use mete_model::ContainerGroup;
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
 use tokio::sync::mpsc;
 
+use crate::cgroup::Limits;
+pub use crate::cgroup::{CgroupStats, OutOfMemory};
 use crate::device::Edits;
-use crate::isolate::Limits;
-pub use crate::isolate::{CgroupStats, OutOfMemory};
 
 pub mod contact;
 pub mod frame;

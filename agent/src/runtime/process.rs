@@ -22,8 +22,8 @@ use super::{
     Events, FoundRun, FoundState, Launch, RunName, Runtime, RuntimeError, RuntimeEvent, Stop,
 };
 use super::{found, reconcile, supervise};
+use crate::cgroup::Isolation;
 use crate::discover::part::private_directory;
-use crate::isolate::Isolation;
 
 pub(crate) mod sessions;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::RunName;
 use super::process::Shared;
 use super::records::{cgroup_from_wire, limits_from_wire};
-use crate::isolate::Reconciled;
+use crate::cgroup::Reconciled;
 
 /// The maximum log lines of each kind per pass.
 const MAX_LINES: usize = 16;

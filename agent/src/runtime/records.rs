@@ -26,7 +26,7 @@ use prost::Message;
 use rustix::fs::{FlockOperation, flock};
 
 use super::{Ended, Ending, RunName};
-use crate::isolate::{CgroupStats, CgroupV1, Controller, DeviceRule, Limits, TaskCgroup};
+use crate::cgroup::{CgroupStats, CgroupV1, Controller, DeviceRule, Limits, TaskCgroup};
 use crate::removal;
 
 /// The maximum size of a record, for reading and writing.

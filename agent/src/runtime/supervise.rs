@@ -22,7 +22,7 @@ use super::records::{RunDirectory, cgroup_from_wire, ended_from_wire};
 use super::{
     Ended, Ending, FoundState, Launch, RunName, RuntimeEvent, Stop, StuckProcess, found, reconcile,
 };
-use crate::isolate::TaskCgroup;
+use crate::cgroup::TaskCgroup;
 
 /// How long to retry removing an empty cgroup.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -13,7 +13,7 @@ use mete_proto::internal::v1::{ShimMount, ShimSpec, ShimView};
 
 use super::Launch;
 use super::spawn::can_create_namespaces;
-use crate::isolate::{Enforcement, EnforcementLevel};
+use crate::cgroup::{Enforcement, EnforcementLevel};
 use crate::removal;
 
 /// What tasks of an agent see.

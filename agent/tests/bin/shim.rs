@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use mete_agent::cgroup::{Isolation, PartLimits};
 use mete_agent::config::Config;
 use mete_agent::cri::{CriConfig, CriRuntime, Socket};
 use mete_agent::device::Plugins;
 use mete_agent::driver::AgentState;
-use mete_agent::isolate::{Isolation, PartLimits};
 use mete_agent::runtime::contact::ContactFile;
 use mete_agent::runtime::process::{ProcessConfig, ProcessRuntime};
 use mete_agent::runtime::{FoundState, Launch, RunName, Runtime, RuntimeEvent};
@@ -71,7 +71,7 @@ fn node(texts: &[String]) {
         let program = std::env::current_exe().expect("this program");
         config.shim = Some((program, vec!["__shim".into()]));
         let changes = tokio::sync::watch::Sender::new(AgentState::default());
-        Box::pin(mete_agent::shell::run(
+        Box::pin(mete_agent::host::run(
             config,
             Some(listener),
             changes,

@@ -11,7 +11,7 @@ use mete_agent::discover::cpu::parse_list;
 use mete_agent::discover::files::Files;
 use mete_agent::discover::part::Part;
 use mete_agent::discover::{Roots, look_at};
-use mete_agent::shell::offered;
+use mete_agent::host::offered;
 use mete_model::topology::{Core, CoreKind};
 use mete_model::{
     Bytes, ClassPath, CpuSet, Device, DeviceId, DeviceWant, Inventory, NodeMemory, Resources,

@@ -19,7 +19,7 @@ use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
 use super::init::Namespaces;
 use super::system;
-use crate::isolate::{Isolation, TaskCgroup, resctrl};
+use crate::cgroup::{Isolation, TaskCgroup, resctrl};
 use crate::runtime::launch::DISK;
 use crate::runtime::{frame, spawn};
 
@@ -230,7 +230,7 @@ pub(super) fn failure(reported: &[u8], command: &[String]) -> Option<LaunchFailu
 
 fn enter(cgroup: &TaskCgroup, in_cgroup: bool) -> Result<(), Failed> {
     let isolation = Isolation::detached();
-    let failed = |error: crate::isolate::IsolateError| {
+    let failed = |error: crate::cgroup::IsolateError| {
         (
             "enter cgroup".to_owned(),
             io::Error::other(error.to_string()),

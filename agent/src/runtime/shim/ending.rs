@@ -4,7 +4,7 @@ use mete_proto::internal::v1::{ExitRecord, LaunchFailure, ShimSpec, exit_record}
 use rustix::process::WaitStatus;
 
 use super::system;
-use crate::isolate::CgroupStats;
+use crate::cgroup::CgroupStats;
 use crate::runtime::records::{now_ms, stats_to_wire};
 
 /// How a process ended.

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 
-use crate::isolate::{Isolation, TaskCgroup};
+use crate::cgroup::{Isolation, TaskCgroup};
 use crate::runtime::identity::{self, ProcessStat};
 
 /// A bound on one walk: more processes than any pids limit lets a task have.
@@ -38,7 +38,7 @@ impl Processes {
     }
 
     /// What the kernel counted.
-    pub(super) fn facts(&self) -> crate::isolate::CgroupStats {
+    pub(super) fn facts(&self) -> crate::cgroup::CgroupStats {
         self.isolation.facts(&self.cgroup)
     }
 

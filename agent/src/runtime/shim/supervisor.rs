@@ -30,7 +30,7 @@ use super::log::LogWriter;
 use super::processes::Processes;
 use super::sessions::Sessions;
 use super::system::Signals;
-use crate::isolate::Isolation;
+use crate::cgroup::Isolation;
 use crate::runtime::identity::{ProcessStat, describe};
 use crate::runtime::logs::Stream;
 use crate::runtime::records::{RunDirectory, cgroup_from_wire, now_ms};

@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use mete_agent::api::podresources;
 use mete_agent::driver::{LedgerSnapshot, Query};
 use mete_agent::kubelet::podresources::pod_resources_lister_client::PodResourcesListerClient;
 use mete_agent::kubelet::podresources::{
     AllocatableResourcesRequest, ContainerDevices, GetPodResourcesRequest, ListPodResourcesRequest,
 };
-use mete_agent::serve::podresources;
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use mete_agent::isolate::{Controller, Isolation, TaskCgroup};
+use mete_agent::cgroup::{Controller, Isolation, TaskCgroup};
 use mete_agent::runtime::records::{RunDirectory, cgroup_from_wire};
 use mete_agent::runtime::{Ending, FoundState, RunName, Runtime, Stop};
 

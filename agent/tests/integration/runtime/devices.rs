@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mete_agent::device::NodeEdit;
-use mete_agent::isolate::{
+use mete_agent::cgroup::{
     Controller, EnforcementLevel, Hierarchies, Isolation, KernelFiles, PartLimits,
 };
+use mete_agent::device::NodeEdit;
 use mete_agent::runtime::records::{RunDirectory, cgroup_from_wire, limits_from_wire};
 use mete_agent::runtime::{Ending, Runtime, Stop};
 use mete_test_support::pages::Pages;

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use mete_agent::isolate::{DiskLimit, EnforcementLevel, disk_enforcement};
+use mete_agent::cgroup::{DiskLimit, EnforcementLevel, disk_enforcement};
 use mete_agent::runtime::{Ending, Launch, Runtime, TaskUser};
 use mete_test_support::QuotaDisk;
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use mete_agent::isolate::Controller;
+use mete_agent::cgroup::Controller;
 use mete_agent::runtime::identity::ProcessStat;
 use mete_agent::runtime::records::RunDirectory;
 use mete_agent::runtime::{Ending, FoundState, Runtime, RuntimeEvent, Stop};

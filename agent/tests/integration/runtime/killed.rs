@@ -5,7 +5,7 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use mete_agent::checkpoint::Checkpoint;
-use mete_agent::shell::remove_groups;
+use mete_agent::host::remove_groups;
 use mete_model::{CpuSet, Exit, TaskPhase};
 use mete_proto::convert::{At, Faults, read_resources};
 use mete_proto::node::v1::LedgerRequest;

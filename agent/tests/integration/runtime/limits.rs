@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use mete_agent::isolate::{CgroupName, Controller, Limits};
+use mete_agent::cgroup::{CgroupName, Controller, Limits};
 use mete_agent::runtime::{Ending, OutOfMemory, Runtime, Stop, TaskUser};
 use mete_test_support::skip;
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mete_agent::isolate::{
+use mete_agent::cgroup::{
     EnforcementLevel, Hierarchies, Isolation, KernelFiles, Limits, PartLimits,
 };
 use mete_agent::runtime::process::{ProcessConfig, ProcessRuntime};

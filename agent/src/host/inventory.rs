@@ -9,12 +9,12 @@ use mete_model::{
 
 use super::foreign_pages::ForeignPages;
 use super::topology;
+use crate::cgroup::{self, EnforcementLevel};
 use crate::config::Config;
 use crate::device::{self, Listed};
 use crate::discover::cpu::format_list;
 use crate::discover::part::{MIN_MEMORY_BYTES, Part};
 use crate::discover::{self, Core};
-use crate::isolate::{self, EnforcementLevel};
 
 /// Memory that is reserved for the host unless the configuration says otherwise.
 const RESERVED_MEMORY: u64 = 1 << 30;

@@ -32,13 +32,13 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
+use crate::cgroup::Isolation;
 use crate::contact::BootTime;
 use crate::core::{Event, KillTask, Record, ResizeTask, RunEnd, RunKey, StartTask};
 use crate::cri::Answering;
 use crate::device::Edits;
 use crate::discover::cpu::format_list;
 use crate::driver::Host;
-use crate::isolate::Isolation;
 use crate::records::to_entry;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::now_ms;

@@ -17,6 +17,7 @@ use crate::core::LedgerRow;
 use crate::cri::CriRuntime;
 use crate::device::of_plugin;
 use crate::driver::{self, LedgerSnapshot, Query};
+use crate::host::run_name;
 use crate::kubelet::podresources::pod_resources_lister_server::{
     PodResourcesLister, PodResourcesListerServer,
 };
@@ -25,7 +26,6 @@ use crate::kubelet::podresources::{
     ContainerResources, GetPodResourcesRequest, GetPodResourcesResponse, ListPodResourcesRequest,
     ListPodResourcesResponse, NumaNode, PodResources, TopologyInfo,
 };
-use crate::shell::run_name;
 
 /// Labels by which a task says which pod it is.
 const POD: &str = "pod";

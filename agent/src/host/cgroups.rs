@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
+use crate::cgroup::{Isolation, PartLimits};
 use crate::checkpoint::Checkpoint;
-use crate::isolate::{Isolation, PartLimits};
 
 /// Longest time for the last shims to leave.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,8 +64,8 @@ mod tests {
         assert_eq!(name("n1", one), "n1-00000010");
         assert_ne!(name("n1", one), name("n1", other));
         let long = "\u{e4}".repeat(127);
-        assert!(crate::isolate::check_name(&long).is_ok());
-        assert!(crate::isolate::check_name(&name(&long, one)).is_ok());
+        assert!(crate::cgroup::check_name(&long).is_ok());
+        assert!(crate::cgroup::check_name(&name(&long, one)).is_ok());
         assert_ne!(name(&long, one), name(&long, other));
     }
 }

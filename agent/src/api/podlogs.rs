@@ -20,9 +20,9 @@ use prost::Message;
 
 use super::podresources::pod_of;
 use crate::cri::{Board, Entry};
+use crate::host::{log_directory, run_name};
 use crate::records::read_description;
 use crate::runtime::logs::{CONTAINERS, CURRENT};
-use crate::shell::{log_directory, run_name};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -10,9 +10,9 @@ use mete_model::{Resources, Span};
 use prost::Message;
 use serde_json::json;
 
+use crate::cgroup::{DiskLimit, Limits};
 use crate::core::{RunKey, StartTask};
 use crate::device::Edits;
-use crate::isolate::{DiskLimit, Limits};
 use crate::records;
 use crate::runtime::{Gate, GrantFile, Launch, ResourceLimit, RunName, user};
 

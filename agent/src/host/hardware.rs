@@ -13,11 +13,11 @@ use tokio::time::MissedTickBehavior;
 
 use super::foreign_pages::ForeignPages;
 use super::inventory;
+use crate::cgroup::{Enforcement, Isolation};
 use crate::config::Config;
 use crate::device::Listed;
 use crate::discover::part::Part;
 use crate::discover::{self, Fingerprint, Roots};
-use crate::isolate::{Enforcement, Isolation};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

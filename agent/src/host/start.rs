@@ -30,6 +30,11 @@ use super::run_devices::RunDevices;
 use super::runtimes::Runtimes;
 use super::store::{SharedStore, Store};
 use super::{NodeHost, cgroups, launch, run_devices, state_dir, sweep};
+use crate::api::node_api::{NodeApi, routes};
+use crate::cgroup::{
+    Controller, Enforcement, EnforcementLevel, Interrupts, Isolation, PartLimits, disk_enforcement,
+    resctrl,
+};
 use crate::config::Config;
 use crate::core::{AgentCore, Found, FoundState, RunKey};
 use crate::cri::{CriConfig, CriRuntime};
@@ -38,16 +43,11 @@ use crate::discover::DiscoverError;
 use crate::discover::lock::LockError;
 use crate::discover::part::{Part, PartError};
 use crate::driver::{self, AgentState, Channels, Host, Query, drive};
-use crate::isolate::{
-    Controller, Enforcement, EnforcementLevel, Interrupts, Isolation, PartLimits, disk_enforcement,
-    resctrl,
-};
 use crate::link::{Identity, LinkSettings, Rejection, link};
 use crate::records::read_description;
 use crate::runtime::contact::ContactFile;
 use crate::runtime::process::{ProcessConfig, ProcessRuntime};
 use crate::runtime::{self, Runtime, RuntimeError, view};
-use crate::serve::node_api::{NodeApi, routes};
 
 /// Old task directories are looked for this often.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
