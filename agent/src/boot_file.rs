@@ -5,7 +5,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::discover::part::private_directory;
+use crate::private_dir::private_directory;
 
 /// A list of lines, stored with the boot id.
 #[derive(Debug)]

@@ -24,6 +24,7 @@ use uuid::Uuid;
 
 mod entry;
 mod format;
+pub mod records;
 #[cfg(test)]
 mod tests;
 

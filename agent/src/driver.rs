@@ -14,8 +14,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::contact::{BootTime, LeaderContact};
-use crate::core::{Action, AgentCore, Event, HeldRun, Record, ResizeTask, RunKey, StartTask};
-use crate::link::{FromLink, ToLink};
+use crate::core::{Action, AgentCore, Event, Record, ResizeTask, RunKey, StartTask};
+use crate::link::{FromLink, Hello, ToLink};
 
 /// The maximum events per iteration from each of link and host. A link message is never split.
 const MAX_EVENTS: usize = 1024;
@@ -237,15 +237,6 @@ fn take<H: Host>(
         }
         FromLink::Events(list) => events.extend(list),
     }
-}
-
-/// The first message of a stream.
-#[derive(Clone, Debug)]
-pub struct Hello {
-    /// What the machine has.
-    pub inventory: mete_model::Inventory,
-    /// Every run there is.
-    pub held: Vec<HeldRun>,
 }
 
 fn answer(core: &AgentCore, query: Query) {

@@ -3,18 +3,19 @@
 //! It carries out the core's actions and translates runtime events into core events. It also
 //! watches free disk space, hardware changes and grants that cannot be enforced.
 
-pub(crate) mod binding;
+mod binding;
 mod cgroups;
+pub mod check;
 mod ending;
 mod foreign_pages;
 mod hardware;
-pub(crate) mod instance;
-pub(crate) mod inventory;
+mod instance;
+mod inventory;
 mod launch;
 mod run_devices;
 mod runtimes;
 mod start;
-pub(crate) mod state_dir;
+mod state_dir;
 mod store;
 mod sweep;
 mod topology;
@@ -33,20 +34,20 @@ use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::cgroup::Isolation;
+use crate::checkpoint::records::to_entry;
 use crate::contact::BootTime;
 use crate::core::{Event, KillTask, Record, ResizeTask, RunEnd, RunKey, StartTask};
+use crate::cpu_list::format_list;
 use crate::cri::Answering;
 use crate::device::Edits;
-use crate::discover::cpu::format_list;
 use crate::driver::Host;
-use crate::records::to_entry;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::now_ms;
 use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop};
+use crate::task_dir::{END_FILE, log_directory, run_name, task_directory};
 
 pub use self::cgroups::remove_groups;
 pub use self::inventory::{ReserveError, offered};
-pub use self::launch::{log_directory, run_name, task_directory};
 pub use self::start::{StartError, run};
 
 use self::hardware::Hardware;
@@ -64,9 +65,6 @@ const DISK_CHECK: Duration = Duration::from_secs(2);
 /// meanwhile, and new requests wait.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
 const FULL_DISK_TRIES: u32 = 300;
-
-/// Name of the file in a task's directory that says how its run ended.
-pub(crate) const END_FILE: &str = "end";
 
 #[derive(Debug)]
 struct NodeHost {

@@ -1,6 +1,8 @@
 //! The kubelet's local gRPC APIs, which the agent serves so that plugins and monitoring tools work
 //! unchanged.
 
+pub mod authority;
+
 /// Generated from `proto/kubelet/*.proto`.
 #[allow(
     missing_docs,

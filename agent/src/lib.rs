@@ -17,11 +17,11 @@ mod boot_file;
 #[cfg(feature = "node")]
 pub mod cgroup;
 #[cfg(feature = "node")]
-pub mod check;
-#[cfg(feature = "node")]
 pub mod checkpoint;
 #[cfg(feature = "node")]
 pub mod config;
+#[cfg(feature = "node")]
+pub mod cpu_list;
 #[cfg(feature = "node")]
 pub mod cri;
 #[cfg(feature = "node")]
@@ -33,8 +33,12 @@ pub mod host;
 #[cfg(feature = "node")]
 pub mod kubelet;
 #[cfg(feature = "node")]
-pub mod records;
+mod private_dir;
 #[cfg(feature = "node")]
 pub mod removal;
 #[cfg(feature = "node")]
 pub mod runtime;
+#[cfg(feature = "node")]
+pub mod subprocess;
+#[cfg(feature = "node")]
+mod task_dir;

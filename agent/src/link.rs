@@ -29,8 +29,7 @@ use tonic::Streaming;
 use tonic_types::StatusExt;
 
 use self::refusals::RejectionPolicy;
-use crate::core::Event;
-use crate::driver::Hello;
+use crate::core::{Event, HeldRun};
 
 const MAX_UNSENT: usize = 64;
 
@@ -76,6 +75,15 @@ impl LinkSettings {
     pub fn new(masters: Vec<String>, dial: SharedDial) -> Self {
         Self { masters, dial }
     }
+}
+
+/// The first message of a stream.
+#[derive(Clone, Debug)]
+pub struct Hello {
+    /// What the machine has.
+    pub inventory: Inventory,
+    /// Every run there is.
+    pub held: Vec<HeldRun>,
 }
 
 /// A message from the link to the loop.

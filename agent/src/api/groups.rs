@@ -26,10 +26,10 @@ use super::node_api::NodeApi;
 use super::refusal::{invalid, invalid_field, refuse};
 use super::sessions::{ForwardStream, carry, first, no_begin, refused};
 use crate::cri::{CriRuntime, Entry, last_state};
-use crate::host::run_name;
 use crate::link::read_key;
 use crate::runtime::records::now_ms;
 use crate::runtime::session::MAX_CHUNKS;
+use crate::task_dir::run_name;
 
 /// The request size limit. A secret or config map has at most one megabyte.
 const MAX_REQUEST_BYTES: usize = 16 << 20;

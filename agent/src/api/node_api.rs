@@ -31,10 +31,10 @@ use super::sessions::{ForwardStream, SessionRelay, SessionStream};
 use crate::core::{LedgerRow, RunKey};
 use crate::cri::CriRuntime;
 use crate::driver::{self, LedgerSnapshot, Query};
-use crate::host::{END_FILE, log_directory, run_name, task_directory};
 use crate::link::read_key;
 use crate::runtime::logs::{self, Begin, LogReader, Position};
 use crate::runtime::{RunName, Sessions};
+use crate::task_dir::{END_FILE, log_directory, run_name, task_directory};
 
 /// How often a follower looks for more.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

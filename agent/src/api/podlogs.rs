@@ -19,10 +19,10 @@ use mete_proto::internal::v1::CheckpointRun;
 use prost::Message;
 
 use super::podresources::pod_of;
+use crate::checkpoint::records::read_description;
 use crate::cri::{Board, Entry};
-use crate::host::{log_directory, run_name};
-use crate::records::read_description;
 use crate::runtime::logs::{CONTAINERS, CURRENT};
+use crate::task_dir::{log_directory, run_name};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -12,12 +12,11 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
-use super::authority;
 use crate::core::LedgerRow;
 use crate::cri::CriRuntime;
 use crate::device::of_plugin;
 use crate::driver::{self, LedgerSnapshot, Query};
-use crate::host::run_name;
+use crate::kubelet::authority;
 use crate::kubelet::podresources::pod_resources_lister_server::{
     PodResourcesLister, PodResourcesListerServer,
 };
@@ -26,6 +25,7 @@ use crate::kubelet::podresources::{
     ContainerResources, GetPodResourcesRequest, GetPodResourcesResponse, ListPodResourcesRequest,
     ListPodResourcesResponse, NumaNode, PodResources, TopologyInfo,
 };
+use crate::task_dir::run_name;
 
 /// Labels by which a task says which pod it is.
 const POD: &str = "pod";

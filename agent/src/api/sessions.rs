@@ -25,12 +25,12 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::node_api::NodeApi;
 use super::refusal::{invalid_field, refuse};
-use crate::host::run_name;
 use crate::runtime::session::{
     Exec, MAX_CHUNK_BYTES, MAX_CHUNKS, Pipe, Session, SessionError, SessionInput as Input,
     SessionOutput as Output, WindowSize as Size,
 };
 use crate::runtime::{RunName, Sessions};
+use crate::task_dir::run_name;
 
 /// The limit for all tasks together.
 const MAX_SESSIONS: usize = 1_000;

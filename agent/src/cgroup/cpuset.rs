@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::files::CgroupFiles;
 use super::limits::{self, Setting};
 use super::{Controller, Difference, IsolateError, TaskCgroup};
-use crate::discover::cpu::{format_list, parse_list};
+use crate::cpu_list::{format_list, parse_list};
 
 pub(super) const CPUS: &str = "cpuset.cpus";
 pub(super) const MEMS: &str = "cpuset.mems";

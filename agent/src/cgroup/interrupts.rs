@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use crate::boot_file::BootFile;
-use crate::discover::cpu::{format_list, parse_list};
+use crate::cpu_list::{format_list, parse_list};
 
 const NAME: &str = "interrupts";
 const FILE: &str = "smp_affinity_list";

@@ -161,7 +161,7 @@ pub(super) fn quota_us(cpu_milli: u64) -> u64 {
 /// CPU numbers as the kernel writes them: "0-3,8".
 #[must_use]
 pub(super) fn ranges(cores: &[u32]) -> String {
-    crate::discover::cpu::format_list(cores)
+    crate::cpu_list::format_list(cores)
 }
 
 fn whole_pages(bytes: u64) -> u64 {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::registry::Registry;
 use super::{Difference, IsolateError, Isolation, TaskCgroup, V1, cpuset, numa};
-use crate::discover::cpu::parse_list;
+use crate::cpu_list::parse_list;
 
 /// The result of one reconciliation.
 #[derive(Debug, Default)]

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::numa::Numa;
 use super::{ContainerCpus, IsolateError, Limits, TaskCgroup};
-use crate::discover::cpu::format_list;
+use crate::cpu_list::format_list;
 
 /// The CPU sets of everything without exclusive cores. An empty set is never written.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -626,7 +626,7 @@ impl Cgroups for V1 {
 
 /// Parses a CPU list, treating invalid text as empty.
 fn cpus(text: &str) -> BTreeSet<u32> {
-    crate::discover::cpu::parse_list(text).unwrap_or_default()
+    crate::cpu_list::parse_list(text).unwrap_or_default()
 }
 
 /// Whether a run needs a directory of its own for this controller: making one costs time.

@@ -354,7 +354,7 @@ impl Cgroups for V2 {
             .files
             .read(&self.top().join("cpuset.cpus.effective"))
             .ok()?;
-        crate::discover::cpu::parse_list(&text).ok()
+        crate::cpu_list::parse_list(&text).ok()
     }
 
     fn share(

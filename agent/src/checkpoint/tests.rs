@@ -267,7 +267,9 @@ fn each_life_of_an_agent_has_a_topology_epoch_above_those_before() {
 #[test]
 fn an_epoch_that_rose_while_the_agent_ran_is_never_said_again() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let rose = |epoch| crate::records::to_entry(&crate::core::Record::Epoch(epoch)).to_record();
+    let rose = |epoch| {
+        crate::checkpoint::records::to_entry(&crate::core::Record::Epoch(epoch)).to_record()
+    };
     let (mut checkpoint, _) = open(directory.path());
     checkpoint.append(&[rose(5)]).expect("room");
     drop(checkpoint);

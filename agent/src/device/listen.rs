@@ -9,7 +9,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tonic::{Request, Response, Status};
 
 use super::Devices;
-use crate::api::authority;
+use crate::kubelet::authority;
 use crate::kubelet::deviceplugin::registration_server::{Registration, RegistrationServer};
 use crate::kubelet::deviceplugin::{Empty, RegisterRequest};
 

@@ -8,6 +8,7 @@ use mete_model::topology::CoreKind;
 use super::files::Files;
 use super::{Core, DiscoverError};
 use crate::cgroup::{Controller, Hierarchies, own_threads};
+use crate::cpu_list::{format_list, parse_list};
 
 const FOLDER: &str = "sys/devices/system/cpu";
 
@@ -16,60 +17,6 @@ pub(super) const ONLINE: &str = "sys/devices/system/cpu/online";
 
 /// The list of NUMA nodes that are online.
 pub(super) const NODES: &str = "sys/devices/system/node/online";
-
-/// Bounds the memory that a damaged file can make the parser allocate.
-const MAX_CPUS: u32 = 65_536;
-
-/// Parses a kernel CPU list such as `0-3,8`. Empty text is the empty list.
-///
-/// # Errors
-/// Returns the invalid element.
-pub fn parse_list(text: &str) -> Result<BTreeSet<u32>, String> {
-    let mut numbers = BTreeSet::new();
-    for piece in text
-        .trim()
-        .split(',')
-        .map(str::trim)
-        .filter(|piece| !piece.is_empty())
-    {
-        let (first, last) = piece.split_once('-').unwrap_or((piece, piece));
-        let (Ok(first), Ok(last)) = (first.parse::<u32>(), last.parse::<u32>()) else {
-            return Err(piece.to_owned());
-        };
-        if first > last || last >= MAX_CPUS {
-            return Err(piece.to_owned());
-        }
-        numbers.extend(first..=last);
-    }
-    Ok(numbers)
-}
-
-/// The shortest kernel list of these numbers.
-#[must_use]
-pub fn format_list<'a>(numbers: impl IntoIterator<Item = &'a u32>) -> String {
-    let sorted: BTreeSet<u32> = numbers.into_iter().copied().collect();
-    let mut pieces: Vec<String> = Vec::new();
-    let mut run: Option<(u32, u32)> = None;
-    let piece = |(first, last): (u32, u32)| {
-        if first == last {
-            first.to_string()
-        } else {
-            format!("{first}-{last}")
-        }
-    };
-    for number in sorted {
-        run = match run {
-            Some((first, last)) if last.checked_add(1) == Some(number) => Some((first, number)),
-            Some(done) => {
-                pieces.push(piece(done));
-                Some((number, number))
-            }
-            None => Some((number, number)),
-        };
-    }
-    pieces.extend(run.map(piece));
-    pieces.join(",")
-}
 
 /// The online CPUs of a machine and those of them that may be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -243,32 +190,4 @@ fn own_cpuset() -> Option<BTreeSet<u32>> {
     let mut groups = home.base.ancestors();
     let text = groups.find_map(|at| std::fs::read_to_string(at.join(file)).ok())?;
     parse_list(&text).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    #[test]
-    fn lists_without_meaning_are_refused_with_the_piece_at_fault() {
-        for (text, piece) in [("0-3,x", "x"), ("3-1", "3-1"), ("0-99999999", "0-99999999")] {
-            assert_eq!(parse_list(text), Err(piece.to_owned()), "{text}");
-        }
-    }
-
-    #[test]
-    fn kernel_text_with_a_line_end_and_an_empty_file_are_lists() {
-        assert_eq!(parse_list("0-1,4\n").map(|list| list.len()), Ok(3));
-        assert_eq!(parse_list("\n").map(|list| list.len()), Ok(0));
-    }
-
-    proptest! {
-        #[test]
-        fn a_list_survives_being_written_and_read(
-            numbers in prop::collection::btree_set(0_u32..5000, 0..60)
-        ) {
-            prop_assert_eq!(parse_list(&format_list(&numbers)), Ok(numbers));
-        }
-    }
 }

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::cpu::parse_list;
 use super::files::Files;
+use crate::cpu_list::parse_list;
 
 /// Read through PID 1's root, because the agent may be in another mount namespace.
 const STATE: &str = "proc/1/root/var/lib/kubelet/cpu_manager_state";

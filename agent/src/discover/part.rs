@@ -5,16 +5,17 @@
 //! different users do not see each other's shares.
 
 use std::collections::BTreeSet;
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Read, Seek, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Access, FlockOperation, access, flock};
+use rustix::fs::{FlockOperation, flock};
 
 use super::Inventory;
-use super::cpu::{format_list, parse_list};
 use super::lock::is_held;
+use crate::cpu_list::{format_list, parse_list};
+use crate::private_dir::{could_be_private, private_directory};
 
 /// The smallest part of a machine: milli-CPUs.
 pub const MIN_CPU_MILLI: u64 = 10;
@@ -265,42 +266,6 @@ pub fn is_in_memory(path: &Path) -> bool {
     there
         .and_then(|above| rustix::fs::statfs(above).ok())
         .is_some_and(|found| u64::try_from(found.f_type) == Ok(TMPFS))
-}
-
-/// Makes `directory` private to this user, or refuses one that is somebody else's.
-///
-/// # Errors
-/// It cannot be made, or is not a directory of this user.
-pub fn private_directory(directory: &Path) -> std::io::Result<()> {
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(directory)?;
-    is_private(directory)
-}
-
-/// Checks whether [`private_directory`] would succeed, without side effects.
-///
-/// # Errors
-/// The same as for [`private_directory`].
-pub fn could_be_private(directory: &Path) -> std::io::Result<()> {
-    let above = directory.ancestors().find(|above| above.exists());
-    match above {
-        Some(above) if above == directory => is_private(directory),
-        Some(above) if !above.is_dir() => Err(ErrorKind::NotADirectory.into()),
-        Some(above) => Ok(access(above, Access::WRITE_OK | Access::EXEC_OK)?),
-        None => Err(ErrorKind::NotFound.into()),
-    }
-}
-
-fn is_private(directory: &Path) -> std::io::Result<()> {
-    let found = std::fs::symlink_metadata(directory)?;
-    let own = found.uid() == rustix::process::geteuid().as_raw();
-    if found.is_dir() && own && found.mode() & 0o022 == 0 {
-        return Ok(());
-    }
-    let text = "is not a directory that only this user may write";
-    Err(std::io::Error::new(ErrorKind::PermissionDenied, text))
 }
 
 fn io<'a>(what: &'static str, path: &'a Path) -> impl FnOnce(std::io::Error) -> PartError + 'a {

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 
 use uuid::Uuid;
 
-use super::part::{is_in_memory, private_directory, private_memory};
+use super::part::{is_in_memory, private_memory};
+use crate::private_dir::private_directory;
 use crate::removal;
 
 /// The name prefix of the directories in memory.

@@ -173,7 +173,7 @@ impl Hardware {
 fn warn_of_kubelet(machine: &discover::Inventory, before: &BTreeSet<u32>) {
     let now = &machine.kubelets_cpus;
     if now != before && !now.is_empty() {
-        let cpus = discover::cpu::format_list(now);
+        let cpus = crate::cpu_list::format_list(now);
         tracing::warn!(
             cpus,
             "a kubelet on this machine has assigned these CPUs to its containers; they are not \

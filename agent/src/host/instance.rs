@@ -9,13 +9,13 @@ use uuid::Uuid;
 use super::binding::Host;
 use super::start::{StartError, state};
 use super::{inventory, state_dir};
+use crate::checkpoint::records::Folded;
 use crate::checkpoint::{Checkpoint, Recovered};
 use crate::config::{Config, check_node_name};
 use crate::cri::clock;
 use crate::discover::lock::{DirectoryLock, LockError};
 use crate::discover::part::{self, PartClaim};
 use crate::discover::{self, Inventory};
-use crate::records::Folded;
 use crate::runtime::records::RunDirectory;
 
 /// The directory of container run records inside the run directory. No run can have this name.

@@ -11,8 +11,8 @@ use super::foreign_pages::ForeignPages;
 use super::topology;
 use crate::cgroup::{self, EnforcementLevel};
 use crate::config::Config;
+use crate::cpu_list::format_list;
 use crate::device::{self, Listed};
-use crate::discover::cpu::format_list;
 use crate::discover::part::{MIN_MEMORY_BYTES, Part};
 use crate::discover::{self, Core};
 

@@ -11,10 +11,11 @@ use prost::Message;
 use serde_json::json;
 
 use crate::cgroup::{DiskLimit, Limits};
-use crate::core::{RunKey, StartTask};
+use crate::checkpoint::records;
+use crate::core::StartTask;
 use crate::device::Edits;
-use crate::records;
-use crate::runtime::{Gate, GrantFile, Launch, ResourceLimit, RunName, user};
+use crate::runtime::{Gate, GrantFile, Launch, ResourceLimit, user};
+use crate::task_dir::{run_name, task_directory};
 
 /// The node's defaults and capabilities that affect a launch.
 #[derive(Clone, Debug)]
@@ -56,25 +57,6 @@ pub(super) fn pids_limit(set: u32) -> u32 {
         .min()
         .unwrap_or(KERNEL_DEFAULT)
         / 2
-}
-
-/// The name of a run in the file system.
-#[must_use]
-pub fn run_name(key: &RunKey) -> RunName {
-    let framework = key.framework.to_string();
-    RunName::for_run(&framework, key.run.task.as_str(), key.run.attempt)
-}
-
-/// Where a run's own files are.
-#[must_use]
-pub fn task_directory(state_directory: &Path, run: &RunName) -> PathBuf {
-    state_directory.join("tasks").join(run.as_str())
-}
-
-/// Where a run's logs are.
-#[must_use]
-pub fn log_directory(state_directory: &Path, run: &RunName) -> PathBuf {
-    task_directory(state_directory, run).join("log")
 }
 
 /// Builds the launch of a run.

@@ -16,13 +16,13 @@ use tokio::time::{Instant, timeout_at};
 use super::store::SharedStore;
 use crate::api::{podlogs, podresources};
 use crate::checkpoint::Entry;
+use crate::checkpoint::records::{Folded, given_devices};
 use crate::config::Config;
 use crate::core::{Ending, Event, Found, KillTask, RunEnd, RunKey, StartTask};
 use crate::cri::CriRuntime;
 use crate::device::{self, Devices, Edits, Listed, NotReady, Plugins};
 use crate::discover::part::Part;
 use crate::driver::Query;
-use crate::records::{Folded, given_devices};
 
 const QUEUE: usize = 64;
 /// The minimum and maximum interval between device list updates. Each update rescinds the node's

@@ -35,6 +35,7 @@ use crate::cgroup::{
     Controller, Enforcement, EnforcementLevel, Interrupts, Isolation, PartLimits, disk_enforcement,
     resctrl,
 };
+use crate::checkpoint::records::read_description;
 use crate::config::Config;
 use crate::core::{AgentCore, Found, FoundState, RunKey};
 use crate::cri::{CriConfig, CriRuntime};
@@ -44,7 +45,6 @@ use crate::discover::lock::LockError;
 use crate::discover::part::{Part, PartError};
 use crate::driver::{self, AgentState, Channels, Host, Query, drive};
 use crate::link::{Identity, LinkSettings, Rejection, link};
-use crate::records::read_description;
 use crate::runtime::contact::ContactFile;
 use crate::runtime::process::{ProcessConfig, ProcessRuntime};
 use crate::runtime::{self, Runtime, RuntimeError, view};
@@ -315,7 +315,7 @@ fn held(
     home: &Path,
     view: Enforcement,
 ) -> (Vec<Enforcement>, launch::LaunchDefaults) {
-    for row in crate::check::unmet(config) {
+    for row in super::check::unmet(config) {
         tracing::warn!("{}: {}", row.fact, row.fix);
     }
     let disk = disk_enforcement(home);
@@ -344,7 +344,7 @@ fn identity(agent: Uuid, instance: &Instance, has_runs: bool) -> Identity {
 
 /// The names that runs have in the state directory.
 fn names<'a>(keys: impl Iterator<Item = &'a RunKey>) -> BTreeSet<String> {
-    keys.map(|key| super::run_name(key).as_str().to_owned())
+    keys.map(|key| crate::task_dir::run_name(key).as_str().to_owned())
         .collect()
 }
 

@@ -7,9 +7,9 @@ use mete_proto::internal::v1::DeviceAllocation;
 
 use mete_model::Local;
 
+use crate::checkpoint::records::Folded;
 use crate::checkpoint::{Checkpoint, Record};
 use crate::core::RunKey;
-use crate::records::Folded;
 
 /// A shared handle to the [`Store`].
 #[derive(Clone, Debug)]
@@ -103,8 +103,8 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
+    use crate::checkpoint::records::to_entry;
     use crate::core::{Record as Decided, RunKey};
-    use crate::records::to_entry;
 
     fn open(directory: &Path) -> Store {
         let id = Uuid::from_u128(1);

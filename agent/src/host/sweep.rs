@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use mete_model::Span;
 
 use crate::removal;
+use crate::task_dir::END_FILE;
 
 /// Beyond this many directories, the oldest are deleted regardless of age.
 const MAX_DIRECTORIES: usize = 20_000;
@@ -21,7 +22,7 @@ pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>
         .filter(|entry| !known.contains(entry.file_name().to_string_lossy().as_ref()))
         .filter_map(|entry| {
             // Only directories with an end file; any other may still be in use.
-            let end = entry.path().join(super::END_FILE);
+            let end = entry.path().join(END_FILE);
             let when = std::fs::metadata(end)
                 .and_then(|found| found.modified())
                 .ok()?;
@@ -58,7 +59,7 @@ mod tests {
             let task = state.path().join("tasks").join(name);
             std::fs::create_dir_all(&task).expect("a task directory");
             if over {
-                std::fs::write(task.join(super::super::END_FILE), b"").expect("an end");
+                std::fs::write(task.join(END_FILE), b"").expect("an end");
             }
         }
         let known = BTreeSet::from(["known".to_owned()]);

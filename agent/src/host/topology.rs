@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::topology::{Core, Node};
 use mete_model::{Bytes, CpuSet, DeviceId, Local, NodeMemory, Topology};
 
+use crate::cpu_list::parse_list;
 use crate::device::{LINK, Listed, RESOURCE};
-use crate::discover::cpu::parse_list;
 use crate::discover::part::Part;
 use crate::discover::{Inventory, NumaNode};
 

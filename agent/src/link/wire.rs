@@ -10,9 +10,8 @@ use mete_proto::convert::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Identity, ToLink};
+use super::{Hello, Identity, ToLink};
 use crate::core::{Event, HeldRun, KillTask, ResizeTask, RunKey, StartTask};
-use crate::driver::Hello;
 
 /// Held runs per message. With the longest names they fill less than half of the size limit.
 pub(super) const RUNS_PER_MESSAGE: usize = 5_000;

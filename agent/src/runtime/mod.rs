@@ -33,7 +33,6 @@ pub mod logs;
 pub mod process;
 pub mod records;
 pub mod session;
-pub mod shim;
 pub mod spawn;
 pub mod user;
 pub mod view;
@@ -42,6 +41,7 @@ pub(crate) mod launch;
 pub(crate) mod leftovers;
 pub(crate) mod listening;
 pub(crate) mod mailbox;
+pub(crate) mod shim;
 
 mod exec;
 mod fork_server;

@@ -23,7 +23,7 @@ use super::{
 };
 use super::{found, reconcile, supervise};
 use crate::cgroup::Isolation;
-use crate::discover::part::private_directory;
+use crate::private_dir::private_directory;
 
 pub(crate) mod sessions;
 

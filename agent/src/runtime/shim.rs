@@ -1,6 +1,6 @@
 //! The shim: a per-run supervisor process that outlives the agent, so no exit status is lost.
 //!
-//! The binary calls [`main`] when started as `mete __shim <run directory>`. The shim is
+//! The binary runs as a shim when it is started as `mete __shim <run directory>`. The shim is
 //! single-threaded and has no async runtime. It reads the spec, forks the child, waits for the
 //! gate, writes the log, enforces stops and time limits, and writes an exit record when no process
 //! is left. Agents connect to its control socket to follow the run and to open sessions.
@@ -16,7 +16,6 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use super::records::RunDirectory;
-use crate::cri::{clock, line};
 
 mod child;
 mod control;
@@ -28,24 +27,10 @@ mod log;
 mod processes;
 mod sessions;
 mod supervisor;
-mod system;
+pub(crate) mod system;
 
-/// Runs the shim for the run directory in `arguments` (what follows `__shim`), and returns the
-/// process's exit code. The run's outcome is in its records.
-#[must_use]
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
-    let mut arguments = arguments.into_iter();
-    let (Some(directory), None) = (arguments.next(), arguments.next()) else {
-        log_error("expected one argument, a run directory; this command is internal to the agent");
-        return 2;
-    };
-    if let Some(runs) = clock::is_meant(&directory) {
-        let kept = system::reset_signals().and_then(|()| clock::keep(&runs));
-        return i32::from(kept.is_err());
-    }
-    if directory == line::WORD {
-        return i32::from(hold().is_err());
-    }
+/// Runs the shim of a run directory, or the fork server, and returns the process's exit code.
+pub(crate) fn main(directory: OsString) -> i32 {
     let directory = if fork_server::is_requested(&directory) {
         match fork_server::serve() {
             Ok(Some(directory)) => directory,
@@ -68,13 +53,6 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
     }
 }
 
-fn hold() -> io::Result<()> {
-    let both = system::inherited_connection().zip(system::kept());
-    let (agent, runtime) = both.ok_or(io::ErrorKind::NotConnected)?;
-    system::reset_signals()?;
-    line::hold(agent, runtime)
-}
-
 fn run(path: PathBuf) -> io::Result<()> {
     let directory = RunDirectory::at(path);
     let spec = directory.spec()?;
@@ -82,7 +60,7 @@ fn run(path: PathBuf) -> io::Result<()> {
 }
 
 /// Writes to stderr, which is the run's `errors` file that the agent quotes.
-fn log_error(text: &str) {
+pub(crate) fn log_error(text: &str) {
     let _nobody_listens = writeln!(io::stderr(), "{text}");
 }
 

@@ -24,7 +24,7 @@ fn main() {
     let mut arguments = std::env::args_os().skip(1);
     let verb = arguments.next().unwrap_or_default();
     if verb == "__shim" {
-        std::process::exit(mete_agent::runtime::shim::main(arguments));
+        std::process::exit(mete_agent::subprocess::main(arguments));
     }
     let texts: Vec<String> = arguments
         .map(|text| text.to_string_lossy().into_owned())

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mete_agent::config::Config;
-use mete_agent::discover::cpu::parse_list;
+use mete_agent::cpu_list::parse_list;
 use mete_agent::discover::files::Files;
 use mete_agent::discover::part::Part;
 use mete_agent::discover::{Roots, look_at};

@@ -181,7 +181,7 @@ mod tests {
     use mete_model::NodeMemory;
 
     use super::*;
-    use crate::discover::cpu::format_list;
+    use crate::cpu_list::format_list;
 
     const PAGE: Bytes = Bytes(2 << 20);
 

@@ -74,7 +74,7 @@ pub(super) fn keep_waiting() -> ! {
 
 /// In the child: every signal as a fresh program expects it.
 #[expect(unsafe_code, reason = "no safe wrapper of signal dispositions exists")]
-pub(super) fn reset_signals() -> io::Result<()> {
+pub(crate) fn reset_signals() -> io::Result<()> {
     // What the kernel reads: handler, flags, restorer and mask, all of them zero; no machine's is
     // larger.
     let default = [0_u64; 8];
@@ -153,7 +153,7 @@ pub(super) fn children_usage() -> (u64, u64) {
     unsafe_code,
     reason = "an inherited descriptor is only a number until it is owned"
 )]
-pub(super) fn inherited_connection() -> Option<std::os::unix::net::UnixStream> {
+pub(crate) fn inherited_connection() -> Option<std::os::unix::net::UnixStream> {
     const CONNECTION: libc::c_int = 3;
     // SAFETY: asks for the kind of a descriptor; a number that is not open is refused.
     let (known, kind) = unsafe {
@@ -178,7 +178,7 @@ pub(super) fn inherited_connection() -> Option<std::os::unix::net::UnixStream> {
 
 /// Descriptor 4, which the agent passed to this process to keep open.
 #[expect(unsafe_code, reason = "an inherited descriptor is only a number")]
-pub(super) fn kept() -> Option<std::os::fd::BorrowedFd<'static>> {
+pub(crate) fn kept() -> Option<std::os::fd::BorrowedFd<'static>> {
     const KEPT: libc::c_int = 4;
     // SAFETY: a number that is not open is refused, and nothing in this process closes that one.
     unsafe {

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_agent::checkpoint;
+use mete_agent::checkpoint::records::{Folded, given_devices, to_entry};
 use mete_agent::core::{
     Action, AgentCore, Ending, Event, Found, FoundState, KillTask, RunEnd, RunKey, StartTask,
 };
-use mete_agent::records::{Folded, given_devices, to_entry};
 use mete_model::{
     AgentId, Code, Device, FrameworkId, GrantId, Inventory, Resources, RunId, TaskId, TaskSpec,
     Timestamp,

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use mete_agent::cgroup::{Controller, Isolation};
-use mete_agent::discover::cpu::parse_list;
+use mete_agent::cpu_list::parse_list;
 use mete_agent::runtime::records::{RunDirectory, cgroup_from_wire};
 use mete_agent::runtime::{Ending, Launch, RunName, Runtime, Stop};
 use mete_test_support::skip;

@@ -8,13 +8,14 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 
+use super::{StartError, binding, instance, inventory, state_dir};
 use crate::cgroup::{EnforcementLevel, Isolation, PartLimits, disk_enforcement};
 use crate::config::Config;
 use crate::cri;
 use crate::discover::lock::{DirectoryLock, LockError};
-use crate::discover::part::{self, could_be_private, is_in_memory};
+use crate::discover::part::{self, is_in_memory};
 use crate::discover::{Inventory, discover};
-use crate::host::{StartError, binding, instance, inventory, state_dir};
+use crate::private_dir::could_be_private;
 use crate::runtime::{spawn, view};
 
 /// The result of one check.
@@ -116,7 +117,7 @@ pub fn run(config: &Config) -> Checked {
 }
 
 /// Warnings about configured devices and ulimits that tasks will not get.
-pub(crate) fn unmet(config: &Config) -> impl Iterator<Item = Row> {
+pub(super) fn unmet(config: &Config) -> impl Iterator<Item = Row> {
     let lacking = crate::device::lacking(&config.device_settings.parts).into_iter();
     let devices = lacking.map(|(id, path)| {
         let fact = format!("{id} is not offered while {} is missing", path.display());

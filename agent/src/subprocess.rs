@@ -1,0 +1,35 @@
+//! The entry point of `mete __shim`, through which the agent starts its helper processes.
+//!
+//! The single argument selects the helper: a run's shim, the shims' fork server, the containers'
+//! deadline watchdog, or the holder of the CRI connection.
+
+use std::ffi::OsString;
+use std::io;
+
+use crate::cri::{clock, line};
+use crate::runtime::shim::{self, log_error, system};
+
+/// Runs the helper that `arguments` (what follows `__shim`) select, and returns its exit code.
+#[must_use]
+pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
+    let mut arguments = arguments.into_iter();
+    let (Some(argument), None) = (arguments.next(), arguments.next()) else {
+        log_error("expected one argument, a run directory; this command is internal to the agent");
+        return 2;
+    };
+    if let Some(runs) = clock::is_meant(&argument) {
+        let kept = system::reset_signals().and_then(|()| clock::keep(&runs));
+        return i32::from(kept.is_err());
+    }
+    if argument == line::WORD {
+        return i32::from(hold().is_err());
+    }
+    shim::main(argument)
+}
+
+fn hold() -> io::Result<()> {
+    let both = system::inherited_connection().zip(system::kept());
+    let (agent, runtime) = both.ok_or(io::ErrorKind::NotConnected)?;
+    system::reset_signals()?;
+    line::hold(agent, runtime)
+}
