@@ -39,7 +39,6 @@ const NEXT: &str = "checkpoint.next";
 /// An unreadable checkpoint, kept for inspection.
 const DAMAGED: &str = "checkpoint.damaged";
 
-/// The unit of preallocation.
 const CHUNK: u64 = 1 << 20;
 /// A file smaller than this is not worth compacting.
 const MIN_COMPACTION_BYTES: u64 = 256 << 10;
@@ -276,7 +275,10 @@ impl Checkpoint {
         self.live = end;
         if let Err(error) = self.name() {
             // Until the next append, the file under the old name has the same content.
-            tracing::warn!(%error, "cannot sync the checkpoint's directory; the next write retries");
+            tracing::warn!(
+                %error,
+                "cannot sync the checkpoint's directory; the next write retries"
+            );
         }
         // Reserve space for the next compaction while the oldest file's space is free.
         if let Err(error) = spare(&self.directory, allocated) {
@@ -315,7 +317,6 @@ impl Checkpoint {
     }
 }
 
-/// The highest topology epoch in these records.
 fn epoch_in(records: &[Record]) -> u64 {
     records
         .iter()
@@ -324,7 +325,6 @@ fn epoch_in(records: &[Record]) -> u64 {
         .unwrap_or(0)
 }
 
-/// Writes and syncs `checkpoint.next`.
 fn write_next(
     directory: &Path,
     header: &Header,

@@ -20,7 +20,6 @@ impl BootTime {
     }
 }
 
-/// The number of unacknowledged heartbeats that are remembered.
 const MAX_UNACKNOWLEDGED: usize = 64;
 
 /// The time of the last contact, and the messages whose acknowledgement would advance it.

@@ -54,8 +54,8 @@ impl FakeAgent {
         self.run_playing(FakeTask::default(), state, shutdown).await;
     }
 
-    /// Like [`FakeAgent::run`], but tasks without a `fake` field behave like `default_task`, so that the
-    /// tasks of ordinary frameworks end too. `sleep 30` takes 30 s.
+    /// Like [`FakeAgent::run`], but tasks without a `fake` field behave like `default_task`, so
+    /// that the tasks of ordinary frameworks end too. `sleep 30` takes 30 s.
     pub async fn run_playing(
         self,
         default_task: FakeTask,
@@ -121,7 +121,6 @@ pub fn wall_clock() -> Timestamp {
     }))
 }
 
-/// A scheduled step of a simulated run.
 #[derive(Debug)]
 enum Step {
     Resized(RunKey, u64),
@@ -348,7 +347,6 @@ impl Host for FakeHost {
     }
 }
 
-/// Streams of fake agents on one connection.
 const STREAMS_PER_CONNECTION: u32 = 250;
 
 /// A connection pool for many fake agents: a few connections per address, with many streams each.
@@ -381,7 +379,6 @@ impl PooledDial {
         }
     }
 
-    /// The next connection to an address, round-robin.
     fn next(&self, address: &str) -> Arc<OnceCell<Channel>> {
         let mut pools = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
         let pool = pools.entry(address.to_owned()).or_insert_with(|| Pool {

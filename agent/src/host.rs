@@ -58,7 +58,6 @@ use self::store::{SharedStore, Store};
 /// Below this, and below a tenth of the disk, new launches are refused.
 const MIN_FREE: u64 = 64 << 20;
 
-/// How often the disk is looked at.
 const DISK_CHECK: Duration = Duration::from_secs(2);
 
 /// The interval and number of checkpoint write retries on a full disk. Tasks keep running
@@ -206,7 +205,6 @@ impl NodeHost {
         }
     }
 
-    /// Handles an event from device allocation.
     fn handle_device_event(&mut self, update: DeviceEvent) {
         match update {
             DeviceEvent::Allocated(start, Ok(edits)) => self.launch(*start, edits),

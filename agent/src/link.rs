@@ -33,7 +33,6 @@ use crate::core::{Event, HeldRun};
 
 const MAX_UNSENT: usize = 64;
 
-/// Shortest and longest wait between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
 
 /// The lower bound on a retry delay that a master requests.
@@ -48,7 +47,6 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for the answer to the hello, which a master may delay by up to 2 s.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Largest message in either direction.
 const MAX_BYTES: usize = 4 << 20;
 
 /// Who this agent is.
@@ -110,7 +108,6 @@ pub enum ToLink {
     Beacon(u64),
 }
 
-/// Why a stream ended.
 enum End {
     /// Go there at once.
     Redirect(String),
@@ -122,7 +119,6 @@ enum End {
     Closed,
 }
 
-/// The outcome of one stream.
 struct StreamOutcome {
     end: End,
     /// A master took this agent on it.
@@ -208,7 +204,6 @@ pub async fn link(
     }
 }
 
-/// The reconnect backoff.
 #[derive(Debug, Default)]
 struct Backoff {
     failures: u32,
@@ -263,7 +258,6 @@ struct Target<'a> {
     masters: &'a mut Masters,
 }
 
-/// One stream, from dialling to its end.
 async fn stream(
     identity: &Identity,
     target: Target<'_>,
@@ -334,7 +328,8 @@ async fn exchange(
                     }
                     Received::End(end) => break end,
                 }
-                silent_at = Instant::now() + if welcomed { HEARTBEAT_TIMEOUT } else { WELCOME_TIMEOUT };
+                let timeout = if welcomed { HEARTBEAT_TIMEOUT } else { WELCOME_TIMEOUT };
+                silent_at = Instant::now() + timeout;
             }
             message = from_driver.recv() => {
                 let Some(message) = message else { break End::Closed };
@@ -349,7 +344,6 @@ async fn exchange(
     StreamOutcome { end, welcomed }
 }
 
-/// What a call's refusal means for the stream.
 fn end_of(status: &tonic::Status, identity: &Identity, address: &str) -> End {
     if let Some(leader) = leader_of(status) {
         return End::Redirect(leader);
@@ -363,7 +357,6 @@ fn end_of(status: &tonic::Status, identity: &Identity, address: &str) -> End {
     }
 }
 
-/// How handing over ended.
 enum Forwarded {
     Done,
     /// The master accepts no messages. The stream is closed, and the next welcome resends them.

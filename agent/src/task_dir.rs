@@ -14,12 +14,10 @@ pub(crate) fn run_name(key: &RunKey) -> RunName {
     RunName::for_run(&framework, key.run.task.as_str(), key.run.attempt)
 }
 
-/// Where a run's own files are.
 pub(crate) fn task_directory(state_directory: &Path, run: &RunName) -> PathBuf {
     state_directory.join("tasks").join(run.as_str())
 }
 
-/// Where a run's logs are.
 pub(crate) fn log_directory(state_directory: &Path, run: &RunName) -> PathBuf {
     task_directory(state_directory, run).join("log")
 }

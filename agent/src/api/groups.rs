@@ -34,7 +34,6 @@ use crate::task_dir::run_name;
 /// The request size limit. A secret or config map has at most one megabyte.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 
-/// The service of one agent.
 #[derive(Clone, Debug)]
 pub(super) struct GroupApi {
     node: NodeApi,

@@ -36,7 +36,6 @@ use crate::runtime::logs::{self, Begin, LogReader, Position};
 use crate::runtime::{RunName, Sessions};
 use crate::task_dir::{END_FILE, log_directory, run_name, task_directory};
 
-/// How often a follower looks for more.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const LOG_QUEUE_LEN: usize = 8;
@@ -320,7 +319,6 @@ fn write_position(position: Option<Position>) -> Vec<u8> {
         .unwrap_or_default()
 }
 
-/// One reader of one log.
 struct Follower {
     api: NodeApi,
     key: RunKey,

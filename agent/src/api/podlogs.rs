@@ -122,7 +122,11 @@ impl Links {
     fn make(&self, log: &Log) {
         for link in [&log.of_pod, &log.of_container].map(|it| self.root.join(it)) {
             if let Err(error) = self.link(&link, &log.file) {
-                tracing::warn!(%error, link = %link.display(), "cannot link a pod log; log collectors will miss it");
+                tracing::warn!(
+                    %error,
+                    link = %link.display(),
+                    "cannot link a pod log; log collectors will miss it"
+                );
             }
         }
     }

@@ -9,7 +9,6 @@ use mete_proto::convert::Faults;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// The domain of every `ErrorInfo` of ours.
 const DOMAIN: &str = "mete";
 
 /// Error details travel in a header, and clients reject large ones.
@@ -18,10 +17,8 @@ const MAX_FIELDS: usize = 20;
 /// The maximum characters per text, for the same reason.
 const MAX_TEXT_LEN: usize = 500;
 
-/// The retry delay of a `BUSY` error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A refusal with a code and a sentence.
 pub(crate) fn refuse(code: Code, detail: &str) -> Status {
     status(code, detail, details(code))
 }
@@ -39,7 +36,6 @@ pub(crate) fn invalid(faults: &Faults) -> Status {
     status(Code::Invalid, &faults.to_string(), details)
 }
 
-/// `INVALID` of one field.
 pub(crate) fn invalid_field(field: &str, fault: &str) -> Status {
     let mut details = details(Code::Invalid);
     details.add_bad_request_violation(field, cut(fault));

@@ -35,16 +35,12 @@ use crate::task_dir::run_name;
 /// The limit for all tasks together.
 const MAX_SESSIONS: usize = 1_000;
 
-/// The timeout for a call's first message.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Characters of a command in the log.
 const MAX_LOGGED_LEN: usize = 500;
 
-/// What comes from a command or a task.
 pub(crate) type SessionStream = Pin<Box<dyn Stream<Item = Result<SessionOutput, Status>> + Send>>;
 
-/// What comes from a port.
 pub(crate) type ForwardStream = Pin<Box<dyn Stream<Item = Result<ForwardOutput, Status>> + Send>>;
 
 /// Opens sessions, up to the node's limit.
@@ -85,7 +81,6 @@ impl Incoming for AttachRequest {
     }
 }
 
-/// The first message of a call.
 pub(super) async fn first<T>(requests: &mut Streaming<T>) -> Result<T, Status> {
     let waited = timeout(BEGIN_TIMEOUT, requests.message()).await;
     let came = waited.unwrap_or_else(|_late| Ok(None))?;

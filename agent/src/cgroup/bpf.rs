@@ -51,7 +51,6 @@ fn address<T>(of: *const T) -> u64 {
     of.expose_provenance().try_into().unwrap_or(0)
 }
 
-/// The arguments that begin with these values.
 fn arguments(values: &[u64]) -> Arguments {
     let mut arguments: Arguments = [0; 24];
     for (to, from) in arguments.iter_mut().zip(values) {
@@ -108,7 +107,6 @@ fn load(name: &str, program: &[Instruction]) -> io::Result<OwnedFd> {
     call(LOAD, &mut arguments).map(opened)
 }
 
-/// Our program on a group, with its name.
 fn present(group: &File) -> io::Result<Option<(OwnedFd, String)>> {
     let mut ids = [0_u32; MAX_PROGRAMS];
     let mut asked = arguments(&[
@@ -144,7 +142,6 @@ fn name_of(program: &OwnedFd) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&name).into_owned())
 }
 
-/// The name of mete's program on a cgroup.
 pub(super) fn name_on(group: &Path) -> io::Result<Option<String>> {
     Ok(present(&File::open(group)?)?.map(|(_, name)| name))
 }

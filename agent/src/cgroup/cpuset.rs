@@ -74,7 +74,6 @@ pub(super) fn write_parent(
     }
 }
 
-/// The cgroups directly below a directory.
 pub(super) fn children(files: &dyn CgroupFiles, directory: &Path) -> Vec<String> {
     files.names(directory).unwrap_or_default().directories
 }

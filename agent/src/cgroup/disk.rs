@@ -17,7 +17,6 @@ use super::{Enforcement, EnforcementLevel};
 const FIRST_PROJECT: u32 = 0x4000_0000;
 const PROJECT_COUNT: u32 = 0x4000_0000;
 
-/// Numbers that are tried for one directory.
 const MAX_ATTEMPTS: u32 = 64;
 
 /// The kernel's limits of space are in blocks of this size.

@@ -10,15 +10,9 @@ use super::{IsolateError, group_above, name_of};
 /// The operations on cgroupfs.
 pub trait CgroupFiles: std::fmt::Debug + Send + Sync {
     /// The whole content.
-    ///
-    /// # Errors
-    /// The system call failed.
     fn read(&self, path: &Path) -> io::Result<String>;
 
     /// Writes `value` in one call; the file is never made.
-    ///
-    /// # Errors
-    /// The system call failed.
     fn write(&self, path: &Path, value: &str) -> io::Result<()>;
 
     /// Makes one directory.
@@ -28,27 +22,15 @@ pub trait CgroupFiles: std::fmt::Debug + Send + Sync {
     fn make_directory(&self, path: &Path) -> io::Result<()>;
 
     /// Removes one empty directory.
-    ///
-    /// # Errors
-    /// The system call failed.
     fn remove_directory(&self, path: &Path) -> io::Result<()>;
 
     /// The names of what is in a directory.
-    ///
-    /// # Errors
-    /// The system call failed.
     fn names(&self, path: &Path) -> io::Result<Names>;
 
     /// The name of mete's device program on a v2 cgroup, if it has one.
-    ///
-    /// # Errors
-    /// The system call failed.
     fn device_program(&self, group: &Path) -> io::Result<Option<String>>;
 
     /// Attaches a device program to a v2 cgroup, replacing mete's earlier one.
-    ///
-    /// # Errors
-    /// The system call failed.
     fn set_device_program(
         &self,
         group: &Path,
@@ -231,7 +213,6 @@ pub(super) fn keyed(content: &str, key: &str) -> Option<u64> {
     })
 }
 
-/// The process ids in a `cgroup.procs` file.
 pub(super) fn pids(content: &str) -> Vec<u32> {
     content
         .lines()

@@ -14,7 +14,6 @@ const FILE: &str = "smp_affinity_list";
 
 type Cpus = BTreeSet<u32>;
 
-/// One that was moved.
 #[derive(Debug, PartialEq, Eq)]
 struct Moved {
     before: Cpus,

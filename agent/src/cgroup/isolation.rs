@@ -421,7 +421,6 @@ impl Isolation {
         Ok(cgroup)
     }
 
-    /// The limits as this agent can apply them.
     fn applicable(&self, limits: &Limits) -> Limits {
         let mut limits = limits.clone();
         if self.registry().numa.is_uniform {
@@ -435,9 +434,6 @@ impl Isolation {
     }
 
     /// Moves the calling, single-threaded process into the v1 part of a task cgroup.
-    ///
-    /// # Errors
-    /// The hierarchy that refused.
     pub fn enter_v1(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
         self.v1
             .as_ref()
@@ -445,9 +441,6 @@ impl Isolation {
     }
 
     /// Moves the calling process into the v2 cgroup, for kernels without `CLONE_INTO_CGROUP`.
-    ///
-    /// # Errors
-    /// The kernel refused.
     pub fn enter_v2(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
         self.v2
             .as_ref()

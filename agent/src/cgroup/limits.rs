@@ -13,7 +13,6 @@ use super::{Controller, DiskLimit, IsolateError, cpuset};
 /// The files that limit huge pages in use and huge page reservations.
 pub(super) const PAGES_V1: [&str; 2] = ["limit_in_bytes", "rsvd.limit_in_bytes"];
 pub(super) const PAGES_V2: [&str; 2] = ["max", "rsvd.max"];
-/// The period of CPU quota, microseconds.
 const PERIOD_US: u64 = 100_000;
 /// The kernel refuses a quota below 1 ms, which is 10 mCPU of the period.
 const MIN_QUOTA_MILLI: u64 = 10;
@@ -102,7 +101,6 @@ impl fmt::Display for Difference {
     }
 }
 
-/// A control file and its desired value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Setting {
     pub(super) controller: Controller,
@@ -151,14 +149,12 @@ pub(super) fn weight(cpu_milli: u64) -> u64 {
     (cpu_milli / 10).clamp(1, 10_000)
 }
 
-/// CPU time per period, microseconds.
 pub(super) fn quota_us(cpu_milli: u64) -> u64 {
     cpu_milli
         .clamp(MIN_QUOTA_MILLI, MAX_QUOTA_MILLI)
         .saturating_mul(PERIOD_US / 1000)
 }
 
-/// CPU numbers as the kernel writes them: "0-3,8".
 #[must_use]
 pub(super) fn ranges(cores: &[u32]) -> String {
     crate::cpu_list::format_list(cores)
@@ -209,7 +205,6 @@ pub(super) fn task_v2(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
     settings
 }
 
-/// The weight of a v1 group.
 pub(super) fn group_v1(limits: &Limits) -> Vec<Setting> {
     vec![Setting::new(
         Controller::Cpu,
@@ -218,7 +213,6 @@ pub(super) fn group_v1(limits: &Limits) -> Vec<Setting> {
     )]
 }
 
-/// The weight of a v2 group.
 pub(super) fn group_v2(limits: &Limits) -> Vec<Setting> {
     vec![Setting::new(
         Controller::Cpu,
@@ -243,7 +237,6 @@ pub(super) fn top_v1(part: &PartLimits) -> Vec<Setting> {
     settings
 }
 
-/// The settings of the agent's v2 top cgroup.
 pub(super) fn top_v2(part: &PartLimits) -> Vec<Setting> {
     let mut settings = Vec::new();
     if let Some(limit) = part.cpu_milli.filter(|_| part.cores.is_empty()) {
@@ -367,7 +360,6 @@ pub(super) fn give_cpus<'a>(
     Ok(found)
 }
 
-/// Compares a control file with its setting.
 pub(super) fn difference(
     files: &dyn CgroupFiles,
     directory: &Path,

@@ -1,8 +1,8 @@
 //! Enforces grants with Linux cgroups, v1 and v2.
 //!
-//! A runtime asks [`Isolation`] for a [`TaskCgroup`] with [`Limits`]; the shim enters it, kills it and
-//! reads its counters. Each controller's hierarchy comes from `mountinfo`, so on a hybrid host one
-//! task uses both versions. [`Isolation::enforcement`] reports what the host cannot enforce.
+//! A runtime asks [`Isolation`] for a [`TaskCgroup`] with [`Limits`]; the shim enters it, kills it
+//! and reads its counters. Each controller's hierarchy comes from `mountinfo`, so on a hybrid host
+//! one task uses both versions. [`Isolation::enforcement`] reports what the host cannot enforce.
 //!
 //! Promises: nothing outside `<cgroup root>/mete/<agent>` is written or removed, with two
 //! exceptions on v2. Controllers are enabled along the path from the root, and processes in the
@@ -147,7 +147,8 @@ pub struct TaskCgroup {
     pub v2: Option<PathBuf>,
     /// In each v1 hierarchy.
     pub v1: BTreeMap<Controller, CgroupV1>,
-    /// A container runtime creates child cgroups in it and controls their devices; see [`PodCgroup`].
+    /// A container runtime creates child cgroups in it and controls their devices; see
+    /// [`PodCgroup`].
     pub is_pod: bool,
 }
 
@@ -267,8 +268,8 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
     /// The CPUs that this agent's tasks may use at all; `None` if it does not serve them.
     fn cpus(&self) -> Option<BTreeSet<u32>>;
 
-    /// Writes the shared CPU sets to the common cgroups, and to those of `cgroups`, which have their
-    /// own cpuset but no exclusive cores.
+    /// Writes the shared CPU sets to the common cgroups, and to those of `cgroups`, which have
+    /// their own cpuset but no exclusive cores.
     ///
     /// # Errors
     /// As for [`Cgroups::hold`].
@@ -282,9 +283,6 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
     fn find_cgroups(&self, found: &mut BTreeMap<String, TaskCgroup>);
 
     /// Moves the calling, single-threaded process in.
-    ///
-    /// # Errors
-    /// The hierarchy that refused.
     fn enter(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError>;
 
     /// Sends SIGKILL to every process in the task cgroup. One pass: repeat until

@@ -39,8 +39,8 @@ pub(super) struct Cache {
 }
 
 impl Isolation {
-    /// Sets the memory and huge pages that each NUMA node offers. Takes effect at the next launch or
-    /// [`Isolation::reconcile`].
+    /// Sets the memory and huge pages that each NUMA node offers. Takes effect at the next launch
+    /// or [`Isolation::reconcile`].
     pub fn set_numa_nodes(&self, inventory: &Inventory) {
         let numa = &mut self.registry().numa;
         let local = &inventory.total.local;
@@ -53,7 +53,6 @@ impl Isolation {
         numa.topology.clone_from(&inventory.topology);
     }
 
-    /// All nodes that tasks can allocate from.
     fn memory_nodes(&self) -> Nodes {
         let v1 = self.v1.as_ref().and_then(V1::memory_nodes);
         let v2 = || self.v2.as_ref().map(V2::memory_nodes);

@@ -5,12 +5,10 @@ use std::path::Path;
 
 use super::files::CgroupFiles;
 
-/// One size.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PageSize {
     /// As the kernel names it in its files: "2MB".
     pub(super) name: String,
-    /// In bytes.
     pub(super) bytes: u64,
 }
 

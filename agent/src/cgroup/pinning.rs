@@ -1,4 +1,5 @@
-//! Keeps runs with exclusive cores on those cores, and off the cores of others if theirs go offline.
+//! Keeps runs with exclusive cores on those cores, and off the cores of others if theirs go
+//! offline.
 //!
 //! When the last CPU of a cpuset goes offline, the kernel runs its processes on the CPUs of the
 //! parent cpuset. Each pinned run therefore has a parent of its own, which adds only CPUs that are

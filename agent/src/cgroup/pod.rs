@@ -41,7 +41,6 @@ pub struct ContainerCpus {
 #[error("the agent cannot create cgroups, so containers would have no limits; run it as root")]
 pub struct NoPodCgroups;
 
-/// Where pod cgroups are made.
 #[derive(Debug, Clone)]
 pub(super) struct PodRoot {
     /// From each mount to the agent's own directory.
@@ -105,9 +104,6 @@ impl Isolation {
 
     /// Pins a container in a pod with exclusive cores. Called before its start, it creates the
     /// cpuset that the runtime would otherwise fill with all of the pod's CPUs.
-    ///
-    /// # Errors
-    /// What the kernel refused.
     pub fn pin_container(
         &self,
         pod: &PodCgroup,
@@ -125,9 +121,6 @@ impl Isolation {
 
     /// Gives a container these of its pod cgroup's huge pages, by size in bytes, and none of other
     /// sizes. Container runtimes do that only when they are set up for it.
-    ///
-    /// # Errors
-    /// What the kernel refused.
     pub fn limit_pages(
         &self,
         pod: &PodCgroup,

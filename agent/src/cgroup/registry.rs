@@ -43,11 +43,9 @@ struct Entry {
     is_orphan: bool,
 }
 
-/// All task cgroups of one agent, by name.
 #[derive(Debug, Default)]
 pub(super) struct Registry {
     cgroups: BTreeMap<String, Entry>,
-    /// The containers of each pod cgroup.
     pub(super) containers: BTreeMap<String, Vec<ContainerCpus>>,
     /// The CPUs that may be shared at all: neither reserved nor isolated. None: all.
     pub(super) may_share: Option<BTreeSet<u32>>,
@@ -221,12 +219,10 @@ impl Registry {
         })
     }
 
-    /// Whether any grant names NUMA nodes.
     pub(super) fn has_bound_memory(&self) -> bool {
         self.cgroups.values().any(|it| !it.limits.mems.is_empty())
     }
 
-    /// The task cgroups without exclusive cores.
     pub(super) fn sharing(&self) -> impl Iterator<Item = &TaskCgroup> {
         let sharing = self.cgroups.values();
         sharing

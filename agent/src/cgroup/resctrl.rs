@@ -34,7 +34,6 @@ pub(crate) fn keep_back(root: &Path, parts: &[Slice]) -> io::Result<()> {
     hold(root, &common)
 }
 
-/// Where the group of a run is.
 pub(crate) fn group(root: &Path, run: &str) -> PathBuf {
     root.join(format!("mete.{run}"))
 }

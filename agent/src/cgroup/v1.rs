@@ -143,7 +143,6 @@ impl V1 {
         Ok(found)
     }
 
-    /// Makes the top of one controller's hierarchy.
     pub(super) fn prepare_controller(
         &self,
         controller: Controller,

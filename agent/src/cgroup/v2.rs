@@ -18,7 +18,6 @@ use super::{
     Limits, PartLimits, TaskCgroup, check_name, cpuset, devices, group_above, pod,
 };
 
-/// The v2 controllers that mete uses.
 const WANTED: [Controller; 5] = [
     Controller::Cpu,
     Controller::Cpuset,
@@ -76,7 +75,6 @@ impl V2 {
         Ok(tree)
     }
 
-    /// Which sizes of huge pages it can limit.
     pub(super) fn page_sizes(&self) -> &[PageSize] {
         &self.page_sizes
     }
@@ -110,7 +108,6 @@ impl V2 {
         self.shared().is_some()
     }
 
-    /// The NUMA nodes that tasks can allocate from.
     pub(super) fn memory_nodes(&self) -> BTreeSet<u32> {
         cpuset::read(&*self.files, &self.top(), "cpuset.mems.effective")
     }

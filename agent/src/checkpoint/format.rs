@@ -36,7 +36,6 @@ pub struct Record {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
-    /// Raised with each compaction.
     pub(super) counter: u64,
     pub(super) agent_id: Uuid,
     pub(super) boot_id: Uuid,
@@ -99,7 +98,6 @@ impl Header {
     }
 }
 
-/// The seed of the first record's checksum.
 pub(super) fn header_chain(header: &[u8]) -> u32 {
     crc32c::crc32c(header)
 }
@@ -134,7 +132,6 @@ pub(super) fn encode_batch(records: &[Record], mut chain: u32) -> io::Result<(Ve
     Ok((bytes, chain))
 }
 
-/// The readable prefix of a file.
 pub(super) struct Read {
     pub(super) records: Vec<Record>,
     /// The offset after the last complete batch.
@@ -144,7 +141,6 @@ pub(super) struct Read {
     pub(super) torn: bool,
 }
 
-/// All records of whole batches from `start` on.
 pub(super) fn decode_records(bytes: &[u8], start: usize) -> Read {
     let header = bytes.get(..start).unwrap_or(bytes);
     let mut read = Read {

@@ -11,7 +11,6 @@ use super::{AgentCore, RunKey};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Health {
     pub(super) failed_devices: Vec<DeviceId>,
-    /// Exclusive cores that are offline.
     pub(super) lost_cores: CpuSet,
     /// The NUMA nodes that it may allocate from, if they are more than its grant names.
     pub(super) widened_to: Option<String>,

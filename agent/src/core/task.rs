@@ -10,7 +10,6 @@ use super::health::Health;
 use super::updates::Updates;
 use super::{AgentCore, ResizeTask, RunKey};
 
-/// A kill that was asked for.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Kill {
     pub(super) grace: Span,
@@ -25,7 +24,6 @@ pub(super) struct QueuedStart {
     kill: Option<KillTask>,
 }
 
-/// One run.
 #[derive(Debug)]
 pub(super) struct Task {
     pub(super) start: StartTask,
@@ -46,7 +44,6 @@ pub(super) struct Task {
     pub(super) since: Timestamp,
     pub(super) quarantined: Option<String>,
     pub(super) health: Health,
-    /// A size that is not in force yet.
     pub(super) resize: Option<Box<ResizeTask>>,
 }
 
@@ -100,7 +97,6 @@ impl Task {
     }
 }
 
-/// A status without a sequence number.
 pub(super) struct StatusDraft {
     phase: TaskPhase,
     reason: Option<Code>,
@@ -284,7 +280,12 @@ impl AgentCore {
             sequence,
         }));
         let Some(status) = again else { return };
-        tracing::info!(run = %key, sequence, at = now.0, "renumbering a status above the master's acknowledgement");
+        tracing::info!(
+            run = %key,
+            sequence,
+            at = now.0,
+            "renumbering a status above the master's acknowledgement"
+        );
         actions.push(Action::Record(Record::Update {
             framework: key.framework,
             status: Box::new(status.clone()),

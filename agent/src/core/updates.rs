@@ -21,7 +21,6 @@ impl Default for Updates {
 }
 
 impl Updates {
-    /// Restores the outbox from the checkpoint.
     pub(super) fn restored(next_sequence: u64, unconfirmed: Vec<Status>) -> Self {
         let last = unconfirmed.last().map_or(0, |status| status.sequence);
         Self {
@@ -35,7 +34,6 @@ impl Updates {
         self.next_sequence.saturating_sub(1)
     }
 
-    /// Numbers a status and keeps it.
     pub(super) fn number(&mut self, mut status: Status) -> Status {
         status.sequence = self.next_sequence;
         self.next_sequence = self.next_sequence.saturating_add(1);
@@ -43,12 +41,10 @@ impl Updates {
         status
     }
 
-    /// In order.
     pub(super) fn unconfirmed(&self) -> impl Iterator<Item = &Status> {
         self.unconfirmed.iter()
     }
 
-    /// Whether every status is acknowledged.
     pub(super) fn is_settled(&self) -> bool {
         self.unconfirmed.is_empty()
     }

@@ -81,9 +81,6 @@ impl Devices {
 
     /// The environment, device nodes and mounts of a task that starts with these devices and
     /// `allocations`. Paths and CDI specs are resolved again on every call.
-    ///
-    /// # Errors
-    /// [`NotReady`].
     pub async fn edits(
         &self,
         shares: &[DeviceShare],
@@ -170,7 +167,6 @@ impl Devices {
         wanted
     }
 
-    /// Waits until a plugin offers all these devices.
     async fn usable(
         &self,
         resource: &str,

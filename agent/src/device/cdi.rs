@@ -64,7 +64,6 @@ struct Mount {
     options: Vec<String>,
 }
 
-/// Why a CDI device could not be resolved.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Unresolved {
     what: String,

@@ -48,7 +48,6 @@ pub struct Edits {
 }
 
 impl Edits {
-    /// What one container gets.
     pub(crate) fn of(&self, container: &str) -> &Self {
         self.containers.get(container).unwrap_or(self)
     }

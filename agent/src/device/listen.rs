@@ -17,7 +17,6 @@ const SOCKET: &str = "kubelet.sock";
 const VERSION: &str = "v1beta1";
 /// How often to check that the socket has not been replaced.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The delay between attempts to bind the socket.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Serves plugin registrations in `directory` and never returns. Yields the directory to a kubelet,
@@ -30,12 +29,12 @@ pub(super) async fn serve(devices: &Devices, directory: &Path) {
                 tracing::info!(directory = %directory.display(), "serving device plugins");
                 devices.0.is_served.send_replace(true);
                 told = false;
-                let desk = RegistrationService {
+                let service = RegistrationService {
                     devices: devices.clone(),
                     directory: directory.to_owned(),
                 };
                 let serving = tonic::transport::Server::builder()
-                    .add_service(RegistrationServer::new(desk))
+                    .add_service(RegistrationServer::new(service))
                     .serve_with_incoming(authority::incoming(listener));
                 tokio::select! {
                     ended = serving => if let Err(error) = ended {

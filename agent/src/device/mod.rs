@@ -319,7 +319,6 @@ impl Drop for Shared {
     }
 }
 
-/// The classes of these devices, each once.
 fn classes<'a>(
     shares: impl Iterator<Item = &'a mete_model::DeviceShare>,
 ) -> BTreeSet<&'a ClassPath> {

@@ -20,13 +20,11 @@ use crate::kubelet::deviceplugin::{
 
 /// The timeout for connecting to a plugin and for its metadata calls.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The minimum and maximum reconnect backoff.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 const MAX_RESOURCES: usize = 256;
 /// Link groups are not queried for a plugin with more devices than this.
 const MAX_LINKED: usize = 64;
 
-/// A connected plugin.
 #[derive(Clone, Debug)]
 pub(super) struct PluginConnection {
     pub(super) client: DevicePluginClient<Channel>,

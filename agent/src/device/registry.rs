@@ -20,17 +20,14 @@ pub(crate) const RESOURCE: &str = "resource";
 /// The attribute that groups devices which are best allocated together.
 pub(crate) const LINK: &str = "link_group";
 
-/// A device as its plugin describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PluginDevice {
     pub(super) healthy: bool,
-    /// NUMA nodes that it is close to.
     pub(super) nodes: Vec<u32>,
     /// The id that names its link group.
     pub(super) link: Option<String>,
 }
 
-/// Whether a device can be allocated.
 #[derive(Clone, Debug)]
 pub(super) enum Availability<L> {
     /// It is healthy; this is its plugin's connection.
@@ -103,7 +100,6 @@ impl<L: Clone> Registry<L> {
         plugins.entry(resource.to_owned()).or_insert_with(absent)
     }
 
-    /// How many resources there are.
     pub(super) fn resources(&self) -> usize {
         self.plugins.len()
     }
@@ -140,7 +136,6 @@ impl<L: Clone> Registry<L> {
         true
     }
 
-    /// The connection to a plugin has ended.
     pub(super) fn leave(&mut self, resource: &str, session: u64, now: Instant) {
         let present = self.plugins.get(resource);
         if present.is_some_and(|plugin| plugin.session == session) {
@@ -148,7 +143,6 @@ impl<L: Clone> Registry<L> {
         }
     }
 
-    /// No plugin is connected any more.
     pub(super) fn leave_all(&mut self, now: Instant) {
         let resources: Vec<String> = self.plugins.keys().cloned().collect();
         for resource in resources {
@@ -212,7 +206,6 @@ impl<L: Clone> Registry<L> {
         self.plugins.iter().filter_map(of_one).collect()
     }
 
-    /// The devices to checkpoint.
     pub(super) fn known(&self) -> Vec<KnownDevice> {
         let of_one = |(resource, plugin): (&String, &Plugin<L>)| {
             let resource = resource.clone();

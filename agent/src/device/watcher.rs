@@ -17,7 +17,6 @@ const DEVICE_PLUGIN: &str = "DevicePlugin";
 const DRA_PLUGIN: &str = "DRAPlugin";
 const VERSION: &str = "v1beta1";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout of the registration handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_SOCKETS: usize = 256;
 /// The retry interval after the quick attempts have failed.

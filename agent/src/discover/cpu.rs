@@ -12,10 +12,8 @@ use crate::cpu_list::{format_list, parse_list};
 
 const FOLDER: &str = "sys/devices/system/cpu";
 
-/// The list of CPUs that are online.
 pub(super) const ONLINE: &str = "sys/devices/system/cpu/online";
 
-/// The list of NUMA nodes that are online.
 pub(super) const NODES: &str = "sys/devices/system/node/online";
 
 /// The online CPUs of a machine and those of them that may be used.

@@ -16,7 +16,6 @@ const MAX_DISKS: usize = 1_024;
 /// The unit of sizes in sysfs, regardless of the disk's real sector size.
 const SECTOR: u64 = 512;
 
-/// All disks, by name.
 pub(super) fn all(files: &Files) -> Vec<BlockDevice> {
     let disk = |name: String| {
         let file = |file: &str| format!("sys/block/{name}/{file}");

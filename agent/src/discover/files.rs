@@ -9,7 +9,6 @@ use std::path::PathBuf;
 
 use super::{DiscoverError, Roots};
 
-/// No hardware description file is larger.
 const MAX_BYTES: usize = 1 << 20;
 
 /// Files by their name in a capture, such as `sys/devices/system/cpu/online`.

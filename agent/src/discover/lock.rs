@@ -84,7 +84,11 @@ impl DirectoryLock {
             .and_then(|()| file.rewind())
             .and_then(|()| writeln!(file, "{who} (process {})", std::process::id()));
         if let Err(error) = told {
-            tracing::warn!(path = %path.display(), %error, "cannot write the holder's name to the lock file");
+            tracing::warn!(
+                path = %path.display(),
+                %error,
+                "cannot write the holder's name to the lock file"
+            );
         }
         Ok(Self { _file: file, path })
     }

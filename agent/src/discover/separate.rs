@@ -15,7 +15,6 @@ use super::part::{is_in_memory, private_memory};
 use crate::private_dir::private_directory;
 use crate::removal;
 
-/// The name prefix of the directories in memory.
 const NAME: &str = "separate-";
 
 /// The runtime directory of the agents whose states are in `home`: found, or chosen and made.

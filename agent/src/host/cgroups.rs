@@ -12,7 +12,6 @@ use uuid::Uuid;
 use crate::cgroup::{Isolation, PartLimits};
 use crate::checkpoint::Checkpoint;
 
-/// Longest time for the last shims to leave.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);

@@ -140,7 +140,6 @@ pub(super) fn unmet(config: &Config) -> impl Iterator<Item = Row> {
     devices.chain(limits)
 }
 
-/// Whether tasks that are containers can run here.
 fn containers(config: &Config) -> Row {
     let name = "containers";
     let socket = config.containers.find();
@@ -414,7 +413,6 @@ mod tests {
     use super::*;
     use crate::discover::part::Part;
 
-    /// An agent's configuration below a directory.
     fn config(below: &Path) -> Config {
         let dial = Arc::new(TcpDial::default());
         let mut config = Config::new(Vec::new(), dial, below.join("state"));

@@ -70,7 +70,6 @@ impl Hardware {
         }
     }
 
-    /// The last reported inventory.
     pub(super) fn reported(&self) -> &Inventory {
         &self.reported
     }
@@ -110,7 +109,6 @@ impl Hardware {
         }
     }
 
-    /// Takes the machine as it is now.
     pub(super) fn see(&mut self, mut machine: discover::Inventory) {
         machine.memory.settle(&self.machine.memory);
         // Keep the disk size from startup, because what tasks have written is part of their grants.
@@ -120,7 +118,6 @@ impl Hardware {
         self.is_stale = true;
     }
 
-    /// Takes the devices that there are now.
     pub(super) fn set_devices(&mut self, devices: Vec<Listed>) {
         self.is_stale |= self.devices != devices;
         self.devices = devices;
@@ -139,7 +136,6 @@ impl Hardware {
         }
     }
 
-    /// Whether the inventory may have changed.
     pub(super) fn is_stale(&self) -> bool {
         self.is_stale
     }

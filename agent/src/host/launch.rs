@@ -24,22 +24,17 @@ pub(super) struct LaunchDefaults {
     pub(super) cpusets: bool,
     /// Whether the state directory's file system has project quotas.
     pub(super) disk_limits: bool,
-    /// Size of a log file.
     pub(super) log_file_bytes: u64,
-    /// Log files that are kept.
     pub(super) log_files: u32,
-    /// Most processes and threads.
     pub(super) pids_limit: u32,
     /// The grace period for processes left after the command exits.
     pub(super) rest_grace: Span,
     pub(super) ulimits: Vec<ResourceLimit>,
-    /// What every task finds in its environment.
     pub(super) variables: BTreeMap<String, String>,
 }
 
 /// The configured limit, or half of the kernel's, so that a fork bomb leaves room for others.
 pub(super) fn pids_limit(set: u32) -> u32 {
-    /// The kernel's default.
     const KERNEL_DEFAULT: u32 = 32_768;
     if set > 0 {
         return set;

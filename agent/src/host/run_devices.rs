@@ -29,7 +29,6 @@ const QUEUE: usize = 64;
 /// offers, and a plugin may flap.
 const UPDATE_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 
-/// The result of a background device operation.
 #[derive(Debug)]
 pub(super) enum DeviceEvent {
     /// An event for the core.
@@ -202,7 +201,6 @@ impl RunDevices {
         None
     }
 
-    /// Nothing of a run is left.
     pub(super) fn forget(&mut self, key: &RunKey) {
         self.fragile.remove(key);
         self.held.remove(key);
@@ -224,7 +222,11 @@ impl RunDevices {
                 .filter(ends)
                 .find(|it| failed.contains(&it.id))
             {
-                tracing::warn!(run = %key, device = %share.id, "stopping a run because its device failed");
+                tracing::warn!(
+                    run = %key,
+                    device = %share.id,
+                    "stopping a run because its device failed"
+                );
                 events.push(Event::Kill(KillTask {
                     key,
                     grace: None,

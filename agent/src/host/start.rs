@@ -49,10 +49,8 @@ use crate::runtime::contact::ContactFile;
 use crate::runtime::process::{ProcessConfig, ProcessRuntime};
 use crate::runtime::{self, Runtime, RuntimeError, view};
 
-/// Old task directories are looked for this often.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Messages between loop and link at most.
 const QUEUE: usize = 256;
 
 /// Why an agent could not start, or had to stop.
@@ -367,7 +365,10 @@ fn keep_caches(config: &Config) {
         return;
     }
     if let Err(error) = resctrl::keep_back(&root, &slices) {
-        tracing::warn!(%error, "cannot reserve the configured cache slices; all processes can still use them");
+        tracing::warn!(
+            %error,
+            "cannot reserve the configured cache slices; all processes can still use them"
+        );
     }
 }
 
@@ -400,7 +401,6 @@ fn limits(part: &Part) -> PartLimits {
     }
 }
 
-/// Everything that runs tasks here.
 fn runtimes(
     config: &Config,
     instance: &Instance,

@@ -25,13 +25,11 @@ const KNOWN_ENTRIES: [&str; 7] = [
 /// Created at the first registration. It holds the agent's id, for information.
 const REGISTERED: &str = "registered";
 
-/// The agent's identity, as in its checkpoint.
 const IDENTITY: &str = "identity";
 
 /// The bytes that were free when the agent last began without tasks.
 const DISK: &str = "disk";
 
-/// What every name of the checkpoint begins with.
 const CHECKPOINT: &str = "checkpoint";
 
 /// Whether an agent may keep its state in `directory`: it holds a checkpoint, or nothing that an
@@ -59,7 +57,6 @@ pub(crate) fn check(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// The identity that was noted beside the checkpoint.
 pub(super) fn identity(directory: &Path) -> Option<Uuid> {
     let text = std::fs::read_to_string(directory.join(IDENTITY)).ok()?;
     text.trim().parse().ok()
@@ -84,7 +81,6 @@ pub(super) fn disk(directory: &Path, mut disk: Disk, has_tasks: bool) -> Disk {
     disk
 }
 
-/// Whether an earlier agent process has registered.
 pub(super) fn was_registered(directory: &Path) -> bool {
     directory.join(REGISTERED).exists()
 }

@@ -11,7 +11,6 @@ use crate::checkpoint::records::Folded;
 use crate::checkpoint::{Checkpoint, Record};
 use crate::core::RunKey;
 
-/// A shared handle to the [`Store`].
 #[derive(Clone, Debug)]
 pub(super) struct SharedStore(Arc<Mutex<Store>>);
 
@@ -52,12 +51,10 @@ impl Store {
         Self { checkpoint, folded }
     }
 
-    /// Huge pages that tasks hold.
     pub(super) fn pages(&self) -> Local {
         self.folded.pages()
     }
 
-    /// The plugins' `Allocate` replies for a run.
     pub(super) fn allocations(&self, key: &RunKey) -> Vec<DeviceAllocation> {
         self.folded.allocations(key)
     }

@@ -1,7 +1,8 @@
 //! Rewrites the HTTP/2 `:authority` header on incoming Unix socket connections.
 //!
-//! Some gRPC clients send the socket's path as the authority, which `h2` rejects. [`AuthorityRewriter`]
-//! replaces the value in each incoming header block and passes everything else through.
+//! Some gRPC clients send the socket's path as the authority, which `h2` rejects.
+//! [`AuthorityRewriter`] replaces the value in each incoming header block and passes everything
+//! else through.
 //!
 //! It does not decompress HPACK. The server's dynamic table receives the same fields in the same
 //! order as the client's, with one of them shorter, so every index that the client uses stays
@@ -24,10 +25,8 @@ const NAMES: [&[u8]; 2] = [
     b":authority",
     &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f],
 ];
-/// The index of `:authority` in HPACK's static table.
 const STATIC_INDEX: u64 = 1;
 
-/// The length of the client's connection preface.
 const PREFACE: usize = 24;
 const FRAME_HEAD: usize = 9;
 const HEADERS: u8 = 1;
@@ -37,9 +36,7 @@ const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 /// A header block at most: what one frame holds.
 const MAX_HEADERS: usize = 16 << 10;
-/// The size of one read.
 const READ_SIZE: usize = 16 << 10;
-/// The default size of HPACK's dynamic table.
 const DEFAULT_TABLE_SIZE: u64 = 4096;
 
 /// Accepts connections and rewrites their authority.
@@ -129,7 +126,6 @@ impl Connected for AuthorityRewriter<UnixStream> {
     }
 }
 
-/// Why a connection is given up.
 #[derive(Debug, PartialEq, Eq)]
 struct Malformed(&'static str);
 

@@ -27,7 +27,6 @@ pub struct Rejection {
     pub advice: &'static str,
 }
 
-/// The retry policy for rejections.
 #[derive(Debug)]
 pub(super) struct RejectionPolicy {
     registered: bool,
@@ -43,7 +42,6 @@ impl RejectionPolicy {
         }
     }
 
-    /// A master has welcomed it.
     pub(super) fn welcomed(&mut self) {
         self.registered = true;
         self.name_taken_since = None;

@@ -30,7 +30,6 @@ use crate::cgroup::own_threads;
 pub(crate) const SERVER_FLAG: &str = "--fork-server";
 /// Padding in the server's argv, which a shim overwrites with its directory so that `ps` shows it.
 pub(crate) const ARGV_PADDING: usize = 512;
-/// Longest path of a run's directory.
 pub(crate) const MAX_PATH_LEN: usize = 4096;
 /// A request's descriptors: error file, connection, lock and cgroup.
 pub(crate) const MAX_DESCRIPTORS: usize = 4;
@@ -45,7 +44,6 @@ pub(crate) struct ForkServer {
 }
 
 impl ForkServer {
-    /// Not started yet.
     pub(crate) fn new(program: PathBuf, arguments: Vec<OsString>) -> Self {
         Self {
             program,
@@ -54,7 +52,6 @@ impl ForkServer {
         }
     }
 
-    /// The shim executable.
     pub(crate) fn program(&self) -> &Path {
         &self.program
     }

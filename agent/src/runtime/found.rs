@@ -32,7 +32,6 @@ pub(crate) fn list(directory: &Path, boot_id: &str) -> Result<Vec<FoundRun>, Run
     Ok(found)
 }
 
-/// One run.
 pub(crate) fn inspect(directory: &RunDirectory, run: RunName, boot_id: &str) -> FoundRun {
     let spec = directory.spec();
     let reference = spec

@@ -185,7 +185,6 @@ pub(crate) fn exit_of(handle: &OwnedFd) -> Option<Exit> {
     code.or_else(|| status.signal().and_then(number).map(Exit::Signal))
 }
 
-/// The process ids below `procfs`.
 pub(crate) fn all_pids(procfs: &Path) -> Vec<u32> {
     let Ok(entries) = std::fs::read_dir(procfs) else {
         return Vec::new();

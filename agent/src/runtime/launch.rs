@@ -27,14 +27,12 @@ use crate::device::slice;
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The variable that holds the path of a task's grant file.
 pub(crate) const GRANT_FILE: &str = "METE_GRANT_FILE";
-/// The directory of RDMA device nodes.
 const RDMA_DEVICES: &str = "/dev/infiniband";
 /// A pseudo resource limit that makes the shim drop the capability to exceed disk quotas.
 pub(crate) const DISK: &str = "disk";
 /// The allowance for a spec's small fields: names, limits, cgroups and lengths.
 const SPEC_OVERHEAD: u64 = 256 << 10;
 
-/// The agent-wide settings of a launch.
 #[derive(Debug)]
 pub(crate) struct LaunchContext {
     pub(crate) run_directory: PathBuf,
@@ -44,14 +42,12 @@ pub(crate) struct LaunchContext {
     pub(crate) own_view: bool,
 }
 
-/// A shim that has started.
 #[derive(Debug)]
 pub(crate) struct StartedShim {
     pub(crate) handle: OwnedFd,
     pub(crate) connection: UnixStream,
 }
 
-/// Why no shim was started.
 #[derive(Debug)]
 pub(crate) enum LaunchError {
     /// Stopped or given up before.

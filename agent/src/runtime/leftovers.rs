@@ -12,7 +12,6 @@ use crate::cgroup::{Isolation, TaskCgroup};
 
 /// The variable that marks every process of a run.
 pub(crate) const RUN_VARIABLE: &str = "METE_RUN";
-/// At most this many are named.
 const MAX_NAMED: usize = 32;
 
 /// Identifies the processes of one run.
@@ -43,7 +42,6 @@ impl Left {
 }
 
 impl Search<'_> {
-    /// The processes of the run.
     pub(crate) fn processes(&self) -> Vec<u32> {
         if self.cgroup.tracks()
             && let Ok(Some(inside)) = self.isolation.processes(self.cgroup)

@@ -21,7 +21,6 @@ pub const CONTAINERS: &str = "containers";
 pub const PREPARING: &str = "preparing";
 /// No task keeps more files.
 pub const MAX_FILES: u32 = 100;
-/// The size of one read.
 const READ_SIZE: usize = 64 << 10;
 /// No line is longer: 16 KiB of content and a head.
 const MAX_LINE_LEN: usize = 20 << 10;
@@ -173,9 +172,6 @@ impl LogReader {
     }
 
     /// The next lines, some 64 KiB of them; empty when there are none now.
-    ///
-    /// # Errors
-    /// The file system refuses.
     pub fn read(&mut self) -> io::Result<Vec<LogLine>> {
         loop {
             let lines = self.read_piece()?;

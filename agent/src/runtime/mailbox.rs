@@ -14,7 +14,6 @@ use super::{Launch, Resize, RunName, Stop};
 const MAX_SESSIONS: usize = 256;
 /// Further signals are dropped.
 const MAX_SIGNALS: usize = 16;
-/// No deadline is further away than a year.
 const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 
 #[derive(Debug, Default)]
@@ -36,7 +35,6 @@ struct Wanted {
     next: Option<Box<Launch>>,
 }
 
-/// The pending requests for one run.
 #[derive(Debug, Default)]
 pub(crate) struct Mailbox {
     wanted: Mutex<Wanted>,

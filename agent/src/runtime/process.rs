@@ -67,7 +67,6 @@ impl ProcessConfig {
     }
 }
 
-/// What all runs share.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) context: LaunchContext,

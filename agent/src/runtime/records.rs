@@ -148,9 +148,6 @@ impl RunDirectory {
     }
 
     /// Opens the file for the shim's stderr.
-    ///
-    /// # Errors
-    /// It cannot be made.
     pub fn errors_file(&self) -> io::Result<File> {
         OpenOptions::new()
             .append(true)
@@ -170,9 +167,6 @@ impl RunDirectory {
 
     /// The shim's end of its socket. The path of a socket is limited to 107 bytes, so it is named
     /// through an open directory.
-    ///
-    /// # Errors
-    /// It cannot be made.
     pub fn listen(&self) -> io::Result<UnixListener> {
         let directory = File::open(&self.path)?;
         UnixListener::bind(format!("/proc/self/fd/{}/control", directory.as_raw_fd()))
@@ -188,9 +182,6 @@ impl RunDirectory {
     }
 
     /// Removes everything. Harmless when repeated.
-    ///
-    /// # Errors
-    /// The file system refuses.
     pub fn remove(&self) -> io::Result<()> {
         match removal::remove_all(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

@@ -462,7 +462,6 @@ fn try_view() -> rustix::io::Result<()> {
     move_into_thread_name_spaces(own.as_fd(), ipc)
 }
 
-/// Closes every descriptor of this process.
 pub(crate) fn close_all() {
     close_from(0);
 }

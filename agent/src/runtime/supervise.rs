@@ -24,16 +24,13 @@ use super::{
 };
 use crate::cgroup::TaskCgroup;
 
-/// How long to retry removing an empty cgroup.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A shim that ignores a stop is killed after this long.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The remaining processes of a lost run are reported as stuck after this long.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
-/// A year: no deadline.
 const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 
-/// One run's task.
 struct Run {
     shared: Arc<Shared>,
     mailbox: Arc<Mailbox>,
@@ -56,13 +53,11 @@ struct Run {
     adopted: bool,
 }
 
-/// How a connection to a shim ended.
 enum ConnectionEnd {
     Ended(Ended),
     Closed,
 }
 
-/// Supervises a new run.
 pub(crate) async fn launched(shared: Arc<Shared>, mailbox: Arc<Mailbox>, launch: Launch) {
     let mut run = Run::new(shared, mailbox, launch.run.clone());
     let timeout = Duration::from_millis(launch.prepare_timeout_ms).min(MAX_DELAY);
@@ -118,7 +113,6 @@ pub(crate) async fn forgotten(shared: Arc<Shared>, name: RunName) {
     run.tidy().await;
 }
 
-/// The cgroups of a run.
 pub(crate) fn cgroup(directory: &RunDirectory) -> TaskCgroup {
     let spec = directory.spec().ok();
     spec.and_then(|spec| spec.cgroups)
@@ -305,7 +299,6 @@ impl Run {
         ended
     }
 
-    /// Exchanges messages over one connection.
     async fn talk(&mut self, mut stream: UnixStream) -> ConnectionEnd {
         let mut incoming = Incoming::default();
         let mut bytes = vec![0_u8; 4096];
@@ -603,7 +596,6 @@ impl Run {
     }
 }
 
-/// Waits for a child through its handle.
 #[expect(unsafe_code, reason = "tokio asks for a promise about the descriptor")]
 async fn reap(shim: OwnedFd) {
     use rustix::process::{WaitId, WaitIdOptions, waitid};

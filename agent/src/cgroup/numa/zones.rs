@@ -22,7 +22,6 @@ pub(super) type Nodes = BTreeSet<u32>;
 /// Huge pages by their size, and bytes of ordinary memory under `None`.
 pub(super) type Memory = Amounts<Option<Bytes>>;
 
-/// What the tasks in one cpuset need.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Demand {
     /// The nodes that the grant names; empty for an unbound task.

@@ -30,7 +30,6 @@ const HEALTH_SERVICES: [&str; 2] = ["v1.DRAResourceHealth", "v1alpha1.DRAResourc
 
 /// The same timeout as a kubelet's, which drivers are written for.
 const CALL_TIMEOUT: Duration = Duration::from_secs(45);
-/// The delay before the health stream is reopened.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The default and maximum lifetime of a health report, in seconds.
 const REPORT_TTL_SECONDS: (u64, u64) = (30, 366 * 86_400);
@@ -40,7 +39,6 @@ const MAX_MESSAGE_LEN: usize = 1024;
 /// Health reports by `POOL/DEVICE`, with their expiry times.
 type Reports = BTreeMap<String, (DeviceHealth, Instant)>;
 
-/// A driver that is registered.
 #[derive(Debug)]
 pub(super) struct Driver {
     pub(super) name: String,

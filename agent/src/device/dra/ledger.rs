@@ -169,7 +169,6 @@ impl Ledger {
         }
     }
 
-    /// Releases a run's claims and returns them.
     pub(super) fn release(&mut self, run: &str) -> Vec<Key> {
         let all = self.0.iter_mut();
         let held = all.filter_map(|(key, entry)| entry.runs.remove(run).map(|_| key.clone()));
@@ -268,7 +267,6 @@ impl Ledger {
         self.reset_backoff(&key.driver);
     }
 
-    /// Records the result of a call.
     pub(super) fn tried(&mut self, key: &Key, fault: Option<String>, at: Instant) {
         if let Some(entry) = self.0.get_mut(key) {
             let last = entry.failed.as_ref().map_or(Duration::ZERO, |it| it.pause);
@@ -279,7 +277,6 @@ impl Ledger {
         self.sweep();
     }
 
-    /// Cancels the backoff of a driver's failed calls.
     pub(super) fn reset_backoff(&mut self, driver: &str) {
         let of_driver = self.0.iter_mut().filter(|(key, _)| key.driver == driver);
         for failed in of_driver.filter_map(|(_, entry)| entry.failed.as_mut()) {
@@ -287,7 +284,6 @@ impl Ledger {
         }
     }
 
-    /// Why the last call for it has failed.
     pub(super) fn fault(&self, key: &Key) -> Option<&String> {
         Some(&self.0.get(key)?.failed.as_ref()?.why)
     }

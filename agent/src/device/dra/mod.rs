@@ -28,7 +28,6 @@ use super::allocate::merge;
 use super::{Edits, cdi};
 use crate::kubelet::pluginregistration::PluginInfo;
 
-/// The ledger in the agent's state directory.
 pub(crate) const FILE: &str = "resource-claims";
 /// How long the end of a run waits for drivers to unprepare its claims.
 const UNPREPARE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -130,7 +129,6 @@ impl Drivers {
         let _later = timeout(UNPREPARE_TIMEOUT, tried).await.is_err();
     }
 
-    /// Whether a run holds any claim.
     pub(crate) fn serves(&self, run: &str) -> bool {
         self.0.ledger.borrow().devices(run).next().is_some()
     }

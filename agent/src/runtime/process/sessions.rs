@@ -42,7 +42,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The maximum bytes that are forwarded after the command exits.
 const MAX_DRAIN_BYTES: usize = 4 << 20;
-/// Asks a shim for a session.
 #[derive(Debug)]
 pub(crate) struct Request {
     frame: Vec<u8>,
@@ -342,7 +341,6 @@ fn over() -> SessionError {
     SessionError::new(Code::AlreadyTerminal, "the task has just ended")
 }
 
-/// The control socket of one session.
 #[derive(Debug)]
 struct ControlSocket {
     stream: Arc<UnixStream>,
@@ -413,7 +411,6 @@ fn begin(control: ControlSocket, ends: Ends) -> Session {
     Session { input, output }
 }
 
-/// Forwards input to the command.
 struct InputRelay {
     control: Arc<UnixStream>,
     input: Option<pipe::Sender>,
@@ -482,7 +479,6 @@ fn winsize(size: WindowSize) -> rustix::termios::Winsize {
     }
 }
 
-/// Forwards the command's output and exit status.
 struct OutputRelay {
     control: ControlSocket,
     streams: [Option<pipe::Receiver>; 2],

@@ -28,7 +28,6 @@ pub(super) const READY: u8 = b'R';
 /// First byte of the child's report: errno (little-endian) and the stage follow.
 pub(super) const FAILED: u8 = b'F';
 
-/// What the command reads and writes.
 #[derive(Debug)]
 pub(super) enum Streams {
     /// Pipes; an input that is not there is empty.

@@ -52,7 +52,6 @@ impl Connection {
         !self.outgoing.is_empty()
     }
 
-    /// What to wait for.
     pub(super) fn watched(&self) -> PollFd<'_> {
         let wanted = if self.has_unsent() {
             PollFlags::IN | PollFlags::OUT
@@ -136,7 +135,6 @@ impl Connection {
     }
 }
 
-/// The listener and its connections.
 #[derive(Debug)]
 pub(super) struct Control {
     pub(super) listener: UnixListener,
@@ -188,7 +186,6 @@ impl Control {
         asked
     }
 
-    /// Sends an event to every connection.
     pub(super) fn tell(&mut self, event: &ShimEvent) {
         self.connections
             .iter_mut()

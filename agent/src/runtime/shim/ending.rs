@@ -7,7 +7,6 @@ use super::system;
 use crate::cgroup::CgroupStats;
 use crate::runtime::records::{now_ms, stats_to_wire};
 
-/// How a process ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MainEnd {
     Code(u32),
@@ -38,7 +37,6 @@ impl std::fmt::Display for MainEnd {
     }
 }
 
-/// What the shim knows at the end.
 #[derive(Debug, Default)]
 pub(super) struct Ending {
     pub(super) main: Option<MainEnd>,

@@ -17,7 +17,6 @@ use super::system;
 use crate::runtime::fork_server::{ARGV_PADDING, MAX_DESCRIPTORS, MAX_PATH_LEN, SERVER_FLAG};
 use crate::runtime::spawn::{self, Forked, fork_sibling};
 
-/// Whether the argument selects the fork server.
 pub(super) fn is_requested(argument: &OsStr) -> bool {
     let bytes = argument.as_bytes();
     bytes

@@ -27,7 +27,6 @@ use crate::runtime::spawn::{self, Forked, fork_in_namespaces};
 /// The byte that reports success. Any other report is an error message.
 const MADE: u8 = b'V';
 
-/// The shim's handle to the init process.
 #[derive(Debug)]
 pub(super) struct NamespaceInit {
     pub(super) pid: u32,

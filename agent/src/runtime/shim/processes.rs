@@ -37,7 +37,6 @@ impl Processes {
         self.init = Some(init);
     }
 
-    /// What the kernel counted.
     pub(super) fn facts(&self) -> crate::cgroup::CgroupStats {
         self.isolation.facts(&self.cgroup)
     }
@@ -84,12 +83,10 @@ impl Processes {
         found
     }
 
-    /// Sends `signal` to all of them, once.
     pub(super) fn signal(&self, signal: Signal) {
         identity::signal_all(|| self.ids(), signal);
     }
 
-    /// One pass of SIGKILL to all of them.
     pub(super) fn kill(&self) {
         if self.cgroup.tracks() {
             // What it could not reach is still there at the next pass, and named when it stays.

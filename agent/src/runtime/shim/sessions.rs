@@ -30,7 +30,6 @@ const GRACE: Duration = Duration::from_secs(5);
 /// The bytes of recent terminal output that a new client gets: enough for a screen.
 const SCROLLBACK_BYTES: usize = 16 << 10;
 
-/// One exec command.
 #[derive(Debug)]
 pub(super) struct Command {
     pub(super) pid: Pid,
@@ -40,13 +39,11 @@ pub(super) struct Command {
     pub(super) report: Option<File>,
     pub(super) reported: Vec<u8>,
     pub(super) arguments: Vec<String>,
-    /// When it gets SIGKILL.
     pub(super) force_at: Option<Instant>,
     /// The run's end ended it.
     pub(super) with_run: bool,
 }
 
-/// An attached client.
 #[derive(Debug)]
 struct AttachedClient {
     line: Connection,
@@ -57,14 +54,12 @@ struct AttachedClient {
     gone: bool,
 }
 
-/// Requests from attached clients to the task.
 #[derive(Debug, Default)]
 pub(super) struct ClientRequests {
     pub(super) signals: Vec<u32>,
     pub(super) end_of_input: bool,
 }
 
-/// All sessions of the run.
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     commands: Vec<Command>,
@@ -323,7 +318,6 @@ impl Sessions {
         }
     }
 
-    /// The run is over.
     pub(super) fn end(&mut self, how: Option<MainEnd>) {
         for mut client in self.clients.drain(..) {
             client.line.send(&end(how));
@@ -336,7 +330,6 @@ impl Sessions {
         times.min()
     }
 
-    /// What to wait for.
     pub(super) fn watched(&self) -> Vec<PollFd<'_>> {
         let mut watched = Vec::new();
         for command in &self.commands {

@@ -43,7 +43,6 @@ const STUCK_AFTER: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_millis(20);
 /// The same once something is stuck.
 const SLOW_TICK: Duration = Duration::from_secs(1);
-/// At most this many stuck processes are named.
 const MAX_NAMED: usize = 32;
 /// A child that was not started yet gets this long to see that its gate is closed.
 const GATE_GRACE: Duration = Duration::from_secs(1);
@@ -550,7 +549,6 @@ impl Supervisor {
         self.main.is_none() && !self.processes.any_left()
     }
 
-    /// Sleeps until something happens.
     fn wait(&mut self) -> io::Result<()> {
         let timers = [
             self.time_limit_at,

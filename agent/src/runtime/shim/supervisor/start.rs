@@ -20,7 +20,6 @@ use crate::runtime::spawn::{Forked, fork_into};
 /// A stage and its error.
 type Failed = (String, io::Error);
 
-/// The terminal size until a client attaches.
 const DEFAULT_WINDOW: ShimWindow = ShimWindow {
     columns: 80,
     rows: 24,
