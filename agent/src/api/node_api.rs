@@ -195,8 +195,8 @@ impl NodeService for NodeApi {
             return Err(invalid_field("stream", &fault));
         }
         if !request.resume.is_empty() && read_position(&request.resume).is_none() {
-            let fault = "is not a position from an earlier stream; leave it empty to start from the \
-                 beginning";
+            let fault = "is not a position from an earlier stream; leave it empty to start from \
+                         the beginning";
             return Err(invalid_field("resume", fault));
         }
         let run = run_name(&key);

@@ -123,7 +123,7 @@ pub fn offered(config: &Config, machine: &discover::Inventory) -> Result<Invento
 pub(super) fn describe(
     config: &Config,
     machine: &discover::Inventory,
-    enforcement: &[isolate::Enforcement],
+    enforcement: &[cgroup::Enforcement],
     (pages, listed): (Local, &[Listed]),
     topology_epoch: u64,
 ) -> Inventory {

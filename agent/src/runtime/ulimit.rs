@@ -44,8 +44,9 @@ impl FromStr for ResourceLimit {
                 hard,
             })
         };
-        let rule = "expected NAME=LIMIT or NAME=SOFT:HARD, where NAME is a getrlimit(2) resource such as \
-             nofile, each limit is a number or unlimited, and SOFT does not exceed HARD";
+        let rule = "expected NAME=LIMIT or NAME=SOFT:HARD, where NAME is a getrlimit(2) resource \
+                    such as nofile, each limit is a number or unlimited, and SOFT does not exceed \
+                    HARD";
         read().ok_or_else(|| rule.to_owned())
     }
 }

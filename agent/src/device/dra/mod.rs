@@ -223,8 +223,11 @@ impl Drivers {
             }
         }
         if let Err(why) = self.save().await {
-            tracing::warn!(claim = %key, why, "cannot save the ResourceClaim ledger; a restarted agent will repeat the driver \
-                 call");
+            tracing::warn!(
+                claim = %key,
+                why,
+                "cannot save the ResourceClaim ledger; a restarted agent will repeat the call"
+            );
         }
         Ok(())
     }

@@ -325,8 +325,8 @@ async fn answer(stream: UnixStream) -> Result<(ControlSocket, Option<OwnedFd>), 
             },
             Ok(None) if heard => return Err(over()),
             Ok(None) => {
-                let text = "the task is ending, or was started by a release without sessions; restart \
-                     the task to use sessions";
+                let text = "the task is ending, or was started by a release without sessions; \
+                            restart the task to use sessions";
                 return Err(SessionError::new(Code::Unsupported, text));
             }
             Err(error) => {

@@ -60,8 +60,8 @@ impl Supervisor {
                 })));
             }
             (None, None) => {
-                let text = "the task was started by an older release, which does not support this kind \
-                     of session";
+                let text = "the task was started by an older release, which does not support this \
+                            kind of session";
                 Err(refusal(Code::Unsupported, text))
             }
         };
