@@ -1,7 +1,7 @@
 //! The node agent: reports a machine's resources, runs its tasks and sends their statuses.
 //!
 //! [`core`] is a pure state machine, [`driver`] is its event loop, and [`link`] is the stream to
-//! the leader. A [`driver::Host`] carries out the actions: [`shell`] on Linux, behind the `node`
+//! the leader. A [`driver::Host`] carries out the actions: [`host`] on Linux, behind the `node`
 //! feature, or [`fake`] on any platform. The crate knows nothing of quota, offers or Raft.
 
 pub mod contact;
@@ -11,13 +11,17 @@ pub mod fake;
 pub mod link;
 
 #[cfg(feature = "node")]
+pub mod api;
+#[cfg(feature = "node")]
 mod boot_file;
 #[cfg(feature = "node")]
-pub mod check;
+pub mod cgroup;
 #[cfg(feature = "node")]
 pub mod checkpoint;
 #[cfg(feature = "node")]
 pub mod config;
+#[cfg(feature = "node")]
+pub mod cpu_list;
 #[cfg(feature = "node")]
 pub mod cri;
 #[cfg(feature = "node")]
@@ -25,16 +29,16 @@ pub mod device;
 #[cfg(feature = "node")]
 pub mod discover;
 #[cfg(feature = "node")]
-pub mod isolate;
+pub mod host;
 #[cfg(feature = "node")]
 pub mod kubelet;
 #[cfg(feature = "node")]
-pub mod records;
+mod private_dir;
 #[cfg(feature = "node")]
 pub mod removal;
 #[cfg(feature = "node")]
 pub mod runtime;
 #[cfg(feature = "node")]
-pub mod serve;
+pub mod subprocess;
 #[cfg(feature = "node")]
-pub mod shell;
+mod task_dir;

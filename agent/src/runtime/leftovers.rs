@@ -8,11 +8,10 @@ use rustix::process::{Signal, pidfd_send_signal};
 
 use super::identity::{self, ProcessStat, describe};
 use super::{RunName, StuckProcess};
-use crate::isolate::{Isolation, TaskCgroup};
+use crate::cgroup::{Isolation, TaskCgroup};
 
 /// The variable that marks every process of a run.
 pub(crate) const RUN_VARIABLE: &str = "METE_RUN";
-/// At most this many are named.
 const MAX_NAMED: usize = 32;
 
 /// Identifies the processes of one run.
@@ -43,7 +42,6 @@ impl Left {
 }
 
 impl Search<'_> {
-    /// The processes of the run.
     pub(crate) fn processes(&self) -> Vec<u32> {
         if self.cgroup.tracks()
             && let Ok(Some(inside)) = self.isolation.processes(self.cgroup)

@@ -22,9 +22,9 @@ use mete_model::ContainerGroup;
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
 use tokio::sync::mpsc;
 
+use crate::cgroup::Limits;
+pub use crate::cgroup::{CgroupStats, OutOfMemory};
 use crate::device::Edits;
-use crate::isolate::Limits;
-pub use crate::isolate::{CgroupStats, OutOfMemory};
 
 pub mod contact;
 pub mod frame;
@@ -33,7 +33,6 @@ pub mod logs;
 pub mod process;
 pub mod records;
 pub mod session;
-pub mod shim;
 pub mod spawn;
 pub mod user;
 pub mod view;
@@ -42,6 +41,7 @@ pub(crate) mod launch;
 pub(crate) mod leftovers;
 pub(crate) mod listening;
 pub(crate) mod mailbox;
+pub(crate) mod shim;
 
 mod exec;
 mod fork_server;

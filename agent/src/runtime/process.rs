@@ -22,8 +22,8 @@ use super::{
     Events, FoundRun, FoundState, Launch, RunName, Runtime, RuntimeError, RuntimeEvent, Stop,
 };
 use super::{found, reconcile, supervise};
-use crate::discover::part::private_directory;
-use crate::isolate::Isolation;
+use crate::cgroup::Isolation;
+use crate::private_dir::private_directory;
 
 pub(crate) mod sessions;
 
@@ -67,7 +67,6 @@ impl ProcessConfig {
     }
 }
 
-/// What all runs share.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) context: LaunchContext,

@@ -19,7 +19,7 @@ use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
 use super::init::Namespaces;
 use super::system;
-use crate::isolate::{Isolation, TaskCgroup, resctrl};
+use crate::cgroup::{Isolation, TaskCgroup, resctrl};
 use crate::runtime::launch::DISK;
 use crate::runtime::{frame, spawn};
 
@@ -28,7 +28,6 @@ pub(super) const READY: u8 = b'R';
 /// First byte of the child's report: errno (little-endian) and the stage follow.
 pub(super) const FAILED: u8 = b'F';
 
-/// What the command reads and writes.
 #[derive(Debug)]
 pub(super) enum Streams {
     /// Pipes; an input that is not there is empty.
@@ -230,7 +229,7 @@ pub(super) fn failure(reported: &[u8], command: &[String]) -> Option<LaunchFailu
 
 fn enter(cgroup: &TaskCgroup, in_cgroup: bool) -> Result<(), Failed> {
     let isolation = Isolation::detached();
-    let failed = |error: crate::isolate::IsolateError| {
+    let failed = |error: crate::cgroup::IsolateError| {
         (
             "enter cgroup".to_owned(),
             io::Error::other(error.to_string()),

@@ -1,0 +1,462 @@
+//! `NodeService`: serves logs, the ledger and sessions directly from the agent, bypassing the
+//! masters.
+//!
+//! A log stream continues across rotations, can be resumed, and always ends with a reason.
+//! `sessions.rs` implements the sessions.
+
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mete_model::{Code, TaskPhase};
+use mete_proto::convert::{write_inventory, write_phase, write_resources, write_run_ref};
+use mete_proto::node::v1::node_service_server::{NodeService, NodeServiceServer};
+use mete_proto::node::v1::{
+    AttachRequest, ExecRequest, ForwardRequest, LedgerRequest, LedgerResponse, LedgerRun, LogChunk,
+    LogEnd, LogLine, LogLines, LogPreparing, LogStream, LogsRequest, SetTimeLimitRequest,
+    SetTimeLimitResponse, log_chunk,
+};
+use mete_proto::types::v1::RunRef;
+use prost::Message;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::service::Routes;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::groups::GroupApi;
+use super::refusal::{invalid, invalid_field, refuse};
+use super::sessions::{ForwardStream, SessionRelay, SessionStream};
+use crate::core::{LedgerRow, RunKey};
+use crate::cri::CriRuntime;
+use crate::driver::{self, LedgerSnapshot, Query};
+use crate::link::read_key;
+use crate::runtime::logs::{self, Begin, LogReader, Position};
+use crate::runtime::{RunName, Sessions};
+use crate::task_dir::{END_FILE, log_directory, run_name, task_directory};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const LOG_QUEUE_LEN: usize = 8;
+
+const MAX_READERS: usize = 1000;
+
+/// The service of one agent.
+#[derive(Clone, Debug)]
+pub struct NodeApi {
+    state_directory: PathBuf,
+    node_name: String,
+    queries: mpsc::Sender<Query>,
+    pub(super) sessions: SessionRelay,
+    readers: Arc<Semaphore>,
+}
+
+impl NodeApi {
+    /// Serves the logs below `state_directory`. The loop answers `queries`, and the runtime opens
+    /// `sessions`.
+    #[must_use]
+    pub fn new(
+        state_directory: PathBuf,
+        node_name: String,
+        queries: mpsc::Sender<Query>,
+        sessions: Arc<dyn Sessions>,
+    ) -> Self {
+        Self {
+            state_directory,
+            node_name,
+            queries,
+            sessions: SessionRelay::new(sessions),
+            readers: Arc::new(Semaphore::new(MAX_READERS)),
+        }
+    }
+
+    /// Where the logs of a run are, whether it is over or not.
+    pub(super) fn logs_of(&self, run: &RunName) -> PathBuf {
+        log_directory(&self.state_directory, run)
+    }
+
+    /// The ledger row of a run, which must be running for a session to open.
+    pub(super) async fn running(&self, run: Option<RunRef>) -> Result<LedgerRow, Status> {
+        let key = read_key(run, "run").map_err(|faults| invalid(&faults))?;
+        let rows = self.ask().await?.rows;
+        let Some(row) = rows.into_iter().find(|row| row.key == key) else {
+            let was_here = task_directory(&self.state_directory, &run_name(&key)).exists();
+            let (code, what) = if was_here {
+                (Code::AlreadyTerminal, "has ended")
+            } else {
+                (Code::NotFound, "is unknown to this agent")
+            };
+            let detail = format!("run {} {what} (node {})", key.run, self.node_name);
+            return Err(refuse(code, &detail));
+        };
+        match row.phase {
+            TaskPhase::Running | TaskPhase::Finishing => Ok(row),
+            TaskPhase::Staging | TaskPhase::Starting => {
+                let detail = format!("run {} is not running yet; try again later", key.run);
+                Err(refuse(Code::Busy, &detail))
+            }
+            TaskPhase::Finished
+            | TaskPhase::Failed
+            | TaskPhase::Killed
+            | TaskPhase::Lost
+            | TaskPhase::Refused => {
+                let detail = format!("run {} has ended: {}", key.run, row.phase);
+                Err(refuse(Code::AlreadyTerminal, &detail))
+            }
+        }
+    }
+
+    async fn ask(&self) -> Result<LedgerSnapshot, Status> {
+        driver::ledger(&self.queries).await.ok_or_else(stopping)
+    }
+
+    /// `None` for a run that the agent does not hold.
+    async fn phase(&self, key: RunKey) -> Result<Option<TaskPhase>, Status> {
+        let (reply, answer) = oneshot::channel();
+        let asked = self.queries.send(Query::Phase(key, reply)).await;
+        asked.map_err(|_closed| stopping())?;
+        answer.await.map_err(|_closed| stopping())
+    }
+}
+
+fn stopping() -> Status {
+    refuse(Code::Busy, "the agent is stopping; try again later")
+}
+
+fn unreadable(error: &std::io::Error) -> Status {
+    refuse(Code::Internal, &format!("cannot read the log: {error}"))
+}
+
+/// All services of an agent: the node API, that for groups of containers, health, reflection.
+#[must_use]
+pub fn routes(api: NodeApi, containers: CriRuntime) -> Routes {
+    let mut routes = Routes::builder();
+    routes.add_service(NodeServiceServer::new(api.clone()));
+    routes.add_service(GroupApi::new(api, containers));
+    let services = ["mete.node.v1.NodeService", "mete.node.v1.GroupService"];
+    if let Err(error) = mete_proto::standard::add(&mut routes, &services) {
+        tracing::error!(%error, "gRPC reflection is disabled: cannot read the descriptors");
+    }
+    routes.routes()
+}
+
+type LogsStream = Pin<Box<dyn Stream<Item = Result<LogChunk, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl NodeService for NodeApi {
+    type LogsStream = LogsStream;
+    type ExecStream = SessionStream;
+    type AttachStream = SessionStream;
+    type ForwardStream = ForwardStream;
+
+    async fn exec(
+        &self,
+        request: Request<Streaming<ExecRequest>>,
+    ) -> Result<Response<SessionStream>, Status> {
+        self.sessions.exec(self, request).await
+    }
+
+    async fn attach(
+        &self,
+        request: Request<Streaming<AttachRequest>>,
+    ) -> Result<Response<SessionStream>, Status> {
+        self.sessions.attach(self, request).await
+    }
+
+    async fn forward(
+        &self,
+        request: Request<Streaming<ForwardRequest>>,
+    ) -> Result<Response<ForwardStream>, Status> {
+        self.sessions.forward(self, request).await
+    }
+
+    async fn set_time_limit(
+        &self,
+        request: Request<SetTimeLimitRequest>,
+    ) -> Result<Response<SetTimeLimitResponse>, Status> {
+        self.sessions
+            .set_time_limit(self, request.into_inner())
+            .await?;
+        Ok(Response::new(SetTimeLimitResponse {}))
+    }
+
+    async fn logs(
+        &self,
+        request: Request<LogsRequest>,
+    ) -> Result<Response<Self::LogsStream>, Status> {
+        let request = request.into_inner();
+        let key = read_key(request.run.clone(), "run").map_err(|faults| invalid(&faults))?;
+        if LogStream::try_from(request.stream).is_err() {
+            let fault = format!(
+                "{} is not a stream: use 0 for both, 1 for stdout or 2 for stderr",
+                request.stream
+            );
+            return Err(invalid_field("stream", &fault));
+        }
+        if !request.resume.is_empty() && read_position(&request.resume).is_none() {
+            let fault = "is not a position from an earlier stream; leave it empty to start from \
+                         the beginning";
+            return Err(invalid_field("resume", fault));
+        }
+        let run = run_name(&key);
+        let known = self.phase(key.clone()).await?.is_some();
+        if !known && !task_directory(&self.state_directory, &run).exists() {
+            let detail = format!(
+                "no log of run {} on node {}: it never ran here, or its log was removed by \
+                 retention",
+                key.run, self.node_name
+            );
+            return Err(refuse(Code::NotFound, &detail));
+        }
+        let place = Arc::clone(&self.readers).try_acquire_owned();
+        let place = place.map_err(|_full| {
+            let detail =
+                format!("this node has reached its limit of {MAX_READERS} log readers; close one");
+            refuse(Code::Busy, &detail)
+        })?;
+        let mut directory = log_directory(&self.state_directory, &run);
+        if !request.container.is_empty() {
+            directory.push(logs::CONTAINERS);
+            directory.push(container(&request.container)?);
+            if !directory.is_dir() {
+                let detail = format!(
+                    "run {} has no log for container {}; see mete task show for its containers",
+                    key.run, request.container
+                );
+                return Err(refuse(Code::NotFound, &detail));
+            }
+        }
+        let reader = open(&directory, &request).map_err(|error| unreadable(&error))?;
+        let (sender, receiver) = mpsc::channel(LOG_QUEUE_LEN);
+        let follower = Follower {
+            api: self.clone(),
+            key,
+            run,
+            reader,
+            request,
+            sender,
+            preparing: None,
+            _place: place,
+        };
+        tokio::spawn(follower.run());
+        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+    }
+
+    async fn ledger(
+        &self,
+        _request: Request<LedgerRequest>,
+    ) -> Result<Response<LedgerResponse>, Status> {
+        let answer = self.ask().await?;
+        Ok(Response::new(LedgerResponse {
+            inventory: Some(write_inventory(&answer.inventory)),
+            free: Some(write_resources(&answer.free)),
+            runs: answer
+                .rows
+                .into_iter()
+                .map(|row| LedgerRun {
+                    run: Some(write_run_ref(row.key.framework, &row.key.run)),
+                    phase: write_phase(row.phase).into(),
+                    resources: Some(write_resources(&row.resources)),
+                    pid: 0,
+                    quarantined: row.quarantined.unwrap_or_default(),
+                    unconfirmed_statuses: u32::try_from(row.unconfirmed).unwrap_or(u32::MAX),
+                })
+                .collect(),
+            agent_id: answer
+                .agent
+                .map(|agent| agent.to_string())
+                .unwrap_or_default(),
+            node: self.node_name.clone(),
+        }))
+    }
+}
+
+/// Validates a container name, so that it is safe as a path component.
+fn container(name: &str) -> Result<&str, Status> {
+    let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    if name.len() <= 63 && name.bytes().all(plain) {
+        return Ok(name);
+    }
+    let fault = "must be 1 to 63 characters from a-z, 0-9 and '-'";
+    Err(invalid_field("container", fault))
+}
+
+fn open(directory: &Path, request: &LogsRequest) -> std::io::Result<LogReader> {
+    if let Some(position) = read_position(&request.resume) {
+        return LogReader::resume(directory, position);
+    }
+    let begin = Begin {
+        tail: request
+            .tail_lines
+            .map(|lines| usize::try_from(lines).unwrap_or(usize::MAX)),
+        since_ns: request.since_ms.map(|ms| ms.saturating_mul(1_000_000)),
+    };
+    LogReader::open(directory, begin)
+}
+
+fn read_position(bytes: &[u8]) -> Option<Position> {
+    let number = |at: usize| {
+        let part = bytes.get(at..at.checked_add(8)?)?;
+        Some(u64::from_le_bytes(part.try_into().ok()?))
+    };
+    (bytes.len() == 24).then_some(())?;
+    Some(Position {
+        device: number(0)?,
+        inode: number(8)?,
+        offset: number(16)?,
+    })
+}
+
+fn write_position(position: Option<Position>) -> Vec<u8> {
+    position
+        .map(|at| {
+            [at.device, at.inode, at.offset]
+                .iter()
+                .flat_map(|n| n.to_le_bytes())
+                .collect()
+        })
+        .unwrap_or_default()
+}
+
+struct Follower {
+    api: NodeApi,
+    key: RunKey,
+    run: RunName,
+    reader: LogReader,
+    request: LogsRequest,
+    sender: mpsc::Sender<Result<LogChunk, Status>>,
+    /// What the node was last doing for a task that has not begun.
+    preparing: Option<LogPreparing>,
+    _place: OwnedSemaphorePermit,
+}
+
+impl Follower {
+    async fn run(mut self) {
+        loop {
+            // Asked before reading, so that what the run wrote last is never missed.
+            let phase = match self.phase().await {
+                Ok(phase) => phase,
+                Err(stopping) => return drop(self.sender.send(Err(stopping)).await),
+            };
+            let over = phase.is_none_or(TaskPhase::is_terminal);
+            match self.send_all().await {
+                Ok(true) => {}
+                Ok(false) => return,
+                Err(error) => {
+                    let _reader_gone = self.sender.send(Err(unreadable(&error))).await;
+                    return;
+                }
+            }
+            if matches!(phase, Some(TaskPhase::Staging | TaskPhase::Starting)) {
+                self.tell_of_preparing().await;
+            }
+            if over || !self.request.follow {
+                let end = self.end(over);
+                let chunk = self.chunk(log_chunk::Chunk::End(end));
+                let _reader_gone = self.sender.send(Ok(chunk)).await;
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn tell_of_preparing(&mut self) {
+        let path = log_directory(&self.api.state_directory, &self.run).join(logs::PREPARING);
+        let preparing = std::fs::read(path).ok();
+        let preparing = preparing.and_then(|bytes| LogPreparing::decode(bytes.as_slice()).ok());
+        if preparing != self.preparing {
+            self.preparing.clone_from(&preparing);
+            if let Some(preparing) = preparing {
+                let chunk = self.chunk(log_chunk::Chunk::Preparing(preparing));
+                let _reader_gone = self.sender.send(Ok(chunk)).await;
+            }
+        }
+    }
+
+    /// `None` if the run is over. An error means that the agent is stopping; the reader can resume.
+    async fn phase(&self) -> Result<Option<TaskPhase>, Status> {
+        if self.end_file().is_some() {
+            return Ok(None);
+        }
+        self.api.phase(self.key.clone()).await
+    }
+
+    fn end_file(&self) -> Option<LogEnd> {
+        let path = task_directory(&self.api.state_directory, &self.run).join(END_FILE);
+        let end = LogEnd::decode(std::fs::read(path).ok()?.as_slice()).ok();
+        // The file is empty while it is being written, and can be after a power cut.
+        end.filter(|end| !end.reason.is_empty())
+    }
+
+    /// Neither logs nor the end file are synced, so a power cut can shorten or remove either.
+    fn end(&self, over: bool) -> LogEnd {
+        match (over, self.end_file()) {
+            (true, Some(mut end)) => {
+                let size = logs::size(&self.api.logs_of(&self.run));
+                if size < end.log_bytes {
+                    end.incomplete = format!(
+                        "its node has only {size} of {} bytes left, perhaps after a power cut",
+                        end.log_bytes
+                    );
+                }
+                end
+            }
+            (true, None) => {
+                let mut end = LogEnd {
+                    reason: "ended".to_owned(),
+                    ..LogEnd::default()
+                };
+                if task_directory(&self.api.state_directory, &self.run).exists() {
+                    "its node has no record of the end, so it may have lost output in a crash"
+                        .clone_into(&mut end.incomplete);
+                }
+                end
+            }
+            (false, _) => LogEnd {
+                reason: "end of log so far".to_owned(),
+                ..LogEnd::default()
+            },
+        }
+    }
+
+    /// Sends everything there is now. False when the reader is gone.
+    async fn send_all(&mut self) -> std::io::Result<bool> {
+        loop {
+            let lines = self.reader.read()?;
+            if lines.is_empty() {
+                return Ok(true);
+            }
+            let wanted = LogStream::try_from(self.request.stream).unwrap_or_default();
+            let lines: Vec<LogLine> = lines
+                .into_iter()
+                .map(write_line)
+                .filter(|line| wanted == LogStream::Unspecified || line.stream == wanted as i32)
+                .collect();
+            let chunk = self.chunk(log_chunk::Chunk::Lines(LogLines { lines }));
+            if self.sender.send(Ok(chunk)).await.is_err() {
+                return Ok(false);
+            }
+        }
+    }
+
+    fn chunk(&self, chunk: log_chunk::Chunk) -> LogChunk {
+        LogChunk {
+            chunk: Some(chunk),
+            position: write_position(self.reader.position()).into(),
+        }
+    }
+}
+
+fn write_line(line: logs::LogLine) -> LogLine {
+    let stream = match line.stream {
+        logs::Stream::Stdout => LogStream::Stdout,
+        logs::Stream::Stderr => LogStream::Stderr,
+    };
+    LogLine {
+        at_ns: line.at_ns,
+        stream: stream.into(),
+        text: line.content.into(),
+        partial: !line.whole,
+    }
+}

@@ -1,0 +1,204 @@
+//! Limits the disk usage of a task's directory with an ext4 or XFS project quota.
+//!
+//! Every file below the directory belongs to its project, whoever creates it. The project id is the
+//! first unused one from a hash of the path. It is stored only on the directory itself.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use rustix::ioctl::{Getter, Setter, ioctl, opcode};
+
+use super::{Enforcement, EnforcementLevel};
+
+/// The range of project ids. Administrators usually choose small ones.
+const FIRST_PROJECT: u32 = 0x4000_0000;
+const PROJECT_COUNT: u32 = 0x4000_0000;
+
+const MAX_ATTEMPTS: u32 = 64;
+
+/// The kernel's limits of space are in blocks of this size.
+const BLOCK: u64 = 1024;
+
+/// The disk quota of a task's directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskLimit {
+    /// Made if it is not there.
+    pub directory: PathBuf,
+    /// Bytes of everything below it.
+    pub bytes: u64,
+}
+
+/// Reports whether disk usage below `directory` can be limited.
+#[must_use]
+pub fn disk_enforcement(directory: &Path) -> Enforcement {
+    let at = directory.display();
+    let (level, fact, fix) = match File::open(directory).and_then(|file| is_in_force(&file)) {
+        Ok(true) if rustix::process::geteuid().is_root() => (
+            EnforcementLevel::Enforced,
+            format!("task directories are limited by project quotas on {at}"),
+            String::new(),
+        ),
+        Ok(true) => (
+            EnforcementLevel::AccountedOnly,
+            "disk space is accounted but not limited: only root may set quotas".to_owned(),
+            "run the agent as root".to_owned(),
+        ),
+        Ok(false) | Err(_) => (
+            EnforcementLevel::AccountedOnly,
+            format!("disk space is accounted but not limited: {at} has no project quotas"),
+            "put the state directory on ext4 or xfs, mounted with prjquota".to_owned(),
+        ),
+    };
+    Enforcement {
+        kind: "disk",
+        level,
+        fact,
+        fix,
+    }
+}
+
+/// Creates the directory and applies the quota to everything created in it later.
+///
+/// # Errors
+/// The kernel refuses, or no number is free.
+pub(crate) fn limit_disk(limit: &DiskLimit) -> io::Result<()> {
+    std::fs::create_dir_all(&limit.directory)?;
+    let directory = File::open(&limit.directory)?;
+    let first = hash(&limit.directory);
+    for number in
+        (0..MAX_ATTEMPTS).map(|next| FIRST_PROJECT | (first.wrapping_add(next) % PROJECT_COUNT))
+    {
+        if usage(&directory, number)? > 0 {
+            continue;
+        }
+        // Set the limit first, so that the project is never unlimited.
+        set_limit(&directory, number, limit.bytes)?;
+        enter(&directory, number)?;
+        // The directory is the project's only inode, unless another one raced for the same id.
+        if usage(&directory, number)? <= 1 {
+            return Ok(());
+        }
+    }
+    Err(io::Error::other("no free project id for the disk quota"))
+}
+
+/// FNV-1a.
+fn hash(path: &Path) -> u32 {
+    path.as_os_str()
+        .as_bytes()
+        .iter()
+        .fold(0x811c_9dc5_u32, |hash, byte| {
+            (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
+        })
+}
+
+/// `struct fsxattr` of the kernel.
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+struct Attributes {
+    flags: u32,
+    extent_size: u32,
+    extents: u32,
+    project: u32,
+    copy_extent_size: u32,
+    reserved: [u8; 8],
+}
+
+/// What is made in the directory is of its project.
+const INHERIT: u32 = 0x200;
+
+#[expect(unsafe_code, reason = "rustix wants a promise about these two calls")]
+fn enter(directory: &File, project: u32) -> io::Result<()> {
+    const GET: rustix::ioctl::Opcode = opcode::read::<Attributes>(b'X', 31);
+    const SET: rustix::ioctl::Opcode = opcode::write::<Attributes>(b'X', 32);
+    // SAFETY: this number reads a `struct fsxattr`, which `Attributes` is.
+    let mut attributes = unsafe { ioctl(directory, Getter::<GET, Attributes>::new()) }?;
+    attributes.project = project;
+    attributes.flags |= INHERIT;
+    // SAFETY: this one takes the same.
+    unsafe { ioctl(directory, Setter::<SET, Attributes>::new(attributes)) }?;
+    Ok(())
+}
+
+/// The quotactl(2) command number for project quotas.
+fn order(command: libc::c_int) -> libc::c_int {
+    /// `PRJQUOTA`.
+    const OF_PROJECTS: libc::c_int = 2;
+    (command << 8) | OF_PROJECTS
+}
+
+/// Whether the limits of projects hold on the file system of a file.
+#[expect(unsafe_code, reason = "no crate wraps quotactl_fd")]
+fn is_in_force(file: &File) -> io::Result<bool> {
+    /// `Q_XGETQSTATV`: every file system with quotas answers it.
+    const STATE: libc::c_int = 0x5808;
+    // Larger than the kernel's structure; in front the version that we speak.
+    let mut state = [0_u8; 512];
+    state.iter_mut().take(1).for_each(|version| *version = 1);
+    // SAFETY: the kernel writes a `struct fs_quota_statv`, of 160 bytes, into what is larger.
+    let done = unsafe {
+        libc::syscall(
+            libc::SYS_quotactl_fd,
+            file.as_fd().as_raw_fd(),
+            order(STATE),
+            0,
+            state.as_mut_ptr(),
+        )
+    };
+    if done != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // A byte of version, one of padding, then the flags, of which this says "limits of projects".
+    let [_, _, low, high, ..] = state;
+    Ok(u16::from_ne_bytes([low, high]) & 0x20 != 0)
+}
+
+/// How many files and directories are in a project.
+#[expect(unsafe_code, reason = "no crate wraps quotactl_fd")]
+fn usage(file: &File, project: u32) -> io::Result<u64> {
+    // SAFETY: all-zero is the neutral value of this plain C structure.
+    let mut quota: libc::dqblk = unsafe { std::mem::zeroed() };
+    // SAFETY: the kernel writes one such structure.
+    let done = unsafe {
+        libc::syscall(
+            libc::SYS_quotactl_fd,
+            file.as_fd().as_raw_fd(),
+            order(libc::Q_GETQUOTA),
+            project,
+            &raw mut quota,
+        )
+    };
+    match io::Error::last_os_error() {
+        _ if done == 0 => Ok(quota.dqb_curinodes),
+        // xfs has no record of a number that was never used.
+        error if error.kind() == io::ErrorKind::NotFound => Ok(0),
+        error => Err(error),
+    }
+}
+
+#[expect(unsafe_code, reason = "no crate wraps quotactl_fd")]
+fn set_limit(file: &File, project: u32, bytes: u64) -> io::Result<()> {
+    // SAFETY: all-zero is the neutral value of this plain C structure.
+    let mut quota: libc::dqblk = unsafe { std::mem::zeroed() };
+    quota.dqb_bhardlimit = bytes.div_ceil(BLOCK);
+    quota.dqb_bsoftlimit = 0;
+    quota.dqb_valid = libc::QIF_BLIMITS;
+    // SAFETY: the kernel reads one such structure.
+    let done = unsafe {
+        libc::syscall(
+            libc::SYS_quotactl_fd,
+            file.as_fd().as_raw_fd(),
+            order(libc::Q_SETQUOTA),
+            project,
+            &raw const quota,
+        )
+    };
+    if done == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
+}

@@ -1,0 +1,233 @@
+//! File operations on cgroupfs, behind a trait so that tests can record, fail or drop them.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use super::bpf;
+use super::devices::Instruction;
+use super::{IsolateError, group_above, name_of};
+
+/// The operations on cgroupfs.
+pub trait CgroupFiles: std::fmt::Debug + Send + Sync {
+    /// The whole content.
+    fn read(&self, path: &Path) -> io::Result<String>;
+
+    /// Writes `value` in one call; the file is never made.
+    fn write(&self, path: &Path, value: &str) -> io::Result<()>;
+
+    /// Makes one directory.
+    ///
+    /// # Errors
+    /// The system call failed; `AlreadyExists` included.
+    fn make_directory(&self, path: &Path) -> io::Result<()>;
+
+    /// Removes one empty directory.
+    fn remove_directory(&self, path: &Path) -> io::Result<()>;
+
+    /// The names of what is in a directory.
+    fn names(&self, path: &Path) -> io::Result<Names>;
+
+    /// The name of mete's device program on a v2 cgroup, if it has one.
+    fn device_program(&self, group: &Path) -> io::Result<Option<String>>;
+
+    /// Attaches a device program to a v2 cgroup, replacing mete's earlier one.
+    fn set_device_program(
+        &self,
+        group: &Path,
+        name: &str,
+        program: &[Instruction],
+    ) -> io::Result<()>;
+}
+
+/// What is in a directory.
+#[derive(Debug, Clone, Default)]
+pub struct Names {
+    /// Control files.
+    pub files: Vec<String>,
+    /// Groups.
+    pub directories: Vec<String>,
+}
+
+/// The real cgroupfs.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct KernelFiles;
+
+impl CgroupFiles for KernelFiles {
+    fn read(&self, path: &Path) -> io::Result<String> {
+        std::fs::read_to_string(path)
+    }
+
+    fn write(&self, path: &Path, value: &str) -> io::Result<()> {
+        // One write call: the kernel parses each on its own.
+        std::fs::OpenOptions::new()
+            .write(true)
+            .open(path)?
+            .write_all(value.as_bytes())
+    }
+
+    fn make_directory(&self, path: &Path) -> io::Result<()> {
+        std::fs::create_dir(path)
+    }
+
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        std::fs::remove_dir(path)
+    }
+
+    fn names(&self, path: &Path) -> io::Result<Names> {
+        let mut names = Names::default();
+        for entry in std::fs::read_dir(path)? {
+            let entry = entry?;
+            let Ok(name) = entry.file_name().into_string() else {
+                continue;
+            };
+            if entry.file_type()?.is_dir() {
+                names.directories.push(name);
+            } else {
+                names.files.push(name);
+            }
+        }
+        Ok(names)
+    }
+
+    fn device_program(&self, group: &Path) -> io::Result<Option<String>> {
+        bpf::name_on(group)
+    }
+
+    fn set_device_program(
+        &self,
+        group: &Path,
+        name: &str,
+        program: &[Instruction],
+    ) -> io::Result<()> {
+        bpf::set(group, name, program)
+    }
+}
+
+fn error(what: impl Into<String>, path: &Path, source: io::Error) -> IsolateError {
+    IsolateError::Io {
+        what: what.into(),
+        path: path.to_owned(),
+        source,
+    }
+}
+
+/// Reads with the path in the error.
+pub(super) fn read(files: &dyn CgroupFiles, path: &Path) -> Result<String, IsolateError> {
+    files
+        .read(path)
+        .map_err(|source| error("read", path, source))
+}
+
+/// Writes with the path and value in the error.
+pub(super) fn write(files: &dyn CgroupFiles, path: &Path, value: &str) -> Result<(), IsolateError> {
+    files
+        .write(path, value)
+        .map_err(|source| error(format!("write {value:?} to"), path, source))
+}
+
+/// Makes a directory unless it is there; returns whether it was made.
+pub(super) fn make(files: &dyn CgroupFiles, path: &Path) -> Result<bool, IsolateError> {
+    match files.make_directory(path) {
+        Ok(()) => Ok(true),
+        Err(found) if found.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+        Err(source) => Err(error("make", path, source)),
+    }
+}
+
+/// The maximum depth of child cgroups that are removed with a task's cgroup.
+const MAX_LEVELS: u32 = 32;
+
+/// Removes a directory unless it is gone already, with the empty groups that its task made in it.
+pub(super) fn remove(files: &dyn CgroupFiles, path: &Path) -> Result<(), IsolateError> {
+    remove_below(files, path, MAX_LEVELS)
+}
+
+fn remove_below(files: &dyn CgroupFiles, path: &Path, levels: u32) -> Result<(), IsolateError> {
+    let is_gone = |found: &io::Error| found.kind() == io::ErrorKind::NotFound;
+    let source = match files.remove_directory(path) {
+        Ok(()) => return Ok(()),
+        Err(found) if is_gone(&found) => return Ok(()),
+        Err(found) => found,
+    };
+    let inner = files.names(path).unwrap_or_default().directories;
+    if inner.is_empty() || levels == 0 {
+        return Err(error("remove", path, source));
+    }
+    for name in inner {
+        remove_below(files, &path.join(name), levels.saturating_sub(1))?;
+    }
+    match files.remove_directory(path) {
+        Err(found) if !is_gone(&found) => Err(error("remove", path, found)),
+        _ => Ok(()),
+    }
+}
+
+/// The cgroup created to test permissions. Its name is fixed, so the next probe removes one that a
+/// killed process left.
+pub(super) const PROBE: &str = "probe";
+
+/// Checks that this user can create cgroups in `directory`, which another user may have created.
+pub(super) fn prove(files: &dyn CgroupFiles, directory: &Path) -> Result<(), IsolateError> {
+    let child = directory.join(PROBE);
+    remove(files, &child)?;
+    make(files, &child)?;
+    remove(files, &child)
+}
+
+/// Removes the group directory above a task cgroup when no other task cgroup is in it.
+pub(super) fn remove_group(files: &dyn CgroupFiles, cgroup: &Path) {
+    if let Some(group) = group_above(cgroup) {
+        // Another task cgroup in it makes this fail, and then it must.
+        let _kept = files.remove_directory(group);
+    }
+}
+
+/// The task cgroups below `top`, named `GROUP/RUN`, whoever created them. Skips the directories in
+/// `others`.
+pub(super) fn cgroups(
+    files: &dyn CgroupFiles,
+    top: &Path,
+    others: &[&str],
+) -> Vec<(String, PathBuf)> {
+    // What goes away meanwhile is no task cgroup.
+    let below = |at: &Path| files.names(at).unwrap_or_default().directories;
+    let groups = below(top).into_iter();
+    groups
+        .filter(|group| !others.contains(&group.as_str()) && group != PROBE)
+        .flat_map(|group| {
+            let at = top.join(&group);
+            match group_above(&at) {
+                Some(_) => below(&at).iter().map(|run| at.join(run)).collect(),
+                None => vec![at],
+            }
+        })
+        .filter_map(|cgroup| Some((name_of(&cgroup)?, cgroup)))
+        .collect()
+}
+
+/// The number behind `key` in a file of "key number" lines.
+pub(super) fn keyed(content: &str, key: &str) -> Option<u64> {
+    content.lines().find_map(|line| {
+        let (name, value) = line.split_once(' ')?;
+        (name == key).then(|| value.trim().parse().ok())?
+    })
+}
+
+pub(super) fn pids(content: &str) -> Vec<u32> {
+    content
+        .lines()
+        .filter_map(|line| line.trim().parse().ok())
+        .collect()
+}
+
+/// The directories from `base` down to `base/first/second/…`, `base` not included.
+pub(super) fn path_down(base: &Path, names: &[&str]) -> Vec<PathBuf> {
+    let mut at = base.to_owned();
+    names
+        .iter()
+        .map(|name| {
+            at.push(name);
+            at.clone()
+        })
+        .collect()
+}

@@ -1,0 +1,434 @@
+//! Translates a run's limits into the control files and values of cgroup v1 and v2.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use super::devices::DeviceRule;
+use super::files::{self, CgroupFiles};
+use super::pages::PageSize;
+use super::{Controller, DiskLimit, IsolateError, cpuset};
+
+/// The files that limit huge pages in use and huge page reservations.
+pub(super) const PAGES_V1: [&str; 2] = ["limit_in_bytes", "rsvd.limit_in_bytes"];
+pub(super) const PAGES_V2: [&str; 2] = ["max", "rsvd.max"];
+const PERIOD_US: u64 = 100_000;
+/// The kernel refuses a quota below 1 ms, which is 10 mCPU of the period.
+const MIN_QUOTA_MILLI: u64 = 10;
+
+/// More than any machine has, and less than the kernel refuses.
+const MAX_QUOTA_MILLI: u64 = 1_000_000_000;
+
+/// The smallest memory limit under which a process can start, in bytes. On x86-64 the smallest libc
+/// program fails at 384 KiB.
+pub const MIN_MEMORY: u64 = 512 << 10;
+
+/// What the kernel is to enforce for one run.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Limits {
+    /// The CPU weight in milli-CPUs; 0 means the kernel's minimum.
+    pub cpu_milli: u64,
+    /// The CPU quota in milli-CPUs. Never together with `cores`.
+    pub cpu_limit_milli: Option<u64>,
+    /// The memory limit in bytes, rounded up to whole pages.
+    pub memory_bytes: Option<u64>,
+    /// The granted memory in bytes, if it may differ from the limit.
+    pub memory_request: Option<u64>,
+    /// The maximum number of processes and threads.
+    pub pids: Option<u64>,
+    /// Named logical CPUs; empty: the shared set.
+    pub cores: Vec<u32>,
+    /// For a pod with `cores`: some of its containers run on the shared set.
+    pub also_shares: bool,
+    /// NUMA nodes on which its memory or huge pages are charged; empty: none in particular.
+    pub mems: Vec<u32>,
+    /// Huge page counts by page size in bytes. Other sizes are limited to zero.
+    pub pages: BTreeMap<u64, u64>,
+    /// Device nodes it may open, beside those that every task may.
+    pub devices: Vec<DeviceRule>,
+    /// The disk quota, which the file system enforces.
+    pub disk: Option<DiskLimit>,
+}
+
+impl Limits {
+    /// The limits to write to an existing task cgroup, whose CPUs and memory nodes depend on the
+    /// other task cgroups and are written separately.
+    pub(super) fn without_cpuset(&self) -> Self {
+        Self {
+            // Keeps `cores` out of `cpuset.cpus`, while they still rule out a CPU quota.
+            also_shares: true,
+            mems: Vec::new(),
+            ..self.clone()
+        }
+    }
+}
+
+/// An agent's share of the machine, as limits on its top cgroup.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PartLimits {
+    /// The CPU quota of all tasks together, in milli-CPUs. Never together with `cores`.
+    pub cpu_milli: Option<u64>,
+    /// Only these logical CPUs; empty: all.
+    pub cores: Vec<u32>,
+    /// The memory limit in bytes.
+    pub memory_bytes: Option<u64>,
+}
+
+/// A control file whose value differs from the desired one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Difference {
+    /// The path.
+    pub path: PathBuf,
+    /// What was wanted.
+    pub wanted: String,
+    /// The actual value.
+    pub found: String,
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            path,
+            wanted,
+            found,
+        } = self;
+        write!(
+            formatter,
+            "{} contains {found:?} instead of {wanted:?}",
+            path.display()
+        )
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Setting {
+    pub(super) controller: Controller,
+    pub(super) file: Cow<'static, str>,
+    pub(super) value: String,
+    /// Absent on some kernels without harm.
+    pub(super) optional: bool,
+}
+
+impl Setting {
+    pub(super) fn new(
+        controller: Controller,
+        file: impl Into<Cow<'static, str>>,
+        value: impl Into<String>,
+    ) -> Self {
+        Self {
+            controller,
+            file: file.into(),
+            value: value.into(),
+            optional: false,
+        }
+    }
+
+    fn optional(
+        controller: Controller,
+        file: impl Into<Cow<'static, str>>,
+        value: impl Into<String>,
+    ) -> Self {
+        Self {
+            optional: true,
+            ..Self::new(controller, file, value)
+        }
+    }
+}
+
+/// `cpu.shares`: 1 core = 1024.
+pub(super) fn shares(cpu_milli: u64) -> u64 {
+    (u128::from(cpu_milli) * 1024 / 1000)
+        .clamp(2, 262_144)
+        .try_into()
+        .unwrap_or(262_144)
+}
+
+/// `cpu.weight`: 1 core = 100.
+pub(super) fn weight(cpu_milli: u64) -> u64 {
+    (cpu_milli / 10).clamp(1, 10_000)
+}
+
+pub(super) fn quota_us(cpu_milli: u64) -> u64 {
+    cpu_milli
+        .clamp(MIN_QUOTA_MILLI, MAX_QUOTA_MILLI)
+        .saturating_mul(PERIOD_US / 1000)
+}
+
+#[must_use]
+pub(super) fn ranges(cores: &[u32]) -> String {
+    crate::cpu_list::format_list(cores)
+}
+
+fn whole_pages(bytes: u64) -> u64 {
+    let page = u64::try_from(rustix::param::page_size()).unwrap_or(4096);
+    bytes.div_ceil(page).saturating_mul(page)
+}
+
+/// The settings of a v1 task cgroup. The weight is set on its parent.
+pub(super) fn task_v1(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
+    let mut settings = Vec::new();
+    if let Some(limit) = limits.cpu_limit_milli.filter(|_| limits.cores.is_empty()) {
+        settings.push(Setting::new(
+            Controller::Cpu,
+            "cpu.cfs_period_us",
+            PERIOD_US.to_string(),
+        ));
+        let quota = quota_us(limit).to_string();
+        settings.push(Setting::new(Controller::Cpu, "cpu.cfs_quota_us", quota));
+    }
+    settings.extend(memory_v1(limits.memory_bytes));
+    settings.extend(pids(limits.pids));
+    settings.extend(cpuset(limits));
+    settings.extend(pages(limits, sizes, PAGES_V1));
+    settings
+}
+
+/// The settings of a v2 task cgroup. The weight is set on its parent.
+pub(super) fn task_v2(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
+    let mut settings = Vec::new();
+    if let Some(limit) = limits.cpu_limit_milli.filter(|_| limits.cores.is_empty()) {
+        let value = format!("{} {PERIOD_US}", quota_us(limit));
+        settings.push(Setting::new(Controller::Cpu, "cpu.max", value));
+    }
+    settings.extend(memory_v2(limits.memory_bytes));
+    if limits.memory_bytes.is_some() {
+        settings.push(Setting::optional(
+            Controller::Memory,
+            "memory.oom.group",
+            "1",
+        ));
+    }
+    settings.extend(pids(limits.pids));
+    settings.extend(cpuset(limits));
+    settings.extend(pages(limits, sizes, PAGES_V2));
+    settings
+}
+
+pub(super) fn group_v1(limits: &Limits) -> Vec<Setting> {
+    vec![Setting::new(
+        Controller::Cpu,
+        "cpu.shares",
+        shares(limits.cpu_milli).to_string(),
+    )]
+}
+
+pub(super) fn group_v2(limits: &Limits) -> Vec<Setting> {
+    vec![Setting::new(
+        Controller::Cpu,
+        "cpu.weight",
+        weight(limits.cpu_milli).to_string(),
+    )]
+}
+
+/// The settings of the agent's v1 top cgroup. `v1.rs` fills its cpuset, which must not be empty.
+pub(super) fn top_v1(part: &PartLimits) -> Vec<Setting> {
+    let mut settings = Vec::new();
+    if let Some(limit) = part.cpu_milli.filter(|_| part.cores.is_empty()) {
+        settings.push(Setting::new(
+            Controller::Cpu,
+            "cpu.cfs_period_us",
+            PERIOD_US.to_string(),
+        ));
+        let quota = quota_us(limit).to_string();
+        settings.push(Setting::new(Controller::Cpu, "cpu.cfs_quota_us", quota));
+    }
+    settings.extend(memory_v1(part.memory_bytes));
+    settings
+}
+
+pub(super) fn top_v2(part: &PartLimits) -> Vec<Setting> {
+    let mut settings = Vec::new();
+    if let Some(limit) = part.cpu_milli.filter(|_| part.cores.is_empty()) {
+        let value = format!("{} {PERIOD_US}", quota_us(limit));
+        settings.push(Setting::new(Controller::Cpu, "cpu.max", value));
+    }
+    settings.extend(memory_v2(part.memory_bytes));
+    if !part.cores.is_empty() {
+        settings.push(Setting::new(
+            Controller::Cpuset,
+            "cpuset.cpus",
+            ranges(&part.cores),
+        ));
+    }
+    settings
+}
+
+fn memory_v1(bytes: Option<u64>) -> Vec<Setting> {
+    let Some(bytes) = bytes.map(whole_pages) else {
+        return Vec::new();
+    };
+    let value = bytes.to_string();
+    // Memory with swap may never be below memory alone: in a new group this order raises nothing.
+    vec![
+        Setting::new(Controller::Memory, "memory.limit_in_bytes", value.clone()),
+        Setting::optional(Controller::Memory, "memory.memsw.limit_in_bytes", value),
+    ]
+}
+
+/// Raises the memory+swap limit first, because the memory limit may never exceed it.
+pub(super) fn raise_swap_v1(
+    files: &dyn CgroupFiles,
+    directory: &Path,
+    limits: &Limits,
+) -> Result<Option<Difference>, IsolateError> {
+    let Some(with_swap) = memory_v1(limits.memory_bytes).pop() else {
+        return Ok(None);
+    };
+    let held = files.read(&directory.join(&*with_swap.file)).ok();
+    match held.and_then(|text| text.trim().parse::<u64>().ok()) {
+        Some(held) if Some(held) < limits.memory_bytes => apply(files, directory, &with_swap),
+        Some(_) | None => Ok(None),
+    }
+}
+
+fn memory_v2(bytes: Option<u64>) -> Vec<Setting> {
+    let Some(bytes) = bytes.map(whole_pages) else {
+        return Vec::new();
+    };
+    vec![
+        Setting::new(Controller::Memory, "memory.max", bytes.to_string()),
+        Setting::optional(Controller::Memory, "memory.swap.max", "0"),
+    ]
+}
+
+fn pids(most: Option<u64>) -> Vec<Setting> {
+    most.map(|most| Setting::new(Controller::Pids, "pids.max", most.to_string()))
+        .into_iter()
+        .collect()
+}
+
+fn cpuset(limits: &Limits) -> Vec<Setting> {
+    // Those of a pod cgroup that also shares follow the shared set.
+    let cores = if limits.also_shares {
+        &Vec::new()
+    } else {
+        &limits.cores
+    };
+    let named = [("cpuset.mems", &limits.mems), ("cpuset.cpus", cores)];
+    named
+        .into_iter()
+        .filter(|(_, numbers)| !numbers.is_empty())
+        .map(|(file, numbers)| Setting::new(Controller::Cpuset, file, ranges(numbers)))
+        .collect()
+}
+
+/// Limits both usage and reservations for every page size, to zero where none were granted.
+pub(super) fn pages(limits: &Limits, sizes: &[PageSize], files: [&str; 2]) -> Vec<Setting> {
+    let [used, promised] = files;
+    let mut settings = Vec::new();
+    for size in sizes {
+        let count = limits.pages.get(&size.bytes).copied().unwrap_or(0);
+        let value = count.saturating_mul(size.bytes).to_string();
+        let name = |file| format!("hugetlb.{}.{file}", size.name);
+        let controller = Controller::Hugetlb;
+        settings.push(Setting::new(controller, name(used), value.clone()));
+        settings.push(Setting::optional(controller, name(promised), value));
+    }
+    settings
+}
+
+/// Writes a setting if it differs and verifies it. Returns the difference that was found.
+pub(super) fn apply(
+    files: &dyn CgroupFiles,
+    directory: &Path,
+    setting: &Setting,
+) -> Result<Option<Difference>, IsolateError> {
+    let path = directory.join(&*setting.file);
+    let before = match difference(files, directory, setting) {
+        Ok(None) => return Ok(None),
+        Ok(found) => found,
+        Err(error) if setting.optional && error.is_missing() => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    files::write(files, &path, &setting.value)?;
+    match difference(files, directory, setting)? {
+        None => Ok(before),
+        Some(difference) => Err(IsolateError::NotTaken(difference)),
+    }
+}
+
+/// Writes each directory's CPUs, skipping empty sets and deleted cgroups.
+pub(super) fn give_cpus<'a>(
+    files: &dyn CgroupFiles,
+    sets: impl Iterator<Item = (PathBuf, &'a BTreeSet<u32>)>,
+) -> Result<Vec<Difference>, IsolateError> {
+    let mut found = Vec::new();
+    for (directory, cpus) in sets {
+        found.extend(cpuset::write(files, &directory, cpuset::CPUS, cpus)?);
+    }
+    Ok(found)
+}
+
+pub(super) fn difference(
+    files: &dyn CgroupFiles,
+    directory: &Path,
+    setting: &Setting,
+) -> Result<Option<Difference>, IsolateError> {
+    let path = directory.join(&*setting.file);
+    let found = files::read(files, &path)?.trim().to_owned();
+    if found == setting.value {
+        return Ok(None);
+    }
+    Ok(Some(Difference {
+        path,
+        wanted: setting.value.clone(),
+        found,
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_cpu_amount_up_to_256_cores_maps_monotonously_into_the_kernels_ranges() {
+        let (mut share, mut relative, mut quota) = (0, 0, 0);
+        for milli in 1..=256_000 {
+            assert!(
+                shares(milli) >= share && (2..=262_144).contains(&shares(milli)),
+                "{milli}"
+            );
+            assert!(
+                weight(milli) >= relative && (1..=10_000).contains(&weight(milli)),
+                "{milli}"
+            );
+            assert!(
+                quota_us(milli) >= quota && quota_us(milli) >= 1_000,
+                "{milli}"
+            );
+            (share, relative, quota) = (shares(milli), weight(milli), quota_us(milli));
+        }
+        assert_eq!(
+            (shares(1000), weight(1000), quota_us(1000)),
+            (1024, 100, 100_000)
+        );
+    }
+
+    #[test]
+    fn amounts_beyond_every_machine_do_not_wrap() {
+        assert_eq!(shares(u64::MAX), 262_144);
+        assert_eq!(weight(u64::MAX), 10_000);
+        assert_eq!(quota_us(u64::MAX), 100_000_000_000);
+    }
+
+    #[test]
+    fn named_cores_never_get_a_quota() {
+        let limits = Limits {
+            cpu_limit_milli: Some(500),
+            cores: vec![1, 2],
+            ..Limits::default()
+        };
+
+        let files: Vec<_> = task_v1(&limits, &[])
+            .into_iter()
+            .map(|setting| setting.file)
+            .collect();
+        assert_eq!(files, ["cpuset.cpus"]);
+        let files: Vec<_> = task_v2(&limits, &[])
+            .into_iter()
+            .map(|setting| setting.file)
+            .collect();
+        assert_eq!(files, ["cpuset.cpus"]);
+    }
+}

@@ -1,0 +1,313 @@
+//! The desired limits of every task cgroup, and the shared CPU set derived from them.
+//!
+//! Only grants are stored. This module does no I/O; [`super::Isolation`] writes the results.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::numa::Numa;
+use super::{ContainerCpus, IsolateError, Limits, TaskCgroup};
+use crate::cpu_list::format_list;
+
+/// The CPU sets of everything without exclusive cores. An empty set is never written.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CommonCpus {
+    /// Of all tasks without exclusive cores.
+    pub shared: BTreeSet<u32>,
+    /// Of the shims.
+    pub shims: BTreeSet<u32>,
+    /// Where the kernel is to put a pinned task whose cores go offline: the reserved CPUs, which
+    /// do not change with grants, or else the shared ones.
+    pub fallback: BTreeSet<u32>,
+    /// All CPUs that tasks can use now.
+    pub online: BTreeSet<u32>,
+}
+
+impl CommonCpus {
+    /// The CPUs of a task with these exclusive cores: those that are online, else the shared ones.
+    pub(super) fn usable_by(&self, cores: &[u32]) -> BTreeSet<u32> {
+        let own = &BTreeSet::from_iter(cores.iter().copied()) & &self.online;
+        if own.is_empty() {
+            self.shared.clone()
+        } else {
+            own
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+struct Entry {
+    /// `None` while the cgroup is being created, or if only its cores are known.
+    cgroup: Option<TaskCgroup>,
+    limits: Limits,
+    /// It belongs to no known run.
+    is_orphan: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Registry {
+    cgroups: BTreeMap<String, Entry>,
+    pub(super) containers: BTreeMap<String, Vec<ContainerCpus>>,
+    /// The CPUs that may be shared at all: neither reserved nor isolated. None: all.
+    pub(super) may_share: Option<BTreeSet<u32>>,
+    /// The CPUs that are kept for the host and never granted.
+    pub(super) reserved: BTreeSet<u32>,
+    pub(super) numa: Numa,
+    /// Pinned task cgroups that had no CPU to run on at the last comparison with the kernel.
+    pub(super) without_cpu: Vec<String>,
+    /// This process has written the shared sets.
+    pub(super) is_settled: bool,
+}
+
+impl Registry {
+    /// The exclusive cores of all task cgroups but `except`.
+    pub(super) fn own(&self, except: &str) -> BTreeSet<u32> {
+        let others = self.cgroups.iter().filter(|(name, _)| *name != except);
+        others
+            .flat_map(|(_, entry)| &entry.limits.cores)
+            .copied()
+            .collect()
+    }
+
+    fn free(&self, all: &BTreeSet<u32>) -> BTreeSet<u32> {
+        all - &self.own("")
+    }
+
+    fn shared(&self, free: &BTreeSet<u32>) -> BTreeSet<u32> {
+        free & self.may_share.as_ref().unwrap_or(free)
+    }
+
+    /// Derives the shared sets from the online CPUs `all`. If no shareable CPU is online, shared
+    /// tasks get the reserved ones.
+    pub(super) fn common(&self, all: &BTreeSet<u32>) -> CommonCpus {
+        let free = self.free(all);
+        let (shared, reserved) = (self.shared(&free), &free & &self.reserved);
+        let or = |first: &BTreeSet<u32>, second: &BTreeSet<u32>| {
+            if first.is_empty() { second } else { first }.clone()
+        };
+        CommonCpus {
+            shared: or(&shared, &reserved),
+            // Shims must run somewhere, and use almost no CPU.
+            shims: or(&free, all),
+            fallback: or(&reserved, &shared),
+            online: all.clone(),
+        }
+    }
+
+    /// Registers a task cgroup that is about to be created or changed. `all` is the online CPUs, or
+    /// `None` without a cpuset controller.
+    ///
+    /// # Errors
+    /// Another task has its cores, or no CPU would remain for shared tasks.
+    pub(super) fn enter(
+        &mut self,
+        name: &str,
+        limits: &Limits,
+        all: Option<&BTreeSet<u32>>,
+    ) -> Result<(), IsolateError> {
+        let own = self.own(name);
+        let taken: BTreeSet<u32> = limits
+            .cores
+            .iter()
+            .filter(|core| own.contains(core))
+            .copied()
+            .collect();
+        if !taken.is_empty() {
+            let cores = format_list(&taken);
+            return Err(IsolateError::CoresTaken { cores });
+        }
+        let entry = Entry {
+            cgroup: None,
+            limits: limits.clone(),
+            is_orphan: false,
+        };
+        let before = self.cgroups.insert(name.to_owned(), entry);
+        let sharing = self.cgroups.values();
+        let sharing = sharing
+            .filter(|entry| entry.limits.cores.is_empty() || entry.limits.also_shares)
+            .count();
+        let is_shared = limits.cores.is_empty();
+        let starved = all.filter(|all| sharing > 0 && self.shared(&self.free(all)).is_empty());
+        let Some(all) = starved else {
+            if let Some(entry) = self.cgroups.get_mut(name) {
+                entry.cgroup = before.and_then(|before| before.cgroup);
+            }
+            return Ok(());
+        };
+        match before {
+            Some(before) => self.cgroups.insert(name.to_owned(), before),
+            None => self.cgroups.remove(name),
+        };
+        let machine = format_list(all);
+        Err(if is_shared {
+            IsolateError::NothingShared { machine }
+        } else {
+            let cores = format_list(&limits.cores);
+            IsolateError::LastShared { cores, sharing }
+        })
+    }
+
+    /// Records a task cgroup that was created or adopted. Without `cgroup` it is never reconciled.
+    pub(super) fn note(&mut self, name: String, cgroup: Option<TaskCgroup>, limits: Limits) {
+        let entry = Entry {
+            cgroup,
+            limits,
+            is_orphan: false,
+        };
+        self.cgroups.insert(name, entry);
+    }
+
+    /// Replaces the set of orphaned cgroups, whose cores stay unavailable to others.
+    pub(super) fn set_aside(&mut self, orphans: BTreeMap<String, Vec<u32>>) {
+        self.cgroups.retain(|_, entry| !entry.is_orphan);
+        for (name, cores) in orphans {
+            let limits = Limits {
+                cores,
+                ..Limits::default()
+            };
+            let entry = Entry {
+                cgroup: None,
+                limits,
+                is_orphan: true,
+            };
+            self.cgroups.insert(name, entry);
+        }
+    }
+
+    /// Removes a task cgroup, and returns whether it had exclusive cores.
+    pub(super) fn leave(&mut self, name: &str) -> bool {
+        self.containers.remove(name);
+        let gone = self.cgroups.remove(name);
+        gone.is_some_and(|gone| !gone.limits.cores.is_empty())
+    }
+
+    /// Takes out the task cgroups that were there and are gone.
+    pub(super) fn leave_gone(&mut self, is_gone: impl Fn(&str, &TaskCgroup) -> bool) {
+        self.cgroups.retain(|name, entry| {
+            let cgroup = entry.cgroup.as_ref();
+            let has_gone = cgroup.is_some_and(|cgroup| is_gone(name, cgroup));
+            if has_gone {
+                self.containers.remove(name);
+            }
+            !has_gone
+        });
+    }
+
+    /// Whether it is the task cgroup of a run.
+    pub(super) fn knows(&self, name: &str) -> bool {
+        let known = self.cgroups.get(name);
+        known.is_some_and(|entry| !entry.is_orphan)
+    }
+
+    /// A fully created task cgroup and its desired limits.
+    pub(super) fn get(&self, name: &str) -> Option<(TaskCgroup, Limits)> {
+        let entry = self.cgroups.get(name)?;
+        Some((entry.cgroup.clone()?, entry.limits.clone()))
+    }
+
+    pub(super) fn names(&self) -> Vec<String> {
+        self.cgroups.keys().cloned().collect()
+    }
+
+    /// The names of the pinned task cgroups whose cpusets may depend on the shared CPUs.
+    pub(super) fn pinned_followers(&self, common: &CommonCpus) -> impl Iterator<Item = &String> {
+        let is_fallback_shared = !common.fallback.is_subset(&self.reserved);
+        self.cgroups.iter().filter_map(move |(name, entry)| {
+            let cores = &entry.limits.cores;
+            let is_displaced = !cores.iter().any(|core| common.online.contains(core));
+            let follows = is_fallback_shared || is_displaced || entry.cgroup.as_ref()?.is_pod;
+            (!cores.is_empty() && follows).then_some(name)
+        })
+    }
+
+    pub(super) fn has_bound_memory(&self) -> bool {
+        self.cgroups.values().any(|it| !it.limits.mems.is_empty())
+    }
+
+    pub(super) fn sharing(&self) -> impl Iterator<Item = &TaskCgroup> {
+        let sharing = self.cgroups.values();
+        sharing
+            .filter(|entry| entry.limits.cores.is_empty())
+            .filter_map(|entry| entry.cgroup.as_ref())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pinned(cores: &[u32]) -> Limits {
+        Limits {
+            cores: cores.to_vec(),
+            ..Limits::default()
+        }
+    }
+
+    #[test]
+    fn no_history_of_grants_leaves_somebody_without_a_cpu_or_gives_one_twice() {
+        let all: BTreeSet<u32> = (0..4).collect();
+        // Every order of entering and leaving, four steps of these eight each.
+        let grants: [&[u32]; 4] = [&[], &[1], &[2, 3], &[1, 2, 3]];
+        for history in 0..8_usize.pow(4) {
+            let mut registry = Registry {
+                may_share: Some((1..4).collect()),
+                ..Registry::default()
+            };
+            for step in 0..4 {
+                let choice = history / 8_usize.pow(step) % 8;
+                let (number, enters) = (choice % 4, choice < 4);
+                let name = number.to_string();
+                let before = registry.names();
+                if !enters {
+                    registry.leave(&name);
+                } else if registry
+                    .enter(&name, &pinned(grants[number]), Some(&all))
+                    .is_err()
+                {
+                    assert_eq!(registry.names(), before, "a refusal changes nothing");
+                }
+                let shared = registry.common(&all).shared;
+                let own: Vec<u32> = registry
+                    .cgroups
+                    .values()
+                    .flat_map(|entry| entry.limits.cores.clone())
+                    .collect();
+                let distinct: BTreeSet<u32> = own.iter().copied().collect();
+                assert_eq!(own.len(), distinct.len(), "a core is given once");
+                assert!(shared.is_disjoint(&distinct) && !shared.contains(&0));
+                let sharing = registry
+                    .cgroups
+                    .values()
+                    .any(|entry| entry.limits.cores.is_empty());
+                assert!(!sharing || !shared.is_empty(), "who shares has a CPU");
+                let whole: BTreeSet<u32> = distinct.union(&shared).copied().collect();
+                assert_eq!(whole, (1..4).collect(), "nothing is lost");
+            }
+        }
+    }
+
+    #[test]
+    fn a_refusal_says_who_would_have_been_left_without_a_cpu() {
+        let all: BTreeSet<u32> = (0..2).collect();
+        let mut registry = Registry::default();
+        let mut enter = |name: &str, cores: &[u32]| {
+            let entered = registry.enter(name, &pinned(cores), Some(&all));
+            entered.err().map(|error| error.to_string())
+        };
+        assert_eq!(enter("shared", &[]), None);
+        assert_eq!(enter("one", &[0]), None);
+        let last = enter("two", &[1]).expect("the last one");
+        assert!(
+            last.contains("cores 1") && last.contains("1 task"),
+            "{last}"
+        );
+        let taken = enter("three", &[0]).expect("taken");
+        assert!(taken.contains("cores 0 are another"), "{taken}");
+        registry.leave("shared");
+        assert!(registry.enter("two", &pinned(&[1]), Some(&all)).is_ok());
+        let nothing = registry.enter("shared", &pinned(&[]), Some(&all));
+        let nothing = nothing.expect_err("all are given out").to_string();
+        assert!(nothing.contains("0-1"), "{nothing}");
+        let shims = registry.common(&all).shims;
+        assert_eq!(shims, all, "shims run somewhere all the same");
+    }
+}

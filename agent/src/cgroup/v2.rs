@@ -1,0 +1,503 @@
+//! The cgroup v2 backend.
+//!
+//! Controllers are enabled from the base down to the groups, and a cgroup holds either children or
+//! processes, never both.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::files::{self, CgroupFiles, path_down};
+use super::limits::{self, Setting};
+use super::pages::PageSize;
+use super::{
+    CgroupName, CgroupStats, Cgroups, CommonCpus, Controller, Difference, Home, IsolateError,
+    Limits, PartLimits, TaskCgroup, check_name, cpuset, devices, group_above, pod,
+};
+
+const WANTED: [Controller; 5] = [
+    Controller::Cpu,
+    Controller::Cpuset,
+    Controller::Memory,
+    Controller::Pids,
+    Controller::Hugetlb,
+];
+/// How long a freeze may take before the processes are signalled anyway.
+const FREEZE_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The v2 tree of a host.
+#[derive(Debug, Clone)]
+pub struct V2 {
+    files: Arc<dyn CgroupFiles>,
+    home: Home,
+    agent: String,
+    controllers: Vec<Controller>,
+    page_sizes: Vec<PageSize>,
+    /// Whether each run gets a BPF device program.
+    guards_devices: bool,
+}
+
+impl V2 {
+    /// Works in `home`, below `mete/<agent>`: makes the top and finds which controllers reach it.
+    ///
+    /// # Errors
+    /// The tree cannot be written at all.
+    pub fn open(
+        files: Arc<dyn CgroupFiles>,
+        home: Home,
+        agent: &str,
+    ) -> Result<Self, IsolateError> {
+        check_name(agent)?;
+        let mut tree = Self {
+            files,
+            home,
+            agent: agent.to_owned(),
+            controllers: Vec::new(),
+            page_sizes: Vec::new(),
+            guards_devices: false,
+        };
+        tree.make_top()?;
+        let available = files::read(&*tree.files, &tree.top().join("cgroup.controllers"))?;
+        let mut controllers: Vec<_> = available
+            .split_whitespace()
+            .filter_map(Controller::named)
+            .collect();
+        controllers.retain(|controller| WANTED.contains(controller));
+        tree.controllers = controllers;
+        tree.enable(&tree.top())?;
+        if tree.controllers.contains(&Controller::Hugetlb) {
+            tree.page_sizes = PageSize::of_directory(&*tree.files, &tree.top());
+        }
+        files::prove(&*tree.files, &tree.top())?;
+        Ok(tree)
+    }
+
+    pub(super) fn page_sizes(&self) -> &[PageSize] {
+        &self.page_sizes
+    }
+
+    /// Enables device control by BPF program, since v2 has no devices controller.
+    ///
+    /// # Errors
+    /// This user cannot attach such a program.
+    pub(super) fn guard_devices(&mut self) -> Result<(), IsolateError> {
+        let trial = self.top().join(files::PROBE);
+        files::make(&*self.files, &trial)?;
+        let tried = devices::hold_v2(&*self.files, &trial, &devices::rules(&[]));
+        files::remove(&*self.files, &trial)?;
+        self.guards_devices = tried.is_ok();
+        tried.map(drop)
+    }
+
+    pub(super) fn has_devices_guarded(&self) -> bool {
+        self.guards_devices
+    }
+
+    /// The parent of the tasks without exclusive cores, which inherit its cpuset; `None` without
+    /// the cpuset controller.
+    fn shared(&self) -> Option<PathBuf> {
+        let serves = self.controllers.contains(&Controller::Cpuset);
+        serves.then(|| self.top().join("shared"))
+    }
+
+    /// Whether tasks without exclusive cores have a directory to themselves.
+    pub(super) fn has_shared(&self) -> bool {
+        self.shared().is_some()
+    }
+
+    pub(super) fn memory_nodes(&self) -> BTreeSet<u32> {
+        cpuset::read(&*self.files, &self.top(), "cpuset.mems.effective")
+    }
+
+    /// Makes a pod cgroup at a path inside the mount; adds it to `cgroup`.
+    pub(super) fn create_pod(
+        &self,
+        inside: &Path,
+        limits: &Limits,
+        cgroup: &mut TaskCgroup,
+    ) -> Result<(), IsolateError> {
+        let directory = self.home.mount.join(inside);
+        cgroup.v2 = Some(directory.clone());
+        for at in pod::directories(&self.home.mount, inside) {
+            if files::make(&*self.files, &at)? && !self.controllers.is_empty() {
+                self.enable(&at)?;
+            }
+        }
+        self.hold(cgroup, limits).map(drop)
+    }
+
+    /// For a shim: operates on existing task cgroups and creates none.
+    #[must_use]
+    pub fn detached(files: Arc<dyn CgroupFiles>) -> Self {
+        let home = Home {
+            mount: PathBuf::new(),
+            base: PathBuf::new(),
+        };
+        Self {
+            files,
+            home,
+            agent: String::new(),
+            controllers: Vec::new(),
+            page_sizes: Vec::new(),
+            guards_devices: false,
+        }
+    }
+
+    fn top(&self) -> PathBuf {
+        self.home.base.join("mete").join(&self.agent)
+    }
+
+    /// Where the shims live: outside of every task cgroup, so that no task's end takes one with it.
+    #[must_use]
+    pub fn shims(&self) -> PathBuf {
+        self.top().join("shims")
+    }
+
+    fn make_top(&self) -> Result<(), IsolateError> {
+        let inside = self
+            .home
+            .base
+            .strip_prefix(&self.home.mount)
+            .unwrap_or(Path::new(""));
+        let names: Vec<&str> = inside.iter().filter_map(|name| name.to_str()).collect();
+        let mut above = self.home.mount.clone();
+        for directory in path_down(&self.home.mount, &names) {
+            // Refused where an inner node holds processes; what then reaches us is read below.
+            let _not_ours = self.enable(&above);
+            files::make(&*self.files, &directory)?;
+            above = directory;
+        }
+        self.leave_inner_node()?;
+        let _read_below = self.enable(&self.home.base);
+        for directory in path_down(&self.home.base, &["mete", &self.agent]) {
+            files::make(&*self.files, &directory)?;
+            let _read_below = self.enable(&directory);
+        }
+        files::make(&*self.files, &self.shims())?;
+        Ok(())
+    }
+
+    /// Moves processes out of the base cgroup, which cannot delegate controllers while it holds
+    /// any. The agent moves itself if it is alone there, and moves others only at a container's
+    /// root.
+    fn leave_inner_node(&self) -> Result<(), IsolateError> {
+        let base = &self.home.base;
+        // The root of all has no type, and is the one inner node that may hold processes.
+        if self.files.read(&base.join("cgroup.type")).is_err() {
+            return Ok(());
+        }
+        let here = files::pids(&files::read(&*self.files, &base.join("cgroup.procs"))?);
+        let cgroup = base.join("mete-agent");
+        if here == [std::process::id()] {
+            files::make(&*self.files, &cgroup)?;
+            files::write(&*self.files, &cgroup.join("cgroup.procs"), "0")?;
+        } else if *base == self.home.mount {
+            files::make(&*self.files, &cgroup)?;
+            for pid in here {
+                let _has_ended = self
+                    .files
+                    .write(&cgroup.join("cgroup.procs"), &pid.to_string());
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes every wanted controller that is available in `directory` on to its children.
+    fn enable(&self, directory: &Path) -> Result<(), IsolateError> {
+        let available = files::read(&*self.files, &directory.join("cgroup.controllers"))?;
+        let control = directory.join("cgroup.subtree_control");
+        let enabled = files::read(&*self.files, &control)?;
+        let missing: Vec<String> = WANTED
+            .into_iter()
+            .filter(|wanted| {
+                available
+                    .split_whitespace()
+                    .any(|name| name == wanted.name())
+            })
+            .filter(|wanted| !enabled.split_whitespace().any(|name| name == wanted.name()))
+            .map(|wanted| format!("+{}", wanted.name()))
+            .collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        files::write(&*self.files, &control, &missing.join(" "))
+    }
+
+    fn apply(&self, at: &Path, settings: &[Setting]) -> Result<Vec<Difference>, IsolateError> {
+        let mut found = Vec::new();
+        let controllers = &self.controllers;
+        let own = settings
+            .iter()
+            .filter(|setting| controllers.contains(&setting.controller));
+        for setting in own {
+            found.extend(limits::apply(&*self.files, at, setting)?);
+        }
+        Ok(found)
+    }
+
+    /// Removes the agent's own directories if nothing is left in them; returns whether they are
+    /// gone.
+    pub(super) fn remove_top(&self) -> bool {
+        for common in ["shims", "shared", files::PROBE] {
+            let _kept = self.files.remove_directory(&self.top().join(common));
+        }
+        let gone = files::remove(&*self.files, &self.top()).is_ok();
+        // Another agent's directory in it makes this fail, and then it must.
+        let _kept = self.files.remove_directory(&self.home.base.join("mete"));
+        gone
+    }
+
+    fn read(&self, cgroup: &TaskCgroup, file: &str) -> Option<String> {
+        self.files.read(&cgroup.v2.as_ref()?.join(file)).ok()
+    }
+
+    /// For kernels before 5.14, which lack `cgroup.kill`.
+    fn freeze_and_signal(&self, directory: &Path) -> Result<(), IsolateError> {
+        let freeze = directory.join("cgroup.freeze");
+        let events = directory.join("cgroup.events");
+        let frozen = files::write(&*self.files, &freeze, "1");
+        let until = Instant::now() + FREEZE_TIMEOUT;
+        while frozen.is_ok()
+            && self
+                .files
+                .read(&events)
+                .is_ok_and(|text| files::keyed(&text, "frozen") != Some(1))
+            && Instant::now() < until
+        {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        let own = std::process::id();
+        let content = files::read(&*self.files, &directory.join("cgroup.procs"));
+        for pid in content
+            .iter()
+            .flat_map(|text| files::pids(text))
+            .filter(|pid| *pid != own)
+        {
+            if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
+                // Gone meanwhile is what was wanted.
+                let _gone = kill_process(pid, Signal::KILL);
+            }
+        }
+        if frozen.is_ok() {
+            files::write(&*self.files, &freeze, "0")?;
+        }
+        content.map(|_| ())
+    }
+}
+
+impl Cgroups for V2 {
+    fn controllers(&self) -> Vec<Controller> {
+        self.controllers.clone()
+    }
+
+    fn prepare_top(&self, part: &PartLimits) -> Result<(), IsolateError> {
+        self.make_top()?;
+        self.apply(&self.top(), &limits::top_v2(part))?;
+        if let Some(shared) = self.shared() {
+            self.enable(&self.top())?;
+            files::make(&*self.files, &shared)?;
+            self.enable(&shared)?;
+        }
+        Ok(())
+    }
+
+    fn create(
+        &self,
+        name: CgroupName<'_>,
+        limits: &Limits,
+        cgroup: &mut TaskCgroup,
+    ) -> Result<(), IsolateError> {
+        check_name(name.group)?;
+        check_name(name.run)?;
+        let above = self.shared().filter(|_| limits.cores.is_empty());
+        let is_pinned_cpuset = self.has_shared() && !limits.cores.is_empty();
+        let directory = name.below(&above.unwrap_or_else(|| self.top()), is_pinned_cpuset);
+        if let Some(group) = group_above(&directory)
+            && files::make(&*self.files, group)?
+            && !self.controllers.is_empty()
+        {
+            self.enable(group)?;
+        }
+        // Recorded before it is filled: what fails half way must still be removed.
+        cgroup.v2 = Some(directory.clone());
+        files::make(&*self.files, &directory)?;
+        self.hold(cgroup, limits)?;
+        Ok(())
+    }
+
+    fn hold(&self, cgroup: &TaskCgroup, limits: &Limits) -> Result<Vec<Difference>, IsolateError> {
+        let Some(directory) = &cgroup.v2 else {
+            return Ok(Vec::new());
+        };
+        let group = group_above(directory).unwrap_or(directory);
+        let mut found = self.apply(group, &limits::group_v2(limits))?;
+        let mut settings = limits::task_v2(limits, &self.page_sizes);
+        // One container that asks for too much does not take the others with it.
+        settings.retain(|setting| !cgroup.is_pod || setting.file != "memory.oom.group");
+        found.extend(self.apply(directory, &settings)?);
+        if self.guards_devices && !cgroup.is_pod {
+            let rules = devices::rules(&limits.devices);
+            found.extend(devices::hold_v2(&*self.files, directory, &rules)?);
+        }
+        Ok(found)
+    }
+
+    fn cpus(&self) -> Option<BTreeSet<u32>> {
+        self.shared()?;
+        let text = self
+            .files
+            .read(&self.top().join("cpuset.cpus.effective"))
+            .ok()?;
+        crate::cpu_list::parse_list(&text).ok()
+    }
+
+    fn share(
+        &self,
+        common: &CommonCpus,
+        cgroups: &[&TaskCgroup],
+    ) -> Result<Vec<Difference>, IsolateError> {
+        let Some(shared) = self.shared() else {
+            return Ok(Vec::new());
+        };
+        // The task cgroups below have what this directory has. An earlier agent may have had
+        // another one.
+        let elsewhere = cgroups.iter().filter_map(|cgroup| cgroup.v2.as_ref());
+        let elsewhere = elsewhere.filter(|at| !at.starts_with(&shared));
+        let mut found = limits::give_cpus(
+            &*self.files,
+            [
+                (shared.clone(), &common.shared),
+                (self.shims(), &common.shims),
+            ]
+            .into_iter()
+            .chain(elsewhere.map(|at| (at.clone(), &common.shared))),
+        )?;
+        // Weight it by its CPU count, since it competes with the shims' cgroup.
+        let cpus = u64::try_from(common.shared.len()).unwrap_or(u64::MAX);
+        let weight = Limits {
+            cpu_milli: cpus.saturating_mul(1000),
+            ..Limits::default()
+        };
+        found.extend(self.apply(&shared, &limits::group_v2(&weight))?);
+        Ok(found)
+    }
+
+    fn find_cgroups(&self, found: &mut BTreeMap<String, TaskCgroup>) {
+        let mut here = files::cgroups(&*self.files, &self.top(), &["shared", "shims"]);
+        if let Some(shared) = self.shared() {
+            here.extend(files::cgroups(&*self.files, &shared, &[]));
+        }
+        for (name, directory) in here {
+            found.entry(name).or_default().v2 = Some(directory);
+        }
+    }
+
+    fn enter(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
+        // Only for kernels before 5.7, which lack `CLONE_INTO_CGROUP`.
+        let Some(directory) = &cgroup.v2 else {
+            return Ok(());
+        };
+        files::write(&*self.files, &directory.join("cgroup.procs"), "0")
+    }
+
+    fn kill(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
+        let Some(directory) = &cgroup.v2 else {
+            return Ok(());
+        };
+        match files::write(&*self.files, &directory.join("cgroup.kill"), "1") {
+            Ok(()) => Ok(()),
+            Err(error) if error.is_missing() => {
+                if self.files.read(&directory.join("cgroup.procs")).is_err() {
+                    // The whole task cgroup is gone: so is everything that was in it.
+                    return Ok(());
+                }
+                self.freeze_and_signal(directory)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn populated(&self, cgroup: &TaskCgroup) -> Result<Option<bool>, IsolateError> {
+        let Some(directory) = &cgroup.v2 else {
+            return Ok(None);
+        };
+        match files::read(&*self.files, &directory.join("cgroup.events")) {
+            Ok(events) => Ok(Some(files::keyed(&events, "populated") == Some(1))),
+            Err(error) if error.is_missing() => Ok(Some(false)),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn processes(&self, cgroup: &TaskCgroup) -> Result<Option<Vec<u32>>, IsolateError> {
+        let Some(directory) = &cgroup.v2 else {
+            return Ok(None);
+        };
+        match files::read(&*self.files, &directory.join("cgroup.procs")) {
+            Ok(content) => {
+                let mut pids = files::pids(&content);
+                let names = cgroup.is_pod.then(|| self.files.names(directory).ok());
+                let inner = names.flatten().unwrap_or_default().directories;
+                let read =
+                    |name: &String| self.files.read(&directory.join(name).join("cgroup.procs"));
+                // What is gone meanwhile has no processes.
+                let inner = inner.iter().filter_map(|name| read(name).ok());
+                pids.extend(inner.flat_map(|content| files::pids(&content)));
+                Ok(Some(pids))
+            }
+            Err(error) if error.is_missing() => Ok(Some(Vec::new())),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn read_stats(&self, cgroup: &TaskCgroup, facts: &mut CgroupStats) {
+        let stat = self.read(cgroup, "cpu.stat").unwrap_or_default();
+        let microseconds = |key| files::keyed(&stat, key).map(|us| us.saturating_mul(1000));
+        // On a hybrid host without this controller the file still counts time, only in
+        // microseconds: the v1 account, read first, is finer.
+        if let Some(used) = microseconds("usage_usec").filter(|_| facts.cpu_ns == 0) {
+            facts.cpu_ns = used;
+        }
+        if let Some(throttled) = microseconds("throttled_usec").filter(|_| facts.throttled_ns == 0)
+        {
+            facts.throttled_ns = throttled;
+        }
+        let peak = self.read(cgroup, "memory.peak");
+        if let Some(peak) = peak.and_then(|text| text.trim().parse().ok()) {
+            facts.memory_peak_bytes = peak;
+        }
+        if let Some(events) = self.read(cgroup, "memory.events") {
+            facts.oom_kills = files::keyed(&events, "oom_kill").unwrap_or(facts.oom_kills);
+            facts.memory_limit_hits =
+                files::keyed(&events, "oom").unwrap_or(facts.memory_limit_hits);
+        }
+        let group = cgroup.v2.as_deref().and_then(group_above);
+        let events = group.and_then(|at| self.files.read(&at.join("memory.events.local")).ok());
+        if let Some(hits) = events.and_then(|text| files::keyed(&text, "oom")) {
+            facts.group_limit_hits = hits;
+        }
+        if let Some(events) = self.read(cgroup, "pids.events") {
+            facts.pids_limit_hits = files::keyed(&events, "max").unwrap_or(facts.pids_limit_hits);
+        }
+        let sizes = cgroup
+            .v2
+            .as_deref()
+            .map(|at| PageSize::of_directory(&*self.files, at));
+        let hits = sizes.into_iter().flatten().filter_map(|size| {
+            let events = self.read(cgroup, &format!("hugetlb.{}.events", size.name))?;
+            files::keyed(&events, "max")
+        });
+        let hits = hits.fold(0, u64::saturating_add);
+        facts.pages_limit_hits = facts.pages_limit_hits.max(hits);
+    }
+
+    fn remove(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
+        if let Some(directory) = &cgroup.v2 {
+            files::remove(&*self.files, directory)?;
+            files::remove_group(&*self.files, directory);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,451 @@
+//! The host layer on Linux: implements [`Host`] with the checkpoint, the runtimes and devices.
+//!
+//! It carries out the core's actions and translates runtime events into core events. It also
+//! watches free disk space, hardware changes and grants that cannot be enforced.
+
+mod binding;
+mod cgroups;
+pub mod check;
+mod ending;
+mod foreign_pages;
+mod hardware;
+mod instance;
+mod inventory;
+mod launch;
+mod run_devices;
+mod runtimes;
+mod start;
+mod state_dir;
+mod store;
+mod sweep;
+mod topology;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mete_model::container::RUNTIME;
+use mete_model::{Code, Span, Timestamp};
+use mete_proto::node::v1::LogEnd;
+use prost::Message;
+use tokio::sync::watch;
+use tokio::time::{Interval, MissedTickBehavior};
+
+use crate::cgroup::Isolation;
+use crate::checkpoint::records::to_entry;
+use crate::contact::BootTime;
+use crate::core::{Event, KillTask, Record, ResizeTask, RunEnd, RunKey, StartTask};
+use crate::cpu_list::format_list;
+use crate::cri::Answering;
+use crate::device::Edits;
+use crate::driver::Host;
+use crate::runtime::contact::{self, ContactFile};
+use crate::runtime::records::now_ms;
+use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop};
+use crate::task_dir::{END_FILE, log_directory, run_name, task_directory};
+
+pub use self::cgroups::remove_groups;
+pub use self::inventory::{ReserveError, offered};
+pub use self::start::{StartError, run};
+
+use self::hardware::Hardware;
+use self::run_devices::{DeviceEvent, RunDevices};
+use self::runtimes::Runtimes;
+use self::store::{SharedStore, Store};
+
+/// Below this, and below a tenth of the disk, new launches are refused.
+const MIN_FREE: u64 = 64 << 20;
+
+const DISK_CHECK: Duration = Duration::from_secs(2);
+
+/// The interval and number of checkpoint write retries on a full disk. Tasks keep running
+/// meanwhile, and new requests wait.
+const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
+const FULL_DISK_TRIES: u32 = 300;
+
+#[derive(Debug)]
+struct NodeHost {
+    store: SharedStore,
+    /// Devices of runs.
+    run_devices: RunDevices,
+    runtime: Runtimes,
+    /// The container runtime's name and version, once it has answered.
+    answering: watch::Receiver<Option<RuntimeHealth>>,
+    events: Events,
+    /// Events that did not come from the runtime.
+    own_events: VecDeque<Event>,
+    keys: BTreeMap<RunName, RunKey>,
+    state_directory: PathBuf,
+    disk_checks: Interval,
+    pressed: bool,
+    hardware: Hardware,
+    isolation: Arc<Isolation>,
+    /// The last [`Event::BindingsWidened`].
+    widened: BTreeMap<RunKey, String>,
+    /// The node's launch defaults.
+    defaults: launch::LaunchDefaults,
+    /// Tells the shims when a leader was last heard.
+    contact: ContactFile,
+}
+
+impl NodeHost {
+    fn new(
+        run_devices: RunDevices,
+        (runtimes, events): (Runtimes, Events),
+        (hardware, isolation): (Hardware, Arc<Isolation>),
+        (state_directory, defaults): (PathBuf, launch::LaunchDefaults),
+        contact: ContactFile,
+    ) -> Self {
+        let mut disk_checks = tokio::time::interval(DISK_CHECK);
+        disk_checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        Self {
+            store: run_devices.store(),
+            run_devices,
+            answering: runtimes.containers.answering(),
+            runtime: runtimes,
+            events,
+            own_events: VecDeque::new(),
+            keys: BTreeMap::new(),
+            state_directory,
+            disk_checks,
+            pressed: false,
+            hardware,
+            isolation,
+            widened: BTreeMap::new(),
+            defaults,
+            contact,
+        }
+    }
+
+    fn know(&mut self, key: &RunKey) -> RunName {
+        let name = run_name(key);
+        self.keys.insert(name.clone(), key.clone());
+        name
+    }
+
+    fn read_event(&mut self, event: &RuntimeEvent) -> Option<Event> {
+        let key = self.keys.get(event.run())?.clone();
+        match event {
+            RuntimeEvent::Prepared { .. } => Some(Event::Prepared(key)),
+            RuntimeEvent::Stopping { .. } => None,
+            RuntimeEvent::Resized { number, .. } => Some(Event::Resized {
+                key,
+                number: *number,
+            }),
+            RuntimeEvent::Started { at_ms, .. } => Some(Event::Started {
+                key,
+                at: Timestamp(*at_ms),
+            }),
+            RuntimeEvent::Stuck {
+                processes, total, ..
+            } => Some(Event::Stuck {
+                key,
+                message: ending::stuck(processes, *total),
+            }),
+            RuntimeEvent::Ended { run, ended } => {
+                let end = ending::run_end(ended);
+                self.write_end(run, &end, ended.log_bytes_dropped);
+                self.run_devices.ended(key, end)
+            }
+        }
+    }
+
+    /// Writes how a run ended next to its logs, for readers that come after the run is forgotten.
+    fn write_end(&self, run: &RunName, end: &RunEnd, dropped_bytes: u64) {
+        let (reason, exit) = match &end.ending {
+            crate::core::Ending::Code(code) => {
+                (format!("exit {code}"), Some(mete_model::Exit::Code(*code)))
+            }
+            crate::core::Ending::Signal(signal) => {
+                let exit = mete_model::Exit::Signal(*signal);
+                (format!("signal {signal}"), Some(exit))
+            }
+            other @ (crate::core::Ending::ExecFailed(_)
+            | crate::core::Ending::MemoryTooSmall(_)
+            | crate::core::Ending::PrepareFailed(_)
+            | crate::core::Ending::LaunchTimeout(_)
+            | crate::core::Ending::NeverStarted
+            | crate::core::Ending::Abandoned
+            | crate::core::Ending::SupervisorLost
+            | crate::core::Ending::Unknown
+            | crate::core::Ending::Rebooted) => (other.to_string(), None),
+        };
+        let record = LogEnd {
+            reason,
+            phase: 0,
+            exit: exit.map(mete_proto::convert::write_exit),
+            incomplete: match dropped_bytes {
+                0 => String::new(),
+                bytes => format!("{bytes} bytes were dropped because the node's disk was full"),
+            },
+            log_bytes: crate::runtime::logs::size(&log_directory(&self.state_directory, run)),
+        };
+        let path = task_directory(&self.state_directory, run).join(END_FILE);
+        if let Err(error) = std::fs::write(&path, record.encode_to_vec()) {
+            tracing::debug!(path = %path.display(), %error, "cannot write a task's end file");
+        }
+    }
+
+    fn launch(&mut self, start: StartTask, edits: Edits) {
+        match launch::launch(&self.state_directory, &start, &self.defaults, edits) {
+            Ok(launch) => {
+                // Remove the end file of an earlier run with this name.
+                let end = task_directory(&self.state_directory, &launch.run).join(END_FILE);
+                let _none = std::fs::remove_file(end);
+                self.runtime.prepare(launch);
+            }
+            Err(why) => {
+                let end = RunEnd::bare(crate::core::Ending::ExecFailed(why));
+                self.write_end(&run_name(&start.key), &end, 0);
+                let ended = self.run_devices.ended(start.key, end);
+                self.own_events.extend(ended);
+            }
+        }
+    }
+
+    fn handle_device_event(&mut self, update: DeviceEvent) {
+        match update {
+            DeviceEvent::Allocated(start, Ok(edits)) => self.launch(*start, edits),
+            DeviceEvent::Allocated(start, Err(ending)) => {
+                let ended = self.run_devices.ended(start.key, RunEnd::bare(ending));
+                self.own_events.extend(ended);
+            }
+            DeviceEvent::Happened(event) => self.own_events.push_back(event),
+            DeviceEvent::Listed(devices) => {
+                self.hardware.set_devices(devices);
+                self.own_events.extend(self.run_devices.failed());
+            }
+        }
+    }
+
+    /// Labels the node once its container runtime is usable.
+    fn label_containers(&mut self) {
+        let Some(answering) = self.answering.borrow_and_update().clone() else {
+            return;
+        };
+        let RuntimeHealth {
+            name,
+            version,
+            unfit,
+        } = answering;
+        match unfit {
+            None => {
+                tracing::info!(name, version, "connected to the container runtime");
+                self.hardware.label(RUNTIME, name);
+                self.hardware.suggest("arch", std::env::consts::ARCH);
+            }
+            Some(why) => tracing::warn!(name, version, why, "this node cannot run containers"),
+        }
+    }
+
+    /// Ends the runs that have no CPU left, and reports changes of NUMA bindings.
+    fn check_isolation(&mut self) {
+        let faults = self.isolation.faults();
+        let key_of = |cgroup: &str| {
+            let run = RunName::parse(cgroup.split('/').next()?)?;
+            self.keys.get(&run).cloned()
+        };
+        for key in faults
+            .without_cpu
+            .iter()
+            .filter_map(|cgroup| key_of(cgroup))
+        {
+            // No grace period: it would spend it on the cores of other tasks.
+            self.own_events.push_back(Event::Kill(KillTask {
+                key,
+                grace: Some(Span(0)),
+                reason: Code::DeviceGone,
+            }));
+        }
+        let widened = faults.widened.iter();
+        let widened =
+            widened.filter_map(|(cgroup, nodes)| Some((key_of(cgroup)?, format_list(nodes))));
+        let widened: BTreeMap<RunKey, String> = widened.collect();
+        if widened != self.widened {
+            self.widened.clone_from(&widened);
+            self.own_events.push_back(Event::BindingsWidened(widened));
+        }
+    }
+
+    fn look_at_disk(&mut self) -> Option<Event> {
+        let disk = match crate::discover::disk::read(&self.state_directory) {
+            Ok(disk) => disk,
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the free disk space");
+                return None;
+            }
+        };
+        let least = MIN_FREE.min(disk.total_bytes / 10);
+        let pressed = disk.available_bytes < least;
+        if pressed == self.pressed {
+            return None;
+        }
+        self.pressed = pressed;
+        let why = format!(
+            "only {} is free on the disk of {}, and {} is needed; free some space",
+            mete_model::Bytes(disk.available_bytes),
+            self.state_directory.display(),
+            mete_model::Bytes(least)
+        );
+        Some(Event::DiskPressure(pressed.then_some(why)))
+    }
+}
+
+impl Host for NodeHost {
+    async fn record(&mut self, records: Vec<Record>) -> io::Result<()> {
+        let stored: Vec<_> = records
+            .iter()
+            .map(|record| to_entry(record).to_record())
+            .collect();
+        let mut written = self.store.with(move |store| store.keep(&stored)).await?;
+        let mut waited = 0;
+        while let Err(error) = &written
+            && error.kind() == io::ErrorKind::StorageFull
+            && waited < FULL_DISK_TRIES
+        {
+            if waited == 0 {
+                let at = self.state_directory.display();
+                tracing::warn!(%error, "the disk of {at} is full; retrying the checkpoint write");
+            }
+            waited += 1;
+            tokio::time::sleep(FULL_DISK_PAUSE).await;
+            written = self.store.with(Store::compact).await?;
+        }
+        written
+    }
+
+    fn prepare(&mut self, start: StartTask) {
+        self.know(&start.key);
+        if let Some(start) = self.run_devices.allocate(start) {
+            self.launch(start, Edits::default());
+        }
+    }
+
+    fn open(&mut self, key: &RunKey) {
+        let run = self.know(key);
+        self.runtime.start(&run, BTreeMap::new());
+    }
+
+    fn stop(&mut self, key: &RunKey, grace: Span) {
+        if self.run_devices.give_up(key) {
+            let end = RunEnd::bare(crate::core::Ending::NeverStarted);
+            let key = key.clone();
+            self.own_events.push_back(Event::Ended { key, end });
+            return;
+        }
+        let run = self.know(key);
+        self.runtime.stop(
+            &run,
+            Stop {
+                grace_ms: grace.0,
+                signal: 0,
+            },
+        );
+    }
+
+    fn resize(&mut self, resize: ResizeTask, start: &StartTask) {
+        match launch::launch(
+            &self.state_directory,
+            start,
+            &self.defaults,
+            Edits::default(),
+        ) {
+            Ok(launch) => self.runtime.containers.resize(Resize {
+                number: resize.number,
+                restart: resize.size.restart,
+                launch,
+            }),
+            Err(why) => tracing::warn!(run = %start.key, why, "cannot resize a run"),
+        }
+    }
+
+    fn adopt(&mut self, key: &RunKey) {
+        let run = self.know(key);
+        self.runtime.adopt(&run);
+    }
+
+    fn release(&mut self, key: &RunKey) {
+        self.run_devices.forget(key);
+        let run = run_name(key);
+        self.keys.remove(&run);
+        self.runtime.forget(&run);
+    }
+
+    async fn next(&mut self) -> Event {
+        loop {
+            if self.hardware.is_stale() {
+                // Without the checkpoint the agent ends at its next record.
+                let granted = self.store.with(|store| store.pages()).await;
+                if let Some(inventory) = self.hardware.next_inventory(&granted.unwrap_or_default())
+                {
+                    self.hardware.configure(&self.isolation);
+                    // Tasks may have lost or regained CPUs. The periodic pass logs what fails.
+                    let isolation = Arc::clone(&self.isolation);
+                    tokio::task::spawn_blocking(move || isolation.reconcile());
+                    return Event::Inventory(Box::new(inventory));
+                }
+            }
+            if let Some(event) = self.own_events.pop_front() {
+                return event;
+            }
+            tokio::select! {
+                event = self.events.recv() => {
+                    let Some(event) = event else {
+                        // The runtime lives as long as this host; without it only time passes.
+                        return std::future::pending().await;
+                    };
+                    if let Some(event) = self.read_event(&event) {
+                        return event;
+                    }
+                }
+                machine = self.hardware.changed() => self.hardware.see(machine),
+                update = self.run_devices.next() => self.handle_device_event(update),
+                // Without a container runtime nobody ever answers.
+                Ok(()) = self.answering.changed() => self.label_containers(),
+                _ = self.disk_checks.tick() => {
+                    self.check_isolation();
+                    if let Some(event) = self.look_at_disk() {
+                        return event;
+                    }
+                }
+            }
+        }
+    }
+
+    fn ready(&mut self) -> Option<Event> {
+        if let Some(event) = self.own_events.pop_front() {
+            return Some(event);
+        }
+        while let Ok(event) = self.events.try_recv() {
+            if let Some(event) = self.read_event(&event) {
+                return Some(event);
+            }
+        }
+        None
+    }
+
+    fn now(&self) -> Timestamp {
+        Timestamp(now_ms())
+    }
+
+    fn boot_time(&self) -> BootTime {
+        contact::now()
+    }
+
+    fn last_contact(&self) -> Option<BootTime> {
+        self.contact.read()
+    }
+
+    fn record_contact(&mut self, at: BootTime) {
+        if let Err(error) = self.contact.write(at) {
+            let path = self.contact.path();
+            tracing::warn!(
+                path = %path.display(),
+                %error,
+                "cannot write the contact file; tasks with stop_if_silent will be stopped"
+            );
+        }
+    }
+}

@@ -1,0 +1,511 @@
+//! Manages the devices of each run: allocates them before the launch, reports failures, and cleans
+//! them up before the end is reported.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::time::Duration;
+
+use mete_model::task::LAUNCH_TIMEOUT;
+use mete_model::{Code, DeviceId, DeviceShare};
+use mete_proto::internal::v1::CheckpointDevices;
+use tokio::sync::{mpsc, watch};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, timeout_at};
+
+use super::store::SharedStore;
+use crate::api::{podlogs, podresources};
+use crate::checkpoint::Entry;
+use crate::checkpoint::records::{Folded, given_devices};
+use crate::config::Config;
+use crate::core::{Ending, Event, Found, KillTask, RunEnd, RunKey, StartTask};
+use crate::cri::CriRuntime;
+use crate::device::{self, Devices, Edits, Listed, NotReady, Plugins};
+use crate::discover::part::Part;
+use crate::driver::Query;
+
+const QUEUE: usize = 64;
+/// The minimum and maximum interval between device list updates. Each update rescinds the node's
+/// offers, and a plugin may flap.
+const UPDATE_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+
+#[derive(Debug)]
+pub(super) enum DeviceEvent {
+    /// An event for the core.
+    Happened(Event),
+    /// Allocation has finished, with the run's edits or the reason why it cannot start.
+    Allocated(Box<StartTask>, Result<Edits, Ending>),
+    /// The current device list.
+    Listed(Vec<Listed>),
+}
+
+#[derive(Debug)]
+pub(super) struct RunDevices {
+    devices: Devices,
+    store: SharedStore,
+    /// The devices of live runs.
+    held: BTreeMap<RunKey, Vec<DeviceShare>>,
+    /// The runs that end when any of their devices fails.
+    fragile: BTreeSet<RunKey>,
+    /// The failed devices that were reported to the core.
+    failed: BTreeMap<RunKey, Vec<DeviceId>>,
+    /// Runs whose allocation is in progress.
+    under_way: BTreeMap<RunKey, AbortHandle>,
+    /// Devices whose clean-up is in progress. No run starts with them until it is done.
+    cleaned: watch::Sender<BTreeSet<DeviceId>>,
+    /// Events that [`RunDevices::next`] returns before anything else.
+    pending: VecDeque<Event>,
+    to_loop: mpsc::Sender<DeviceEvent>,
+    updates: mpsc::Receiver<DeviceEvent>,
+}
+
+impl RunDevices {
+    /// The `found` runs keep their devices without a new allocation.
+    pub(super) fn new(devices: Devices, store: SharedStore, found: &[Found]) -> Self {
+        let (to_loop, updates) = mpsc::channel(QUEUE);
+        let mut run_devices = Self {
+            devices,
+            store,
+            held: BTreeMap::new(),
+            fragile: BTreeSet::new(),
+            failed: BTreeMap::new(),
+            under_way: BTreeMap::new(),
+            cleaned: watch::Sender::default(),
+            pending: VecDeque::new(),
+            to_loop,
+            updates,
+        };
+        let starts = found.iter().filter_map(|found| found.start.as_ref());
+        starts.for_each(|start| run_devices.holds(start));
+        run_devices
+    }
+
+    pub(super) fn store(&self) -> SharedStore {
+        self.store.clone()
+    }
+
+    /// Serves device plugins in `directory`, the pod resources API and the pod log links, and
+    /// reports device changes to the loop. Never completes.
+    pub(super) fn serve(
+        &self,
+        directory: Option<PathBuf>,
+        home: &Path,
+        asker: mpsc::Sender<Query>,
+        containers: CriRuntime,
+    ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        let (devices, store) = (self.devices.clone(), self.store.clone());
+        let home = home.to_owned();
+        let telling = tell(devices.clone(), store, self.to_loop.clone());
+        Box::pin(async move {
+            // Also without a plugin directory, so that runs waiting for a driver get an error.
+            let drivers = devices.drivers().serve();
+            let always = async { tokio::join!(telling, drivers, devices.watch_parts()) };
+            let Some(directory) = directory else {
+                always.await;
+                return;
+            };
+            let logs = if directory == Path::new(device::USUAL_DIRECTORY) {
+                "/var/log".into()
+            } else {
+                directory.with_file_name("log")
+            };
+            let logs = podlogs::keep(logs, home, containers.board());
+            let socket = directory.with_file_name("pod-resources");
+            let resources =
+                podresources::serve_or_log(socket.join("kubelet.sock"), asker, containers);
+            tokio::join!(always, devices.serve(directory), resources, logs);
+        })
+    }
+
+    fn holds(&mut self, start: &StartTask) {
+        let shares = &start.resources.devices;
+        if !shares.is_empty() {
+            self.held.insert(start.key.clone(), shares.clone());
+            if start.spec.end_with_device {
+                self.fragile.insert(start.key.clone());
+            }
+        }
+    }
+
+    /// Starts allocating a run's devices. A run without devices is returned at once.
+    pub(super) fn allocate(&mut self, start: StartTask) -> Option<StartTask> {
+        if start.resources.devices.is_empty() {
+            return Some(start);
+        }
+        self.holds(&start);
+        // A device can fail while the launch is on its way here.
+        let failures = self.failed();
+        self.pending.extend(failures);
+        let (devices, store) = (self.devices.clone(), self.store.clone());
+        let (key, to_loop) = (start.key.clone(), self.to_loop.clone());
+        let cleaned = self.cleaned.subscribe();
+        let task = tokio::spawn(async move {
+            let edits = ask(&devices, cleaned, &store, &start).await;
+            let update = DeviceEvent::Allocated(Box::new(start), edits);
+            // The loop is over, and with it the agent.
+            let _gone = to_loop.send(update).await;
+        });
+        self.under_way.insert(key, task.abort_handle());
+        None
+    }
+
+    /// Cancels a run's allocation. Returns `false` if none is in progress.
+    pub(super) fn give_up(&mut self, key: &RunKey) -> bool {
+        let Some(task) = self.under_way.remove(key) else {
+            return false;
+        };
+        task.abort();
+        self.held.remove(key);
+        true
+    }
+
+    /// Waits for the next event. Cancel-safe.
+    pub(super) async fn next(&mut self) -> DeviceEvent {
+        if let Some(event) = self.pending.pop_front() {
+            return DeviceEvent::Happened(event);
+        }
+        loop {
+            let Some(update) = self.updates.recv().await else {
+                // One sender is this value's own.
+                return std::future::pending().await;
+            };
+            // Ignore the result of a cancelled allocation.
+            if let DeviceEvent::Allocated(start, _) = &update
+                && self.under_way.remove(&start.key).is_none()
+            {
+                continue;
+            }
+            return update;
+        }
+    }
+
+    /// Returns a run's end event, or defers it until its devices are cleaned up.
+    pub(super) fn ended(&mut self, key: RunKey, end: RunEnd) -> Option<Event> {
+        let mut shares = self.held.remove(&key).unwrap_or_default();
+        // A device that others have a share of is in use.
+        let is_held = |id: &DeviceId| self.held.values().flatten().any(|share| share.id == *id);
+        shares.retain(|share| !is_held(&share.id));
+        let ended = Event::Ended { key, end };
+        if !self.devices.cleans_up(&shares) {
+            return Some(ended);
+        }
+        let (devices, to_loop) = (self.devices.clone(), self.to_loop.clone());
+        let cleaned = self.cleaned.clone();
+        let ids: Vec<DeviceId> = shares.iter().map(|share| share.id.clone()).collect();
+        cleaned.send_modify(|cleaned| cleaned.extend(ids.iter().cloned()));
+        tokio::spawn(async move {
+            devices.released(&shares).await;
+            cleaned.send_modify(|cleaned| cleaned.retain(|id| !ids.contains(id)));
+            let _gone = to_loop.send(DeviceEvent::Happened(ended)).await;
+        });
+        None
+    }
+
+    pub(super) fn forget(&mut self, key: &RunKey) {
+        self.fragile.remove(key);
+        self.held.remove(key);
+    }
+
+    /// The events for runs with failed devices: a kill if the run ends with its device, else a
+    /// health update.
+    pub(super) fn failed(&mut self) -> Vec<Event> {
+        let mut events = Vec::new();
+        self.failed.retain(|key, _| self.held.contains_key(key));
+        for (key, shares) in &self.held {
+            let failed = self.devices.failed(shares.iter().map(|share| &share.id));
+            let key = key.clone();
+            let ends = |it: &&DeviceShare| {
+                self.fragile.contains(&key) || self.devices.ends_task(&it.class)
+            };
+            if let Some(share) = shares
+                .iter()
+                .filter(ends)
+                .find(|it| failed.contains(&it.id))
+            {
+                tracing::warn!(
+                    run = %key,
+                    device = %share.id,
+                    "stopping a run because its device failed"
+                );
+                events.push(Event::Kill(KillTask {
+                    key,
+                    grace: None,
+                    reason: Code::DeviceGone,
+                }));
+                continue;
+            }
+            let known = self.failed.entry(key.clone()).or_default();
+            if *known != failed {
+                known.clone_from(&failed);
+                let devices = failed;
+                events.push(Event::DevicesFailed { key, devices });
+            }
+        }
+        events
+    }
+}
+
+/// Allocates a run's devices. Plugin replies are checkpointed before they are used.
+async fn ask(
+    devices: &Devices,
+    mut cleaned: watch::Receiver<BTreeSet<DeviceId>>,
+    store: &SharedStore,
+    start: &StartTask,
+) -> Result<Edits, Ending> {
+    let limit = start.spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT);
+    let until = Instant::now() + Duration::from(limit);
+    let shares = &start.resources.devices;
+    let are_clean =
+        cleaned.wait_for(|cleaned| !shares.iter().any(|share| cleaned.contains(&share.id)));
+    if timeout_at(until, are_clean).await.is_err() {
+        let stage = "waiting for its devices to be cleaned up";
+        return Err(Ending::LaunchTimeout(stage.to_owned()));
+    }
+    let Some(group) = &start.spec.containers else {
+        return edits_of(devices, store, (&start.key, shares), until).await;
+    };
+    let mut edits = Edits::default();
+    for (name, shares) in group.divide_devices(shares) {
+        let own = edits_of(devices, store, (&start.key, &shares), until).await?;
+        edits.containers.insert(name.to_owned(), own);
+    }
+    Ok(edits)
+}
+
+/// What a process or one container gets with these of its run's devices.
+async fn edits_of(
+    devices: &Devices,
+    store: &SharedStore,
+    (run, shares): (&RunKey, &[DeviceShare]),
+    until: Instant,
+) -> Result<Edits, Ending> {
+    let lost = |error: std::io::Error| {
+        Ending::PrepareFailed(format!("cannot checkpoint the device allocation: {error}"))
+    };
+    let not_ready = |why| match why {
+        NotReady::Late(stage) => Ending::LaunchTimeout(stage),
+        NotReady::Refused(text) => Ending::PrepareFailed(text),
+    };
+    let key = run.clone();
+    let kept = store.with(move |store| store.allocations(&key)).await;
+    let kept = kept.map_err(lost)?;
+    let given = devices.allocate(shares, kept.clone(), until).await;
+    let given = given.map_err(not_ready)?;
+    let new: Vec<_> = given
+        .iter()
+        .filter(|it| !kept.contains(it))
+        .cloned()
+        .collect();
+    if !new.is_empty() {
+        let record = given_devices(run, [kept, new].concat()).to_record();
+        let written = store.with(move |store| store.keep(&[record])).await;
+        written.and_then(|written| written).map_err(lost)?;
+    }
+    devices
+        .edits(shares, &given, until)
+        .await
+        .map_err(not_ready)
+}
+
+/// The devices of this node, as its configuration and its checkpoint have them.
+pub(super) fn devices(config: &Config, folded: &Folded) -> Devices {
+    let settings = config.device_settings.clone();
+    let fixed = device::placed(&config.devices, &settings.parts, &config.roots.sysfs);
+    // Without plugins nothing is waited for.
+    let known = directory(config).map(|_| folded.devices().devices);
+    Devices::new(settings, fixed, &known.unwrap_or_default())
+}
+
+/// Where plugins are served; `None` = nowhere.
+pub(super) fn directory(config: &Config) -> Option<PathBuf> {
+    match &config.device_settings.plugins {
+        Plugins::Off => None,
+        Plugins::At(directory) => Some(directory.clone()),
+        Plugins::Usual => {
+            let usual = Path::new(device::USUAL_DIRECTORY);
+            let is_ours = rustix::process::geteuid().is_root() && config.part == Part::Whole;
+            // Where a kubelet has given out devices its pods may have them still.
+            let is_a_kubelets = usual.join("kubelet_internal_checkpoint").exists();
+            (is_ours && usual.is_dir() && !is_a_kubelets).then(|| usual.to_owned())
+        }
+    }
+}
+
+/// Checkpoints each change of the device list and reports it to the loop.
+async fn tell(devices: Devices, store: SharedStore, to_loop: mpsc::Sender<DeviceEvent>) {
+    let mut changes = devices.changes();
+    let mut kept = Vec::new();
+    let (mut pause, mut last) = (UPDATE_INTERVAL.0, Instant::now());
+    loop {
+        let known = devices.known();
+        if known != kept {
+            let record = Entry::Devices(CheckpointDevices {
+                devices: known.clone(),
+            });
+            let record = record.to_record();
+            let written = store.with(move |store| store.keep(&[record])).await;
+            if let Err(error) = written.and_then(|written| written) {
+                tracing::warn!(%error, "cannot checkpoint the device list");
+            }
+            kept = known;
+        }
+        // The loop is over, and with it the agent.
+        let _gone = to_loop.send(DeviceEvent::Listed(devices.list())).await;
+        let is_calm = last.elapsed() > UPDATE_INTERVAL.1 * 2;
+        pause = if is_calm {
+            UPDATE_INTERVAL.0
+        } else {
+            (pause * 2).min(UPDATE_INTERVAL.1)
+        };
+        last = Instant::now();
+        tokio::time::sleep(pause).await;
+        if changes.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+    use std::sync::Arc;
+
+    use mete_model::device::WHOLE;
+    use mete_model::{ClassPath, FrameworkId, GrantId, Resources, RunId, Span, TaskId, TaskSpec};
+    use mete_proto::internal::v1::KnownDevice;
+    use tempfile::TempDir;
+    use uuid::Uuid;
+
+    use super::super::store::Store;
+    use super::*;
+    use crate::checkpoint::Checkpoint;
+    use crate::device::Settings;
+
+    const PATIENCE: Duration = Duration::from_secs(20);
+
+    /// An agent that knows a device whose plugin is away.
+    fn run_devices(home: &TempDir, settings: Settings) -> RunDevices {
+        let id = Uuid::from_u128(1);
+        let (checkpoint, found) = Checkpoint::open(home.path(), id, id).expect("always opens");
+        let store = Store::new(checkpoint, Folded::of(&found.records));
+        let known = KnownDevice {
+            resource: "a.com/gpu".to_owned(),
+            id: "0".to_owned(),
+            nodes: Vec::new(),
+        };
+        let devices = Devices::new(settings, Vec::new(), &[known]);
+        RunDevices::new(devices, SharedStore::new(store), &[])
+    }
+
+    fn start(launch_timeout: Span) -> StartTask {
+        let share = DeviceShare {
+            id: DeviceId::new("a.com/gpu/0").expect("an id"),
+            class: ClassPath::new("gpu/a.com").expect("a class"),
+            milli: WHOLE,
+        };
+        StartTask {
+            key: RunKey {
+                framework: FrameworkId(Uuid::from_u128(3)),
+                run: RunId::new(TaskId::new("t").expect("a name"), 1),
+            },
+            grant: GrantId(1),
+            resources: Resources {
+                devices: vec![share],
+                ..Resources::default()
+            },
+            spec: Arc::new(TaskSpec {
+                launch_timeout: Some(launch_timeout),
+                ..TaskSpec::default()
+            }),
+            environment: BTreeMap::new(),
+            labels: BTreeMap::new(),
+            role: None,
+            framework_name: String::new(),
+            held: false,
+        }
+    }
+
+    async fn end(run_devices: &mut RunDevices) -> RunEnd {
+        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let Ok(DeviceEvent::Happened(Event::Ended { end, .. })) = update else {
+            panic!("no end: {update:?}");
+        };
+        end
+    }
+
+    #[tokio::test]
+    async fn a_launch_that_waits_too_long_for_a_plugin_ends_with_the_name_of_the_device() {
+        let home = tempfile::tempdir().expect("a directory");
+        let mut run_devices = run_devices(&home, Settings::default());
+        assert_eq!(run_devices.allocate(start(Span(20))), None, "it waits");
+        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let Ok(DeviceEvent::Allocated(_, Err(Ending::LaunchTimeout(stage)))) = update else {
+            panic!("it is late: {update:?}");
+        };
+        assert_eq!(stage, "awaiting devices: a.com/gpu/0 waits for its plugin");
+    }
+
+    #[tokio::test]
+    async fn a_task_ends_with_a_device_that_failed_before_its_launch_arrived() {
+        let home = tempfile::tempdir().expect("a directory");
+        let mut late = start(Span::minutes(1));
+        Arc::make_mut(&mut late.spec).end_with_device = true;
+        let missing = home.path().join("missing").display().to_string();
+        let parts = vec![missing.parse().expect("a path")];
+        let settings = Settings {
+            parts: [(late.resources.devices[0].id.clone(), parts)].into(),
+            ..Settings::default()
+        };
+        let mut run_devices = run_devices(&home, settings);
+        run_devices.allocate(late);
+        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let Ok(DeviceEvent::Happened(Event::Kill(kill))) = update else {
+            panic!("it is not killed: {update:?}");
+        };
+        assert_eq!(kill.reason, Code::DeviceGone);
+    }
+
+    #[tokio::test]
+    async fn of_a_run_that_is_given_up_while_it_waits_nothing_more_is_heard() {
+        let home = tempfile::tempdir().expect("a directory");
+        let mut run_devices = run_devices(&home, Settings::default());
+        let late = start(Span(1));
+        let key = late.key.clone();
+        run_devices.allocate(late);
+        // Its word is on its way, or will never be.
+        let some = Duration::from_millis(50);
+        while !run_devices.under_way.values().all(AbortHandle::is_finished) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        assert!(run_devices.give_up(&key), "it was not launched");
+        assert!(!run_devices.give_up(&key), "once");
+        let heard = tokio::time::timeout(some, run_devices.next()).await;
+        assert!(heard.is_err(), "{heard:?}");
+    }
+
+    #[tokio::test]
+    async fn an_end_is_told_when_the_devices_are_ready_for_others() {
+        let home = tempfile::tempdir().expect("a directory");
+        let program = home.path().join("reset");
+        let script = format!(
+            "#!/bin/sh\nsleep 0.1\necho $* > {}.log\n",
+            program.display()
+        );
+        std::fs::write(&program, script).expect("a script");
+        let mode = std::fs::Permissions::from_mode(0o755);
+        std::fs::set_permissions(&program, mode).expect("it may run");
+        let class = ClassPath::new("gpu").expect("a class");
+        let settings = Settings {
+            clean_up: [(class, program)].into(),
+            ..Settings::default()
+        };
+        let mut run_devices = run_devices(&home, settings);
+        let run = start(Span::minutes(1));
+        run_devices.holds(&run);
+        let told = run_devices.ended(run.key, RunEnd::bare(Ending::Code(0)));
+        assert!(told.is_none(), "not yet: {told:?}");
+        end(&mut run_devices).await;
+        let cleaned = std::fs::read_to_string(home.path().join("reset.log"));
+        assert_eq!(cleaned.expect("it has run"), "a.com/gpu/0\n");
+    }
+}

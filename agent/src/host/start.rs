@@ -1,0 +1,492 @@
+//! Starts a Linux agent: locks the state directory, discovers the hardware, replays the checkpoint,
+//! adopts runs and enters the event loop.
+
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mete_model::text::BadText;
+use mete_model::{Code, NodeKey};
+use mete_proto::internal::v1::CheckpointRun;
+use prost::Message;
+use rustix::net::sockopt;
+use rustix::process::{Resource, getrlimit, setrlimit};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::TcpListenerStream;
+use uuid::Uuid;
+
+use super::binding::{self, Copied};
+use super::foreign_pages::ForeignPages;
+use super::hardware::Hardware;
+use super::instance::{CONTAINER_RUNS, Instance};
+use super::inventory::ReserveError;
+use super::run_devices::RunDevices;
+use super::runtimes::Runtimes;
+use super::store::{SharedStore, Store};
+use super::{NodeHost, cgroups, launch, run_devices, state_dir, sweep};
+use crate::api::node_api::{NodeApi, routes};
+use crate::cgroup::{
+    Controller, Enforcement, EnforcementLevel, Interrupts, Isolation, PartLimits, disk_enforcement,
+    resctrl,
+};
+use crate::checkpoint::records::read_description;
+use crate::config::Config;
+use crate::core::{AgentCore, Found, FoundState, RunKey};
+use crate::cri::{CriConfig, CriRuntime};
+use crate::device::{self, Drivers, Slice, slice};
+use crate::discover::DiscoverError;
+use crate::discover::lock::LockError;
+use crate::discover::part::{Part, PartError};
+use crate::driver::{self, AgentState, Channels, Host, Query, drive};
+use crate::link::{Identity, LinkSettings, Rejection, link};
+use crate::runtime::contact::ContactFile;
+use crate::runtime::process::{ProcessConfig, ProcessRuntime};
+use crate::runtime::{self, Runtime, RuntimeError, view};
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+
+const QUEUE: usize = 256;
+
+/// Why an agent could not start, or had to stop.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// No node can have this name.
+    #[error("{0}; give this node a name with --name")]
+    Name(#[from] BadText),
+    /// Another agent uses the state directory.
+    #[error(transparent)]
+    Locked(#[from] LockError),
+    /// The state directory is a copy.
+    #[error(transparent)]
+    Copied(#[from] Copied),
+    /// The machine's other agents have what this one was given.
+    #[error(transparent)]
+    Part(#[from] PartError),
+    /// Nothing would be left to offer, or what is reserved is not there.
+    #[error(transparent)]
+    Reserved(#[from] ReserveError),
+    /// The machine cannot be described.
+    #[error(transparent)]
+    Discover(#[from] DiscoverError),
+    /// The runtime cannot work.
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    /// A file or directory of the agent's own state.
+    #[error("cannot {what} {path}: {source}; check that the directory exists and is writable")]
+    State {
+        /// The operation that failed.
+        what: &'static str,
+        /// The path.
+        path: PathBuf,
+        /// The underlying error.
+        #[source]
+        source: std::io::Error,
+    },
+    /// A master rejected the registration.
+    #[error(transparent)]
+    Rejection(#[from] Rejection),
+    /// The node API.
+    #[error("cannot serve the node API: {0}")]
+    Serve(#[from] tonic::transport::Error),
+}
+
+impl StartError {
+    /// The stable code.
+    #[must_use]
+    pub fn code(&self) -> Code {
+        match self {
+            Self::Name(_) | Self::Reserved(_) => Code::Usage,
+            Self::Rejection(refused) => refused.code,
+            Self::Copied(_) => Code::DuplicateAgent,
+            Self::Locked(LockError::Held { .. }) => Code::StateLocked,
+            Self::Locked(LockError::Io { .. }) | Self::State { .. } => Code::StateDirectory,
+            Self::Discover(_) | Self::Runtime(_) | Self::Part(PartError::Io { .. }) => Code::File,
+            Self::Part(_) => Code::PartTaken,
+            Self::Serve(_) => Code::AddressInUse,
+        }
+    }
+}
+
+pub(super) fn state(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> StartError {
+    let path = path.to_owned();
+    move |source| StartError::State { what, path, source }
+}
+
+/// How long to wait for the records of runs that never started to be removed.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Lists the runs that the runtime finds on this machine.
+///
+/// Runs that were prepared but never started are removed first, so that preparing one again does
+/// not collide with its old directory.
+async fn found_here(
+    runtime: Arc<dyn Runtime>,
+    isolation: &Isolation,
+    home: &Path,
+) -> Result<Vec<Found>, StartError> {
+    let mut found = list(&runtime, home).await?;
+    // What they hold is known by now.
+    isolation.settle();
+    for run in found.iter().filter(|run| never_started(run)) {
+        runtime.forget(&run.run);
+    }
+    let deadline = tokio::time::Instant::now() + CLEANUP_TIMEOUT;
+    while found.iter().any(never_started) && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        found = list(&runtime, home).await?;
+    }
+    Ok(found.into_iter().filter_map(read_found).collect())
+}
+
+fn never_started(run: &runtime::FoundRun) -> bool {
+    matches!(run.state, runtime::FoundState::NeverStarted)
+}
+
+async fn list(
+    runtime: &Arc<dyn Runtime>,
+    home: &Path,
+) -> Result<Vec<runtime::FoundRun>, StartError> {
+    let runtime = Arc::clone(runtime);
+    let listed = tokio::task::spawn_blocking(move || runtime.list()).await;
+    Ok(listed.map_err(|error| state("list runs in", home)(std::io::Error::other(error)))??)
+}
+
+/// Sets `TCP_NODELAY` for interactive sessions, and keepalives, which detect a vanished machine
+/// without dropping a suspended client.
+fn make_ready(stream: &TcpStream) {
+    const IDLE: Duration = Duration::from_secs(60);
+    const INTERVAL: Duration = Duration::from_secs(20);
+    let _as_before = stream
+        .set_nodelay(true)
+        .and_then(|()| Ok(sockopt::set_tcp_keepidle(stream, IDLE)?))
+        .and_then(|()| Ok(sockopt::set_tcp_keepintvl(stream, INTERVAL)?))
+        .and_then(|()| Ok(sockopt::set_socket_keepalive(stream, true)?));
+}
+
+/// Raises the soft limit on open files, because each session needs several. Tasks get their own
+/// limits.
+fn allow_descriptors() {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    if let Err(error) = setrlimit(Resource::Nofile, limit) {
+        tracing::warn!(%error, "cannot raise the limit on open files");
+    }
+}
+
+async fn serve(
+    listener: Option<TcpListener>,
+    api: NodeApi,
+    containers: CriRuntime,
+) -> Result<(), tonic::transport::Error> {
+    match listener {
+        Some(listener) => {
+            let incoming = TcpListenerStream::new(listener);
+            let incoming = incoming.map(|accepted| accepted.inspect(make_ready));
+            tonic::transport::Server::builder()
+                .add_routes(routes(api, containers))
+                .serve_with_incoming(incoming)
+                .await
+        }
+        None => {
+            // Kept, so that the loop's queue of questions stays open.
+            let _api = api;
+            std::future::pending().await
+        }
+    }
+}
+
+/// Runs a Linux agent until `shutdown`. Tasks keep running afterwards.
+///
+/// The node API is served on `listener`, and `changes` receives every change of state.
+///
+/// # Errors
+/// Startup failed, a checkpoint write failed, or a master rejected the agent.
+pub async fn run(
+    config: Config,
+    listener: Option<TcpListener>,
+    changes: watch::Sender<AgentState>,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), StartError> {
+    run_boxed(config, listener, changes, Box::pin(shutdown)).await
+}
+
+/// Not generic, not async and not inlined, so the daemon is compiled once, in this crate, instead
+/// of once for each caller in the caller's crate.
+#[inline(never)]
+fn run_boxed<'a>(
+    config: Config,
+    listener: Option<TcpListener>,
+    changes: watch::Sender<AgentState>,
+    shutdown: Pin<Box<dyn Future<Output = ()> + Send + 'a>>,
+) -> Pin<Box<dyn Future<Output = Result<(), StartError>> + Send + 'a>> {
+    Box::pin(run_until(config, listener, changes, shutdown))
+}
+
+async fn run_until(
+    config: Config,
+    listener: Option<TcpListener>,
+    changes: watch::Sender<AgentState>,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), StartError> {
+    allow_descriptors();
+    let instance = Instance::take(&config)?;
+    let (checkpoint, recovered, folded) = instance.remembered()?;
+    let isolation = Arc::new(isolation(&config, &instance, recovered.agent_id));
+    let devices = run_devices::devices(&config, &folded);
+    let seen = view::enforcement(config.view);
+    let own_view = seen.level == EnforcementLevel::Enforced;
+    let (held, defaults) = held(&config, &isolation, &instance.home, seen);
+    let pages = (&folded.pages(), foreign_pages(&instance));
+    let (listed, epoch) = (devices.list(), recovered.topology_epoch);
+    let hardware = Hardware::new(&config, &instance.machine, held, pages, listed, epoch);
+    hardware.configure(&isolation);
+    let who = (recovered.agent_id, own_view);
+    let (runtimes, events) = runtimes(&config, &instance, &isolation, devices.drivers(), who)?;
+    let found = found_here(Arc::new(runtimes.clone()), &isolation, &instance.home).await?;
+
+    let mut core = AgentCore::new(hardware.reported().clone());
+    let (recorded, rebooted) = (folded.runs(), recovered.rebooted);
+    let whose = identity(recovered.agent_id, &instance, !recorded.is_empty());
+    let (node, runs, found_runs) = (&instance.name, recorded.len(), found.len());
+    tracing::info!(%node, recorded_runs = runs, found_runs, rebooted, "agent starting");
+    let home = instance.home.clone();
+    let store = SharedStore::new(Store::new(checkpoint, folded));
+    let run_devices = RunDevices::new(devices, store, &found);
+    let (asker, queries) = mpsc::channel(QUEUE);
+    let (plugins, containers) = (run_devices::directory(&config), runtimes.containers.clone());
+    let devices = run_devices.serve(plugins, &home, asker.clone(), containers.clone());
+    let host = NodeHost::new(
+        run_devices,
+        (runtimes.clone(), events),
+        (hardware, Arc::clone(&isolation)),
+        (home.clone(), defaults),
+        ContactFile::below(&instance.runs, instance.machine.boot_id.clone()),
+    );
+    let first = core.restore(recorded, found, rebooted, host.now());
+    let (registered, name) = (changes.subscribe(), instance.name.clone());
+    let (to_link, from_driver) = mpsc::channel(QUEUE);
+    let (to_driver, from_link) = mpsc::channel(QUEUE);
+    let channels = Channels {
+        from_link,
+        to_link,
+        state: changes,
+        queries,
+    };
+    let masters = LinkSettings::new(config.masters.clone(), Arc::clone(&config.dial));
+    let linking = link(whose, masters, to_driver, from_driver);
+    let sweeping = sweep_for_ever(home.clone(), config.keep_tasks, asker.clone());
+    let api = NodeApi::new(home.clone(), name, asker, Arc::new(runtimes.clone()));
+    let result = tokio::select! {
+        result = drive(core, host, first, channels, config.beacon, shutdown) => {
+            result.map_err(state("write the checkpoint in", &home))
+        }
+        result = serve(listener, api, containers) => result.map_err(StartError::from),
+        linked = linking => linked.map_err(StartError::from),
+        () = devices => Ok(()),
+        () = state_dir::note_registered(home.clone(), registered) => Ok(()),
+        () = sweeping => Ok(()),
+    };
+    if result
+        .as_ref()
+        .is_err_and(|error| error.code() == Code::DuplicateAgent)
+        && let Err(error) = binding::mark_duplicate(&home)
+    {
+        tracing::warn!(%error, "cannot mark the state directory as a copy");
+    }
+    // Tasks are left alone, and with them the groups that they are in.
+    if runtimes.leave() {
+        cgroups::leave(&isolation).await;
+    }
+    result
+}
+
+/// The host's enforcement levels, and the launch defaults that follow from them.
+fn held(
+    config: &Config,
+    isolation: &Isolation,
+    home: &Path,
+    view: Enforcement,
+) -> (Vec<Enforcement>, launch::LaunchDefaults) {
+    for row in super::check::unmet(config) {
+        tracing::warn!("{}: {}", row.fact, row.fix);
+    }
+    let disk = disk_enforcement(home);
+    let defaults = launch::LaunchDefaults {
+        disk_limits: disk.level == EnforcementLevel::Enforced,
+        cpusets: isolation.serves(Controller::Cpuset).is_some(),
+        log_file_bytes: config.log_file_bytes,
+        log_files: config.log_files,
+        pids_limit: launch::pids_limit(config.pids_limit),
+        rest_grace: config.rest_grace,
+        ulimits: config.ulimits.clone(),
+        variables: config.variables.clone(),
+    };
+    let groups = isolation.enforcement().into_iter();
+    (groups.chain([disk, view]).collect(), defaults)
+}
+
+/// The agent's identity. An agent with runs counts as registered.
+fn identity(agent: Uuid, instance: &Instance, has_runs: bool) -> Identity {
+    Identity {
+        node_key: NodeKey(agent),
+        node_name: instance.name.clone(),
+        registered: has_runs || state_dir::was_registered(&instance.home),
+    }
+}
+
+/// The names that runs have in the state directory.
+fn names<'a>(keys: impl Iterator<Item = &'a RunKey>) -> BTreeSet<String> {
+    keys.map(|key| crate::task_dir::run_name(key).as_str().to_owned())
+        .collect()
+}
+
+fn isolation(config: &Config, instance: &Instance, agent: Uuid) -> Isolation {
+    let chosen = config.cgroup_root.as_deref();
+    let (procfs, name) = (&config.roots.procfs, cgroups::name(&instance.name, agent));
+    let isolation = Isolation::probe(procfs, chosen, &name, limits(&config.part));
+    isolation.place_interrupts(interrupts(config, instance));
+    isolation.place_own_threads();
+    keep_caches(config);
+    isolation
+}
+
+/// Removes the configured cache slices from the default resctrl group.
+fn keep_caches(config: &Config) {
+    let parts = config.device_settings.parts.values().flatten();
+    let slices: Vec<Slice> = parts.filter_map(device::Part::slice).cloned().collect();
+    let root = slice::root(&config.roots.sysfs);
+    if slices.is_empty() || !slice::can_divide(&root) {
+        return;
+    }
+    if let Err(error) = resctrl::keep_back(&root, &slices) {
+        tracing::warn!(
+            %error,
+            "cannot reserve the configured cache slices; all processes can still use them"
+        );
+    }
+}
+
+fn foreign_pages(instance: &Instance) -> ForeignPages {
+    ForeignPages::remembered(&instance.runs, &instance.machine.boot_id)
+}
+
+fn interrupts(config: &Config, instance: &Instance) -> Interrupts {
+    let (procfs, boot) = (&config.roots.procfs, &instance.machine.boot_id);
+    Interrupts::of(procfs, &instance.runs, boot, config.quiet_cores)
+}
+
+/// A part of the machine as limits of the agent's own cgroup.
+fn limits(part: &Part) -> PartLimits {
+    match part {
+        Part::Whole => PartLimits::default(),
+        Part::Share {
+            cpu_milli,
+            memory_bytes,
+        } => PartLimits {
+            cpu_milli: Some(*cpu_milli),
+            cores: Vec::new(),
+            memory_bytes: Some(*memory_bytes),
+        },
+        Part::Set { cpus, memory_bytes } => PartLimits {
+            cpu_milli: None,
+            cores: cpus.iter().copied().collect(),
+            memory_bytes: Some(*memory_bytes),
+        },
+    }
+}
+
+fn runtimes(
+    config: &Config,
+    instance: &Instance,
+    isolation: &Arc<Isolation>,
+    drivers: &Drivers,
+    (agent, own_view): (Uuid, bool),
+) -> Result<(Runtimes, runtime::Events), RuntimeError> {
+    let mut settings = ProcessConfig::new(instance.runs.clone(), instance.machine.boot_id.clone());
+    settings.procfs.clone_from(&config.roots.procfs);
+    settings.own_view = own_view;
+    if let Some((program, arguments)) = &config.shim {
+        settings.shim_program.clone_from(program);
+        settings.shim_arguments.clone_from(arguments);
+    }
+    let shim = (
+        settings.shim_program.clone(),
+        settings.shim_arguments.clone(),
+    );
+    let handle = Handle::current();
+    let (processes, events) = ProcessRuntime::new(settings, Arc::clone(isolation), handle.clone())?;
+    let socket = config.containers.find();
+    if let (Some(socket), Err(why)) = (&socket, isolation.supports_pods())
+        && !config.containers.is_unused()
+    {
+        tracing::warn!(socket = %socket.display(), %why, "this node cannot run containers");
+    }
+    let boot_id = instance.machine.boot_id.clone();
+    drivers.remember(&instance.home);
+    let settings = CriConfig {
+        drivers: drivers.clone(),
+        run_directory: instance.runs.join(CONTAINER_RUNS),
+        contact: ContactFile::below(&instance.runs, boot_id.clone()),
+        boot_id,
+        agent: cgroups::name(&instance.name, agent),
+        socket: socket.filter(|_| isolation.supports_pods().is_ok()),
+        shim,
+    };
+    let containers = CriRuntime::new(settings, Arc::clone(isolation), processes.sender(), handle)?;
+    let runtimes = Runtimes {
+        processes,
+        containers,
+    };
+    Ok((runtimes, events))
+}
+
+/// Converts a found run for the core. A run without a readable description is left alone.
+fn read_found(found: runtime::FoundRun) -> Option<Found> {
+    let described = CheckpointRun::decode(found.reference.as_slice())
+        .map_err(|error| error.to_string())
+        .and_then(|run| read_description(run).map_err(|faults| faults.to_string()));
+    let start = match described {
+        Ok(start) => start,
+        Err(why) => {
+            tracing::warn!(
+                run = found.run.as_str(),
+                why,
+                "ignoring a run whose description is unreadable"
+            );
+            return None;
+        }
+    };
+    let state = match found.state {
+        runtime::FoundState::NeverStarted => FoundState::NeverStarted,
+        runtime::FoundState::Alive
+        | runtime::FoundState::Ended(_)
+        | runtime::FoundState::Lost(_) => FoundState::Adoptable,
+    };
+    Some(Found {
+        key: start.key.clone(),
+        start: Some(start),
+        state,
+    })
+}
+
+async fn sweep_for_ever(home: PathBuf, keep: mete_model::Span, asker: mpsc::Sender<Query>) {
+    let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
+    loop {
+        ticks.tick().await;
+        let Some(answer) = driver::ledger(&asker).await else {
+            continue;
+        };
+        let known = names(answer.rows.iter().map(|row| &row.key));
+        let home = home.clone();
+        let swept = tokio::task::spawn_blocking(move || sweep::sweep(&home, keep, &known)).await;
+        if let Ok(removed @ 1..) = swept {
+            tracing::info!(removed, "removed old task directories");
+        }
+    }
+}
