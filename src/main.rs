@@ -25,7 +25,7 @@ fn main() -> ExitCode {
     let mut arguments = std::env::args_os();
     match arguments.nth(1).as_ref().and_then(|word| word.to_str()) {
         Some("__shim") => {
-            let code = mete_agent::runtime::shim::main(arguments);
+            let code = mete_agent::subprocess::main(arguments);
             return ExitCode::from(u8::try_from(code).unwrap_or(error::exit::FAILED));
         }
         // The same holds for the benchmarks' helper processes.

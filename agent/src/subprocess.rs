@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::io;
 
-use crate::cri::{clock, line};
+use crate::cri::{connection, watchdog};
 use crate::runtime::shim::{self, log_error, system};
 
 /// Runs the helper that `arguments` (what follows `__shim`) select, and returns its exit code.

@@ -5,8 +5,6 @@ use std::path::PathBuf;
 
 use mete_model::Span;
 
-pub use crate::leader::agents::flapping::FlapPolicy;
-use crate::leader::agents::presence;
 use crate::replica;
 use crate::request::Refusal;
 
@@ -152,13 +150,23 @@ impl Default for Timing {
     }
 }
 
-impl Timing {
-    /// The settings for tracking agent presence.
-    #[must_use]
-    pub fn presence(&self) -> presence::Timing {
-        presence::Timing {
-            silence: self.silence.0,
-            admissions_per_second: self.admissions_per_second,
+/// When an agent counts as flapping, and how long it is deactivated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FlapPolicy {
+    /// The number of losses that deactivates it; 0 = never.
+    pub losses: u64,
+    /// The window in which losses are counted.
+    pub within: Span,
+    /// The first deactivation's length. Each further one is twice as long.
+    pub pause: Span,
+}
+
+impl Default for FlapPolicy {
+    fn default() -> Self {
+        Self {
+            losses: 3,
+            within: Span::minutes(10),
+            pause: Span::minutes(1),
         }
     }
 }

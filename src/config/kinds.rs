@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mete_agent::cpu_list::{format_list, parse_list};
 use mete_agent::cri::Socket;
 use mete_agent::device::{Attribute, ClassRule, Part, Plugins};
-use mete_agent::discover::cpu::{format_list, parse_list};
 use mete_agent::runtime::view::View;
 use mete_model::quantity::LARGEST;
 use mete_model::quota::{Band, CountedName};

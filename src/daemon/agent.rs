@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mete_agent::driver::AgentState;
-use mete_agent::shell::StartError;
+use mete_agent::host::StartError;
 use tokio::sync::watch;
 
 use super::{announced, bind, stop_signal};
@@ -38,7 +38,7 @@ pub async fn start(settings: &Agent) -> Outcome {
     };
     let running = Box::pin(async {
         tokio::select! {
-            result = mete_agent::shell::run(config, Some(listener), changes, stop_signal()) => {
+            result = mete_agent::host::run(config, Some(listener), changes, stop_signal()) => {
                 result.map_err(|error| from_start(&error))
             }
             () = telling => Ok(()),

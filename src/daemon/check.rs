@@ -3,7 +3,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mete_agent::check as host;
+use mete_agent::host::check as host;
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{GetRaftRequest, GetRaftResponse, Kind, Node};

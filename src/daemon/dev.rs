@@ -319,7 +319,7 @@ impl DevCluster {
             let stopped = self.stopped(Stop::All);
             self.parts.spawn(async move {
                 let changes = watch::Sender::new(AgentState::default());
-                Box::pin(mete_agent::shell::run(
+                Box::pin(mete_agent::host::run(
                     config,
                     Some(listener),
                     changes,

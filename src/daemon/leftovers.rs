@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_agent::cgroup::Isolation;
 use mete_agent::discover::lock::DirectoryLock;
 use mete_agent::discover::part::run_directories;
 use mete_agent::discover::separate::{remove_runtime_directory_of, runtime_directory_of};
 use mete_agent::discover::{Roots, discover};
-use mete_agent::isolate::Isolation;
+use mete_agent::host::remove_groups;
 use mete_agent::runtime::process::{ProcessConfig, ProcessRuntime};
 use mete_agent::runtime::{FoundRun, FoundState, Runtime, RuntimeEvent, Stop};
-use mete_agent::shell::remove_groups;
 use mete_model::Code;
 use uuid::Uuid;
 

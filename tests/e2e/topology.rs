@@ -137,7 +137,7 @@ fn what_comes_and_goes_on_a_machine_is_known_to_the_masters_in_seconds() {
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let agent = runtime.spawn(async move {
         let stopped = async { drop(stopped.await) };
-        Box::pin(mete_agent::shell::run(config, None, changes, stopped)).await
+        Box::pin(mete_agent::host::run(config, None, changes, stopped)).await
     });
     site.wait_for_node("tree", "ready");
     let put = |file: &str, content: &str| {

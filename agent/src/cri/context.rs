@@ -12,20 +12,20 @@ use super::plan::labels_of_run;
 use super::record::{Record, nest};
 use super::runtime::Shared;
 use super::volumes::Volumes;
-use crate::isolate::Nest;
+use crate::cgroup::PodCgroup;
 use crate::runtime::RunName;
-use crate::runtime::desk::Desk;
+use crate::runtime::mailbox::Mailbox;
 
 pub(super) struct RunContext {
     pub(super) shared: Arc<Shared>,
     pub(super) client: Client,
-    pub(super) desk: Arc<Desk>,
+    pub(super) desk: Arc<Mailbox>,
     pub(super) name: RunName,
     /// The launch's opaque reference, for watchers.
     pub(super) reference: Arc<[u8]>,
     pub(super) record: Record,
     pub(super) sandbox: PodSandboxConfig,
-    pub(super) nest: Nest,
+    pub(super) nest: PodCgroup,
     pub(super) files: Volumes,
 }
 
@@ -33,7 +33,7 @@ impl RunContext {
     /// `None` if the spec is corrupt or there is no container runtime.
     pub(super) fn new(
         shared: &Arc<Shared>,
-        desk: &Arc<Desk>,
+        desk: &Arc<Mailbox>,
         name: &RunName,
         asked: &ContainerRun,
     ) -> Option<Self> {

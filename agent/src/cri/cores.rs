@@ -74,7 +74,7 @@ mod tests {
     use mete_model::container::Restart;
 
     use super::*;
-    use crate::discover::cpu::format_list;
+    use crate::cpu_list::format_list;
 
     /// Containers `a`, `b` … that want so many.
     fn group(wants: &[u32]) -> ContainerGroup {

@@ -23,7 +23,7 @@ use super::run::{CALL_TIMEOUT, Halt, RETRY_INTERVAL, Run};
 use super::start::may_have_run;
 use super::state::{EXIT_UNSEEN, NOT_STARTED, OOM_KILLED, milliseconds};
 use super::watchdog;
-use crate::isolate::{CgroupStats, OutOfMemory};
+use crate::cgroup::{CgroupStats, OutOfMemory};
 use crate::runtime::identity::describe;
 use crate::runtime::records::now_ms;
 use crate::runtime::{Ended, Ending, RuntimeEvent, StuckProcess};
@@ -84,7 +84,7 @@ async fn end(run: &mut Run, halt: Halt) -> Ended {
         Some(id) => last_status(run, id).await,
         None => None,
     };
-    let facts = run.cx.shared.isolation.facts(&run.cx.nest.leaf);
+    let facts = run.cx.shared.isolation.facts(&run.cx.nest.cgroup);
     let ended = Ended {
         forced,
         ..judge(run, halt, task.is_some(), status.as_ref(), facts)
@@ -222,7 +222,7 @@ async fn end_together(
 
 async fn kill(run: &Run) {
     let cx = Arc::clone(&run.cx);
-    let kill = move || cx.shared.isolation.kill(&cx.nest.leaf);
+    let kill = move || cx.shared.isolation.kill(&cx.nest.cgroup);
     let killed = run.blocking(kill).await;
     if let Some(Err(error)) = killed {
         tracing::warn!(run = %run.cx.name, %error, "cannot kill the run's remaining processes");
@@ -282,7 +282,7 @@ async fn clear_files(run: &Run) {
 }
 
 fn is_empty(run: &Run) -> bool {
-    let populated = run.cx.shared.isolation.populated(&run.cx.nest.leaf);
+    let populated = run.cx.shared.isolation.populated(&run.cx.nest.cgroup);
     matches!(populated, Ok(Some(false)))
 }
 
@@ -297,7 +297,7 @@ async fn empty(run: &Run) {
             Some((at, _)) => at.elapsed() > STUCK_INTERVAL,
         };
         if is_due {
-            let pids = run.cx.shared.isolation.processes(&run.cx.nest.leaf);
+            let pids = run.cx.shared.isolation.processes(&run.cx.nest.cgroup);
             let pids = pids.ok().flatten().unwrap_or_default();
             let procfs = std::path::Path::new("/proc");
             let left: Vec<StuckProcess> = pids
@@ -324,7 +324,7 @@ async fn remove_groups(run: &Run) -> Option<String> {
     let until = Instant::now() + REMOVE_TIMEOUT;
     loop {
         let cx = Arc::clone(&run.cx);
-        let removed = run.blocking(move || cx.shared.isolation.remove_nest(&cx.nest));
+        let removed = run.blocking(move || cx.shared.isolation.remove_pod(&cx.nest));
         match removed.await {
             Some(Err(error)) if Instant::now() > until => return Some(error.to_string()),
             Some(Err(_busy)) => sleep(Duration::from_millis(20)).await,
@@ -338,7 +338,7 @@ fn judge(
     halt: Halt,
     has_begun: bool,
     status: Option<&ContainerStatus>,
-    mut facts: Facts,
+    mut facts: CgroupStats,
 ) -> Ended {
     let ended_ms = status.map_or(0, |status| milliseconds(status.finished_at));
     let (asked, progress) = (run.state.asked(), run.state.progress());

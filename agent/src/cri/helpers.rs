@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::isolate::Isolation;
+use crate::cgroup::Isolation;
 use crate::runtime::spawn::{self, Detached};
 
 #[derive(Clone, Debug)]

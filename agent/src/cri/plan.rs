@@ -23,9 +23,9 @@ use super::api::{
 use super::cores::{Cores, also_shares, divide};
 use super::record::nest;
 use super::volumes::cri_mount;
+use crate::cgroup::Limits;
+use crate::cpu_list::{format_list, parse_list};
 use crate::device::Edits;
-use crate::discover::cpu::{format_list, parse_list};
-use crate::isolate::Limits;
 use crate::runtime::launch::GRANT_FILE;
 use crate::runtime::leftovers::RUN_VARIABLE;
 use crate::runtime::records::limits_to_wire;

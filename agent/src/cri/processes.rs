@@ -9,7 +9,7 @@ use mete_model::Exit;
 use rustix::process::{Pid, Signal, kill_process_group, pidfd_send_signal};
 use tokio::time::{Instant, sleep};
 
-use crate::isolate::PodCgroup;
+use crate::cgroup::PodCgroup;
 use crate::runtime::identity::{self, ProcessStat, exit_of, open_same};
 
 const PROCFS: &str = "/proc";

@@ -17,9 +17,9 @@ use mete_proto::node::v1::SupplyRequest;
 
 use super::plan;
 use super::volumes::Volumes;
-use crate::isolate::{Limits, PodCgroup};
+use crate::cgroup::{Limits, PodCgroup};
 use crate::runtime::records::{
-    RunDirectory, cgroup_from_wire, ended_from_wire, facts_to_wire, limits_from_wire,
+    RunDirectory, cgroup_from_wire, ended_from_wire, limits_from_wire, stats_to_wire,
 };
 use crate::runtime::{Ended, Ending, FoundRun, FoundState, RunName};
 
@@ -147,7 +147,7 @@ pub(super) fn end_to_wire(ended: &Ended) -> ContainerEnd {
             how,
             started_ms: ended.started_ms,
             ended_ms: ended.ended_ms,
-            facts: Some(facts_to_wire(&ended.facts)),
+            facts: Some(stats_to_wire(&ended.facts)),
             stop_asked: ended.stop_asked,
             time_limit: ended.time_limit,
             time_limit_ms: ended.time_limit_ms,

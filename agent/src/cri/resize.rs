@@ -17,7 +17,7 @@ use super::record::nest;
 use super::run::{Halt, Run};
 use super::runtime::CriRuntime;
 use super::start::seat;
-use crate::isolate::Limits;
+use crate::cgroup::Limits;
 use crate::runtime::launch::write_grant;
 use crate::runtime::records::limits_to_wire;
 use crate::runtime::{Resize, RuntimeEvent};
@@ -163,13 +163,13 @@ async fn check_memory(run: &mut Run, steps: &[&ContainerStep]) -> Result<(), Sto
 async fn hold(run: &Run, limits: Limits) -> Result<(), Stop> {
     let cx = Arc::clone(&run.cx);
     rewrite(run, move |asked| {
-        let (isolation, leaf) = (&cx.shared.isolation, &cx.nest.leaf);
-        let used = isolation.memory_held(leaf);
+        let (isolation, cgroup) = (&cx.shared.isolation, &cx.nest.cgroup);
+        let used = isolation.memory_held(cgroup);
         within("the group", used, limits.memory_bytes)?;
         isolation
-            .change(leaf, &limits)
+            .change(cgroup, &limits)
             .map_err(|error| error.to_string())?;
-        let held = Some(held_to_wire(&limits));
+        let held = Some(limits_to_wire(&limits));
         Ok(ContainerRun { held, ..asked })
     })
     .await

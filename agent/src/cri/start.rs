@@ -32,7 +32,7 @@ use super::run::{Halt, RETRY_INTERVAL, Run, at};
 use super::runtime::Shared;
 use super::state::NOT_STARTED;
 use super::watchdog;
-use crate::isolate::{CgroupName, ContainerCpus, limit_disk};
+use crate::cgroup::{CgroupName, ContainerCpus, limit_disk};
 use crate::runtime::launch::write_grant;
 use crate::runtime::records::{cgroup_to_wire, limits_to_wire};
 use crate::runtime::{Ending, Launch, logs};
@@ -293,7 +293,7 @@ async fn may_try_again(run: &mut Run, refusals: &mut u32) -> Result<bool, Halt> 
 
 /// Checks that the sandbox's processes are in the pod cgroup, which holds the limits.
 fn check_cgroup(run: &Run) -> Result<(), Halt> {
-    match run.cx.shared.isolation.populated(&run.cx.nest.leaf) {
+    match run.cx.shared.isolation.populated(&run.cx.nest.cgroup) {
         Ok(Some(true)) => Ok(()),
         Ok(_) | Err(_) => Err(Some(Ending::PrepareFailed {
             stage: "find the containers' cgroups".to_owned(),
@@ -364,7 +364,7 @@ pub(super) async fn seat(
     let seated = run.blocking(move || {
         let (isolation, nest) = (&cx.shared.isolation, &cx.nest);
         pages.map_or(Ok(()), |pages| isolation.limit_pages(nest, &id, pages))?;
-        seat.map_or(Ok(()), |seat| isolation.seat_container(nest, seat))
+        seat.map_or(Ok(()), |seat| isolation.pin_container(nest, seat))
     });
     Ok(seated.await.ok_or(None)?.map_err(|error| error.to_string()))
 }

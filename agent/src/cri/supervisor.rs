@@ -26,14 +26,14 @@ use super::run::{Halt, Run};
 use super::runtime::Shared;
 use super::state::OOM_KILLED;
 use super::{dra, prepare, start};
-use crate::runtime::desk::Desk;
+use crate::runtime::mailbox::Mailbox;
 use crate::runtime::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent};
 
 /// Interval between checks of log sizes and device health.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs a new launch to its end.
-pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launch) {
+pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Mailbox>, launch: Launch) {
     let run = launch.run.clone();
     let work = {
         let shared = Arc::clone(&shared);
@@ -48,7 +48,7 @@ pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launc
 }
 
 /// Runs a recorded run to its end, whichever agent process launched it.
-pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, run: RunName) {
+pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Mailbox>, run: RunName) {
     let record = shared.record(&run);
     let work = {
         let (record, run, boot) = (record.clone(), run.clone(), shared.boot_id.clone());
@@ -86,7 +86,7 @@ pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, run: RunName) 
     over(&shared, &desk, run, ended).await;
 }
 
-async fn over(shared: &Arc<Shared>, desk: &Desk, run: RunName, ended: Ended) {
+async fn over(shared: &Arc<Shared>, desk: &Mailbox, run: RunName, ended: Ended) {
     shared.drivers.release(run.as_str()).await;
     shared.desks.leave(&run);
     let told = RuntimeEvent::Ended {

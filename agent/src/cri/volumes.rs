@@ -25,7 +25,7 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
 
 use super::api::{Mount, MountPropagation};
-use crate::isolate::mounted_below;
+use crate::cgroup::mounted_below;
 use crate::removal::remove_all;
 
 /// Maximum size of a termination message.

@@ -26,7 +26,7 @@ use super::helpers::HelperSpawner;
 use super::processes::Processes;
 use super::record::{Record, nest, shares_processes};
 
-use crate::isolate::Isolation;
+use crate::cgroup::Isolation;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::{RunDirectory, now_ms};
 

@@ -24,10 +24,10 @@ use mete_state::{AgentCondition, Command, State};
 
 use crate::config::Timing;
 use crate::event::{LinkId, Monotonic};
+use crate::ids::IdSource;
 use crate::leader::clock::Now;
 use crate::leader::counters::Counters;
 use crate::leader::dispatch::{Dispatched, ToAgent, discards};
-use crate::mint::Mint;
 use crate::request::Refusal;
 use crate::session::agent::AgentOutbox;
 use fencing::Rivals;
@@ -166,7 +166,7 @@ impl Agents {
         link: LinkId,
         hello: &mut AdmitAgent,
         outbox: Arc<AgentOutbox>,
-        mint: &mut dyn Mint,
+        mint: &mut dyn IdSource,
         state: &State,
         now: Now,
     ) -> Arrival {

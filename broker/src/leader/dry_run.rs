@@ -29,7 +29,7 @@ use tokio::sync::oneshot;
 use crate::event::{Event, Monotonic};
 use crate::leader::clock::Now;
 use crate::leader::term::LeaderTerm;
-use crate::machine::Done;
+use crate::machine::AppliedCommand;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Request};
 
 pub use crate::leader::term::simulation::DryRunInput;

@@ -6,7 +6,7 @@
 use mete_model::quota::{RolePatch, RootPatch};
 use mete_model::{Code, RolePath};
 use mete_state::command::{AddMaster, SetMaster};
-use mete_state::{Caller, Command, Preview, Seat, Stamped, State};
+use mete_state::{Caller, Command, DesiredMembership, Preview, Stamped, State};
 
 use crate::guard;
 use crate::leader::counters::Counters;

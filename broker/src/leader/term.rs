@@ -15,6 +15,7 @@ use mete_state::{Command, Preview, Stamped, State};
 
 use crate::config::Timing;
 use crate::event::{Event, Monotonic};
+use crate::ids::IdSource;
 use crate::leader::agents::{Agents, end_outbox};
 use crate::leader::clock::Now;
 use crate::leader::counters::Counters;
@@ -31,7 +32,6 @@ use crate::leader::offers::{Context, Offers};
 use crate::leader::pending::{Pending, Token, Waiting, Work};
 use crate::leader::preemption::Preemption;
 use crate::leader::preflight;
-use crate::mint::Mint;
 use crate::output::Output;
 use crate::request::{Leader, Refusal};
 
@@ -41,7 +41,7 @@ pub struct LeaderTerm {
     term: u64,
     began: Now,
     timing: Timing,
-    mint: Box<dyn Mint>,
+    mint: Box<dyn IdSource>,
     /// This master's address for clients.
     advertised: String,
     /// The addresses of all masters, this one included.
@@ -66,7 +66,7 @@ impl LeaderTerm {
     pub fn begin(
         term: u64,
         timing: Timing,
-        mint: Box<dyn Mint>,
+        mint: Box<dyn IdSource>,
         advertised: String,
         state: &State,
         now: Now,

@@ -15,12 +15,11 @@ use super::leader_transfer::LeaderTransfer;
 use crate::config::Config;
 use crate::event::{Event, Monotonic, PeerEvent, PeerHealth, PeerIdentity};
 use crate::leader::Now;
-use crate::output::Output;
+use crate::output::{Outlet, Output};
 use crate::reconfiguration::{self, MemberReport, MembershipView, Peer, Step};
 use crate::replica::membership::Change;
 use crate::replica::{Input, Outgoing, Received, Transfer};
 use crate::request::{OperatorAction, Refusal, Reply, Request};
-use crate::session::peers::Outlet;
 
 /// How many connected masters that are not in the state are remembered.
 const MAX_UNKNOWN_PEERS: usize = 32;
@@ -657,7 +656,7 @@ impl Master {
 mod tests {
     use super::*;
     use crate::config::Storage;
-    use crate::session::peers::Nobody;
+    use crate::output::Nobody;
 
     fn alone() -> Peers {
         let timeouts = PeerTimeouts::of(&Config::single(Storage::Memory));

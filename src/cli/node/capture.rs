@@ -10,7 +10,7 @@ use mete_agent::config::Config;
 use mete_agent::discover::files::{Captured, Files};
 use mete_agent::discover::pci::{PciDevice, PciKind};
 use mete_agent::discover::{Roots, look_at};
-use mete_agent::shell::offered;
+use mete_agent::host::offered;
 use mete_model::{ClassPath, Code, CpuSet, Device, DeviceId, Inventory};
 use mete_proto::dial::TcpDial;
 use serde_json::json;

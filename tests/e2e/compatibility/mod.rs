@@ -2,7 +2,7 @@
 //!
 //! Each `v*` directory holds what one release stored and accepted; `record.py` explains how to add
 //! one. Never edit a release's files to make a test pass. Commands and flags (`commands.json`) are
-//! checked by a unit test in `src/args/compatibility.rs`.
+//! checked by a unit test in `src/cli/compatibility.rs`.
 
 mod interface;
 mod stored;

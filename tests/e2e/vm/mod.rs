@@ -11,7 +11,7 @@ mod systemd;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use mete_agent::discover::cpu::parse_list;
+use mete_agent::cpu_list::parse_list;
 use mete_test_support::containers::{Containerd, IMAGE, Release};
 
 use crate::support::reap::entries;

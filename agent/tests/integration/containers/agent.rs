@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::{Child, Command};
 
-use mete_agent::shell::remove_groups;
+use mete_agent::host::remove_groups;
 use mete_model::{Exit, TaskPhase};
 use mete_proto::node::v1::node_service_client::NodeServiceClient;
 use mete_proto::node::v1::{LedgerRequest, LogsRequest, log_chunk};

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mete_agent::checkpoint::Checkpoint;
+use mete_agent::host::remove_groups;
 use mete_agent::kubelet::deviceplugin::DevicePluginOptions;
-use mete_agent::shell::remove_groups;
 use mete_model::{Code, Exit, Resources, TaskPhase};
 use mete_proto::convert::{At, Faults, read_resources};
 use mete_proto::node::v1::LedgerRequest;

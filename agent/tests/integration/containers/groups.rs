@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mete_agent::isolate::Controller;
+use mete_agent::cgroup::Controller;
 use mete_agent::runtime::{Ending, Gate, Runtime, RuntimeEvent, Stop};
 use mete_model::ContainerGroup;
 use mete_model::container::{Mount, PullImage, Restart};

@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
+use mete_agent::cgroup::Controller;
 use mete_agent::device::NodeEdit;
-use mete_agent::isolate::Controller;
 use mete_agent::runtime::{Ending, Runtime, RuntimeEvent, Stop};
 use mete_model::{Bytes, ContainerGroup};
 use mete_test_support::skip;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mete_agent::cgroup::{Isolation, Limits, PartLimits};
 use mete_agent::cri::{CriConfig, CriRuntime};
-use mete_agent::isolate::{Isolation, Limits, PartLimits};
 use mete_agent::runtime::contact::ContactFile;
 use mete_agent::runtime::{Ended, Launch, RunName, Runtime};
 use mete_model::container::PullImage;

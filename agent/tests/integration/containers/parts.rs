@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mete_agent::cgroup::{Controller, DiskLimit};
 use mete_agent::device::NodeEdit;
-use mete_agent::isolate::{Controller, DiskLimit};
 use mete_agent::runtime::{Ending, Launch, Resize, Runtime, RuntimeEvent, Stop};
 use mete_model::container::{GroupEnd, Mount, Restart, Source, Volume};
 use mete_model::{Bytes, ContainerGroup};

@@ -12,31 +12,11 @@ use mete_state::deactivation::FLAPPING;
 use mete_state::{Command, State};
 
 use super::replacements::is_mass_outage;
+use crate::config::FlapPolicy;
 use crate::event::Monotonic;
 use crate::leader::clock::Now;
 
-/// When an agent counts as flapping, and how long it is deactivated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FlapPolicy {
-    /// The number of losses that deactivates it; 0 = never.
-    pub losses: u64,
-    /// The window in which losses are counted.
-    pub within: Span,
-    /// The first deactivation's length. Each further one is twice as long.
-    pub pause: Span,
-}
-
 const MAX_PAUSE: Span = Span::minutes(60);
-
-impl Default for FlapPolicy {
-    fn default() -> Self {
-        Self {
-            losses: 3,
-            within: Span::minutes(10),
-            pause: Span::minutes(1),
-        }
-    }
-}
 
 impl FlapPolicy {
     /// The pause for an agent that was already deactivated `times` times in a row.

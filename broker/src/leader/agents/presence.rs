@@ -26,6 +26,17 @@ pub struct Timing {
     pub admissions_per_second: u64,
 }
 
+impl crate::config::Timing {
+    /// The settings for tracking agent presence.
+    #[must_use]
+    pub fn presence(&self) -> Timing {
+        Timing {
+            silence: self.silence.0,
+            admissions_per_second: self.admissions_per_second,
+        }
+    }
+}
+
 /// The connection state of an agent that is not unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Connection {

@@ -16,12 +16,17 @@ use crate::leader::dispatch::Dispatched;
 use crate::leader::frameworks::PendingSubscription;
 use crate::leader::offers::Context;
 use crate::leader::pending::{Call, CallKind, Token, Waiting};
-use crate::machine::Done;
+use crate::machine::AppliedCommand;
 use crate::request::{Refusal, Reply};
 
 impl LeaderTerm {
     /// Handles applied commands, in log order.
-    pub fn applied(&mut self, done: Vec<(Option<Token>, Box<Done>)>, state: &State, now: Now) {
+    pub fn applied(
+        &mut self,
+        done: Vec<(Option<Token>, Box<AppliedCommand>)>,
+        state: &State,
+        now: Now,
+    ) {
         let mut dispatched = Dispatched::default();
         let mut openings: Vec<(PendingSubscription, Verdict)> = Vec::new();
         let mut claims: BTreeSet<(FrameworkId, ClaimId)> = BTreeSet::new();
@@ -168,12 +173,12 @@ impl LeaderTerm {
     fn answer(
         &mut self,
         waiting: Waiting,
-        done: Done,
+        done: AppliedCommand,
         openings: &mut Vec<(PendingSubscription, Verdict)>,
         state: &State,
         now: Now,
     ) {
-        let Done {
+        let AppliedCommand {
             revision,
             command,
             mut result,

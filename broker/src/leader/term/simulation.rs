@@ -6,9 +6,9 @@ use mete_state::State;
 use super::LeaderTerm;
 use crate::config::Timing;
 use crate::event::{LinkId, StreamId};
+use crate::ids::SeededIds;
 use crate::leader::clock::Now;
 use crate::leader::offers::declines::Declines;
-use crate::mint::Counted;
 
 /// The state and connections that a dry run starts from. Cheap to take on the event loop.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl LeaderTerm {
 
     /// Starts a term with the input's agents, frameworks and declines.
     pub(crate) fn simulate(input: DryRunInput, state: &State, now: Now) -> Self {
-        let mint = Box::new(Counted::new(0));
+        let mint = Box::new(SeededIds::new(0));
         let mut term = Self::begin(input.term, input.timing, mint, String::new(), state, now);
         for (number, agent) in (1..).zip(input.agents) {
             term.agents.connect_simulated(agent, LinkId(number), now);

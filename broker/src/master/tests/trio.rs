@@ -13,10 +13,9 @@ use crate::config::{Config, Storage};
 use crate::event::{Event, Monotonic, PeerEvent, PeerHealth, PeerIdentity, Turn};
 use crate::ids::SeededIds;
 use crate::master::Master;
-use crate::output::Output;
+use crate::output::{Outlet, Output};
 use crate::replica::{self, Encoding, Outgoing};
 use crate::request::{OperatorAction, Refusal, Reply, Request};
-use crate::session::peers::Outlet;
 use crate::store::{FaultPlan, MemoryDisk, MemoryStore};
 
 pub(super) const NODES: [u64; 3] = [1, 2, 3];

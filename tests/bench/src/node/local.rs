@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mete_agent::cgroup::{Controller, EnforcementLevel, Isolation, Limits, PartLimits};
 use mete_agent::checkpoint::{Checkpoint, Entry};
 use mete_agent::discover::part;
-use mete_agent::isolate::{Controller, EnforcementLevel, Isolation, Limits, PartLimits};
 use mete_agent::runtime::process::{ProcessConfig, ProcessRuntime};
 use mete_agent::runtime::view::{self, View};
 use mete_agent::runtime::{Ended, Ending, Events, Launch, RunName, Runtime, RuntimeEvent};

@@ -10,8 +10,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mete_agent::cgroup::Limits;
 use mete_agent::discover::{Roots, discover};
-use mete_agent::isolate::Limits;
 use mete_agent::runtime::{Launch, Runtime, RuntimeEvent, Stop};
 use mete_model::Code;
 
