@@ -94,10 +94,20 @@ impl Planner<'_> {
             if rule == Cause::R0 && claim.band == Band::Spill {
                 continue;
             }
+            // The lowest scope that serves the most tasks wins. A second plan for the rest could
+            // not count on what the victims of the first free beyond its need.
+            let mut best: Option<Search<'_>> = None;
             for &scope in if is_by_right(rule) { &scopes[..] } else { &[0] } {
+                let served = best.as_ref().map_or(0, |best| best.trial().placed);
+                if served >= claim.most() {
+                    break;
+                }
                 let mut search = Search::new(&judge, &agents, &idle, (rule, scope));
                 if search.take_back() {
-                    return Ok(answer(&judge, &search.into_needed()));
+                    if search.trial().placed > served {
+                        best = Some(search);
+                    }
+                    continue;
                 }
                 is_too_fast |= search.refusal() == Some(Refusal::Pace);
                 // Of all rules for the entitled R1L is the most generous one.
@@ -106,6 +116,9 @@ impl Planner<'_> {
                 } else if rule == Cause::R0 && search.is_open {
                     by_band = Some(search);
                 }
+            }
+            if let Some(best) = best {
+                return Ok(answer(&judge, &best.into_needed()));
             }
         }
         if idle.placed >= claim.least() {
