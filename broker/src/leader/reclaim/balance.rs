@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use mete_allocator::Promised;
 use mete_model::quota::Charge;
-use mete_model::{Resources, RolePath};
+use mete_model::{AgentId, Counts, Resources, RolePath};
 use mete_state::{Run, State, Ticket};
 
 /// What a ticket needs, and what its live victims hold, by role.
@@ -17,33 +17,51 @@ pub(super) struct Balance<'a> {
     role: Option<&'a RolePath>,
     need: Charge,
     victims: BTreeMap<&'a RolePath, Charge>,
+    /// The part of the need that no victim on the same agent holds.
+    idle: Charge,
 }
 
 impl<'a> Balance<'a> {
     pub(super) fn new<'s>(
         role: Option<&'a RolePath>,
-        slots: impl Iterator<Item = &'s Resources>,
+        places: impl Iterator<Item = (AgentId, &'s [Resources])>,
         runs: impl Iterator<Item = &'a Run>,
     ) -> Self {
         let (mut need, mut victims) = (Charge::default(), BTreeMap::<_, Charge>::new());
-        slots.for_each(|slot| need.add(&Charge::of(slot)));
-        for run in runs {
-            let held = victims.entry(&run.role).or_default();
-            held.add(&Charge::of(&run.resources));
+        let mut by_agent = BTreeMap::<_, Charge>::new();
+        for (agent, slots) in places {
+            for slot in slots {
+                need.add(&Charge::of(slot));
+                // Licences belong to no agent.
+                let counted = Counts::NONE;
+                let local = Resources {
+                    counted,
+                    ..slot.clone()
+                };
+                by_agent.entry(agent).or_default().add(&Charge::of(&local));
+            }
         }
+        for run in runs {
+            let charge = Charge::of(&run.resources);
+            victims.entry(&run.role).or_default().add(&charge);
+            by_agent.entry(run.agent).or_default().subtract(&charge);
+        }
+        let mut idle = Charge::default();
+        by_agent.values().for_each(|rest| idle.add(rest));
         Self {
             role,
             need,
             victims,
+            idle,
         }
     }
 
     pub(super) fn of(ticket: &'a Ticket, state: &'a State) -> Self {
-        let slots = ticket.places.iter().flat_map(|place| &place.slots);
+        let places = ticket.places.iter().map(|it| (it.agent, &it.slots[..]));
         let runs = ticket
             .live()
             .filter_map(|(_, it)| state.run(it.framework, &it.run));
-        Self::new(ticket.role.as_ref(), slots, runs)
+        Self::new(ticket.role.as_ref(), places, runs)
     }
 
     /// Need and victims at or below a role; `None` is the cluster.
@@ -63,11 +81,35 @@ impl<'a> Balance<'a> {
             .keys()
             .flat_map(|role| state.limited_roles(role));
         let surplus = limited.map(Some).chain([None]).map(|top| {
-            let (need, mut freed) = self.under(top);
+            let (mut need, mut freed) = self.under(top);
+            if top.is_none() {
+                // Idle room that a ticket keeps cannot hold another role's reserve meanwhile.
+                need.subtract(&self.idle);
+            }
+            need.subtract(&self.idle_reserve(top, state));
             freed.subtract(&need);
             (top, freed)
         });
         surplus.collect()
+    }
+
+    /// The idle reserve below `top` that only the claimant fills. It is counted against `top`
+    /// already, so that part of the need offsets nothing that the victims hold.
+    fn idle_reserve(&self, top: Option<&RolePath>, state: &State) -> Charge {
+        let mut largest = Charge::default();
+        for role in self.role.iter().flat_map(|role| state.roles_above(role)) {
+            let is_below = top.is_none_or(|top| role.path != *top && role.path.is_within(top));
+            let has_all_victims = self.victims.keys().all(|it| it.is_within(&role.path));
+            if role.quota.reserve.is_empty() || !is_below || has_all_victims {
+                continue;
+            }
+            let reserve = role.quota.reserve.iter();
+            let mut more: Charge = reserve.map(|(kind, it)| (kind.clone(), *it)).collect();
+            more.subtract(&state.used_by_role(&role.path));
+            more.subtract(&largest);
+            largest.add(&more);
+        }
+        largest
     }
 }
 

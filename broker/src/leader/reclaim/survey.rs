@@ -568,8 +568,8 @@ impl<'a> Survey<'a> {
         let state = self.sources.state;
         let victims = plan.victims.iter().filter_map(|unit| self.units.get(*unit));
         let victims = victims.filter_map(|(framework, run)| state.run(*framework, run));
-        let slots = places.iter().flat_map(|place| &place.slots);
-        let balance = Balance::new(Some(path), slots, victims);
+        let places = places.iter().map(|it| (it.agent, &it.slots[..]));
+        let balance = Balance::new(Some(path), places, victims);
         self.defer_surplus(&balance);
     }
 
