@@ -16,6 +16,8 @@ struct Question<'a> {
     job: &'a Job,
     /// The job's own tasks.
     members: Vec<Task>,
+    /// What the job's own tickets make room for.
+    slots: Vec<Task>,
     /// Possible victims, sorted.
     staying: Vec<Task>,
     /// What counts against nodes, limits, reserves and the job's own guarantees.
@@ -71,9 +73,8 @@ fn search(question: &Question<'_>, seen: &Seen, number: usize) -> Option<Witness
         });
         placements = longer.filter(|tasks| question.is_allowed(tasks)).collect();
     }
-    let idle = placements
-        .iter()
-        .find(|tasks| question.short(tasks, &[]) == [false; 3]);
+    let mut idle = placements.iter();
+    let idle = idle.find(|it| question.short(it, &[]) == [false; 3] && !question.is_used_up(it));
     let idle = idle.map(|tasks| (tasks, Vec::new()));
     let reclaimed = || {
         placements
@@ -123,6 +124,7 @@ impl<'a> Question<'a> {
             world,
             job: &world.jobs[number],
             members: members.collect(),
+            slots: own.iter().flat_map(|it| it.slots.clone()).collect(),
             staying,
             occupied,
             charged,
@@ -171,6 +173,22 @@ impl<'a> Question<'a> {
                     || world.path(self.job.role).any(is_limited)
                     || passes(None, self.capacity[kind]))
         })
+    }
+
+    /// Whether the job's own tickets, on other nodes, have used up a limit that these tasks need.
+    fn is_used_up(&self, tasks: &[Task]) -> bool {
+        let world = self.world;
+        let is_elsewhere =
+            !self.slots.is_empty() && tasks.iter().any(|it| !self.slots.contains(it));
+        let after = self
+            .occupied
+            .with(world, self.slots.iter().chain(tasks), []);
+        let passes = |role: usize, kind: usize| {
+            let limit = world.roles[role].limit[kind].filter(|_| self.job.task[kind] > 0);
+            limit.is_some_and(|limit| after.committed(world, Some(role), kind) > limit)
+        };
+        let mut path = world.path(self.job.role);
+        is_elsewhere && path.any(|role| all_kinds().any(|kind| passes(role, kind)))
     }
 
     /// Victims that some guarantee on the job's path entitles these tasks to.

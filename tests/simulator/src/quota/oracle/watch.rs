@@ -4,7 +4,7 @@ use mete_model::Span;
 use mete_model::quota::TicketId;
 use mete_state::{State, Ticket};
 
-use super::model::{Event, GPU, Layout, MEMORY, World, all_kinds};
+use super::model::{CPU, Event, GPU, Layout, MEMORY, World, all_kinds};
 use super::notice::fault;
 use super::observe::{Seen, Task, Usage, notice};
 use super::promise::{Witness, witness};
@@ -35,6 +35,10 @@ pub(super) struct Watch<'a> {
     disturbed: Vec<Span>,
     /// By job: whether its last ticket was for it, and how often one against it followed.
     setbacks: Vec<(bool, u32)>,
+    /// By job: whether the victims of one of its open tickets free more than that ticket needs.
+    has_surplus: Vec<bool>,
+    /// Whether a ticket was opened since tasks began to stop, and so may count on their end.
+    counts_on_stopping: bool,
     last_change: Span,
     /// Tickets since demand last changed.
     tickets: usize,
@@ -52,6 +56,8 @@ impl<'a> Watch<'a> {
             owed: vec![None; world.jobs.len()],
             disturbed: vec![Span::ZERO; world.jobs.len()],
             setbacks: vec![(false, 0); world.jobs.len()],
+            has_surplus: vec![false; world.jobs.len()],
+            counts_on_stopping: false,
             last_change: Span::ZERO,
             tickets: 0,
         };
@@ -160,11 +166,17 @@ impl<'a> Watch<'a> {
                 *count += u32::from(std::mem::take(has_won));
             }
             self.setbacks[notice.job].0 = true;
+            self.counts_on_stopping = true;
+            let freed = Usage::of(world, notice.victims.iter().chain(&notice.gone)).nodes;
+            let needed = Usage::of(world, &notice.slots).nodes;
+            let mut nodes = freed.iter().zip(&needed);
+            self.has_surplus[notice.job] |= nodes.any(|(freed, need)| freed[CPU] > need[CPU]);
             if let Some(fault) = fault(world, &notice, [&self.seen, &seen]) {
                 self.violated("owned", format!("{fault}: {notice:?}"));
             }
         }
         self.tried.reclaimed = tickets().map(Ticket::reclaimed).sum();
+        self.counts_on_stopping &= !seen.stopping.is_empty();
         if seen == self.seen {
             return;
         }
@@ -191,6 +203,8 @@ impl<'a> Watch<'a> {
     /// Limits hold, and reserves stay idle: in the cluster and under each limit.
     fn check_bounds(&mut self, seen: &Seen) {
         let (world, usage) = (self.world, Usage::of(self.world, &seen.running()));
+        let ending = seen.stopping.iter().filter(|_| self.counts_on_stopping);
+        let remaining = usage.with(world, [], ending);
         let is_tolerated = world.jobs.iter().any(|job| job.tolerates);
         let nodes = world
             .nodes
@@ -198,7 +212,7 @@ impl<'a> Watch<'a> {
             .filter(|node| is_tolerated || !node.tainted);
         for kind in all_kinds() {
             let capacity = nodes.clone().map(|node| node.has[kind]).sum();
-            if usage.committed(world, None, kind) > capacity {
+            if remaining.committed(world, None, kind) > capacity {
                 self.violated("reserve", format!("a reserve of kind {kind} is lent"));
             }
             for (number, role) in world.roles.iter().enumerate() {
@@ -216,7 +230,7 @@ impl<'a> Watch<'a> {
 
     /// A job is owed a start for as long as there is a witness. A start of its own does not restart
     /// that clock, unless something else has happened meanwhile that may have brought it more, or
-    /// the start itself can: with several kinds, a gang or a layout.
+    /// the start itself can: with several kinds, a gang, a layout or a victim that freed too much.
     fn update_debt(&mut self, job: usize, seen: &Seen, at: Span) {
         let tasks = |seen: &Seen, own: bool| {
             let staying = seen
@@ -236,16 +250,24 @@ impl<'a> Watch<'a> {
         {
             self.disturbed[job] = at;
         }
+        let witness = witness(self.world, seen, job);
         let mut since = self.owed[job].as_ref().map_or(at, |(since, _)| *since);
         if tasks(seen, true) != tasks(&self.seen, true) {
             let own = &self.world.jobs[job];
+            let needs_ticket = witness.as_ref().is_some_and(|it| !it.victims.is_empty());
             let is_plain = own.min == 1
+                && !(self.has_surplus[job] && needs_ticket)
                 && own.layout == Layout::Anywhere
                 && own.task[GPU] + own.task[MEMORY] == 0;
             since = since.max(if is_plain { self.disturbed[job] } else { at });
         }
+        self.has_surplus[job] &= seen.notices.iter().any(|it| it.job == job);
+        // A gang that loses its running tasks needs a new ticket.
+        let members = |seen: &Seen| seen.running().iter().filter(|it| it.job == job).count();
+        if self.world.jobs[job].min > 1 && members(seen) < members(&self.seen) {
+            since = at;
+        }
         let may_preempt = self.setbacks[job].1 < MAX_SETBACKS;
-        let witness = witness(self.world, seen, job);
         let witness = witness.filter(|it| may_preempt || it.victims.is_empty());
         self.owed[job] = witness.map(|witness| (since, witness));
     }
