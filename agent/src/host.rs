@@ -38,7 +38,7 @@ use crate::checkpoint::records::to_entry;
 use crate::contact::BootTime;
 use crate::core::{Event, KillTask, Record, ResizeTask, RunEnd, RunKey, StartTask};
 use crate::cpu_list::format_list;
-use crate::cri::Answering;
+use crate::cri::RuntimeHealth;
 use crate::device::Edits;
 use crate::driver::Host;
 use crate::runtime::contact::{self, ContactFile};

@@ -17,11 +17,11 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
         log_error("expected one argument, a run directory; this command is internal to the agent");
         return 2;
     };
-    if let Some(runs) = clock::is_meant(&argument) {
-        let kept = system::reset_signals().and_then(|()| clock::keep(&runs));
+    if let Some(runs) = watchdog::parse_flag(&argument) {
+        let kept = system::reset_signals().and_then(|()| watchdog::enforce_deadlines(&runs));
         return i32::from(kept.is_err());
     }
-    if argument == line::WORD {
+    if argument == connection::HOLDER_FLAG {
         return i32::from(hold().is_err());
     }
     shim::main(argument)
@@ -31,5 +31,5 @@ fn hold() -> io::Result<()> {
     let both = system::inherited_connection().zip(system::kept());
     let (agent, runtime) = both.ok_or(io::ErrorKind::NotConnected)?;
     system::reset_signals()?;
-    line::hold(agent, runtime)
+    connection::hold(agent, runtime)
 }

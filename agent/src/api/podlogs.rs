@@ -20,7 +20,7 @@ use prost::Message;
 
 use super::podresources::pod_of;
 use crate::checkpoint::records::read_description;
-use crate::cri::{Board, Entry};
+use crate::cri::{Entry, StatusCache};
 use crate::runtime::logs::{CONTAINERS, CURRENT};
 use crate::task_dir::{log_directory, run_name};
 

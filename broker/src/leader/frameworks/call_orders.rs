@@ -6,6 +6,7 @@ use mete_model::FrameworkId;
 use mete_state::{Caller, State};
 
 use super::call_order::{BufferedCall, CallOrder, MAX_TOTAL_BUFFERED_BYTES};
+use crate::byte_budget::Budget;
 use crate::event::ReplyTo;
 use crate::request::Refusal;
 

@@ -58,7 +58,7 @@ impl Offers {
                     .collect(),
             )
         };
-        self.cache.update_reservations(Facts {
+        self.cache.update_reservations(ReservationInput {
             targets: &self.published.targets,
             ends: &ends,
             of_role: &of_role,
