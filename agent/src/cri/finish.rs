@@ -21,7 +21,7 @@ use super::processes::SIGNAL_EXIT_BASE;
 use super::record::end_from_wire;
 use super::run::{CALL_TIMEOUT, Halt, RETRY_INTERVAL, Run};
 use super::start::may_have_run;
-use super::state::{EXIT_UNSEEN, NOT_STARTED, OOM_KILLED, milliseconds};
+use super::state::{NOT_STARTED, OOM_KILLED, milliseconds};
 use super::watchdog;
 use crate::cgroup::{CgroupStats, OutOfMemory};
 use crate::runtime::identity::describe;
@@ -363,8 +363,8 @@ fn judge(
         facts.oom_kills = facts.oom_kills.max(1);
         facts.memory_limit_hits = facts.memory_limit_hits.max(1);
     }
-    let task = deciding(run);
-    let code = task.and_then(|task| run.state.exit_code_of(&task));
+    let task = deciding(run).unwrap_or_default();
+    let code = run.state.exit_code_of(&task);
     // A runtime that was killed during a start SIGKILLs the container before its first
     // instruction, so an unrequested kill says nothing about the task.
     let is_telling = |code: &u8| stop_asked || *code != SIGNAL_EXIT_BASE + 9;
@@ -384,7 +384,7 @@ fn judge(
             }
         }
         // It ended while the runtime was away.
-        (None, Some(status)) if status.reason == EXIT_UNSEEN => {
+        (None, Some(status)) if run.state.is_exit_unseen(&task, status) => {
             seen.map_or(Ending::Unknown, Ending::Code)
         }
         (None, Some(status)) => {

@@ -30,7 +30,9 @@ use crate::runtime::records::now_ms;
 /// The runtime's reason for an out-of-memory kill.
 pub(super) const OOM_KILLED: &str = "OOMKilled";
 /// The runtime's reason for an exit that it did not observe.
-pub(super) const EXIT_UNSEEN: &str = "Unknown";
+const EXIT_UNSEEN: &str = "Unknown";
+/// containerd's exit code for such an exit. It does not always come with that reason.
+const PLACEHOLDER_EXIT_CODE: i32 = 255;
 /// The runtime's reason for a container that failed to start.
 pub(super) const NOT_STARTED: &str = "StartError";
 /// How much of the log stands in for a missing termination message.
@@ -301,6 +303,14 @@ impl RunState {
         self.held.get(name).and_then(HeldProcess::exit_code)
     }
 
+    /// Whether the runtime made up the exit code in `status`. containerd does so when it is asked
+    /// to stop a container that it has lost, which is after [`Self::set_ended`] recorded the exit.
+    pub(super) fn is_exit_unseen(&self, name: &str, status: &ContainerStatus) -> bool {
+        let recorded = self.of(name);
+        let is_recorded = recorded.phase() == ContainerPhase::Ended && recorded.id == status.id;
+        status.reason == EXIT_UNSEEN || is_recorded && recorded.exit_code != status.exit_code
+    }
+
     pub(super) fn set_started(&mut self, name: &str, is_ready: bool) {
         self.state(name).started = true;
         self.set_ready(name, is_ready);
@@ -386,7 +396,8 @@ impl RunState {
         fault: Option<String>,
     ) -> (i32, Duration) {
         let seen = self.exit_code_of(name);
-        let is_seen = status.reason != EXIT_UNSEEN && status.finished_at > 0;
+        let is_doubtful = status.exit_code == PLACEHOLDER_EXIT_CODE && seen.is_some();
+        let is_seen = status.reason != EXIT_UNSEEN && status.finished_at > 0 && !is_doubtful;
         let code = match (is_seen, seen) {
             (true, _) => status.exit_code,
             (false, Some(code)) => code.into(),

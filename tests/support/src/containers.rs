@@ -262,8 +262,17 @@ exit 0
     /// It does not answer.
     #[must_use]
     pub fn containers(&self) -> Vec<String> {
-        let listed = self.command(&["containers", "list", "--quiet"]).output();
-        let listed = listed.expect("ctr starts");
+        self.containers_matching(&[])
+    }
+
+    /// The ids of the containers that match one of `ctr`'s filters.
+    ///
+    /// # Panics
+    /// It does not answer.
+    #[must_use]
+    pub fn containers_matching(&self, filters: &[&str]) -> Vec<String> {
+        let arguments = [&["containers", "list", "--quiet"], filters].concat();
+        let listed = self.command(&arguments).output().expect("ctr starts");
         assert!(listed.status.success(), "{listed:?}");
         let text = String::from_utf8_lossy(&listed.stdout).into_owned();
         text.lines().map(str::to_owned).collect()

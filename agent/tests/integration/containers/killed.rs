@@ -191,6 +191,33 @@ fn find(node: &Node, run: &RunName) {
 }
 
 #[test]
+fn does_not_report_the_exit_code_that_containerd_makes_up_for_a_lost_container() {
+    both(async |containerd, directory| {
+        let (mut node, life) = Node::mortal(directory, containerd);
+        let group = ContainerGroup::single(container("main", "sleep 600"));
+        let launch = node.launch("lost", group);
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        node.started(&run).await;
+        drop((node, life));
+
+        // containerd cannot load a paused container, so its state is unknown after the restart.
+        let filter = r#"labels."io.cri-containerd.kind"==container"#;
+        let id = containerd.containers_matching(&[filter]).remove(0);
+        containerd.ctr(&["tasks", "pause", &id]);
+        containerd.kill();
+        containerd.begin();
+        containerd.ctr(&["tasks", "resume", &id]);
+        containerd.ctr(&["tasks", "delete", "--force", &id]);
+
+        let mut node = Node::open(directory, containerd);
+        node.runtime.list().expect("readable");
+        node.runtime.adopt(&run);
+        assert_eq!(node.end_of(&run).await.ending, Ending::Unknown);
+    });
+}
+
+#[test]
 fn an_agent_that_is_back_goes_on_without_the_image_and_ends_the_commands_of_the_one_before() {
     both(async |containerd, directory| {
         let (mut node, life) = Node::mortal(directory, containerd);
