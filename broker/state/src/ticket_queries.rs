@@ -179,7 +179,8 @@ impl State {
 
     /// The fewest slots with which a ticket is still useful: what its gang lacks, less the slots of
     /// older tickets.
-    pub(crate) fn least_slots(&self, ticket: &Ticket) -> usize {
+    #[must_use]
+    pub fn least_slots(&self, ticket: &Ticket) -> usize {
         let Some(Claimant { framework, claim }) = &ticket.claimant else {
             return 0;
         };

@@ -65,7 +65,7 @@ impl<'a> Balance<'a> {
     }
 
     /// Need and victims at or below a role; `None` is the cluster.
-    fn under(&self, top: Option<&RolePath>) -> (Charge, Charge) {
+    pub(crate) fn under(&self, top: Option<&RolePath>) -> (Charge, Charge) {
         let is_under = |role: &RolePath| top.is_none_or(|top| role.is_within(top));
         let mut freed = Charge::default();
         let victims = self.victims.iter().filter(|(role, _)| is_under(role));

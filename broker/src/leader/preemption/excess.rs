@@ -1,20 +1,103 @@
-//! Shrinks guarantee tickets whose role has found resources elsewhere, and would otherwise end up
-//! with more than it or any of its ancestors owns.
+//! Shrinks tickets that would give a role too much: more than it or any of its ancestors owns,
+//! because it has found resources elsewhere, or more than a limit allows.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use mete_allocator::Targets;
-use mete_model::RolePath;
 use mete_model::quota::{Cause, Charge};
+use mete_model::{RolePath, Timestamp};
 use mete_state::{Command, Run, State, Ticket, TicketPhase};
+
+use crate::leader::offers::balance::Balance;
 
 /// The reason recorded in the ticket.
 const SERVED: &str = "its role has found elsewhere what it owns";
 
-/// The commands that shrink such tickets, newest first. Tickets whose victims are already stopping
-/// stay as they are.
+const NO_QUOTA: &str = "a limit no longer has room for its tasks";
+
+/// The commands that shrink such tickets.
 pub(crate) fn excess(state: &State, targets: &Targets) -> Vec<Command> {
+    let commands = beyond_guarantees(state, targets);
+    if commands.is_empty() {
+        beyond_limits(state)
+    } else {
+        commands
+    }
+}
+
+fn shrink(ticket: &Ticket, keep: usize, reason: &str) -> Command {
+    Command::CancelTicket {
+        ticket: ticket.id,
+        keep: u32::try_from(keep).unwrap_or(u32::MAX),
+        reason: reason.to_owned(),
+        actor: String::new(),
+    }
+}
+
+/// Shrinks one ticket under each limit that cannot hold all tickets: the newest that needs more
+/// there than its victims free. It counted on quota that is gone, for example because an earlier
+/// ticket spared a victim, so it would preempt in vain.
+fn beyond_limits(state: &State) -> Vec<Command> {
+    let mut by_limit: BTreeMap<&RolePath, Vec<&Ticket>> = BTreeMap::new();
+    for ticket in state.open_tickets() {
+        for role in ticket.role.iter().flat_map(|it| state.limited_roles(it)) {
+            by_limit.entry(role).or_default().push(ticket);
+        }
+    }
+    let leaving = OnceCell::new();
+    let shrunk = by_limit.into_iter().filter_map(|(role, tickets)| {
+        let limit = &state.role(role)?.quota.limit;
+        let above = |held: &Charge| -> Charge {
+            let kinds = limit.iter();
+            let above = kinds.map(|(kind, it)| (kind.clone(), held.get(kind).saturating_sub(*it)));
+            above.collect()
+        };
+        let mut held = state.used_by_role(role);
+        let mut grows = Vec::new();
+        for ticket in tickets {
+            let (mut need, freed) = Balance::of(ticket, state).under(Some(role));
+            held.add(&need);
+            need.subtract(&freed);
+            grows.push((ticket, need));
+        }
+        if above(&held).is_zero() {
+            return None;
+        }
+        let last = || state.open_tickets().map(|it| it.deadline).max();
+        if let Some(less) = leaving
+            .get_or_init(|| all_that_leaves(state, last()))
+            .get(role)
+        {
+            held.subtract(less);
+        }
+        let mut over = above(&held);
+        let (ticket, _) = grows.into_iter().rev().find(|(_, more)| {
+            let mut kinds = more.iter();
+            kinds.any(|(kind, more)| more > 0 && over.get(kind) > 0)
+        })?;
+        let mut keep = ticket.slots();
+        for slot in ticket.places.iter().flat_map(|place| &place.slots) {
+            let slot = Charge::of(slot);
+            if slot.iter().all(|(kind, _)| over.get(kind) == 0) {
+                break;
+            }
+            over.subtract(&slot);
+            keep = keep.saturating_sub(1);
+        }
+        let keep = if keep < state.least_slots(ticket) {
+            0
+        } else {
+            keep
+        };
+        Some(shrink(ticket, keep, NO_QUOTA))
+    });
+    shrunk.collect()
+}
+
+/// Shrinks guarantee tickets, newest first. Those whose victims are already stopping stay as they
+/// are.
+fn beyond_guarantees(state: &State, targets: &Targets) -> Vec<Command> {
     let by_right = |ticket: &&Ticket| {
         let is_waiting = ticket.phase < TicketPhase::Releasing;
         is_waiting && matches!(ticket.cause, Cause::R1 | Cause::R1L)
@@ -47,12 +130,7 @@ pub(crate) fn excess(state: &State, targets: &Targets) -> Vec<Command> {
             keep = keep.saturating_sub(1);
         }
         if keep < ticket.slots() {
-            commands.push(Command::CancelTicket {
-                ticket: ticket.id,
-                keep: u32::try_from(keep).unwrap_or(u32::MAX),
-                reason: SERVED.to_owned(),
-                actor: String::new(),
-            });
+            commands.push(shrink(ticket, keep, SERVED));
         }
     }
     commands
@@ -78,19 +156,26 @@ fn will_hold(state: &State, (targets, leaving): (&Targets, &Leaving), role: &Rol
     let is_more = |(kind, held)| owned.is_some_and(|owned| held > owned.get(kind));
     // This scans all runs, and rarely matters.
     if held.iter().any(is_more)
-        && let Some(less) = leaving.get_or_init(|| all_that_leaves(state)).get(role)
+        && let Some(less) = leaving
+            .get_or_init(|| all_that_leaves(state, None))
+            .get(role)
     {
         held.subtract(less);
     }
     held
 }
 
-/// Sums the runs that are being killed or are victims of an open ticket.
-fn all_that_leaves(state: &State) -> BTreeMap<RolePath, Charge> {
-    let killed = state.all_runs().filter(|run| run.kill.is_some());
+/// Sums the runs that are being killed, are victims of an open ticket, or reach their time limit
+/// by `until`.
+fn all_that_leaves(state: &State, until: Option<Timestamp>) -> BTreeMap<RolePath, Charge> {
+    let ends = |run: &&Run| {
+        let end = run.started.zip(run.spec.time_limit);
+        run.kill.is_some() || end.is_some_and(|(at, limit)| Some(at.after(limit)) <= until)
+    };
+    let killed = state.all_runs().filter(ends);
     let asked = state.open_tickets().flat_map(Ticket::live);
     let asked = asked.filter_map(|(_, victim)| state.run(victim.framework, &victim.run));
-    let asked = asked.filter(|run: &&Run| run.kill.is_none());
+    let asked = asked.filter(|run| !ends(run));
     let mut leaving: BTreeMap<RolePath, Charge> = BTreeMap::new();
     for run in killed.chain(asked).filter(|run| !run.phase.is_terminal()) {
         let charge = Charge::of(&run.resources);
