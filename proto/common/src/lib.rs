@@ -1,0 +1,1 @@
+//! File and text helpers that the daemons and the command line share.
