@@ -140,7 +140,8 @@ fn a_shared_claim_outlives_the_agent_and_goes_with_its_last_pod(
 fn a_pod_goes_although_one_of_its_drivers_refuses(story: &Story, steered: &mut Steered) {
     steered.order("fail-prepare");
     story.apply(&[claim("half", &[PLAIN, STEERED]), pod_with("half", "half")]);
-    let why = format!("ResourceClaim default/half, driver {STEERED}: it says: ");
+    let why =
+        format!("ResourceClaim default/half, driver {STEERED}: the driver returned an error: ");
     story.until_said("events --for pod/half", &why);
     until_prepared(story, "half", 1);
     story.kubectl("delete pod half --timeout=60s");
