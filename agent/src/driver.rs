@@ -343,13 +343,13 @@ mod tests {
     struct AtOnce {
         begun: VecDeque<RunKey>,
         /// How many records each durable write held.
-        writes: Arc<std::sync::Mutex<Vec<usize>>>,
+        writes: Arc<parking_lot::Mutex<Vec<usize>>>,
         written: Arc<Notify>,
     }
 
     impl Host for AtOnce {
         async fn record(&mut self, records: Vec<Record>) -> io::Result<()> {
-            self.writes.lock().expect("no panic").push(records.len());
+            self.writes.lock().push(records.len());
             self.written.notify_one();
             Ok(())
         }
@@ -439,7 +439,7 @@ mod tests {
             .expect("room for one");
         let core = AgentCore::new(Inventory::default());
         let all_told = async {
-            while writes.lock().expect("no panic").iter().sum::<usize>() < 1000 {
+            while writes.lock().iter().sum::<usize>() < 1000 {
                 written.notified().await;
             }
         };
@@ -456,7 +456,7 @@ mod tests {
         driven
             .expect("all are told in time")
             .expect("nothing fails");
-        assert_eq!(*writes.lock().expect("no panic"), [500, 500]);
+        assert_eq!(*writes.lock(), [500, 500]);
     }
 
     #[tokio::test]

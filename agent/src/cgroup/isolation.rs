@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
 
 use super::pod::PodRoot;
 use super::registry::Registry;
@@ -37,7 +39,7 @@ pub struct Isolation {
     pub(super) refused: Vec<String>,
     /// Where pod cgroups are created; `None` if they cannot be.
     pub(super) pods: Option<PodRoot>,
-    registry: Mutex<Registry>,
+    pub(super) registry: Mutex<Registry>,
     /// Locked before the registry.
     pub(super) numa_cache: Mutex<numa::Cache>,
     interrupts: Mutex<Option<Interrupts>>,
@@ -204,32 +206,22 @@ impl Isolation {
         }
     }
 
-    pub(super) fn registry(&self) -> MutexGuard<'_, Registry> {
-        // Entries are whole or not there, whatever panics.
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets the CPUs that shared tasks may use, which are neither reserved nor isolated. Takes
     /// effect at the next grant or reconciliation.
     pub fn share_only(&self, cpus: BTreeSet<u32>) {
-        let mut registry = self.registry();
+        let mut registry = self.registry.lock();
         registry.may_share = Some(cpus);
         registry.is_settled = false;
     }
 
     /// Sets the CPUs that are kept for the host. Tasks use them only if their own go offline.
     pub fn set_reserved_cpus(&self, cpus: BTreeSet<u32>) {
-        self.registry().reserved = cpus;
+        self.registry.lock().reserved = cpus;
     }
 
     /// Keeps interrupts off exclusive cores, from the next grant or reconciliation on.
     pub fn place_interrupts(&self, interrupts: Interrupts) {
-        *self.interrupts() = Some(interrupts);
-    }
-
-    fn interrupts(&self) -> MutexGuard<'_, Option<Interrupts>> {
-        let locked = self.interrupts.lock();
-        locked.unwrap_or_else(PoisonError::into_inner)
+        *self.interrupts.lock() = Some(interrupts);
     }
 
     /// Keeps this process's threads off exclusive cores, from the next grant on.
@@ -245,7 +237,7 @@ impl Isolation {
     /// Removes all known exclusive cores from the shared sets immediately.
     pub fn settle(&self) {
         // The next reconciliation retries a failure.
-        let _later = self.share(&mut self.registry());
+        let _later = self.share(&mut self.registry.lock());
     }
 
     /// Writes the shared CPU sets, and moves interrupts and the agent's threads to match.
@@ -266,7 +258,7 @@ impl Isolation {
         if let Some(own_threads) = self.own_threads.get() {
             own_threads.keep_off(registry.own(""));
         }
-        if let Some(interrupts) = self.interrupts().as_mut() {
+        if let Some(interrupts) = self.interrupts.lock().as_mut() {
             interrupts.keep_off(registry.own(""), &all);
         }
         Ok(found)
@@ -297,7 +289,7 @@ impl Isolation {
         self.check_pages(&limits)?;
         let label = format!("{}/{}", name.group, name.run);
         let all = self.cpus();
-        self.registry().enter(&label, &limits, all.as_ref())?;
+        self.registry.lock().enter(&label, &limits, all.as_ref())?;
         let initial = Limits {
             mems: self.initial_nodes(&limits),
             ..limits.clone()
@@ -307,7 +299,7 @@ impl Isolation {
                 .versions()
                 .try_for_each(|version| version.prepare_top(&self.part))
                 .and_then(|()| {
-                    self.registry().is_settled = false;
+                    self.registry.lock().is_settled = false;
                     once(&initial)
                 }),
             other => other,
@@ -315,13 +307,13 @@ impl Isolation {
         let cgroup = match made {
             Ok(cgroup) => cgroup,
             Err(error) => {
-                self.registry().leave(&label);
+                self.registry.lock().leave(&label);
                 return Err(error);
             }
         };
         // The cgroup is still empty, so other tasks leave its cores before its first process
         // starts.
-        let mut registry = self.registry();
+        let mut registry = self.registry.lock();
         let takes = !limits.cores.is_empty();
         let follows = !initial.mems.is_empty() || cgroup.is_pod;
         registry.note(label.clone(), Some(cgroup.clone()), limits.clone());
@@ -366,7 +358,9 @@ impl Isolation {
     pub fn know(&self, cgroup: &TaskCgroup, limits: &Limits) {
         if let Some(name) = cgroup.name() {
             let limits = self.applicable(limits);
-            self.registry().note(name, Some(cgroup.clone()), limits);
+            self.registry
+                .lock()
+                .note(name, Some(cgroup.clone()), limits);
         }
     }
 
@@ -377,7 +371,7 @@ impl Isolation {
                 cores: cores.to_vec(),
                 ..Limits::default()
             };
-            self.registry().note(name, None, limits);
+            self.registry.lock().note(name, None, limits);
         }
     }
 
@@ -392,7 +386,7 @@ impl Isolation {
         self.check_pages(&limits)?;
         let name = cgroup.name().unwrap_or_default();
         let all = self.cpus();
-        let mut registry = self.registry();
+        let mut registry = self.registry.lock();
         registry.enter(&name, &limits, all.as_ref())?;
         registry.note(name.clone(), Some(cgroup.clone()), limits.clone());
         if let Some(all) = all.filter(|_| !limits.cores.is_empty()) {
@@ -423,7 +417,7 @@ impl Isolation {
 
     fn applicable(&self, limits: &Limits) -> Limits {
         let mut limits = limits.clone();
-        if self.registry().numa.is_uniform {
+        if self.registry.lock().numa.is_uniform {
             limits.mems.clear();
         }
         // v1 refuses a child whose quota is above its parent's.
@@ -510,7 +504,7 @@ impl Isolation {
 
     /// Releases a task cgroup's cores. Call it for a cgroup that still exists only if it is empty.
     pub(crate) fn give_up(&self, cgroup: &TaskCgroup) {
-        let mut registry = self.registry();
+        let mut registry = self.registry.lock();
         if cgroup.name().is_some_and(|name| registry.leave(&name)) {
             // The next reconciliation retries a failure.
             let _later = self.share(&mut registry);

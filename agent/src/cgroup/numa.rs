@@ -8,7 +8,7 @@ mod zones;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use mete_model::{Bytes, Inventory, Local, Topology};
 
@@ -42,7 +42,7 @@ impl Isolation {
     /// Sets the memory and huge pages that each NUMA node offers. Takes effect at the next launch
     /// or [`Isolation::reconcile`].
     pub fn set_numa_nodes(&self, inventory: &Inventory) {
-        let numa = &mut self.registry().numa;
+        let numa = &mut self.registry.lock().numa;
         let local = &inventory.total.local;
         numa.is_uniform = Nodes::from_iter(local.iter().map(|(of, _)| of.node)).len() < 2;
         numa.capacity = if numa.is_uniform {
@@ -60,7 +60,7 @@ impl Isolation {
     }
 
     fn needs_placement(&self) -> bool {
-        let registry = self.registry();
+        let registry = self.registry.lock();
         !registry.numa.capacity.is_empty()
             && (!registry.numa.is_idle || registry.has_bound_memory())
     }
@@ -68,7 +68,7 @@ impl Isolation {
     /// The nodes with which a new task cgroup is created. On v1, naming any gives it a cpuset of
     /// its own, which can be confined separately from the others.
     pub(super) fn initial_nodes(&self, limits: &Limits) -> Vec<u32> {
-        if limits.mems.is_empty() && self.registry().has_bound_memory() {
+        if limits.mems.is_empty() && self.registry.lock().has_bound_memory() {
             Vec::from_iter(self.memory_nodes())
         } else {
             limits.mems.clone()
@@ -107,9 +107,9 @@ impl Isolation {
         &self,
         invalidate: impl FnOnce(&mut Cache),
     ) -> Vec<(PathBuf, IsolateError)> {
-        let mut cache = (self.numa_cache.lock()).unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.numa_cache.lock();
         invalidate(&mut cache);
-        let registry = self.registry();
+        let registry = self.registry.lock();
         let (capacity, topology) = (
             registry.numa.capacity.clone(),
             registry.numa.topology.clone(),
@@ -157,7 +157,7 @@ impl Isolation {
             let is_widened = !limits.mems.is_empty() && nodes.len() > limits.mems.len();
             is_widened.then(|| (name, nodes.clone()))
         });
-        let numa = &mut self.registry().numa;
+        let numa = &mut self.registry.lock().numa;
         numa.widened = widened.collect();
         numa.is_idle = !has_bound && failures.is_empty();
         failures

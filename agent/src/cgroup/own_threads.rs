@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
@@ -29,7 +29,7 @@ impl OwnThreads {
 
     /// Moves all threads off `cores`, and lets them use the cores that were avoided before.
     pub(super) fn keep_off(&self, cores: Cpus) {
-        let mut left = left();
+        let mut left = LEFT.lock();
         if left.get(&self.0).is_none_or(Cpus::is_empty) && cores.is_empty() {
             return;
         }
@@ -63,13 +63,13 @@ impl Default for OwnThreads {
 impl Drop for OwnThreads {
     fn drop(&mut self) {
         self.keep_off(Cpus::new());
-        left().remove(&self.0);
+        LEFT.lock().remove(&self.0);
     }
 }
 
 /// The CPUs that this process may use, including those that it avoids.
 pub(crate) fn allowed() -> Option<Cpus> {
-    with(&left())
+    with(&LEFT.lock())
 }
 
 /// Sets another process's affinity to all allowed CPUs.
@@ -78,11 +78,6 @@ pub(crate) fn share_with(process: u32) {
     if let (Some(process), Some(all)) = (process, allowed()) {
         let _has_ended = sched_setaffinity(Some(process), &set(&all));
     }
-}
-
-fn left() -> MutexGuard<'static, BTreeMap<u64, Cpus>> {
-    // A map of sets stays consistent after a panic.
-    LEFT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn with(left: &BTreeMap<u64, Cpus>) -> Option<Cpus> {

@@ -93,7 +93,7 @@ pub(super) fn confine(
 impl Isolation {
     /// Registers a container's placement, replacing any of the same name. Writes nothing.
     pub fn register_container(&self, pod: &PodCgroup, container: ContainerCpus) {
-        let mut registry = self.registry();
+        let mut registry = self.registry.lock();
         let containers = registry
             .containers
             .entry(pod.cgroup.name().unwrap_or_default())
@@ -114,7 +114,7 @@ impl Isolation {
         };
         files::make(&*self.files, &at.join(&container.id))?;
         self.register_container(pod, container);
-        let (registry, name) = (self.registry(), pod.cgroup.name().unwrap_or_default());
+        let (registry, name) = (self.registry.lock(), pod.cgroup.name().unwrap_or_default());
         self.pin(&registry, &name, &registry.common(&online))
             .map(drop)
     }

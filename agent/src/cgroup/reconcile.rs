@@ -47,11 +47,11 @@ impl Isolation {
             done.add(V1::restore_cpus(v1, &self.part));
         }
         let all = self.cpus();
-        let names = self.registry().names();
+        let names = self.registry.lock().names();
         let mut without_cpu = Vec::new();
         for name in &names {
             // Held while one task cgroup is looked at: it is not changed or removed in between.
-            let registry = self.registry();
+            let registry = self.registry.lock();
             let Some((cgroup, limits)) = registry.get(name) else {
                 continue;
             };
@@ -66,14 +66,16 @@ impl Isolation {
                 done.add(version.hold(&cgroup, &limits.without_cpuset()));
             }
         }
-        let mut registry = self.registry();
+        let mut registry = self.registry.lock();
         registry.without_cpu = without_cpu;
         done.orphans = self.set_aside(&mut registry);
         let shared = self.share(&mut registry);
         done.add(shared);
         drop(registry);
         if let Some(v1) = &self.v1 {
-            let cgroups = names.iter().filter_map(|name| self.registry().get(name));
+            let cgroups = names
+                .iter()
+                .filter_map(|name| self.registry.lock().get(name));
             (done.repaired).extend(cgroups.flat_map(|(cgroup, _)| v1.reattach(&cgroup)));
         }
         for (_, error) in self.place_memory(|cache| *cache = numa::Cache::default()) {
@@ -85,7 +87,7 @@ impl Isolation {
     /// The grants that cannot be enforced now.
     #[must_use]
     pub fn faults(&self) -> Faults {
-        let registry = self.registry();
+        let registry = self.registry.lock();
         Faults {
             without_cpu: registry.without_cpu.clone(),
             widened: registry.numa.widened.clone(),
@@ -96,14 +98,14 @@ impl Isolation {
     /// registered.
     pub fn remove_orphans(&self) {
         for (name, cgroup) in self.cgroups() {
-            if !self.registry().knows(&name) {
+            if !self.registry.lock().knows(&name) {
                 // This fails for a cgroup with processes, which keeps its resources.
                 let _populated = self
                     .versions()
                     .try_for_each(|version| version.remove(&cgroup));
             }
         }
-        self.set_aside(&mut self.registry());
+        self.set_aside(&mut self.registry.lock());
     }
 
     fn cgroups(&self) -> BTreeMap<String, TaskCgroup> {

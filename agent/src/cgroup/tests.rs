@@ -217,7 +217,7 @@ fn a_start_beside_an_agent_that_just_removes_the_directory_of_both_loses_no_hier
     let (fake, found) = Fake::new(&["cpu", "memory", "cpuset"], Some(""));
     for mount in ["cpu", "memory", "cpuset", "unified"] {
         let both = Path::new("/cg").join(mount).join("mete");
-        fake.state.lock().expect("no panic").vanish.insert(both);
+        fake.state.lock().vanish.insert(both);
     }
 
     let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
@@ -265,7 +265,7 @@ fn a_v1_kill_always_ends_thawed() {
 
     isolation.kill(&cgroup).expect("the loop has a bound");
 
-    let state = fake.state.lock().expect("no panic");
+    let state = fake.state.lock();
     let last = state
         .writes
         .iter()

@@ -11,12 +11,13 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 use tonic::codegen::{BoxFuture, Service};
@@ -95,19 +96,15 @@ impl HeldConnector {
 
     /// Ends the holder: its connection is of no more use.
     pub(super) fn end(&self) {
-        let holder = self.held().holder.take();
+        let holder = self.held.lock().holder.take();
         if let Some(Holder { handle, .. }) = holder {
             let _gone = pidfd_send_signal(&handle, Signal::KILL);
             let _gone = waitid(WaitId::PidFd(handle.as_fd()), WaitIdOptions::EXITED);
         }
     }
 
-    fn held(&self) -> MutexGuard<'_, Calls> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn note(&self, id: &str, is_under_way: bool) {
-        let mut held = self.held();
+        let mut held = self.held.lock();
         if is_under_way {
             held.calls.insert(id.to_owned());
             held.say(&format!("+{id}"));
@@ -123,7 +120,7 @@ impl HeldConnector {
         connection.set_nonblocking(true)?;
         let names = ("mete-hold", OsStr::new(HOLDER_FLAG));
         let handle = self.helpers.start(names, Some(theirs.as_fd()), stream)?;
-        let mut held = self.held();
+        let mut held = self.held.lock();
         held.holder = Some(Holder { handle, connection });
         held.say(&self.socket.to_string_lossy());
         held.calls.iter().for_each(|id| held.say(&format!("+{id}")));

@@ -4,10 +4,11 @@
 //! threshold overturns it, so an agent restart changes no result.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::container::{Probe, Probes};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -53,13 +54,9 @@ struct ProbeResults {
 }
 
 impl ProbeResults {
-    fn found(&self) -> MutexGuard<'_, BTreeMap<(String, Kind), ProbeResult>> {
-        // A map of plain values has no half states.
-        self.found.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn tell(&self, finding: ProbeResult) {
-        self.found()
+        self.found
+            .lock()
             .insert((finding.name.clone(), finding.kind), finding);
         self.changed.notify_one();
     }
@@ -120,7 +117,7 @@ impl Prober {
     }
 
     pub(super) fn take_results(&self) -> Vec<ProbeResult> {
-        std::mem::take(&mut *self.results.found())
+        std::mem::take(&mut *self.results.found.lock())
             .into_values()
             .collect()
     }

@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mete_proto::node::v1::GroupState;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::runtime::RunName;
@@ -50,14 +51,9 @@ impl Default for StatusCache {
 }
 
 impl StatusCache {
-    fn entries(&self) -> MutexGuard<'_, Entries> {
-        // Plain values that are written whole.
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stores a run's state and wakes the watchers if it changed.
     pub(super) fn put(&self, run: &RunName, reference: &Arc<[u8]>, state: GroupState) {
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         let before = entries.groups.get(run);
         if before.is_some_and(|before| *before.state == state) {
             return;
@@ -84,7 +80,7 @@ impl StatusCache {
     /// The entries that changed after `version` (0 for all), and the current version.
     #[must_use]
     pub fn since(&self, version: u64) -> (Vec<Entry>, u64) {
-        let entries = self.entries();
+        let entries = self.entries.lock();
         let new = entries.groups.values();
         let new = new.filter(|entry| entry.version > version).cloned();
         (new.collect(), entries.version)

@@ -193,7 +193,7 @@ impl Devices {
         resource: &str,
         ids: &BTreeSet<&str>,
     ) -> (Option<PluginConnection>, Option<String>) {
-        let registry = self.registry();
+        let registry = self.0.registry.lock();
         let mut connection = None;
         for id in ids {
             let name = super::names::device_id(resource, id);

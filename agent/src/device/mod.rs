@@ -23,11 +23,12 @@ mod watcher;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::{ClassPath, Counters, Device, DeviceId};
 use mete_proto::internal::v1::KnownDevice;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -191,7 +192,7 @@ impl Devices {
     /// The present list, in order of their ids.
     #[must_use]
     pub fn list(&self) -> Vec<Listed> {
-        let mut lists = self.registry().list();
+        let mut lists = self.0.registry.lock().list();
         let mut fixed = self.0.fixed.clone();
         for Listed { device, .. } in &mut fixed {
             device.healthy &= !self.0.lacking.borrow().contains_key(&device.id);
@@ -219,7 +220,7 @@ impl Devices {
     /// The plugin devices, for the checkpoint.
     #[must_use]
     pub fn known(&self) -> Vec<KnownDevice> {
-        self.registry().known()
+        self.0.registry.lock().known()
     }
 
     /// Changes whenever the list does.
@@ -231,7 +232,7 @@ impl Devices {
     /// The given devices that have failed. A disconnected plugin does not count as a failure.
     #[must_use]
     pub fn failed<'a>(&self, devices: impl Iterator<Item = &'a DeviceId>) -> Vec<DeviceId> {
-        let registry = self.registry();
+        let registry = self.0.registry.lock();
         let has_failed = |id: &&DeviceId| {
             self.0.lacking.borrow().contains_key(id)
                 || of_plugin(id).is_some()
@@ -253,15 +254,9 @@ impl Devices {
             .any(|listed| class.is_within(listed))
     }
 
-    fn registry(&self) -> MutexGuard<'_, Registry<PluginConnection>> {
-        // Each change of it is whole before anything can panic.
-        let locked = self.0.registry.lock();
-        locked.unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Updates the registry, and notifies watchers if the device list changed.
     fn change<T>(&self, change: impl FnOnce(&mut Registry<PluginConnection>) -> T) -> T {
-        let mut registry = self.registry();
+        let mut registry = self.0.registry.lock();
         let before = registry.revision();
         let result = change(&mut registry);
         if registry.revision() != before {
@@ -291,8 +286,7 @@ impl Devices {
     /// Disconnects all plugins, because another process has taken over their directory.
     fn drop_plugins(&self) {
         self.0.is_served.send_replace(false);
-        let followers = self.0.followers.lock();
-        let mut followers = followers.unwrap_or_else(PoisonError::into_inner);
+        let mut followers = self.0.followers.lock();
         for follower in std::mem::take(&mut *followers).into_values() {
             follower.abort();
         }
@@ -302,8 +296,7 @@ impl Devices {
 
     /// Replaces the task that watches a resource's plugin.
     fn follow(&self, resource: &str, follower: AbortHandle) {
-        let followers = self.0.followers.lock();
-        let mut followers = followers.unwrap_or_else(PoisonError::into_inner);
+        let mut followers = self.0.followers.lock();
         if let Some(before) = followers.insert(resource.to_owned(), follower) {
             before.abort();
         }
@@ -312,8 +305,7 @@ impl Devices {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        let followers = self.followers.get_mut();
-        for follower in followers.unwrap_or_else(PoisonError::into_inner).values() {
+        for follower in self.followers.get_mut().values() {
             follower.abort();
         }
     }

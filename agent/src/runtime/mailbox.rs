@@ -2,9 +2,10 @@
 //! handles them, so a mailbox is bounded.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::process::sessions::Request;
@@ -55,17 +56,17 @@ impl Mailbox {
     /// A placeholder for a run whose records are being removed.
     pub(crate) fn for_tidying() -> Self {
         let mailbox = Self::default();
-        mailbox.wanted().tidying = true;
+        mailbox.wanted.lock().tidying = true;
         mailbox
     }
 
     pub(crate) fn is_tidying(&self) -> bool {
-        self.wanted().tidying
+        self.wanted.lock().tidying
     }
 
     /// Queues a launch until the clean-up is done, if this is a placeholder.
     pub(crate) fn launch_when_tidy(&self, launch: Launch) {
-        let mut wanted = self.wanted();
+        let mut wanted = self.wanted.lock();
         if wanted.tidying {
             wanted.next.get_or_insert_with(|| Box::new(launch));
         }
@@ -73,24 +74,18 @@ impl Mailbox {
 
     /// Returns the queued launch, and a fresh mailbox with any stop requested meanwhile.
     pub(crate) fn after_tidying(&self) -> Option<(Launch, Self)> {
-        let mut wanted = self.wanted();
+        let mut wanted = self.wanted.lock();
         let launch = wanted.next.take()?;
         let mailbox = Self::default();
         {
-            let mut fresh = mailbox.wanted();
+            let mut fresh = mailbox.wanted.lock();
             (fresh.stop, fresh.stop_is_new) = (wanted.stop, wanted.stop_is_new);
         }
         Some((*launch, mailbox))
     }
 
-    fn wanted(&self) -> MutexGuard<'_, Wanted> {
-        // Nothing below can panic while it holds the lock, and plain data stays consistent after a
-        // panic.
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn go(&self, environment: BTreeMap<String, String>) {
-        self.wanted().go.get_or_insert(environment);
+        self.wanted.lock().go.get_or_insert(environment);
         self.changed.notify_one();
     }
 
@@ -98,7 +93,7 @@ impl Mailbox {
     pub(crate) fn stop(&self, stop: Stop) {
         let force_at = Instant::now() + Duration::from_millis(stop.grace_ms).min(MAX_DELAY);
         {
-            let mut wanted = self.wanted();
+            let mut wanted = self.wanted.lock();
             if wanted.stop.is_none_or(|(earlier, _)| force_at < earlier) {
                 let signal = wanted.stop.map_or(stop.signal, |(_, signal)| signal);
                 wanted.stop = Some((force_at, signal));
@@ -110,7 +105,7 @@ impl Mailbox {
 
     pub(crate) fn signal(&self, signal: u32) {
         {
-            let mut wanted = self.wanted();
+            let mut wanted = self.wanted.lock();
             if wanted.signals.len() < MAX_SIGNALS {
                 wanted.signals.push_back(signal);
             }
@@ -121,7 +116,7 @@ impl Mailbox {
     /// Asks the shim for a session. Gives the request back when too many wait.
     pub(crate) fn ask(&self, request: Request) -> Result<(), Request> {
         {
-            let mut wanted = self.wanted();
+            let mut wanted = self.wanted.lock();
             if wanted.sessions.len() >= MAX_SESSIONS {
                 return Err(request);
             }
@@ -132,29 +127,29 @@ impl Mailbox {
     }
 
     pub(crate) fn forget(&self) {
-        self.wanted().forget = true;
+        self.wanted.lock().forget = true;
     }
 
     pub(crate) fn is_forgotten(&self) -> bool {
-        self.wanted().forget
+        self.wanted.lock().forget
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
-        self.wanted().stop.is_some()
+        self.wanted.lock().stop.is_some()
     }
 
     /// Returns whether a process may be created, which is false after a stop or [`Mailbox::close`].
     /// After `true`, a process counts as existing. Creating it may be slow, so no lock is held for
     /// that.
     pub(crate) fn may_spawn(&self) -> bool {
-        let mut wanted = self.wanted();
+        let mut wanted = self.wanted.lock();
         wanted.born = !wanted.closed && wanted.stop.is_none();
         wanted.born
     }
 
     /// Forbids creating a process, and returns whether one may already exist.
     pub(crate) fn close(&self) -> bool {
-        let mut wanted = self.wanted();
+        let mut wanted = self.wanted.lock();
         wanted.closed = true;
         wanted.born
     }
@@ -171,12 +166,12 @@ impl Mailbox {
 
     /// Requests a resize. The latest request wins.
     pub(crate) fn resize(&self, resize: Resize) {
-        self.wanted().resize = Some(Box::new(resize));
+        self.wanted.lock().resize = Some(Box::new(resize));
         self.supply();
     }
 
     pub(crate) fn take_resize(&self) -> Option<Box<Resize>> {
-        self.wanted().resize.take()
+        self.wanted.lock().resize.take()
     }
 
     /// Waits for secrets, files or a resize. An earlier notification is not lost.
@@ -187,7 +182,7 @@ impl Mailbox {
     /// Takes the requests since the last call. After a reconnect, call [`Mailbox::repeat`] first to
     /// resend everything.
     pub(crate) fn take(&self) -> Requests {
-        let mut wanted = self.wanted();
+        let mut wanted = self.wanted.lock();
         let new = std::mem::take(&mut wanted.stop_is_new);
         let stop = wanted.stop.filter(|_| new).map(|(force_at, signal)| {
             let grace = force_at.saturating_duration_since(Instant::now());
@@ -206,7 +201,7 @@ impl Mailbox {
 
     /// Makes the next [`Mailbox::take`] name the stop again.
     pub(crate) fn repeat(&self) {
-        self.wanted().stop_is_new = true;
+        self.wanted.lock().stop_is_new = true;
         self.changed.notify_one();
     }
 }
@@ -216,39 +211,34 @@ impl Mailbox {
 pub(crate) struct Mailboxes(Mutex<HashMap<RunName, Arc<Mailbox>>>);
 
 impl Mailboxes {
-    fn all(&self) -> MutexGuard<'_, HashMap<RunName, Arc<Mailbox>>> {
-        // A map of handles stays consistent after a panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn len(&self) -> usize {
-        self.all().len()
+        self.0.lock().len()
     }
 
     pub(crate) fn has(&self, run: &RunName) -> bool {
-        self.all().contains_key(run)
+        self.0.lock().contains_key(run)
     }
 
     /// Removes an ended run's mailbox. Call it before reporting the end, because the receiver may
     /// adopt, forget or launch the run at once.
     pub(crate) fn leave(&self, run: &RunName) {
-        self.all().remove(run);
+        self.0.lock().remove(run);
     }
 
     pub(crate) fn get(&self, run: &RunName) -> Option<Arc<Mailbox>> {
-        self.all().get(run).cloned()
+        self.0.lock().get(run).cloned()
     }
 
     /// Inserts a placeholder for a run whose records are being removed.
     pub(crate) fn begin_cleanup(&self, run: &RunName) {
         let mailbox = Arc::new(Mailbox::for_tidying());
-        self.all().entry(run.clone()).or_insert(mailbox);
+        self.0.lock().entry(run.clone()).or_insert(mailbox);
     }
 
     /// Creates the mailbox for a launch. Returns `None` if the run is already known, or if the
     /// launch is queued until an earlier run of that name is cleaned up.
     pub(crate) fn enter_launch(&self, launch: Launch) -> Option<(Arc<Mailbox>, Launch)> {
-        let mut mailboxes = self.all();
+        let mut mailboxes = self.0.lock();
         if let Some(known) = mailboxes.get(&launch.run) {
             known.launch_when_tidy(launch);
             return None;
@@ -260,7 +250,7 @@ impl Mailboxes {
 
     /// Ends a clean-up, and returns the launch that was waiting for it.
     pub(crate) fn tidied(&self, run: &RunName) -> Option<(Arc<Mailbox>, Launch)> {
-        let mut mailboxes = self.all();
+        let mut mailboxes = self.0.lock();
         if !mailboxes.get(run)?.is_tidying() {
             return None;
         }
@@ -272,7 +262,7 @@ impl Mailboxes {
 
     /// Creates a mailbox, unless the run has one.
     pub(crate) fn enter(&self, run: &RunName) -> Option<Arc<Mailbox>> {
-        let mut mailboxes = self.all();
+        let mut mailboxes = self.0.lock();
         if mailboxes.contains_key(run) {
             return None;
         }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::{
@@ -17,6 +17,7 @@ use mete_proto::convert::{
     At, Faults, read_resources, read_run_ref, read_status, write_resources, write_run_ref,
 };
 use mete_proto::types::v1::{Container, ContainerGroup, Inventory, Mount, TaskSpec};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tokio_stream::{Stream, StreamExt};
@@ -91,7 +92,7 @@ impl Leader {
     }
 
     pub(crate) fn truth(&self) -> MutexGuard<'_, Truth> {
-        self.0.lock().expect("no panic")
+        self.0.lock()
     }
 
     /// Commits a run: it is owed to the agent from now on.

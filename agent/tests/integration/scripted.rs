@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use mete_agent::kubelet::deviceplugin::device_plugin_server::{DevicePlugin, DevicePluginServer};
 use mete_agent::kubelet::deviceplugin::registration_client::RegistrationClient;
@@ -18,6 +18,7 @@ use mete_agent::kubelet::pluginregistration::registration_server::{
 use mete_agent::kubelet::pluginregistration::{
     InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse,
 };
+use parking_lot::Mutex;
 use tokio::net::UnixListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -114,12 +115,12 @@ impl Plugin {
     }
 
     pub(crate) fn allocates(&self, how: Allocates) {
-        *self.script.allocates.lock().expect("no panic") = how;
+        *self.script.allocates.lock() = how;
     }
 
     /// Every call for devices that it got: `allocate a b`, `start a b`.
     pub(crate) fn asked(&self) -> Vec<String> {
-        self.script.asked.lock().expect("no panic").clone()
+        self.script.asked.lock().clone()
     }
 
     /// Dies, with its connections.
@@ -150,7 +151,7 @@ struct Served(Arc<Script>);
 impl Served {
     fn note(&self, what: &str, ids: &[String]) {
         let line = format!("{what} {}", ids.join(" "));
-        self.0.asked.lock().expect("no panic").push(line);
+        self.0.asked.lock().push(line);
     }
 }
 
@@ -207,7 +208,7 @@ impl DevicePlugin for Served {
             .expect("one")
             .devices_ids;
         self.note("allocate", &ids);
-        let how = *self.0.allocates.lock().expect("no panic");
+        let how = *self.0.allocates.lock();
         match how {
             Allocates::Well => {}
             Allocates::Hangs => std::future::pending().await,
@@ -261,7 +262,7 @@ impl Found {
 
     /// Why it was refused; empty: it was not.
     pub(crate) fn told(&self) -> Option<String> {
-        self.0.told.lock().expect("no panic").clone()
+        self.0.told.lock().clone()
     }
 }
 
@@ -280,7 +281,7 @@ impl Registration for Asked {
         &self,
         request: Request<RegistrationStatus>,
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
-        *self.0.told.lock().expect("no panic") = Some(request.into_inner().error);
+        *self.0.told.lock() = Some(request.into_inner().error);
         Ok(Response::new(RegistrationStatusResponse {}))
     }
 }

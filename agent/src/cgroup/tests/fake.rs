@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::super::{CgroupFiles, Controller, Hierarchies, Home, Instruction, Names};
 
@@ -34,7 +36,7 @@ impl Fake {
         let fake = Self::default();
         let mut found = Hierarchies::default();
         {
-            let mut state = fake.state.lock().expect("no panic");
+            let mut state = fake.state.lock();
             for name in v1 {
                 let mount = PathBuf::from("/cg").join(name);
                 let controller = Controller::named(name).expect("a controller");
@@ -70,21 +72,21 @@ impl Fake {
     }
 
     pub(super) fn refuse(&self, file: &'static str) {
-        self.state.lock().expect("no panic").refused.insert(file);
+        self.state.lock().refused.insert(file);
     }
 
     pub(super) fn lose(&self, file: &'static str) {
-        self.state.lock().expect("no panic").lost.insert(file);
+        self.state.lock().lost.insert(file);
     }
 
     /// Sets a file as the kernel would, without a recorded write.
     pub(super) fn put(&self, path: &Path, content: &str) {
-        let mut state = self.state.lock().expect("no panic");
+        let mut state = self.state.lock();
         state.files.insert(path.to_owned(), content.to_owned());
     }
 
     pub(super) fn content(&self, path: &str) -> String {
-        let state = self.state.lock().expect("no panic");
+        let state = self.state.lock();
         state
             .files
             .get(Path::new(path))
@@ -94,15 +96,11 @@ impl Fake {
     }
 
     pub(super) fn exists(&self, path: &str) -> bool {
-        self.state
-            .lock()
-            .expect("no panic")
-            .directories
-            .contains(Path::new(path))
+        self.state.lock().directories.contains(Path::new(path))
     }
 
     pub(super) fn written(&self) -> Vec<PathBuf> {
-        let state = self.state.lock().expect("no panic");
+        let state = self.state.lock();
         state.writes.iter().map(|(path, _)| path.clone()).collect()
     }
 }
@@ -183,7 +181,7 @@ impl State {
 
 impl CgroupFiles for Fake {
     fn names(&self, path: &Path) -> io::Result<Names> {
-        let state = self.state.lock().expect("no panic");
+        let state = self.state.lock();
         let of = |child: &PathBuf| {
             let is_inside = child.parent() == Some(path);
             is_inside.then(|| child.file_name()?.to_str().map(str::to_owned))?
@@ -195,12 +193,12 @@ impl CgroupFiles for Fake {
     }
 
     fn device_program(&self, group: &Path) -> io::Result<Option<String>> {
-        let state = self.state.lock().expect("no panic");
+        let state = self.state.lock();
         Ok(state.bpf.get(group).cloned())
     }
 
     fn set_device_program(&self, group: &Path, name: &str, _: &[Instruction]) -> io::Result<()> {
-        let mut state = self.state.lock().expect("no panic");
+        let mut state = self.state.lock();
         if state.refused.contains("program") {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
@@ -209,7 +207,7 @@ impl CgroupFiles for Fake {
     }
 
     fn read(&self, path: &Path) -> io::Result<String> {
-        let state = self.state.lock().expect("no panic");
+        let state = self.state.lock();
         state
             .files
             .get(path)
@@ -218,7 +216,7 @@ impl CgroupFiles for Fake {
     }
 
     fn write(&self, path: &Path, value: &str) -> io::Result<()> {
-        let mut state = self.state.lock().expect("no panic");
+        let mut state = self.state.lock();
         let name = path
             .file_name()
             .and_then(|name| name.to_str())
@@ -249,7 +247,7 @@ impl CgroupFiles for Fake {
     }
 
     fn make_directory(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state.lock().expect("no panic");
+        let mut state = self.state.lock();
         if state.directories.contains(path) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -264,7 +262,7 @@ impl CgroupFiles for Fake {
     }
 
     fn remove_directory(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state.lock().expect("no panic");
+        let mut state = self.state.lock();
         if !state.directories.contains(path) {
             return Err(io::ErrorKind::NotFound.into());
         }

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_proto::node::v1::DeviceHealth;
+use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::client::Grpc;
@@ -16,7 +17,6 @@ use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
 use super::ledger::Key;
-use super::locked;
 use crate::device::{MAX_DEVICES, plugin};
 use crate::kubelet::dra::{
     Claim, ClaimsRequest, Health, PrepareResponse, Prepared, UnprepareResponse, WatchRequest,
@@ -86,7 +86,7 @@ impl Driver {
 
     /// The device's health, if there is an unexpired report.
     pub(super) fn health(&self, device: &str) -> Option<DeviceHealth> {
-        let reports = locked(&self.reports);
+        let reports = self.reports.lock();
         let (health, until) = reports.get(device)?;
         (Instant::now() < *until).then(|| health.clone())
     }
@@ -182,7 +182,7 @@ async fn connect(endpoint: &Path) -> Result<Grpc<Channel>, Status> {
 async fn watch(endpoint: PathBuf, service: &str, reports: Arc<Mutex<Reports>>) {
     loop {
         let end = listen(&endpoint, service, &reports).await;
-        locked(&reports).clear();
+        reports.lock().clear();
         tracing::debug!(endpoint = %endpoint.display(), ?end, "the device health stream ended");
         if end.is_err_and(|status| status.code() == Code::Unimplemented) {
             return;
@@ -200,7 +200,7 @@ async fn listen(endpoint: &Path, service: &str, reports: &Mutex<Reports>) -> Res
     let stream = client.server_streaming(request, path, ProstCodec::default());
     let mut stream = stream.await?.into_inner();
     while let Some(message) = stream.message().await? {
-        merge_reports(&mut locked(reports), message, Instant::now());
+        merge_reports(&mut reports.lock(), message, Instant::now());
     }
     Ok(())
 }
@@ -261,7 +261,7 @@ mod tests {
         };
         let devices = [("a", -1), ("b", i64::MAX)].map(report).to_vec();
         merge_reports(
-            &mut locked(&driver.reports),
+            &mut driver.reports.lock(),
             WatchResponse { devices },
             Instant::now(),
         );

@@ -13,10 +13,11 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_proto::node::v1::{DeviceHealth, DriverClaim};
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -47,11 +48,6 @@ struct Shared {
     registered: Mutex<Vec<Arc<Driver>>>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Plain values that are written whole.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Drivers {
     pub(super) fn new(cdi: Vec<PathBuf>) -> Self {
         Self(Arc::new(Shared {
@@ -73,7 +69,7 @@ impl Drivers {
                  others may stay prepared"
             ),
         }
-        *locked(&self.0.file) = Some(path);
+        *self.0.file.lock() = Some(path);
     }
 
     /// Marks claims as held by a run until it is released. Call it for adopted runs before
@@ -148,7 +144,7 @@ impl Drivers {
         let driver = Driver::follow(socket, info)?;
         tracing::info!(driver = info.name, "DRA driver registered");
         self.keep_only(|other| other != socket);
-        locked(&self.0.registered).push(Arc::new(driver));
+        self.0.registered.lock().push(Arc::new(driver));
         self.0
             .ledger
             .send_modify(|all| all.reset_backoff(&info.name));
@@ -157,12 +153,15 @@ impl Drivers {
 
     /// Forgets drivers whose sockets are gone.
     pub(super) fn keep_only(&self, is_there: impl Fn(&Path) -> bool) {
-        locked(&self.0.registered).retain(|driver| is_there(&driver.found_at));
+        self.0
+            .registered
+            .lock()
+            .retain(|driver| is_there(&driver.found_at));
     }
 
     /// The newest first.
     fn named(&self, name: &str) -> Vec<Arc<Driver>> {
-        let all = locked(&self.0.registered);
+        let all = self.0.registered.lock();
         let all = all.iter().rev();
         all.filter(|driver| driver.name == name).cloned().collect()
     }
@@ -250,7 +249,7 @@ impl Drivers {
     async fn save(&self) -> Result<(), String> {
         let shared = Arc::clone(&self.0);
         let written = spawn_blocking(move || {
-            let path = locked(&shared.file);
+            let path = shared.file.lock();
             let bytes = shared.ledger.borrow().to_wire().encode_to_vec();
             path.as_deref().map_or(Ok(()), |path| replace(path, &bytes))
         });
