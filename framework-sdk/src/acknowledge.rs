@@ -15,7 +15,6 @@ use mete_proto::types::v1::Verdict;
 use crate::calls::ask;
 use crate::core::{Backoff, Core, LinkState};
 use crate::error::{Error, Reason};
-use crate::util::locked;
 use crate::wire;
 
 /// A run, and up to which of its statuses it was handled.
@@ -26,7 +25,7 @@ const MAX_ITEMS: usize = 4_096;
 
 /// Records that `run` was handled up to `sequence`, and schedules the acknowledgement.
 pub(crate) fn acknowledge(core: &Arc<Core>, items: impl IntoIterator<Item = (RunId, u64)>) {
-    let mut queue = locked(&core.acknowledge);
+    let mut queue = core.acknowledge.lock();
     for (run, sequence) in items {
         queue.note(run, sequence);
     }
@@ -42,7 +41,7 @@ pub(crate) async fn flush(core: &Arc<Core>, longest: Duration) {
     let all = async {
         loop {
             let rung = core.acknowledged_all.notified();
-            if !locked(&core.acknowledge).sending {
+            if !core.acknowledge.lock().sending {
                 return;
             }
             rung.await;
@@ -148,14 +147,14 @@ async fn pause(core: &Core, pause: Duration) {
 }
 
 fn put_back(core: &Core, items: Vec<Item>) {
-    let mut queue = locked(&core.acknowledge);
+    let mut queue = core.acknowledge.lock();
     for (run, sequence) in items {
         queue.note(run, sequence);
     }
 }
 
 fn next_items(core: &Core) -> Option<Vec<Item>> {
-    let mut queue = locked(&core.acknowledge);
+    let mut queue = core.acknowledge.lock();
     let mut items = Vec::new();
     while items.len() < MAX_ITEMS {
         match queue.items.pop_first() {

@@ -4,10 +4,11 @@
 //! RPCs until it is open, if the master does not support it, and after it breaks.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use mete_proto::framework::v1 as fw;
 use mete_proto::framework::v1::{answer, call};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
@@ -15,7 +16,6 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use crate::client::FrameworkServiceClient;
-use crate::util::locked;
 
 const OUTGOING: usize = 512;
 
@@ -67,7 +67,7 @@ impl CallStream {
 
     /// Whether the stream takes a call of so many bytes.
     pub(crate) fn takes(&self, bytes: usize) -> bool {
-        bytes <= MAX_CALL_BYTES && !locked(&self.waiting).is_over
+        bytes <= MAX_CALL_BYTES && !self.waiting.lock().is_over
     }
 
     /// Sends a call and waits for its answer.
@@ -79,7 +79,7 @@ impl CallStream {
         let place = self.outgoing.reserve().await.map_err(|_| over())?;
         let (reply, answer) = oneshot::channel();
         let id = {
-            let mut waiting = locked(&self.waiting);
+            let mut waiting = self.waiting.lock();
             if waiting.is_over {
                 return Err(over());
             }
@@ -105,7 +105,7 @@ async fn hand_out(mut answers: Streaming<fw::Answer>, waiting: Arc<Mutex<Waiting
     loop {
         match answers.message().await {
             Ok(Some(fw::Answer { id, response })) => {
-                let reply = locked(&waiting).replies.remove(&id);
+                let reply = waiting.lock().replies.remove(&id);
                 // An answer of a newer release is none: who waits is told that it is lost.
                 if let (Some(reply), Some(response)) = (reply, response) {
                     // Whoever asked may have given up.
@@ -119,7 +119,7 @@ async fn hand_out(mut answers: Streaming<fw::Answer>, waiting: Arc<Mutex<Waiting
             }
         }
     }
-    let mut waiting = locked(&waiting);
+    let mut waiting = waiting.lock();
     waiting.is_over = true;
     waiting.replies.clear();
 }

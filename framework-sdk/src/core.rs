@@ -3,10 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mete_model::RolePath;
+use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt as _;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tonic::transport::Channel;
@@ -18,7 +19,6 @@ use crate::error::{Error, Reason, Result};
 use crate::event_queue::EventQueue;
 use crate::offer_queue::OfferQueue;
 use crate::outbox::{AcknowledgeQueue, DemandQueue};
-use crate::util::locked;
 use crate::view::View;
 
 /// Unanswered calls at most; the master refuses from 1 024 on.
@@ -168,11 +168,11 @@ impl Core {
     }
 
     pub(crate) fn view(&self) -> MutexGuard<'_, View> {
-        locked(&self.view)
+        self.view.lock()
     }
 
     pub(crate) fn numbers(&self) -> MutexGuard<'_, CallNumbers> {
-        locked(&self.numbers)
+        self.numbers.lock()
     }
 
     /// The call has its answer, or will never be sent again.
@@ -288,7 +288,7 @@ impl Core {
 
     /// A call over this link was told to go elsewhere.
     pub(crate) fn redirect(&self, generation: u64, leader: Option<String>) {
-        *locked(&self.redirect) = Some((generation, leader));
+        *self.redirect.lock() = Some((generation, leader));
         self.redirect_bell.notify_one();
     }
 
@@ -301,7 +301,7 @@ impl Core {
     }
 
     pub(crate) fn take_redirect(&self, generation: u64) -> Option<Option<String>> {
-        let mut slot = locked(&self.redirect);
+        let mut slot = self.redirect.lock();
         match slot.take() {
             Some((of, leader)) if of == generation => Some(leader),
             Some(_) | None => None,

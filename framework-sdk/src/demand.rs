@@ -16,7 +16,6 @@ use crate::calls::ask;
 use crate::core::Core;
 use crate::error::{Error, Result};
 use crate::outbox::{Change, Part};
-use crate::util::locked;
 
 /// Parts merged into one update stay below this, far from the largest message.
 const MERGED_BYTES: usize = 512 << 10;
@@ -28,7 +27,7 @@ const VERSION_TRIES: u32 = 5;
 pub(crate) async fn declare(core: &Arc<Core>, change: Change) -> Result<()> {
     let (done, heard) = oneshot::channel();
     {
-        let mut queue = locked(&core.demand);
+        let mut queue = core.demand.lock();
         queue.parts.push_back(Part { change, done });
         if !queue.sending {
             queue.sending = true;
@@ -59,7 +58,7 @@ async fn send_all(core: Arc<Core>) {
 
 /// The parts of the next update; `None` ends the sending.
 fn next_parts(core: &Core) -> Option<Vec<Part>> {
-    let mut queue = locked(&core.demand);
+    let mut queue = core.demand.lock();
     let mut parts = Vec::new();
     let mut bytes = 0;
     // Whoever gave up before their change was sent has taken it back: none pile up meanwhile.

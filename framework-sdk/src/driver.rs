@@ -156,7 +156,7 @@ impl Driver {
 
         let (identity, connected) = self.snapshot(&mut stream).await?;
         self.identity = Some(identity.clone());
-        *crate::util::locked(&self.core.identity) = Some(identity.clone());
+        *self.core.identity.lock() = Some(identity.clone());
         self.generation += 1;
         self.backoff.reset();
         self.redirects = 0;
@@ -185,7 +185,7 @@ impl Driver {
 
     fn subscribe_request(&self) -> fw::SubscribeRequest {
         let config = &self.core.config;
-        let roles = crate::util::locked(&self.core.roles).clone();
+        let roles = self.core.roles.lock().clone();
         let (suppressed_roles, resume_revision) = {
             let view = self.core.view();
             (view.suppressed.clone(), view.resume_revision())

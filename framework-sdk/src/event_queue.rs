@@ -5,8 +5,8 @@
 //! most the bound, the status updates of one snapshot and one connection event.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 
 use crate::event::Event;
@@ -42,12 +42,8 @@ impl EventQueue {
         }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn push(&self, event: Event) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         if waiting.deaf {
             return;
         }
@@ -65,7 +61,7 @@ impl EventQueue {
     }
 
     pub(crate) fn pop(&self) -> Option<Event> {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         let event = waiting.events.pop_front();
         let opened = matches!(event, Some(Event::Connected(_)));
         waiting.openings -= usize::from(opened);
@@ -76,7 +72,7 @@ impl EventQueue {
     /// The updates at its head, `most` at the most.
     pub(crate) fn pop_updates(&self, most: usize) -> Vec<TaskUpdate> {
         let mut updates = Vec::new();
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         while updates.len() < most && matches!(waiting.events.front(), Some(Event::Update(_))) {
             if let Some(Event::Update(update)) = waiting.events.pop_front() {
                 updates.push(update);
@@ -89,7 +85,7 @@ impl EventQueue {
     /// Whether a `Connected` event is still queued. Offers wait for it, since a framework without
     /// the snapshot might launch a task that already runs.
     pub(crate) fn has_opening(&self) -> bool {
-        self.waiting().openings > 0
+        self.waiting.lock().openings > 0
     }
 
     fn tell_room(&self, waiting: MutexGuard<'_, Waiting>) {
@@ -101,7 +97,7 @@ impl EventQueue {
     }
 
     pub(crate) fn has_room(&self) -> bool {
-        self.waiting().events.len() < MAX_WAITING
+        self.waiting.lock().events.len() < MAX_WAITING
     }
 
     /// Waits until there is room. Nothing is lost when it is dropped.
@@ -113,7 +109,7 @@ impl EventQueue {
 
     /// Drops everything, now and later: nobody listens any more.
     pub(crate) fn close(&self) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         waiting.deaf = true;
         waiting.events.clear();
         waiting.openings = 0;

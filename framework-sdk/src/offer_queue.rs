@@ -2,9 +2,9 @@
 //! event queue so that a backlog of status updates cannot make offers stale.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Mutex, PoisonError};
 
 use mete_model::OfferId;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -28,12 +28,8 @@ impl OfferQueue {
         }
     }
 
-    fn waiting(&self) -> std::sync::MutexGuard<'_, VecDeque<Offer>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn push(&self, offers: Vec<Offer>) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         waiting.extend(offers);
         let excess = waiting.len().saturating_sub(MAX_WAITING);
         waiting.drain(..excess);
@@ -44,18 +40,18 @@ impl OfferQueue {
 
     pub(crate) fn rescind(&self, ids: &[OfferId]) {
         let ids: std::collections::HashSet<OfferId> = ids.iter().copied().collect();
-        self.waiting().retain(|offer| !ids.contains(&offer.id));
+        self.waiting.lock().retain(|offer| !ids.contains(&offer.id));
     }
 
     pub(crate) fn clear(&self) {
-        self.waiting().clear();
+        self.waiting.lock().clear();
     }
 
     /// Takes all valid offers. A bundle that spans several events stays queued until it is
     /// complete.
     pub(crate) fn take(&self) -> Vec<Offer> {
         let now = Instant::now();
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         let mut here: HashMap<OfferId, u32> = HashMap::new();
         for offer in waiting.iter() {
             if let Some(bundle) = offer.bundle {

@@ -27,7 +27,6 @@ use crate::node::{LogOptions, Logs, NodeClient};
 use crate::outbox::Change;
 use crate::store::Store;
 use crate::task::{ClaimInfo, RunInfo};
-use crate::util::locked;
 use crate::wire;
 
 /// Tasks of one claim, those launched included: the master takes no more.
@@ -90,7 +89,7 @@ impl Session {
     }
 
     fn identity(&self) -> Option<crate::core::Identity> {
-        locked(&self.core.identity).clone()
+        self.core.identity.lock().clone()
     }
 
     /// The framework's name.
@@ -160,7 +159,7 @@ impl Session {
         claims: impl IntoIterator<Item = (&'a str, Claim)>,
     ) -> Result<()> {
         let upsert = {
-            let roles = locked(&self.core.roles);
+            let roles = self.core.roles.lock();
             let built: Result<Vec<_>> = claims
                 .into_iter()
                 .map(|(id, claim)| claim.build(id, &roles))
@@ -286,7 +285,10 @@ impl Session {
             roles: roles.iter().map(|role| (*role).to_owned()).collect(),
         };
         ask(&self.core, request).await?;
-        let all: Vec<String> = locked(&self.core.roles)
+        let all: Vec<String> = self
+            .core
+            .roles
+            .lock()
             .iter()
             .map(ToString::to_string)
             .collect();
@@ -528,7 +530,7 @@ impl Session {
             service_address: config.service_address.clone(),
         };
         ask(&self.core, request).await?;
-        *locked(&self.core.roles) = checked;
+        *self.core.roles.lock() = checked;
         Ok(())
     }
 

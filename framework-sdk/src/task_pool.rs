@@ -93,6 +93,7 @@ struct Shared {
 /// A handle for changing and inspecting a pool from any async task.
 #[derive(Clone, Debug, Default)]
 pub struct PoolHandle {
+    /// The standard mutex keeps this public type `UnwindSafe`, which parking_lot's is not.
     shared: Arc<Mutex<Shared>>,
 }
 

@@ -1,11 +1,12 @@
 //! The state that the event loop shares with the gRPC services: the locked queue and the channel
 //! that carries commands to the loop.
 
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{RunId, Session};
+use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::input::Input;
@@ -88,13 +89,13 @@ impl Shared {
         (Arc::new(shared), receiver)
     }
 
-    // A panic in a closure ends the loop, and with it the process; readers may go on until then.
+    // A panic in `change` ends the event loop and then the process; reads continue until then.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Queue) -> T) -> T {
-        change(&mut self.queue.write().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.queue.write())
     }
 
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Queue) -> T) -> T {
-        read(&self.queue.read().unwrap_or_else(PoisonError::into_inner))
+        read(&self.queue.read())
     }
 
     pub(crate) fn ready(&self, framework: String) {

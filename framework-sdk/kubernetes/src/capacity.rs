@@ -7,16 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::hash::BuildHasher as _;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mete_sdk::model::container::RUNTIME;
 use mete_sdk::model::resources::Shortage;
 use mete_sdk::model::{AgentId, ClassPath, DeviceShare, Miss, OfferId, fit_on};
 use mete_sdk::{FreeAgent, FreeView, Offer, Resources, RunId, RunInfo, Shape, Spot};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-
-use crate::util::locked;
 
 /// An older view says nothing about which agents are alive.
 const MAX_AGE: Duration = Duration::from_secs(30);
@@ -364,18 +363,20 @@ pub(crate) struct CapacityView {
 
 impl CapacityView {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Capacity> {
-        locked(&self.capacity)
+        self.capacity.lock()
     }
 
     /// Applies the master's view. Returns whether a node came or went.
     pub(crate) fn update(&self, view: &FreeView) -> bool {
         let has_other_nodes = self.lock().seen(view.agents());
-        *locked(&self.refreshed) = Some(Instant::now());
+        *self.refreshed.lock() = Some(Instant::now());
         has_other_nodes
     }
 
     pub(crate) fn is_fresh(&self) -> bool {
-        locked(&self.refreshed).is_some_and(|at| at.elapsed() < MAX_AGE)
+        self.refreshed
+            .lock()
+            .is_some_and(|at| at.elapsed() < MAX_AGE)
     }
 
     pub(crate) fn request_refresh(&self) {

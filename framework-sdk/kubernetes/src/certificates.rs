@@ -5,7 +5,6 @@
 //! next one is issued.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::ByteString;
@@ -16,12 +15,12 @@ use k8s_openapi::api::core::v1::{Node, Pod, PodCertificateProjection, ServiceAcc
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Resource as _, ResourceExt as _};
+use parking_lot::Mutex;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 
 use crate::pod::fields::{namespace_and_name, node_of};
 use crate::pod::{Credential, algorithm_of, certificates_of};
 use crate::shared::Shared;
-use crate::util::locked;
 
 /// Backoff after a signer has denied a request.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(300);
@@ -76,7 +75,7 @@ impl Issuer {
         let mut all = Vec::new();
         for (index, wanted) in certificates_of(pod).into_iter().enumerate() {
             let key = (pod.uid().unwrap_or_default(), index);
-            let known = locked(&self.0).get(&key).cloned();
+            let known = self.0.lock().get(&key).cloned();
             let mut one = known.unwrap_or_default();
             if let Err(why) = advance(shared, pod, wanted, &mut one).await {
                 let why = format!(
@@ -86,13 +85,13 @@ impl Issuer {
                 shared.publish_event(pod, ("FailedCertificate", &why), true);
             }
             all.extend(one.issued.clone().map(|(it, _)| (wanted.clone(), it)));
-            locked(&self.0).insert(key, one);
+            self.0.lock().insert(key, one);
         }
         all
     }
 
     pub(crate) fn forget(&self, uid: &str) {
-        locked(&self.0).retain(|(pod, _), _| pod != uid);
+        self.0.lock().retain(|(pod, _), _| pod != uid);
     }
 }
 

@@ -2,7 +2,6 @@
 //! evicts the pods of a node whose Lease expires.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
@@ -11,10 +10,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client};
+use parking_lot::Mutex;
 use serde::Deserialize as _;
 use serde_json::json;
 
-use crate::util::{MANAGER, hash, locked};
+use crate::util::{MANAGER, hash};
 
 /// Renewal interval. A Lease lasts four times as long.
 pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(10);
@@ -74,25 +74,26 @@ pub(crate) struct Leases(Mutex<BTreeMap<String, Lease>>);
 impl Leases {
     /// See [`Lease::mark_alive`].
     pub(crate) fn mark_alive(&self, node: &str, uid: &str) -> bool {
-        locked(&self.0)
+        self.0
+            .lock()
             .entry(node.to_owned())
             .or_default()
             .mark_alive(uid)
     }
 
     pub(crate) fn remove(&self, node: &str) {
-        locked(&self.0).remove(node);
+        self.0.lock().remove(node);
     }
 
     /// Renews the Leases that are due, forever.
     pub(crate) async fn run(&self, client: &Client) {
         let begun = Instant::now();
         loop {
-            let due = due(&locked(&self.0), (begun, Instant::now()));
+            let due = due(&self.0.lock(), (begun, Instant::now()));
             let renewed = due.into_iter().map(|(name, lease)| async move {
                 match renew(client, &name, &lease).await {
                     Ok(written) => {
-                        if let Some(lease) = locked(&self.0).get_mut(&name) {
+                        if let Some(lease) = self.0.lock().get_mut(&name) {
                             lease.renewed = Some(Instant::now());
                             lease.is_told = false;
                             lease.was_gone |=

@@ -3,14 +3,13 @@
 //! A relist replaces the cache only once it is complete, so a pod is never missing by mistake.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher::Event;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-
-use crate::util::locked;
 
 /// Pods by their UID.
 type Pods = BTreeMap<String, Arc<Pod>>;
@@ -107,7 +106,7 @@ pub(crate) struct PodStore {
 
 impl PodStore {
     pub(crate) fn lock(&self) -> MutexGuard<'_, PodCache> {
-        locked(&self.cache)
+        self.cache.lock()
     }
 
     pub(crate) fn get(&self, uid: &str) -> Option<Arc<Pod>> {
@@ -127,13 +126,13 @@ impl PodStore {
 
     /// Queues a pod after a delay, unless such a delay is already running for it.
     pub(crate) fn requeue_in(self: &Arc<Self>, uid: &str, delay: Duration) {
-        if !locked(&self.delayed).insert(uid.to_owned()) {
+        if !self.delayed.lock().insert(uid.to_owned()) {
             return;
         }
         let (pods, uid) = (Arc::clone(self), uid.to_owned());
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
-            locked(&pods.delayed).remove(&uid);
+            pods.delayed.lock().remove(&uid);
             pods.requeue(uid);
         });
     }

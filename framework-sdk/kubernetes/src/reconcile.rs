@@ -5,12 +5,13 @@
 //! killed. A pod is reconciled whenever it or its run changes, and again after an error.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::DeleteParams;
 use mete_sdk::{RunId, RunInfo, TaskUpdate};
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::bind::{NAMESPACE, POD, commit, release, show_grant};
@@ -21,7 +22,7 @@ use crate::resize::Resizer;
 use crate::shared::Shared;
 use crate::status_writer::{StatusWriter, write};
 use crate::supply::Supplier;
-use crate::util::{delete_params, locked};
+use crate::util::delete_params;
 use crate::{reboot, work_queue};
 
 /// Interval between scans for orphaned runs and for supplies that need a refresh.
@@ -207,11 +208,11 @@ impl Reconciler {
         let shared = &self.shared;
         let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
         // The time runs since it was asked first; a later deletion may shorten it.
-        let before = locked(&self.kills).get(&info.run).copied();
+        let before = self.kills.lock().get(&info.run).copied();
         if before.is_some_and(|before| before <= grace) {
             return Ok(());
         }
-        locked(&self.kills).insert(info.run.clone(), grace);
+        self.kills.lock().insert(info.run.clone(), grace);
         let grace = Duration::from_secs(u64::try_from(grace).unwrap_or(0));
         shared.publish_event(pod, ("Killing", "Stopping the pod's containers"), false);
         let run = std::slice::from_ref(&info.run);
@@ -220,7 +221,7 @@ impl Reconciler {
             .kill(run, Some(grace), "its pod is deleted")
             .await;
         killed.map(drop).map_err(|error| {
-            locked(&self.kills).remove(&info.run);
+            self.kills.lock().remove(&info.run);
             error.to_string()
         })
     }
@@ -235,7 +236,7 @@ impl Reconciler {
             None => commit(shared, pod, node).await.map(drop),
         };
         let Err(why) = granted else {
-            locked(&self.refused).remove(uid);
+            self.refused.lock().remove(uid);
             return Ok(());
         };
         let code = why.split(':').next().unwrap_or_default();
@@ -269,7 +270,7 @@ impl Reconciler {
 
     /// How long a pod's admission has been failing, counted from the first call.
     fn refused_for(&self, uid: &str) -> Duration {
-        let mut refused = locked(&self.refused);
+        let mut refused = self.refused.lock();
         let since = refused.entry(uid.to_owned()).or_insert_with(Instant::now);
         since.elapsed()
     }
@@ -280,8 +281,8 @@ impl Reconciler {
         self.status.forget(uid);
         self.supplier.forget(uid);
         self.resizer.forget(uid);
-        locked(&self.refused).remove(uid);
-        locked(&self.kills).retain(|run, _| run.task.as_str() != uid);
+        self.refused.lock().remove(uid);
+        self.kills.lock().retain(|run, _| run.task.as_str() != uid);
     }
 }
 

@@ -2,19 +2,18 @@
 //! cores have finished.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use mete_sdk::model::{Bytes, CpuSet, GroupSize, Local, Miss, Size, fit_on};
 use mete_sdk::node::groups::size_of;
 use mete_sdk::{Code, Resources, RunId, RunInfo, Shape, TaskPhase};
+use parking_lot::Mutex;
 
 use crate::capacity::{NodeCapacity, Obstacle};
 use crate::pod::fields::node_of;
 use crate::pod::{ResizeState, TargetSize, wanted};
 use crate::shared::Shared;
-use crate::util::locked;
 
 /// Timeout for the master's answer. The pod's status waits meanwhile.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,7 +45,9 @@ impl Resizer {
         let (shape, grant) = (&wanted.shape, &info.resources);
         let is_granted = (shape.cores, shape.cpu, shape.memory)
             == (grant.cores.len(), grant.shared_cpu(), grant.memory);
-        let asked = locked(&self.sizes)
+        let asked = self
+            .sizes
+            .lock()
             .get(&info.run)
             .map(|last| *last == wanted.group);
         let has_it = wanted.group == now && group.resize_fault.is_empty() && asked != Some(false);
@@ -97,13 +98,13 @@ impl Resizer {
             restart: wanted.restart,
         };
         // Without an answer it may be committed all the same.
-        locked(&self.sizes).remove(&info.run);
+        self.sizes.lock().remove(&info.run);
         let answer =
             tokio::time::timeout(CALL_TIMEOUT, shared.session.resize(&info.run, &size)).await;
         shared.capacity.request_refresh();
         match answer {
             Ok(Ok(())) => {
-                locked(&self.sizes).insert(info.run.clone(), size.group);
+                self.sizes.lock().insert(info.run.clone(), size.group);
                 Ok(())
             }
             Ok(Err(error)) if error.code() == Some(Code::Invalid) => {
@@ -118,7 +119,7 @@ impl Resizer {
     }
 
     pub(crate) fn forget(&self, uid: &str) {
-        locked(&self.sizes).retain(|run, _| run.task.as_str() != uid);
+        self.sizes.lock().retain(|run, _| run.task.as_str() != uid);
     }
 }
 

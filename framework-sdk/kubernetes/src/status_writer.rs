@@ -4,13 +4,14 @@
 //! acknowledged only after it is written.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::api::{Patch, PatchParams};
 use mete_sdk::node::groups::GroupState;
 use mete_sdk::{AgentCondition, Code, RunId, TaskUpdate};
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 use crate::dra;
@@ -18,7 +19,6 @@ use crate::pod::fields::{is_over, namespace_and_name, node_of};
 use crate::pod::{Missing, NodeFacts, ResizeState, StatusInputs, events_of, status_of};
 use crate::pod_cache::PodStore;
 use crate::shared::Shared;
-use crate::util::locked;
 
 /// For an agent to say how the containers of a group have ended.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -112,7 +112,7 @@ impl StatusWriter {
     /// Whether a pod's changes may wait longer. The first call schedules the write, up to five
     /// batch windows ahead when many pods are waiting.
     fn is_deferred(&self, pods: &Arc<PodStore>, uid: &str) -> bool {
-        let mut deferred = locked(&self.deferred);
+        let mut deferred = self.deferred.lock();
         if let Some(until) = deferred.get(uid) {
             return Instant::now() < *until;
         }
@@ -127,7 +127,7 @@ impl StatusWriter {
     }
 
     pub(crate) fn forget(&self, uid: &str) {
-        locked(&self.deferred).remove(uid);
+        self.deferred.lock().remove(uid);
     }
 }
 

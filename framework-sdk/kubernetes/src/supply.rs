@@ -6,20 +6,19 @@
 //! last content of one that is missing.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use kube::Client;
 use mete_sdk::node::groups::Supplies;
 use mete_sdk::{RunId, RunInfo};
+use parking_lot::Mutex;
 
 use crate::certificates::Issuer;
 use crate::dra;
 use crate::pod::fields::node_of;
 use crate::pod::{AUTHORITY, Gatherer, Missing, Token, TokenWanted, supplies_of, wants_of};
 use crate::shared::Shared;
-use crate::util::locked;
 
 /// Refresh interval of ConfigMaps and Secrets.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
@@ -122,7 +121,7 @@ impl Supplier {
         }
         let now = Instant::now();
         let (mut tokens, mut claims) = (BTreeMap::new(), None);
-        if let Some(sent) = locked(&self.sent).get(uid)
+        if let Some(sent) = self.sent.lock().get(uid)
             && sent.run == info.run
         {
             let is_same = sent.asked == asked(pod);
@@ -138,17 +137,19 @@ impl Supplier {
         if let Some(missing) = &missing {
             warn(shared, pod, missing);
             if !group.takes_partial_supplies {
-                locked(&self.lacking).insert(uid.to_owned(), missing.clone());
+                self.lacking.lock().insert(uid.to_owned(), missing.clone());
                 return Err(missing.why.clone());
             }
         }
-        locked(&self.lacking).remove(uid);
+        self.lacking.lock().remove(uid);
         supplies.claims = match claims {
             // They are the same for a whole run.
             Some(claims) => claims,
             None => Box::pin(dra::for_drivers(shared, pod)).await?,
         };
-        let is_known = locked(&self.sent)
+        let is_known = self
+            .sent
+            .lock()
             .get(uid)
             .is_some_and(|sent| sent.run == info.run && sent.supplies == supplies);
         if !is_known {
@@ -179,7 +180,7 @@ impl Supplier {
             tokens: objects.tokens,
             asked: asked(pod),
         };
-        locked(&self.sent).insert(uid.to_owned(), sent);
+        self.sent.lock().insert(uid.to_owned(), sent);
         // The caller retries with backoff.
         failure.map_or(Ok(()), Err)
     }
@@ -187,19 +188,19 @@ impl Supplier {
     /// The pods whose supplies need a refresh.
     pub(crate) fn due(&self) -> Vec<String> {
         let now = Instant::now();
-        let sent = locked(&self.sent);
+        let sent = self.sent.lock();
         let due = sent.iter().filter(|(_, sent)| sent.again <= now);
         due.map(|(uid, _)| uid.clone()).collect()
     }
 
     pub(crate) fn lacks(&self, uid: &str) -> Option<Missing> {
-        locked(&self.lacking).get(uid).cloned()
+        self.lacking.lock().get(uid).cloned()
     }
 
     pub(crate) fn forget(&self, uid: &str) {
         self.certificates.forget(uid);
-        locked(&self.sent).remove(uid);
-        locked(&self.lacking).remove(uid);
+        self.sent.lock().remove(uid);
+        self.lacking.lock().remove(uid);
     }
 }
 

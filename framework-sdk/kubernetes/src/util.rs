@@ -1,17 +1,11 @@
-//! Small helpers for locks, pacing, hashing and API calls.
+//! Small helpers for pacing, hashing and API calls.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kube::api::{DeleteParams, Preconditions};
 
 /// The field manager for server-side apply.
 pub(crate) const MANAGER: &str = "mete";
-
-/// Locks a mutex and ignores poisoning: a panic ends only the work on one pod.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Pauses after a pass over all pods or nodes that lasted `took`: at least `least`, and in a large
 /// cluster long enough that such passes use 2% of a core.

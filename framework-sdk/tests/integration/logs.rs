@@ -2,13 +2,13 @@
 //! support.
 
 use std::sync::Arc;
-use std::sync::Mutex;
 
 use mete_proto::node::v1 as pb;
 use mete_proto::node::v1::node_service_server::{NodeService, NodeServiceServer};
 use mete_sdk::client::TcpDial;
 use mete_sdk::error::Error;
 use mete_sdk::node::{Exec, LogChunk, LogOptions, NodeClient};
+use parking_lot::Mutex;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -53,11 +53,8 @@ impl NodeService for Agent {
         &self,
         request: Request<pb::LogsRequest>,
     ) -> Result<Response<Self::LogsStream>, Status> {
-        self.requests
-            .lock()
-            .expect("not poisoned")
-            .push(request.into_inner());
-        let answer = self.answers.lock().expect("not poisoned").remove(0)?;
+        self.requests.lock().push(request.into_inner());
+        let answer = self.answers.lock().remove(0)?;
         Ok(Response::new(tokio_stream::iter(answer)))
     }
 
@@ -146,7 +143,7 @@ async fn a_broken_log_goes_on_where_it_stopped_and_ends_with_a_reason() {
     }
     assert_eq!(heard, ["one", "two", "finished, exit 0"]);
 
-    let requests = agent.requests.lock().expect("not poisoned");
+    let requests = agent.requests.lock();
     let asked: Vec<(&[u8], Option<u64>)> = requests
         .iter()
         .map(|request| (request.resume.as_ref(), request.tail_lines))
@@ -163,7 +160,7 @@ async fn a_run_that_the_agent_does_not_have_is_refused_at_once() {
     let refused = logs.next().await.expect_err("refused");
     assert!(matches!(refused, Error::Refused(_)), "{refused:?}");
     assert!(logs.next().await.expect("over").is_none());
-    assert_eq!(agent.requests.lock().expect("not poisoned").len(), 1);
+    assert_eq!(agent.requests.lock().len(), 1);
 }
 
 #[tokio::test]

@@ -2,10 +2,10 @@
 //! cache.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::util::locked;
+use parking_lot::Mutex;
 
 /// Maximum age of a cached result.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ impl<T: Clone> SingleFlight<T> {
 
     fn of(&self, namespace: &str) -> Last<T> {
         let is_old = |last: &Option<(Instant, T)>| last.iter().all(|it| it.0.elapsed() > MAX_AGE);
-        let mut all = locked(&self.0);
+        let mut all = self.0.lock();
         all.retain(|_, it| Arc::strong_count(it) > 1 || !it.try_lock().is_ok_and(|it| is_old(&it)));
         Arc::clone(all.entry(namespace.to_owned()).or_default())
     }

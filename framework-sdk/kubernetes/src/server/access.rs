@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper::Method;
@@ -12,6 +12,7 @@ use k8s_openapi::api::authorization::v1::{
 };
 use kube::api::PostParams;
 use kube::{Api, Client};
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::ring;
@@ -186,7 +187,7 @@ impl Access {
 
     async fn ask(&self, client: &Client, question: Question, node: &str) -> Result<bool, String> {
         let remembered = {
-            let answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+            let answers = self.answers.lock();
             answers.get(&question).copied()
         };
         if let Some((is_allowed, until)) = remembered
@@ -216,7 +217,7 @@ impl Access {
         let answer = answer.map_err(|error| format!("SubjectAccessReview failed: {error}"))?;
         let is_allowed = answer.status.is_some_and(|status| status.allowed);
         let time = if is_allowed { CACHE_TTL.0 } else { CACHE_TTL.1 };
-        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answers = self.answers.lock();
         if answers.len() >= MAX_CACHED {
             answers.clear();
         }

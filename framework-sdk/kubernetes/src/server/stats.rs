@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use hyper::StatusCode;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use mete_sdk::node::groups::{GroupUse, ResourceUse, RunRef, UsageResponse};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::{Answer, Refusal, Server, whole};
@@ -19,7 +20,7 @@ pub(super) struct Samples(Mutex<BTreeMap<String, (u64, u64)>>);
 impl Samples {
     /// Nanocores used since the previous sample; 0 for the first.
     fn rate(&self, of: String, at_ms: u64, cpu_ns: u64) -> u64 {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let (before_ms, before_ns) = all.insert(of, (at_ms, cpu_ns)).unwrap_or((at_ms, cpu_ns));
         let used = cpu_ns.saturating_sub(before_ns).saturating_mul(1000);
         used.checked_div(at_ms.saturating_sub(before_ms))
@@ -28,7 +29,7 @@ impl Samples {
 
     /// Drops the samples that were not updated at `at_ms`.
     fn keep(&self, at_ms: u64) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, (seen_ms, _)| *seen_ms == at_ms);
     }
 }

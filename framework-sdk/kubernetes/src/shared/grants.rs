@@ -1,14 +1,14 @@
 //! Tracks binds in progress: a lock per pod, the chosen nodes, and the grants in flight.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use mete_sdk::{Reason, RunId};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::util::{hash, locked};
+use crate::util::hash;
 
 /// Pods share this many locks.
 const LOCKS: usize = 256;
@@ -47,38 +47,38 @@ impl Grants {
     }
 
     pub(crate) fn begin_binding(&self, uid: &str, node: &str) {
-        locked(&self.binding).insert(uid.to_owned(), node.to_owned());
+        self.binding.lock().insert(uid.to_owned(), node.to_owned());
     }
 
     pub(crate) fn end_binding(&self, uid: &str) {
-        locked(&self.binding).remove(uid);
+        self.binding.lock().remove(uid);
     }
 
     pub(crate) fn binding(&self) -> BTreeMap<String, String> {
-        locked(&self.binding).clone()
+        self.binding.lock().clone()
     }
 
     pub(crate) fn binding_count(&self) -> usize {
-        locked(&self.binding).len()
+        self.binding.lock().len()
     }
 
     /// Registers a grant as in flight, and returns when to send it.
     pub(crate) fn begin(&self, run: &RunId) -> Instant {
-        locked(&self.in_flight).insert(run.clone(), watch::Sender::new(None));
-        departure(&mut locked(&self.departure), Instant::now())
+        self.in_flight
+            .lock()
+            .insert(run.clone(), watch::Sender::new(None));
+        departure(&mut self.departure.lock(), Instant::now())
     }
 
     pub(crate) fn finish(&self, run: &RunId, verdict: Result<(), Reason>) {
-        if let Some(waiters) = locked(&self.in_flight).remove(run) {
+        if let Some(waiters) = self.in_flight.lock().remove(run) {
             waiters.send_replace(Some(verdict));
         }
     }
 
     /// Subscribes to the verdict on a grant in flight.
     pub(crate) fn in_flight(&self, run: &RunId) -> Option<watch::Receiver<Verdict>> {
-        locked(&self.in_flight)
-            .get(run)
-            .map(watch::Sender::subscribe)
+        self.in_flight.lock().get(run).map(watch::Sender::subscribe)
     }
 }
 

@@ -1,13 +1,12 @@
 //! The virtual nodes that belong to this framework, and what is known about them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 
 use mete_sdk::model::ClassPath;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::pod::NodeFacts;
-use crate::util::locked;
 
 #[derive(Debug, Default)]
 pub(crate) struct OwnNodes {
@@ -21,36 +20,36 @@ pub(crate) struct OwnNodes {
 
 impl OwnNodes {
     pub(crate) fn contains(&self, node: &str) -> bool {
-        locked(&self.names).contains(node)
+        self.names.lock().contains(node)
     }
 
     pub(crate) fn names(&self) -> BTreeSet<String> {
-        locked(&self.names).clone()
+        self.names.lock().clone()
     }
 
     pub(crate) fn insert(&self, node: &str) {
-        locked(&self.names).insert(node.to_owned());
+        self.names.lock().insert(node.to_owned());
     }
 
     pub(crate) fn remove(&self, node: &str) {
-        locked(&self.names).remove(node);
+        self.names.lock().remove(node);
     }
 
     pub(crate) fn facts(&self, node: &str) -> Option<NodeFacts> {
-        locked(&self.facts).get(node).cloned()
+        self.facts.lock().get(node).cloned()
     }
 
     pub(crate) fn set_facts(&self, facts: NodeFacts) {
-        locked(&self.facts).insert(facts.name.clone(), facts);
+        self.facts.lock().insert(facts.name.clone(), facts);
     }
 
     /// Records an advertised resource, and returns whether it is new.
     pub(crate) fn advertise(&self, class: ClassPath) -> bool {
-        locked(&self.advertised).insert(class)
+        self.advertised.lock().insert(class)
     }
 
     pub(super) fn advertises(&self, class: &ClassPath) -> bool {
-        locked(&self.advertised).contains(class)
+        self.advertised.lock().contains(class)
     }
 
     /// Wakes the node controller.

@@ -2,14 +2,14 @@
 //! ones.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
 use mete_sdk::Claim;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::placement::{Rules, anti_affinity_terms};
-use crate::util::locked;
 
 /// What a pod asks for. Pods with the same `id` share a claim.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl Requests {
         is_cacheable: impl Fn(&Pod) -> bool,
     ) -> BTreeMap<String, (Arc<Request>, Vec<&'a str>)> {
         let terms = (!waiting.is_empty()).then(|| anti_affinity_terms(pods));
-        let mut cache = locked(&self.cache);
+        let mut cache = self.cache.lock();
         let mut before = std::mem::take(&mut cache.requests);
         if let Some(terms) = terms.filter(|terms| *terms != cache.terms) {
             cache.terms = terms;
@@ -74,12 +74,12 @@ impl Requests {
 
     /// Calls `read` with the anti-affinity terms of the last pass.
     pub(crate) fn with_terms<T>(&self, read: impl FnOnce(&[PodAffinityTerm]) -> T) -> T {
-        read(&locked(&self.cache).terms)
+        read(&self.cache.lock().terms)
     }
 
     /// Has every pod's request computed again.
     pub(crate) fn invalidate(&self) {
-        locked(&self.cache).requests.clear();
+        self.cache.lock().requests.clear();
         self.notify();
     }
 

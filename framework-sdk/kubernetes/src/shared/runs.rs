@@ -4,14 +4,12 @@
 //! released runs are acknowledged at once.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use mete_sdk::node::groups::GroupState;
 use mete_sdk::{RunId, RunInfo, Session, Snapshot, TaskId, TaskUpdate};
-
-use crate::util::locked;
+use parking_lot::Mutex;
 
 pub(crate) struct Runs {
     session: Session,
@@ -45,12 +43,12 @@ impl Runs {
 
     /// A pod's newest attempt; 0 if it has none.
     pub(super) fn attempt(&self, uid: &str) -> u32 {
-        locked(&self.attempts).get(uid).copied().unwrap_or(0)
+        self.attempts.lock().get(uid).copied().unwrap_or(0)
     }
 
     /// Adopts the runs that the broker knows.
     pub(crate) fn load(&self, snapshot: &Snapshot) {
-        let mut attempts = locked(&self.attempts);
+        let mut attempts = self.attempts.lock();
         for info in &snapshot.runs {
             let newest = attempts.entry(info.run.task.to_string()).or_default();
             *newest = (*newest).max(info.run.attempt);
@@ -75,21 +73,23 @@ impl Runs {
 
     /// Records an attempt that is about to be launched or was found to exist.
     pub(crate) fn attempted(&self, run: &RunId) {
-        locked(&self.attempts).insert(run.task.to_string(), run.attempt);
+        self.attempts
+            .lock()
+            .insert(run.task.to_string(), run.attempt);
     }
 
     /// Frees the attempt number of a refused launch.
     pub(crate) fn not_attempted(&self, run: &RunId) {
         let before = run.attempt.saturating_sub(1);
-        locked(&self.attempts).insert(run.task.to_string(), before);
+        self.attempts.lock().insert(run.task.to_string(), before);
     }
 
     pub(crate) fn mark_released(&self, run: &RunId) {
-        locked(&self.released).insert(run.clone());
+        self.released.lock().insert(run.clone());
     }
 
     pub(crate) fn is_released(&self, run: &RunId) -> bool {
-        locked(&self.released).contains(run)
+        self.released.lock().contains(run)
     }
 
     /// Holds a status until [`Runs::acknowledge`] is called for it.
@@ -101,7 +101,10 @@ impl Runs {
             self.session.acknowledge(&update.run(), update.sequence);
             return;
         }
-        let newest = locked(&self.reports).insert(uid, (update.clone(), Instant::now()));
+        let newest = self
+            .reports
+            .lock()
+            .insert(uid, (update.clone(), Instant::now()));
         if let Some((before, _)) = newest
             && before.run() != update.run()
         {
@@ -112,19 +115,19 @@ impl Runs {
 
     /// A pod's status that is not yet written to Kubernetes.
     pub(crate) fn reported(&self, uid: &str) -> Option<TaskUpdate> {
-        locked(&self.reports).get(uid).map(|it| it.0.clone())
+        self.reports.lock().get(uid).map(|it| it.0.clone())
     }
 
     /// How long that status has been waiting.
     pub(crate) fn reported_for(&self, uid: &str) -> Duration {
-        let since = locked(&self.reports).get(uid).map(|it| it.1);
+        let since = self.reports.lock().get(uid).map(|it| it.1);
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Acknowledges a status that was written or is not needed. A newer status is kept.
     pub(crate) fn acknowledge(&self, update: &TaskUpdate) {
         let uid = update.task.as_str();
-        let mut reports = locked(&self.reports);
+        let mut reports = self.reports.lock();
         let is_newest = reports.get(uid).is_some_and(|(newest, _)| {
             newest.run() == update.run() && newest.sequence == update.sequence
         });
@@ -137,7 +140,7 @@ impl Runs {
 
     /// A run's container states, if its agent has reported them.
     pub(crate) fn group(&self, run: &RunId) -> Option<GroupState> {
-        locked(&self.groups).get(run).cloned()
+        self.groups.lock().get(run).cloned()
     }
 
     /// Stores an agent's container states, and returns the UID of their pod.
@@ -145,14 +148,14 @@ impl Runs {
         let run = state.run.as_ref()?.run.as_ref()?;
         let run = RunId::new(TaskId::new(&run.task).ok()?, run.attempt);
         let uid = run.task.to_string();
-        locked(&self.groups).insert(run, state);
+        self.groups.lock().insert(run, state);
         Some(uid)
     }
 
     /// Drops the state of a deleted pod.
     pub(crate) fn forget(&self, uid: &str) {
-        locked(&self.attempts).remove(uid);
-        locked(&self.released).retain(|run| run.task.as_str() != uid);
-        locked(&self.groups).retain(|run, _| run.task.as_str() != uid);
+        self.attempts.lock().remove(uid);
+        self.released.lock().retain(|run| run.task.as_str() != uid);
+        self.groups.lock().retain(|run, _| run.task.as_str() != uid);
     }
 }
