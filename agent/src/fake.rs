@@ -4,6 +4,8 @@
 //! each task's duration and exit code come from the `fake` field of its spec. Nothing is durable,
 //! so a stopped fake agent loses everything, like a wiped node.
 
+mod inventory;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
@@ -18,6 +20,7 @@ use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
+pub use self::inventory::{node, simulated_node};
 use crate::contact::BootTime;
 use crate::core::{AgentCore, Ending, Event, Record, ResizeTask, RunEnd, RunKey, StartTask};
 use crate::driver::{AgentState, Channels, Host, drive};

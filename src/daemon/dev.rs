@@ -13,9 +13,8 @@ use clap::ValueHint::DirPath;
 use mete_agent::cri::Socket;
 use mete_agent::discover::separate::runtime_directory_of;
 use mete_agent::driver::AgentState;
-use mete_agent::fake::{FakeAgent, PooledDial, wall_clock};
+use mete_agent::fake::{FakeAgent, PooledDial, simulated_node, wall_clock};
 use mete_agent::runtime::view::View;
-use mete_bench::fake_node;
 use mete_broker::config::{Config as MasterConfig, Storage};
 use mete_broker::server::Listeners;
 use mete_model::task::FakeTask;
@@ -338,7 +337,7 @@ impl DevCluster {
             let agent = FakeAgent {
                 node_key: NodeKey(Uuid::new_v4()),
                 node_name: format!("f{number:05}"),
-                inventory: size.map_or_else(|| fake_node::simulated_node(number), machine::sized),
+                inventory: size.map_or_else(|| simulated_node(number), machine::sized),
                 masters: vec![self.address.clone()],
                 dial: dial.clone(),
                 start_delay: Duration::from_millis(5),

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use mete_agent::discover::part::Part;
 use mete_agent::discover::{Roots, discover};
-use mete_bench::fake_node;
+use mete_agent::fake;
 use mete_model::{Bytes, Code, Device, DeviceId, Inventory, MilliCpu};
 
 use super::fake_size::FakeSize;
@@ -75,7 +75,7 @@ pub fn sized(size: &FakeSize) -> Inventory {
             healthy: true,
         })
     });
-    let mut inventory = fake_node::node(size.cpu, size.memory, devices.collect());
+    let mut inventory = fake::node(size.cpu, size.memory, devices.collect());
     inventory.total.disk = size.disk;
     inventory
 }

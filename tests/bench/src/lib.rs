@@ -23,7 +23,6 @@ pub mod commit;
 pub mod control_plane;
 mod error;
 pub mod failover;
-pub mod fake_node;
 mod framework;
 pub mod kubernetes;
 pub mod launches;

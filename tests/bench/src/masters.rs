@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mete_agent::driver::AgentState;
-use mete_agent::fake::{FakeAgent, PooledDial, wall_clock};
+use mete_agent::fake::{FakeAgent, PooledDial, simulated_node, wall_clock};
 use mete_model::task::FakeTask;
 use mete_model::{Code, Inventory, NodeKey};
 use mete_proto::admin::v1::{GetRaftRequest, GetRaftResponse, GetStatusRequest, SetRoleRequest};
@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use crate::client::{Cluster, admin};
 use crate::error::{BenchError, Outcome};
-use crate::{bind_loopback, fake_node};
+use crate::bind_loopback;
 
 /// Timeout for any wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -246,7 +246,7 @@ impl Fakes {
             masters,
             count,
             (START_DELAY, unsaid),
-            fake_node::simulated_node,
+            simulated_node,
         )
         .await
     }

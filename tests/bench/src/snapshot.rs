@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mete_agent::fake;
 use mete_broker::backup::{self, Head};
 use mete_broker::machine::StateImage;
 use mete_broker::store::Applied;
@@ -21,7 +22,6 @@ use uuid::Uuid;
 
 use super::{Figures, decimal, resident_mib, usage};
 use crate::error::{BenchError, Outcome};
-use crate::fake_node;
 
 /// Tasks of one agent; one command launches, ends or acknowledges all of them.
 const TASKS_OF_AN_AGENT: u32 = 20;
@@ -203,7 +203,7 @@ impl Filled {
                 agent: agent_id(agent),
                 node_key: NodeKey(Uuid::from_u128(u128::from(agent) + 1)),
                 node_name: format!("f{agent:06}"),
-                inventory: fake_node::simulated_node(1),
+                inventory: fake::simulated_node(1),
                 held: Vec::new(),
             }))?;
             filled.launch(agent, &role, &spec)?;
@@ -243,7 +243,7 @@ impl Filled {
             caller: self.caller,
             role: role.clone(),
             agent: agent_id(agent),
-            topology_epoch: fake_node::simulated_node(1).topology_epoch,
+            topology_epoch: fake::simulated_node(1).topology_epoch,
             tasks: runs(agent)?.into_iter().map(task).collect(),
             each_alone: false,
         };

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use mete_agent::fake;
 use mete_model::task::FakeTask;
 use mete_model::{Code, Inventory, container};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
@@ -29,7 +30,7 @@ use crate::control_plane::programs::Programs;
 use crate::control_plane::{ScratchDir, free_port};
 use crate::error::{BenchError, Outcome};
 use crate::masters::{Fakes, Masters};
-use crate::{Figures, Stop, decimal, fake_node, float, note, percentile, resident_mib_of, usage};
+use crate::{Figures, Stop, decimal, float, note, percentile, resident_mib_of, usage};
 
 /// A scheduler without an extender sends all its bindings at once. With many more than these, a
 /// small API server times out on all of them and never recovers.
@@ -71,7 +72,7 @@ pub(super) async fn run(nodes: u32, size: &Kubernetes, stop: Stop) -> Outcome<Fi
 
 /// A simulated node that advertises a container runtime.
 fn node(number: u32) -> Inventory {
-    let mut inventory = fake_node::simulated_node(number);
+    let mut inventory = fake::simulated_node(number);
     let runtime = (container::RUNTIME.to_owned(), "imagined".to_owned());
     inventory.labels.extend([runtime]);
     inventory

@@ -8,6 +8,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use mete_agent::fake;
 use mete_model::quota::{Kind, RolePatch};
 use mete_model::task::FakeTask;
 use mete_model::{Bytes, Inventory, MilliCpu, RolePath, Span};
@@ -24,7 +25,6 @@ use super::baseline::{Job, Policy, Ran, mean_wait, schedule, summary};
 use super::framework::RoleFramework;
 use crate::client::admin;
 use crate::error::{Outcome, from_sdk};
-use crate::fake_node;
 
 const PARENTS: usize = 5;
 
@@ -230,14 +230,14 @@ fn path(role: usize) -> String {
 }
 
 fn of_a_parent(number: u32) -> Inventory {
-    let mut node = fake_node::node(MilliCpu(PARENT), Bytes(1 << 40), Vec::new());
+    let mut node = fake::node(MilliCpu(PARENT), Bytes(1 << 40), Vec::new());
     let parent = format!("p{}", number.saturating_sub(1));
     node.labels.insert("parent".to_owned(), parent);
     node
 }
 
 fn in_a_rack(number: u32) -> Inventory {
-    let mut node = fake_node::node(MilliCpu(96_000), Bytes(1 << 40), Vec::new());
+    let mut node = fake::node(MilliCpu(96_000), Bytes(1 << 40), Vec::new());
     let rack = format!("k{}", number.saturating_sub(1) / RACK);
     node.labels.insert("rack".to_owned(), rack);
     node

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use mete_agent::fake;
 use mete_model::quota::{Kind, RolePatch, RootPatch, TicketId};
 use mete_model::{Bytes, Claim, ClaimId, ClaimTerms, Code, MilliCpu, RolePath, Shape, Span, Terms};
 use mete_simulator::scenario::{Moment, Scenario, ScenarioAction, Step, Work, play};
@@ -16,7 +17,6 @@ use super::super::{Figures, decimal};
 use super::baseline::{Job, Policy, Ran, Summary, schedule, summary};
 use super::swf::{self, Trace};
 use crate::error::{BenchError, Outcome};
-use crate::fake_node;
 
 /// Seconds of the trace that are one second of the master.
 const SPEED: u64 = 60;
@@ -99,7 +99,7 @@ pub(super) fn scenario(
     let begin = moments.entry(0).or_default();
     for number in 0..processors.div_ceil(NODE) {
         let cpus = NODE.min(processors - number * NODE);
-        let inventory = fake_node::node(MilliCpu(cpus * 1000), Bytes(cpus << 30), Vec::new());
+        let inventory = fake::node(MilliCpu(cpus * 1000), Bytes(cpus << 30), Vec::new());
         begin.push(ScenarioAction::Join {
             node: format!("n{number:03}"),
             inventory: Box::new(inventory),
