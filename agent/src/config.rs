@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mete_model::text::BadText;
+pub use mete_common::values::check_node_name;
 use mete_model::{Device, Pages, Span};
 use mete_proto::dial::SharedDial;
 
@@ -93,18 +93,6 @@ pub struct Config {
     pub variables: BTreeMap<String, String>,
     /// The container runtime's socket.
     pub containers: cri::Socket,
-}
-
-/// Checks that a node name passes the masters' rule and is also usable as a file name.
-///
-/// # Errors
-/// The name and the rule that it broke.
-pub fn check_node_name(name: &str) -> Result<(), BadText> {
-    mete_model::text::check_node_name(name)?;
-    crate::cgroup::check_name(name).map_err(|_not_one_file| {
-        let rule = "it is used as a file name, so it has no '/' and does not begin with '.'";
-        BadText::new("node name", name, rule)
-    })
 }
 
 impl Config {

@@ -239,8 +239,8 @@ async fn set(client: &Client, change: QuotaSet) -> Outcome {
         RolePath::new(&path).map_err(|bad| CliError::new(Code::Invalid, bad.to_string()))?;
     }
     let mut change = Change::default();
-    change.add_flags(&path, &flags)?;
-    let (roles, root) = change.request(client).await?;
+    change::add_flags(&mut change, &path, &flags)?;
+    let (roles, root) = change::request(change, client).await?;
     let weight = flags.weight;
     let request = ChangeRolesRequest {
         roles,

@@ -13,6 +13,7 @@ use std::sync::{Mutex, PoisonError};
 
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table as Grid, presets};
+pub use mete_common::suggest::{is_near, nearest};
 use serde_json::{Map, Value, json};
 
 use crate::error::{CliError, Outcome};
@@ -520,53 +521,9 @@ pub fn note(text: &str) {
     stderr::write(format!("{text}\n").into_bytes());
 }
 
-/// The known word that is closest to `text`, if one is close enough to have been meant.
-#[must_use]
-pub fn nearest<'a>(text: &str, known: &[&'a str]) -> Option<&'a str> {
-    let near = known.iter().filter(|word| is_near(text, word));
-    near.copied()
-        .min_by_key(|word| (strsim::damerau_levenshtein(text, word), *word))
-}
-
-/// Returns whether `text` is a plausible typo of `word`. Typos in the first letter are rare, so
-/// `port` does not match `sort`.
-#[must_use]
-pub fn is_near(text: &str, word: &str) -> bool {
-    let length = text.chars().count();
-    let slips = (length / 3).clamp(1, 3);
-    let begins = |of: &str| {
-        let mut letters: Vec<char> = of.chars().take(2).collect();
-        letters.sort_unstable();
-        letters
-    };
-    let begins_alike = text.chars().next() == word.chars().next()
-        || begins(text) == begins(word)
-        || word.ends_with(text)
-        || text.ends_with(word);
-    length > 1 && begins_alike && strsim::damerau_levenshtein(text, word) <= slips
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_a_word_that_was_probably_meant_is_near() {
-        for (text, word) in [
-            ("stats", "state"),
-            ("noed", "node"),
-            ("onde", "node"),
-            ("tate", "state"),
-            ("jub", "job"),
-            ("METE_LIVENESS__SILENSE", "METE_LIVENESS__SILENCE"),
-        ] {
-            assert!(is_near(text, word), "{text}");
-        }
-        for (text, word) in [("port", "sort"), ("x", "y"), ("abcd", "axyz"), ("", "a")] {
-            assert!(!is_near(text, word), "{text}");
-        }
-        assert_eq!(nearest("stat", &["start", "stats", "sort"]), Some("start"));
-    }
 
     fn listing() -> Listing {
         Listing {

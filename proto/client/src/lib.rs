@@ -1,1 +1,3 @@
 //! The connection layer.
+
+pub mod quota;

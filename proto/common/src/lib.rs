@@ -1,6 +1,10 @@
 //! File and text helpers that the daemons and the command line share.
 
+pub mod archive;
 mod backoff;
 pub mod fs;
+pub mod suggest;
+pub mod text_file;
+pub mod values;
 
 pub use backoff::Backoff;

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use mete_model::quota::{
-    Amounts, AmountsPatch, Band, ExtrasChange, ExtrasPatch, Insist, Kind, ReclaimPolicy, RolePatch,
-    RootPatch,
-};
+pub use mete_client::quota::{Change, RoleChange, Setting, amount_of};
+use mete_common::values::{self, QuotaEntry};
+use mete_model::quota::{Band, Insist, Kind, ReclaimPolicy, RolePatch};
 use mete_model::{Code, RolePath, Span};
 use mete_proto::admin::v1::GetRaftRequest;
 use mete_proto::convert::write_tree_change;
@@ -17,7 +16,6 @@ use super::{list_roles, root_row, warnings};
 use crate::cli::support::client::Client;
 use crate::client::admin;
 use crate::error::{CliError, Outcome};
-use crate::values::{self, QuotaEntry, QuotaValue};
 
 /// The settings of a role or of the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
@@ -82,222 +80,88 @@ pub struct RoleFlags {
     pub count: Vec<(Kind, Option<u64>)>,
 }
 
-/// A role setting that has an amount for each kind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Setting {
-    /// `guarantee`.
-    Guarantee,
-    /// `reserve`.
-    Reserve,
-    /// `limit`.
-    Limit,
-}
-
-impl Setting {
-    /// All of them.
-    pub const ALL: [Self; 3] = [Self::Guarantee, Self::Reserve, Self::Limit];
-
-    /// The name of its flag and file key.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Guarantee => "guarantee",
-            Self::Reserve => "reserve",
-            Self::Limit => "limit",
-        }
+/// Adds a role that the change does not name yet.
+///
+/// # Errors
+/// The path is invalid, or named already.
+pub fn add(change: &mut Change, path: &str, role: Option<RoleChange>) -> Outcome {
+    let path = RolePath::new(path).map_err(|bad| CliError::flag("ROLE", bad))?;
+    if change.roles.insert(path.clone(), role).is_some() {
+        let sentence = format!("role '{path}' is given twice; combine its changes");
+        return Err(CliError::new(Code::Usage, sentence));
     }
+    Ok(())
+}
 
-    /// Its amounts and percentages in a message.
-    #[must_use]
-    pub fn of(self, quota: &types::RoleQuota) -> (&[types::Amount], &[types::Amount]) {
-        match self {
-            Self::Guarantee => (&quota.guarantee, &quota.guarantee_percent),
-            Self::Reserve => (&quota.reserve, &quota.reserve_percent),
-            Self::Limit => (&quota.limit, &quota.limit_percent),
-        }
+/// Adds what the flags set for a role or for the root.
+///
+/// # Errors
+/// Flags of the root with a role, or of a role with the root; as [`add`].
+pub fn add_flags(change: &mut Change, path: &str, flags: &RoleFlags) -> Outcome {
+    let patch = RolePatch {
+        weight_milli: flags.weight,
+        tier: flags.tier,
+        grace: flags.grace,
+        min_runtime: flags.min_runtime,
+        reclaim: flags.reclaim,
+        max_band: flags.max_band,
+        strict_owner: flags.strict_owner,
+        movable: flags.movable,
+        limit_delay: flags.limit_delay,
+        starve_after: flags.starve_after,
+        reserve_depth: flags.reserve_depth,
+        ..RolePatch::default()
+    };
+    let mut role = RoleChange::from(patch);
+    let entries = [&flags.guarantee, &flags.reserve, &flags.limit];
+    for (setting, entries) in Setting::ALL.into_iter().zip(entries) {
+        entries.iter().for_each(|it| role.set(setting, it.clone()));
     }
-}
-
-/// The amount of a kind in a list.
-#[must_use]
-pub fn amount_of(amounts: &[types::Amount], kind: &str) -> Option<u64> {
-    amounts.iter().find(|it| it.kind == kind)?.amount
-}
-
-/// What changes of one role.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RoleChange {
-    /// Amounts and single values.
-    pub patch: RolePatch,
-    /// `insist` and percentages.
-    pub extras: ExtrasPatch,
-    /// Entries such as `cpus=none`, whose meaning depends on what the role has stored.
-    aliased_unsets: Vec<(Setting, QuotaEntry)>,
-}
-
-impl RoleChange {
-    /// Sets or unsets one kind, replacing an earlier entry for it.
-    pub fn set(&mut self, setting: Setting, entry: QuotaEntry) {
-        if entry.value == QuotaValue::Unset && entry.kind != entry.literal {
-            self.aliased_unsets.push((setting, entry));
-            return;
-        }
-        let (amounts, percent) = self.maps(setting);
-        amounts.remove(&entry.kind);
-        percent.remove(&entry.kind);
-        match entry.value {
-            QuotaValue::Unset => drop(amounts.insert(entry.kind, None)),
-            QuotaValue::Amount(amount) => drop(amounts.insert(entry.kind, Some(amount))),
-            QuotaValue::Percent(milli) => drop(percent.insert(entry.kind, milli)),
-        }
-    }
-
-    fn maps(&mut self, setting: Setting) -> (&mut AmountsPatch, &mut Amounts) {
-        let (patch, percent) = (&mut self.patch, &mut self.extras.percent);
-        match setting {
-            Setting::Guarantee => (&mut patch.guarantee, &mut percent.guarantee),
-            Setting::Reserve => (&mut patch.reserve, &mut percent.reserve),
-            Setting::Limit => (&mut patch.limit, &mut percent.limit),
-        }
-    }
-
-    /// `cpus=none` unsets the device class `cpus` if the role has stored one, and `cpu` otherwise.
-    /// It never overrides another entry.
-    fn resolve_unsets(&mut self, stored: Option<&types::RoleQuota>) {
-        for (setting, entry) in std::mem::take(&mut self.aliased_unsets) {
-            let literal = entry.literal.to_string();
-            let stored = stored.and_then(|quota| amount_of(setting.of(quota).0, &literal));
-            let kind = stored.map_or(entry.kind, |_| entry.literal);
-            self.maps(setting).0.entry(kind).or_insert(None);
-        }
-    }
-}
-
-/// What changes of several roles and the root.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Change {
-    /// By role; `None` removes the role.
-    pub roles: BTreeMap<RolePath, Option<RoleChange>>,
-    /// The root's `overcommit` and counts.
-    pub root: RootPatch,
-    /// The root's `insist`.
-    pub root_insist: Option<mete_model::quota::Insist>,
-}
-
-/// A change in the form that the master takes.
-pub type Parts = (
-    BTreeMap<RolePath, Option<RolePatch>>,
-    RootPatch,
-    ExtrasChange,
-);
-
-impl Change {
-    /// Adds a role that the change does not name yet.
-    ///
-    /// # Errors
-    /// The path is invalid, or named already.
-    pub fn add(&mut self, path: &str, role: Option<RoleChange>) -> Outcome {
-        let path = RolePath::new(path).map_err(|bad| CliError::flag("ROLE", bad))?;
-        if self.roles.insert(path.clone(), role).is_some() {
-            let sentence = format!("role '{path}' is given twice; combine its changes");
+    if path != ROOT {
+        if flags.overcommit.is_some() || !flags.count.is_empty() {
+            let sentence = "--overcommit and --count apply only to the root: mete quota set / …";
             return Err(CliError::new(Code::Usage, sentence));
         }
-        Ok(())
+        role.extras.insist = flags.insist;
+        return add(change, path, Some(role));
     }
+    if role != RoleChange::default() {
+        let sentence =
+            "the root accepts only --overcommit, --count and --insist; other flags need a role";
+        return Err(CliError::new(Code::Usage, sentence));
+    }
+    change.root.overcommit = flags.overcommit.or(change.root.overcommit);
+    change.root.counted.extend(flags.count.iter().cloned());
+    change.root_insist = flags.insist.or(change.root_insist);
+    Ok(())
+}
 
-    /// Adds what the flags set for a role or for the root.
-    ///
-    /// # Errors
-    /// Flags of the root with a role, or of a role with the root; as [`Change::add`].
-    pub fn add_flags(&mut self, path: &str, flags: &RoleFlags) -> Outcome {
-        let patch = RolePatch {
-            weight_milli: flags.weight,
-            tier: flags.tier,
-            grace: flags.grace,
-            min_runtime: flags.min_runtime,
-            reclaim: flags.reclaim,
-            max_band: flags.max_band,
-            strict_owner: flags.strict_owner,
-            movable: flags.movable,
-            limit_delay: flags.limit_delay,
-            starve_after: flags.starve_after,
-            reserve_depth: flags.reserve_depth,
-            ..RolePatch::default()
-        };
-        let mut role = RoleChange {
-            patch,
-            ..RoleChange::default()
-        };
-        let entries = [&flags.guarantee, &flags.reserve, &flags.limit];
-        for (setting, entries) in Setting::ALL.into_iter().zip(entries) {
-            entries.iter().for_each(|it| role.set(setting, it.clone()));
-        }
-        if path != ROOT {
-            if flags.overcommit.is_some() || !flags.count.is_empty() {
-                let sentence =
-                    "--overcommit and --count apply only to the root: mete quota set / …";
-                return Err(CliError::new(Code::Usage, sentence));
-            }
-            role.extras.insist = flags.insist;
-            return self.add(path, Some(role));
-        }
-        if role != RoleChange::default() {
-            let sentence =
-                "the root accepts only --overcommit, --count and --insist; other flags need a role";
-            return Err(CliError::new(Code::Usage, sentence));
-        }
-        self.root.overcommit = flags.overcommit.or(self.root.overcommit);
-        self.root.counted.extend(flags.count.iter().cloned());
-        self.root_insist = flags.insist.or(self.root_insist);
-        Ok(())
+/// The fields of a request. Prints a warning for each amount that looks like a mistake.
+///
+/// # Errors
+/// `UNSUPPORTED` if a master is too old for it; the refusal of a read.
+pub async fn request(
+    change: Change,
+    client: &Client,
+) -> Outcome<(Vec<types::RoleChange>, Option<types::RootQuota>)> {
+    let stored = if change.needs_stored_roles() {
+        list_roles(client).await?.1
+    } else {
+        BTreeMap::new()
+    };
+    let (roles, root, extras) = change.into_parts(&stored);
+    if !extras.is_empty() {
+        require_extras_level(client).await?;
     }
-
-    /// The change as it applies to these stored roles.
-    #[must_use]
-    pub fn into_parts(self, stored: &BTreeMap<String, types::RoleQuota>) -> Parts {
-        let mut extras = ExtrasChange {
-            root_insist: self.root_insist,
-            ..ExtrasChange::default()
-        };
-        let roles = self.roles.into_iter().map(|(path, role)| {
-            let patch = role.map(|mut role| {
-                role.resolve_unsets(stored.get(path.as_str()));
-                extras.roles.insert(path.clone(), role.extras);
-                role.patch
-            });
-            (path, patch)
-        });
-        (roles.collect(), self.root, extras)
+    let (changes, written_root) = write_tree_change(&roles, &root, &extras);
+    // Ask for the cluster's kinds only if some kind is in doubt.
+    if !warnings::of_changes(&changes, Some(&[].into())).is_empty() {
+        let mut known = root_row(client).await.ok().map(|it| warnings::kinds(&it));
+        let counted = root.counted.keys().map(Kind::to_string);
+        known.iter_mut().for_each(|it| it.extend(counted.clone()));
+        warnings::print(warnings::of_changes(&changes, known.as_ref()));
     }
-
-    /// The fields of a request. Prints a warning for each amount that looks like a mistake.
-    ///
-    /// # Errors
-    /// `UNSUPPORTED` if a master is too old for it; the refusal of a read.
-    pub async fn request(
-        self,
-        client: &Client,
-    ) -> Outcome<(Vec<types::RoleChange>, Option<types::RootQuota>)> {
-        let mut roles = self.roles.values().flatten();
-        let stored = if roles.any(|role| !role.aliased_unsets.is_empty()) {
-            list_roles(client).await?.1
-        } else {
-            BTreeMap::new()
-        };
-        let (roles, root, extras) = self.into_parts(&stored);
-        if !extras.is_empty() {
-            require_extras_level(client).await?;
-        }
-        let (changes, written_root) = write_tree_change(&roles, &root, &extras);
-        // Ask for the cluster's kinds only if some kind is in doubt.
-        if !warnings::of_changes(&changes, Some(&[].into())).is_empty() {
-            let mut known = root_row(client).await.ok().map(|it| warnings::kinds(&it));
-            let counted = root.counted.keys().map(Kind::to_string);
-            known.iter_mut().for_each(|it| it.extend(counted.clone()));
-            warnings::print(warnings::of_changes(&changes, known.as_ref()));
-        }
-        Ok((changes, Some(written_root)))
-    }
+    Ok((changes, Some(written_root)))
 }
 
 /// A leader of an earlier release would ignore the new fields and report success.
@@ -309,41 +173,4 @@ async fn require_extras_level(client: &Client) -> Outcome {
     let sentence =
         "insist and percentages need a newer release on every master; upgrade them first";
     Err(CliError::new(Code::Unsupported, sentence))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::values::quota_entry;
-
-    /// The limits that `entries` change of a role that has stored a limit on `stored`.
-    fn limits(entries: &str, stored: &str) -> Vec<(String, Option<u64>)> {
-        let mut role = RoleChange::default();
-        for entry in entries.split(',') {
-            role.set(Setting::Limit, quota_entry(entry).expect(entry));
-        }
-        role.resolve_unsets(Some(&types::RoleQuota {
-            limit: vec![types::Amount {
-                kind: stored.to_owned(),
-                amount: Some(1),
-            }],
-            ..types::RoleQuota::default()
-        }));
-        let limits = role.patch.limit.into_iter();
-        limits.map(|(kind, it)| (kind.to_string(), it)).collect()
-    }
-
-    #[test]
-    fn unsetting_an_alias_prefers_a_stored_device_class_of_that_name() {
-        let unset = |kind: &str| (kind.to_owned(), None);
-        let four = ("cpu".to_owned(), Some(4000));
-        assert_eq!(limits("cpus=none", "dev/cpus"), [unset("dev/cpus")]);
-        assert_eq!(limits("cpus=none", "cpu"), [unset("cpu")]);
-        assert_eq!(limits("dev/cpus=none", "cpu"), [unset("dev/cpus")]);
-        assert_eq!(
-            limits("cpu=4,cpus=none", "dev/cpus"),
-            [four.clone(), unset("dev/cpus")]
-        );
-        assert_eq!(limits("cpu=4,cpus=none", "cpu"), [four]);
-    }
 }

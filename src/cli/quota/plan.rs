@@ -94,7 +94,7 @@ async fn ask(client: &Client, request: PlanRolesRequest) -> Outcome<RolePlan> {
 /// # Errors
 /// What is wrong with the file; as [`apply`].
 pub(super) async fn apply_file(client: &Client, file: &Path) -> Outcome {
-    let (roles, root) = super::scenario::roles(file)?.request(client).await?;
+    let (roles, root) = super::change::request(super::scenario::roles(file)?, client).await?;
     let request = PlanRolesRequest {
         roles,
         root,

@@ -1,16 +1,16 @@
 //! `mete task cp`: copies files to or from a task by running `tar` in it, as `kubectl cp` does.
 
 use std::io::{self, Read, Write};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
+use mete_common::archive::{Destination, pack, split};
 use mete_model::{Code, Exit};
 use mete_sdk::node::{Exec, SessionEvent};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use super::archive::{Destination, pack};
 use super::relay::code;
 use super::{open, refused, terminal};
 use crate::cli::support::client::Client;
@@ -141,23 +141,6 @@ struct Tar<'a> {
     client: &'a Client,
     place: Source,
     container: String,
-}
-
-/// Splits a path into its directory and last name. A path such as `/` or `..` has no name.
-fn split(path: &str) -> (String, Option<PathBuf>) {
-    let path = Path::new(if path.is_empty() { "." } else { path });
-    let last = path.components().next_back();
-    match (last, path.parent()) {
-        (Some(Component::Normal(name)), Some(parent)) => {
-            let parent = if parent.as_os_str().is_empty() {
-                Path::new(".")
-            } else {
-                parent
-            };
-            (parent.display().to_string(), Some(name.into()))
-        }
-        _ => (path.display().to_string(), None),
-    }
 }
 
 fn broken(error: &tokio::task::JoinError) -> CliError {
@@ -444,22 +427,6 @@ mod tests {
         assert_eq!(Side::read("-"), Side::Archive);
         for local in ["./a:b", "/a:b", "../a:b", "a", ":b"] {
             assert_eq!(Side::read(local), Side::Here(Path::new(local)), "{local}");
-        }
-    }
-
-    #[test]
-    fn a_path_is_split_into_where_and_what() {
-        for (path, directory, name) in [
-            ("/var/log", "/var", Some("log")),
-            ("/var/log/", "/var", Some("log")),
-            ("log", ".", Some("log")),
-            ("/", "/", None),
-            ("", ".", None),
-            ("..", "..", None),
-        ] {
-            let found = split(path);
-            let wanted = (directory.to_owned(), name.map(PathBuf::from));
-            assert_eq!(found, wanted, "{path}");
         }
     }
 }

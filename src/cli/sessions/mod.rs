@@ -6,7 +6,6 @@ pub mod copy;
 pub mod exec;
 pub mod forward;
 
-mod archive;
 mod relay;
 mod terminal;
 

@@ -186,9 +186,7 @@ pub fn want_pages((size, count): &(Bytes, u64)) -> Pages {
 /// Converts a device request to its protobuf form.
 #[must_use]
 pub fn want(device: &DeviceCount) -> DeviceWant {
-    let whole = u32::try_from(device.milli / 1000).unwrap_or(u32::MAX);
-    let part = u32::try_from(device.milli).unwrap_or(1000);
-    let (count, milli) = if whole == 0 { (1, part) } else { (whole, 1000) };
+    let (count, milli) = device.count_and_milli();
     DeviceWant {
         class: device.class.clone(),
         count,

@@ -141,7 +141,7 @@ pub fn read(path: &Path, lenient: bool, submitter: Submitter) -> Outcome<JobSpec
         return script::read(path, &text, lenient, submitter);
     }
     let file: File =
-        toml::from_str(&text).map_err(|error| SubmitError::toml(path, &text, error))?;
+        toml::from_str(&text).map_err(|error| SubmitError::toml(path, &text, &error))?;
     Reader { path, text: &text }.job(file)
 }
 

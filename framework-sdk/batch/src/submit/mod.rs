@@ -12,11 +12,11 @@ pub mod moments;
 pub mod rules;
 pub mod script;
 pub mod slurm;
-pub mod text_file;
 pub mod values;
 
 use std::path::{Path, PathBuf};
 
+use mete_common::text_file::{self, ReadError};
 use mete_sdk::model::Code;
 
 /// Why a job cannot be built.
@@ -40,8 +40,6 @@ pub struct SubmitError {
 pub enum Fault {
     /// The job's flags or files.
     Input,
-    /// The TOML of a job file: its path, its text and the parser's error.
-    Toml(Box<(PathBuf, String, toml::de::Error)>),
     /// The submitter's current directory or client configuration.
     Environment,
 }
@@ -60,16 +58,8 @@ impl SubmitError {
         }
     }
 
-    fn toml(path: &Path, text: &str, error: toml::de::Error) -> Self {
-        let line = error
-            .span()
-            .map(|span| text_file::line_of(text, span.start));
-        let place = line.map_or_else(String::new, |line| format!(", line {line}"));
-        let sentence = format!("{}{place}: {}", path.display(), error.message());
-        Self {
-            fault: Fault::Toml(Box::new((path.to_owned(), text.to_owned(), error))),
-            ..Self::new(Code::Usage, sentence)
-        }
+    fn toml(path: &Path, text: &str, error: &toml::de::Error) -> Self {
+        Self::new(Code::Usage, text_file::toml_error(path, text, error))
     }
 
     fn fact(mut self, fact: impl Into<String>) -> Self {
@@ -80,6 +70,15 @@ impl SubmitError {
     fn next(mut self, command: impl Into<String>, what: impl Into<String>) -> Self {
         self.next.push((command.into(), what.into()));
         self
+    }
+}
+
+impl From<ReadError> for SubmitError {
+    fn from(error: ReadError) -> Self {
+        Self {
+            facts: error.fact.into_iter().collect(),
+            ..Self::new(error.code, error.message)
+        }
     }
 }
 

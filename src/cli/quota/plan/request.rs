@@ -7,7 +7,7 @@ use mete_model::{Code, RolePath};
 use mete_proto::admin::v1::PlanRolesRequest;
 
 use super::QuotaPlan;
-use crate::cli::quota::change::{Change, RoleChange, RoleFlags, Setting};
+use crate::cli::quota::change::{self, Change, RoleChange, RoleFlags, Setting};
 use crate::cli::quota::list_roles;
 use crate::cli::support::client::Client;
 use crate::error::{CliError, Outcome};
@@ -40,10 +40,10 @@ pub(super) async fn build(client: &Client, wanted: QuotaPlan) -> Outcome<PlanRol
         change.root.overcommit = Some(true);
     }
     for path in &wanted.remove {
-        change.add(path, None)?;
+        change::add(&mut change, path, None)?;
     }
     if let Some(path) = &wanted.role {
-        change.add_flags(path, &wanted.flags)?;
+        change::add_flags(&mut change, path, &wanted.flags)?;
     }
     let mut basis = None;
     if !wanted.moves.is_empty() {
@@ -70,7 +70,7 @@ pub(super) async fn build(client: &Client, wanted: QuotaPlan) -> Outcome<PlanRol
             }
         }
     }
-    let (roles, root) = change.request(client).await?;
+    let (roles, root) = change::request(change, client).await?;
     Ok(PlanRolesRequest {
         roles,
         root,

@@ -1,21 +1,14 @@
 //! `mete quota simulate`: runs a quota scenario on a simulated cluster, prints each step and checks
 //! the file's expectations.
 
-mod claims;
-mod expectations;
-mod file;
-mod node;
 mod render;
 
 use std::path::Path;
 
 use mete_model::Code;
-use mete_model::quota::Charge;
-use mete_proto::convert::write_tree_change;
-use mete_simulator::scenario::{Scenario, ScenarioAction, Step, expectation, play};
+use mete_simulator::scenario::{Step, expectation, file, play};
 
 use crate::cli::quota::change::Change;
-use crate::cli::quota::warnings;
 use crate::error::{CliError, Outcome};
 use crate::output::{Format, Style, out};
 use crate::text_file::{self, refusal};
@@ -39,7 +32,7 @@ pub fn simulate(path: &Path, style: &Style) -> Outcome {
     if matches!(style.format, Format::Table | Format::Wide) && !file.about.is_empty() {
         out(&format!("{}\n\n", file.about.trim()))?;
     }
-    render::print(&steps, suspect_amounts(&file.scenario), style)?;
+    render::print(&steps, file::suspect_amounts(&file.scenario), style)?;
     check(&shown, unmet)
 }
 
@@ -50,7 +43,7 @@ pub fn simulate(path: &Path, style: &Style) -> Outcome {
 pub fn roles(path: &Path) -> Outcome<Change> {
     let text = text_file::read(path, "roles file")?;
     let shown = path.display().to_string();
-    let change = file::read_tree(&text);
+    let change = mete_client::quota::file::read(&text);
     let change = change.map_err(|wrong| refusal(&shown, &format!("{shown}, "), wrong))?;
     if change == Change::default() {
         let sentence = format!("{shown} has no roles and no root settings");
@@ -58,26 +51,6 @@ pub fn roles(path: &Path) -> Outcome<Change> {
             .next("mete quota export", "print the current roles as a file"));
     }
     Ok(change)
-}
-
-/// Warnings about the roles' amounts, given the kinds that the scenario has at any time.
-fn suspect_amounts(scenario: &Scenario) -> Vec<String> {
-    let (mut known, mut changes) = (warnings::Kinds::new(), Vec::new());
-    for deed in scenario.moments.iter().flat_map(|moment| &moment.deeds) {
-        if let ScenarioAction::Join { inventory, .. } = deed {
-            let total = Charge::of(&inventory.total);
-            known.extend(total.iter().map(|(kind, _)| kind.to_string()));
-        } else if let ScenarioAction::RolesWithExtras {
-            roles,
-            root,
-            extras,
-        } = deed
-        {
-            known.extend(root.counted.keys().map(ToString::to_string));
-            changes.extend(write_tree_change(roles, root, extras).0);
-        }
-    }
-    warnings::of_changes(&changes, Some(&known))
 }
 
 fn check(shown: &str, unmet: Vec<String>) -> Outcome {

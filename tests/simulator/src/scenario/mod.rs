@@ -11,6 +11,7 @@
 mod cluster;
 mod definition;
 pub mod expectation;
+pub mod file;
 mod framework;
 mod machine;
 mod observe;

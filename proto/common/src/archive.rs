@@ -18,7 +18,7 @@ const MODE: u32 = 0o777;
 ///
 /// # Errors
 /// A file cannot be read, or the writer fails.
-pub(super) fn pack(to: impl Write, path: &Path, name: &Path) -> io::Result<()> {
+pub fn pack(to: impl Write, path: &Path, name: &Path) -> io::Result<()> {
     let mut archive = Builder::new(to);
     archive.follow_symlinks(false);
     if path.symlink_metadata()?.is_dir() {
@@ -29,13 +29,31 @@ pub(super) fn pack(to: impl Write, path: &Path, name: &Path) -> io::Result<()> {
     archive.into_inner()?.flush()
 }
 
+/// Splits a path into its directory and last name. A path such as `/` or `..` has no name.
+#[must_use]
+pub fn split(path: &str) -> (String, Option<PathBuf>) {
+    let path = Path::new(if path.is_empty() { "." } else { path });
+    let last = path.components().next_back();
+    match (last, path.parent()) {
+        (Some(Component::Normal(name)), Some(parent)) => {
+            let parent = if parent.as_os_str().is_empty() {
+                Path::new(".")
+            } else {
+                parent
+            };
+            (parent.display().to_string(), Some(name.into()))
+        }
+        _ => (path.display().to_string(), None),
+    }
+}
+
 /// Where an archive is unpacked.
 #[derive(Clone, Debug)]
-pub(super) struct Destination {
+pub struct Destination {
     /// The local path of the archive's top-level entry.
-    pub(super) root: PathBuf,
+    pub root: PathBuf,
     /// The name of the top-level entry, if any, which is stripped from all paths.
-    pub(super) first: Option<PathBuf>,
+    pub first: Option<PathBuf>,
 }
 
 fn outside(name: &Path) -> io::Error {
@@ -56,7 +74,7 @@ impl Destination {
     ///
     /// # Errors
     /// An entry escapes the destination, the archive is truncated, or a write fails.
-    pub(super) fn unpack(&self, archive: impl Read) -> io::Result<u64> {
+    pub fn unpack(&self, archive: impl Read) -> io::Result<u64> {
         let mut left_out = 0;
         // Set directory modes last, innermost first, so that read-only ones can be filled.
         let mut directories = Vec::new();
@@ -91,7 +109,7 @@ impl Destination {
         for (path, mode, modified) in directories.into_iter().rev() {
             std::fs::set_permissions(&path, Permissions::from_mode(mode)).map_err(named(&path))?;
             let opened = File::open(&path);
-            // A directory that not even its owner may read keeps the time of now.
+            // A directory that not even its owner may read keeps the current time.
             let _unreadable = opened.and_then(|file| file.set_times(modified));
         }
         Ok(left_out)
@@ -289,6 +307,22 @@ mod tests {
         for open in [from, to] {
             let mode = Permissions::from_mode(0o755);
             std::fs::set_permissions(open.join("deep/er"), mode).expect("a mode");
+        }
+    }
+
+    #[test]
+    fn a_path_is_split_into_where_and_what() {
+        for (path, directory, name) in [
+            ("/var/log", "/var", Some("log")),
+            ("/var/log/", "/var", Some("log")),
+            ("log", ".", Some("log")),
+            ("/", "/", None),
+            ("", ".", None),
+            ("..", "..", None),
+        ] {
+            let found = split(path);
+            let wanted = (directory.to_owned(), name.map(PathBuf::from));
+            assert_eq!(found, wanted, "{path}");
         }
     }
 }

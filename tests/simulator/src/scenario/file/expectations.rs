@@ -1,12 +1,13 @@
 //! Parses a scenario's expectations: `[expect]` for the initial state and `[then.expect]` for later
 //! steps.
 
+use mete_client::quota::file::amounts;
+use mete_common::text_file::{Parser, Value, in_order, named, plain};
 use mete_model::Code;
 use mete_model::quota::Cause;
-use mete_simulator::scenario::expectation::{Condition, Expectation, RoleMetric};
 
-use super::file::{Reader, Value, amounts, in_order, named};
-use crate::text_file::plain;
+use super::Reader;
+use crate::scenario::expectation::{Condition, Expectation, RoleMetric};
 
 const KEYS: [&str; 9] = [
     "target",

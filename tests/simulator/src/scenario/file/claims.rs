@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use mete_batch::submit::job;
+use mete_common::text_file::{DeTable, Parser, Value, boolean, in_order, named, plain};
+use mete_common::values::{self, DeviceCount};
 use mete_model::device::ClassPath;
 use mete_model::text::BadText;
 use mete_model::{Claim, ClaimId, ClaimTerms, Counts, DeviceWant, RolePath, Shape, Span};
-use mete_simulator::scenario::{ScenarioAction, Work};
-use toml::de::DeTable;
 
-use super::file::{Reader, Value, in_order, named, texts, time, yes};
 use super::node::devices;
-use crate::text_file::plain;
-use crate::values::{self, DeviceCount};
+use super::{Reader, texts, time};
+use crate::scenario::{ScenarioAction, Work};
 
 const KEYS: [&str; 24] = [
     "role",
@@ -55,17 +53,17 @@ pub(super) fn read_all(
         let id = match ClaimId::new(name) {
             Ok(id) => id,
             Err(bad) => {
-                reader.say(value, bad);
+                reader.reject(value, bad);
                 continue;
             }
         };
         let Some(table) = value.get_ref().as_table() else {
-            reader.say(value, format!("a claim must be a table: [claims.{name}]"));
+            reader.reject(value, format!("a claim must be a table: [claims.{name}]"));
             continue;
         };
         match read(reader, table, id.clone()) {
             Ok(work) => deeds.push(ScenarioAction::Claim(Box::new(work))),
-            Err(fault) => reader.say(value, format!("claim '{name}' {fault}")),
+            Err(fault) => reader.reject(value, format!("claim '{name}' {fault}")),
         }
         reader.new_claim(&id);
     }
@@ -90,46 +88,46 @@ struct ClaimFields {
 }
 
 fn read(reader: &mut Reader<'_>, table: &DeTable<'_>, id: ClaimId) -> Result<Work, String> {
-    let mut said = ClaimFields::default();
+    let mut fields = ClaimFields::default();
     let mut has_role = false;
     reader.keys(table, &KEYS, |reader, key, value| {
         let text = || plain(value.get_ref());
         match key {
             "role" => {
                 has_role = true;
-                said.role = Some(reader.known_role(&text()?)?);
+                fields.role = Some(reader.known_role(&text()?)?);
             }
-            "count" => said.count = Some(values::some(&text()?)?),
-            "cpus" => said.shape.cpu = values::some_cpus(&text()?)?,
-            "pinned" => said.pinned = yes(value)?,
-            "memory" => said.shape.memory = values::bytes(&text()?)?,
-            "disk" => said.shape.disk = values::bytes(&text()?)?,
-            "gpus" => said.devices.push(values::gpus(&text()?)?),
-            "devices" => said.devices.extend(devices(value)?),
-            "licences" => said.shape.counted = licences(value)?,
+            "count" => fields.count = Some(values::some(&text()?)?),
+            "cpus" => fields.shape.cpu = values::some_cpus(&text()?)?,
+            "pinned" => fields.pinned = boolean(value)?,
+            "memory" => fields.shape.memory = values::bytes(&text()?)?,
+            "disk" => fields.shape.disk = values::bytes(&text()?)?,
+            "gpus" => fields.devices.push(values::gpus(&text()?)?),
+            "devices" => fields.devices.extend(devices(value)?),
+            "licences" => fields.shape.counted = licences(value)?,
             "priority" => {
                 let priority = text()?.parse();
-                said.priority = priority.map_err(|_| "expected a whole number")?;
+                fields.priority = priority.map_err(|_| "expected a whole number")?;
             }
-            "min" => said.terms.min = values::some(&text()?)?,
-            "band" => said.terms.band = values::band(&text()?)?,
-            "no_reclaim" => said.terms.no_reclaim = yes(value)?,
-            "reserve_after" => said.terms.reserve_after = Some(time(value)?),
-            "stop_time" => said.terms.stop_time = Some(time(value)?),
-            "expected_runtime" => said.expected_runtime = Some(time(value)?),
-            "time_limit" => said.time_limit = Some(time(value)?),
-            "runs" => said.runs = time(value)?,
-            "stops" => said.stops = time(value)?,
-            "hands_back" => said.hands_back = Some(time(value)?),
+            "min" => fields.terms.min = values::some(&text()?)?,
+            "band" => fields.terms.band = values::band(&text()?)?,
+            "no_reclaim" => fields.terms.no_reclaim = boolean(value)?,
+            "reserve_after" => fields.terms.reserve_after = Some(time(value)?),
+            "stop_time" => fields.terms.stop_time = Some(time(value)?),
+            "expected_runtime" => fields.expected_runtime = Some(time(value)?),
+            "time_limit" => fields.time_limit = Some(time(value)?),
+            "runs" => fields.runs = time(value)?,
+            "stops" => fields.stops = time(value)?,
+            "hands_back" => fields.hands_back = Some(time(value)?),
             "constraint" => {
                 for test in texts(value)? {
-                    let added = said.terms.constraints.add(&test);
+                    let added = fields.terms.constraints.add(&test);
                     added.map_err(|bad| bad.to_string())?;
                 }
             }
-            "tolerate" => said.terms.constraints.tolerates = parse_all(value)?,
-            "together" => said.terms.constraints.together = parse_all(value)?,
-            "spread" => said.terms.constraints.spread = Some(parse(&text()?)?),
+            "tolerate" => fields.terms.constraints.tolerates = parse_all(value)?,
+            "together" => fields.terms.constraints.together = parse_all(value)?,
+            "spread" => fields.terms.constraints.spread = Some(parse(&text()?)?),
             _ => return Ok(false),
         }
         Ok(true)
@@ -137,7 +135,7 @@ fn read(reader: &mut Reader<'_>, table: &DeTable<'_>, id: ClaimId) -> Result<Wor
     if !has_role {
         return Err("has no role; set role to the one that is charged".to_owned());
     }
-    said.work(id)
+    fields.work(id)
 }
 
 fn parse<T: FromStr<Err = BadText>>(text: &str) -> Result<T, String> {
@@ -172,13 +170,13 @@ impl ClaimFields {
             self.shape.cpu = mete_model::MilliCpu(0);
         }
         for device in &self.devices {
-            let want = job::want(device);
-            let class = ClassPath::new(&want.class)
+            let (count, milli) = device.count_and_milli();
+            let class = ClassPath::new(&device.class)
                 .map_err(|bad| format!("has an invalid device class: {bad}"))?;
             self.shape.devices.push(DeviceWant {
                 class,
-                count: want.count,
-                milli: want.milli,
+                count,
+                milli,
             });
         }
         self.shape.devices.sort();

@@ -1,24 +1,26 @@
-//! Parser for scenario files and role files in TOML. It reports every error with its line and
-//! column.
+//! Parses scenario files in TOML, and reports every error with its line and column.
 //!
 //! The top level of a scenario describes the initial cluster, and each `[[then]]` a later step.
 //! Amounts, times and role properties use the command line's syntax and parsers.
 
+mod claims;
+mod expectations;
+mod node;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::quota::{AmountsPatch, Kind};
+use mete_client::quota::{Change, file as roles_file, warnings};
+use mete_common::suggest::did_you_mean;
+use mete_common::text_file::{DeTable, Mistakes, Parser, Value, in_order, named, plain};
+use mete_common::values;
+use mete_model::quota::Charge;
 use mete_model::{ClaimId, RolePath, Span};
-use mete_simulator::scenario::expectation::Expectation;
-use mete_simulator::scenario::{Moment, Scenario, ScenarioAction};
-use toml::Spanned;
-use toml::de::{DeTable, DeValue};
+use mete_proto::convert::write_tree_change;
 
-use super::{claims, expectations, node};
-use crate::cli::quota::change::{Change, RoleChange, Setting};
-use crate::text_file::{Mistakes, plain};
-use crate::values::{self, QuotaValue};
+use super::expectation::Expectation;
+use super::{Moment, Scenario, ScenarioAction};
 
-/// The only schema there is.
+/// The only supported schema.
 const SCHEMA: &str = "mete.scenario/v1";
 
 /// The maximum length of a scenario.
@@ -33,31 +35,9 @@ const MOMENT: [&str; 16] = [
     "withdraw", "stop", "lose", "return", "remove", "expect",
 ];
 
-const ROLE: [&str; 16] = [
-    "guarantee",
-    "reserve",
-    "limit",
-    "weight",
-    "tier",
-    "grace",
-    "min_runtime",
-    "reclaim",
-    "max_band",
-    "strict_owner",
-    "insist",
-    "movable",
-    "limit_delay",
-    "starve_after",
-    "reserve_depth",
-    "remove",
-];
-
-/// A value with its place in the file.
-pub(super) type Value<'a> = Spanned<DeValue<'a>>;
-
 /// A parsed scenario file.
 #[derive(Debug, Default)]
-pub(super) struct File {
+pub struct File {
     /// The description.
     pub about: String,
     /// The cluster and its history.
@@ -70,59 +50,46 @@ pub(super) struct File {
 ///
 /// # Errors
 /// All errors, each with its line and column.
-pub(super) fn read(text: &str) -> Result<File, Vec<String>> {
+pub fn read(text: &str) -> Result<File, Vec<String>> {
     let mut reader = Reader::of(text);
     let document = reader.mistakes.document();
     reader.whole(&document);
-    let wrong = reader.mistakes.all_with_columns();
-    if wrong.is_empty() {
-        Ok(reader.file)
-    } else {
-        Err(wrong)
-    }
+    reader.mistakes.into_result(reader.file)
 }
 
-/// Reads a file that has roles and nothing else.
-///
-/// # Errors
-/// As [`read`].
-pub(super) fn read_tree(text: &str) -> Result<Change, Vec<String>> {
-    let mut reader = Reader::of(text);
-    let document = reader.mistakes.document();
-    let mut tree = Change::default();
-    reader.keys(
-        &document,
-        &["about", "roles", "root"],
-        |reader, key, value| {
-            match key {
-                "about" => reader.file.about = plain(value.get_ref())?,
-                "roles" => reader.roles(value, &mut tree)?,
-                "root" => root(value, &mut tree)?,
-                _ => return Ok(false),
-            }
-            Ok(true)
-        },
-    );
-    let wrong = reader.mistakes.all_with_columns();
-    if wrong.is_empty() {
-        Ok(tree)
-    } else {
-        Err(wrong)
+/// Warnings about the roles' amounts, given the kinds that the scenario has at any time.
+#[must_use]
+pub fn suspect_amounts(scenario: &Scenario) -> Vec<String> {
+    let (mut known, mut changes) = (warnings::Kinds::new(), Vec::new());
+    for deed in scenario.moments.iter().flat_map(|moment| &moment.deeds) {
+        if let ScenarioAction::Join { inventory, .. } = deed {
+            let total = Charge::of(&inventory.total);
+            known.extend(total.iter().map(|(kind, _)| kind.to_string()));
+        } else if let ScenarioAction::RolesWithExtras {
+            roles,
+            root,
+            extras,
+        } = deed
+        {
+            known.extend(root.counted.keys().map(ToString::to_string));
+            changes.extend(write_tree_change(roles, root, extras).0);
+        }
     }
+    warnings::of_changes(&changes, Some(&known))
 }
 
 /// A parser that collects errors and continues.
-pub(super) struct Reader<'a> {
-    pub(super) mistakes: Mistakes<'a>,
+struct Reader<'a> {
+    mistakes: Mistakes<'a>,
     file: File,
     until: Option<(usize, Span)>,
-    /// Names that were met, in the order of time.
+    /// The roles that exist at the current step.
     roles: BTreeSet<RolePath>,
-    /// By the name in the file: the names of the nodes.
+    /// The node names of each group.
     nodes: BTreeMap<String, Vec<String>>,
     claims: BTreeSet<ClaimId>,
     /// Of all nodes so far.
-    pub(super) totals: node::Totals,
+    totals: node::Totals,
 }
 
 impl<'a> Reader<'a> {
@@ -139,19 +106,25 @@ impl<'a> Reader<'a> {
     }
 }
 
+impl<'a> Parser<'a> for Reader<'a> {
+    fn mistakes(&mut self) -> &mut Mistakes<'a> {
+        &mut self.mistakes
+    }
+}
+
 impl Reader<'_> {
     fn whole(&mut self, document: &DeTable<'_>) {
         self.moment(document, true);
         for (key, value) in document {
             if key.get_ref() == "then" {
                 let Some(moments) = value.get_ref().as_array() else {
-                    self.say(value, "then must be a list of steps: [[then]]");
+                    self.reject(value, "then must be a list of steps: [[then]]");
                     continue;
                 };
                 for moment in moments {
                     match moment.get_ref().as_table() {
                         Some(table) => self.moment(table, false),
-                        None => self.say(moment, "each step must be a table: [[then]]"),
+                        None => self.reject(moment, "each step must be a table: [[then]]"),
                     }
                 }
             }
@@ -168,30 +141,6 @@ impl Reader<'_> {
             None => Span(last.0.saturating_add(DEFAULT_SETTLE_TIME.0)),
         };
         self.file.scenario.until = until;
-    }
-
-    pub(super) fn say(&mut self, value: &Value<'_>, what: impl std::fmt::Display) {
-        self.mistakes.say(value.span().start, what);
-    }
-
-    /// Calls `take` for each key of a table, in file order. `take` returns false for an unknown
-    /// key.
-    pub(super) fn keys(
-        &mut self,
-        table: &DeTable<'_>,
-        known: &[&str],
-        mut take: impl FnMut(&mut Self, &str, &Value<'_>) -> Result<bool, String>,
-    ) {
-        let mut all: Vec<_> = table.iter().collect();
-        all.sort_by_key(|(key, _)| key.span().start);
-        for (key, value) in all {
-            let (at, key) = (key.span().start, key.get_ref().as_ref());
-            match take(self, key, value) {
-                Ok(true) => {}
-                Ok(false) => self.mistakes.unknown(at, key, known),
-                Err(fault) => self.say(value, format!("{key}: {fault}")),
-            }
-        }
     }
 
     fn moment(&mut self, table: &DeTable<'_>, is_first: bool) {
@@ -219,7 +168,7 @@ impl Reader<'_> {
                     at = time(value)?;
                     reader.in_time(at)?;
                 }
-                ("root", _) => root(value, &mut deeds.roles)?,
+                ("root", _) => roles_file::root(value, &mut deeds.roles)?,
                 ("claims", _) => claims::read_all(reader, value, &mut deeds.claims)?,
                 ("finish", _) => reader.finish(value, &mut deeds.others)?,
                 ("withdraw", _) => {
@@ -234,16 +183,20 @@ impl Reader<'_> {
                         .others
                         .extend(claims.into_iter().map(ScenarioAction::Stop));
                 }
-                ("lose", _) => deeds.befalls(reader.known_nodes(value)?, ScenarioAction::Lose),
-                ("return", _) => deeds.befalls(reader.known_nodes(value)?, ScenarioAction::Return),
-                ("remove", _) => deeds.befalls(reader.known_nodes(value)?, ScenarioAction::Remove),
+                ("lose", _) => deeds.for_nodes(reader.known_nodes(value)?, ScenarioAction::Lose),
+                ("return", _) => {
+                    deeds.for_nodes(reader.known_nodes(value)?, ScenarioAction::Return)
+                }
+                ("remove", _) => {
+                    deeds.for_nodes(reader.known_nodes(value)?, ScenarioAction::Remove)
+                }
                 ("expect", _) => expectations::read_all(reader, value, &mut wanted)?,
                 _ => return Ok(false),
             }
             Ok(true)
         });
         if !has_time && let Some((_, first)) = in_order(table).first() {
-            self.say(
+            self.reject(
                 first,
                 "this step has no time; add one, such as at = \"10s\"",
             );
@@ -264,68 +217,15 @@ impl Reader<'_> {
     }
 
     fn roles(&mut self, value: &Value<'_>, change: &mut Change) -> Result<(), String> {
-        for (name, value) in in_order(named(value, "roles")?) {
-            let path = match RolePath::new(name) {
-                Ok(path) => path,
-                Err(bad) => {
-                    self.say(value, bad);
-                    continue;
-                }
-            };
-            let Some(table) = value.get_ref().as_table() else {
-                self.say(value, format!("a role must be a table: [roles.{name}]"));
-                continue;
-            };
-            let patch = self.role(table);
-            if patch.is_some() {
+        roles_file::roles(&mut self.mistakes, value, change)?;
+        for (path, role) in &change.roles {
+            if role.is_some() {
                 self.roles.insert(path.clone());
             } else {
-                self.roles.remove(&path);
+                self.roles.remove(path);
             }
-            change.roles.insert(path, patch);
         }
         Ok(())
-    }
-
-    /// `None` = the role is removed.
-    fn role(&mut self, table: &DeTable<'_>) -> Option<RoleChange> {
-        let mut role = RoleChange::default();
-        let mut removed = false;
-        self.keys(table, &ROLE, |_, key, value| {
-            let text = || plain(value.get_ref());
-            // The master bounds these times, not the length of a scenario.
-            let time = || text()?.parse::<Span>().map_err(|bad| bad.to_string());
-            let patch = &mut role.patch;
-            let number = || {
-                text()?
-                    .parse()
-                    .map_err(|_| "expected a whole number".to_owned())
-            };
-            match key {
-                "guarantee" => entries(value, Setting::Guarantee, &mut role)?,
-                "reserve" => entries(value, Setting::Reserve, &mut role)?,
-                "limit" => entries(value, Setting::Limit, &mut role)?,
-                "weight" => patch.weight_milli = Some(values::weight(&text()?)?),
-                "tier" => {
-                    let tier = text()?.parse();
-                    patch.tier = Some(tier.map_err(|_| "expected a whole number")?);
-                }
-                "grace" => patch.grace = Some(time()?),
-                "min_runtime" => patch.min_runtime = Some(time()?),
-                "reclaim" => patch.reclaim = Some(values::reclaim_policy(&text()?)?),
-                "max_band" => patch.max_band = Some(values::band(&text()?)?),
-                "strict_owner" => patch.strict_owner = Some(yes(value)?),
-                "insist" => role.extras.insist = Some(values::insist(&text()?)?),
-                "movable" => patch.movable = Some(yes(value)?),
-                "limit_delay" => patch.limit_delay = Some(time()?),
-                "starve_after" => patch.starve_after = Some(time()?),
-                "reserve_depth" => patch.reserve_depth = Some(number()?),
-                "remove" => removed = yes(value)?,
-                _ => return Ok(false),
-            }
-            Ok(true)
-        });
-        (!removed).then_some(role)
     }
 
     fn finish(&mut self, value: &Value<'_>, deeds: &mut Vec<ScenarioAction>) -> Result<(), String> {
@@ -339,7 +239,7 @@ impl Reader<'_> {
     }
 
     /// Registers a group of nodes.
-    pub(super) fn new_nodes(&mut self, name: &str, nodes: Vec<String>) -> Result<(), String> {
+    fn new_nodes(&mut self, name: &str, nodes: Vec<String>) -> Result<(), String> {
         if self.nodes.contains_key(name) {
             return Err(format!("nodes named '{name}' already exist"));
         }
@@ -347,13 +247,13 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Notes a claim.
-    pub(super) fn new_claim(&mut self, claim: &ClaimId) {
+    /// Registers a claim.
+    fn new_claim(&mut self, claim: &ClaimId) {
         self.claims.insert(claim.clone());
     }
 
     /// Resolves a claim that was defined earlier.
-    pub(super) fn known_claim(&self, name: &str) -> Result<ClaimId, String> {
+    fn known_claim(&self, name: &str) -> Result<ClaimId, String> {
         let claim = ClaimId::new(name).map_err(|bad| bad.to_string())?;
         if self.claims.contains(&claim) {
             return Ok(claim);
@@ -363,7 +263,7 @@ impl Reader<'_> {
     }
 
     /// Resolves a role that the file defines.
-    pub(super) fn known_role(&self, name: &str) -> Result<RolePath, String> {
+    fn known_role(&self, name: &str) -> Result<RolePath, String> {
         let role = RolePath::new(name).map_err(|bad| bad.to_string())?;
         if self.roles.contains(&role) {
             return Ok(role);
@@ -404,7 +304,7 @@ struct StepActions {
 }
 
 impl StepActions {
-    fn befalls(&mut self, nodes: Vec<String>, what: fn(String) -> ScenarioAction) {
+    fn for_nodes(&mut self, nodes: Vec<String>, what: fn(String) -> ScenarioAction) {
         self.others.extend(nodes.into_iter().map(what));
     }
 
@@ -426,21 +326,6 @@ impl StepActions {
     }
 }
 
-/// A table's entries in file order.
-pub(super) fn in_order<'a, 'b>(table: &'a DeTable<'b>) -> Vec<(&'a str, &'a Value<'b>)> {
-    let mut all: Vec<_> = table.iter().collect();
-    all.sort_by_key(|(key, _)| key.span().start);
-    let all = all.into_iter();
-    all.map(|(key, value)| (key.get_ref().as_ref(), value))
-        .collect()
-}
-
-/// A table of things with names.
-pub(super) fn named<'a, 'b>(value: &'a Value<'b>, what: &str) -> Result<&'a DeTable<'b>, String> {
-    let table = value.get_ref().as_table();
-    table.ok_or_else(|| format!("expected a table: [{what}.NAME]"))
-}
-
 fn schema(value: &Value<'_>) -> Result<(), String> {
     match plain(value.get_ref())? {
         text if text == SCHEMA => Ok(()),
@@ -448,66 +333,8 @@ fn schema(value: &Value<'_>) -> Result<(), String> {
     }
 }
 
-fn root(value: &Value<'_>, change: &mut Change) -> Result<(), String> {
-    let form = "expected keys such as overcommit = true, insist = true or count = { licence = 10 }";
-    let root = &mut change.root;
-    for (key, value) in value.get_ref().as_table().ok_or(form)? {
-        match key.get_ref().as_ref() {
-            "overcommit" => root.overcommit = Some(yes(value)?),
-            "insist" => change.root_insist = Some(values::insist(&plain(value.get_ref())?)?),
-            "count" => {
-                let counts = value.get_ref().as_table().ok_or(form)?;
-                for (name, value) in counts {
-                    let text = format!("{}={}", name.get_ref(), plain(value.get_ref())?);
-                    let (kind, amount) = values::counted(&text)?;
-                    root.counted.insert(kind, amount);
-                }
-            }
-            _ => return Err(form.to_owned()),
-        }
-    }
-    Ok(())
-}
-
-/// Reads each `KIND = AMOUNT` of a table such as `{ cpu = 8, mem = "16GiB" }`.
-fn each_amount<T>(
-    value: &Value<'_>,
-    read: fn(&str) -> Result<T, String>,
-) -> Result<Vec<T>, String> {
-    let form = "expected a table of amounts, such as { cpu = 8, mem = \"16GiB\", gpu = 2 }";
-    let table = value.get_ref().as_table().ok_or(form)?;
-    let amounts = table.iter().map(|(kind, value)| {
-        let text = format!("{}={}", kind.get_ref(), plain(value.get_ref())?);
-        read(&text).map_err(|fault| format!("{text} is not a valid amount: {fault}"))
-    });
-    amounts.collect()
-}
-
-/// A table of amounts without percentages.
-pub(super) fn amounts(value: &Value<'_>) -> Result<AmountsPatch, String> {
-    let amounts = each_amount(value, values::quota_amount)?;
-    Ok(amounts.into_iter().collect())
-}
-
-/// A guarantee, reserve or limit.
-fn entries(value: &Value<'_>, setting: Setting, role: &mut RoleChange) -> Result<(), String> {
-    let mut seen: BTreeMap<Kind, QuotaValue> = BTreeMap::new();
-    for entry in each_amount(value, values::quota_entry)? {
-        if entry.value != QuotaValue::Unset
-            && *seen.entry(entry.kind.clone()).or_insert(entry.value) != entry.value
-        {
-            return Err(format!(
-                "two spellings of {} have different amounts",
-                entry.kind
-            ));
-        }
-        role.set(setting, entry);
-    }
-    Ok(())
-}
-
 /// One text, or a list of them.
-pub(super) fn texts(value: &Value<'_>) -> Result<Vec<String>, String> {
+fn texts(value: &Value<'_>) -> Result<Vec<String>, String> {
     if value.get_ref().is_array() {
         return names(value);
     }
@@ -515,7 +342,7 @@ pub(super) fn texts(value: &Value<'_>) -> Result<Vec<String>, String> {
 }
 
 /// A length of time.
-pub(super) fn time(value: &Value<'_>) -> Result<Span, String> {
+fn time(value: &Value<'_>) -> Result<Span, String> {
     let span: Span = plain(value.get_ref())?
         .parse()
         .map_err(|bad| format!("{bad}"))?;
@@ -523,12 +350,6 @@ pub(super) fn time(value: &Value<'_>) -> Result<Span, String> {
         return Err(format!("{span} exceeds the maximum of {MAX_DURATION}"));
     }
     Ok(span)
-}
-
-/// A boolean.
-pub(super) fn yes(value: &Value<'_>) -> Result<bool, String> {
-    let is = value.get_ref().as_bool();
-    is.ok_or_else(|| "expected true or false".to_owned())
 }
 
 fn names(value: &Value<'_>) -> Result<Vec<String>, String> {
@@ -543,8 +364,7 @@ fn unknown(what: &str, name: &str, known: &[&str]) -> String {
     if known.is_empty() {
         return format!("there is no {what} '{name}'; none is defined before this point");
     }
-    let near = crate::output::nearest(name, known);
-    let near = near.map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
+    let near = did_you_mean(name, known);
     let some: Vec<&str> = known.iter().copied().take(10).collect();
     format!(
         "there is no {what} '{name}'{near} (there are {})",

@@ -2,17 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use mete_common::text_file::{DeTable, Parser, Value, in_order, named, plain};
+use mete_common::values::{self, DeviceCount};
 use mete_model::constraints::{TAINT, Toleration};
 use mete_model::cpu_set::LARGEST_CPU;
 use mete_model::device::{ClassPath, Device, DeviceId, DeviceShare, WHOLE};
 use mete_model::{CpuSet, Inventory, Resources};
-use mete_simulator::scenario::ScenarioAction;
 use mete_state::limits::{DEVICES_OF_AN_AGENT, LABEL_BYTES};
-use toml::de::DeTable;
 
-use super::file::{Reader, Value, in_order, named, texts};
-use crate::text_file::plain;
-use crate::values::{self, DeviceCount};
+use super::{Reader, texts};
+use crate::scenario::ScenarioAction;
 
 /// Nodes of one name.
 const MAX_NODES_PER_GROUP: u32 = 10_000;
@@ -79,24 +78,24 @@ pub(super) fn read_all(
 ) -> Result<(), String> {
     for (name, value) in in_order(named(value, "nodes")?) {
         let Some(table) = value.get_ref().as_table() else {
-            reader.say(value, format!("nodes must be a table: [nodes.{name}]"));
+            reader.reject(value, format!("nodes must be a table: [nodes.{name}]"));
             continue;
         };
         let mut node = read(reader, table);
         if let Err(fault) = reader.totals.add(&node) {
-            reader.say(value, format!("nodes '{name}': {fault}"));
+            reader.reject(value, format!("nodes '{name}': {fault}"));
             // The name stays known, so that later steps report no further mistake.
             node = Node::default();
         }
         let names = match names(name, node.count) {
             Ok(names) => names,
             Err(fault) => {
-                reader.say(value, fault);
+                reader.reject(value, fault);
                 continue;
             }
         };
         if let Err(fault) = reader.new_nodes(name, names.clone()) {
-            reader.say(value, fault);
+            reader.reject(value, fault);
             continue;
         }
         deeds.extend(names.into_iter().map(|name| ScenarioAction::Join {

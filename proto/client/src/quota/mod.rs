@@ -1,0 +1,197 @@
+//! Changes of the role tree as users write them: their model, the roles [`file`](mod@file) and
+//! [`warnings`] about likely mistakes.
+
+pub mod file;
+pub mod warnings;
+
+use std::collections::BTreeMap;
+
+use mete_common::values::{QuotaEntry, QuotaValue};
+use mete_model::RolePath;
+use mete_model::quota::{
+    Amounts, AmountsPatch, ExtrasChange, ExtrasPatch, Insist, RolePatch, RootPatch,
+};
+use mete_proto::types::v1 as types;
+
+/// A role setting that has an amount for each kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setting {
+    /// `guarantee`.
+    Guarantee,
+    /// `reserve`.
+    Reserve,
+    /// `limit`.
+    Limit,
+}
+
+impl Setting {
+    /// All of them.
+    pub const ALL: [Self; 3] = [Self::Guarantee, Self::Reserve, Self::Limit];
+
+    /// The name of its flag and file key.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Guarantee => "guarantee",
+            Self::Reserve => "reserve",
+            Self::Limit => "limit",
+        }
+    }
+
+    /// Its amounts and percentages in a message.
+    #[must_use]
+    pub fn of(self, quota: &types::RoleQuota) -> (&[types::Amount], &[types::Amount]) {
+        match self {
+            Self::Guarantee => (&quota.guarantee, &quota.guarantee_percent),
+            Self::Reserve => (&quota.reserve, &quota.reserve_percent),
+            Self::Limit => (&quota.limit, &quota.limit_percent),
+        }
+    }
+}
+
+/// The amount of a kind in a list.
+#[must_use]
+pub fn amount_of(amounts: &[types::Amount], kind: &str) -> Option<u64> {
+    amounts.iter().find(|it| it.kind == kind)?.amount
+}
+
+/// What changes of one role.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RoleChange {
+    /// Amounts and single values.
+    pub patch: RolePatch,
+    /// `insist` and percentages.
+    pub extras: ExtrasPatch,
+    /// Entries such as `cpus=none`, whose meaning depends on what the role has stored.
+    aliased_unsets: Vec<(Setting, QuotaEntry)>,
+}
+
+impl From<RolePatch> for RoleChange {
+    fn from(patch: RolePatch) -> Self {
+        Self {
+            patch,
+            ..Self::default()
+        }
+    }
+}
+
+impl RoleChange {
+    /// Sets or unsets one kind, replacing an earlier entry for it.
+    pub fn set(&mut self, setting: Setting, entry: QuotaEntry) {
+        if entry.value == QuotaValue::Unset && entry.kind != entry.literal {
+            self.aliased_unsets.push((setting, entry));
+            return;
+        }
+        let (amounts, percent) = self.maps(setting);
+        amounts.remove(&entry.kind);
+        percent.remove(&entry.kind);
+        match entry.value {
+            QuotaValue::Unset => drop(amounts.insert(entry.kind, None)),
+            QuotaValue::Amount(amount) => drop(amounts.insert(entry.kind, Some(amount))),
+            QuotaValue::Percent(milli) => drop(percent.insert(entry.kind, milli)),
+        }
+    }
+
+    fn maps(&mut self, setting: Setting) -> (&mut AmountsPatch, &mut Amounts) {
+        let (patch, percent) = (&mut self.patch, &mut self.extras.percent);
+        match setting {
+            Setting::Guarantee => (&mut patch.guarantee, &mut percent.guarantee),
+            Setting::Reserve => (&mut patch.reserve, &mut percent.reserve),
+            Setting::Limit => (&mut patch.limit, &mut percent.limit),
+        }
+    }
+
+    /// `cpus=none` unsets the device class `cpus` if the role has stored one, and `cpu` otherwise.
+    /// It never overrides another entry.
+    fn resolve_unsets(&mut self, stored: Option<&types::RoleQuota>) {
+        for (setting, entry) in std::mem::take(&mut self.aliased_unsets) {
+            let literal = entry.literal.to_string();
+            let stored = stored.and_then(|quota| amount_of(setting.of(quota).0, &literal));
+            let kind = stored.map_or(entry.kind, |_| entry.literal);
+            self.maps(setting).0.entry(kind).or_insert(None);
+        }
+    }
+}
+
+/// What changes of several roles and the root.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Change {
+    /// By role; `None` removes the role.
+    pub roles: BTreeMap<RolePath, Option<RoleChange>>,
+    /// The root's `overcommit` and counts.
+    pub root: RootPatch,
+    /// The root's `insist`.
+    pub root_insist: Option<Insist>,
+}
+
+/// A change in the form that the master takes.
+pub type Parts = (
+    BTreeMap<RolePath, Option<RolePatch>>,
+    RootPatch,
+    ExtrasChange,
+);
+
+impl Change {
+    /// Returns whether the result of [`Change::into_parts`] depends on the stored roles.
+    #[must_use]
+    pub fn needs_stored_roles(&self) -> bool {
+        let mut roles = self.roles.values().flatten();
+        roles.any(|role| !role.aliased_unsets.is_empty())
+    }
+
+    /// The change as it applies to these stored roles.
+    #[must_use]
+    pub fn into_parts(self, stored: &BTreeMap<String, types::RoleQuota>) -> Parts {
+        let mut extras = ExtrasChange {
+            root_insist: self.root_insist,
+            ..ExtrasChange::default()
+        };
+        let roles = self.roles.into_iter().map(|(path, role)| {
+            let patch = role.map(|mut role| {
+                role.resolve_unsets(stored.get(path.as_str()));
+                extras.roles.insert(path.clone(), role.extras);
+                role.patch
+            });
+            (path, patch)
+        });
+        (roles.collect(), self.root, extras)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mete_common::values::quota_entry;
+
+    use super::*;
+
+    /// The limits that `entries` change of a role that has stored a limit on `stored`.
+    fn limits(entries: &str, stored: &str) -> Vec<(String, Option<u64>)> {
+        let mut role = RoleChange::default();
+        for entry in entries.split(',') {
+            role.set(Setting::Limit, quota_entry(entry).expect(entry));
+        }
+        role.resolve_unsets(Some(&types::RoleQuota {
+            limit: vec![types::Amount {
+                kind: stored.to_owned(),
+                amount: Some(1),
+            }],
+            ..types::RoleQuota::default()
+        }));
+        let limits = role.patch.limit.into_iter();
+        limits.map(|(kind, it)| (kind.to_string(), it)).collect()
+    }
+
+    #[test]
+    fn unsetting_an_alias_prefers_a_stored_device_class_of_that_name() {
+        let unset = |kind: &str| (kind.to_owned(), None);
+        let four = ("cpu".to_owned(), Some(4000));
+        assert_eq!(limits("cpus=none", "dev/cpus"), [unset("dev/cpus")]);
+        assert_eq!(limits("cpus=none", "cpu"), [unset("cpu")]);
+        assert_eq!(limits("dev/cpus=none", "cpu"), [unset("dev/cpus")]);
+        assert_eq!(
+            limits("cpu=4,cpus=none", "dev/cpus"),
+            [four.clone(), unset("dev/cpus")]
+        );
+        assert_eq!(limits("cpu=4,cpus=none", "cpu"), [four]);
+    }
+}

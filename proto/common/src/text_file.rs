@@ -1,0 +1,295 @@
+//! Reads the text and TOML files that users write. Files have a size limit, and every error in one
+//! is reported with its line.
+
+use std::fmt::Display;
+use std::io::Read as _;
+use std::path::Path;
+
+use mete_model::{Bytes, Code};
+use toml::Spanned;
+pub use toml::de::{DeTable, DeValue};
+
+use crate::suggest::did_you_mean;
+
+/// Maximum file size.
+const MAX_FILE_BYTES: u64 = 256 << 10;
+
+/// A TOML value with its position in the file.
+pub type Value<'a> = Spanned<DeValue<'a>>;
+
+/// Why a text file cannot be used.
+#[derive(Clone, Debug)]
+pub struct ReadError {
+    /// `FILE` if it cannot be read, `USAGE` if it is too large or not UTF-8.
+    pub code: Code,
+    /// A one-line message that names the file.
+    pub message: String,
+    /// A further detail.
+    pub fact: Option<String>,
+}
+
+/// Reads a UTF-8 file and strips a byte order mark. `kind` names it in errors, such as "job file".
+///
+/// # Errors
+/// See [`ReadError`].
+pub fn read(path: &Path, kind: &str) -> Result<String, ReadError> {
+    let shown = path.display();
+    let refuse = |code, message, fact| ReadError {
+        code,
+        message,
+        fact,
+    };
+    let not_utf8 = |what: &str| {
+        let fact = format!("a {kind} must be UTF-8 text");
+        refuse(Code::Usage, format!("{shown} {what}"), Some(fact))
+    };
+    // The read is limited, because a pipe or a device has no size and may never end.
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)
+        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
+        .map_err(|error| refuse(Code::File, format!("cannot read {shown}: {error}"), None))?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        let limit = Bytes(MAX_FILE_BYTES);
+        let message = format!("{shown} is larger than {limit}, the limit for a {kind}");
+        return Err(refuse(Code::Usage, message, None));
+    }
+    if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
+        return Err(not_utf8("is encoded in UTF-16; save it as UTF-8"));
+    }
+    let text = String::from_utf8(bytes).map_err(|_| not_utf8("is not UTF-8 text"))?;
+    Ok(text.strip_prefix('\u{feff}').unwrap_or(&text).to_owned())
+}
+
+/// The 1-based line of a byte offset.
+#[must_use]
+pub fn line_of(text: &str, at: usize) -> usize {
+    let before = text.get(..at).unwrap_or_default();
+    before.matches('\n').count().saturating_add(1)
+}
+
+/// The 1-based column of a byte offset, in characters.
+fn column_of(text: &str, at: usize) -> usize {
+    let before = text.get(..at).unwrap_or_default();
+    let line = before.rsplit('\n').next().unwrap_or_default();
+    line.chars().count().saturating_add(1)
+}
+
+/// A single value as it would be typed on the command line.
+///
+/// # Errors
+/// It is a list, a table or a time of day.
+pub fn plain(value: &DeValue<'_>) -> Result<String, String> {
+    match value {
+        DeValue::String(text) => Ok(text.to_string()),
+        DeValue::Integer(number) => Ok(number.to_string()),
+        DeValue::Float(number) => Ok(number.to_string()),
+        DeValue::Boolean(is) => Ok(is.to_string()),
+        DeValue::Datetime(_) => {
+            Err("expected a string, number or boolean, not a date or time".to_owned())
+        }
+        DeValue::Array(_) | DeValue::Table(_) => {
+            Err("expected one value, not a list or a table".to_owned())
+        }
+    }
+}
+
+/// Collects all errors in one file, so that they can be reported together.
+#[derive(Debug)]
+pub struct Mistakes<'a> {
+    text: &'a str,
+    /// The byte offset and message of each error.
+    found: Vec<(usize, String)>,
+}
+
+impl<'a> Mistakes<'a> {
+    /// Creates an empty collection for `text`.
+    #[must_use]
+    pub fn new(text: &'a str) -> Self {
+        let found = Vec::new();
+        Self { text, found }
+    }
+
+    /// Parses the text as TOML. On syntax errors it records them and returns an empty table.
+    pub fn document(&mut self) -> DeTable<'a> {
+        let (document, errors) = DeTable::parse_recoverable(self.text);
+        for error in &errors {
+            let at = error.span().map_or(0, |span| span.start);
+            self.say(at, toml_fault(self.text, error));
+        }
+        if errors.is_empty() {
+            document.into_inner()
+        } else {
+            // Text after a missing quote would be misread.
+            DeTable::new()
+        }
+    }
+
+    /// The line of a byte offset.
+    #[must_use]
+    pub fn line(&self, at: usize) -> usize {
+        line_of(self.text, at)
+    }
+
+    /// Records an error at a byte offset.
+    pub fn say(&mut self, at: usize, what: impl Display) {
+        self.found.push((at, what.to_string()));
+    }
+
+    /// Records an unknown key, and suggests the nearest known one.
+    pub fn unknown(&mut self, at: usize, key: &str, known: &[&str]) {
+        let near = did_you_mean(key, known);
+        let known = known.join(", ");
+        self.say(at, format!("unknown key '{key}'{near} (known: {known})"));
+    }
+
+    /// The errors in file order, each prefixed with its line.
+    #[must_use]
+    pub fn all(self) -> Vec<String> {
+        self.placed(|text, at| format!("line {}", line_of(text, at)))
+    }
+
+    /// Returns `parsed` if no error was recorded.
+    ///
+    /// # Errors
+    /// The errors in file order, each prefixed with its line and column.
+    pub fn into_result<T>(self, parsed: T) -> Result<T, Vec<String>> {
+        if self.found.is_empty() {
+            return Ok(parsed);
+        }
+        Err(self.placed(|text, at| {
+            format!("line {}, column {}", line_of(text, at), column_of(text, at))
+        }))
+    }
+
+    fn placed(mut self, place: impl Fn(&str, usize) -> String) -> Vec<String> {
+        self.found.sort_by_key(|(at, _)| *at);
+        let said = self.found.into_iter();
+        said.map(|(at, what)| format!("{}: {what}", place(self.text, at)))
+            .collect()
+    }
+}
+
+/// A TOML parser that records errors and continues.
+pub trait Parser<'a>: Sized {
+    /// The errors so far.
+    fn mistakes(&mut self) -> &mut Mistakes<'a>;
+
+    /// Records an error at a value.
+    fn reject(&mut self, value: &Value<'_>, what: impl Display) {
+        self.mistakes().say(value.span().start, what);
+    }
+
+    /// Calls `take` for each key of a table, in file order, and records its errors. `take` returns
+    /// false for an unknown key, which is reported with the `known` ones.
+    fn keys(
+        &mut self,
+        table: &DeTable<'_>,
+        known: &[&str],
+        mut take: impl FnMut(&mut Self, &str, &Value<'_>) -> Result<bool, String>,
+    ) {
+        let mut all: Vec<_> = table.iter().collect();
+        all.sort_by_key(|(key, _)| key.span().start);
+        for (key, value) in all {
+            let (at, key) = (key.span().start, key.get_ref().as_ref());
+            match take(self, key, value) {
+                Ok(true) => {}
+                Ok(false) => self.mistakes().unknown(at, key, known),
+                Err(fault) => self.reject(value, format!("{key}: {fault}")),
+            }
+        }
+    }
+}
+
+impl<'a> Parser<'a> for Mistakes<'a> {
+    fn mistakes(&mut self) -> &mut Self {
+        self
+    }
+}
+
+/// A table's entries in file order.
+pub fn in_order<'a, 'b>(table: &'a DeTable<'b>) -> Vec<(&'a str, &'a Value<'b>)> {
+    let mut all: Vec<_> = table.iter().collect();
+    all.sort_by_key(|(key, _)| key.span().start);
+    let all = all.into_iter();
+    all.map(|(key, value)| (key.get_ref().as_ref(), value))
+        .collect()
+}
+
+/// A table of named things, such as `[roles.NAME]`.
+///
+/// # Errors
+/// The value is not a table.
+pub fn named<'a, 'b>(value: &'a Value<'b>, what: &str) -> Result<&'a DeTable<'b>, String> {
+    let table = value.get_ref().as_table();
+    table.ok_or_else(|| format!("expected a table: [{what}.NAME]"))
+}
+
+/// A boolean.
+///
+/// # Errors
+/// The value has another type.
+pub fn boolean(value: &Value<'_>) -> Result<bool, String> {
+    let is = value.get_ref().as_bool();
+    is.ok_or_else(|| "expected true or false".to_owned())
+}
+
+/// Describes a TOML error with its file, its line and a hint.
+#[must_use]
+pub fn toml_error(path: &Path, text: &str, error: &toml::de::Error) -> String {
+    let line = error.span().map(|span| line_of(text, span.start));
+    let place = line.map_or_else(String::new, |line| format!(", line {line}"));
+    format!("{}{place}: {}", path.display(), toml_fault(text, error))
+}
+
+/// What is wrong, and what was probably meant.
+fn toml_fault(text: &str, error: &toml::de::Error) -> String {
+    let message = error.message().replace('\n', " ");
+    let mut sentence = message.clone();
+    let at = error.span().map(|span| span.start).unwrap_or_default();
+    if let Some(hint) = toml_hint(text, at, &message) {
+        sentence = format!("{sentence}; {hint}");
+    }
+    if let Some(rest) = message.strip_prefix("unknown field `")
+        && let Some((given, known)) = rest.split_once('`')
+    {
+        let known: Vec<&str> = known.split('`').skip(1).step_by(2).collect();
+        sentence.push_str(&did_you_mean(given, &known));
+    }
+    sentence
+}
+
+/// A hint for common mistakes that the parser's message does not explain.
+fn toml_hint(text: &str, at: usize, message: &str) -> Option<String> {
+    let before = text
+        .get(..at)?
+        .rfind('\n')
+        .map_or(0, |end| end.saturating_add(1));
+    let line = text.get(before..)?.lines().next().unwrap_or_default();
+    let value = line.split_once('=').map_or("", |(_, value)| value.trim());
+    if line.contains(['“', '”', '„', '‘', '’']) {
+        return Some("replace the typographic quotes with straight ones: \"…\"".to_owned());
+    }
+    if message.contains("expected a sequence") && message.contains("string") {
+        let bare = value.trim_matches(['"', '\'']);
+        let words: Vec<String> = bare
+            .split_whitespace()
+            .map(|word| format!("{word:?}"))
+            .collect();
+        let example = words.join(", ");
+        return Some(format!(
+            "use a list with one string per word, such as [{example}]"
+        ));
+    }
+    if message.contains("invalid type: sequence") && message.contains("expected a string") {
+        return Some("use one string in quotes, not a list".to_owned());
+    }
+    let odd = |quote: char| value.matches(quote).count() % 2 == 1;
+    if odd('"') || odd('\'') {
+        return Some("a quote is missing at one end of the string".to_owned());
+    }
+    let bare = value.starts_with(|c: char| c.is_alphabetic() || matches!(c, '/' | '_' | '~'));
+    if bare && !matches!(value, "true" | "false") {
+        return Some(format!("put the string in quotes: \"{value}\""));
+    }
+    None
+}
