@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
+use mete_client::peer::{PeerDial, Sorted, sort};
 use mete_model::{Code, Timestamp};
 use mete_proto::dial::TcpDial;
 use mete_proto::gathered::Gathered;
@@ -39,7 +40,7 @@ use crate::output::Output;
 use crate::replica::Replica;
 use crate::rpc;
 use crate::store::{Fault, LogStore, MemoryDisk, MemoryStore, Settings, SledStore};
-use crate::transport::{Links, PeerContext, PeerDial, Sorted, sort};
+use crate::transport::{Links, PeerContext};
 
 /// Events that one turn takes in: all of them share one flush.
 const MAX_EVENTS_PER_TURN: usize = 4_096;

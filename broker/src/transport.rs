@@ -5,7 +5,6 @@
 //! Raft resends them.
 
 mod link;
-mod listener;
 mod snapshot_receive;
 mod snapshot_send;
 
@@ -25,7 +24,6 @@ use crate::output::Outlet;
 use crate::replica::{FRAME_LIMIT, Outgoing};
 use crate::store::ClusterId;
 
-pub use listener::{PeerDial, Sorted, sort};
 pub use snapshot_receive::{Offer, PartialSnapshot, SnapshotReceiver};
 
 /// The largest message between masters: a full frame and what is around it.

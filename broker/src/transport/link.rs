@@ -212,12 +212,12 @@ fn message(message: wire::peer_message::Message) -> wire::PeerMessage {
 
 #[cfg(test)]
 mod tests {
+    use mete_client::peer::PeerDial;
     use mete_proto::dial::TcpDial;
 
     use super::*;
     use crate::event::PeerIdentity;
     use crate::handle::channel;
-    use crate::transport::PeerDial;
 
     #[tokio::test]
     async fn where_nobody_listens_the_master_is_known_to_be_gone() {

@@ -1,3 +1,5 @@
 //! The connection layer.
 
 pub mod quota;
+
+pub mod peer;
