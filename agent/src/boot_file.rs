@@ -5,6 +5,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mete_common::fs;
+
 use crate::private_dir::private_directory;
 
 /// A list of lines, stored with the boot id.
@@ -51,11 +53,9 @@ impl BootFile {
         if let Some(runs) = self.path.parent() {
             private_directory(runs)?;
         }
-        let new = self.path.with_extension("new");
         let own = std::iter::once(&self.boot_id);
         let text: Vec<&str> = own.chain(lines).map(String::as_str).collect();
-        std::fs::write(&new, text.join("\n"))?;
-        std::fs::rename(new, &self.path)
+        fs::replace(&self.path, text.join("\n").as_bytes(), 0o666, fs::Sync::No)
     }
 }
 

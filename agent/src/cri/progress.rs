@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mete_common::fs;
 use mete_proto::node::v1::LogPreparing;
 use prost::Message;
 use tokio::time::sleep;
@@ -64,9 +65,7 @@ impl ProgressFile {
 
     /// Ignores errors, since progress is only informative.
     fn write(&self) {
-        let new = self.file.with_extension("new");
-        let written = std::fs::write(&new, self.told.encode_to_vec());
-        let _untold = written.and_then(|()| std::fs::rename(&new, &self.file));
+        let _ignored = fs::replace(&self.file, &self.told.encode_to_vec(), 0o666, fs::Sync::No);
     }
 
     fn add(&mut self, now: Vec<LayerDownload>) {

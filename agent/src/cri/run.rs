@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_common::Backoff;
 use mete_proto::internal::v1::{ContainerProgress, ContainerRun};
 use mete_proto::node::v1::SupplyRequest;
 use rustix::process::Signal;
@@ -246,18 +247,18 @@ impl Run {
 
     /// A container's status. Retries every error, but halts the run if the container is gone.
     pub(super) async fn status(&mut self, id: &str) -> Result<ContainerStatus, Halt> {
-        let mut pause = RETRY_INTERVAL;
+        let mut backoff = Backoff::new(RETRY_INTERVAL, CALL_TIMEOUT);
         loop {
             let status = self.ask(|cx| async move { cx.client.status(id).await });
             match status.await? {
                 Ok(status) => return Ok(status),
                 Err(CriError::NotFound(_)) => return Err(None),
                 Err(CriError::Refused(why) | CriError::Unavailable(why)) => {
+                    let pause = backoff.next_delay();
                     if pause == RETRY_INTERVAL {
                         tracing::warn!(run = %self.cx.name, why, "retrying a failed status call");
                     }
                     self.interruptible(sleep(pause)).await?;
-                    pause = (pause * 2).min(CALL_TIMEOUT);
                 }
             }
         }

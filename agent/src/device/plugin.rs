@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mete_common::Backoff;
 use tokio::time::Instant;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
@@ -84,7 +85,7 @@ struct Follower {
 impl Follower {
     /// Returns when the plugin's socket is gone or has not answered for the grace period.
     async fn run(self) {
-        let (mut pause, mut heard) = (BACKOFF.0, Instant::now());
+        let (mut backoff, mut heard) = (Backoff::new(BACKOFF.0, BACKOFF.1), Instant::now());
         loop {
             let mut told = false;
             let end = self.listen(&mut told).await;
@@ -96,14 +97,14 @@ impl Follower {
                 .unwrap_or_else(|| "the plugin closed its ListAndWatch stream".to_owned());
             tracing::warn!(resource = self.resource, why, "device plugin disconnected");
             if told {
-                (pause, heard) = (BACKOFF.0, now);
+                backoff.reset();
+                heard = now;
             }
             let gone = !self.socket.exists();
             if gone || heard.elapsed() > self.devices.0.settings.grace {
                 return;
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(BACKOFF.1);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 

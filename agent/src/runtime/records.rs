@@ -18,6 +18,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
+use mete_common::fs;
 use mete_proto::internal::v1::{
     ExitRecord, LeafFacts, RunRecord, ShimCgroupV1, ShimCgroups, ShimDevice, ShimHeld, ShimSpec,
     exit_record,
@@ -108,10 +109,13 @@ impl RunDirectory {
             let text = format!("the record has {size} bytes; the maximum is {MAX_BYTES}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
-        let new = self.path.join(format!("{name}.new"));
-        std::fs::write(&new, record.encode_to_vec())?;
-        // No fsync: after a boot these records mean nothing.
-        std::fs::rename(new, self.path.join(name))
+        // No fsync: these records are meaningless after a reboot.
+        fs::replace(
+            &self.path.join(name),
+            &record.encode_to_vec(),
+            0o666,
+            fs::Sync::No,
+        )
     }
 
     /// Takes the lock that says "a shim lives"; the shim inherits the descriptor.

@@ -5,6 +5,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_common::Backoff;
 use mete_proto::internal::v1::{
     ShimEvent, ShimGo, ShimRequest, ShimSignal, ShimStop, shim_event, shim_request,
 };
@@ -547,7 +548,7 @@ impl Run {
     /// What could not be removed, if anything.
     async fn remove_cgroup(&self) -> Option<String> {
         let until = Instant::now() + REMOVE_TIMEOUT;
-        let mut pause = Duration::from_millis(2);
+        let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(500));
         loop {
             let (directory, shared) = (self.directory.clone(), Arc::clone(&self.shared));
             let removed = self
@@ -557,8 +558,7 @@ impl Run {
                 Some(Ok(())) | None => return None,
                 // Just emptied: the kernel may still be at it.
                 Some(Err(error)) if error.is_busy() && Instant::now() < until => {
-                    sleep(pause).await;
-                    pause = (pause * 2).min(Duration::from_millis(500));
+                    sleep(backoff.next_delay()).await;
                 }
                 Some(Err(error)) => {
                     self.shared.isolation.give_up(&cgroup(&self.directory));

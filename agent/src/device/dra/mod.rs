@@ -10,12 +10,12 @@ mod driver;
 mod ledger;
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_common::fs;
 use mete_proto::node::v1::{DeviceHealth, DriverClaim};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -251,19 +251,12 @@ impl Drivers {
         let written = spawn_blocking(move || {
             let path = shared.file.lock();
             let bytes = shared.ledger.borrow().to_wire().encode_to_vec();
-            path.as_deref().map_or(Ok(()), |path| replace(path, &bytes))
+            path.as_deref().map_or(Ok(()), |path| {
+                fs::replace(path, &bytes, 0o666, fs::Sync::FileAndDirectory)
+            })
         });
         let written = written.await.unwrap_or_else(|gone| Err(gone.into()));
         written
             .map_err(|error| format!("cannot write {FILE} in the agent's state directory: {error}"))
     }
-}
-
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let mut file = File::create(&new)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    std::fs::rename(new, path)?;
-    File::open(path.parent().unwrap_or(path))?.sync_all()
 }
