@@ -43,7 +43,7 @@ use crate::device::Edits;
 use crate::driver::Host;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::now_ms;
-use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop};
+use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop, TaskUser};
 use crate::task_dir::{END_FILE, log_directory, run_name, task_directory};
 
 pub use self::cgroups::remove_groups;
@@ -188,28 +188,21 @@ impl NodeHost {
         }
     }
 
-    fn launch(&mut self, start: StartTask, edits: Edits) {
-        match launch::launch(&self.state_directory, &start, &self.defaults, edits) {
-            Ok(launch) => {
-                // Remove the end file of an earlier run with this name.
-                let end = task_directory(&self.state_directory, &launch.run).join(END_FILE);
-                let _none = std::fs::remove_file(end);
-                self.runtime.prepare(launch);
-            }
-            Err(why) => {
-                let end = RunEnd::bare(crate::core::Ending::ExecFailed(why));
-                self.write_end(&run_name(&start.key), &end, 0);
-                let ended = self.run_devices.ended(start.key, end);
-                self.own_events.extend(ended);
-            }
-        }
+    fn launch(&self, start: &StartTask, user: Option<TaskUser>, edits: Edits) {
+        let launch = launch::launch(&self.state_directory, start, &self.defaults, user, edits);
+        // Remove the end file of an earlier run with this name.
+        let end = task_directory(&self.state_directory, &launch.run).join(END_FILE);
+        let _none = std::fs::remove_file(end);
+        self.runtime.prepare(launch);
     }
 
     fn handle_device_event(&mut self, update: DeviceEvent) {
         match update {
-            DeviceEvent::Allocated(start, Ok(edits)) => self.launch(*start, edits),
+            DeviceEvent::Allocated(start, Ok((user, edits))) => self.launch(&start, user, edits),
             DeviceEvent::Allocated(start, Err(ending)) => {
-                let ended = self.run_devices.ended(start.key, RunEnd::bare(ending));
+                let end = RunEnd::bare(ending);
+                self.write_end(&run_name(&start.key), &end, 0);
+                let ended = self.run_devices.ended(start.key, end);
                 self.own_events.extend(ended);
             }
             DeviceEvent::Happened(event) => self.own_events.push_back(event),
@@ -319,7 +312,7 @@ impl Host for NodeHost {
     fn prepare(&mut self, start: StartTask) {
         self.know(&start.key);
         if let Some(start) = self.run_devices.allocate(start) {
-            self.launch(start, Edits::default());
+            self.launch(&start, None, Edits::default());
         }
     }
 
@@ -346,19 +339,13 @@ impl Host for NodeHost {
     }
 
     fn resize(&mut self, resize: ResizeTask, start: &StartTask) {
-        match launch::launch(
-            &self.state_directory,
-            start,
-            &self.defaults,
-            Edits::default(),
-        ) {
-            Ok(launch) => self.runtime.containers.resize(Resize {
-                number: resize.number,
-                restart: resize.size.restart,
-                launch,
-            }),
-            Err(why) => tracing::warn!(run = %start.key, why, "cannot resize a run"),
-        }
+        // A resize uses neither the user nor the device edits.
+        let (home, edits) = (&self.state_directory, Edits::default());
+        self.runtime.containers.resize(Resize {
+            number: resize.number,
+            restart: resize.size.restart,
+            launch: launch::launch(home, start, &self.defaults, None, edits),
+        });
     }
 
     fn adopt(&mut self, key: &RunKey) {

@@ -14,7 +14,7 @@ use crate::cgroup::{DiskLimit, Limits};
 use crate::checkpoint::records;
 use crate::core::StartTask;
 use crate::device::Edits;
-use crate::runtime::{Gate, GrantFile, Launch, ResourceLimit, user};
+use crate::runtime::{Gate, GrantFile, Launch, ResourceLimit, TaskUser};
 use crate::task_dir::{run_name, task_directory};
 
 /// The node's defaults and capabilities that affect a launch.
@@ -55,23 +55,15 @@ pub(super) fn pids_limit(set: u32) -> u32 {
 }
 
 /// Builds the launch of a run.
-///
-/// # Errors
-/// The task's user is unknown, or the agent cannot switch to it.
 pub(super) fn launch(
     state_directory: &Path,
     start: &StartTask,
     defaults: &LaunchDefaults,
+    user: Option<TaskUser>,
     edits: Edits,
-) -> Result<Launch, String> {
+) -> Launch {
     let run = run_name(&start.key);
     let spec = &start.spec;
-    let user = if spec.user.is_empty() {
-        None
-    } else {
-        user::lookup(Path::new("/etc"), &spec.user)
-            .map_err(|error| format!("cannot use the task's user: {error}"))?
-    };
     let own = task_directory(state_directory, &run);
     let working_directory = if spec.working_directory.is_empty() {
         own.join("work")
@@ -79,7 +71,7 @@ pub(super) fn launch(
         PathBuf::from(&spec.working_directory)
     };
     let cores: Vec<u32> = start.resources.cores.iter().collect();
-    Ok(Launch {
+    Launch {
         reference: records::describe(start).encode_to_vec(),
         command: spec.command.clone(),
         environment: environment(start, &defaults.variables),
@@ -109,7 +101,7 @@ pub(super) fn launch(
         stdin: spec.stdin,
         terminal: spec.terminal,
         run,
-    })
+    }
 }
 
 /// What the kernel is to hold; `own` is the task's directory.

@@ -1,5 +1,6 @@
 //! Manages the devices of each run: allocates them before the launch, reports failures, and cleans
-//! them up before the end is reported.
+//! them up before the end is reported. A run's user is looked up in the same step, because that can
+//! be slow too and must not block the event loop.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use mete_model::task::LAUNCH_TIMEOUT;
 use mete_model::{Code, DeviceId, DeviceShare};
 use mete_proto::internal::v1::CheckpointDevices;
 use tokio::sync::{mpsc, watch};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{Instant, timeout_at};
 
 use super::store::SharedStore;
@@ -23,6 +24,7 @@ use crate::cri::CriRuntime;
 use crate::device::{self, Devices, Edits, Listed, NotReady, Plugins};
 use crate::discover::part::Part;
 use crate::driver::Query;
+use crate::runtime::{TaskUser, user};
 
 const QUEUE: usize = 64;
 /// The minimum and maximum interval between device list updates. Each update rescinds the node's
@@ -33,8 +35,8 @@ const UPDATE_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Durat
 pub(super) enum DeviceEvent {
     /// An event for the core.
     Happened(Event),
-    /// Allocation has finished, with the run's edits or the reason why it cannot start.
-    Allocated(Box<StartTask>, Result<Edits, Ending>),
+    /// Allocation has finished, with the run's user and edits or the reason why it cannot start.
+    Allocated(Box<StartTask>, Result<(Option<TaskUser>, Edits), Ending>),
     /// The current device list.
     Listed(Vec<Listed>),
 }
@@ -127,9 +129,10 @@ impl RunDevices {
         }
     }
 
-    /// Starts allocating a run's devices. A run without devices is returned at once.
+    /// Starts looking up a run's user and allocating its devices. A run with neither is returned at
+    /// once.
     pub(super) fn allocate(&mut self, start: StartTask) -> Option<StartTask> {
-        if start.resources.devices.is_empty() {
+        if start.resources.devices.is_empty() && start.spec.user.is_empty() {
             return Some(start);
         }
         self.holds(&start);
@@ -140,8 +143,16 @@ impl RunDevices {
         let (key, to_loop) = (start.key.clone(), self.to_loop.clone());
         let cleaned = self.cleaned.subscribe();
         let task = tokio::spawn(async move {
-            let edits = ask(&devices, cleaned, &store, &start).await;
-            let update = DeviceEvent::Allocated(Box::new(start), edits);
+            let limit = start.spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT);
+            let until = Instant::now() + Duration::from(limit);
+            let allocated = match find_user(start.spec.user.clone(), until).await {
+                Ok(user) => {
+                    let edits = ask(&devices, cleaned, &store, &start, until).await;
+                    edits.map(|edits| (user, edits))
+                }
+                Err(ending) => Err(ending),
+            };
+            let update = DeviceEvent::Allocated(Box::new(start), allocated);
             // The loop is over, and with it the agent.
             let _gone = to_loop.send(update).await;
         });
@@ -245,16 +256,29 @@ impl RunDevices {
     }
 }
 
+async fn find_user(name: String, until: Instant) -> Result<Option<TaskUser>, Ending> {
+    if name.is_empty() {
+        return Ok(None);
+    }
+    timeout_at(until, spawn_blocking(move || user::lookup(&name)))
+        .await
+        .map_err(|_| Ending::LaunchTimeout("looking up its user".to_owned()))?
+        .map_err(|error| Ending::PrepareFailed(format!("cannot look up the task's user: {error}")))?
+        .map_err(|error| Ending::ExecFailed(format!("cannot use the task's user: {error}")))
+}
+
 /// Allocates a run's devices. Plugin replies are checkpointed before they are used.
 async fn ask(
     devices: &Devices,
     mut cleaned: watch::Receiver<BTreeSet<DeviceId>>,
     store: &SharedStore,
     start: &StartTask,
+    until: Instant,
 ) -> Result<Edits, Ending> {
-    let limit = start.spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT);
-    let until = Instant::now() + Duration::from(limit);
     let shares = &start.resources.devices;
+    if shares.is_empty() {
+        return Ok(Edits::default());
+    }
     let are_clean =
         cleaned.wait_for(|cleaned| !shares.iter().any(|share| cleaned.contains(&share.id)));
     if timeout_at(until, are_clean).await.is_err() {
@@ -443,6 +467,25 @@ mod tests {
             panic!("it is late: {update:?}");
         };
         assert_eq!(stage, "awaiting devices: a.com/gpu/0 waits for its plugin");
+    }
+
+    #[tokio::test]
+    async fn a_launch_as_an_unknown_user_fails_with_the_name() {
+        let home = tempfile::tempdir().expect("a directory");
+        let mut run_devices = run_devices(&home, Settings::default());
+        let mut launch = start(Span::minutes(1));
+        launch.resources.devices.clear();
+        Arc::make_mut(&mut launch.spec).user = "mete-no-such-user".to_owned();
+        assert_eq!(
+            run_devices.allocate(launch),
+            None,
+            "the lookup is not inline"
+        );
+        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let Ok(DeviceEvent::Allocated(_, Err(Ending::ExecFailed(text)))) = update else {
+            panic!("it is not refused: {update:?}");
+        };
+        assert!(text.contains("mete-no-such-user"), "{text}");
     }
 
     #[tokio::test]

@@ -34,7 +34,6 @@ pub mod process;
 pub mod records;
 pub mod session;
 pub mod spawn;
-pub mod user;
 pub mod view;
 
 pub(crate) mod launch;
@@ -42,6 +41,7 @@ pub(crate) mod leftovers;
 pub(crate) mod listening;
 pub(crate) mod mailbox;
 pub(crate) mod shim;
+pub(crate) mod user;
 
 mod exec;
 mod fork_server;

@@ -1,113 +1,85 @@
-//! Looks up a task's user and groups in `/etc/passwd` and `/etc/group`.
+//! Looks up a task's user and groups in the system's name service (files, LDAP and so on).
+//!
+//! A lookup may block on the network and load shared libraries. Call it on a blocking thread of the
+//! agent, never in a shim or after a fork.
 
-use std::path::Path;
+use uzers::os::unix::UserExt;
 
 use super::TaskUser;
 
 /// Why a user cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum UserError {
-    /// Not in the file.
-    #[error("this node has no user {user:?}; choose a user from its /etc/passwd, or omit the user")]
-    Unknown {
-        /// As asked for.
-        user: String,
-    },
-    /// The agent cannot change to another user.
+pub(crate) enum UserError {
+    #[error("this node has no user {0:?}; choose one that `getent passwd` finds, or omit the user")]
+    Unknown(String),
+    #[error("cannot list the groups of user {0:?}; it may be in more than 1024")]
+    Groups(String),
     #[error("the agent runs as user {own} and cannot start a task as {user:?}; run it as root")]
-    NotRoot {
-        /// As asked for.
-        user: String,
-        /// The agent's own user id.
-        own: u32,
-    },
+    NotRoot { user: String, own: u32 },
 }
 
-/// The user of this name or number below `etc` (`/etc`). `None` for the agent's own.
-///
-/// # Errors
-/// No such user, or this agent may not change to it.
-pub fn lookup(etc: &Path, user: &str) -> Result<Option<TaskUser>, UserError> {
+/// Finds a user by name or number. Returns `None` for the agent's own user or an empty name.
+pub(crate) fn lookup(user: &str) -> Result<Option<TaskUser>, UserError> {
     if user.is_empty() {
         return Ok(None);
     }
-    let passwd = std::fs::read_to_string(etc.join("passwd")).unwrap_or_default();
-    let groups = std::fs::read_to_string(etc.join("group")).unwrap_or_default();
-    let found = find(&passwd, &groups, user).ok_or_else(|| UserError::Unknown {
-        user: user.to_owned(),
-    })?;
-    let own = rustix::process::geteuid().as_raw();
-    if own == found.uid {
-        return Ok(None);
-    }
-    if own != 0 {
-        return Err(UserError::NotRoot {
+    let found = find(user)?;
+    match rustix::process::geteuid().as_raw() {
+        own if own == found.uid => Ok(None),
+        0 => Ok(Some(found)),
+        own => Err(UserError::NotRoot {
             user: user.to_owned(),
             own,
-        });
+        }),
     }
-    Ok(Some(found))
 }
 
-fn find(passwd: &str, groups: &str, user: &str) -> Option<TaskUser> {
-    let (name, mut found) = passwd.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split(':').collect();
-        let [name, _, uid, gid, _, home, ..] = fields.as_slice() else {
-            return None;
-        };
-        if *name != user && *uid != user {
-            return None;
-        }
-        let user = TaskUser {
-            uid: uid.parse().ok()?,
-            gid: gid.parse().ok()?,
-            groups: Vec::new(),
-            home: home.into(),
-        };
-        Some((*name, user))
-    })?;
-    found.groups = groups
-        .lines()
-        .filter_map(|line| {
-            let fields: Vec<&str> = line.split(':').collect();
-            let [_, _, gid, members, ..] = fields.as_slice() else {
-                return None;
-            };
-            members
-                .split(',')
-                .any(|member| member == name)
-                .then(|| gid.parse().ok())?
-        })
-        .collect();
-    Some(found)
+fn find(user: &str) -> Result<TaskUser, UserError> {
+    let found = uzers::get_user_by_name(user)
+        .or_else(|| uzers::get_user_by_uid(user.parse().ok()?))
+        .ok_or_else(|| UserError::Unknown(user.to_owned()))?;
+    let gid = found.primary_group_id();
+    let groups = found
+        .groups()
+        .ok_or_else(|| UserError::Groups(user.to_owned()))?;
+    let groups = groups.iter().map(uzers::Group::gid);
+    Ok(TaskUser {
+        uid: found.uid(),
+        gid,
+        groups: groups.filter(|group| *group != gid).collect(),
+        home: found.home_dir().to_owned(),
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::collections::BTreeSet;
 
-    const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nann:x:1000:1001::/home/ann:/bin/sh\nbad\n";
-    const GROUP: &str = "ann:x:1001:\nvideo:x:44:bob,ann\naudio:x:45:bob\n";
+    use super::*;
 
     #[test]
     fn a_user_is_found_by_name_and_by_number_with_all_its_groups() {
-        for user in ["ann", "1000"] {
-            let found = find(PASSWD, GROUP, user).expect("ann is there");
-            assert_eq!((found.uid, found.gid, found.groups), (1000, 1001, vec![44]));
+        let id = std::process::Command::new("id")
+            .args(["-G", "root"])
+            .output();
+        let id = String::from_utf8(id.expect("id runs").stdout).expect("text");
+        let expected: BTreeSet<u32> = id.split_whitespace().flat_map(str::parse).collect();
+        for user in ["root", "0"] {
+            let found = find(user).expect("root exists");
+            assert_eq!((found.uid, found.gid), (0, 0));
+            let groups: BTreeSet<u32> = found.groups.into_iter().chain([found.gid]).collect();
+            assert_eq!(groups, expected);
         }
-        assert_eq!(find(PASSWD, GROUP, "eve"), None);
     }
 
     #[test]
     fn an_unknown_user_is_refused_by_name() {
-        let etc = tempfile::tempdir().expect("a temporary directory");
-        let error = lookup(etc.path(), "eve").expect_err("nobody is there");
+        let error = lookup("mete-no-such-user").expect_err("there is none");
 
-        assert!(error.to_string().contains("\"eve\""), "{error}");
-        assert_eq!(
-            lookup(etc.path(), ""),
-            Ok(None),
-            "no name is the agent's own user"
+        assert!(
+            error.to_string().contains("\"mete-no-such-user\""),
+            "{error}"
         );
+        assert_eq!(lookup(""), Ok(None), "no name is the agent's own user");
     }
 }
