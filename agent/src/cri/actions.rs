@@ -5,9 +5,11 @@ use std::io;
 use std::time::Duration;
 
 use mete_model::container::{Action, HttpGet};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
+use tonic::codegen::http::{HeaderName, HeaderValue};
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -24,6 +26,8 @@ const MAX_HEAD_LEN: usize = 16 << 10;
 const MAX_REDIRECTS: usize = 10;
 /// Characters of a failed command's output that are reported.
 const MAX_OUTPUT_LEN: usize = 1024;
+/// The ASCII characters that would break a request line. `%` is kept: a path may be escaped already.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ');
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
@@ -122,35 +126,49 @@ async fn http(get: &HttpGet, host: &str) -> Result<(), String> {
     Err(format!("more than {MAX_REDIRECTS} redirects"))
 }
 
-/// The head of the answer to a GET.
+/// Sends a GET and returns the head of the response.
 async fn ask(get: &HttpGet, host: &str, path: &str) -> io::Result<String> {
     let authority = authority(host, get.port);
-    let slash = if path.starts_with('/') { "" } else { "/" };
-    let mut request = format!("GET {slash}{path} HTTP/1.1\r\n");
-    let has = |name: &str| {
-        get.headers
-            .iter()
-            .any(|(own, _)| own.eq_ignore_ascii_case(name))
-    };
-    for (name, usual) in [
-        ("Host", &*authority),
-        ("User-Agent", "mete"),
-        ("Accept", "*/*"),
-    ] {
-        if !has(name) {
-            request.push_str(&format!("{name}: {usual}\r\n"));
-        }
-    }
-    for (name, value) in &get.headers {
-        request.push_str(&format!("{name}: {value}\r\n"));
-    }
-    request.push_str("Connection: close\r\n\r\n");
+    let request = request(get, &authority, path)?;
     let stream = TcpStream::connect(&authority).await?;
     if get.tls {
         exchange(tls::open(host, stream).await?, &request).await
     } else {
         exchange(stream, &request).await
     }
+}
+
+/// Formats a GET request, escaping its path and refusing invalid headers.
+///
+/// hyper is not used because it rejects a response that arrives before the request is written,
+/// which is how minimal servers such as `echo ... | nc -l` answer.
+fn request(get: &HttpGet, authority: &str, path: &str) -> io::Result<String> {
+    let path = utf8_percent_encode(path.strip_prefix('/').unwrap_or(path), ESCAPED);
+    let mut request = format!("GET /{path} HTTP/1.1\r\n");
+    let has = |name: &str| {
+        get.headers
+            .iter()
+            .any(|(own, _)| own.eq_ignore_ascii_case(name))
+    };
+    let defaults = [
+        ("Host", authority),
+        ("User-Agent", "mete"),
+        ("Accept", "*/*"),
+    ];
+    let defaults = defaults.into_iter().filter(|(name, _)| !has(name));
+    let own = get
+        .headers
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_str()));
+    for (name, value) in defaults.chain(own) {
+        if HeaderName::from_bytes(name.as_bytes()).is_err()
+            || HeaderValue::from_bytes(value.as_bytes()).is_err()
+        {
+            return Err(io::Error::other(format!("invalid HTTP header {name:?}")));
+        }
+        request.push_str(&format!("{name}: {value}\r\n"));
+    }
+    Ok(request + "Connection: close\r\n\r\n")
 }
 
 /// Sends a request and takes the head of the answer.
@@ -215,5 +233,28 @@ mod tests {
         assert_eq!(read_head("HTTP/1.0 200 OK\r\n\r\n"), Some((200, None)));
         assert_eq!(read_head("SSH-2.0-x\r\n"), None);
         assert_eq!(authority("fd00::1", 80), "[fd00::1]:80");
+    }
+
+    #[test]
+    fn a_request_escapes_its_path_and_refuses_invalid_headers() {
+        let with = |name: &str, value: &str| {
+            let get = HttpGet {
+                host: String::new(),
+                port: 80,
+                path: "a b/c%2F?d=\r\n".to_owned(),
+                headers: vec![(name.to_owned(), value.to_owned())],
+                tls: false,
+            };
+            request(&get, "pod:80", &get.path).map_err(|error| error.to_string())
+        };
+        let expected = "GET /a%20b/c%2F?d=%0D%0A HTTP/1.1\r\nHost: pod:80\r\nUser-Agent: mete\r\n\
+                        accept: text/plain\r\nConnection: close\r\n\r\n";
+        assert_eq!(with("accept", "text/plain"), Ok(expected.to_owned()));
+        for (name, value) in [("A", "b\r\nC: d"), ("A\nB", "c"), ("A B", "c"), ("", "c")] {
+            assert_eq!(
+                with(name, value),
+                Err(format!("invalid HTTP header {name:?}"))
+            );
+        }
     }
 }
