@@ -13,7 +13,7 @@ use mete_proto::framework::v1 as fw;
 use mete_proto::types::v1::Verdict;
 
 use crate::calls::ask;
-use crate::core::{Backoff, Core, LinkState};
+use crate::core::{Core, LinkState, backoff};
 use crate::error::{Error, Reason};
 use crate::wire;
 
@@ -55,13 +55,13 @@ pub(crate) async fn flush(core: &Arc<Core>, longest: Duration) {
 }
 
 async fn send_all(core: Arc<Core>) {
-    let mut backoff = Backoff::default();
+    let mut backoff = backoff();
     while let Some(items) = next_items(&core) {
         if let Err((error, kept)) = send(&core, items).await {
             let count = kept.len();
             tracing::warn!(%error, count, "could not acknowledge status updates; retrying");
             put_back(&core, kept);
-            pause(&core, backoff.next()).await;
+            pause(&core, backoff.next_delay()).await;
         } else {
             backoff.reset();
         }

@@ -17,7 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use crate::client::{Advice, advise};
-use crate::core::{Backoff, Core, Link};
+use crate::core::{Core, Link, backoff};
 use crate::error::{Error, Reason, Result};
 
 /// The timeout before a call is resent. The master holds a call for at most 2 s.
@@ -216,7 +216,7 @@ async fn until_answered<C: Call>(
     number: u64,
     until: Option<Instant>,
 ) -> Result<C::Answer> {
-    let mut backoff = Backoff::default();
+    let mut backoff = backoff();
     let mut newer_than = 0;
     let mut attempts = Attempts {
         until,
@@ -257,7 +257,7 @@ async fn until_answered<C: Call>(
                 core.refuse_number(number, &reason);
                 core.doubt(link.generation, &reason);
                 attempts.last = reason;
-                let pause = backoff.next().max(after);
+                let pause = backoff.next_delay().max(after);
                 attempts
                     .wait(async {
                         tokio::select! {

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use mete_common::Backoff;
 use mete_model::RolePath;
 use parking_lot::{Mutex, MutexGuard};
-use rand::RngExt as _;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tonic::transport::Channel;
 
@@ -313,27 +313,9 @@ impl Core {
     }
 }
 
-/// Full jitter between nothing and a bound that doubles from 50 ms to 5 s.
-#[derive(Debug, Default)]
-pub(crate) struct Backoff {
-    failures: u32,
-}
-
-impl Backoff {
-    const FIRST_MS: u64 = 50;
-    const LAST_MS: u64 = 5_000;
-
-    pub(crate) fn next(&mut self) -> Duration {
-        let bound = Self::FIRST_MS
-            .saturating_mul(1 << self.failures.min(10))
-            .min(Self::LAST_MS);
-        self.failures = self.failures.saturating_add(1);
-        Duration::from_millis(rand::rng().random_range(0..=bound))
-    }
-
-    pub(crate) fn reset(&mut self) {
-        self.failures = 0;
-    }
+/// The backoff of every retry loop in the SDK.
+pub(crate) fn backoff() -> Backoff {
+    Backoff::new(Duration::from_millis(50), Duration::from_secs(5)).with_jitter()
 }
 
 #[cfg(test)]
@@ -353,10 +335,10 @@ mod tests {
 
     #[test]
     fn backing_off_never_waits_longer_than_five_seconds() {
-        let mut backoff = Backoff::default();
-        assert!(backoff.next() <= Duration::from_millis(50));
+        let mut backoff = backoff();
+        assert!(backoff.next_delay() <= Duration::from_millis(50));
         for _ in 0..100 {
-            assert!(backoff.next() <= Duration::from_secs(5));
+            assert!(backoff.next_delay() <= Duration::from_secs(5));
         }
     }
 }

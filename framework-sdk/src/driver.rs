@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use mete_common::Backoff;
 use mete_proto::framework::v1::{self as fw, event::Event as Wire};
 use mete_proto::masters::Masters;
 use tokio::time::Instant;
@@ -16,7 +17,7 @@ use tonic::Streaming;
 use crate::acknowledge::acknowledge;
 use crate::call_stream::CallStream;
 use crate::client::{Advice, advise, framework_client};
-use crate::core::{Backoff, Connection, Core, Identity, Link, LinkState};
+use crate::core::{Connection, Core, Identity, Link, LinkState, backoff};
 use crate::error::{Error, Result};
 use crate::event::{Connected, Event, Rescinded, Snapshot};
 use crate::task::TaskUpdate;
@@ -75,7 +76,7 @@ impl Driver {
             address: String::new(),
             identity: None,
             generation: 0,
-            backoff: Backoff::default(),
+            backoff: backoff(),
             redirects: 0,
         }
     }
@@ -111,12 +112,12 @@ impl Driver {
                     self.masters.prefer(leader);
                     self.redirects += 1;
                     if self.redirects > REDIRECTS_AT_ONCE {
-                        tokio::time::sleep(self.backoff.next()).await;
+                        tokio::time::sleep(self.backoff.next_delay()).await;
                     }
                 }
                 End::Elsewhere(None) => {
                     self.masters.doubt(&address);
-                    tokio::time::sleep(self.backoff.next()).await;
+                    tokio::time::sleep(self.backoff.next_delay()).await;
                 }
                 End::Lost { why, after } => {
                     tracing::debug!(%address, why, "event stream lost");
@@ -124,7 +125,7 @@ impl Driver {
                     if after.is_zero() {
                         self.masters.doubt(&address);
                     }
-                    tokio::time::sleep(self.backoff.next().max(after)).await;
+                    tokio::time::sleep(self.backoff.next_delay().max(after)).await;
                 }
                 End::Over(error) => return error,
             }

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use mete_common::Backoff;
 use mete_model::{Code, Exit, RunId, TaskPhase};
 use mete_proto::convert::write_run;
 use mete_proto::node::v1 as pb;
@@ -14,7 +15,7 @@ use mete_proto::node::v1::node_service_client::NodeServiceClient;
 use mete_proto::types::v1::RunRef;
 
 use crate::client::{Advice, SharedDial, advise};
-use crate::core::Backoff;
+use crate::core::backoff;
 use crate::error::{Error, Reason, Result};
 use crate::wire;
 
@@ -129,7 +130,7 @@ impl NodeClient {
             position: options.resume.clone(),
             options,
             stream: None,
-            backoff: Backoff::default(),
+            backoff: backoff(),
             failures: 0,
             ended: false,
             incomplete: String::new(),
@@ -195,7 +196,7 @@ impl Logs {
                         self.failures = 0;
                         return Err(Error::Unavailable(reason));
                     }
-                    tokio::time::sleep(self.backoff.next().max(after)).await;
+                    tokio::time::sleep(self.backoff.next_delay().max(after)).await;
                 }
             }
         }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mete_common::Backoff;
 use mete_model::{Code, Container, GroupSize, RunId, Span};
 use mete_proto::convert::{At, Faults, read_group_size};
 use mete_proto::node::v1 as pb;
@@ -23,7 +24,7 @@ use tonic::transport::Channel;
 
 use super::NodeClient;
 use super::sessions::{MAX_CHUNK_BYTES, MAX_QUEUED_CHUNKS, down, reference, refused, up};
-use crate::core::Backoff;
+use crate::core::backoff;
 use crate::error::{Error, Reason, Result};
 
 /// The limits in force for a group, or `None` if its agent cannot change them.
@@ -103,7 +104,7 @@ impl Groups {
             Ok(_) => self.backoff.reset(),
             Err(Error::Unavailable(_)) => {
                 self.stream = None;
-                tokio::time::sleep(self.backoff.next()).await;
+                tokio::time::sleep(self.backoff.next_delay()).await;
             }
             Err(_) => self.stream = None,
         }
@@ -172,7 +173,7 @@ impl NodeClient {
                 run: None,
             },
             stream: None,
-            backoff: Backoff::default(),
+            backoff: backoff(),
         }
     }
 

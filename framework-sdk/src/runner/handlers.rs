@@ -7,13 +7,14 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use mete_common::Backoff;
 use mete_model::RunId;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::held::Held;
 use crate::accept::{LaunchVerdict, Refuse};
-use crate::core::Backoff;
+use crate::core::backoff;
 use crate::error::{Error, Result};
 use crate::event::{Connected, Event};
 use crate::event_stream::Events;
@@ -81,7 +82,7 @@ impl<F: Framework> Handlers<F> {
             tick,
             connecting: None,
             told: false,
-            backoff: Backoff::default(),
+            backoff: backoff(),
         }
     }
 
@@ -214,7 +215,7 @@ impl<F: Framework> Handlers<F> {
                 self.backoff.reset();
             }
             Outcome::Failed | Outcome::Panicked => {
-                self.connecting = Some((connected, Instant::now() + self.backoff.next()));
+                self.connecting = Some((connected, Instant::now() + self.backoff.next_delay()));
             }
         }
     }
@@ -307,7 +308,7 @@ impl<F: Framework> Handlers<F> {
                 resumed: true,
                 snapshot: self.session.snapshot(),
             };
-            self.connecting = Some((connected, Instant::now() + self.backoff.next()));
+            self.connecting = Some((connected, Instant::now() + self.backoff.next_delay()));
         }
     }
 }

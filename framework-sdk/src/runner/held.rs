@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use mete_common::Backoff;
 use mete_model::RunId;
 use tokio::time::Instant;
 
-use crate::core::Backoff;
+use crate::core::backoff;
 use crate::task::TaskUpdate;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct HeldRun {
     updates: Vec<TaskUpdate>,
     backoff: Backoff,
@@ -41,9 +42,13 @@ impl Held {
     pub(super) fn hold(&mut self, updates: Vec<TaskUpdate>) {
         let now = Instant::now();
         for update in updates {
-            let held = self.runs.entry(update.run()).or_default();
+            let held = self.runs.entry(update.run()).or_insert_with(|| HeldRun {
+                updates: Vec::new(),
+                backoff: backoff(),
+                due: None,
+            });
             if held.due.is_none() {
-                held.due = Some(now + held.backoff.next());
+                held.due = Some(now + held.backoff.next_delay());
             }
             held.updates.push(update);
         }
