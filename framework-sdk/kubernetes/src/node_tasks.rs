@@ -92,7 +92,7 @@ async fn follow(shared: Arc<Shared>, agent: String) {
         match groups.next().await {
             Ok(Some(state)) => {
                 if let Some(uid) = shared.runs.set_group(state) {
-                    shared.pods.requeue(uid);
+                    shared.queue.add(uid);
                 }
             }
             // It has waited already.

@@ -1,15 +1,15 @@
-//! An informer-style cache of all pods, fed by a watch, with the set of pods that changed.
+//! An informer-style cache of all pods, fed by a watch.
 //!
 //! A relist replaces the cache only once it is complete, so a pod is never missing by mistake.
+//! Unlike kube's reflector store, it is keyed by UID, reports the pods that a relist dropped, and
+//! accepts the results of direct reads and writes without letting an older watch event undo them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher::Event;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
 
 /// Pods by their UID.
 type Pods = BTreeMap<String, Arc<Pod>>;
@@ -21,40 +21,34 @@ pub(crate) struct PodCache {
     coming: Option<Pods>,
     /// At least one list was complete.
     complete: bool,
-    /// Pods that changed since they were last taken.
-    changed: BTreeSet<String>,
 }
 
 impl PodCache {
-    /// Applies a watch event.
-    fn apply(&mut self, event: Event<Pod>) {
+    /// Applies a watch event, and returns the UIDs of the pods that it adds, changes or removes.
+    pub(crate) fn apply(&mut self, event: Event<Pod>) -> BTreeSet<String> {
+        let mut changed = BTreeSet::new();
         match event {
             Event::Init => self.coming = Some(Pods::new()),
-            Event::InitApply(pod) => {
-                if let Some((uid, pod)) = entry(pod) {
-                    self.coming.get_or_insert_default().insert(uid, pod);
-                }
-            }
+            Event::InitApply(pod) => self.coming.get_or_insert_default().extend(entry(pod)),
             Event::InitDone => {
-                let pods = self.coming.take().unwrap_or_default();
-                self.changed.extend(pods.keys().cloned());
-                self.changed.extend(self.pods.keys().cloned());
-                self.pods = pods;
+                let old = std::mem::replace(&mut self.pods, self.coming.take().unwrap_or_default());
+                changed.extend(old.into_keys().chain(self.pods.keys().cloned()));
                 self.complete = true;
             }
             Event::Apply(pod) => {
                 if let Some((uid, pod)) = entry(pod) {
-                    self.changed.insert(uid.clone());
+                    changed.insert(uid.clone());
                     self.put(uid, pod);
                 }
             }
             Event::Delete(pod) => {
                 if let Some(uid) = pod.metadata.uid {
                     self.pods.remove(&uid);
-                    self.changed.insert(uid);
+                    changed.insert(uid);
                 }
             }
         }
+        changed
     }
 
     /// Stores a pod from a direct read or write, which may be ahead of the watch.
@@ -78,14 +72,9 @@ impl PodCache {
         &self.pods
     }
 
-    /// Whether a pod that is not here is gone.
+    /// Whether a list has completed, so that a pod missing from the cache does not exist.
     pub(crate) fn is_complete(&self) -> bool {
         self.complete
-    }
-
-    /// UIDs of pods that came, changed or went since the last time.
-    pub(crate) fn take_changed(&mut self) -> BTreeSet<String> {
-        std::mem::take(&mut self.changed)
     }
 }
 
@@ -95,50 +84,17 @@ fn entry(mut pod: Pod) -> Option<(String, Arc<Pod>)> {
     Some((pod.metadata.uid.clone()?, Arc::new(pod)))
 }
 
-/// The cache behind a lock, with the signal that wakes the work queue.
+/// The cache behind a lock.
 #[derive(Debug, Default)]
-pub(crate) struct PodStore {
-    cache: Mutex<PodCache>,
-    /// Pods that wait for a delayed requeue.
-    delayed: Mutex<BTreeSet<String>>,
-    changed: Notify,
-}
+pub(crate) struct PodStore(Mutex<PodCache>);
 
 impl PodStore {
     pub(crate) fn lock(&self) -> MutexGuard<'_, PodCache> {
-        self.cache.lock()
+        self.0.lock()
     }
 
     pub(crate) fn get(&self, uid: &str) -> Option<Arc<Pod>> {
         self.lock().pods.get(uid).cloned()
-    }
-
-    pub(crate) fn apply(&self, event: Event<Pod>) {
-        self.lock().apply(event);
-        self.changed.notify_one();
-    }
-
-    /// Queues a pod for another reconcile.
-    pub(crate) fn requeue(&self, uid: String) {
-        self.lock().changed.insert(uid);
-        self.changed.notify_one();
-    }
-
-    /// Queues a pod after a delay, unless such a delay is already running for it.
-    pub(crate) fn requeue_in(self: &Arc<Self>, uid: &str, delay: Duration) {
-        if !self.delayed.lock().insert(uid.to_owned()) {
-            return;
-        }
-        let (pods, uid) = (Arc::clone(self), uid.to_owned());
-        tokio::spawn(async move {
-            tokio::time::sleep(delay).await;
-            pods.delayed.lock().remove(&uid);
-            pods.requeue(uid);
-        });
-    }
-
-    pub(crate) async fn changed(&self) {
-        self.changed.notified().await;
     }
 }
 
@@ -154,18 +110,18 @@ mod tests {
 
     #[test]
     fn a_list_that_is_not_complete_loses_nobody() {
-        let mut book = PodCache::default();
-        book.apply(Event::Init);
-        book.apply(Event::InitApply(pod("a")));
-        assert!(!book.is_complete() && book.pods().is_empty());
-        book.apply(Event::InitDone);
-        assert!(book.is_complete() && book.pods().contains_key("a"));
-        book.apply(Event::Init);
-        book.apply(Event::InitApply(pod("b")));
-        assert!(book.pods().contains_key("a"), "the list is not over");
-        book.apply(Event::InitDone);
-        assert_eq!(book.pods().keys().collect::<Vec<_>>(), ["b"]);
-        assert_eq!(book.take_changed().len(), 2, "one came, one went");
-        assert!(book.take_changed().is_empty());
+        let mut cache = PodCache::default();
+        cache.apply(Event::Init);
+        cache.apply(Event::InitApply(pod("a")));
+        assert!(!cache.is_complete() && cache.pods().is_empty());
+        cache.apply(Event::InitDone);
+        assert!(cache.is_complete() && cache.pods().contains_key("a"));
+        cache.apply(Event::Init);
+        cache.apply(Event::InitApply(pod("b")));
+        assert!(cache.pods().contains_key("a"), "the list is not over");
+        let changed = cache.apply(Event::InitDone);
+        assert_eq!(cache.pods().keys().collect::<Vec<_>>(), ["b"]);
+        assert_eq!(changed.len(), 2, "one came, one went");
+        assert!(cache.apply(Event::Init).is_empty());
     }
 }

@@ -18,12 +18,13 @@ use crate::bind::{NAMESPACE, POD, commit, release, show_grant};
 use crate::capacity::node_of_run;
 use crate::pod::fields::{ended_attempt, has_run, is_over, name_of, namespace_and_name, node_of};
 use crate::pod::{collide, host_ports};
+use crate::reboot;
 use crate::resize::Resizer;
 use crate::shared::Shared;
 use crate::status_writer::{StatusWriter, write};
 use crate::supply::Supplier;
 use crate::util::delete_params;
-use crate::{reboot, work_queue};
+use crate::work_queue::Backlog;
 
 /// Interval between scans for orphaned runs and for supplies that need a refresh.
 const SCAN_INTERVAL: Duration = Duration::from_secs(15);
@@ -47,9 +48,7 @@ struct Reconciler {
 }
 
 /// Runs the controller.
-pub(crate) async fn run(shared: &Arc<Shared>) {
-    // Until runs, pods and nodes are all known, a pod's run or node would seem to be missing.
-    shared.until_begun().await;
+pub(crate) async fn run(shared: &Arc<Shared>, backlog: Backlog) {
     let reconciler = Arc::new(Reconciler {
         shared: Arc::clone(shared),
         status: StatusWriter::default(),
@@ -58,7 +57,8 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         kills: Mutex::default(),
         refused: Mutex::default(),
     });
-    let queue = work_queue::run(&shared.pods, |uid| {
+    // Until runs, pods and nodes are all known, a pod's run or node would seem to be missing.
+    let queue = shared.queue.run(backlog, shared.until_begun(), |uid| {
         let reconciler = Arc::clone(&reconciler);
         async move { reconciler.reconcile(&uid).await }
     });
@@ -70,7 +70,7 @@ impl Reconciler {
         loop {
             tokio::time::sleep(SCAN_INTERVAL).await;
             for uid in self.supplier.due() {
-                self.shared.pods.requeue(uid);
+                self.shared.queue.add(uid);
             }
         }
     }
@@ -97,7 +97,7 @@ impl Reconciler {
         {
             reboot::mark(shared, &pod, update).await?;
             shared.runs.acknowledge(update);
-            shared.pods.requeue_in(uid, Duration::ZERO);
+            shared.queue.add(uid.to_owned());
             return Ok(());
         }
         let (run, standing) = shared.runs.run_of(uid).map_err(|error| error.to_string())?;
@@ -132,7 +132,7 @@ impl Reconciler {
             let has_end = update.is_some_and(TaskUpdate::is_terminal) || is_over(pod);
             let is_unrecorded = !has_end && shared.is_ending(uid);
             if is_unrecorded {
-                shared.pods.requeue_in(uid, RECHECK_INTERVAL);
+                shared.queue.add_after(uid, RECHECK_INTERVAL);
             }
             is_unrecorded
         };
@@ -286,7 +286,8 @@ impl Reconciler {
     }
 }
 
-async fn orphans(shared: &Arc<Shared>) {
+async fn orphans(shared: &Shared) {
+    shared.until_begun().await;
     let mut alone = BTreeMap::new();
     loop {
         tokio::time::sleep(SCAN_INTERVAL).await;
@@ -303,7 +304,7 @@ async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), 
     let _one_at_a_time = shared.grants.lock(uid).await;
     let is_here = |pod: &Pod| shared.own_node_of(pod).is_some();
     if shared.pods.get(uid).is_some_and(|pod| is_here(&pod)) {
-        shared.pods.requeue(uid.to_owned());
+        shared.queue.add(uid.to_owned());
         return Ok(());
     }
     if update.is_terminal() {
@@ -403,9 +404,6 @@ fn is_a_pods(info: &RunInfo, is_newest: bool, pod: Option<&Pod>) -> bool {
 /// Kills runs that had no pod in three scans: the Binding failed, the pod was deleted while the
 /// framework was down, or a newer attempt exists.
 async fn end_orphans(shared: &Shared, alone: &mut BTreeMap<RunId, u32>) {
-    if !shared.pods.lock().is_complete() {
-        return;
-    }
     let mut now = BTreeMap::new();
     for info in shared.session.snapshot().runs {
         let uid = info.run.task.as_str();

@@ -69,7 +69,7 @@ impl Resizer {
             Err(refused) => refused,
         };
         if matches!(sizing, ResizeState::Deferred(_)) {
-            shared.pods.requeue_in(uid, RETRY_INTERVAL);
+            shared.queue.add_after(uid, RETRY_INTERVAL);
         }
         Some(sizing)
     }

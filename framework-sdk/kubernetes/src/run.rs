@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::StreamExt as _;
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, Client};
@@ -16,6 +16,7 @@ use crate::config::{API_TIMEOUT, Config};
 use crate::error::Error;
 use crate::shared::Shared;
 use crate::util::rest;
+use crate::work_queue::WorkQueue;
 use crate::{demand, dra, evict, extender, nodes, quota, reconcile, standby, why};
 
 /// Minimum and maximum interval between refreshes of the free view, which are incremental.
@@ -68,7 +69,8 @@ async fn run_until(
             .insert(label.to_owned(), value.to_owned());
     }
     let (session, events) = Session::open(config.session.clone())?;
-    let shared = Arc::new(Shared::new(config, reached, session.clone()));
+    let (queue, backlog) = WorkQueue::new();
+    let shared = Arc::new(Shared::new(config, reached, session.clone(), queue));
     let begun = async {
         shared.until_begun().await;
         ready();
@@ -92,7 +94,7 @@ async fn run_until(
         Some(ended) = beside.join_next() => ended.unwrap_or(Err(mete_sdk::Error::Closed.into())),
         () = Box::pin(quota::run(&shared)) => Ok(()),
         () = Box::pin(nodes::run(&shared)) => Ok(()),
-        () = Box::pin(reconcile::run(&shared)) => Ok(()),
+        () = Box::pin(reconcile::run(&shared, backlog)) => Ok(()),
         ended = begun => ended,
     };
     beside.shutdown().await;
@@ -127,7 +129,7 @@ async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
             Event::Update(update) => {
                 let uid = update.task.to_string();
                 shared.runs.report(update);
-                shared.pods.requeue(uid);
+                shared.queue.add(uid);
             }
             Event::Reclaim(notice) => evict::evict_for(shared, notice),
             Event::Disconnected(why) => {
@@ -177,17 +179,18 @@ async fn refresh_capacity(shared: &Shared) {
     }
 }
 
-/// Fills the pod cache.
+/// Fills the pod cache, and queues the pods that change.
 async fn watch(shared: &Shared, client: Client) {
-    let pods: Api<Pod> = Api::all(client);
-    let events = watcher(pods, watcher::Config::default()).default_backoff();
-    let mut events = events
-        .inspect_err(|error| tracing::warn!(%error, "cannot watch pods; retrying"))
-        .boxed();
+    let events = watcher(Api::<Pod>::all(client), watcher::Config::default());
+    let mut events = events.default_backoff().boxed();
     while let Some(event) = events.next().await {
-        if let Ok(event) = event {
-            shared.pods.apply(event);
-            shared.requests.notify();
+        match event {
+            Ok(event) => {
+                let changed = shared.pods.lock().apply(event);
+                changed.into_iter().for_each(|uid| shared.queue.add(uid));
+                shared.requests.notify();
+            }
+            Err(error) => tracing::warn!(%error, "cannot watch pods; retrying"),
         }
     }
 }

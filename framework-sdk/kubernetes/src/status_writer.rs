@@ -4,7 +4,6 @@
 //! acknowledged only after it is written.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
@@ -17,8 +16,8 @@ use serde_json::{Map, Value, json};
 use crate::dra;
 use crate::pod::fields::{is_over, namespace_and_name, node_of};
 use crate::pod::{Missing, NodeFacts, ResizeState, StatusInputs, events_of, status_of};
-use crate::pod_cache::PodStore;
 use crate::shared::Shared;
+use crate::work_queue::WorkQueue;
 
 /// For an agent to say how the containers of a group have ended.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,7 +92,7 @@ impl StatusWriter {
             dra::show(shared, pod, group.as_ref(), &mut status);
             if let Some(changes) = changes(pod.status.as_ref(), &status) {
                 let can_wait = !is_end && !is_urgent(pod.status.as_ref(), &status);
-                if can_wait && self.is_deferred(&shared.pods, uid) {
+                if can_wait && self.is_deferred(&shared.queue, uid) {
                     return Ok(());
                 }
                 write(shared, pod, changes).await?;
@@ -109,21 +108,16 @@ impl StatusWriter {
         Ok(())
     }
 
-    /// Whether a pod's changes may wait longer. The first call schedules the write, up to five
-    /// batch windows ahead when many pods are waiting.
-    fn is_deferred(&self, pods: &Arc<PodStore>, uid: &str) -> bool {
-        let mut deferred = self.deferred.lock();
-        if let Some(until) = deferred.get(uid) {
-            return Instant::now() < *until;
-        }
+    /// Whether a pod's changes may wait longer; if so, the pod is queued for their deadline. The
+    /// first call sets it, up to five batch windows ahead when many pods are waiting.
+    fn is_deferred(&self, queue: &WorkQueue, uid: &str) -> bool {
+        let (mut deferred, now) = (self.deferred.lock(), Instant::now());
         let delay = BATCH_WINDOW * u32::try_from(1 + deferred.len() / 8).map_or(5, |it| it.min(5));
-        deferred.insert(uid.to_owned(), Instant::now() + delay);
-        let (pods, uid) = (Arc::clone(pods), uid.to_owned());
-        tokio::spawn(async move {
-            tokio::time::sleep(delay).await;
-            pods.requeue(uid);
-        });
-        true
+        let until = *deferred.entry(uid.to_owned()).or_insert(now + delay);
+        if now < until {
+            queue.add_after(uid, until - now);
+        }
+        now < until
     }
 
     pub(crate) fn forget(&self, uid: &str) {

@@ -1,72 +1,143 @@
-//! The pod controller's work queue. Pods are reconciled concurrently, but each by one task at a
-//! time, with a timeout and exponential backoff. A pod whose agent hangs delays no other.
+//! The pod controller's work queue, on kube's scheduler. Pods are reconciled concurrently, but each
+//! by one task at a time, with a timeout and exponential backoff. A pod whose agent hangs delays no
+//! other.
+//!
+//! kube's `Controller` does not fit: it keys objects by name and skips deleted ones, whereas a run
+//! belongs to a UID and must be killed when its pod is gone.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet};
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use kube::runtime::scheduler::{ScheduleRequest, scheduler};
+use mete_common::Backoff;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-
-use crate::pod_cache::PodStore;
+use tokio::time::Instant;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 
 const MAX_CONCURRENT: usize = 256;
 
 const RECONCILE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Initial and maximum backoff after a failure.
-const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// Reconciles changed pods, forever.
-pub(crate) async fn run<F>(pods: &Arc<PodStore>, reconcile: impl Fn(String) -> F)
-where
-    F: Future<Output = Result<(), String>> + Send + 'static,
-{
-    let mut waiting: BTreeSet<String> = BTreeSet::new();
-    let mut failures: BTreeMap<String, u32> = BTreeMap::new();
-    let mut busy = BTreeMap::new();
-    let mut looked_at = BTreeSet::new();
-    let mut looks = JoinSet::new();
-    loop {
-        let done = tokio::select! {
-            () = pods.changed() => None,
-            Some(done) = looks.join_next_with_id() => Some(done),
-        };
-        if let Some(done) = done {
-            let (id, done) = match done {
-                Ok((id, done)) => (id, done),
-                Err(panic) => (panic.id(), Err(panic.to_string())),
+/// The requests that [`WorkQueue::run`] consumes.
+pub(crate) type Backlog = mpsc::UnboundedReceiver<ScheduleRequest<String>>;
+
+/// Queues pods by UID. Requests for the same pod merge into the earliest one.
+#[derive(Debug)]
+pub(crate) struct WorkQueue(mpsc::UnboundedSender<ScheduleRequest<String>>);
+
+impl WorkQueue {
+    pub(crate) fn new() -> (Self, Backlog) {
+        let (sender, backlog) = mpsc::unbounded_channel();
+        (Self(sender), backlog)
+    }
+
+    pub(crate) fn add(&self, uid: String) {
+        self.add_at(uid, Instant::now());
+    }
+
+    /// An earlier reconcile cancels this request, so it must ask again if it needs the later one.
+    pub(crate) fn add_after(&self, uid: &str, delay: Duration) {
+        self.add_at(uid.to_owned(), Instant::now() + delay);
+    }
+
+    fn add_at(&self, message: String, run_at: Instant) {
+        let _stopped = self.0.send(ScheduleRequest { message, run_at });
+    }
+
+    /// Collects requests until `ready` completes, then reconciles pods forever.
+    pub(crate) async fn run<F>(
+        &self,
+        backlog: Backlog,
+        ready: impl Future<Output = ()>,
+        reconcile: impl Fn(String) -> F,
+    ) where
+        F: Future<Output = Result<(), String>> + Send + 'static,
+    {
+        let mut due = pin!(scheduler(UnboundedReceiverStream::new(backlog)));
+        tokio::select! {
+            () = ready => {}
+            _ = async { due.as_mut().hold().next().await } => {}
+        }
+        let mut tasks: JoinSet<Result<(), String>> = JoinSet::new();
+        let mut uids = HashMap::new();
+        let mut busy: HashSet<String> = HashSet::new();
+        let mut retries: HashMap<String, (Backoff, Instant)> = HashMap::new();
+        loop {
+            let next = async {
+                if busy.len() >= MAX_CONCURRENT {
+                    return due.as_mut().hold().next().await;
+                }
+                let is_idle = |uid: &String| !busy.contains(uid);
+                due.as_mut().hold_unless(is_idle).next().await
             };
-            let uid: String = busy.remove(&id).unwrap_or_default();
-            looked_at.remove(&uid);
-            if let Err(why) = done {
-                tracing::warn!(uid, why, "cannot reconcile a pod; retrying");
-                let before = failures.entry(uid.clone()).or_default();
-                let delay = BACKOFF.0.saturating_mul(1 << (*before).min(5));
-                pods.requeue_in(&uid, delay.min(BACKOFF.1));
-                *before = before.saturating_add(1);
-            } else {
-                failures.remove(&uid);
+            let (task, outcome) = tokio::select! {
+                Some(uid) = next => {
+                    let work = tokio::time::timeout(RECONCILE_TIMEOUT, reconcile(uid.clone()));
+                    let late = |_| Err("the reconcile timed out".to_owned());
+                    let task = tasks.spawn(async move { work.await.unwrap_or_else(late) });
+                    uids.insert(task.id(), uid.clone());
+                    busy.insert(uid);
+                    continue;
+                }
+                Some(done) = tasks.join_next_with_id() => {
+                    done.unwrap_or_else(|panic| (panic.id(), Err(panic.to_string())))
+                }
+            };
+            let uid = uids.remove(&task).unwrap_or_default();
+            busy.remove(&uid);
+            let Err(why) = outcome else {
+                retries.remove(&uid);
+                continue;
+            };
+            tracing::warn!(uid, why, "cannot reconcile a pod; retrying");
+            let now = Instant::now();
+            let first = (Backoff::new(MIN_BACKOFF, MAX_BACKOFF), now);
+            let (backoff, retry_at) = retries.entry(uid.clone()).or_insert(first);
+            let delay = backoff.next_delay();
+            // A burst of changes that all fail must not postpone a retry that is already set.
+            if *retry_at <= now {
+                *retry_at = now + delay;
             }
+            self.add_at(uid, *retry_at);
         }
-        if !pods.lock().is_complete() {
-            continue;
-        }
-        waiting.extend(pods.lock().take_changed());
-        let free = MAX_CONCURRENT.saturating_sub(busy.len());
+    }
+}
 
-        let next = waiting
-            .iter()
-            .filter(|uid| !looked_at.contains(*uid))
-            .take(free);
-        let next: Vec<String> = next.cloned().collect();
-        for uid in next {
-            looked_at.extend(waiting.take(&uid));
-            let work = reconcile(uid.clone());
-            let look = async move {
-                let looked = tokio::time::timeout(RECONCILE_TIMEOUT, work).await;
-                looked.unwrap_or_else(|_late| Err("the reconcile timed out".to_owned()))
-            };
-            busy.insert(looks.spawn(look).id(), uid);
-        }
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn reconciles_a_pod_serially_and_retries_with_backoff() {
+        let (queue, backlog) = WorkQueue::new();
+        let (begun, starts) = (Instant::now(), RefCell::new(Vec::new()));
+        let seconds = Duration::from_secs;
+        queue.add("a".to_owned());
+        queue.add("a".to_owned());
+
+        let run = queue.run(backlog, sleep(seconds(5)), |uid| {
+            starts.borrow_mut().push(begun.elapsed().as_secs());
+            if starts.borrow().len() == 1 {
+                queue.add(uid);
+            }
+            async move {
+                sleep(seconds(10)).await;
+                Err("it always fails".to_owned())
+            }
+        });
+        assert!(timeout(seconds(45), run).await.is_err());
+
+        // Once ready; for the change during the first reconcile; then after 2 s and 4 s.
+        assert_eq!(starts.into_inner(), [5, 15, 27, 41]);
     }
 }

@@ -122,6 +122,6 @@ fn users(claim: &ResourceClaim) -> impl Iterator<Item = &str> {
 
 fn requeue_users(shared: &Shared, claim: &ResourceClaim) {
     for uid in users(claim).filter(|uid| shared.pods.get(uid).is_some()) {
-        shared.pods.requeue(uid.to_owned());
+        shared.queue.add(uid.to_owned());
     }
 }

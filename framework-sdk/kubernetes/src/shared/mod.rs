@@ -8,7 +8,7 @@ mod nodes;
 mod requests;
 mod runs;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
@@ -30,6 +30,7 @@ use crate::leases::Leases;
 use crate::placement::Watched;
 use crate::pod::fields::{ATTEMPT, ended_attempt, has_run, is_over, node_of};
 use crate::pod_cache::PodStore;
+use crate::work_queue::WorkQueue;
 
 /// The API server rejects an event with a longer note.
 const MAX_NOTE_LEN: usize = 1024;
@@ -48,7 +49,8 @@ pub(crate) struct Shared {
     /// The API server's `host:port`.
     pub(crate) api_server: String,
     pub(crate) session: Session,
-    pub(crate) pods: Arc<PodStore>,
+    pub(crate) pods: PodStore,
+    pub(crate) queue: WorkQueue,
     pub(crate) runs: Runs,
     pub(crate) nodes: OwnNodes,
     pub(crate) leases: Leases,
@@ -64,14 +66,20 @@ pub(crate) struct Shared {
 
 impl Shared {
     /// `reached` is the API server's client and its `host:port`.
-    pub(crate) fn new(config: Config, reached: (Client, String), session: Session) -> Self {
+    pub(crate) fn new(
+        config: Config,
+        reached: (Client, String),
+        session: Session,
+        queue: WorkQueue,
+    ) -> Self {
         let (client, api_server) = reached;
         let reporter = Reporter {
             controller: "mete".to_owned(),
             instance: Some(config.session.name.clone()),
         };
         Self {
-            pods: Arc::default(),
+            pods: PodStore::default(),
+            queue,
             runs: Runs::new(session.clone()),
             nodes: OwnNodes::default(),
             leases: Leases::default(),
