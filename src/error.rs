@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use mete_model::Code;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
 use tonic_types::StatusExt;
 
 /// Exit codes of the command line.
@@ -57,6 +59,30 @@ pub struct CliError {
     pub exit: u8,
     /// The chain of causes, for `-v` only.
     pub cause: String,
+}
+
+/// An error as JSON.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Error")]
+pub(crate) struct ErrorLine {
+    schema: &'static str,
+    kind: &'static str,
+    error: FailureView,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+struct FailureView {
+    code: String,
+    message: String,
+    facts: Vec<String>,
+    next: Vec<CommandView>,
+    exit: u8,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+struct CommandView {
+    command: String,
+    what: String,
 }
 
 /// The result of a command.
@@ -130,7 +156,7 @@ impl CliError {
         let info = status.get_details_error_info();
         let reason = info.as_ref().map_or("", |info| info.reason.as_str());
         let is_broken = reason.is_empty() && is_broken(status);
-        let code = if is_broken {
+        let mut code = if is_broken {
             Code::Unreachable.as_str().to_owned()
         } else if reason.is_empty() {
             guess(status.code())
@@ -138,7 +164,6 @@ impl CliError {
             reason.to_owned()
         };
         let mut message = first_line(status.message());
-        let mut code = code;
         if is_broken {
             message = "the connection closed before the response was complete".to_owned();
         }
@@ -149,15 +174,9 @@ impl CliError {
             code = exact.to_owned();
             message = rest.to_owned();
         }
-        let known: Option<Code> = code.parse().ok();
         let mut error = Self {
-            exit: known.map_or(exit::FAILED, exit_of),
-            code: code.into(),
-            message,
-            facts: Vec::new(),
-            facts_printed: false,
-            next: Vec::new(),
             cause: format!("gRPC status {:?}: {}", status.code(), status.message()),
+            ..Self::from_verdict(&code, &message)
         };
         if let Some(bad) = status.get_details_bad_request() {
             for violation in bad.field_violations.iter().take(5) {
@@ -167,7 +186,7 @@ impl CliError {
                 }
             }
         }
-        if known == Some(Code::NoLeader) {
+        if error.is(Code::NoLeader) {
             error = error.next("mete status --timeout 60s", "retry with a longer timeout");
         }
         error
@@ -206,22 +225,20 @@ impl CliError {
     /// As JSON, in the same structure.
     #[must_use]
     pub fn to_json(&self) -> Value {
-        let next: Vec<Value> = self
-            .next
-            .iter()
-            .map(|(command, what)| json!({ "command": command, "what": what }))
-            .collect();
-        json!({
-            "schema": "mete.cli/v1",
-            "kind": "Error",
-            "error": {
-                "code": self.code,
-                "message": self.message,
-                "facts": self.facts,
-                "next": next,
-                "exit": self.exit,
+        let next = self.next.iter().cloned();
+        let next = next.map(|(command, what)| CommandView { command, what });
+        let line = ErrorLine {
+            schema: "mete.cli/v1",
+            kind: "Error",
+            error: FailureView {
+                code: self.code.to_string(),
+                message: self.message.clone(),
+                facts: self.facts.clone(),
+                next: next.collect(),
+                exit: self.exit,
             },
-        })
+        };
+        serde_json::to_value(line).unwrap_or_default()
     }
 }
 

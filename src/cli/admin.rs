@@ -399,6 +399,7 @@ pub fn listing(raft: &GetRaftResponse) -> Listing {
             raft.level,
         ),
         warnings,
+        fields: None,
     }
 }
 

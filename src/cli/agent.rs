@@ -119,6 +119,7 @@ fn text(ledger: &LedgerResponse, style: &Style) -> Outcome<String> {
         rows: ledger.runs.iter().map(row).collect(),
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     };
     Ok(format!("{sheet}\n{}", runs.text(&style.as_table())?))
 }

@@ -60,6 +60,7 @@ fn policies(comparison: Comparison) -> Listing {
         rows: rows.collect(),
         footer: comparison.footer,
         warnings: Vec::new(),
+        fields: None,
     }
 }
 

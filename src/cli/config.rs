@@ -171,6 +171,7 @@ fn listing(values: Shown, origin: bool) -> Listing {
         rows: rows.collect(),
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     }
 }
 

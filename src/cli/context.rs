@@ -186,6 +186,7 @@ fn listing(config: &ClientConfig, only: Option<&str>) -> Listing {
         rows: rows.collect(),
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     }
 }
 

@@ -241,6 +241,7 @@ fn listing(rows: Vec<Row>) -> Listing {
         rows,
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     }
 }
 

@@ -124,6 +124,7 @@ pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
         rows: frameworks.iter().map(row).collect(),
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     }
 }
 
@@ -342,6 +343,7 @@ pub fn claims(revision: u64, objects: Vec<Object>) -> Listing {
         rows: rows.collect(),
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     }
 }
 

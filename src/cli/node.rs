@@ -171,6 +171,7 @@ pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
         footer: footer(&nodes),
         rows: nodes.iter().map(row).collect(),
         warnings: Vec::new(),
+        fields: None,
     }
 }
 

@@ -4,14 +4,16 @@ use clap::{Args, Subcommand};
 use mete_model::{Bytes, Code, MilliCpu};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object, OfferRow, RescindOffersRequest};
-use serde_json::{Value, json};
+use mete_proto::types::v1::Resources;
 
 use super::framework;
 use super::support::client::Client;
 use super::support::{verdicts, watch};
 use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome};
-use crate::output::{Listing, Row, display, print_one};
+use crate::output::shared::ResourcesView;
+use crate::output::view::Time;
+use crate::output::{Listing, Table, View, display, view};
 
 /// Frameworks that hold offers longer than this on average are named in the footer.
 const LONG_HOLD_MS: u64 = 1_000;
@@ -152,58 +154,24 @@ async fn history(client: &Client, flags: OfferHistory) -> Outcome {
     over(revision, ended).print(&client.style)
 }
 
-/// Ended offers as a listing.
-pub(super) fn over(revision: u64, ended: Vec<Object>) -> Listing {
-    let rows = ended
-        .into_iter()
-        .filter_map(of)
-        .map(|offer| ended_row(&offer));
-    Listing {
-        kind: "OfferHistory",
-        revision: Some(revision),
-        columns: vec![
-            "OFFER",
-            "FRAMEWORK",
-            "ROLE",
-            "NODE",
-            "CPU",
-            "ENDED",
-            "HELD",
-            "STATE",
-            "REASON",
-            "CLAIM",
-            "SLOTS",
-            "MEMORY",
-            "DEVICES",
-        ],
-        narrow: 9,
-        rows: rows.collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
+view! {
+    struct OfferView(offer: &OfferRow) as "Offer" | "OfferList" | "OfferHistory" {
+        id: String,
+        framework: String,
+        framework_id: String,
+        role: String,
+        claim: Option<String>,
+        node: String,
+        agent_id: String,
+        resources: ResourcesView,
+        slots: u32,
+        age_ms: u64,
+        expires_in_ms: u64,
+        state: String,
+        ended: Time = Time(offer.ended_ms),
+        reason: Option<String>,
+        name: String = offer.id.clone(),
     }
-}
-
-fn ended_row(offer: &OfferRow) -> Row {
-    let resources = offer.resources.clone().unwrap_or_default();
-    Row::new(
-        offer.id.clone(),
-        vec![
-            offer.id.clone(),
-            offer.framework.clone(),
-            offer.role.clone(),
-            offer.node.clone(),
-            MilliCpu(resources.cpu_milli).to_string(),
-            display::ago(offer.ended_ms),
-            display::span(offer.age_ms),
-            offer.state.clone(),
-            offer.reason.clone(),
-            offer.claim.clone(),
-            offer.slots.to_string(),
-            Bytes(resources.memory_bytes).to_string(),
-            display::devices(&offer.resources),
-        ],
-        facts(offer),
-    )
 }
 
 fn of(object: Object) -> Option<OfferRow> {
@@ -213,74 +181,50 @@ fn of(object: Object) -> Option<OfferRow> {
     Some(offer)
 }
 
+fn resources(offer: &OfferRow) -> Resources {
+    offer.resources.clone().unwrap_or_default()
+}
+
+/// Starts a table with the columns that open and ended offers share.
+fn table<'a>(kind: &'static str, offers: &'a [OfferRow]) -> Table<'a, OfferRow> {
+    Table::new(kind, offers, OfferView::new)
+        .column("OFFER", |offer| &offer.id)
+        .column("FRAMEWORK", |offer| &offer.framework)
+        .column("ROLE", |offer| &offer.role)
+        .column("NODE", |offer| &offer.node)
+        .column("CPU", |offer| MilliCpu(resources(offer).cpu_milli))
+}
+
 /// Offers as a listing.
 pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
-    let rows = objects.into_iter().filter_map(of).map(|offer| row(&offer));
-    Listing {
-        kind: "OfferList",
-        revision: Some(revision),
-        columns: vec![
-            "OFFER",
-            "FRAMEWORK",
-            "ROLE",
-            "NODE",
-            "CPU",
-            "MEMORY",
-            "DEVICES",
-            "AGE",
-            "EXPIRES",
-            "CLAIM",
-            "SLOTS",
-            "STATE",
-            "CORES",
-        ],
-        narrow: 9,
-        rows: rows.collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-    }
+    let offers: Vec<OfferRow> = objects.into_iter().filter_map(of).collect();
+    table("OfferList", &offers)
+        .column("MEMORY", |offer| Bytes(resources(offer).memory_bytes))
+        .column("DEVICES", |offer| display::devices(&offer.resources))
+        .column("AGE", |offer| display::span(offer.age_ms))
+        .column("EXPIRES", |offer| display::span(offer.expires_in_ms))
+        .wide()
+        .column("CLAIM", |offer| &offer.claim)
+        .column("SLOTS", |offer| offer.slots)
+        .column("STATE", |offer| &offer.state)
+        .column("CORES", |offer| resources(offer).cores)
+        .finish(revision)
 }
 
-fn row(offer: &OfferRow) -> Row {
-    let resources = offer.resources.clone().unwrap_or_default();
-    Row::new(
-        offer.id.clone(),
-        vec![
-            offer.id.clone(),
-            offer.framework.clone(),
-            offer.role.clone(),
-            offer.node.clone(),
-            MilliCpu(resources.cpu_milli).to_string(),
-            Bytes(resources.memory_bytes).to_string(),
-            display::devices(&offer.resources),
-            display::span(offer.age_ms),
-            display::span(offer.expires_in_ms),
-            offer.claim.clone(),
-            offer.slots.to_string(),
-            offer.state.clone(),
-            resources.cores,
-        ],
-        facts(offer),
-    )
-}
-
-fn facts(offer: &OfferRow) -> Value {
-    json!({
-        "id": offer.id,
-        "framework": offer.framework,
-        "framework_id": offer.framework_id,
-        "role": offer.role,
-        "claim": display::known(&offer.claim),
-        "node": offer.node,
-        "agent_id": offer.agent_id,
-        "resources": display::resources(&offer.resources),
-        "slots": offer.slots,
-        "age_ms": offer.age_ms,
-        "expires_in_ms": offer.expires_in_ms,
-        "state": offer.state,
-        "ended": display::time(offer.ended_ms),
-        "reason": display::known(&offer.reason),
-    })
+/// Ended offers as a listing.
+pub(super) fn over(revision: u64, ended: Vec<Object>) -> Listing {
+    let offers: Vec<OfferRow> = ended.into_iter().filter_map(of).collect();
+    table("OfferHistory", &offers)
+        .column("ENDED", |offer| display::ago(offer.ended_ms))
+        .column("HELD", |offer| display::span(offer.age_ms))
+        .column("STATE", |offer| &offer.state)
+        .column("REASON", |offer| &offer.reason)
+        .wide()
+        .column("CLAIM", |offer| &offer.claim)
+        .column("SLOTS", |offer| offer.slots)
+        .column("MEMORY", |offer| Bytes(resources(offer).memory_bytes))
+        .column("DEVICES", |offer| display::devices(&offer.resources))
+        .finish(revision)
 }
 
 async fn show(client: &Client, id: &str) -> Outcome {
@@ -288,12 +232,11 @@ async fn show(client: &Client, id: &str) -> Outcome {
     let Some(Content::Offer(offer)) = object.object else {
         return Err(CliError::new(Code::NotFound, format!("no offer '{id}'")));
     };
-    let resources = offer.resources.clone().unwrap_or_default();
-    let disk = match resources.disk_bytes {
+    let disk = match resources(&offer).disk_bytes {
         0 => String::new(),
         bytes => Bytes(bytes).to_string(),
     };
-    let times = if offer.ended_ms == 0 {
+    let [first, second] = if offer.ended_ms == 0 {
         [
             ("age", display::span(offer.age_ms)),
             ("expires in", display::span(offer.expires_in_ms)),
@@ -304,7 +247,6 @@ async fn show(client: &Client, id: &str) -> Outcome {
             ("ended", format!("{} ago", display::ago(offer.ended_ms))),
         ]
     };
-    let [first, second] = times;
     let text = display::sheet(&[
         ("offer", offer.id.clone()),
         ("state", offer.state.clone()),
@@ -322,8 +264,7 @@ async fn show(client: &Client, id: &str) -> Outcome {
         first,
         second,
     ]);
-    let item = Value::Object(row(&offer).facts);
-    print_one(&client.style, "Offer", Some(revision), item, &text)
+    OfferView::new(&offer).print(&client.style, revision, &text)
 }
 
 async fn rescind(client: &Client, offers: Vec<String>) -> Outcome {

@@ -211,6 +211,7 @@ pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
         rows: tasks.iter().map(row).collect(),
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     }
 }
 

@@ -78,6 +78,7 @@ pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
         rows: tickets.map(|ticket| row(&ticket)).collect(),
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     }
 }
 

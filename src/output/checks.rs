@@ -1,8 +1,6 @@
 //! Preflight checks and their table. Each check passes, warns or fails, and may suggest a fix.
 
-use serde_json::json;
-
-use super::{Listing, Row};
+use super::{Listing, Table, view};
 
 /// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,24 +43,21 @@ impl Check {
         }
     }
 
-    fn row(&self) -> Row {
-        let word = match self.found {
+    fn result(&self) -> &'static str {
+        match self.found {
             Found::Ok => "ok",
             Found::Warn => "warn",
             Found::Fail => "fail",
-        };
-        let cells = [&self.name, word, &self.fact, &self.fix].map(str::to_owned);
-        let facts = json!({
-            "name": self.name,
-            "result": word.to_uppercase(),
-            "fact": self.fact,
-            "fix": self.fix,
-        });
-        let problem = match self.found {
-            Found::Fail => self.fact.as_str(),
-            Found::Ok | Found::Warn => "",
-        };
-        Row::new(self.name.clone(), cells.to_vec(), facts).problem(problem)
+        }
+    }
+}
+
+view! {
+    struct CheckView(check: &Check) as "AgentCheck" | "KubeCheck" | "UpgradeCheck" {
+        name: String,
+        result: String = check.result().to_uppercase(),
+        fact: String,
+        fix: String,
     }
 }
 
@@ -75,15 +70,16 @@ pub fn any_fails(checks: &[Check]) -> bool {
 /// The checks as a listing of the output kind `kind`.
 #[must_use]
 pub fn listing(kind: &'static str, checks: &[Check]) -> Listing {
-    Listing {
-        kind,
-        revision: None,
-        columns: vec!["CHECK", "RESULT", "FOUND", "FIX"],
-        narrow: 4,
-        rows: checks.iter().map(Check::row).collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-    }
+    Table::new(kind, checks, CheckView::new)
+        .column("CHECK", |check| &check.name)
+        .column("RESULT", Check::result)
+        .column("FOUND", |check| &check.fact)
+        .column("FIX", |check| &check.fix)
+        .problem(|check| match check.found {
+            Found::Fail => check.fact.as_str(),
+            Found::Ok | Found::Warn => "",
+        })
+        .finish(None)
 }
 
 #[cfg(test)]

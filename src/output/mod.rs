@@ -5,7 +5,10 @@ pub mod checks;
 pub mod display;
 pub mod progress;
 pub mod schema;
+pub mod shared;
 pub mod stderr;
+mod table;
+pub mod view;
 
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,6 +19,9 @@ use comfy_table::{ContentArrangement, Table as Grid, presets};
 pub use mete_common::suggest::{is_near, nearest};
 use serde_json::{Map, Value, json};
 
+pub use self::table::Table;
+pub use self::view::View;
+pub(crate) use self::view::view;
 use crate::error::{CliError, Outcome};
 
 /// Formats of a listing.
@@ -84,8 +90,8 @@ impl Style {
     }
 }
 
-/// Rows of one kind.
-#[derive(Clone, Debug)]
+/// Rows of one kind, ready to be printed in any format. [`Table`] builds it.
+#[derive(Clone, Debug, Default)]
 pub struct Listing {
     /// For the envelope: "NodeList".
     pub kind: &'static str,
@@ -101,10 +107,12 @@ pub struct Listing {
     pub footer: String,
     /// Printed on stderr, and included in the envelope.
     pub warnings: Vec<String>,
+    /// Returns the items' field names, for checking `--fields` when there are no rows.
+    pub fields: Option<fn() -> Vec<String>>,
 }
 
 /// One row: what a table shows and what a program reads.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Row {
     /// Its name, for `-o name`.
     pub name: String,
@@ -246,10 +254,11 @@ impl Listing {
 
     /// Rejects unknown fields. An empty listing is checked against the schema.
     fn check_fields(&self, style: &Style) -> Outcome {
-        let known: Vec<&str> = match self.rows.first() {
-            Some(first) => first.facts.keys().map(String::as_str).collect(),
-            None => schema::fields(self.kind),
+        let known: Vec<String> = match self.rows.first() {
+            Some(first) => first.facts.keys().cloned().collect(),
+            None => self.fields.map(|fields| fields()).unwrap_or_default(),
         };
+        let known: Vec<&str> = known.iter().map(String::as_str).collect();
         let asked = style
             .fields
             .iter()
@@ -274,7 +283,7 @@ impl Listing {
     fn envelope(&self, style: &Style) -> Value {
         let items: Vec<Value> = self.rows.iter().map(|row| pick(row, style)).collect();
         json!({
-            "schema": "mete.cli/v1",
+            "schema": view::SCHEMA,
             "kind": self.kind,
             "revision": self.revision,
             "items": items,
@@ -394,11 +403,8 @@ pub fn print_checked(
     let mut listing = Listing {
         kind,
         revision,
-        columns: Vec::new(),
-        narrow: 0,
         rows: vec![Row::new(name.to_owned(), Vec::new(), item).problem(problem)],
-        footer: String::new(),
-        warnings: Vec::new(),
+        ..Listing::default()
     };
     listing.choose(style)?;
     let block = matches!(style.format, Format::Table | Format::Wide) && style.fields.is_empty();
@@ -536,8 +542,7 @@ mod tests {
                 vec!["n1".to_owned(), "ready".to_owned()],
                 json!({ "name": "n1", "state": "ready", "memory_bytes": u64::MAX }),
             )],
-            footer: String::new(),
-            warnings: Vec::new(),
+            ..Listing::default()
         }
     }
 

@@ -199,6 +199,7 @@ pub fn listing(jobs: &[JobRow], waits: &Waits) -> Listing {
             .collect(),
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     }
 }
 

@@ -275,6 +275,7 @@ fn element_listing(elements: &[Element]) -> Listing {
         rows: elements.iter().map(element_row).collect(),
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     }
 }
 

@@ -202,5 +202,6 @@ fn listing(endings: &[(JobRow, JobExit)]) -> Listing {
         rows: rows.collect(),
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     }
 }

@@ -49,6 +49,7 @@ pub(super) async fn history(client: &Client, flags: QuotaHistory) -> Outcome {
         rows: answer.changes.iter().filter_map(row).collect(),
         footer,
         warnings: Vec::new(),
+        fields: None,
     };
     listing.print(&client.style)
 }

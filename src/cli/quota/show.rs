@@ -224,6 +224,7 @@ fn kinds(role: &Role) -> Listing {
         rows: rows.collect(),
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     }
 }
 

@@ -63,6 +63,7 @@ pub fn tree(revision: u64, objects: Vec<Object>, resource: Option<&Counted>) -> 
         rows: rows.collect(),
         footer: String::new(),
         warnings: unknown.into_iter().chain(suspect).collect(),
+        fields: None,
     }
 }
 

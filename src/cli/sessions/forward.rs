@@ -62,6 +62,7 @@ pub async fn forward(client: &Client, place: &Source, ports: &[PortPair]) -> Out
         rows,
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     };
     listing.print(&client.style)?;
     let (over, mut ended) = mpsc::channel(1);

@@ -1,11 +1,25 @@
 //! Prints the per-item results of a call that acts on several objects.
 
+use std::collections::BTreeMap;
+
 use mete_proto::types::v1::Verdict;
-use serde_json::json;
 
 use super::client::Client;
 use crate::error::{CliError, Outcome};
-use crate::output::{Listing, Row, note};
+use crate::output::{Table, note, view};
+
+view! {
+    struct VerdictView(verdict: &Verdict, name: &str, dry_run: bool)
+    as "CancelledJobs" | "ChangedJobs" | "KilledTasks" | "RequeuedJobs" | "RescindedOffers"
+        | "SignalledJobs"
+    {
+        name: String = name.to_owned(),
+        code: String,
+        detail: Option<String>,
+        facts: BTreeMap<String, String>,
+        dry_run: bool = dry_run,
+    }
+}
 
 /// Shows one verdict for each name; the first refusal is the error.
 ///
@@ -19,39 +33,20 @@ pub fn show(
     done: &str,
     revision: u64,
 ) -> Outcome {
-    let rows = names.iter().zip(verdicts).map(|(name, verdict)| {
-        let text = match (verdict.code.as_str(), verdict.detail.as_str()) {
-            ("OK", "") => done.to_owned(),
-            ("OK", detail) => format!("{done}; {detail}"),
-            (_, detail) => detail.to_owned(),
-        };
-        let facts = json!({
-            "name": name,
-            "code": verdict.code,
-            "detail": crate::output::display::known(&verdict.detail),
-            "facts": verdict.facts,
-            "dry_run": client.globals.dry_run,
-        });
-        Row::new(
-            name.clone(),
-            vec![name.clone(), verdict.code.clone(), text],
-            facts,
-        )
-    });
-    let listing = Listing {
-        kind,
-        revision: (revision != 0).then_some(revision),
-        columns: vec!["NAME", "VERDICT", "DETAIL"],
-        narrow: 3,
-        rows: rows.collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
+    let rows: Vec<(&String, &Verdict)> = names.iter().zip(verdicts).collect();
+    let dry_run = client.globals.dry_run;
+    let detail = |verdict: &Verdict| match (verdict.code.as_str(), verdict.detail.as_str()) {
+        ("OK", "") => done.to_owned(),
+        ("OK", detail) => format!("{done}; {detail}"),
+        (_, detail) => detail.to_owned(),
     };
-    listing.print(&client.style)?;
-    let mut refused = names
-        .iter()
-        .zip(verdicts)
-        .filter(|(_, verdict)| verdict.code != "OK");
+    Table::new(kind, &rows, |row| VerdictView::new(row.1, row.0, dry_run))
+        .column("NAME", |(name, _)| name)
+        .column("VERDICT", |(_, verdict)| &verdict.code)
+        .column("DETAIL", |(_, verdict)| detail(verdict))
+        .finish(view::non_zero(revision))
+        .print(&client.style)?;
+    let mut refused = rows.iter().filter(|(_, verdict)| verdict.code != "OK");
     let Some((name, first)) = refused.next() else {
         return Ok(());
     };

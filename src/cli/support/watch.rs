@@ -10,17 +10,21 @@ use mete_proto::admin::v1::{
     Filter, Kind, Object, ObjectKey, WatchRequest, WatchResponse, WatchRolesRequest,
     WatchRolesResponse,
 };
-use serde_json::json;
 use tonic::{Status, Streaming};
 
 use super::client::Client;
 use crate::cli::quota::tree::ROOT;
 use crate::client::admin;
 use crate::error::Outcome;
-use crate::output::{CLEAR, Format, Listing, note, out, reader_is_gone};
+use crate::output::{CLEAR, Format, Listing, note, out, reader_is_gone, view};
 
 /// Delay before reopening a broken stream.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+
+view! {
+    /// The line that reports a removed row in the machine-readable formats.
+    struct Removed { removed: String, revision: u64 }
+}
 
 /// Shows the rows of a kind that pass the filter; with `--watch` until Ctrl-C.
 ///
@@ -198,7 +202,7 @@ impl Table {
                 if client.style.format == Format::Name {
                     return format!("{key}\n");
                 }
-                json!({ "removed": key, "revision": change.revision }).to_string() + "\n"
+                view::to_json(&Removed::new(key, change.revision)).to_string() + "\n"
             });
             return out(&(changed.text(&client.style)? + &gone.collect::<String>()));
         }

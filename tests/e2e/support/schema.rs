@@ -52,7 +52,7 @@ impl Schema {
             let name = name.rsplit('/').next().unwrap_or_default();
             return self.look(self.definition(name), value, at, faults);
         }
-        if let Some(several) = schema["anyOf"].as_array() {
+        if let Some(several) = schema["anyOf"].as_array().or(schema["oneOf"].as_array()) {
             let looks = several.iter().map(|schema| {
                 let mut faults = Vec::new();
                 self.look(schema, value, at, &mut faults);
@@ -66,6 +66,11 @@ impl Schema {
                 faults.push(format!("{at} is {value}, not {wanted}"));
             }
             return;
+        }
+        if let Some(allowed) = schema["enum"].as_array()
+            && !allowed.contains(value)
+        {
+            faults.push(format!("{at} is {value}, not one of {allowed:?}"));
         }
         let types: Vec<&str> = match schema["type"].as_array() {
             Some(all) => all.iter().filter_map(Value::as_str).collect(),

@@ -55,6 +55,7 @@ fn listing(rows: Vec<Row>, warnings: Vec<String>) -> Listing {
         rows,
         footer: String::new(),
         warnings,
+        fields: None,
     }
 }
 
