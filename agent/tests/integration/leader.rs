@@ -16,6 +16,8 @@ use mete_proto::agent::v1::{
 use mete_proto::convert::{
     At, Faults, read_resources, read_run_ref, read_status, write_resources, write_run_ref,
 };
+use mete_proto::node::v1::LedgerRequest;
+use mete_proto::node::v1::node_service_client::NodeServiceClient;
 use mete_proto::types::v1::{Container, ContainerGroup, Inventory, Mount, TaskSpec};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
@@ -93,6 +95,20 @@ impl Leader {
 
     pub(crate) fn truth(&self) -> MutexGuard<'_, Truth> {
         self.0.lock()
+    }
+
+    /// The free and the total resources in the agent's own ledger.
+    pub(crate) async fn free_and_total(&self) -> (Resources, Resources) {
+        let address = format!("http://{}", self.truth().node_address);
+        let node = NodeServiceClient::connect(address).await;
+        let ledger = node.expect("it listens").ledger(LedgerRequest {}).await;
+        let ledger = ledger.expect("an answer").into_inner();
+        let total = ledger.inventory.and_then(|inventory| inventory.total);
+        let read = |resources| -> Resources {
+            let read = read_resources(resources, At::root("resources"), &mut Faults::default());
+            read.expect("readable")
+        };
+        (read(ledger.free), read(total))
     }
 
     /// Commits a run: it is owed to the agent from now on.

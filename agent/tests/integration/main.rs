@@ -1,6 +1,7 @@
 //! Integration tests of the agent, with real processes, cgroups, plugins and containerd.
 
 mod leader;
+mod node;
 mod scripted;
 mod told;
 

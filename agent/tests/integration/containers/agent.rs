@@ -1,37 +1,16 @@
 //! Tests a whole agent with a container runtime: the node's labels, and tasks from the leader's
 //! launch to their final status.
 
-use std::path::Path;
-use std::process::{Child, Command};
-
 use mete_agent::host::remove_groups;
 use mete_model::{Exit, TaskPhase};
 use mete_proto::node::v1::node_service_client::NodeServiceClient;
 use mete_proto::node::v1::{LedgerRequest, LogsRequest, log_chunk};
 use mete_proto::types::v1::RunRef;
-use mete_test_support::containers::{Containerd, IMAGE};
+use mete_test_support::containers::IMAGE;
 
-use crate::containers::node::{AGENT, PATIENCE, both};
+use crate::containers::node::{PATIENCE, both};
 use crate::leader::{Leader, Wanted, until};
-
-/// An agent's process; killed when it is dropped.
-pub(crate) struct Agent(Child);
-
-impl Agent {
-    pub(crate) fn start(home: &Path, leader: &str, containerd: &Containerd) -> Self {
-        let mut command = Command::new(AGENT);
-        command.args(["node", &home.to_string_lossy(), leader]);
-        command.arg(containerd.socket());
-        Self(command.spawn().expect("the agent starts"))
-    }
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _gone = self.0.kill();
-        self.0.wait().expect("our child");
-    }
-}
+use crate::node::Agent;
 
 /// The label that names the container runtime, once there is one.
 async fn label(address: &str) -> String {
@@ -78,7 +57,7 @@ fn a_leader_starts_containers_and_an_agent_that_is_killed_goes_on_with_them() {
         let home = directory.join("agent");
         let leader = Leader::default();
         let address = leader.listen().await;
-        let agent = Agent::start(&home, &address, containerd);
+        let agent = Agent::whole(&home, &address, Some(&containerd.socket()));
         until(&leader, "it is welcomed", |truth| truth.welcomed > 0).await;
         let node = leader.truth().node_address.clone();
         assert_eq!(label(&node).await, "containerd");
@@ -100,7 +79,7 @@ fn a_leader_starts_containers_and_an_agent_that_is_killed_goes_on_with_them() {
         assert_eq!(log(&node, run, "main").await, "said");
         until(&leader, "the other runs", is_at("long", TaskPhase::Running)).await;
         drop(agent);
-        let agent = Agent::start(&home, &address, containerd);
+        let agent = Agent::whole(&home, &address, Some(&containerd.socket()));
         until(&leader, "it ends", is_at("long", TaskPhase::Finished)).await;
 
         drop(agent);

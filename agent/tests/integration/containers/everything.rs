@@ -9,17 +9,16 @@ use std::time::Duration;
 use mete_agent::checkpoint::Checkpoint;
 use mete_agent::host::remove_groups;
 use mete_agent::kubelet::deviceplugin::DevicePluginOptions;
-use mete_model::{Code, Exit, Resources, TaskPhase};
-use mete_proto::convert::{At, Faults, read_resources};
-use mete_proto::node::v1::LedgerRequest;
-use mete_proto::node::v1::node_service_client::NodeServiceClient;
+use mete_model::{Code, Exit, TaskPhase};
 use mete_test_support::containers::{Containerd, IMAGE};
 use mete_test_support::skip;
+use rand::{RngExt, SeedableRng};
+use rand_pcg::Pcg64;
 use tokio::task::JoinHandle;
 
-use crate::containers::agent::Agent;
 use crate::containers::node::{both, is_running, wait_for};
 use crate::leader::{Leader, Run, Wanted, end, until};
+use crate::node::{Agent, short_or_long};
 use crate::scripted::{Plugin, device};
 
 /// Runs at one time.
@@ -28,22 +27,6 @@ const AT_ONCE: usize = 8;
 const CONTAINERS: usize = 4;
 /// What the plugin has.
 const DEVICES: usize = 2;
-
-/// Numbers without an order, the same for the same seed.
-struct Dice(u64);
-
-impl Dice {
-    fn below(&mut self, most: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % most
-    }
-
-    async fn pause(&mut self, most_ms: u64) {
-        tokio::time::sleep(Duration::from_millis(self.below(most_ms))).await;
-    }
-}
 
 /// A plugin's life: it begins anew whenever somebody begins to serve plugins, as those of
 /// Kubernetes do. Aborted, it is dead.
@@ -86,12 +69,17 @@ struct Story<'a> {
     /// That tasks may have for themselves.
     core: Option<u32>,
     begun: u32,
-    dice: Dice,
+    rng: Pcg64,
 }
 
 impl Story<'_> {
     fn agent(&self) -> Agent {
-        Agent::start(&self.home, &self.address, self.containerd)
+        Agent::whole(&self.home, &self.address, Some(&self.containerd.socket()))
+    }
+
+    /// Sleeps for a random time below `max_ms`.
+    async fn pause(&mut self, max_ms: u64) {
+        tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..max_ms))).await;
     }
 
     async fn welcomed(&self) {
@@ -146,7 +134,7 @@ impl Story<'_> {
             begin += &format!("echo + {task} >> {work}/gpu-{id}; test $CARDS = {id} || exit 252; ");
             leave += &format!("echo - {task} >> {work}/gpu-{id}; ");
         }
-        let (pause, code) = (self.dice.below(300), code(task));
+        let (pause, code) = (self.rng.random_range(0..300_u64), code(task));
         format!("echo ran >> {work}/{task}; {begin}sleep 0.{pause:03}; {leave}exit {code}")
     }
 
@@ -155,7 +143,7 @@ impl Story<'_> {
         let mut truth = self.leader.truth();
         let live = truth.runs.iter_mut();
         let mut live: Vec<_> = live.filter(|(_, run)| !run.phase.is_terminal()).collect();
-        let which = usize::try_from(self.dice.below(AT_ONCE as u64)).expect("small");
+        let which = self.rng.random_range(0..AT_ONCE);
         if let Some((task, run)) = live.get_mut(which) {
             run.is_killed = true;
             let end = end(task);
@@ -170,22 +158,22 @@ impl Story<'_> {
         if !turn.is_multiple_of(5) {
             self.welcomed().await;
         }
-        for _ in 0..self.dice.below(6) {
+        for _ in 0..self.rng.random_range(0..6_u64) {
             self.top_up();
-            self.dice.pause(120).await;
+            self.pause(120).await;
         }
-        match self.dice.below(8) {
+        match self.rng.random_range(0..8_u64) {
             0 | 1 => {
                 self.plugin.abort();
-                self.dice.pause(60).await;
+                self.pause(60).await;
                 self.plugin = plugin(self.home.join("device-plugins"));
-                self.dice.pause(60).await;
+                self.pause(60).await;
             }
             2 => {
                 self.containerd.kill();
-                self.dice.pause(100).await;
+                self.pause(100).await;
                 // The agent dies while the container runtime begins.
-                let pause = Duration::from_millis(self.dice.below(600));
+                let pause = Duration::from_millis(self.rng.random_range(0..600_u64));
                 std::thread::scope(|threads| {
                     threads.spawn(|| self.containerd.begin());
                     std::thread::sleep(pause);
@@ -194,10 +182,10 @@ impl Story<'_> {
             }
             3 => {
                 self.containerd.kill();
-                self.dice.pause(100).await;
+                self.pause(100).await;
                 drop(agent);
                 let _the_next = self.agent();
-                self.dice.pause(300).await;
+                self.pause(300).await;
                 self.containerd.begin();
             }
             4 | 5 => self.end_one(),
@@ -214,16 +202,15 @@ fn code(task: &str) -> u8 {
 
 #[test]
 fn whatever_is_killed_at_any_moment_no_task_is_lost_or_doubled_and_no_core_or_device_is_leaked() {
-    let is_long = std::env::var_os("METE_LONG").is_some();
     // With each of two container runtimes.
-    let turns = if is_long { 250 } else { 8 };
+    let turns = short_or_long(8, 250);
     let online = std::fs::read_to_string("/sys/devices/system/cpu/online").expect("sysfs");
     // One is left for those that share.
     let core = (online.trim() != "0").then_some(1);
     if core.is_none() {
         skip("cores to give out: this machine has one CPU");
     }
-    let seed = mete_test_support::seed() << 20 | 1;
+    let seed = mete_test_support::seed();
     both(async |containerd, directory| {
         let home = directory.join("agent");
         let work = home.join("work");
@@ -239,7 +226,7 @@ fn whatever_is_killed_at_any_moment_no_task_is_lost_or_doubled_and_no_core_or_de
             containerd,
             core,
             begun: 0,
-            dice: Dice(seed),
+            rng: Pcg64::seed_from_u64(seed),
         };
         for turn in 0..turns {
             story.turn(turn).await;
@@ -265,7 +252,9 @@ async fn finish(story: &Story<'_>) {
     })
     .await;
     check(leader, &story.work, story.containerd);
-    everything_is_free(leader).await;
+    let (free, total) = leader.free_and_total().await;
+    assert_eq!(free, total, "nothing is leaked");
+    assert_eq!(free.devices.len(), DEVICES);
     let containerd = &story.containerd;
     wait_for("no container is left", || {
         containerd.containers().is_empty()
@@ -330,20 +319,4 @@ fn had_by_one(notes: &Path, runs: &BTreeMap<String, Run>) {
         }
         has = Some(task);
     }
-}
-
-/// The agent's own account, once nothing runs.
-async fn everything_is_free(leader: &Leader) {
-    let address = format!("http://{}", leader.truth().node_address);
-    let node = NodeServiceClient::connect(address).await;
-    let ledger = node.expect("it listens").ledger(LedgerRequest {}).await;
-    let ledger = ledger.expect("an answer").into_inner();
-    let total = ledger.inventory.and_then(|inventory| inventory.total);
-    let read = |resources| -> Resources {
-        let read = read_resources(resources, At::root("resources"), &mut Faults::default());
-        read.expect("readable")
-    };
-    let (free, total) = (read(ledger.free), read(total));
-    assert_eq!(free, total, "nothing is leaked");
-    assert_eq!(free.devices.len(), DEVICES);
 }

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use mete_agent::cgroup::Controller;
-use mete_agent::runtime::{Ending, Gate, Runtime, RuntimeEvent, Stop};
+use mete_agent::runtime::{Ending, Gate, Runtime, RuntimeEvent};
 use mete_model::ContainerGroup;
 use mete_model::container::{Mount, PullImage, Restart};
 
-use crate::containers::node::{Node, both, container, wait_for};
+use crate::containers::node::{Node, both, container, single, wait_for};
 
 #[test]
 fn steps_run_one_after_another_before_the_containers_and_a_failed_one_ends_the_run() {
@@ -113,8 +113,7 @@ fn nothing_runs_before_the_gate_opens_and_a_stop_there_is_no_start() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         let held = |node: &Node, task: &str| {
-            let group = ContainerGroup::single(container("main", "echo $GIVEN"));
-            let mut launch = node.launch(task, group);
+            let mut launch = node.launch(task, single("echo $GIVEN"));
             launch.gate = Gate::Wait;
             launch
         };
@@ -129,15 +128,7 @@ fn nothing_runs_before_the_gate_opens_and_a_stop_there_is_no_start() {
 
         let given = [("GIVEN".to_owned(), "with the start".to_owned())].into();
         node.runtime.start(&one, given);
-        node.runtime.stop(
-            &other,
-            Stop {
-                grace_ms: 10_000,
-                signal: 0,
-            },
-        );
-
-        let ended = node.end_of(&other).await;
+        let ended = node.end(&other, 10_000).await;
         assert_eq!(ended.ending, Ending::NeverStarted, "{ended:?}");
         assert_eq!((ended.started_ms, ended.stop_asked), (0, true), "{ended:?}");
         assert_eq!(node.end_of(&one).await.ending, Ending::Code(0));
@@ -155,20 +146,9 @@ fn a_stop_is_a_request_first_and_force_in_time() {
             ("polite", polite, 20_000, Ending::Code(6), false),
             ("deaf", deaf, 500, Ending::Code(137), true),
         ] {
-            let group = ContainerGroup::single(container("main", script));
-            let launch = node.launch(task, group);
-            let run = launch.run.clone();
-            node.runtime.prepare(launch);
-            node.started(&run).await;
+            let run = node.start(node.launch(task, single(script))).await;
             wait_for("its trap is set", || node.output(task, "main") == "up\n").await;
-            node.runtime.stop(
-                &run,
-                Stop {
-                    grace_ms,
-                    signal: 0,
-                },
-            );
-            let ended = node.end_of(&run).await;
+            let ended = node.end(&run, grace_ms).await;
             assert_eq!(ended.ending, ending, "{task}: {ended:?}");
             assert_eq!(
                 (ended.stop_asked, ended.forced),
@@ -240,9 +220,7 @@ fn an_image_that_never_comes_is_waited_for_no_longer_than_the_task_permits() {
         };
         assert!(stage.contains("pull the image 127.0.0.1"), "{stage}");
         assert!(!node.ended.contains_key(&other));
-        let (grace_ms, signal) = (10_000, 0);
-        node.runtime.stop(&other, Stop { grace_ms, signal });
-        let ended = node.end_of(&other).await;
+        let ended = node.end(&other, 10_000).await;
         assert_eq!(ended.ending, Ending::NeverStarted, "{ended:?}");
     });
 }
@@ -275,9 +253,7 @@ fn a_container_that_failed_begins_anew_after_a_pause_and_one_that_cannot_ends_no
             launch.cores = vec![1];
             launch.limits.cores = vec![1];
         }
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        node.started(&run).await;
+        let run = node.start(launch).await;
         wait_for("it has run", || {
             node.output("anew", "broken").starts_with("once\n")
         })
@@ -299,14 +275,7 @@ fn a_container_that_failed_begins_anew_after_a_pause_and_one_that_cannot_ends_no
         })
         .await;
         tokio::time::sleep(Duration::from_secs(2)).await;
-        node.runtime.stop(
-            &run,
-            Stop {
-                grace_ms: 0,
-                signal: 0,
-            },
-        );
-        let ended = node.end_of(&run).await;
+        let ended = node.end(&run, 0).await;
         assert!(ended.stop_asked, "it went on until then: {ended:?}");
     });
 }

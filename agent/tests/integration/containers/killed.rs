@@ -2,76 +2,54 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::process::{Child, Command};
 use std::time::Duration;
 
 use mete_agent::runtime::contact::{self, ContactFile};
-use mete_agent::runtime::session::{Exec, Sessions};
-use mete_agent::runtime::{Ending, FoundState, Gate, RunName, Runtime, RuntimeEvent, Stop};
-use mete_model::ContainerGroup;
+use mete_agent::runtime::session::Sessions;
+use mete_agent::runtime::{Ending, FoundState, Gate, RunName, Runtime, RuntimeEvent};
 use mete_test_support::containers::{Containerd, IMAGE};
 use mete_test_support::has_kernel;
+use rand::{RngExt, SeedableRng};
+use rand_pcg::Pcg64;
 
-use crate::containers::node::{
-    AGENT, BOOT, Node, agent_name, both, container, is_running, wait_for,
-};
+use crate::containers::node::{Node, both, is_running, single, wait_for};
+use crate::node::{Agent, BOOT, agent_name, shell, short_or_long};
 
 /// Containers that each agent begins.
 const EACH: usize = 3;
 
-/// An agent's process; killed when it is dropped.
-struct Agent(Child);
-
-impl Agent {
-    fn start(directory: &Path, containerd: &Containerd, first: usize, count: usize) -> Self {
-        let (home, socket) = (directory.to_string_lossy(), containerd.socket());
-        let agent = Command::new(AGENT)
-            .args(["containers", &home, &socket.to_string_lossy()])
-            .args([agent_name(directory), first.to_string(), count.to_string()])
-            .spawn();
-        Self(agent.expect("the agent starts"))
-    }
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _gone = self.0.kill();
-        self.0.wait().expect("our child");
-    }
-}
-
-/// Numbers without an order, the same for the same seed.
-fn next(dice: &mut u64, most: u64) -> u64 {
-    *dice ^= *dice << 13;
-    *dice ^= *dice >> 7;
-    *dice ^= *dice << 17;
-    *dice % most
+/// Starts an agent that launches `count` containers, numbered from `first`.
+fn start_agent(directory: &Path, containerd: &Containerd, first: usize, count: usize) -> Agent {
+    Agent::spawn([
+        "containers".to_owned(),
+        directory.display().to_string(),
+        containerd.socket().display().to_string(),
+        agent_name(directory),
+        first.to_string(),
+        count.to_string(),
+    ])
 }
 
 #[test]
 fn whoever_is_killed_at_any_moment_no_container_is_lost_doubled_or_left() {
-    let kills = if std::env::var_os("METE_LONG").is_some() {
-        100
-    } else {
-        8
-    };
-    let seed = mete_test_support::seed() << 20 | 1;
+    let kills = short_or_long(8, 100);
+    let seed = mete_test_support::seed();
     both(async |containerd, directory| {
-        let (mut dice, mut begun) = (seed, 0);
+        let (mut rng, mut begun) = (Pcg64::seed_from_u64(seed), 0);
         std::fs::create_dir(directory.join("work")).expect("writable");
         for turn in 0..kills {
-            let agent = Agent::start(directory, containerd, begun, EACH);
+            let agent = start_agent(directory, containerd, begun, EACH);
             begun += EACH;
-            tokio::time::sleep(Duration::from_millis(next(&mut dice, 900))).await;
+            tokio::time::sleep(Duration::from_millis(rng.random_range(0..900))).await;
             if turn % 2 == 0 {
                 containerd.kill();
-                tokio::time::sleep(Duration::from_millis(next(&mut dice, 100))).await;
+                tokio::time::sleep(Duration::from_millis(rng.random_range(0..100))).await;
                 containerd.begin();
             }
             drop(agent);
         }
         // One that begins nothing and sees to all that is left.
-        let _agent = Agent::start(directory, containerd, begun, 0);
+        let _agent = start_agent(directory, containerd, begun, 0);
         let left = || {
             let runs = std::fs::read_dir(directory.join("runs")).expect("readable");
             let runs = runs.flatten().filter(|entry| entry.path().is_dir());
@@ -125,10 +103,7 @@ fn a_container_runtime_that_is_away_or_hangs_ends_nothing_and_a_stop_works_witho
         let script = "trap 'echo told; exit 0' TERM; echo up; while true; do sleep 0.05; done";
         let mut runs = Vec::new();
         for task in ["hangs", "away", "back"] {
-            let launch = node.launch(task, ContainerGroup::single(container("main", script)));
-            let run = launch.run.clone();
-            node.runtime.prepare(launch);
-            node.started(&run).await;
+            let run = node.start(node.launch(task, single(script))).await;
             wait_for("its trap is set", || node.output(task, "main") == "up\n").await;
             runs.push(run);
         }
@@ -136,13 +111,7 @@ fn a_container_runtime_that_is_away_or_hangs_ends_nothing_and_a_stop_works_witho
             panic!("three")
         };
         containerd.kill();
-        node.runtime.stop(
-            away,
-            Stop {
-                grace_ms: 10_000,
-                signal: 0,
-            },
-        );
+        node.stop(away, 10_000);
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert!(
             node.ended.is_empty(),
@@ -157,25 +126,12 @@ fn a_container_runtime_that_is_away_or_hangs_ends_nothing_and_a_stop_works_witho
 
         containerd.freeze(true);
         tokio::time::sleep(Duration::from_secs(1)).await;
-        node.runtime.stop(
-            hangs,
-            Stop {
-                grace_ms: 1_000,
-                signal: 0,
-            },
-        );
+        node.stop(hangs, 1_000);
         tokio::time::sleep(Duration::from_secs(1)).await;
         containerd.freeze(false);
         assert!(node.end_of(hangs).await.stop_asked);
         assert!(!node.ended.contains_key(back), "nobody asked for its end");
-        node.runtime.stop(
-            back,
-            Stop {
-                grace_ms: 10_000,
-                signal: 0,
-            },
-        );
-        assert_eq!(node.end_of(back).await.ending, Ending::Code(0));
+        assert_eq!(node.end(back, 10_000).await.ending, Ending::Code(0));
     });
 }
 
@@ -194,11 +150,7 @@ fn find(node: &Node, run: &RunName) {
 fn does_not_report_the_exit_code_that_containerd_makes_up_for_a_lost_container() {
     both(async |containerd, directory| {
         let (mut node, life) = Node::mortal(directory, containerd);
-        let group = ContainerGroup::single(container("main", "sleep 600"));
-        let launch = node.launch("lost", group);
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        node.started(&run).await;
+        let run = node.start(node.launch("lost", single("sleep 600"))).await;
         drop((node, life));
 
         // containerd cannot load a paused container, so its state is unknown after the restart.
@@ -222,18 +174,10 @@ fn an_agent_that_is_back_goes_on_without_the_image_and_ends_the_commands_of_the_
     both(async |containerd, directory| {
         let (mut node, life) = Node::mortal(directory, containerd);
         let script = "trap 'exit 5' TERM; echo up; while true; do sleep 0.05; done";
-        let launch = node.launch("back", ContainerGroup::single(container("main", script)));
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        node.started(&run).await;
+        let run = node.start(node.launch("back", single(script))).await;
         wait_for("its trap is set", || node.output("back", "main") == "up\n").await;
         let beside = format!("sleep {}", 2_000_000 + std::process::id());
-        let exec = Exec {
-            command: ["sh", "-c", &format!("{beside}; true")]
-                .map(str::to_owned)
-                .to_vec(),
-            ..Exec::default()
-        };
+        let exec = shell(&format!("{beside}; true"));
         let _wanted = node.runtime.exec(&run, exec).await.expect("it runs");
         wait_for("the command is there", || is_running(&beside)).await;
         containerd.ctr(&["images", "remove", "--sync", IMAGE]);
@@ -244,14 +188,7 @@ fn an_agent_that_is_back_goes_on_without_the_image_and_ends_the_commands_of_the_
         find(&node, &run);
         node.started(&run).await;
         wait_for("the command has ended", || !is_running(&beside)).await;
-        node.runtime.stop(
-            &run,
-            Stop {
-                grace_ms: 10_000,
-                signal: 0,
-            },
-        );
-        let ended = node.end_of(&run).await;
+        let ended = node.end(&run, 10_000).await;
         assert_eq!(ended.ending, Ending::Code(5), "{ended:?}");
         assert!(ended.stop_asked && !ended.forced, "{ended:?}");
     });
@@ -276,8 +213,7 @@ fn the_time_of_a_container_is_over_also_while_no_agent_is_there() {
         ] {
             let script =
                 format!("trap '{trap}' TERM; : {own}/{task}; while true; do sleep 0.05; done");
-            let group = ContainerGroup::single(container("main", &script));
-            let mut launch = node.launch(task, group);
+            let mut launch = node.launch(task, single(&script));
             (launch.time_limit_ms, launch.stop_if_silent_ms) = (limit, silent);
             launch.kill_grace_ms = 500;
             runs.push(launch.run.clone());
@@ -290,9 +226,8 @@ fn the_time_of_a_container_is_over_also_while_no_agent_is_there() {
             }
         }
         assert!(node.ended.is_empty(), "{:?}", node.ended);
-        let (grace_ms, signal) = (3_000, 0);
         let stopped = runs.last().expect("one");
-        node.runtime.stop(stopped, Stop { grace_ms, signal });
+        node.stop(stopped, 3_000);
         let is_told = |event: &RuntimeEvent| matches!(event, RuntimeEvent::Stopping { .. });
         node.until(is_told).await;
         drop((node, life));
@@ -321,9 +256,7 @@ fn the_time_of_a_container_is_over_also_while_no_agent_is_there() {
         let ended = node.end_of(stopped).await;
         assert!(ended.stop_asked && !ended.time_limit, "{ended:?}");
         assert!(!node.ended.contains_key(endless));
-        let (grace_ms, signal) = (10_000, 0);
-        node.runtime.stop(endless, Stop { grace_ms, signal });
-        assert_eq!(node.end_of(endless).await.ending, Ending::Code(6));
+        assert_eq!(node.end(endless, 10_000).await.ending, Ending::Code(6));
     });
 }
 
@@ -331,11 +264,9 @@ fn the_time_of_a_container_is_over_also_while_no_agent_is_there() {
 fn an_agent_that_is_killed_while_it_clears_a_run_away_leaves_its_exact_end_to_the_next() {
     both(async |containerd, directory| {
         let (mut node, life) = Node::mortal(directory, containerd);
-        let group = ContainerGroup::single(container("main", "exit 7"));
-        let mut launch = node.launch("cleared", group);
+        let mut launch = node.launch("cleared", single("exit 7"));
         launch.gate = Gate::Wait;
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
+        let run = node.prepare(launch);
         node.until(|event| matches!(event, RuntimeEvent::Prepared { .. }))
             .await;
         // In the way of the last record, which is then never written.

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 
 use mete_agent::cgroup::Controller;
 use mete_agent::device::NodeEdit;
-use mete_agent::runtime::{Ending, Runtime, RuntimeEvent, Stop};
+use mete_agent::runtime::{Ending, Runtime, RuntimeEvent};
 use mete_model::{Bytes, ContainerGroup};
 use mete_test_support::skip;
 
-use crate::containers::node::{Node, both, container, wait_for};
+use crate::containers::node::{Node, both, container, single, wait_for};
+use crate::node::prepare_failure;
 use crate::told::settings_in;
 
 /// The CPUs that a process may use, as it sees them itself.
@@ -35,17 +36,14 @@ fn the_first_instruction_sees_its_cores_and_nobody_else_ever_has_them() {
             return;
         }
         let forever = format!("{CPUS} while true; do sleep 0.2; {CPUS} done");
-        let sharing = ContainerGroup::single(container("main", &forever));
-        let sharing = node.launch("sharing", sharing);
-        let shared = sharing.run.clone();
-        node.runtime.prepare(sharing);
-        node.started(&shared).await;
+        let sharing = single(&forever);
+        let shared = node.start(node.launch("sharing", sharing)).await;
         wait_for("it says its CPUs", || {
             !node.output("sharing", "main").is_empty()
         })
         .await;
 
-        let mut own = node.launch("own", ContainerGroup::single(container("main", CPUS)));
+        let mut own = node.launch("own", single(CPUS));
         own.cores = vec![1];
         own.limits.cores = vec![1];
         let mut greedy = own.clone();
@@ -58,10 +56,7 @@ fn the_first_instruction_sees_its_cores_and_nobody_else_ever_has_them() {
         node.until(|event| matches!(event, RuntimeEvent::Prepared { run: it, .. } if *it == run))
             .await;
         node.runtime.prepare(greedy);
-        let refused = node.end_of(&other).await;
-        let Ending::PrepareFailed { text, .. } = &refused.ending else {
-            panic!("{refused:?}")
-        };
+        let text = prepare_failure(node.end_of(&other).await);
         assert!(text.contains("cores 1 are another"), "{text}");
         wait_for("the other group is told", || {
             cpus_of(&node.output("sharing", "main")).len() > before + 1
@@ -74,14 +69,7 @@ fn the_first_instruction_sees_its_cores_and_nobody_else_ever_has_them() {
         assert_eq!(node.end_of(&run).await.ending, Ending::Code(0));
         assert_eq!(cpus_of(&node.output("own", "main")), ["1"]);
 
-        node.runtime.stop(
-            &shared,
-            Stop {
-                grace_ms: 0,
-                signal: 0,
-            },
-        );
-        node.end_of(&shared).await;
+        node.end(&shared, 0).await;
     });
 }
 
@@ -96,15 +84,13 @@ fn a_granted_device_opens_and_another_does_not() {
         let mut node = Node::open(directory, containerd);
         // Made by the container itself, which a group of its own does not open.
         let open = "head -c 0 /dev/fuse 2> /dev/null && echo opened || echo refused";
-        let mut with = node.launch("with", ContainerGroup::single(container("main", open)));
+        let mut with = node.launch("with", single(open));
         with.edits.nodes.push(NodeEdit {
             host: device.to_owned(),
             task: device.to_owned(),
             access: "rw".to_owned(),
         });
-        let run = with.run.clone();
-        node.runtime.prepare(with);
-        node.end_of(&run).await;
+        node.finish(with).await;
         let made = format!("mknod /dev/fuse c 10 229; {open}");
         node.script("without", &made).await;
         let (with, without) = (node.output("with", "main"), node.output("without", "main"));
@@ -139,7 +125,7 @@ fn an_agent_that_comes_back_changes_no_limit_of_containers() {
         let mut first = Node::open(directory, containerd);
         let mut runs = Vec::new();
         for (task, mib) in [("one", 64), ("two", 65)] {
-            let forever = ContainerGroup::single(container("main", "sleep 4714"));
+            let forever = single("sleep 4714");
             let mut launch = first.launch(task, forever);
             launch.limits.memory_bytes = Some(mib << 20);
             launch.limits.pids = Some(20);
@@ -163,10 +149,8 @@ fn an_agent_that_comes_back_changes_no_limit_of_containers() {
         // A third one beside them: whatever is written for it is its own.
         assert_eq!(second.script("new", "exit 3").await.ending, Ending::Code(3));
         assert_eq!(settings(), before);
-        let (grace_ms, signal) = (0, 0);
         for run in &runs {
-            second.runtime.stop(run, Stop { grace_ms, signal });
-            second.end_of(run).await;
+            second.end(run, 0).await;
         }
     });
 }
@@ -179,12 +163,11 @@ fn who_passes_the_memory_of_the_group_or_its_own_is_told_so() {
         let greedy = "exec dd if=/dev/zero of=/dev/null bs=100000000 count=1";
         let mut own = container("main", greedy);
         own.memory = Bytes(32 << 20);
-        let mut group = node.launch("group", ContainerGroup::single(container("main", greedy)));
+        let mut group = node.launch("group", single(greedy));
         group.limits.memory_bytes = Some(48 << 20);
         let own = node.launch("own", ContainerGroup::single(own));
         for launch in [group, own] {
-            let run = launch.run.clone();
-            node.runtime.prepare(launch);
+            let run = node.prepare(launch);
             let ended = node.end_of(&run).await;
             assert_eq!(ended.ending, Ending::Signal(9), "{run}: {ended:?}");
             let whose = ended.facts.out_of_memory();

@@ -13,11 +13,10 @@ mod parts;
 mod pods;
 mod sessions;
 
-use mete_agent::runtime::{Ending, Runtime};
-use mete_model::ContainerGroup;
+use mete_agent::runtime::Ending;
 use mete_test_support::containers::Release;
 
-use crate::containers::node::{Node, both, container};
+use crate::containers::node::{Node, both, single};
 
 #[test]
 fn a_container_runs_and_its_end_and_output_are_exact() {
@@ -40,15 +39,10 @@ fn a_container_runs_and_its_end_and_output_are_exact() {
         lines.sort_unstable();
         assert_eq!(lines, ["error", "out", "the spec"]);
         // To the last byte, also over files that were put aside.
-        let mut long = node.launch(
-            "long",
-            ContainerGroup::single(container("main", "seq 1 400000")),
-        );
+        let mut long = node.launch("long", single("seq 1 400000"));
         long.log_file_bytes = 4 << 20;
         long.log_files = 20;
-        let run = long.run.clone();
-        node.runtime.prepare(long);
-        assert_eq!(node.end_of(&run).await.ending, Ending::Code(0));
+        assert_eq!(node.finish(long).await.ending, Ending::Code(0));
         let output = node.output("long", "main");
         let (lines, is_whole) = (output.lines().count(), output.ends_with("\n400000\n"));
         match containerd.release() {

@@ -1,6 +1,5 @@
 //! The test fixture: one `CriRuntime` and a private containerd.
 
-use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,46 +7,19 @@ use std::time::{Duration, Instant};
 use mete_agent::cgroup::{Isolation, Limits, PartLimits};
 use mete_agent::cri::{CriConfig, CriRuntime};
 use mete_agent::runtime::contact::ContactFile;
-use mete_agent::runtime::{Ended, Launch, RunName, Runtime};
+use mete_agent::runtime::{Ended, Launch, RunName};
 use mete_model::container::PullImage;
 use mete_model::{Container, ContainerGroup};
 use mete_test_support::containers::{Containerd, IMAGE, Release};
 use mete_test_support::skip;
 use tokio::sync::mpsc;
 
+use crate::node::{BOOT, SHIM, TestNode, agent_name, remove_cgroups, two_threads};
 use crate::told::{Told, wait_within, written};
 
-pub(crate) const AGENT: &str = env!("CARGO_BIN_EXE_mete-agent-test-shim");
-pub(crate) const BOOT: &str = "11111111-2222-3333-4444-555555555555";
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// One agent on a directory that outlives it.
-pub(crate) struct Node {
-    pub(crate) directory: PathBuf,
-    pub(crate) isolation: Arc<Isolation>,
-    pub(crate) runtime: CriRuntime,
-    told: Told,
-}
-
-/// Whatever can be asked of its events.
-impl Deref for Node {
-    type Target = Told;
-
-    fn deref(&self) -> &Told {
-        &self.told
-    }
-}
-
-impl DerefMut for Node {
-    fn deref_mut(&mut self) -> &mut Told {
-        &mut self.told
-    }
-}
-
-pub(crate) fn agent_name(directory: &Path) -> String {
-    let name = directory.file_name().expect("a name").to_string_lossy();
-    format!("test-{}", name.trim_start_matches('.'))
-}
+pub(crate) type Node = TestNode<CriRuntime>;
 
 /// A container that runs a script.
 pub(crate) fn container(name: &str, script: &str) -> Container {
@@ -58,6 +30,11 @@ pub(crate) fn container(name: &str, script: &str) -> Container {
         command: ["sh", "-c", script].map(str::to_owned).to_vec(),
         ..Container::default()
     }
+}
+
+/// A group of one container, `main`, that runs a script.
+pub(crate) fn single(script: &str) -> ContainerGroup {
+    ContainerGroup::single(container("main", script))
 }
 
 /// Says whether a process with these words in its command line is on this machine.
@@ -88,11 +65,7 @@ impl Node {
 
     /// One that can be killed while the test goes on.
     pub(crate) fn mortal(directory: &Path, containerd: &Containerd) -> (Self, Life) {
-        let threads = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .enable_all()
-            .build()
-            .expect("threads");
+        let threads = two_threads();
         let node = {
             let _inside = threads.enter();
             Self::open(directory, containerd)
@@ -112,7 +85,7 @@ impl Node {
             boot_id: BOOT.to_owned(),
             agent,
             socket: Some(socket),
-            shim: (AGENT.into(), vec!["__shim".into()]),
+            shim: (SHIM.into(), vec!["__shim".into()]),
             contact: ContactFile::below(directory, BOOT.to_owned()),
         };
         let handle = tokio::runtime::Handle::current();
@@ -142,16 +115,12 @@ impl Node {
 
     /// Runs a group to its end.
     pub(crate) async fn run(&mut self, task: &str, group: ContainerGroup) -> Ended {
-        let launch = self.launch(task, group);
-        let run = launch.run.clone();
-        self.runtime.prepare(launch);
-        self.end_of(&run).await
+        self.finish(self.launch(task, group)).await
     }
 
     /// The same with one container.
     pub(crate) async fn script(&mut self, task: &str, script: &str) -> Ended {
-        self.run(task, ContainerGroup::single(container("main", script)))
-            .await
+        self.run(task, single(script)).await
     }
 
     /// What a task has written, or another container of it.
@@ -172,10 +141,7 @@ struct Leaving(Isolation);
 
 impl Drop for Leaving {
     fn drop(&mut self) {
-        let until = Instant::now() + Duration::from_secs(5);
-        while !self.0.remove_top() && Instant::now() < until {
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        remove_cgroups(&self.0);
     }
 }
 
@@ -194,12 +160,7 @@ pub(crate) fn both(story: impl AsyncFn(&mut Containerd, &Path)) {
         let Some(mut containerd) = Containerd::start(release, &at) else {
             continue;
         };
-        tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .enable_all()
-            .build()
-            .expect("threads")
-            .block_on(story(&mut containerd, home.path()));
+        two_threads().block_on(story(&mut containerd, home.path()));
         assert_eq!(
             containerd.containers(),
             [""; 0],

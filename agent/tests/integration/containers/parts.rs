@@ -6,19 +6,15 @@ use std::sync::Arc;
 
 use mete_agent::cgroup::{Controller, DiskLimit};
 use mete_agent::device::NodeEdit;
-use mete_agent::runtime::{Ending, Launch, Resize, Runtime, RuntimeEvent, Stop};
+use mete_agent::runtime::{Ending, Launch, Resize, Runtime, RuntimeEvent};
 use mete_model::container::{GroupEnd, Mount, Restart, Source, Volume};
 use mete_model::{Bytes, ContainerGroup};
 use mete_test_support::containers::Release;
 use mete_test_support::{QuotaDisk, skip};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::containers::node::{Node, both, container, wait_for};
-
-const AT_ONCE: Stop = Stop {
-    grace_ms: 0,
-    signal: 0,
-};
+use crate::containers::node::{Node, both, container, single, wait_for};
+use crate::node::short_or_long;
 
 /// Says its CPUs if its device opens; ends well, a while after it was asked to.
 const TELLS: &str = "trap 'echo ending; sleep 2; exit 0' TERM; head -c 0 /dev/granted && \
@@ -64,11 +60,7 @@ fn kill_beside(file: &Path) {
 /// each kill has a run of its own.
 #[test]
 fn a_container_that_is_killed_begins_anew_on_its_core() {
-    let rounds = if std::env::var_os("METE_LONG").is_some() {
-        100
-    } else {
-        1
-    };
+    let rounds = short_or_long(1, 100);
     both(async |containerd, directory| {
         for round in 0..rounds {
             let (mut node, _life) = Node::mortal(directory, containerd);
@@ -76,7 +68,7 @@ fn a_container_that_is_killed_begins_anew_on_its_core() {
                 return skip("cores of containers: cpusets");
             }
             let tells = "awk '/Cpus_allowed_list/ { print $2 }' /proc/1/status; sleep 1000";
-            let mut group = ContainerGroup::single(container("main", tells));
+            let mut group = single(tells);
             (group.end, group.containers[0].restart) = (GroupEnd::All, Restart::Always);
             let task = format!("t{round}");
             let mut launch = node.launch(&task, group);
@@ -89,8 +81,7 @@ fn a_container_that_is_killed_begins_anew_on_its_core() {
             .await;
             kill_beside(&file().expect("its cpuset"));
             wait_for("it runs again", || node.output(&task, "main") == "0\n0\n").await;
-            node.runtime.stop(&launch.run, AT_ONCE);
-            node.end_of(&launch.run).await;
+            node.end(&launch.run, 0).await;
         }
     });
 }
@@ -110,7 +101,7 @@ fn hooks_of_a_device_are_run_by_a_runtime_with_cdi_and_no_other_takes_it() {
         std::fs::create_dir_all(&specs).expect("writable");
         std::fs::write(specs.join("a.json"), spec).expect("writable");
         let mut node = Node::open(directory, containerd);
-        let mut launch = node.launch("t", ContainerGroup::single(container("main", "true")));
+        let mut launch = node.launch("t", single("true"));
         launch.edits.for_runtime = vec!["a.com/gpu=one".to_owned()];
         node.runtime.prepare(launch.clone());
         let ending = node.end_of(&launch.run).await.ending;
@@ -133,7 +124,7 @@ fn a_container_has_its_core_and_device_whoever_kills_it_writes_there_or_dies_dur
         {
             return skip("parts of containers: two CPUs, cpusets and /dev/fuse");
         }
-        let mut group = ContainerGroup::single(container("main", TELLS));
+        let mut group = single(TELLS);
         group.end = GroupEnd::All;
         (group.containers[0].cores, group.containers[0].restart) = (1, Restart::OnFailure);
         let mut launch = node.launch("t", group.clone());
@@ -183,8 +174,7 @@ fn a_container_has_its_core_and_device_whoever_kills_it_writes_there_or_dies_dur
         node.runtime.resize(resize);
         node.until(|event| matches!(event, RuntimeEvent::Resized { number: 7, .. }))
             .await;
-        node.runtime.stop(&run, AT_ONCE);
-        node.end_of(&run).await;
+        node.end(&run, 0).await;
     });
 }
 
@@ -245,7 +235,6 @@ fn each_container_has_its_own_huge_pages_and_all_of_them_the_disk_of_their_grant
             assert_eq!(read(&limit), bytes.to_string());
             assert_ne!(read(&limit.with_file_name("cgroup.procs")), "");
         }
-        node.runtime.stop(&launch.run, AT_ONCE);
-        node.end_of(&launch.run).await;
+        node.end(&launch.run, 0).await;
     });
 }

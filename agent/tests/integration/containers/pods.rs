@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mete_agent::cri::last_state;
-use mete_agent::runtime::{Ending, Runtime, Stop};
+use mete_agent::runtime::{Ending, Runtime};
 use mete_model::container::{
     Action, GroupEnd, GroupNetwork, LastWord, Mount, Probe, PullImage, Restart, Source, Volume,
 };
@@ -204,9 +204,7 @@ fn probed() -> ContainerGroup {
 fn probes_say_what_is_ready_and_what_begins_anew_and_a_new_agent_changes_neither() {
     both(async |containerd, directory| {
         let (node, life) = Node::mortal(directory, containerd);
-        let launch = node.launch("probed", probed());
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
+        let run = node.prepare(node.launch("probed", probed()));
         let web = |node: &Node| state(&group(node, "probed"), "web");
         wait_for("it is ready", || web(&node).ready).await;
         let first = web(&node);
@@ -242,14 +240,7 @@ fn probes_say_what_is_ready_and_what_begins_anew_and_a_new_agent_changes_neither
             state(&group(&node, "probed"), "beside").phase(),
             ContainerPhase::Running
         );
-        node.runtime.stop(
-            &run,
-            Stop {
-                grace_ms: 300,
-                signal: 0,
-            },
-        );
-        let ended = node.end_of(&run).await;
+        let ended = node.end(&run, 300).await;
         assert!(ended.stop_asked, "{ended:?}");
     });
 }
@@ -269,9 +260,7 @@ fn a_guest_whose_image_takes_its_time_holds_up_nobody() {
             end: GroupEnd::All,
             ..ContainerGroup::single(main)
         };
-        let launch = node.launch("visited", pod);
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
+        let run = node.prepare(node.launch("visited", pod));
         let now = |node: &Node, name: &str| state(&group(node, "visited"), name);
         let runs = ContainerPhase::Running;
         wait_for("it runs", || now(&node, "main").phase() == runs).await;
@@ -308,9 +297,7 @@ fn a_guest_sees_the_processes_of_another_and_its_end_ends_nothing() {
             "main",
             "trap 'exit 0' TERM; while true; do sleep 0.05; done",
         );
-        let launch = node.launch("looked-at", ContainerGroup::single(main));
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
+        let run = node.prepare(node.launch("looked-at", ContainerGroup::single(main)));
         let phase = |node: &Node, name: &str| {
             let all = group(node, "looked-at").containers;
             let found = all.iter().find(|it| it.name == name);

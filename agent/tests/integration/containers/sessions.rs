@@ -2,23 +2,17 @@
 
 use std::time::Duration;
 
+use mete_agent::runtime::RunName;
 use mete_agent::runtime::session::{
     Exec, Session, SessionInput, SessionOutput, Sessions, WindowSize,
 };
-use mete_agent::runtime::{RunName, Runtime, Stop};
 use mete_model::container::GroupNetwork;
 use mete_model::{Code, ContainerGroup, Exit};
 use mete_test_support::{has_kernel, skip};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::containers::node::{Node, PATIENCE, both, container, is_running, wait_for};
-
-fn command(script: &str) -> Exec {
-    Exec {
-        command: ["sh", "-c", script].map(str::to_owned).to_vec(),
-        ..Exec::default()
-    }
-}
+use crate::containers::node::{Node, PATIENCE, both, container, is_running, single, wait_for};
+use crate::node::shell;
 
 /// Everything until the end: standard output, standard error, how.
 async fn rest(session: &mut Session) -> (String, String, Option<Exit>) {
@@ -42,25 +36,11 @@ async fn started(
     script: &str,
     change: fn(&mut ContainerGroup),
 ) -> RunName {
-    let mut group = ContainerGroup::single(container("main", script));
+    let mut group = single(script);
     change(&mut group);
     let mut launch = node.launch(task, group);
     launch.stdin = true;
-    let run = launch.run.clone();
-    node.runtime.prepare(launch);
-    node.started(&run).await;
-    run
-}
-
-async fn end(node: &mut Node, run: &RunName) {
-    node.runtime.stop(
-        run,
-        Stop {
-            grace_ms: 0,
-            signal: 0,
-        },
-    );
-    node.end_of(run).await;
+    node.start(launch).await
 }
 
 #[test]
@@ -69,7 +49,7 @@ fn a_command_beside_a_container_has_input_output_variables_and_an_exact_end() {
         let mut node = Node::open(directory, containerd);
         let run = started(&mut node, "beside", "sleep 1000", |_| {}).await;
 
-        let mut exec = command("cat; echo $MORE; echo error >&2; exit 9");
+        let mut exec = shell("cat; echo $MORE; echo error >&2; exit 9");
         exec.stdin = true;
         exec.environment = [("MORE".to_owned(), "a b".to_owned())].into();
         let mut session = node.runtime.exec(&run, exec).await.expect("it runs");
@@ -94,7 +74,7 @@ fn a_command_beside_a_container_has_input_output_variables_and_an_exact_end() {
 
         let mut short = node
             .runtime
-            .exec(&run, command("exit 3"))
+            .exec(&run, shell("exit 3"))
             .await
             .expect("it runs");
         assert_eq!(rest(&mut short).await.2, Some(Exit::Code(3)));
@@ -111,7 +91,7 @@ fn a_command_beside_a_container_has_input_output_variables_and_an_exact_end() {
         assert!(why.detail.contains("no-such-program"), "{why}");
         let elsewhere = Exec {
             container: "other".to_owned(),
-            ..command("true")
+            ..shell("true")
         };
         let why = node
             .runtime
@@ -122,7 +102,7 @@ fn a_command_beside_a_container_has_input_output_variables_and_an_exact_end() {
             why.code == Code::NotFound && why.detail.contains("it has main"),
             "{why}"
         );
-        end(&mut node, &run).await;
+        node.end(&run, 0).await;
     });
 }
 
@@ -146,7 +126,7 @@ fn a_command_that_answers_while_it_reads_or_reads_no_more_ends_exactly() {
             skip("ends of commands beside containers: the kernel tells them from 6.15 on");
         }
         for (script, wanted) in commands {
-            let mut exec = command(script);
+            let mut exec = shell(script);
             exec.stdin = true;
             let mut session = node.runtime.exec(&run, exec).await.expect("it runs");
             let (input, piece) = (session.input.clone(), piece.clone());
@@ -169,7 +149,7 @@ fn a_command_that_answers_while_it_reads_or_reads_no_more_ends_exactly() {
             );
             let _refused = sending.await.expect("no panic");
         }
-        end(&mut node, &run).await;
+        node.end(&run, 0).await;
     });
 }
 
@@ -198,11 +178,7 @@ fn a_command_gets_signals_and_a_terminal_and_ends_with_who_wanted_it() {
         let run = started(&mut node, "wanted", "sleep 1000", |_| {}).await;
 
         let trap = "trap 'exit 4' HUP; echo set; while true; do sleep 0.05; done";
-        let mut session = node
-            .runtime
-            .exec(&run, command(trap))
-            .await
-            .expect("it runs");
+        let mut session = node.runtime.exec(&run, shell(trap)).await.expect("it runs");
         let first = session.output.recv().await;
         assert_eq!(first, Some(SessionOutput::Stdout("set\n".into())));
         session
@@ -212,7 +188,7 @@ fn a_command_gets_signals_and_a_terminal_and_ends_with_who_wanted_it() {
             .expect("it is heard");
         assert_eq!(rest(&mut session).await.2, Some(Exit::Code(4)));
 
-        let mut seen = command("sleep 0.3; stty size");
+        let mut seen = shell("sleep 0.3; stty size");
         seen.terminal = Some(WindowSize {
             columns: 91,
             rows: 17,
@@ -222,7 +198,7 @@ fn a_command_gets_signals_and_a_terminal_and_ends_with_who_wanted_it() {
 
         // With what it has started: a signal, and whoever wanted it leaving.
         let child = format!("sleep {}", 1_000_000 + std::process::id());
-        let long = command(&format!("{child}; true"));
+        let long = shell(&format!("{child}; true"));
         let begun = node.runtime.exec(&run, long.clone()).await;
         let mut session = begun.expect("it runs");
         wait_for("it is there", || is_running(&child)).await;
@@ -240,10 +216,10 @@ fn a_command_gets_signals_and_a_terminal_and_ends_with_who_wanted_it() {
         let beginning = node.runtime.exec(&run, long);
         let left = tokio::time::timeout(Duration::from_millis(30), beginning).await;
         drop(left);
-        let next = node.runtime.exec(&run, command("true")).await;
+        let next = node.runtime.exec(&run, shell("true")).await;
         rest(&mut next.expect("it runs")).await;
         wait_for("it is gone", || !is_running(&child)).await;
-        end(&mut node, &run).await;
+        node.end(&run, 0).await;
     });
 }
 
@@ -305,7 +281,7 @@ fn a_port_is_reached_from_beside_the_container_whatever_its_network_is() {
             pipe.read_exact(&mut back).await.expect("it answers");
             assert_eq!(&back, b"there and back");
             drop(pipe);
-            end(&mut node, &run).await;
+            node.end(&run, 0).await;
         }
     });
 }

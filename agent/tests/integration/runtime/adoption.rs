@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use mete_agent::cgroup::{Controller, Isolation, TaskCgroup};
-use mete_agent::runtime::records::{RunDirectory, cgroup_from_wire};
-use mete_agent::runtime::{Ending, FoundState, RunName, Runtime, Stop};
+use mete_agent::runtime::records::cgroup_from_wire;
+use mete_agent::runtime::{Ending, FoundState, RunName, Runtime};
 
+use crate::node::agent_name;
 use crate::runtime::node::{
-    BOOT, Groups, Node, PATIENCE, SHIM, agent_name, both, isolation, kill, named, processes_with,
-    read_log, wait_for,
+    Groups, Node, PATIENCE, both, isolation, kill, named, processes_with, read_log, records_of,
+    run_record, start_agent, wait_for,
 };
 use crate::told::settings_in;
 
@@ -22,31 +23,19 @@ fn a_restarted_agent_finds_the_same_processes_and_every_end_and_starts_nothing_t
             "echo $$ >> runs-1; exit 6",
             "echo $$ >> runs-2; kill -11 $$",
         ];
-        let name = if groups == Groups::With {
-            agent_name(&directory)
-        } else {
-            String::new()
-        };
-        let mut agent = std::process::Command::new(SHIM)
-            .arg("agent")
-            .arg(&directory)
-            .args([name.as_str(), BOOT])
-            .args(scripts)
-            .spawn()
-            .expect("the test agent starts");
+        let agent = start_agent(&directory, groups, &scripts);
         let work = directory.join("work");
         let run = |number: u32| named(&directory, &format!("task-{number}"));
         // Ended for whoever looks: the record is there and the shim has left.
         let over = |number| {
-            let records = RunDirectory::of(&directory.join("runs"), &run(number));
+            let records = records_of(&directory, &run(number));
             let recorded = matches!(records.exit_record(), Ok(Some(_)));
             recorded && matches!(records.shim_lives(), Ok(false))
         };
         // One that the agent has not begun before it is killed never ends.
         let has_begun = |number: u32| work.join(format!("runs-{number}")).exists();
         wait_for("all have begun", || (0..3).all(has_begun)).await;
-        kill(agent.id());
-        agent.wait().expect("our child");
+        drop(agent);
         wait_for("the others have ended", || over(1) && over(2)).await;
 
         let mut node = Node::open(&directory, groups);
@@ -104,22 +93,11 @@ fn a_restarted_agent_finds_the_same_processes_and_every_end_and_starts_nothing_t
 fn a_stop_reaches_a_run_of_an_earlier_agent() {
     both(async |groups, directory| {
         let mut first = Node::open(&directory, groups);
-        let launch = first.launch("old", "exec sleep 4711");
-        let run = launch.run.clone();
-        first.runtime.prepare(launch);
-        first.started(&run).await;
+        let run = first.start(first.launch("old", "exec sleep 4711")).await;
         let mut second = Node::open(&directory, groups);
         second.runtime.adopt(&run);
 
-        second.runtime.stop(
-            &run,
-            Stop {
-                grace_ms: 10_000,
-                signal: 0,
-            },
-        );
-
-        assert_eq!(second.end_of(&run).await.ending, Ending::Signal(15));
+        assert_eq!(second.end(&run, 10_000).await.ending, Ending::Signal(15));
     });
 }
 
@@ -129,15 +107,12 @@ fn a_shim_that_dies_alone_takes_everything_of_its_run_with_it() {
         let mut node = Node::open(&directory, groups);
         let script = "(setsid sh -c 'while :; do sleep 0.1; done' &); echo ready; \
                       while :; do sleep 0.1; done";
-        let launch = node.launch("orphan", script);
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        node.started(&run).await;
+        let run = node.start(node.launch("orphan", script)).await;
         wait_for("all of it runs", || {
             node.output("orphan").contains("ready") && processes_with(run.as_str()).len() >= 3
         })
         .await;
-        let shim = shim_of(&directory, &run);
+        let shim = run_record(&directory, &run).shim_pid;
 
         kill(shim);
 
@@ -151,39 +126,19 @@ fn a_shim_that_dies_alone_takes_everything_of_its_run_with_it() {
     });
 }
 
-fn shim_of(directory: &Path, run: &RunName) -> u32 {
-    let records = RunDirectory::of(&directory.join("runs"), run);
-    records
-        .run_record()
-        .expect("readable")
-        .expect("written")
-        .shim_pid
-}
-
 #[test]
 fn after_another_boot_every_run_is_over_and_no_process_id_is_looked_at() {
     both(async |groups, directory| {
-        let name = if groups == Groups::With {
-            agent_name(&directory)
-        } else {
-            String::new()
-        };
         // What it leaves in another session has no parent that would end it.
         let script = "(setsid sleep 4712 &); echo ready; exec sleep 4711";
-        let mut agent = std::process::Command::new(SHIM)
-            .arg("agent")
-            .arg(&directory)
-            .args([name.as_str(), BOOT, script])
-            .spawn()
-            .expect("the test agent starts");
+        let agent = start_agent(&directory, groups, &[script]);
         let run = named(&directory, "task-0");
         wait_for("it runs", || {
             directory.join("logs/0/log").exists() && read_log(&directory, "0").contains("ready")
         })
         .await;
-        kill(agent.id());
-        agent.wait().expect("our child");
-        kill(shim_of(&directory, &run));
+        drop(agent);
+        kill(run_record(&directory, &run).shim_pid);
         wait_for("only the one without a parent is left", || {
             processes_with(run.as_str()).len() == 1
         })
@@ -218,7 +173,7 @@ fn remove_leaf(directory: &Path, groups: &Isolation, run: &RunName) -> bool {
 
 /// The cgroups of a run, as its record has them.
 fn leaf_of(directory: &Path, run: &RunName) -> TaskCgroup {
-    let spec = RunDirectory::of(&directory.join("runs"), run).spec();
+    let spec = records_of(directory, run).spec();
     cgroup_from_wire(&spec.expect("written").cgroups.unwrap_or_default())
 }
 
@@ -268,12 +223,7 @@ fn an_agent_that_comes_back_changes_no_limit_of_what_runs() {
         }
         assert_eq!(before.len(), after.len());
         for run in &runs {
-            let at_once = Stop {
-                grace_ms: 0,
-                signal: 0,
-            };
-            second.runtime.stop(run, at_once);
-            second.end_of(run).await;
+            second.end(run, 0).await;
         }
     });
 }

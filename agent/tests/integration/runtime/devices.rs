@@ -7,12 +7,13 @@ use mete_agent::cgroup::{
     Controller, EnforcementLevel, Hierarchies, Isolation, KernelFiles, PartLimits,
 };
 use mete_agent::device::NodeEdit;
-use mete_agent::runtime::records::{RunDirectory, cgroup_from_wire, limits_from_wire};
-use mete_agent::runtime::{Ending, Runtime, Stop};
+use mete_agent::runtime::records::{cgroup_from_wire, limits_from_wire};
+use mete_agent::runtime::{Ending, Runtime};
 use mete_test_support::pages::Pages;
 use mete_test_support::skip;
 
-use crate::runtime::node::{BOOT, Groups, Node, SHIM, agent_name, both, wait_for};
+use crate::node::{BOOT, SHIM, agent_name, prepare_failure};
+use crate::runtime::node::{Groups, Node, both, records_of, wait_for};
 
 /// A device that not every task may open, and that opening does nothing to.
 fn device() -> Option<PathBuf> {
@@ -80,7 +81,7 @@ fn a_granted_device_opens_whatever_else_changes_and_no_other_task_can_open_it() 
         let work = launch.working_directory.clone();
         node.runtime.prepare(launch);
         node.started(&run).await;
-        let spec = RunDirectory::of(&directory.join("runs"), &run).spec();
+        let spec = records_of(&directory, &run).spec();
         let spec = spec.expect("written");
         let cgroup = cgroup_from_wire(&spec.cgroups.unwrap_or_default());
         let mut held = limits_from_wire(&spec.held.expect("written"));
@@ -130,9 +131,7 @@ fn a_task_has_the_huge_pages_of_its_grant_and_ends_at_the_next_one() {
             if granted > 0 {
                 launch.limits.pages.insert(2 << 20, granted);
             }
-            let run = launch.run.clone();
-            node.runtime.prepare(launch);
-            let ended = node.end_of(&run).await;
+            let ended = node.finish(launch).await;
             assert_eq!(ended.ending, ending, "{task}: {ended:?}");
             let is_refused = ended.facts.pages_limit_hits > 0;
             assert_eq!(is_refused, ending != Ending::Code(0), "{task}: {ended:?}");
@@ -150,14 +149,10 @@ fn a_device_that_is_not_there_fails_the_launch_by_its_path() {
             task: "/dev/no-such-device".into(),
             access: "rw".to_owned(),
         });
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        let Ending::PrepareFailed { text, .. } = node.end_of(&run).await.ending else {
-            panic!("it began without its device")
-        };
+        let run = node.prepare(launch);
+        let text = prepare_failure(node.end_of(&run).await);
         assert!(text.contains("/dev/no-such-device"), "{text}");
         // A stop of a run that is over does nothing.
-        let (grace_ms, signal) = (0, 0);
-        node.runtime.stop(&run, Stop { grace_ms, signal });
+        node.stop(&run, 0);
     });
 }

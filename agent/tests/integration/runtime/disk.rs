@@ -3,10 +3,10 @@
 use std::os::unix::fs::MetadataExt;
 
 use mete_agent::cgroup::{DiskLimit, EnforcementLevel, disk_enforcement};
-use mete_agent::runtime::{Ending, Launch, Runtime, TaskUser};
+use mete_agent::runtime::{Ending, Launch, Runtime};
 use mete_test_support::QuotaDisk;
 
-use crate::runtime::node::{Groups, Node, both};
+use crate::runtime::node::{Groups, Node, both, nobody};
 
 const MIB: u64 = 1 << 20;
 
@@ -37,16 +37,10 @@ fn a_task_takes_no_more_of_the_disk_than_it_was_granted_whoever_it_runs_as() {
         let row = disk_enforcement(&at);
         assert_eq!(row.level, EnforcementLevel::Enforced, "{row:?}");
         let mut node = Node::open(&at, groups);
-        let nobody = TaskUser {
-            uid: 65_534,
-            gid: 65_534,
-            groups: Vec::new(),
-            home: "/".into(),
-        };
         for (task, mib, user, fits) in [
             ("roomy", 16, None, true),
             ("root", 2, None, false),
-            ("nobody", 2, Some(nobody), false),
+            ("nobody", 2, Some(nobody(&[])), false),
         ] {
             let mut launch = writer(&node, task, mib);
             launch.user = user;
@@ -80,9 +74,7 @@ fn what_is_deleted_and_still_open_counts() {
         let script = "exec 3>gone; rm gone; dd if=/dev/zero bs=64k count=48 >&3 2>/dev/null && \
                       ! dd if=/dev/zero of=more bs=64k count=48 2>/dev/null";
         launch.command = ["sh", "-c", script].map(str::to_owned).into();
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        assert_eq!(node.end_of(&run).await.ending, Ending::Code(0));
+        assert_eq!(node.finish(launch).await.ending, Ending::Code(0));
     });
 }
 

@@ -2,16 +2,15 @@
 //! at any moment.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use mete_agent::cgroup::Controller;
 use mete_agent::runtime::identity::ProcessStat;
-use mete_agent::runtime::records::RunDirectory;
-use mete_agent::runtime::{Ending, FoundState, Runtime, RuntimeEvent, Stop};
+use mete_agent::runtime::{Ending, FoundState, Runtime, RuntimeEvent};
 
+use crate::node::prepare_failure;
 use crate::runtime::node::{
-    BOOT, Groups, Node, SHIM, agent_name, both, kill, left_of, named, processes_with, read_log,
+    Groups, Node, both, kill, left_of, named, processes_with, read_log, run_record, start_agent,
     wait_for,
 };
 
@@ -26,8 +25,7 @@ fn a_run_with_a_description_larger_than_a_frame_is_told_and_stopped_like_any() {
         }
         // The shell puts the whole spec into it.
         launch.reference = vec![7; 1 << 20];
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
+        let run = node.prepare(launch);
 
         // A run that is never told as prepared is ended when its time for that is over.
         node.until(|event| matches!(event, RuntimeEvent::Prepared { .. }))
@@ -43,9 +41,7 @@ fn a_run_with_a_description_larger_than_a_frame_is_told_and_stopped_like_any() {
             1 << 20,
             "kept where it is looked for"
         );
-        let (grace_ms, signal) = (10_000, 0);
-        node.runtime.stop(&run, Stop { grace_ms, signal });
-        assert_eq!(node.end_of(&run).await.ending, Ending::Signal(15));
+        assert_eq!(node.end(&run, 10_000).await.ending, Ending::Signal(15));
     });
 }
 
@@ -55,10 +51,7 @@ fn a_description_that_no_reader_would_take_is_refused_before_anything_is_made() 
         let mut node = Node::open(&directory, groups);
         let mut launch = node.launch("huge", "exit 1");
         launch.reference = vec![7; 5 << 20];
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-
-        let ended = node.end_of(&run).await;
+        let ended = node.finish(launch).await;
 
         let Ending::ExecFailed { text, .. } = &ended.ending else {
             panic!("{ended:?}")
@@ -76,9 +69,7 @@ fn memory_that_no_process_fits_into_is_told_as_that_and_not_as_the_nodes_fault()
         for bytes in [1, (512 << 10) - 1] {
             let mut launch = node.launch(&format!("least-{bytes}"), "exit 3");
             launch.limits.memory_bytes = Some(bytes);
-            let run = launch.run.clone();
-            node.runtime.prepare(launch);
-            let ended = node.end_of(&run).await;
+            let ended = node.finish(launch).await;
             // Where it is only counted it is no limit.
             if !enforced {
                 assert_eq!(ended.ending, Ending::Code(3), "{groups:?} {bytes}");
@@ -141,10 +132,7 @@ fn a_flood_in_one_stream_keeps_neither_the_other_nor_a_stop_waiting() {
         .await;
         assert!(!left_of(&directory, &run).is_empty(), "what runs is seen");
 
-        let (grace_ms, signal) = (300, 0);
-        node.runtime.stop(&run, Stop { grace_ms, signal });
-
-        let ended = node.end_of(&run).await;
+        let ended = node.end(&run, 300).await;
         assert!(
             ended.stop_asked && ended.log_bytes_dropped == 0,
             "{ended:?}"
@@ -181,18 +169,13 @@ fn a_tree_that_detaches_and_ignores_every_signal_is_gone_with_its_run() {
                     echo $n; while :; do sleep 0.1; done";
         let script = directory.join("deep");
         std::fs::write(&script, deep).expect("writable");
-        let launch = node.launch("deep", &format!("exec sh {} 8", script.display()));
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
+        let run = node.prepare(node.launch("deep", &format!("exec sh {} 8", script.display())));
         wait_for("all generations are there", || {
             node.output("deep").lines().count() == 9
         })
         .await;
 
-        let (grace_ms, signal) = (100, 0);
-        node.runtime.stop(&run, Stop { grace_ms, signal });
-
-        let ended = node.end_of(&run).await;
+        let ended = node.end(&run, 100).await;
         assert_eq!(ended.ending, Ending::Signal(9), "{ended:?}");
         let left = processes_with(&script.to_string_lossy());
         assert_eq!(left, Vec::<u32>::new(), "{groups:?}");
@@ -205,8 +188,7 @@ fn a_run_killed_from_outside_at_its_gate_is_no_run_that_was_stopped() {
         let mut node = Node::open(&directory, groups);
         let mut launch = node.launch("gated", "exit 1");
         launch.gate = mete_agent::runtime::Gate::Wait;
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
+        let run = node.prepare(launch);
         let prepared = node
             .until(|event| matches!(event, RuntimeEvent::Prepared { .. }))
             .await;
@@ -216,10 +198,7 @@ fn a_run_killed_from_outside_at_its_gate_is_no_run_that_was_stopped() {
 
         kill(pid);
 
-        let ended = node.end_of(&run).await;
-        let Ending::PrepareFailed { text, .. } = &ended.ending else {
-            panic!("{ended:?}")
-        };
+        let text = prepare_failure(node.end_of(&run).await);
         assert!(text.ends_with("signal 9"), "{text}");
     });
 }
@@ -239,8 +218,7 @@ fn an_agent_inherits_nothing_to_a_task_and_its_shims_leave_no_zombies() {
             let task = format!("q{number}");
             let run = named(&directory, &task);
             node.end_of(&run).await;
-            let records = RunDirectory::of(&directory.join("runs"), &run);
-            let record = records.run_record().expect("readable").expect("written");
+            let record = run_record(&directory, &run);
             shims.push((record.shim_pid, record.shim_start_ticks));
             let output = node.output(&task);
             for line in output.lines().filter(|line| line.starts_with("Sig")) {
@@ -264,27 +242,14 @@ fn an_agent_inherits_nothing_to_a_task_and_its_shims_leave_no_zombies() {
 fn an_agent_killed_at_any_moment_of_many_starts_runs_each_of_them_once() {
     const RUNS: usize = 40;
     both(async |groups, directory| {
-        let name = if groups == Groups::With {
-            agent_name(&directory)
-        } else {
-            String::new()
-        };
         let scripts: Vec<String> = (0..RUNS)
             .map(|number| format!("echo $$ >> ran-{number}; exit {number}"))
             .collect();
         for life in 0..12_u64 {
-            let mut agent = Command::new(SHIM)
-                .arg("agent")
-                .arg(&directory)
-                .args([name.as_str(), BOOT])
-                .args(&scripts)
-                .stdin(Stdio::null())
-                .spawn()
-                .expect("the test agent starts");
+            let agent = start_agent(&directory, groups, &scripts);
             // Somewhere in the middle, each time elsewhere: that is what is tried here.
             tokio::time::sleep(Duration::from_millis(3 + life * 7)).await;
-            kill(agent.id());
-            agent.wait().expect("our child");
+            drop(agent);
         }
         let mut node = Node::open(&directory, groups);
         let found = node.runtime.list().expect("readable");

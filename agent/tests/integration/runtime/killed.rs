@@ -1,48 +1,29 @@
 //! Kills a whole agent repeatedly while tasks start and end.
 
 use std::path::Path;
-use std::process::{Child, Command};
 use std::time::Duration;
 
 use mete_agent::checkpoint::Checkpoint;
 use mete_agent::host::remove_groups;
-use mete_model::{CpuSet, Exit, TaskPhase};
-use mete_proto::convert::{At, Faults, read_resources};
-use mete_proto::node::v1::LedgerRequest;
-use mete_proto::node::v1::node_service_client::NodeServiceClient;
+use mete_model::{Exit, TaskPhase};
 use mete_test_support::skip;
+use rand::{RngExt, SeedableRng};
+use rand_pcg::Pcg64;
 use rustix::process::Signal;
 
 use crate::leader::{Leader, Truth, Wanted, until};
-use crate::runtime::node::{SHIM, kill, processes_with, signal, wait_for};
+use crate::node::{Agent, short_or_long};
+use crate::runtime::node::{processes_with, signal, wait_for};
 
 /// Runs at one time.
 const AT_ONCE: usize = 8;
 
-/// An agent's process; killed when it is dropped.
-struct Agent(Child);
-
-impl Agent {
-    fn start(home: &Path, leader: &str) -> Self {
-        let mut command = Command::new(SHIM);
-        command.args(["node", &home.to_string_lossy(), leader]);
-        Self(command.spawn().expect("the agent starts"))
-    }
-
-    /// While no shim is being made: a new one looks the same for a moment.
-    fn fork_server(&self) -> u32 {
-        let parent = format!("PPid:\t{}", self.0.id());
-        let mut all = processes_with("--fork-server").into_iter();
-        let found = all.find(|pid| has_status(*pid, &parent));
-        found.expect("it has started a run")
-    }
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        kill(self.0.id());
-        self.0.wait().expect("our child");
-    }
+/// Finds an agent's fork server. No shim may be starting, because a new one looks the same.
+fn fork_server(agent: &Agent) -> u32 {
+    let parent = format!("PPid:\t{}", agent.0.id());
+    let mut all = processes_with("--fork-server").into_iter();
+    let found = all.find(|pid| has_status(*pid, &parent));
+    found.expect("it has started a run")
 }
 
 fn has_status(pid: u32, line: &str) -> bool {
@@ -50,20 +31,8 @@ fn has_status(pid: u32, line: &str) -> bool {
     status.is_ok_and(|status| status.lines().any(|it| it == line))
 }
 
-/// Numbers without an order, the same for the same seed.
-struct Dice(u64);
-
-impl Dice {
-    fn below(&mut self, most: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % most
-    }
-}
-
 /// Starts runs until there are enough: one on each named core that is nobody's, the rest shared.
-fn top_up(leader: &Leader, home: &Path, cores: &[u32], number: &mut u32, dice: &mut Dice) {
+fn top_up(leader: &Leader, home: &Path, cores: &[u32], number: &mut u32, rng: &mut Pcg64) {
     loop {
         let live: Vec<Option<u32>> = {
             let truth = leader.truth();
@@ -87,7 +56,7 @@ fn top_up(leader: &Leader, home: &Path, cores: &[u32], number: &mut u32, dice: &
             )
         });
         let leave = core.map_or_else(String::new, |core| format!("rmdir {work}/core-{core}; "));
-        let pause = dice.below(60);
+        let pause = rng.random_range(0..60_u64);
         let script =
             format!("echo ran >> {work}/{task}; {alone}sleep 0.{pause:03}; {leave}exit {code}");
         let wanted = Wanted {
@@ -101,11 +70,7 @@ fn top_up(leader: &Leader, home: &Path, cores: &[u32], number: &mut u32, dice: &
 
 #[test]
 fn an_agent_killed_at_any_moment_loses_no_task_doubles_none_and_leaks_no_core() {
-    let kills = if std::env::var_os("METE_LONG").is_some() {
-        500
-    } else {
-        30
-    };
+    let kills = short_or_long(30, 500);
     let online = std::fs::read_to_string("/sys/devices/system/cpu/online").expect("sysfs");
     // One is left for those that share.
     let cores: &[u32] = if online.trim() == "0" {
@@ -114,30 +79,30 @@ fn an_agent_killed_at_any_moment_loses_no_task_doubles_none_and_leaks_no_core() 
     } else {
         &[1]
     };
-    let seed = mete_test_support::seed() << 20 | 1;
+    let seed = mete_test_support::seed();
     let home = tempfile::tempdir().expect("a directory");
     std::fs::create_dir(home.path().join("work")).expect("writable");
     let tokio = tokio::runtime::Runtime::new().expect("threads");
-    tokio.block_on(story(home.path(), cores, kills, Dice(seed)));
+    tokio.block_on(story(home.path(), cores, kills, Pcg64::seed_from_u64(seed)));
 }
 
-async fn story(home: &Path, cores: &[u32], kills: u32, mut dice: Dice) {
+async fn story(home: &Path, cores: &[u32], kills: u32, mut rng: Pcg64) {
     let (leader, mut number) = (Leader::default(), 0);
     let address = leader.listen().await;
     for turn in 0..kills {
-        let agent = Agent::start(home, &address);
+        let agent = Agent::whole(home, &address, None);
         // Some die before they are ready, most in the middle of things.
         if turn % 5 != 0 {
             until(&leader, "it is welcomed", |truth| truth.welcomed > 0).await;
         }
-        for _ in 0..dice.below(8) {
-            top_up(&leader, home, cores, &mut number, &mut dice);
-            tokio::time::sleep(Duration::from_millis(dice.below(40))).await;
+        for _ in 0..rng.random_range(0..8_u64) {
+            top_up(&leader, home, cores, &mut number, &mut rng);
+            tokio::time::sleep(Duration::from_millis(rng.random_range(0..40_u64))).await;
         }
         drop(agent);
         leader.truth().welcomed = 0;
     }
-    let agent = Agent::start(home, &address);
+    let agent = Agent::whole(home, &address, None);
     // What is known of the one before says nothing of this one.
     until(&leader, "it is welcomed", |truth| truth.welcomed > 0).await;
     let is_over = |phase: TaskPhase| phase.is_terminal();
@@ -150,7 +115,8 @@ async fn story(home: &Path, cores: &[u32], kills: u32, mut dice: Dice) {
         !truth.node_address.is_empty()
     })
     .await;
-    everything_is_free(&leader).await;
+    let (free, total) = leader.free_and_total().await;
+    assert_eq!(free.cores, total.cores, "no core is leaked");
     drop(agent);
     let left = processes_with(&home.to_string_lossy());
     assert!(left.is_empty(), "{left:?}");
@@ -178,16 +144,16 @@ async fn a_run_whose_shim_was_ordered_by_an_agent_that_died_is_run_once_by_the_n
     };
     let all_ended = |truth: &Truth| truth.runs.values().all(|run| run.phase.is_terminal());
 
-    let agent = Agent::start(home, &address);
+    let agent = Agent::whole(home, &address, None);
     start(1);
     until(&leader, "the first run ends", all_ended).await;
-    let held_up = HeldUp::new(agent.fork_server()).await;
+    let held_up = HeldUp::new(fork_server(&agent)).await;
     start(2);
     wait_for("a shim is ordered", || held_up.has_order()).await;
     drop(agent);
     leader.truth().welcomed = 0;
 
-    let agent = Agent::start(home, &address);
+    let agent = Agent::whole(home, &address, None);
     until(&leader, "it is welcomed", |truth| truth.welcomed > 0).await;
     drop(held_up);
     until(&leader, "the second run ends", all_ended).await;
@@ -235,23 +201,4 @@ fn check(leader: &Leader, home: &Path) {
         let ended = (traces, run.exit);
         assert_eq!(ended, (1, Some(Exit::Code(code))), "{task}: {run:?}");
     }
-}
-
-/// The agent's own account, once nothing runs.
-async fn everything_is_free(leader: &Leader) {
-    let address = format!("http://{}", leader.truth().node_address);
-    let mut node = NodeServiceClient::connect(address)
-        .await
-        .expect("it listens");
-    let ledger = node
-        .ledger(LedgerRequest {})
-        .await
-        .expect("an answer")
-        .into_inner();
-    let total = ledger.inventory.and_then(|inventory| inventory.total);
-    let cores = |resources| -> CpuSet {
-        let read = read_resources(resources, At::root("resources"), &mut Faults::default());
-        read.expect("readable").cores
-    };
-    assert_eq!(cores(ledger.free), cores(total), "no core is leaked");
 }

@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use mete_agent::cgroup::{CgroupName, Controller, Limits};
-use mete_agent::runtime::{Ending, OutOfMemory, Runtime, Stop, TaskUser};
+use mete_agent::runtime::{Ending, OutOfMemory, Runtime};
 use mete_test_support::skip;
 
-use crate::runtime::node::{Groups, Node, both};
+use crate::node::short_or_long;
+use crate::runtime::node::{Groups, Node, both, nobody};
 
 #[test]
 fn a_start_costs_little_over_a_bare_one() {
@@ -44,11 +45,7 @@ fn a_start_costs_little_over_a_bare_one() {
         // only.
         let over = ours[0].saturating_sub(bare[0]);
         eprintln!("{groups:?}: at best {over:?} over a bare start");
-        let most = if std::env::var_os("METE_LONG").is_some() {
-            5
-        } else {
-            50
-        };
+        let most = short_or_long(50, 5);
         assert!(
             over < Duration::from_millis(most),
             "{over:?} over a bare start, {groups:?}"
@@ -70,16 +67,8 @@ fn a_user_of_its_own_and_limits_of_its_own() {
             "user",
             "id -u; id -G; ulimit -n; ulimit -c; grep NoNewPrivs /proc/$$/status; touch own",
         );
-        launch.user = Some(TaskUser {
-            uid: 65_534,
-            gid: 65_534,
-            groups: vec![1234],
-            home: "/nonexistent".into(),
-        });
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-
-        let ended = node.end_of(&run).await;
+        launch.user = Some(nobody(&[1234]));
+        let ended = node.finish(launch).await;
 
         let output = node.output("user");
         assert_eq!(ended.ending, Ending::Code(0), "{output}");
@@ -98,10 +87,7 @@ fn named_cores_bind_the_task_with_and_without_a_cpuset() {
         let mut launch = node.launch("cores", "grep Cpus_allowed_list /proc/self/status");
         launch.cores = vec![1];
         launch.limits.cores = vec![1];
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-
-        assert_eq!(node.end_of(&run).await.ending, Ending::Code(0));
+        assert_eq!(node.finish(launch).await.ending, Ending::Code(0));
         assert_eq!(
             node.output("cores"),
             "Cpus_allowed_list:\t1\n",
@@ -125,9 +111,7 @@ fn memory_and_process_limits_bite_and_are_named_at_the_end() {
             let mut launch = node.launch("memory", "tail /dev/zero; exit 9");
             launch.command = ["tail", "/dev/zero"].map(str::to_owned).to_vec();
             launch.limits.memory_bytes = Some(32 << 20);
-            let run = launch.run.clone();
-            node.runtime.prepare(launch);
-            let ended = node.end_of(&run).await;
+            let ended = node.finish(launch).await;
             assert_eq!(ended.ending, Ending::Signal(9), "{ended:?}");
             assert_eq!(
                 ended.facts.out_of_memory(),
@@ -140,9 +124,7 @@ fn memory_and_process_limits_bite_and_are_named_at_the_end() {
             let script = "for i in 1 2 3 4 5 6 7 8; do sleep 1 & done; wait";
             let mut launch = node.launch("pids", script);
             launch.limits.pids = Some(4);
-            let run = launch.run.clone();
-            node.runtime.prepare(launch);
-            let ended = node.end_of(&run).await;
+            let ended = node.finish(launch).await;
             assert!(ended.facts.pids_limit_hits > 0, "{ended:?}");
         }
         let ended = node
@@ -154,11 +136,7 @@ fn memory_and_process_limits_bite_and_are_named_at_the_end() {
 
 #[test]
 fn the_kernel_takes_every_amount_of_cpu() {
-    let step = if std::env::var_os("METE_LONG").is_some() {
-        1
-    } else {
-        997
-    };
+    let step = short_or_long(997, 1);
     both(async |groups, directory| {
         let node = Node::open(&directory, groups);
         if node.isolation.serves(Controller::Cpu).is_none() {
@@ -188,11 +166,7 @@ fn the_kernel_takes_every_amount_of_cpu() {
 
 #[test]
 fn a_kill_while_memory_runs_out_leaves_nothing_frozen() {
-    let times = if std::env::var_os("METE_LONG").is_some() {
-        500
-    } else {
-        12
-    };
+    let times = short_or_long(12, 500);
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         if node.isolation.serves(Controller::Memory).is_none() {
@@ -202,13 +176,10 @@ fn a_kill_while_memory_runs_out_leaves_nothing_frozen() {
             let script = "for _ in 1 2 3 4; do tail /dev/zero & done; wait; exec tail /dev/zero";
             let mut launch = node.launch(&format!("hog-{time}"), script);
             launch.limits.memory_bytes = Some(16 << 20);
-            let run = launch.run.clone();
-            node.runtime.prepare(launch);
-            node.started(&run).await;
+            let run = node.start(launch).await;
             // At another moment each time.
             tokio::time::sleep(Duration::from_millis(time * 3 % 40)).await;
-            let (grace_ms, signal) = (0, 0);
-            node.runtime.stop(&run, Stop { grace_ms, signal });
+            node.stop(&run, 0);
             // Told when no process is left; a group with a frozen one could not be removed.
             let ended = node.end_of(&run).await;
             assert_eq!(ended.cgroup_left, None, "{groups:?}: {ended:?}");

@@ -22,20 +22,16 @@ use std::time::{Duration, Instant};
 use mete_agent::contact::BootTime;
 use mete_agent::runtime::contact::{self, ContactFile};
 use mete_agent::runtime::process::{ProcessConfig, ProcessRuntime};
-use mete_agent::runtime::records::RunDirectory;
-use mete_agent::runtime::{Ending, Gate, Runtime, RuntimeEvent, Stop};
+use mete_agent::runtime::{Ending, Gate, Runtime, RuntimeEvent};
 
+use crate::node::{BOOT, agent_name, prepare_failure, short_or_long};
 use crate::runtime::node::{
-    BOOT, Node, agent_name, both, isolation, left_of, named, processes_with, wait_for,
+    Node, both, isolation, left_of, named, processes_with, records_of, run_record, wait_for,
 };
 
 #[test]
 fn every_exit_7_of_many_short_runs_is_a_7_and_no_descriptor_is_left_open() {
-    let runs = if std::env::var_os("METE_LONG").is_some() {
-        10_000
-    } else {
-        200
-    };
+    let runs = short_or_long(200, 10_000);
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let open = || std::fs::read_dir("/proc/self/fd").expect("procfs").count();
@@ -128,9 +124,7 @@ fn what_cannot_be_executed_is_told_with_stage_and_reason() {
             if let Some(directory) = directory {
                 launch.working_directory = directory.into();
             }
-            let run = launch.run.clone();
-            node.runtime.prepare(launch);
-            match node.end_of(&run).await.ending {
+            match node.finish(launch).await.ending {
                 Ending::ExecFailed {
                     stage: found,
                     errno,
@@ -162,9 +156,7 @@ fn what_cannot_be_executed_is_told_with_stage_and_reason() {
             let mut launch = node.launch(task, "");
             launch.command = command.into_iter().map(str::to_owned).collect();
             launch.environment = BTreeMap::from([(variable.to_owned(), "1".to_owned())]);
-            let run = launch.run.clone();
-            node.runtime.prepare(launch);
-            let ended = node.end_of(&run).await;
+            let ended = node.finish(launch).await;
             let Ending::ExecFailed { stage, text, .. } = &ended.ending else {
                 panic!("{task}: {ended:?}")
             };
@@ -185,11 +177,7 @@ fn a_shim_that_cannot_be_executed_is_told_by_its_path() {
         (node.runtime, node.events) =
             ProcessRuntime::new(config, isolation, handle).expect("a directory");
 
-        let ended = node.run("shimless", "exit 1").await;
-
-        let Ending::PrepareFailed { text, .. } = &ended.ending else {
-            panic!("{ended:?}")
-        };
+        let text = prepare_failure(node.run("shimless", "exit 1").await);
         assert!(text.contains("no-such-mete: No such file"), "{text}");
     });
 }
@@ -229,16 +217,9 @@ fn a_stop_at_any_stage_of_a_launch_ends_in_one_end_and_leaves_no_process() {
             } else {
                 Gate::Wait
             };
-            let run = launch.run.clone();
-            node.runtime.prepare(launch);
+            let run = node.prepare(launch);
             tokio::time::sleep(Duration::from_micros(number * 250)).await;
-            node.runtime.stop(
-                &run,
-                Stop {
-                    grace_ms: 5_000,
-                    signal: 0,
-                },
-            );
+            node.stop(&run, 5_000);
             runs.push(run);
         }
         for run in &runs {
@@ -262,33 +243,13 @@ fn a_task_that_ignores_the_signal_is_forced_and_a_later_stop_only_shortens_the_g
             "deaf",
             "trap '' TERM; echo ready; while :; do sleep 0.05; done",
         );
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        node.started(&run).await;
+        let run = node.start(launch).await;
         wait_for("the trap is set", || node.output("deaf").contains("ready")).await;
         let begun = Instant::now();
 
-        node.runtime.stop(
-            &run,
-            Stop {
-                grace_ms: 600_000,
-                signal: 0,
-            },
-        );
-        node.runtime.stop(
-            &run,
-            Stop {
-                grace_ms: 300,
-                signal: 0,
-            },
-        );
-        node.runtime.stop(
-            &run,
-            Stop {
-                grace_ms: 600_000,
-                signal: 0,
-            },
-        );
+        node.stop(&run, 600_000);
+        node.stop(&run, 300);
+        node.stop(&run, 600_000);
 
         let ended = node.end_of(&run).await;
         assert_eq!(ended.ending, Ending::Signal(9));
@@ -329,10 +290,7 @@ fn what_the_main_process_left_behind_has_the_time_that_the_launch_gives_it() {
         let script = format!("({tidy}) & while [ ! -e ready ]; do sleep 0.01; done; exit 3");
         let mut launch = node.launch("tidy", &script);
         launch.rest_grace_ms = 60_000;
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-
-        let ended = node.end_of(&run).await;
+        let ended = node.finish(launch).await;
 
         assert_eq!(ended.ending, Ending::Code(3), "{ended:?}");
         let said = node.output("tidy");
@@ -346,10 +304,7 @@ fn a_time_limit_ends_the_run_and_says_so() {
         let mut node = Node::open(&directory, groups);
         let mut launch = node.launch("limit", "exec sleep 4711");
         launch.time_limit_ms = 100;
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-
-        let ended = node.end_of(&run).await;
+        let ended = node.finish(launch).await;
 
         assert_eq!(ended.ending, Ending::Signal(15));
         assert!(ended.time_limit && ended.stop_asked, "{ended:?}");
@@ -367,13 +322,11 @@ fn a_silent_leader_ends_the_run_though_no_agent_is_there_and_a_word_keeps_it_ali
         launch.stop_if_silent_ms = 1500;
         // Longer than such a run gets.
         launch.kill_grace_ms = 3_600_000;
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        node.started(&run).await;
+        let run = node.start(launch).await;
         let word = contact::now();
         contact.write(word).expect("room");
         drop(node);
-        let records = RunDirectory::of(&directory.join("runs"), &run);
+        let records = records_of(&directory, &run);
 
         let exit = || records.exit_record().expect("readable");
         wait_for("the run ends itself", || exit().is_some()).await;
@@ -400,10 +353,7 @@ fn a_run_whose_time_is_over_before_it_begins_never_begins() {
         contact.write(BootTime(before)).expect("room");
         let mut launch = node.launch("late", "echo begun > begun");
         launch.stop_if_silent_ms = 10_000;
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-
-        let ended = node.end_of(&run).await;
+        let ended = node.finish(launch).await;
 
         assert!(ended.out_of_contact, "{ended:?}");
         assert_eq!(ended.ending, Ending::NeverStarted);
@@ -438,8 +388,7 @@ fn a_run_that_is_not_ready_in_time_fails_with_the_stage_and_leaves_nothing() {
             let mut launch = node.launch(&format!("late{number}"), "exec sleep 4711");
             // From "before anything" to "while the shim sets up"; some may just make it.
             launch.prepare_timeout_ms = number;
-            let run = launch.run.clone();
-            node.runtime.prepare(launch);
+            let run = node.prepare(launch);
             let event = node
                 .until(|event| {
                     let ended = matches!(event, RuntimeEvent::Ended { .. });
@@ -447,14 +396,7 @@ fn a_run_that_is_not_ready_in_time_fails_with_the_stage_and_leaves_nothing() {
                 })
                 .await;
             if matches!(event, RuntimeEvent::Started { .. }) {
-                node.runtime.stop(
-                    &run,
-                    Stop {
-                        grace_ms: 10_000,
-                        signal: 0,
-                    },
-                );
-                assert_eq!(node.end_of(&run).await.ending, Ending::Signal(15));
+                assert_eq!(node.end(&run, 10_000).await.ending, Ending::Signal(15));
                 continue;
             }
             let ended = node.end_of(&run).await;
@@ -474,17 +416,10 @@ fn a_run_that_is_not_ready_in_time_fails_with_the_stage_and_leaves_nothing() {
 fn a_shim_whose_directory_is_gone_ends_with_its_run() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        let launch = node.launch("homeless", "exec sleep 4719");
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        node.started(&run).await;
+        let run = node.start(node.launch("homeless", "exec sleep 4719")).await;
         drop(node);
-        let records = RunDirectory::of(&directory.join("runs"), &run);
-        let shim = records
-            .run_record()
-            .expect("readable")
-            .expect("it runs")
-            .shim_pid;
+        let records = records_of(&directory, &run);
+        let shim = run_record(&directory, &run).shim_pid;
         std::fs::remove_dir_all(records.path()).expect("removable");
         let pid = rustix::process::Pid::from_raw(shim.cast_signed()).expect("a process");
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("it is ours");

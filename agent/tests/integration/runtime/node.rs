@@ -1,9 +1,8 @@
 //! The test fixture: a process runtime in a temporary directory.
 
-use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mete_agent::cgroup::{
     EnforcementLevel, Hierarchies, Isolation, KernelFiles, Limits, PartLimits,
@@ -11,13 +10,13 @@ use mete_agent::cgroup::{
 use mete_agent::runtime::process::{ProcessConfig, ProcessRuntime};
 use mete_agent::runtime::records::RunDirectory;
 use mete_agent::runtime::view::{self, View};
-use mete_agent::runtime::{Ended, Launch, RunName, Runtime};
+use mete_agent::runtime::{Ended, Launch, RunName, TaskUser};
+use mete_proto::internal::v1::RunRecord;
 use mete_test_support::skip;
 
+use crate::node::{Agent, BOOT, SHIM, TestNode, agent_name, remove_cgroups, two_threads};
 use crate::told::{Told, wait_within, written};
 
-pub(crate) const SHIM: &str = env!("CARGO_BIN_EXE_mete-agent-test-shim");
-pub(crate) const BOOT: &str = "11111111-2222-3333-4444-555555555555";
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,28 +28,7 @@ pub(crate) enum Groups {
     Without,
 }
 
-/// One agent's runtime on a directory that outlives it.
-pub(crate) struct Node {
-    pub(crate) directory: PathBuf,
-    pub(crate) isolation: Arc<Isolation>,
-    pub(crate) runtime: ProcessRuntime,
-    told: Told,
-}
-
-/// Whatever can be asked of its events.
-impl Deref for Node {
-    type Target = Told;
-
-    fn deref(&self) -> &Told {
-        &self.told
-    }
-}
-
-impl DerefMut for Node {
-    fn deref_mut(&mut self) -> &mut Told {
-        &mut self.told
-    }
-}
+pub(crate) type Node = TestNode<ProcessRuntime>;
 
 pub(crate) fn isolation(groups: Groups, agent: &str) -> Isolation {
     let part = PartLimits::default();
@@ -73,11 +51,6 @@ pub(crate) fn own_view() -> bool {
 /// Unlike any other test's, so that processes of the run can be told by its name.
 pub(crate) fn named(directory: &Path, task: &str) -> RunName {
     RunName::for_run(&directory.to_string_lossy(), task, 1)
-}
-
-pub(crate) fn agent_name(directory: &Path) -> String {
-    let name = directory.file_name().expect("a name").to_string_lossy();
-    format!("test-{}", name.trim_start_matches('.'))
 }
 
 impl Node {
@@ -143,14 +116,47 @@ impl Node {
     }
 
     pub(crate) async fn run(&mut self, task: &str, script: &str) -> Ended {
-        let launch = self.launch(task, script);
-        let run = launch.run.clone();
-        self.runtime.prepare(launch);
-        self.end_of(&run).await
+        self.finish(self.launch(task, script)).await
     }
 
     pub(crate) fn output(&self, task: &str) -> String {
         read_log(&self.directory, task)
+    }
+}
+
+/// Starts an agent that runs each script as `task-N`.
+pub(crate) fn start_agent(directory: &Path, groups: Groups, scripts: &[impl AsRef<str>]) -> Agent {
+    let name = if groups == Groups::With {
+        agent_name(directory)
+    } else {
+        String::new()
+    };
+    let directory = directory.to_string_lossy();
+    let arguments: [&str; 4] = ["agent", &directory, &name, BOOT];
+    Agent::spawn(
+        arguments
+            .into_iter()
+            .chain(scripts.iter().map(AsRef::<str>::as_ref)),
+    )
+}
+
+pub(crate) fn records_of(directory: &Path, run: &RunName) -> RunDirectory {
+    RunDirectory::of(&directory.join("runs"), run)
+}
+
+/// The record that a run's shim has written.
+pub(crate) fn run_record(directory: &Path, run: &RunName) -> RunRecord {
+    let record = records_of(directory, run).run_record();
+    record.expect("readable").expect("written")
+}
+
+/// The user `nobody`, with these supplementary groups.
+pub(crate) fn nobody(groups: &[u32]) -> TaskUser {
+    TaskUser {
+        uid: 65_534,
+        gid: 65_534,
+        groups: groups.to_vec(),
+        home: "/nonexistent".into(),
     }
 }
 
@@ -183,8 +189,7 @@ pub(crate) fn processes_with(text: &str) -> Vec<u32> {
 /// Its shim is not of the run and may still be leaving: it tells the end first, and is waited for
 /// by the runtime afterwards.
 pub(crate) fn left_of(directory: &Path, run: &RunName) -> Vec<String> {
-    let records = RunDirectory::of(&directory.join("runs"), run);
-    let record = records.run_record().expect("readable").expect("written");
+    let record = run_record(directory, run);
     let command = |pid: u32| {
         let bytes = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         String::from_utf8_lossy(&bytes).replace('\0', " ")
@@ -223,12 +228,7 @@ pub(crate) fn both(story: impl AsyncFn(Groups, PathBuf)) {
             continue;
         }
         let _removed = Leaving(trial, directory.path().to_owned());
-        tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .enable_all()
-            .build()
-            .expect("threads")
-            .block_on(story(groups, directory.path().to_owned()));
+        two_threads().block_on(story(groups, directory.path().to_owned()));
     }
 }
 
@@ -242,9 +242,6 @@ impl Drop for Leaving {
             let left = processes_with(&self.1.to_string_lossy());
             left.into_iter().for_each(kill);
         }
-        let until = Instant::now() + Duration::from_secs(5);
-        while !self.0.remove_top() && Instant::now() < until {
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        remove_cgroups(&self.0);
     }
 }

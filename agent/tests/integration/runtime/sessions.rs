@@ -5,30 +5,18 @@ use std::time::{Duration, Instant};
 use mete_agent::runtime::session::{
     Exec, Session, SessionError, SessionInput, SessionOutput, WindowSize,
 };
-use mete_agent::runtime::{Ending, RunName, Runtime, Sessions};
+use mete_agent::runtime::{Ending, RunName, Sessions};
 use mete_model::{Code, Exit};
+use rand::{Rng, SeedableRng};
+use rand_pcg::Pcg64;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
-use crate::runtime::node::{Groups, Node, PATIENCE, SHIM, both, left_of, processes_with, wait_for};
+use crate::node::{SHIM, shell};
+use crate::runtime::node::{Groups, Node, PATIENCE, both, left_of, processes_with, wait_for};
 
 /// A task that does nothing until it is told to end.
 const IDLE: &str = "echo ready; exec sleep 4711";
-
-async fn idle(node: &mut Node, task: &str) -> RunName {
-    let launch = node.launch(task, IDLE);
-    let run = launch.run.clone();
-    node.runtime.prepare(launch);
-    node.started(&run).await;
-    run
-}
-
-fn shell(script: &str) -> Exec {
-    Exec {
-        command: ["sh", "-c", script].map(str::to_owned).to_vec(),
-        ..Exec::default()
-    }
-}
 
 async fn begin(node: &Node, run: &RunName, exec: Exec) -> Session {
     node.runtime.exec(run, exec).await.expect("a session")
@@ -83,20 +71,11 @@ async fn ask(node: &Node, run: &RunName, script: &str) -> String {
     String::from_utf8(heard.stdout).expect("text")
 }
 
-async fn end(node: &mut Node, run: &RunName) {
-    let stop = mete_agent::runtime::Stop {
-        grace_ms: 5_000,
-        signal: 0,
-    };
-    node.runtime.stop(run, stop);
-    node.end_of(run).await;
-}
-
 #[test]
 fn a_command_beside_a_task_ends_as_exactly_as_anywhere_and_its_streams_are_apart() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        let run = idle(&mut node, "ends").await;
+        let run = node.start(node.launch("ends", IDLE)).await;
         for (script, exit) in [
             ("exit 0", Exit::Code(0)),
             ("exit 7", Exit::Code(7)),
@@ -123,7 +102,7 @@ fn a_command_beside_a_task_ends_as_exactly_as_anywhere_and_its_streams_are_apart
         let nobody = RunName::for_run("nobody", "nothing", 1);
         let refused = node.runtime.exec(&nobody, shell("true")).await;
         assert_eq!(refused.expect_err("refused").code, Code::NotFound);
-        end(&mut node, &run).await;
+        node.end(&run, 5_000).await;
     });
 }
 
@@ -143,8 +122,7 @@ fn it_sees_the_groups_the_view_the_cores_and_the_variables_of_its_task() {
         }
         let variable = ("OWN".to_owned(), "task's".to_owned());
         launch.environment.extend([variable]);
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
+        let run = node.prepare(launch);
         wait_for("it has looked", || {
             node.output("place").ends_with("ready\n")
         })
@@ -161,35 +139,22 @@ fn it_sees_the_groups_the_view_the_cores_and_the_variables_of_its_task() {
         exec.environment.extend(variables);
         let heard = hear(begin(&node, &run, exec).await.output).await;
         assert_eq!(heard.stdout, format!("new {run}\n").into_bytes());
-        end(&mut node, &run).await;
+        node.end(&run, 5_000).await;
     });
-}
-
-/// Bytes without an order, the same each time.
-fn noise(size: usize) -> Vec<u8> {
-    let mut state = 0x9E37_79B9_7F4A_7C15_u64;
-    let mut bytes = Vec::with_capacity(size);
-    while bytes.len() < size {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        bytes.extend(state.to_le_bytes());
-    }
-    bytes.truncate(size);
-    bytes
 }
 
 #[test]
 fn a_mebibyte_comes_back_unchanged_and_the_output_goes_on_after_the_end_of_the_input() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        let run = idle(&mut node, "cat").await;
+        let run = node.start(node.launch("cat", IDLE)).await;
         let exec = Exec {
             stdin: true,
             ..shell("cat; sleep 0.05; echo after; cat")
         };
         let session = begin(&node, &run, exec).await;
-        let bytes = noise(1 << 20);
+        let mut bytes = vec![0_u8; 1 << 20];
+        Pcg64::seed_from_u64(1).fill_bytes(&mut bytes);
         let (input, sent) = (session.input, bytes.clone());
         let feeding = tokio::spawn(async move {
             for piece in sent.chunks(50_000) {
@@ -212,7 +177,7 @@ fn a_mebibyte_comes_back_unchanged_and_the_output_goes_on_after_the_end_of_the_i
         assert_eq!(tail, b"after\n");
         // One that was promised no input has an empty one.
         assert_eq!(ask(&node, &run, "cat; echo empty").await, "empty\n");
-        end(&mut node, &run).await;
+        node.end(&run, 5_000).await;
     });
 }
 
@@ -220,7 +185,7 @@ fn a_mebibyte_comes_back_unchanged_and_the_output_goes_on_after_the_end_of_the_i
 fn fifty_sessions_at_once_and_a_thousand_in_a_row_leave_nothing_open() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        let run = idle(&mut node, "many").await;
+        let run = node.start(node.launch("many", IDLE)).await;
         let open = || std::fs::read_dir("/proc/self/fd").expect("procfs").count();
         let shim = || {
             let found = processes_with(&directory.join("runs").to_string_lossy());
@@ -263,7 +228,7 @@ fn fifty_sessions_at_once_and_a_thousand_in_a_row_leave_nothing_open() {
         }
         wait_for("descriptors are as before", || open() <= before + 1).await;
         wait_for("those of the shim too", || shim() <= shims).await;
-        end(&mut node, &run).await;
+        node.end(&run, 5_000).await;
     });
 }
 
@@ -275,9 +240,7 @@ fn a_run_does_not_wait_for_its_sessions_and_ends_them() {
         launch.stdin = true;
         // Whatever is left behind would have this long.
         launch.rest_grace_ms = 600_000;
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        node.started(&run).await;
+        let run = node.start(launch).await;
         let deaf = "trap '' TERM HUP INT; echo deaf; while :; do sleep 0.05; done";
         let mut session = begin(&node, &run, shell(deaf)).await;
         let SessionOutput::Stdout(said) = next(&mut session.output).await else {
@@ -309,10 +272,7 @@ fn a_run_does_not_wait_for_its_sessions_and_ends_them() {
 fn who_leaves_ends_the_command_and_never_the_task_or_what_was_left_running_on_purpose() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        let launch = node.launch("stays", "exec sleep 8484");
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        node.started(&run).await;
+        let run = node.start(node.launch("stays", "exec sleep 8484")).await;
         let sleeps = |time: &str| processes_with(&format!("sleep\0{time}")).len();
         let script = "sleep 8181 & sleep 8181";
         let session = begin(&node, &run, shell(script)).await;
@@ -328,7 +288,7 @@ fn who_leaves_ends_the_command_and_never_the_task_or_what_was_left_running_on_pu
         assert!(begun.elapsed() < Duration::from_secs(10), "it waited");
         assert_eq!(sleeps("8282"), 1);
         assert_eq!(sleeps("8484"), 1, "the task sleeps on");
-        end(&mut node, &run).await;
+        node.end(&run, 5_000).await;
         assert_eq!(sleeps("8282"), 0, "it ended with the run");
     });
 }
@@ -348,7 +308,7 @@ fn at_terminal(script: &str) -> Exec {
 fn a_terminal_is_one_with_its_size_its_keys_and_its_name() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        let run = idle(&mut node, "terminal").await;
+        let run = node.start(node.launch("terminal", IDLE)).await;
         let script = "trap 'echo interrupted; stty size' INT; tty; stty size; echo $TERM; \
                       while :; do read word && echo \"<$word>\" || exit 6; done";
         let mut session = begin(&node, &run, at_terminal(script)).await;
@@ -382,7 +342,7 @@ fn a_terminal_is_one_with_its_size_its_keys_and_its_name() {
         wait_for("it sleeps", || !processes_with("sleep\08383").is_empty()).await;
         gone.output.close();
         wait_for("it is gone", || processes_with("sleep\08383").is_empty()).await;
-        end(&mut node, &run).await;
+        node.end(&run, 5_000).await;
     });
 }
 
@@ -395,9 +355,7 @@ fn a_task_with_a_terminal_is_looked_at_typed_to_and_logged() {
             "printf 'name? '; read name; echo hi $name; exit 5",
         );
         (launch.stdin, launch.terminal) = (true, true);
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        node.started(&run).await;
+        let run = node.start(launch).await;
         let mut first = node.runtime.attach(&run, "").await.expect("attached");
         // Also what was shown before somebody came.
         shown(&mut first.output, "name? ").await;
@@ -424,9 +382,7 @@ fn nobody_who_is_attached_and_does_not_read_holds_up_the_task() {
         let script = "read word; head -c 8000000 /dev/zero | tr '\\0' 'a'; echo; echo end";
         let mut launch = node.launch("flood", script);
         launch.stdin = true;
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        node.started(&run).await;
+        let run = node.start(launch).await;
         let lazy = node.runtime.attach(&run, "").await.expect("attached");
         lazy.input
             .send(SessionInput::EndOfStdin)
@@ -449,9 +405,7 @@ fn a_port_of_a_task_is_reached_both_ways_and_nothing_else_of_its_node() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let launch = node.launch("port", &format!("{SHIM} answer & wait"));
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        node.started(&run).await;
+        let run = node.start(launch).await;
         wait_for("it listens", || node.output("port").ends_with('\n')).await;
         let port = node.output("port").trim().parse().expect("a port");
         let mut here = node.runtime.connect(&run, port).await.expect("connected");
@@ -471,6 +425,6 @@ fn a_port_of_a_task_is_reached_both_ways_and_nothing_else_of_its_node() {
             assert_eq!(refused.code, Code::Unreachable, "{refused}");
             assert!(refused.detail.contains(&port.to_string()), "{refused}");
         }
-        end(&mut node, &run).await;
+        node.end(&run, 5_000).await;
     });
 }

@@ -3,10 +3,13 @@
 use std::path::Path;
 
 use mete_agent::device::MountEdit;
-use mete_agent::runtime::{Ending, GrantFile, Runtime, RuntimeEvent, TaskUser};
+use mete_agent::runtime::{Ending, GrantFile, Runtime, RuntimeEvent};
 use mete_test_support::skip;
 
-use crate::runtime::node::{BOOT, Groups, Node, agent_name, both, isolation, own_view, wait_for};
+use crate::node::{BOOT, agent_name, prepare_failure};
+use crate::runtime::node::{
+    Groups, Node, both, isolation, kill, left_of, named, nobody, own_view, run_record, wait_for,
+};
 
 /// Stories of hosts where runs have a view of their own.
 fn in_own_view(story: impl AsyncFn(Groups, std::path::PathBuf)) {
@@ -65,8 +68,7 @@ fn a_run_sees_its_own_processes_devices_and_tmp_and_the_hosts_files() {
             tmp.join("mine").exists(),
             "it is on the disk until the run is forgotten"
         );
-        node.runtime
-            .forget(&crate::runtime::node::named(&directory, "look"));
+        node.runtime.forget(&named(&directory, "look"));
         wait_for("its /tmp is removed", || !tmp.exists()).await;
     });
 }
@@ -84,16 +86,8 @@ fn ordinary_commands_work_also_for_another_user() {
                       ps -A > /dev/null 2>&1 || test ! -e /bin/ps; \
                       (sleep 0.01 & wait); df / > /dev/null; echo done";
         let mut launch = node.launch("commands", script);
-        launch.user = Some(TaskUser {
-            uid: 65_534,
-            gid: 65_534,
-            groups: Vec::new(),
-            home: "/nonexistent".into(),
-        });
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-
-        let ended = node.end_of(&run).await;
+        launch.user = Some(nobody(&[]));
+        let ended = node.finish(launch).await;
 
         let output = node.output("commands");
         assert_eq!(ended.ending, Ending::Code(0), "{output}");
@@ -132,9 +126,7 @@ fn what_comes_with_devices_is_where_the_task_expects_it() {
             text: "{}\n".to_owned(),
         });
         let again = launch.clone();
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
-        assert_eq!(node.end_of(&run).await.ending, Ending::Code(0));
+        assert_eq!(node.finish(launch).await.ending, Ending::Code(0));
         assert_eq!(node.output("edits"), "content closed\n7 task's\n{}\n");
         assert!(!library.join("new").exists());
 
@@ -142,12 +134,8 @@ fn what_comes_with_devices_is_where_the_task_expects_it() {
         let groups = isolation(groups, &agent_name(&directory));
         let mut plain = Node::open_on(&directory, groups, BOOT, false);
         let mut launch = again;
-        launch.run = crate::runtime::node::named(&directory, "plain");
-        let run = launch.run.clone();
-        plain.runtime.prepare(launch);
-        let Ending::PrepareFailed { text, .. } = plain.end_of(&run).await.ending else {
-            panic!("it ran without its files")
-        };
+        launch.run = named(&directory, "plain");
+        let text = prepare_failure(plain.finish(launch).await);
         assert!(text.contains("/tmp/driver"), "{text}");
     });
 }
@@ -160,13 +148,11 @@ fn a_view_ends_with_its_run_whoever_is_left_in_it() {
             "keeper",
             "(setsid sleep 4711 &); echo ready; exec sleep 4712",
         );
-        let run = launch.run.clone();
-        node.runtime.prepare(launch);
+        let run = node.prepare(launch);
         node.until(|event| matches!(event, RuntimeEvent::Started { .. }))
             .await;
         wait_for("it runs", || node.output("keeper").contains("ready")).await;
-        let records = mete_agent::runtime::records::RunDirectory::of(&directory.join("runs"), &run);
-        let record = records.run_record().expect("readable").expect("written");
+        let record = run_record(&directory, &run);
         let children = format!("/proc/{0}/task/{0}/children", record.shim_pid);
         let children = std::fs::read_to_string(children).expect("procfs");
         let keeper = children
@@ -174,10 +160,10 @@ fn a_view_ends_with_its_run_whoever_is_left_in_it() {
             .filter_map(|pid| pid.parse::<u32>().ok())
             .find(|pid| *pid != record.pid);
 
-        crate::runtime::node::kill(keeper.expect("the first process of the view"));
+        kill(keeper.expect("the first process of the view"));
 
         assert_eq!(node.end_of(&run).await.ending, Ending::Signal(9));
-        let left = crate::runtime::node::left_of(&directory, &run);
+        let left = left_of(&directory, &run);
         assert!(left.is_empty(), "{left:?}");
     });
 }
