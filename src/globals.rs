@@ -1,4 +1,4 @@
-//! Flags that every command takes.
+//! The global flags. `cli::support::guard` lists the commands that each applies to.
 
 use clap::{ArgAction, Args};
 use mete_model::Span;

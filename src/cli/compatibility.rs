@@ -11,6 +11,7 @@ use clap::error::ErrorKind;
 use serde::Deserialize;
 
 use super::Cli;
+use super::support::guard::guard;
 
 #[derive(Deserialize)]
 struct Release {
@@ -65,6 +66,24 @@ fn released_commands_and_flags_still_parse() {
             for flag in command.flags.iter().chain(&release.global) {
                 check(format!("mete {path} {flag} -h"), help);
             }
+        }
+    }
+}
+
+#[test]
+fn flags_that_a_release_allowed_on_a_command_are_not_refused() {
+    let guarded = ["--check", "--watch", "--local", "--dry-run"];
+    for (path, command) in releases().into_iter().flat_map(|release| release.commands) {
+        for flag in command
+            .flags
+            .iter()
+            .filter(|flag| guarded.contains(&flag.as_str()))
+        {
+            let is_accepted = command.operands.iter().any(|operands| {
+                let line = format!("mete {path} {flag} {operands}");
+                Cli::read(line.split_whitespace()).is_ok_and(|cli| guard(&cli).is_ok())
+            });
+            assert!(is_accepted, "mete {path} {flag}");
         }
     }
 }

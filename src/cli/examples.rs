@@ -190,15 +190,13 @@ fn add_to(command: Command, examples: &[Example]) -> Command {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
     use crate::cli::Cli;
     use crate::cli::support::guard::guard;
 
     #[test]
     fn every_command_has_an_example() {
-        let root = Cli::command();
+        let root = Cli::documented();
         let mut commands: Vec<&Command> = root.get_subcommands().collect();
         while let Some(command) = commands.pop() {
             let help = command.get_after_help().map(ToString::to_string);

@@ -1,140 +1,42 @@
 //! `mete help`: prints command help, the embedded reason-code pages and the output schema.
 
-use clap::{Args, CommandFactory};
+use clap::Args;
 use mete_model::Code;
 use serde_json::json;
 
 use super::Cli;
 use crate::client::completions;
 use crate::error::{CliError, Outcome};
-use crate::output::{Listing, Row, Style, nearest, out, schema};
+use crate::output::{Listing, Row, Style, nearest, out};
 
 macro_rules! pages {
-    ($($code:literal,)*) => {
-        /// Code and page of each reason.
-        const PAGES: &[(&str, &str)] =
-            &[$(($code, include_str!(concat!("../../docs/errors/", $code, ".md"))),)*];
+    ($($code:ident)*) => {
+        /// Each reason code and its page.
+        const PAGES: &[(&str, &str)] = &[$((
+            stringify!($code),
+            include_str!(concat!("../../docs/errors/", stringify!($code), ".md")),
+        ),)*];
     };
 }
 
-pages![
-    "ADDRESS_IN_USE",
-    "AGENT_DRAINING",
-    "AGENT_GONE",
-    "AGENT_UNAVAILABLE",
-    "AGENT_WIPED",
-    "ALREADY_EXISTS",
-    "ALREADY_TERMINAL",
-    "AMBIGUOUS",
-    "BEGIN_TIME",
-    "BUNDLE_SPLIT",
-    "BUSY",
-    "CALL_GAP",
-    "CHECK_FAILED",
-    "COMPACTED",
-    "CONFLICT",
-    "CONSTRAINED",
-    "CORES_SHORT",
-    "CPU_SHORT",
-    "DEADLINE",
-    "DECLINED",
-    "DENIED",
-    "DEPENDENCY",
-    "DEVICE_GONE",
-    "DEVICE_SHORT",
-    "DISK_FULL",
-    "DISK_PRESSURE",
-    "DISK_SHORT",
-    "DUPLICATE_AGENT",
-    "EARMARKED",
-    "ENDING",
-    "EVICTED",
-    "EXEC_FAILED",
-    "EXIT_CODE",
-    "EXIT_UNKNOWN",
-    "FAIR_WAIT",
-    "FILE",
-    "FRAMEWORK_AWAY",
-    "GANG_BELOW_MINIMUM",
-    "GONE_BY_OPERATOR",
-    "HELD",
-    "HUGE_PAGES_EXHAUSTED",
-    "INFEASIBLE",
-    "INTERNAL",
-    "INVALID",
-    "IN_USE",
-    "KILLED_BY_FRAMEWORK",
-    "KILLED_BY_OPERATOR",
-    "KILLED_BY_TEARDOWN",
-    "LAUNCH_TIMEOUT",
-    "LOG_INCOMPLETE",
-    "LUMP_BLOCKED",
-    "MASTER_REMOVED",
-    "MEMORY_SHORT",
-    "NAMES_OFFERED",
-    "NAMES_TAKEN",
-    "NEVER_STARTED",
-    "NODE_DECLINED",
-    "NODE_OUT_OF_MEMORY",
-    "NODE_REBOOTED",
-    "NODE_UNREACHABLE",
-    "NOTHING_WAITS",
-    "NOT_ALIGNED",
-    "NOT_ALONE",
-    "NOT_DECIDED",
-    "NOT_ENOUGH",
-    "NOT_FOUND",
-    "NOT_LEADER",
-    "NOT_LOOPBACK",
-    "NOT_OFFERED",
-    "NOT_ON_NODE",
-    "NOT_READY",
-    "NOT_REPLACEABLE",
-    "NO_AGENTS",
-    "NO_CAPACITY",
-    "NO_CONTEXT",
-    "NO_DEVICE",
-    "NO_LEADER",
-    "NO_SHAPE",
-    "OFFERED",
-    "OFFER_EXPIRED",
-    "OFFER_RESCINDED",
-    "OK",
-    "ORDER",
-    "OUT_OF_CONTACT",
-    "OUT_OF_MEMORY",
-    "PAGES_SHORT",
-    "PART_TAKEN",
-    "PREPARE_FAILED",
-    "QUORUM_LOSS",
-    "QUOTA_BORROW_EXHAUSTED",
-    "QUOTA_LIMIT",
-    "RECLAIMING",
-    "REPLACED",
-    "RESTORED",
-    "SIGNAL",
-    "SNAPSHOT_DAMAGED",
-    "SNAPSHOT_FOREIGN",
-    "STALE_DEMAND",
-    "STALE_EPOCH",
-    "STALE_INCARNATION",
-    "STATE_BROKEN",
-    "STATE_DIRECTORY",
-    "STATE_LOCKED",
-    "STORE_DAMAGED",
-    "STORE_FULL",
-    "SUPERVISOR_LOST",
-    "TAINTED",
-    "THROTTLED",
-    "TIMED_OUT",
-    "TIME_LIMIT",
-    "TOO_SMALL",
-    "TORN_DOWN",
-    "UNKNOWN",
-    "UNREACHABLE",
-    "UNSUPPORTED",
-    "USAGE",
-];
+pages! {
+    ADDRESS_IN_USE AGENT_DRAINING AGENT_GONE AGENT_UNAVAILABLE AGENT_WIPED ALREADY_EXISTS
+    ALREADY_TERMINAL AMBIGUOUS BEGIN_TIME BUNDLE_SPLIT BUSY CALL_GAP CHECK_FAILED COMPACTED CONFLICT
+    CONSTRAINED CORES_SHORT CPU_SHORT DEADLINE DECLINED DENIED DEPENDENCY DEVICE_GONE DEVICE_SHORT
+    DISK_FULL DISK_PRESSURE DISK_SHORT DUPLICATE_AGENT EARMARKED ENDING EVICTED EXEC_FAILED
+    EXIT_CODE EXIT_UNKNOWN FAIR_WAIT FILE FRAMEWORK_AWAY GANG_BELOW_MINIMUM GONE_BY_OPERATOR HELD
+    HUGE_PAGES_EXHAUSTED INFEASIBLE INTERNAL INVALID IN_USE KILLED_BY_FRAMEWORK KILLED_BY_OPERATOR
+    KILLED_BY_TEARDOWN LAUNCH_TIMEOUT LOG_INCOMPLETE LUMP_BLOCKED MASTER_REMOVED MEMORY_SHORT
+    NAMES_OFFERED NAMES_TAKEN NEVER_STARTED NODE_DECLINED NODE_OUT_OF_MEMORY NODE_REBOOTED
+    NODE_UNREACHABLE NOTHING_WAITS NOT_ALIGNED NOT_ALONE NOT_DECIDED NOT_ENOUGH NOT_FOUND NOT_LEADER
+    NOT_LOOPBACK NOT_OFFERED NOT_ON_NODE NOT_READY NOT_REPLACEABLE NO_AGENTS NO_CAPACITY NO_CONTEXT
+    NO_DEVICE NO_LEADER NO_SHAPE OFFERED OFFER_EXPIRED OFFER_RESCINDED OK ORDER OUT_OF_CONTACT
+    OUT_OF_MEMORY PAGES_SHORT PART_TAKEN PREPARE_FAILED QUORUM_LOSS QUOTA_BORROW_EXHAUSTED
+    QUOTA_LIMIT RECLAIMING REPLACED RESTORED SIGNAL SNAPSHOT_DAMAGED SNAPSHOT_FOREIGN STALE_DEMAND
+    STALE_EPOCH STALE_INCARNATION STATE_BROKEN STATE_DIRECTORY STATE_LOCKED STORE_DAMAGED STORE_FULL
+    SUPERVISOR_LOST TAINTED THROTTLED TIMED_OUT TIME_LIMIT TOO_SMALL TORN_DOWN UNKNOWN UNREACHABLE
+    UNSUPPORTED USAGE
+}
 
 /// `help`.
 #[derive(Clone, Debug, Args)]
@@ -151,9 +53,8 @@ pub struct Help {
 /// `NOT_FOUND` with the nearest code or command.
 pub fn help(topic: &[String], style: &Style) -> Outcome {
     match topic {
-        [] => out(&Cli::command().render_long_help().to_string()),
         [word] if word == "codes" => codes().print(style),
-        [word] if word == "schema" => out(&schema::document()),
+        [word] if word == "schema" => out(&super::schema::document()),
         [word] if word.contains('_') || *word == word.to_uppercase() => page(word),
         words => command(words),
     }
@@ -175,6 +76,7 @@ fn codes() -> Listing {
         rows: rows.collect(),
         footer: String::new(),
         warnings: Vec::new(),
+        fields: None,
     }
 }
 
@@ -194,28 +96,23 @@ fn page(word: &str) -> Outcome {
 }
 
 fn command(words: &[String]) -> Outcome {
-    let mut root = Cli::command();
-    root.build();
-    let mut at = &mut root;
+    let root = Cli::documented();
+    let mut command = &root;
     for word in words {
-        let known: Vec<String> = at
-            .get_subcommands()
-            .map(|command| command.get_name().to_owned())
-            .collect();
-        match at.find_subcommand_mut(word) {
-            Some(found) => at = found,
-            None => {
-                let known: Vec<&str> = known.iter().map(String::as_str).collect();
-                let near = nearest(word, &known)
-                    .map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
-                let sentence = format!("unknown command '{}'{near}", words.join(" "));
-                return Err(CliError::new(Code::NotFound, sentence)
-                    .next("mete help", "list all commands")
-                    .next("mete help codes", "list all reason codes"));
-            }
-        }
+        command = command.find_subcommand(word).ok_or_else(|| {
+            let known: Vec<&str> = command
+                .get_subcommands()
+                .map(clap::Command::get_name)
+                .collect();
+            let near = nearest(word, &known)
+                .map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
+            let sentence = format!("unknown command '{}'{near}", words.join(" "));
+            CliError::new(Code::NotFound, sentence)
+                .next("mete help", "list all commands")
+                .next("mete help codes", "list all reason codes")
+        })?;
     }
-    out(&at.render_long_help().to_string())
+    out(&command.clone().render_long_help().to_string())
 }
 
 #[cfg(test)]

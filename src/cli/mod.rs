@@ -10,16 +10,17 @@ use std::pin::Pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use mete_bench::Bench;
 use mete_model::Code;
 use tokio::runtime::Builder;
 
 use self::batch::Batch;
 use self::support::client::Client;
-use self::support::guard::{guard, is_local, is_repeated};
+use self::support::guard::{applies, guard, hide_unused, is_repeated};
 use self::support::usage;
-use crate::daemon::{demo, dev, kube, master, service};
+use crate::config::sources::load;
+use crate::daemon::{self, demo, dev, kube, master, service};
 use crate::error::{CliError, Outcome, exit};
 use crate::globals::Globals;
 use crate::output::{
@@ -45,6 +46,7 @@ pub mod offer;
 pub mod quota;
 #[cfg(test)]
 mod rpc_coverage;
+pub mod schema;
 pub mod sessions;
 pub mod shell;
 pub mod simulate;
@@ -73,19 +75,31 @@ const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
     arg_required_else_help = true,
     infer_long_args = false,
     max_term_width = 100,
-    mut_subcommands = examples::add(),
     after_help = "Get started: run `mete dev`, then in another terminal: mete run -- echo hello"
 )]
 pub struct Cli {
-    /// Flags that every command takes.
+    /// The global flags.
     #[command(flatten)]
     pub globals: Globals,
     /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
+    /// The subcommand's words, such as `node list`.
+    #[arg(skip)]
+    pub path: String,
 }
 
 impl Cli {
+    /// The command tree for help, manual pages and completion: with examples, and with only the
+    /// global flags that apply to each command. It is slower to build than the one that parses.
+    #[must_use]
+    pub fn documented() -> clap::Command {
+        let mut root = Self::command().mut_subcommands(examples::add());
+        // Copies the global flags into the subcommands.
+        root.build();
+        root.mut_subcommands(|command| hide_unused(command, ""))
+    }
+
     /// Parses a command line.
     ///
     /// # Errors
@@ -95,7 +109,15 @@ impl Cli {
         I: IntoIterator<Item = T>,
         T: Into<OsString>,
     {
-        Self::try_parse_from(with_numbers(words.into_iter().map(Into::into)))
+        let words = with_numbers(words.into_iter().map(Into::into));
+        let mut matches = Self::command()
+            .try_get_matches_from(&words)
+            .or_else(|_| Self::documented().try_get_matches_from(&words))?;
+        let levels = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+        let path = levels.map(|(name, _)| name).collect::<Vec<_>>().join(" ");
+        let cli = Self::from_arg_matches_mut(&mut matches)
+            .map_err(|error| error.format(&mut Self::command()))?;
+        Ok(Self { path, ..cli })
     }
 }
 
@@ -180,7 +202,7 @@ pub enum Command {
 }
 
 /// Rewrites `--memory -1GiB` as `--memory=-1GiB`, so that a negative number gets its flag's own
-/// error message instead of "unknown flag". No flag name starts with a digit.
+/// error message instead of "unexpected argument". No flag name starts with a digit.
 fn with_numbers(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut joined: Vec<OsString> = Vec::new();
     let mut ours = true;
@@ -211,7 +233,7 @@ fn is_long_flag(word: &str) -> bool {
 /// Runs one command and gives its exit code.
 #[must_use]
 pub fn start() -> ExitCode {
-    clap_complete::CompleteEnv::with_factory(Cli::command).complete();
+    clap_complete::CompleteEnv::with_factory(Cli::documented).complete();
     report_panics();
     let arguments: Vec<OsString> = std::env::args_os().collect();
     let parsed = Cli::read(&arguments);
@@ -222,8 +244,8 @@ pub fn start() -> ExitCode {
             (in_runtime(cli), format, color, verbose)
         }
         Err(error) => {
-            let outcome = usage::from_clap(&error, &arguments).map(|()| 0);
-            (outcome, spoken_format(&arguments), Color::Auto, 0)
+            let outcome = usage::from_clap(error, &arguments).map(|()| 0);
+            (outcome, requested_format(&arguments), Color::Auto, 0)
         }
     };
     let code = outcome.unwrap_or_else(|error| {
@@ -235,7 +257,7 @@ pub fn start() -> ExitCode {
 }
 
 /// Guesses the output format of an unparsable command line, so that its error can still be JSON.
-fn spoken_format(arguments: &[OsString]) -> Format {
+fn requested_format(arguments: &[OsString]) -> Format {
     let words: Vec<&str> = arguments.iter().filter_map(|word| word.to_str()).collect();
     let own = words
         .iter()
@@ -276,7 +298,7 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
             format!("cannot start the async runtime: {error}"),
         )
     })?;
-    let has_local = is_local(&cli.command) && !cli.globals.local;
+    let has_local = applies("local", &cli.path) && !cli.globals.local;
     let outcome = guard(&cli).and_then(|()| runtime.block_on(Box::pin(repeated(cli))));
     let outcome = outcome.map_err(|error| match error.is(Code::NoLeader) {
         true if has_local => error.next("--local", "read one master's state, which may be stale"),
@@ -334,6 +356,9 @@ async fn run(cli: Cli) -> Outcome<u8> {
     let globals = &cli.globals;
     let client = || Client::new(globals);
     let done = |()| 0;
+    if has_log(&cli.command) {
+        daemon::start_log(globals.verbose);
+    }
     match cli.command {
         Command::Status => status::run(&client()?).await.map(done),
         Command::Top(flags) => top::run(&client()?, &flags).await.map(done),
@@ -362,14 +387,37 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Version => version(&globals.style()).map(done),
         Command::Simulate(flags) => simulate::simulate(&flags, &globals.style()).map(done),
         Command::Agent(agent::Command::Show(flags)) => agent::show(globals, flags).await.map(done),
-        Command::Dev(_)
-        | Command::Demo(_)
-        | Command::Master(_)
-        | Command::Agent(_)
-        | Command::Service(_)
-        | Command::Kube(_)
-        | Command::Bench(_) => Box::pin(daemon(globals, cli.command)).await,
+        Command::Dev(flags) => Box::pin(dev::run(flags)).await.map(done),
+        Command::Demo(flags) => Box::pin(demo::run(flags)).await.map(done),
+        Command::Master(flags) => master::run(flags, &globals.style()).await.map(done),
+        Command::Agent(agent::Command::Start(flags)) => {
+            let settings = load(&flags, globals)?.settings;
+            daemon::agent::start(&settings).await.map(done)
+        }
+        Command::Agent(agent::Command::Check(flags)) => {
+            daemon::check::run(&flags, globals, &globals.style()).await
+        }
+        Command::Service(service::Command::Start(flags)) => {
+            let settings = load(&flags, globals)?.settings;
+            service::start(&settings).await.map(done)
+        }
+        Command::Kube(command) => kube::run(command, globals, &globals.style()).await,
+        Command::Bench(flags) => bench::run(flags, &globals.style()).await.map(done),
     }
+}
+
+/// Returns whether the command runs components that write a log.
+fn has_log(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Dev(_)
+            | Command::Demo(_)
+            | Command::Master(_)
+            | Command::Agent(agent::Command::Start(_) | agent::Command::Check(_))
+            | Command::Service(_)
+            | Command::Kube(_)
+            | Command::Bench(_)
+    )
 }
 
 /// Boxed because the future is large.
@@ -388,64 +436,10 @@ fn version(style: &Style) -> Outcome {
     print_one(style, "Version", None, item, &format!("mete {version}"))
 }
 
-/// Runs a daemon or a benchmark.
-async fn daemon(globals: &Globals, command: Command) -> Outcome<u8> {
-    use crate::config::sources::load;
-    use crate::daemon::{self, start_log};
-    let style = globals.style();
-    start_log(globals.verbose);
-    let done = |()| 0;
-    match command {
-        Command::Dev(flags) => dev::run(flags).await.map(done),
-        Command::Demo(flags) => Box::pin(demo::run(flags)).await.map(done),
-        Command::Master(flags) => master::run(flags, &style).await.map(done),
-        Command::Agent(agent::Command::Start(flags)) => {
-            let told = load(&flags, globals)?;
-            daemon::agent::start(&told.settings).await.map(done)
-        }
-        Command::Agent(agent::Command::Check(flags)) => {
-            daemon::check::run(&flags, globals, &style).await
-        }
-        Command::Service(service::Command::Start(flags)) => {
-            let told = load(&flags, globals)?;
-            service::start(&told.settings).await.map(done)
-        }
-        Command::Kube(command) => kube::run(command, globals, &style).await,
-        Command::Bench(flags) => bench::run(flags, &style).await.map(done),
-        Command::Agent(agent::Command::Show(_))
-        | Command::Batch(_)
-        | Command::Run(_)
-        | Command::Submit(_)
-        | Command::Ps(_)
-        | Command::Logs(_)
-        | Command::Status
-        | Command::Top(_)
-        | Command::Why(_)
-        | Command::Events(_)
-        | Command::Node(_)
-        | Command::Framework(_)
-        | Command::Offer(_)
-        | Command::Ticket(_)
-        | Command::Task(_)
-        | Command::Quota(_)
-        | Command::Admin(_)
-        | Command::Context(_)
-        | Command::Config(_)
-        | Command::Completion(_)
-        | Command::Man(_)
-        | Command::Help(_)
-        | Command::Simulate(_)
-        | Command::Version => Err(CliError::new(
-            Code::Internal,
-            "a client command was dispatched as a daemon",
-        )),
-    }
-}
-
 /// Installs a hook that prints a panic as an `INTERNAL` error and asks for a bug report.
 fn report_panics() {
     std::panic::set_hook(Box::new(move |panic| {
-        if crate::daemon::answers_panics() {
+        if daemon::answers_panics() {
             return;
         }
         let place = panic
@@ -535,15 +529,15 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         assert_eq!(
-            spoken_format(&words("mete node lsit -o json")),
+            requested_format(&words("mete node lsit -o json")),
             Format::Json
         );
         assert_eq!(
-            spoken_format(&words("mete node lsit --output=json")),
+            requested_format(&words("mete node lsit --output=json")),
             Format::Json
         );
         assert_eq!(
-            spoken_format(&words("mete run -- x -o json")),
+            requested_format(&words("mete run -- x -o json")),
             Format::Table
         );
     }

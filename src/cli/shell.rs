@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, CommandFactory};
+use clap::Args;
 use clap_complete::env::Shells;
 use mete_model::Code;
 
@@ -54,7 +54,7 @@ pub fn completion(shell: &str) -> Outcome {
 /// `FILE` when the directory cannot be written.
 pub fn man(directory: &Path) -> Outcome {
     std::fs::create_dir_all(directory)
-        .and_then(|()| clap_mangen::generate_to(Cli::command(), directory))
+        .and_then(|()| clap_mangen::generate_to(Cli::documented(), directory))
         .map_err(|error| CliError::file("write manual pages to", directory, &error))?;
     note(&format!(
         "wrote the manual pages to {}; start with: man {}/mete.1",

@@ -1,208 +1,188 @@
-//! Rejects global flags, such as `--watch` and `--dry-run`, on commands that would ignore them.
+//! Which global flags apply to which command.
+//!
+//! Global flags may precede the subcommand, so clap parses all of them for every command. One table
+//! decides which of them a command's help shows, and where `--check`, `--watch`, `--local` and
+//! `--dry-run` are refused. The other flags are harmless and accepted everywhere.
 
 use mete_model::Code;
 
-use crate::cli::admin::{Command as Admin, Member, Raft};
-use crate::cli::agent::Command as Agent;
-use crate::cli::config::Command as Config;
-use crate::cli::context::Command as Context;
-use crate::cli::framework::Command as Framework;
 use crate::cli::node::Command as Node;
-use crate::cli::offer::Command as Offer;
-use crate::cli::quota::Command as Quota;
-use crate::cli::snapshot::Command as Snapshot;
-use crate::cli::task::Command as Task;
-use crate::cli::ticket::Command as Ticket;
-use crate::cli::{Cli, Command, batch};
-use crate::daemon::master::Command as Master;
+use crate::cli::{Cli, Command};
 use crate::error::{CliError, Outcome};
 
-/// Classifies a command by the global flags that it supports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FlagSupport {
-    /// Shows cluster state; supports `--check` and `--watch`.
-    CheckAndWatch,
-    /// Computes a result once; supports `--check`.
-    CheckOnly,
-    /// Shows cluster state; supports `--watch`.
-    WatchOnly,
-    /// Changes something; supports `--dry-run`.
-    Change,
-    /// Changes nothing, and supports neither `--check` nor `--watch`.
-    Other,
-    /// Has effects that cannot be previewed; rejects `--dry-run` too.
-    NoDryRun,
+/// A bit set of the constants below.
+type FlagSet = u16;
+
+const MASTER: FlagSet = 1;
+const CONTEXT: FlagSet = 1 << 1;
+const TIMEOUT: FlagSet = 1 << 2;
+const OUTPUT: FlagSet = 1 << 3;
+const ROWS: FlagSet = 1 << 4;
+const LOCAL: FlagSet = 1 << 5;
+const WATCH: FlagSet = 1 << 6;
+const CHECK: FlagSet = 1 << 7;
+const PROGRESS: FlagSet = 1 << 8;
+const YES: FlagSet = 1 << 9;
+const DRY_RUN: FlagSet = 1 << 10;
+/// The command changes nothing, so it accepts `--dry-run` without showing it.
+const READ_ONLY: FlagSet = 1 << 11;
+
+const CLIENT: FlagSet = MASTER | CONTEXT | TIMEOUT;
+const QUERY: FlagSet = CLIENT | OUTPUT | READ_ONLY;
+const CHANGE: FlagSet = CLIENT | OUTPUT | DRY_RUN;
+
+/// Commands by the flags that apply to them. `--verbose` and `--color` apply to all.
+#[rustfmt::skip]
+const COMMANDS: &[(FlagSet, &[&str])] = &[
+    (QUERY | WATCH | CHECK | LOCAL | ROWS, &[
+        "node list", "framework list", "task list", "quota tree",
+    ]),
+    (QUERY | WATCH | CHECK | LOCAL, &[
+        "status", "node show", "framework show", "task show", "quota show",
+    ]),
+    (QUERY | WATCH | CHECK | ROWS, &[
+        "ps", "batch list", "batch history", "batch show", "batch session list",
+        "admin upgrade check",
+    ]),
+    (QUERY | WATCH | CHECK, &["why", "node fit", "agent show"]),
+    (QUERY | WATCH | ROWS, &[
+        "events", "offer list", "offer history", "ticket list", "quota history",
+        "admin raft status", "admin member list",
+    ]),
+    (QUERY | WATCH, &[
+        "top", "node topo", "offer show", "ticket show", "quota export", "batch stats",
+    ]),
+    (QUERY | CHECK, &["quota plan"]),
+    (QUERY | PROGRESS, &["logs", "batch logs", "task logs"]),
+    (QUERY | PROGRESS | ROWS, &["batch wait"]),
+    (QUERY | ROWS, &["config show"]),
+    (CHANGE, &[
+        "batch hold", "batch release", "batch signal", "batch set", "batch session start",
+        "node drain", "node deactivate", "node reactivate", "framework set", "offer rescind",
+        "ticket cancel", "quota set", "admin raft transfer", "admin member add",
+        "admin member promote",
+    ]),
+    (CHANGE | YES, &[
+        "batch cancel", "batch requeue", "batch session stop", "node rm", "framework rm",
+        "task kill", "quota apply", "quota rm", "admin member rm",
+    ]),
+    (CHANGE | PROGRESS, &["run", "submit", "batch run", "batch submit"]),
+    (CLIENT | OUTPUT | PROGRESS | LOCAL, &["admin snapshot save"]),
+    (CLIENT | OUTPUT | PROGRESS, &["admin debug bundle"]),
+    (CLIENT | OUTPUT, &["batch exec", "task exec", "task attach", "task port-forward", "task cp"]),
+    (CLIENT, &["batch remote", "batch executor"]),
+    (MASTER | CONTEXT | OUTPUT | ROWS | READ_ONLY, &["agent check"]),
+    (MASTER | CONTEXT, &["agent start", "batch start", "service start", "kube start"]),
+    (MASTER | OUTPUT | DRY_RUN, &["context set"]),
+    (OUTPUT | DRY_RUN, &["context use", "context rm"]),
+    (OUTPUT | ROWS | READ_ONLY, &["context list", "quota simulate", "help"]),
+    (OUTPUT | READ_ONLY, &[
+        "batch convert", "admin snapshot inspect", "context show", "config validate", "version",
+    ]),
+    (OUTPUT | ROWS, &["kube check"]),
+    (OUTPUT, &[
+        "master init", "kube manifests", "node capture", "admin snapshot restore", "bench",
+        "simulate",
+    ]),
+    (READ_ONLY, &["config default", "completion"]),
+    (0, &["dev", "demo", "master start", "man"]),
+];
+
+/// Looks up a command such as `node list`. All benchmarks share one entry.
+fn flags_of(path: &str) -> Option<FlagSet> {
+    let path = if path.starts_with("bench ") {
+        "bench"
+    } else {
+        path
+    };
+    let row = COMMANDS.iter().find(|(_, paths)| paths.contains(&path));
+    row.map(|(flags, _)| *flags)
 }
 
-/// Refuses a flag that would have been ignored.
+fn has_any(path: &str, wanted: FlagSet) -> bool {
+    flags_of(path).is_some_and(|flags| flags & wanted != 0)
+}
+
+/// Returns false for a global flag, named without dashes, that has no effect on the command.
+#[must_use]
+pub fn applies(flag: &str, path: &str) -> bool {
+    let wanted = match flag {
+        "master" => MASTER,
+        "context" => CONTEXT,
+        "timeout" => TIMEOUT,
+        "output" | "quiet" | "fields" => OUTPUT,
+        "filter" | "sort" => ROWS,
+        "local" => LOCAL,
+        "watch" => WATCH,
+        "check" => CHECK,
+        "progress" => PROGRESS,
+        "yes" => YES,
+        "dry-run" => DRY_RUN,
+        _ => return true,
+    };
+    has_any(path, wanted)
+}
+
+/// Hides the global flags that do not apply, in a built command and its subcommands. `parent` is
+/// empty or ends with a space.
+#[must_use]
+pub fn hide_unused(command: clap::Command, parent: &str) -> clap::Command {
+    let path = format!("{parent}{}", command.get_name());
+    command
+        .mut_args(|arg| {
+            let is_unused = arg.get_long().is_some_and(|flag| !applies(flag, &path));
+            if is_unused && arg.is_global_set() {
+                arg.hide(true)
+            } else {
+                arg
+            }
+        })
+        .mut_subcommands(|child| hide_unused(child, &format!("{path} ")))
+}
+
+/// Refuses a flag that would be misleading to ignore.
 ///
 /// # Errors
 /// `USAGE`.
 pub fn guard(cli: &Cli) -> Outcome {
-    let flag_support = flag_support(&cli.command);
-    let refuse = |flag: &str, what: &str| {
-        let sentence = format!("{flag} does nothing here: {what}");
-        Err(CliError::new(Code::Usage, sentence))
-    };
     let globals = &cli.globals;
-    if globals.check
-        && !matches!(
-            flag_support,
-            FlagSupport::CheckAndWatch | FlagSupport::CheckOnly
-        )
-    {
-        return refuse("--check", "this command has no state to check");
-    }
-    if globals.watch.is_some()
-        && !matches!(
-            flag_support,
-            FlagSupport::CheckAndWatch | FlagSupport::WatchOnly
-        )
-    {
-        return refuse("--watch", "this command has no output to refresh");
-    }
-    if globals.local && !is_local(&cli.command) {
-        return refuse(
+    let lacks = |flags| !has_any(&cli.path, flags);
+    // A cluster node can change; a captured machine cannot.
+    let is_static = matches!(&cli.command, Command::Node(Node::Topo(look)) if look.node.is_none())
+        || matches!(&cli.command, Command::Node(Node::Fit(fit)) if fit.look.node.is_none());
+    let (flag, why) = if globals.check && lacks(CHECK) {
+        ("--check", "this command has no state to check")
+    } else if globals.watch.is_some() && (is_static || lacks(WATCH)) {
+        ("--watch", "this command has no output to refresh")
+    } else if globals.local && lacks(LOCAL) {
+        (
             "--local",
             "this command cannot use a single master's local state",
-        );
-    }
-    if globals.local && globals.watch.is_some() && !is_repeated(cli) {
-        return refuse(
+        )
+    } else if globals.local && globals.watch.is_some() && !is_repeated(cli) {
+        (
             "--local",
             "a streaming watch needs the leader; use --watch=5 to poll instead",
-        );
-    }
-    if globals.dry_run && flag_support == FlagSupport::NoDryRun {
-        return refuse("--dry-run", "this command has no dry-run mode");
-    }
-    Ok(())
+        )
+    } else if globals.dry_run && lacks(DRY_RUN | READ_ONLY) {
+        ("--dry-run", "this command has no dry-run mode")
+    } else {
+        return Ok(());
+    };
+    let sentence = format!("{flag} does nothing here: {why}");
+    Err(CliError::new(Code::Usage, sentence))
 }
 
 /// Returns whether `--watch` polls by rerunning the command, instead of following a stream.
 #[must_use]
 pub fn is_repeated(cli: &Cli) -> bool {
-    let Some(pause) = cli.globals.watch else {
-        return false;
-    };
-    // These refresh themselves; the lists do so only if no interval is given.
-    let always = matches!(cli.command, Command::Events(_) | Command::Top(_));
-    let streamed = matches!(
-        cli.command,
-        Command::Node(Node::List(_))
-            | Command::Framework(Framework::List)
-            | Command::Task(Task::List(_))
-            | Command::Quota(Quota::Tree { .. })
-    );
-    let itself = always || (streamed && pause.0 == 0);
-    !itself
-}
-
-/// Returns whether the command supports `--local`.
-#[must_use]
-pub fn is_local(command: &Command) -> bool {
-    matches!(
-        command,
-        Command::Status
-            | Command::Node(Node::List(_) | Node::Show { .. })
-            | Command::Framework(Framework::List | Framework::Show { .. })
-            | Command::Task(Task::List(_) | Task::Show { .. })
-            | Command::Quota(Quota::Tree { .. } | Quota::Show { .. })
-            | Command::Admin(Admin::Snapshot(Snapshot::Save(_)))
-    )
-}
-
-fn flag_support(command: &Command) -> FlagSupport {
-    match command {
-        Command::Status | Command::Why(_) | Command::Ps(_) => FlagSupport::CheckAndWatch,
-        Command::Events(_) | Command::Top(_) => FlagSupport::WatchOnly,
-        Command::Node(Node::List(_) | Node::Show { .. })
-        | Command::Framework(Framework::List | Framework::Show { .. })
-        | Command::Task(Task::List(_) | Task::Show { .. })
-        | Command::Quota(Quota::Tree { .. } | Quota::Show { .. })
-        | Command::Admin(Admin::Upgrade(_))
-        | Command::Agent(Agent::Show(_)) => FlagSupport::CheckAndWatch,
-        // A cluster node can change; a captured machine cannot.
-        Command::Node(Node::Topo(look)) if look.node.is_some() => FlagSupport::WatchOnly,
-        Command::Node(Node::Fit(flags)) if flags.look.node.is_some() => FlagSupport::CheckAndWatch,
-        Command::Quota(Quota::Plan(_)) | Command::Node(Node::Fit(_)) => FlagSupport::CheckOnly,
-        Command::Quota(Quota::History(_) | Quota::Export)
-        | Command::Ticket(Ticket::List { .. } | Ticket::Show { .. })
-        | Command::Offer(Offer::List(_) | Offer::History(_) | Offer::Show { .. })
-        | Command::Admin(Admin::Raft(Raft::Status) | Admin::Member(Member::List)) => {
-            FlagSupport::WatchOnly
-        }
-        Command::Node(
-            Node::Rm { .. } | Node::Drain(_) | Node::Deactivate { .. } | Node::Reactivate { .. },
-        )
-        | Command::Ticket(Ticket::Cancel { .. })
-        | Command::Framework(Framework::Set(_) | Framework::Rm { .. })
-        | Command::Offer(Offer::Rescind { .. })
-        | Command::Task(Task::Kill(_))
-        | Command::Quota(Quota::Set(_) | Quota::Apply { .. } | Quota::Rm { .. })
-        | Command::Admin(
-            Admin::Raft(Raft::Transfer { .. })
-            | Admin::Member(Member::Add(_) | Member::Promote { .. } | Member::Rm { .. }),
-        )
-        | Command::Run(_)
-        | Command::Submit(_) => FlagSupport::Change,
-        Command::Batch(verb) => batch_flag_support(verb),
-        Command::Context(Context::Set { .. } | Context::Use { .. } | Context::Rm { .. }) => {
-            FlagSupport::Change
-        }
-        Command::Context(Context::List | Context::Show { .. })
-        | Command::Config(Config::Default { .. } | Config::Show { .. } | Config::Validate { .. })
-        | Command::Admin(Admin::Snapshot(Snapshot::Inspect { .. }))
-        | Command::Quota(Quota::Simulate { .. })
-        | Command::Node(Node::Topo(_))
-        | Command::Task(Task::Logs(_))
-        | Command::Logs(_)
-        | Command::Agent(Agent::Check(_))
-        | Command::Completion(_)
-        | Command::Help(_)
-        | Command::Version => FlagSupport::Other,
-        Command::Dev(_)
-        | Command::Demo(_)
-        | Command::Admin(
-            Admin::Snapshot(Snapshot::Save(_) | Snapshot::Restore(_)) | Admin::Debug(_),
-        )
-        | Command::Master(Master::Init(_) | Master::Start(_))
-        | Command::Agent(Agent::Start(_))
-        | Command::Service(_)
-        | Command::Kube(_)
-        | Command::Bench(_)
-        | Command::Simulate(_)
-        | Command::Node(Node::Capture { .. })
-        | Command::Task(Task::Exec(_) | Task::Attach(_) | Task::PortForward(_) | Task::Cp(_))
-        | Command::Man(_) => FlagSupport::NoDryRun,
-    }
-}
-
-/// See [`flag_support`].
-fn batch_flag_support(verb: &batch::Batch) -> FlagSupport {
-    match verb {
-        batch::Batch::List(_) | batch::Batch::History(_) | batch::Batch::Show(_) => {
-            FlagSupport::CheckAndWatch
-        }
-        batch::Batch::Submit(_)
-        | batch::Batch::Run(_)
-        | batch::Batch::Cancel(_)
-        | batch::Batch::Hold(_)
-        | batch::Batch::Release(_)
-        | batch::Batch::Requeue(_)
-        | batch::Batch::Signal(_)
-        | batch::Batch::Set(_) => FlagSupport::Change,
-        batch::Batch::Session(batch::session::Session::List(_)) => FlagSupport::CheckAndWatch,
-        batch::Batch::Session(_) => FlagSupport::Change,
-        batch::Batch::Stats(_) => FlagSupport::WatchOnly,
-        batch::Batch::Logs(_) | batch::Batch::Wait(_) | batch::Batch::Convert(_) => {
-            FlagSupport::Other
-        }
-        batch::Batch::Start(_)
-        | batch::Batch::Exec(_)
-        | batch::Batch::Remote(_)
-        | batch::Batch::Executor(_) => FlagSupport::NoDryRun,
-    }
+    cli.globals
+        .watch
+        .is_some_and(|interval| match cli.path.as_str() {
+            "events" | "top" => false,
+            "node list" | "framework list" | "task list" | "quota tree" => interval.0 > 0,
+            _ => true,
+        })
 }
 
 #[cfg(test)]
@@ -215,10 +195,38 @@ mod tests {
     }
 
     #[test]
+    fn every_command_is_in_the_table() {
+        let root = Cli::documented();
+        let mut commands = vec![&root];
+        while let Some(command) = commands.pop() {
+            let name = command.get_bin_name().expect("a built command");
+            let is_listed = flags_of(name.trim_start_matches("mete ")).is_some();
+            assert!(is_listed || command.has_subcommands(), "{name}");
+            commands.extend(command.get_subcommands());
+        }
+    }
+
+    #[test]
+    fn help_shows_only_the_flags_that_apply() {
+        for (line, shown, hidden) in [
+            ("mete node list -h", "--watch", "--dry-run"),
+            ("mete node rm --help", "--dry-run", "--watch"),
+            ("mete dev -h", "--verbose", "--output"),
+        ] {
+            let help = Cli::read(line.split_whitespace()).expect_err("help");
+            let help = help.to_string();
+            assert!(help.contains(shown) && !help.contains(hidden), "{help}");
+            assert!(help.contains("Example"), "{help}");
+        }
+    }
+
+    #[test]
     fn a_flag_that_would_be_ignored_is_refused() {
         for line in [
             "mete node list --check --watch",
             "mete ps --check",
+            "mete --dry-run -o json node rm n1",
+            "mete node topo n1 --watch",
             "mete node rm n1 --dry-run",
             "mete node list --dry-run",
             "mete events --watch",
@@ -234,6 +242,8 @@ mod tests {
             ("mete quota plan ml --weight 2 --watch", "--watch"),
             ("mete context list --watch", "--watch"),
             ("mete dev --dry-run", "--dry-run"),
+            ("mete --dry-run task exec t -- true", "--dry-run"),
+            ("mete node topo --watch", "--watch"),
             ("mete node rm n1 --local", "--local"),
             ("mete offer list --local", "--local"),
             ("mete node list --local --watch", "--local"),

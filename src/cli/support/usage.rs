@@ -1,187 +1,114 @@
-//! Converts clap's errors to [`CliError`], with suggestions for mistyped commands and flags.
+//! Converts clap's errors to [`CliError`], and adds the suggestions that clap cannot make.
 
 use std::ffi::OsString;
 
-use clap::CommandFactory;
-use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::error::{ContextKind, ErrorKind};
+use clap::{Arg, Command, CommandFactory};
 use mete_model::Code;
 
+use super::guard::applies;
 use crate::cli::Cli;
 use crate::error::{CliError, Outcome};
-use crate::output::{is_near, out};
+use crate::output::out;
 
 /// Command names that users may guess, and the commands that they probably mean.
-const SUGGESTIONS: [(&str, &str); 8] = [
-    ("ui", "top"),
-    ("history", "batch history"),
-    ("topo", "node topo"),
-    ("drain", "node drain"),
-    ("undrain", "node reactivate"),
-    ("quota list", "quota tree"),
-    ("quota ls", "quota tree"),
-    ("quota get", "quota tree"),
+const SUGGESTIONS: [(&str, &[&str]); 6] = [
+    ("ui", &["top"]),
+    ("history", &["events", "batch history", "quota history"]),
+    ("undrain", &["node reactivate"]),
+    ("quota list", &["quota tree"]),
+    ("quota ls", &["quota tree"]),
+    ("quota get", &["quota tree"]),
 ];
 
 /// Converts a clap error. A request for help or the version is printed and succeeds.
 ///
 /// # Errors
 /// `USAGE`.
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "clap may add error kinds; the others keep clap's own message"
-)]
-pub fn from_clap(error: &clap::Error, arguments: &[OsString]) -> Outcome {
-    match error.kind() {
-        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => out(&error.render().to_string()),
-        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand | ErrorKind::MissingSubcommand => {
-            let shown = error.render().to_string();
-            let usage = shown.lines().find(|line| line.starts_with("Usage:"));
-            let mut refused = CliError::new(Code::Usage, "a command is missing");
-            refused = refused.fact(usage.unwrap_or("Usage: mete <COMMAND>"));
-            Err(with_help(refused, arguments))
-        }
-        _ => Err(refused(error, arguments)),
+pub fn from_clap(mut error: clap::Error, arguments: &[OsString]) -> Outcome {
+    if !error.use_stderr() {
+        return out(&error.to_string());
     }
+    let root = Cli::command();
+    let (command, path) = typed_command(&root, arguments);
+    let context = |kind| error.get(kind).map(ToString::to_string);
+    let unknown = context(ContextKind::InvalidSubcommand);
+    let meant = unknown.and_then(|word| meant_command(&root, &path, &word));
+    // clap also suggests hidden flags.
+    let similar = context(ContextKind::SuggestedArg);
+    if similar.is_some_and(|flag| !applies(flag.trim_start_matches('-'), &path)) {
+        error.remove(ContextKind::SuggestedArg);
+    }
+    if meant.is_some() {
+        error.remove(ContextKind::SuggestedSubcommand);
+    }
+
+    let mut refused = clap_message(&error);
+    if let Some(meant) = meant {
+        refused.message += &format!("; did you mean '{meant}'?");
+    }
+    if error.kind() != ErrorKind::UnknownArgument {
+        if command.has_subcommands() && !path.is_empty() {
+            let names: Vec<&str> = command.get_subcommands().map(Command::get_name).collect();
+            let names = format!("commands of mete {path}: {}", names.join(", "));
+            refused.facts.insert(0, names);
+        }
+    } else if command.get_positionals().any(Arg::is_last_set) {
+        let hint = "put the command after `--`, as in: mete run -- echo -n hello";
+        refused.facts.insert(0, hint.to_owned());
+    }
+    let typed = format!("mete {path}");
+    Err(refused.next(format!("{} --help", typed.trim_end()), "show the usage"))
 }
 
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "clap may add error kinds; the others keep clap's own message"
-)]
-fn refused(error: &clap::Error, arguments: &[OsString]) -> CliError {
-    let shown = error.render().to_string();
-    let text = |kind| match error.get(kind) {
-        Some(ContextValue::String(text)) => text.clone(),
-        Some(ContextValue::Strings(texts)) => texts.join(", "),
-        _ => String::new(),
+/// clap's first paragraph becomes the message, and its tips and usage line the details.
+fn clap_message(error: &clap::Error) -> CliError {
+    let text = error.to_string();
+    let mut lines = text.lines().map(str::trim);
+    let first: Vec<&str> = lines.by_ref().take_while(|line| !line.is_empty()).collect();
+    let first = first.join(" ");
+    // Without a subcommand, clap's text may be the whole help.
+    let message = if matches!(
+        error.kind(),
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand | ErrorKind::MissingSubcommand
+    ) {
+        "a command is missing"
+    } else {
+        first.trim_start_matches("error: ")
     };
-    let unknown = text(ContextKind::InvalidSubcommand);
-    let near = suggested(text);
-    let family = family(arguments);
-    let path = [family.as_str(), unknown.as_str()].join(" ");
-    let path = path.trim_start();
-    let meant = SUGGESTIONS.iter().find(|(said, _)| *said == path);
-    let near = meant.map(|(_, meant)| (*meant).to_owned()).or(near);
-    // Suggest a command from another group only at the top level.
-    let near = near.or_else(|| family.is_empty().then(|| below(&unknown))?);
-    let argument = text(ContextKind::InvalidArg);
-    let sentence = match error.kind() {
-        ErrorKind::UnknownArgument if argument.starts_with('-') => {
-            format!("unknown flag '{argument}'")
+    lines
+        .filter(|line| line.starts_with("tip:") || line.starts_with("Usage:"))
+        .fold(CliError::new(Code::Usage, message), |error, line| {
+            error.fact(line)
+        })
+}
+
+/// The deepest command that the arguments name, and its path: `quota` for `mete quota lsit`.
+fn typed_command<'a>(root: &'a Command, arguments: &[OsString]) -> (&'a Command, String) {
+    let (mut command, mut path) = (root, Vec::new());
+    // Flags and their values may stand between the words of the command.
+    for word in arguments.iter().skip(1).take_while(|word| *word != "--") {
+        if let Some(found) = command.find_subcommand(word) {
+            command = found;
+            path.push(found.get_name());
         }
-        ErrorKind::UnknownArgument => format!("unexpected argument '{argument}'"),
-        ErrorKind::InvalidSubcommand => format!("unknown command '{unknown}'"),
-        ErrorKind::MissingRequiredArgument => format!("missing: {argument}"),
-        _ => first_sentence(&shown),
-    };
-    let sentence = match near {
-        Some(near) => format!("{sentence}; did you mean '{near}'?"),
-        None => sentence,
-    };
-    let mut refused = CliError::new(Code::Usage, sentence);
-    if let Some(ContextValue::Strings(valid)) = error.get(ContextKind::ValidValue)
-        && !valid.is_empty()
+    }
+    (command, path.join(" "))
+}
+
+/// The command that an unknown `word` after `path` stands for. At the top level this includes the
+/// commands of all groups: `wait` is `batch wait`.
+fn meant_command(root: &Command, path: &str, word: &str) -> Option<String> {
+    let typed = format!("{path} {word}");
+    if let Some((_, meant)) = SUGGESTIONS
+        .iter()
+        .find(|(guess, _)| *guess == typed.trim_start())
     {
-        refused = refused.fact(format!("possible values: {}", valid.join(", ")));
+        return Some(meant.join("' or '"));
     }
-    if error.kind() == ErrorKind::InvalidSubcommand && !family.is_empty() {
-        let known = subcommands(&family).join(", ");
-        refused = refused.fact(format!("commands of mete {family}: {known}"));
-    }
-    let of_jobs =
-        shown.contains("mete run") || shown.contains("mete submit") || shown.contains("mete batch");
-    if error.kind() == ErrorKind::UnknownArgument && of_jobs {
-        refused = refused.fact("put the job's command after `--`: mete run -- echo -n hello");
-    }
-    if let Some(usage) = shown.lines().find(|line| line.starts_with("Usage:")) {
-        refused = refused.fact(usage);
-    }
-    with_help(refused, arguments)
-}
-
-/// clap's suggestion, if it is a plausible typo. clap alone accepts any similar spelling.
-fn suggested(text: impl Fn(ContextKind) -> String) -> Option<String> {
-    let kinds = [
-        (ContextKind::InvalidArg, ContextKind::SuggestedArg),
-        (
-            ContextKind::InvalidSubcommand,
-            ContextKind::SuggestedSubcommand,
-        ),
-        (ContextKind::InvalidValue, ContextKind::SuggestedValue),
-    ];
-    let bare = |word: &str| word.trim_start_matches('-').to_owned();
-    kinds.into_iter().find_map(|(given, near)| {
-        let (given, near) = (bare(&text(given)), text(near));
-        let mut near = near.split(", ").map(str::to_owned);
-        near.find(|near| is_near(&given, &bare(near)))
-    })
-}
-
-/// Adds a pointer to the help of the command that was typed.
-fn with_help(error: CliError, arguments: &[OsString]) -> CliError {
-    let mut root = Cli::command();
-    root.build();
-    let (mut at, mut typed) = (&root, String::from("mete"));
-    for word in arguments.iter().skip(1).filter_map(|word| word.to_str()) {
-        match at.find_subcommand(word) {
-            Some(found) => {
-                at = found;
-                typed = format!("{typed} {word}");
-            }
-            None if word == "--" => break,
-            None => {}
-        }
-    }
-    error.next(format!("{typed} --help"), "show the usage")
-}
-
-/// The command that was typed as far as it is known, without `mete`: `quota` of `mete quota lsit`.
-fn family(arguments: &[OsString]) -> String {
-    let mut root = Cli::command();
-    root.build();
-    let (mut at, mut typed) = (&root, Vec::new());
-    for word in arguments.iter().skip(1).filter_map(|word| word.to_str()) {
-        let Some(found) = at.find_subcommand(word) else {
-            // Flags and their values may stand before the next word of the command.
-            continue;
-        };
-        at = found;
-        typed.push(word);
-    }
-    typed.join(" ")
-}
-
-/// The visible subcommands of a group, in help order.
-fn subcommands(family: &str) -> Vec<String> {
-    let root = Cli::command();
-    let mut at = Some(&root);
-    for word in family.split_whitespace() {
-        at = at.and_then(|at| at.find_subcommand(word));
-    }
-    let found = at.into_iter().flat_map(clap::Command::get_subcommands);
-    let shown = found.filter(|it| !it.is_hide_set());
-    shown.map(|it| it.get_name().to_owned()).collect()
-}
-
-/// A command of the second level with this name: `wait` is `batch wait`.
-fn below(word: &str) -> Option<String> {
-    let root = Cli::command();
-    let found = root
-        .get_subcommands()
-        .find(|family| family.find_subcommand(word).is_some())?;
-    Some(format!("{} {word}", found.get_name()))
-}
-
-/// clap's message without its usage line and tips.
-fn first_sentence(shown: &str) -> String {
-    let lines = shown.lines().take_while(|line| {
-        !line.starts_with("Usage:") && !line.starts_with("For more") && !line.contains("tip:")
-    });
-    let text: Vec<&str> = lines
-        .map(str::trim)
-        .filter(|line| !line.is_empty())
-        .collect();
-    text.join(" ").trim_start_matches("error: ").to_owned()
+    let mut groups = root.get_subcommands();
+    let group = groups.find(|group| path.is_empty() && group.find_subcommand(word).is_some())?;
+    Some(format!("{} {word}", group.get_name()))
 }
 
 #[cfg(test)]
@@ -191,7 +118,7 @@ mod tests {
     fn said(line: &str) -> CliError {
         let words: Vec<OsString> = line.split_whitespace().map(OsString::from).collect();
         let error = Cli::read(&words).expect_err("refused");
-        from_clap(&error, &words).expect_err("an error")
+        from_clap(error, &words).expect_err("an error")
     }
 
     #[test]
@@ -199,37 +126,25 @@ mod tests {
         let error = said("mete node list --stats ready");
         assert_eq!(&*error.code, "USAGE");
         assert_eq!(error.exit, 2);
-        assert!(
-            error.message.contains("unknown flag '--stats'"),
-            "{}",
-            error.message
-        );
-        assert!(
-            error.message.contains("did you mean '--state'"),
-            "{}",
-            error.message
-        );
+        assert_eq!(error.message, "unexpected argument '--stats' found");
+        assert_eq!(error.facts[0], "tip: a similar argument exists: '--state'");
         assert_eq!(error.next[0].0, "mete node list --help");
     }
 
     #[test]
     fn a_flag_that_only_looks_alike_is_not_suggested() {
         let error = said("mete dev --port 0");
-        assert_eq!(error.message, "unknown flag '--port'");
+        assert_eq!(error.message, "unexpected argument '--port' found");
+        assert!(!error.to_string().contains("--sort"), "{error}");
     }
 
     #[test]
     fn an_unknown_command_is_named_with_the_nearest_one() {
         let error = said("mete node lsit");
-        assert!(
-            error.message.contains("unknown command 'lsit'"),
-            "{}",
-            error.message
-        );
-        assert!(
-            error.message.contains("did you mean 'list'"),
-            "{}",
-            error.message
+        assert_eq!(error.message, "unrecognized subcommand 'lsit'");
+        assert_eq!(
+            error.facts[1],
+            "tip: some similar subcommands exist: 'fit', 'list'"
         );
     }
 
@@ -249,7 +164,7 @@ mod tests {
         assert_eq!(&*error.code, "USAGE");
         assert_eq!(
             error.message,
-            "unknown command 'topo'; did you mean 'node topo'?"
+            "unrecognized subcommand 'topo'; did you mean 'node topo'?"
         );
     }
 
@@ -301,11 +216,7 @@ mod tests {
         );
         assert_eq!(error.next[0].0, "mete run --help");
         let error = said("mete why jub x");
-        assert!(
-            error.message.contains("did you mean 'job'"),
-            "{}",
-            error.message
-        );
+        assert_eq!(error.facts[0], "tip: a similar value exists: 'job'");
     }
 
     #[test]
