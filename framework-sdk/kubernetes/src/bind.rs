@@ -15,8 +15,9 @@ use mete_sdk::{Code, Grant, Launch, Reason, Resources, RunId, RunInfo, TaskPhase
 use serde_json::{Value, json};
 use tokio::time::sleep_until;
 
-use crate::capacity::{Obstacle, node_of_run};
+use crate::capacity::node_of_run;
 use crate::dra::{self, Chosen};
+use crate::error::Refusal;
 use crate::pod::fields::{ATTEMPT, REBOOTED, ended_attempt, is_waiting, node_of};
 use crate::shared::Shared;
 use crate::status_writer::write_with;
@@ -48,16 +49,17 @@ pub(crate) struct BindRequest {
 }
 
 /// Binds a pod to a node.
-///
-/// # Errors
-/// A message that starts with a reason code. It is the same for the same cause, so that Kubernetes
-/// aggregates the pod's events.
-pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<(), String> {
+pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<(), Refusal> {
     let _one_at_a_time = shared.grants.lock(&asked.uid).await;
     let pod = waiting(shared, asked).await?;
     match node_of(&pod) {
         Some(node) if node == asked.node => return Ok(()),
-        Some(node) => return Err(format!("{}: the pod is bound to {node}", Code::Conflict)),
+        Some(node) => {
+            return Err(Refusal::new(
+                Code::Conflict,
+                format!("the pod is bound to {node}"),
+            ));
+        }
         None => {}
     }
     if !shared.nodes.contains(&asked.node) {
@@ -95,7 +97,7 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<()
 /// The pod to bind. A pending pod that never had a run comes from the cache, which is safe because
 /// the API server refuses a stale Binding. Otherwise the cache may lag behind an earlier Binding,
 /// so the pod is read.
-async fn waiting(shared: &Shared, asked: &BindRequest) -> Result<Arc<Pod>, String> {
+async fn waiting(shared: &Shared, asked: &BindRequest) -> Result<Arc<Pod>, Refusal> {
     let run = shared.runs.run_of(&asked.uid);
     let is_first = run.is_ok_and(|(run, standing)| standing.is_none() && run.attempt == 1);
     let known = shared.pods.get(&asked.uid).filter(|pod| is_waiting(pod));
@@ -105,22 +107,22 @@ async fn waiting(shared: &Shared, asked: &BindRequest) -> Result<Arc<Pod>, Strin
     }
     let found = shared.pods_in(&asked.namespace).get_opt(&asked.name).await;
     found
-        .map_err(|error| format!("{}: cannot read the pod: {error}", Code::Busy))?
+        .map_err(|error| Refusal::new(Code::Busy, format!("cannot read the pod: {error}")))?
         .filter(|pod| pod.metadata.uid.as_deref() == Some(&asked.uid))
         .inspect(|pod| shared.pods.lock().note(pod))
         .map(Arc::new)
-        .ok_or_else(|| format!("{}: the pod was deleted", Code::NotFound))
+        .ok_or_else(|| Refusal::new(Code::NotFound, "the pod was deleted"))
 }
 
 /// Why a Binding failed.
 enum BindError {
-    Refused(String),
+    Refused(Refusal),
     /// The outcome is unknown.
-    Unknown(String),
+    Unknown(Refusal),
 }
 
 impl BindError {
-    fn why(self) -> String {
+    fn why(self) -> Refusal {
         let (Self::Refused(why) | Self::Unknown(why)) = self;
         why
     }
@@ -162,20 +164,17 @@ fn names_of(granted: &Resources) -> Option<String> {
 }
 
 /// Returns the pod's run on this node, committing a grant unless it already has one.
-///
-/// # Errors
-/// As [`bind`].
-pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, String> {
+pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, Refusal> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let _binding = demand::Binding::new(shared, uid, node);
     advertised::learn(shared, pod, node).await;
     let chosen = dra::chosen(shared, pod, node).await?;
-    let mut last = format!(
-        "{}: other tasks took the node's resources first",
-        Code::NamesTaken
+    let mut last = Refusal::new(
+        Code::NamesTaken,
+        "other tasks took the node's resources first",
     );
     for tried in 0..MAX_TRIES {
-        let (mut run, standing) = shared.runs.run_of(uid).map_err(|error| error.to_string())?;
+        let (mut run, standing) = shared.runs.run_of(uid)?;
         if let Some(info) = standing {
             let is_ending = info.phase == TaskPhase::Finishing || shared.runs.is_released(&run);
             if !is_ending {
@@ -212,10 +211,10 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
                     tokio::time::sleep(Duration::from_millis(200 << tried)).await;
                 }
             }
-            _ => return Err(format!("{}: {}", reason.code, reason.detail)),
+            _ => return Err(reason.into()),
         }
         if reason.is(Code::NotEnough) {
-            last = format!("{}: {}", reason.code, reason.detail);
+            last = reason.into();
         }
     }
     Err(last)
@@ -227,10 +226,10 @@ async fn begin(
     shared: &Arc<Shared>,
     pod: &Pod,
     (run, node, chosen): (&RunId, &str, &Chosen),
-) -> Result<(), String> {
+) -> Result<(), Refusal> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let facts = shared.nodes.facts(node);
-    let facts = facts.ok_or_else(|| format!("{}: the node is not known", Code::Busy))?;
+    let facts = facts.ok_or_else(|| Refusal::new(Code::Busy, "the node is not known"))?;
     let mut task = pod::task_of(pod, &facts).map_err(pod::refusal)?;
     if let Some(group) = &mut task.run.containers {
         group.handler = handler_of(shared, pod).await?;
@@ -239,31 +238,27 @@ async fn begin(
     let spot = shared
         .capacity
         .lock()
-        .take(run, node, &chosen.shape, &chosen.devices);
-    let spot = spot.map_err(|obstacle: Obstacle| obstacle.to_string())?;
+        .take(run, node, &chosen.shape, &chosen.devices)?;
     let mut launch = Launch::new(run.clone(), Arc::new(task.run));
     let class = pod.spec.as_ref().map(|spec| &spec.priority_class_name);
     if class.and_then(Option::as_deref) == Some(NODE_CRITICAL) {
         let (name, value) = (NODE_OVERHEAD.to_owned(), NODE_CRITICAL.to_owned());
         launch.labels.insert(name, value);
     }
-    let grant = Grant::new(shared.role_of(namespace)).map_err(|error| error.to_string())?;
-    let grant = grant.launch(spot, claim, launch);
+    let grant = Grant::new(shared.role_of(namespace))?.launch(spot, claim, launch);
     let leaves = shared.grants.begin(run);
     shared.runs.attempted(run);
     let (shared, run) = (Arc::clone(shared), run.clone());
     tokio::spawn(async move {
         sleep_until(leaves).await;
         let granted = match shared.session.grant(grant).await {
-            Ok(verdicts) => verdicts.into_iter().next().map_or_else(
-                || {
-                    Err(Reason::new(
-                        Code::Internal,
-                        "the master returned no verdict",
-                    ))
-                },
-                |verdict| verdict.outcome.map(drop),
-            ),
+            Ok(verdicts) => match verdicts.into_iter().next() {
+                Some(verdict) => verdict.outcome.map(drop),
+                None => Err(Reason::new(
+                    Code::Internal,
+                    "the master returned no verdict",
+                )),
+            },
             Err(error) => {
                 let code = error.code().unwrap_or(Code::Unknown);
                 Err(Reason::new(code, error.to_string()))
@@ -285,7 +280,7 @@ async fn begin(
 }
 
 /// The runtime handler of the pod's RuntimeClass; empty for the default.
-async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, String> {
+async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, Refusal> {
     let class = pod
         .spec
         .as_ref()
@@ -294,9 +289,10 @@ async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, String> {
         return Ok(String::new());
     };
     let classes: Api<RuntimeClass> = Api::all(shared.client.clone());
-    let class = classes.get_opt(name).await;
-    let class = class.map_err(|error| format!("{}: RuntimeClass {name}: {error}", Code::Busy))?;
-    let gone = || format!("{}: RuntimeClass {name} not found", Code::NotFound);
+    let unread =
+        |error: kube::Error| Refusal::new(Code::Busy, format!("RuntimeClass {name}: {error}"));
+    let gone = || Refusal::new(Code::NotFound, format!("RuntimeClass {name} not found"));
+    let class = classes.get_opt(name).await.map_err(unread)?;
     Ok(class.ok_or_else(gone)?.handler)
 }
 
@@ -304,7 +300,7 @@ async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, String> {
 ///
 /// # Errors
 /// No master answered in time.
-async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, String> {
+async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, Refusal> {
     let granting = shared.grants.in_flight(run);
     let Some(mut granting) = granting else {
         let gone = Reason::new(Code::AlreadyTerminal, "the run has ended");
@@ -313,9 +309,9 @@ async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, Str
     let known = tokio::time::timeout(VERDICT_TIMEOUT, granting.wait_for(Option::is_some)).await;
     match known {
         Ok(Ok(known)) => Ok(known.clone().unwrap_or(Ok(()))),
-        Ok(Err(_)) | Err(_) => Err(format!(
-            "{}: no master has confirmed the pod's grant yet",
-            Code::NoLeader
+        Ok(Err(_)) | Err(_) => Err(Refusal::new(
+            Code::NoLeader,
+            "no master has confirmed the pod's grant yet",
         )),
     }
 }
@@ -352,23 +348,17 @@ async fn post(shared: &Shared, asked: &BindRequest, annotations: Value) -> Resul
         .await;
     let Err(error) = posted else { return Ok(()) };
     // The response may have been lost, or the bind repeated: check the pod.
-    let pod = match pods.get_opt(&asked.name).await {
-        Ok(pod) => pod,
-        Err(silent) => {
-            let why = format!(
-                "{}: cannot check whether the pod is bound: {silent}",
-                Code::Busy
-            );
-            return Err(BindError::Unknown(why));
-        }
-    };
+    let pod = pods.get_opt(&asked.name).await.map_err(|error| {
+        let why = format!("cannot check whether the pod is bound: {error}");
+        BindError::Unknown(Refusal::new(Code::Busy, why))
+    })?;
     let is_same = |pod: &Pod| pod.metadata.uid.as_deref() == Some(&asked.uid);
     let is_bound = pod.filter(is_same);
     if is_bound.as_ref().and_then(node_of) == Some(&asked.node) {
         return Ok(());
     }
-    let why = format!("{}: the binding was refused: {error}", Code::Conflict);
-    // One that was not answered may still be carried out.
+    let why = Refusal::new(Code::Conflict, format!("the binding was refused: {error}"));
+    // A Binding without a definite answer may still take effect.
     let is_refused = matches!(&error, kube::Error::Api(answer) if answer.code < 500);
     Err(match is_refused {
         true => BindError::Refused(why),

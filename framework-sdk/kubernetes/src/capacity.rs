@@ -5,7 +5,6 @@
 //! as free for any pod, because a grant that names them acts as the accept.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::fmt;
 use std::hash::BuildHasher as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,9 +12,11 @@ use std::time::{Duration, Instant};
 use mete_sdk::model::container::RUNTIME;
 use mete_sdk::model::resources::Shortage;
 use mete_sdk::model::{AgentId, ClassPath, DeviceShare, Miss, OfferId, fit_on};
-use mete_sdk::{FreeAgent, FreeView, Offer, Resources, RunId, RunInfo, Shape, Spot};
+use mete_sdk::{Code, FreeAgent, FreeView, Offer, Resources, RunId, RunInfo, Shape, Spot};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
+
+use crate::error::Refusal;
 
 /// An older view says nothing about which agents are alive.
 const MAX_AGE: Duration = Duration::from_secs(30);
@@ -33,22 +34,29 @@ pub(crate) struct NodeCapacity {
 }
 
 /// Why a pod cannot be on a node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Obstacle {
-    /// No agent stands behind the node, or nothing may be started there.
+    /// The node has no agent, or its agent accepts no tasks.
+    #[error("AGENT_UNAVAILABLE: the node's agent is not accepting tasks")]
     Away,
-    /// Something is short.
+    /// The node lacks free resources.
+    #[error("{code}: {0}", code = .0.code())]
     Short(Miss),
     /// Devices that the scheduler has chosen are not free.
+    #[error("NAMES_TAKEN: {0}")]
     Taken(Shortage),
 }
 
-impl fmt::Display for Obstacle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Away => f.write_str("AGENT_UNAVAILABLE: the node's agent is not accepting tasks"),
-            Self::Short(miss) => write!(f, "{}: {miss}", miss.code()),
-            Self::Taken(shortage) => write!(f, "NAMES_TAKEN: {shortage}"),
+impl From<Obstacle> for Refusal {
+    fn from(obstacle: Obstacle) -> Self {
+        let code = match &obstacle {
+            Obstacle::Away => Code::AgentUnavailable,
+            Obstacle::Short(miss) => miss.code(),
+            Obstacle::Taken(_) => Code::NamesTaken,
+        };
+        Self {
+            code: Some(code),
+            message: obstacle.to_string(),
         }
     }
 }

@@ -1,6 +1,8 @@
-//! The framework's fatal errors.
+//! The framework's fatal errors, and the reasons for refusing a pod.
 
-use mete_sdk::Code;
+use std::fmt::Display;
+
+use mete_sdk::{Code, Reason};
 
 /// Why the framework has ended.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -25,6 +27,48 @@ impl Error {
             Self::Session(error) => error.code().unwrap_or(Code::Internal),
             Self::Credentials(_) => Code::File,
             Self::Listener(_) => Code::Internal,
+        }
+    }
+}
+
+/// Why a pod cannot be bound or admitted. The message starts with the reason code and is the same
+/// for the same cause, so that Kubernetes aggregates the pod's events.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct Refusal {
+    /// `None` for a local SDK error, or a code that this release does not know.
+    pub(crate) code: Option<Code>,
+    pub(crate) message: String,
+}
+
+impl Refusal {
+    pub(crate) fn new(code: Code, detail: impl Display) -> Self {
+        Self {
+            code: Some(code),
+            message: format!("{code}: {detail}"),
+        }
+    }
+
+    /// Whether no retry can succeed.
+    pub(crate) fn is_permanent(&self) -> bool {
+        matches!(self.code, Some(Code::Unsupported | Code::Invalid))
+    }
+}
+
+impl From<Reason> for Refusal {
+    fn from(reason: Reason) -> Self {
+        Self {
+            code: reason.known_code(),
+            message: format!("{}: {}", reason.code, reason.detail),
+        }
+    }
+}
+
+impl From<mete_sdk::Error> for Refusal {
+    fn from(error: mete_sdk::Error) -> Self {
+        Self {
+            code: None,
+            message: error.to_string(),
         }
     }
 }

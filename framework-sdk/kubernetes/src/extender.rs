@@ -13,12 +13,13 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use k8s_openapi::api::core::v1::Pod;
+use mete_sdk::Code;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
 use crate::bind::{BindRequest, bind};
 use crate::dra::own_shape;
-use crate::error::Error;
+use crate::error::{Error, Refusal};
 use crate::shared::Shared;
 use crate::{advertised, pod, why};
 
@@ -139,7 +140,7 @@ async fn filtered<'a>(shared: &Shared, asked: ExtenderArgs<'a, Arc<Pod>>) -> Fil
     if let Some(node) = names.iter().find(|name| shared.nodes.contains(name)) {
         advertised::learn(shared, &asked.pod, node).await;
     }
-    let shape = own_shape(shared, &asked.pod).map_err(|why| format!("INVALID: {why}"));
+    let shape = own_shape(shared, &asked.pod).map_err(|why| Refusal::new(Code::Invalid, why));
     let shape = shape.and_then(|shape| pod::unsupported(&asked.pod).map_or(Ok(shape), Err));
     let is_fresh = shared.capacity.is_fresh();
     let misfits = shape.map(|shape| shared.capacity.lock().misfits(&names, &shape));
@@ -149,7 +150,7 @@ async fn filtered<'a>(shared: &Shared, asked: ExtenderArgs<'a, Arc<Pod>>) -> Fil
             _ if !shared.nodes.contains(name) => None,
             Ok(None) => Some((&mut answer.failed_nodes, NO_LEADER.to_owned())),
             Ok(Some(obstacle)) => Some((&mut answer.failed_nodes, obstacle.to_string())),
-            Err(why) => Some((&mut answer.failed_and_unresolvable_nodes, why.clone())),
+            Err(why) => Some((&mut answer.failed_and_unresolvable_nodes, why.to_string())),
         };
         match obstacle {
             Some((failed, why)) => drop(failed.insert(name, why)),
@@ -184,7 +185,7 @@ async fn bound(State(shared): State<Arc<Shared>>, Json(asked): Json<Binding>) ->
     let bound = tokio::spawn(async move { bind(&shared, &asked).await });
     let error = match bound.await {
         Ok(Ok(())) => String::new(),
-        Ok(Err(why)) => why,
+        Ok(Err(why)) => why.message,
         Err(panic) => format!("INTERNAL: {panic}"),
     };
     Json(Bound { error })

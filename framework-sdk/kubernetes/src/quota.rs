@@ -12,7 +12,6 @@ use kube::api::{Patch, PatchParams};
 use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::admin::v1::{Role, RoleNumbers, WatchRolesRequest};
 use mete_sdk::Connection;
-use mete_sdk::client::{Dial as _, TcpDial};
 use mete_sdk::model::ClassPath;
 use serde_json::{Map, Value, json};
 
@@ -48,7 +47,7 @@ async fn follow(shared: &Shared) -> Result<(), String> {
     let Connection::Connected { address } = shared.session.connection().borrow().clone() else {
         return Ok(());
     };
-    let channel = TcpDial::default().dial(&address).await;
+    let channel = mete_client::connect(&address).await;
     let mut masters = AdminServiceClient::new(channel.map_err(|error| error.to_string())?);
     let stream = masters.watch_roles(WatchRolesRequest::default()).await;
     let mut stream = stream.map_err(|status| status.to_string())?.into_inner();

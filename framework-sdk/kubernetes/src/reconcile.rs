@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::DeleteParams;
-use mete_sdk::{RunId, RunInfo, TaskUpdate};
+use mete_sdk::{Code, RunId, RunInfo, TaskUpdate};
 use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::bind::{NAMESPACE, POD, commit, release, show_grant};
 use crate::capacity::node_of_run;
+use crate::error::Refusal;
 use crate::pod::fields::{ended_attempt, has_run, is_over, name_of, namespace_and_name, node_of};
 use crate::pod::{collide, host_ports};
 use crate::reboot;
@@ -23,7 +24,7 @@ use crate::resize::Resizer;
 use crate::shared::Shared;
 use crate::status_writer::{StatusWriter, write};
 use crate::supply::Supplier;
-use crate::util::delete_params;
+use crate::util::{delete_params, ignore_stale};
 use crate::work_queue::Backlog;
 
 /// Interval between scans for orphaned runs and for supplies that need a refresh.
@@ -170,9 +171,7 @@ impl Reconciler {
             return self.admit(pod, node).await;
         }
         // The watch may be behind what was written of its end a moment ago.
-        let (namespace, name) = namespace_and_name(pod);
-        let found = shared.pods_in(namespace).get_opt(name).await;
-        let found = found.map_err(|error| error.to_string())?;
+        let found = fetch(shared, namespace_and_name(pod)).await?;
         if found.is_none_or(|found| is_over(&found)) {
             return Ok(());
         }
@@ -232,19 +231,28 @@ impl Reconciler {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let _one_at_a_time = shared.grants.lock(uid).await;
         let granted = match taken_port(shared, pod) {
-            Some(port) => Err(format!("CONFLICT: another pod uses port {port} on {node}")),
+            Some(port) => {
+                let why = format!("another pod uses port {port} on {node}");
+                Err(Refusal::new(Code::Conflict, why))
+            }
             None => commit(shared, pod, node).await.map(drop),
         };
-        let Err(why) = granted else {
+        let Err(refusal) = granted else {
             self.refused.lock().remove(uid);
             return Ok(());
         };
-        let code = why.split(':').next().unwrap_or_default();
-        let is_final = is_for_good(&why);
-        // Of many pods that are put on nodes at once, the claim may not have counted all yet.
+        let is_final = refusal.is_permanent();
+        let Refusal { code, message: why } = refusal;
+        // When many pods are bound at once, the claim may not count all of them yet.
         let is_temporary = matches!(
             code,
-            "BUSY" | "NO_LEADER" | "AGENT_UNAVAILABLE" | "UNKNOWN" | "NOT_OFFERED"
+            Some(
+                Code::Busy
+                    | Code::NoLeader
+                    | Code::AgentUnavailable
+                    | Code::Unknown
+                    | Code::NotOffered
+            )
         );
         // The view may not yet show resources that were just freed or are offered to others.
         let is_early = || !shared.capacity.is_fresh() || self.refused_for(uid) < ADMISSION_TIMEOUT;
@@ -258,10 +266,10 @@ impl Reconciler {
             "cannot admit a pod that was bound without the extender"
         );
         let reason = match code {
-            "CPU_SHORT" | "CORES_SHORT" => "OutOfcpu",
-            "MEMORY_SHORT" => "OutOfmemory",
-            "DISK_SHORT" => "OutOfephemeral-storage",
-            "CONFLICT" => "NodePorts",
+            Some(Code::CpuShort | Code::CoresShort) => "OutOfcpu",
+            Some(Code::MemoryShort) => "OutOfmemory",
+            Some(Code::DiskShort) => "OutOfephemeral-storage",
+            Some(Code::Conflict) => "NodePorts",
             _ => "UnexpectedAdmissionError",
         };
         let status = json!({ "phase": "Failed", "reason": reason, "message": why });
@@ -308,9 +316,7 @@ async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), 
         return Ok(());
     }
     if update.is_terminal() {
-        let (namespace, name) = namespace_and_name(pod);
-        let found = shared.pods_in(namespace).get_opt(name).await;
-        let found = found.map_err(|error| error.to_string())?;
+        let found = fetch(shared, namespace_and_name(pod)).await?;
         let found = found.filter(|found| found.metadata.uid == pod.metadata.uid);
         if let Some(found) = found.filter(is_here) {
             shared.pods.lock().note(&found);
@@ -321,13 +327,18 @@ async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), 
     Ok(())
 }
 
+/// Reads a pod from the API server, bypassing the cache.
+async fn fetch(shared: &Shared, (namespace, name): (&str, &str)) -> Result<Option<Pod>, String> {
+    let found = shared.pods_in(namespace).get_opt(name).await;
+    found.map_err(|error| error.to_string())
+}
+
 /// Asks the API server whether a run's pod exists. A stale cache must never kill a run.
 async fn is_there(shared: &Shared, info: &RunInfo) -> Result<bool, String> {
     let Some((namespace, name)) = info.labels.get(NAMESPACE).zip(info.labels.get(POD)) else {
         return Ok(false);
     };
-    let found = shared.pods_in(namespace).get_opt(name).await;
-    let found = found.map_err(|error| error.to_string())?;
+    let found = fetch(shared, (namespace, name)).await?;
     let pod = found.filter(|pod| pod.metadata.uid.as_deref() == Some(info.run.task.as_str()));
     if let Some(pod) = &pod {
         shared.pods.lock().note(pod);
@@ -342,10 +353,8 @@ async fn remove(shared: &Shared, pod: &Pod) -> Result<(), String> {
         grace_period_seconds: Some(0),
         ..delete_params(pod.metadata.uid.clone())
     };
-    match shared.pods_in(namespace).delete(name, &params).await {
-        Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(()),
-        deleted => deleted.map(drop).map_err(|error| error.to_string()),
-    }
+    let deleted = shared.pods_in(namespace).delete(name, &params).await;
+    ignore_stale(deleted).map_err(|error| error.to_string())
 }
 
 /// Grants a pod a new run after a reboot. It waits indefinitely, since devices return only with
@@ -356,17 +365,13 @@ async fn readmit(shared: &Arc<Shared>, pod: &Pod, node: &str, ended: &RunId) -> 
     let Err(why) = commit(shared, &reboot::as_it_ran(pod), node).await else {
         return Ok(());
     };
-    if is_for_good(&why) {
-        let status = json!({ "phase": "Failed", "reason": "NODE_REBOOTED", "message": why });
+    if why.is_permanent() {
+        let status =
+            json!({ "phase": "Failed", "reason": "NODE_REBOOTED", "message": why.message });
         return write(shared, pod, status).await;
     }
-    shared.publish_event(pod, ("AwaitingResources", &why), true);
-    Err(why)
-}
-
-/// Whether a refusal is permanent.
-fn is_for_good(why: &str) -> bool {
-    matches!(why.split(':').next(), Some("UNSUPPORTED" | "INVALID"))
+    shared.publish_event(pod, ("AwaitingResources", &why.message), true);
+    Err(why.message)
 }
 
 /// A host port of the pod that a running or older pod on its node also uses.

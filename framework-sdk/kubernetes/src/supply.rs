@@ -145,7 +145,9 @@ impl Supplier {
         supplies.claims = match claims {
             // They are the same for a whole run.
             Some(claims) => claims,
-            None => Box::pin(dra::for_drivers(shared, pod)).await?,
+            None => Box::pin(dra::for_drivers(shared, pod))
+                .await
+                .map_err(|why| why.message)?,
         };
         let is_known = self
             .sent

@@ -31,3 +31,11 @@ pub(crate) fn delete_params(uid: Option<String>) -> DeleteParams {
         ..DeleteParams::default()
     }
 }
+
+/// Ignores 404 and 409: the object is gone or has changed, and its watch will report that.
+pub(crate) fn ignore_stale<T>(written: kube::Result<T>) -> kube::Result<()> {
+    match written {
+        Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(()),
+        written => written.map(drop),
+    }
+}

@@ -24,7 +24,7 @@ use crate::pod::{NodeFacts, shape_of, task_of};
 use crate::shared::Shared;
 
 /// The label of a framework that serves this endpoint.
-pub const SERVES: (&str, &str) = ("serves", "pods");
+pub const SERVES: (&str, &str) = (mete_client::admin::SERVES_LABEL, "pods");
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -15,6 +15,7 @@ use mete_sdk::{Code, Shape};
 
 use super::slices::device_name;
 use super::{CLASS, DRIVER, results, users};
+use crate::error::Refusal;
 use crate::pod::fields::namespace_and_name;
 use crate::pod::{Obstacle, resource_of, shape_of};
 use crate::shared::Shared;
@@ -230,8 +231,9 @@ fn add(wants: impl IntoIterator<Item = (ClassPath, i64)>, shape: &mut Shape) {
 
 /// Reads a pod's claims from the API server, since the scheduler has only just written them. Each
 /// must be reserved for the pod.
-async fn read(shared: &Shared, pod: &Pod) -> Result<Vec<(ResourceClaim, Vec<ClaimUse>)>, String> {
-    let waits = |name: &str, why: &str| format!("{}: ResourceClaim {name} {why}", Code::Busy);
+async fn read(shared: &Shared, pod: &Pod) -> Result<Vec<(ResourceClaim, Vec<ClaimUse>)>, Refusal> {
+    let waits =
+        |name: &str, why: &str| Refusal::new(Code::Busy, format!("ResourceClaim {name} {why}"));
     let mut uses: BTreeMap<String, Vec<ClaimUse>> = BTreeMap::new();
     for one in named(pod) {
         let name = one
@@ -253,13 +255,14 @@ async fn read(shared: &Shared, pod: &Pod) -> Result<Vec<(ResourceClaim, Vec<Clai
     Ok(all)
 }
 
-async fn read_or_say(
+/// As [`read`], and publishes a failure as an event.
+async fn read_or_warn(
     shared: &Shared,
     pod: &Pod,
-) -> Result<Vec<(ResourceClaim, Vec<ClaimUse>)>, String> {
-    let say =
-        |why: &String| shared.publish_event(pod, ("FailedPrepareDynamicResources", why), true);
-    read(shared, pod).await.inspect_err(say)
+) -> Result<Vec<(ResourceClaim, Vec<ClaimUse>)>, Refusal> {
+    read(shared, pod).await.inspect_err(|why| {
+        shared.publish_event(pod, ("FailedPrepareDynamicResources", &why.message), true);
+    })
 }
 
 /// What a pod is to be granted on a node.
@@ -274,36 +277,30 @@ pub(crate) struct Chosen {
 }
 
 /// Reads the scheduler's allocation.
-///
-/// # Errors
-/// A message that starts with a reason code.
-pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Chosen, String> {
-    let shape = own_shape(shared, pod).map_err(|error| format!("{}: {error}", Code::Invalid))?;
+pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Chosen, Refusal> {
+    let shape = own_shape(shared, pod).map_err(|error| Refusal::new(Code::Invalid, error))?;
     let (mut devices, mut demand) = (Vec::new(), shape.clone());
-    let claims = read_or_say(shared, pod).await?;
+    let claims = read_or_warn(shared, pod).await?;
     if !is_made(pod) && !bridged(shared, pod).is_empty() {
         let why = "only the scheduler can allocate a DeviceClass's extended resources";
-        return Err(format!("{}: {why}", Code::Unsupported));
+        return Err(Refusal::new(Code::Unsupported, why));
     }
     for (claim, _) in claims {
-        let no =
-            |code: Code, why: &str| format!("{code}: ResourceClaim {}: {why}", claim.name_any());
+        let name = claim.name_any();
+        let refuse = |code, why: String| Refusal::new(code, format!("ResourceClaim {name}: {why}"));
         for result in results(&claim).filter(|result| result.driver == DRIVER) {
             if result.admin_access == Some(true) {
                 let why = format!("driver {DRIVER} does not support adminAccess");
-                return Err(no(Code::Unsupported, &why));
+                return Err(refuse(Code::Unsupported, why));
             }
             if !shared.capacity.lock().nodes().contains_key(node) {
-                return Err(crate::capacity::Obstacle::Away.to_string());
+                return Err(crate::capacity::Obstacle::Away.into());
             }
             let device = device_of(shared, result).filter(|_| result.pool == node);
-            let gone = || {
-                no(
-                    Code::DeviceGone,
-                    &format!("{node} has no device {}", result.device),
-                )
+            let Some(Device { id, class, .. }) = device else {
+                let why = format!("{node} has no device {}", result.device);
+                return Err(refuse(Code::DeviceGone, why));
             };
-            let Device { id, class, .. } = device.ok_or_else(gone)?;
             let milli = WHOLE;
             devices.push(DeviceShare { id, class, milli });
         }
@@ -322,9 +319,9 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
 ///
 /// # Errors
 /// A claim cannot be read, or is not the pod's.
-pub(crate) async fn for_drivers(shared: &Shared, pod: &Pod) -> Result<Vec<DriverClaim>, String> {
+pub(crate) async fn for_drivers(shared: &Shared, pod: &Pod) -> Result<Vec<DriverClaim>, Refusal> {
     let mut all = Vec::new();
-    for (claim, uses) in read_or_say(shared, pod).await? {
+    for (claim, uses) in read_or_warn(shared, pod).await? {
         let mut devices: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for result in results(&claim).filter(|result| result.driver != DRIVER) {
             let name = format!("{}/{}", result.pool, result.device);

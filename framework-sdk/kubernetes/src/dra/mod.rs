@@ -25,6 +25,7 @@ pub(crate) use self::claims::{Chosen, chosen, demand_of, for_drivers, has_claims
 pub(crate) use self::health::show;
 use crate::reflect::follow;
 use crate::shared::{DraStores, Shared};
+use crate::util::ignore_stale;
 
 /// The driver of the devices of agents.
 const DRIVER: &str = "devices.mete";
@@ -97,14 +98,6 @@ async fn clear_unused_allocations(shared: &Shared, known: &DraStores) -> kube::R
         outcome = outcome.and(ignore_stale(written));
     }
     outcome
-}
-
-/// Ignores 404 and 409: the watch will deliver the newer state.
-fn ignore_stale<T>(written: kube::Result<T>) -> kube::Result<()> {
-    match written {
-        Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(()),
-        written => written.map(drop),
-    }
 }
 
 /// The devices that the scheduler has chosen for a claim.

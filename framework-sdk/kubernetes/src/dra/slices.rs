@@ -18,9 +18,10 @@ use mete_sdk::model::device::WHOLE;
 use mete_sdk::model::{ClassPath, Device, DeviceId};
 use serde_json::{Map, Value, json};
 
-use super::{CLASS, DRIVER, ignore_stale, requeue_users, results, users};
+use super::{CLASS, DRIVER, requeue_users, results, users};
 use crate::capacity::NodeCapacity;
 use crate::shared::{DraStores, Shared};
+use crate::util::ignore_stale;
 use crate::util::{MANAGER, hash};
 
 /// The API server's limits on a slice and on a device's attributes.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use k8s_openapi::api::core::v1::{
     ConfigMap, Container, DownwardAPIVolumeFile, KeyToPath, Pod, PodSpec, Secret, Volume,
     VolumeProjection,
@@ -427,7 +428,8 @@ fn logins(secret: &Secret) -> Vec<RegistryLogin> {
 }
 
 fn read_login(registry: &str, login: Login) -> RegistryLogin {
-    let decoded = base64(&login.auth);
+    let decoded = BASE64_STANDARD.decode(&login.auth).ok();
+    let decoded = decoded.and_then(|bytes| String::from_utf8(bytes).ok());
     let pair = decoded.as_deref().and_then(|text| text.split_once(':'));
     let (username, password) = match pair {
         Some((username, password)) if login.username.is_empty() => {
@@ -454,11 +456,4 @@ fn read_login(registry: &str, login: Login) -> RegistryLogin {
         password,
         identity_token: login.identitytoken,
     }
-}
-
-/// Text in base64, by the reader that Kubernetes' own bytes have.
-fn base64(text: &str) -> Option<String> {
-    let json = serde_json::Value::String(text.to_owned());
-    let bytes: k8s_openapi::ByteString = serde_json::from_value(json).ok()?;
-    String::from_utf8(bytes.0).ok()
 }

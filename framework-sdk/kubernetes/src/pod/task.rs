@@ -12,6 +12,7 @@ use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu, Span};
 use super::pinning::own_cores;
 use super::resources::{Of, Qos, devices_of, is_sidecar, of_container, of_pod, pages_of, qos_of};
 use super::{NodeFacts, Obstacle, network, probes, security, volumes};
+use crate::error::Refusal;
 
 /// The time that Kubernetes gives a pod to stop, where it does not say.
 const DEFAULT_GRACE_SECONDS: u64 = 30;
@@ -60,15 +61,15 @@ pub fn task_of(pod: &Pod, node: &NodeFacts) -> Result<TaskSpec, Vec<Obstacle>> {
     Ok(task)
 }
 
-/// Why no node of ours can run a pod, beginning with a code; `None` = one with room could.
-pub(crate) fn unsupported(pod: &Pod) -> Option<String> {
+/// Why none of our nodes can run a pod; `None` if one with room could.
+pub(crate) fn unsupported(pod: &Pod) -> Option<Refusal> {
     task_of(pod, &NodeFacts::default()).err().map(refusal)
 }
 
-/// Joins obstacles into one message that starts with a reason code.
-pub(crate) fn refusal(obstacles: Obstacles) -> String {
+/// Joins obstacles into one refusal.
+pub(crate) fn refusal(obstacles: Obstacles) -> Refusal {
     let all: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
-    format!("{}: {}", mete_sdk::Code::Unsupported, all.join("; "))
+    Refusal::new(mete_sdk::Code::Unsupported, all.join("; "))
 }
 
 /// The unsupported pod-level fields.
