@@ -28,6 +28,7 @@ mod mpi;
 mod operations;
 mod quota_scenarios;
 mod quota_settings;
+mod reference;
 mod rolling_update;
 mod scripts;
 mod settings;

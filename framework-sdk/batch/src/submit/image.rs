@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use mete_proto::types::v1::{Container, ContainerGroup, GroupNetwork, Mount, PullImage, Restart};
 use mete_sdk::model::Bytes;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::values;
@@ -12,25 +13,39 @@ use super::values;
 const MAIN_CONTAINER: &str = "main";
 
 /// An init container (`[[run.init]]`) or sidecar (`[[run.beside]]`) in a job file.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct ExtraContainer {
+    /// Name for `mete logs --container`; by default `init-N` or `beside-N`, counted from 1
     name: Option<String>,
+    /// Container image
     image: String,
+    /// When to pull the image; by default only if the node does not have it
     pull: Pull,
+    /// Replaces the image's entry point
     entrypoint: Vec<String>,
+    /// Arguments that are appended to the entry point
     command: Vec<String>,
+    /// Environment variables
     env: BTreeMap<String, String>,
+    /// Working directory; by default the image's
     chdir: String,
+    /// User to run as; by default the image's
     user: String,
+    /// Memory, out of the element's memory, such as `64MiB`
+    #[schemars(with = "String")]
     memory: Option<Size>,
+    /// Exclusive CPUs, out of the element's exclusive CPUs
     cores: u32,
+    /// Directories of the node to mount in the container, such as `/data` or `/srv/out:/out:ro`
+    #[schemars(with = "Vec<String>")]
     mounts: Vec<MountText>,
+    /// When to restart a sidecar that exits; by default never
     restart: RestartWhen,
 }
 
 /// When an image is pulled.
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Pull {
     /// When the node does not have it.
@@ -42,7 +57,7 @@ pub(super) enum Pull {
     Never,
 }
 
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 enum RestartWhen {
     #[default]
@@ -52,7 +67,7 @@ enum RestartWhen {
 }
 
 /// The network of all containers.
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Network {
     /// The node's.

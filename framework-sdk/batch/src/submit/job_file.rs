@@ -1,6 +1,9 @@
 //! Parses TOML job files into a `JobSpec`. Unknown and unsupported keys are rejected with their
 //! name and line number.
+//!
+//! The doc comments on the keys are the text of `docs/reference/job-files.md`.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::path::Path;
@@ -9,8 +12,9 @@ use mete_proto::batch::v1::JobSpec;
 use mete_proto::convert::write_band;
 use mete_proto::types::v1::{Layout, Shape};
 use mete_sdk::model::{Align, Bytes, Code, Level, MilliCpu, Span};
+use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Deserialize;
-use toml::Spanned;
 
 use super::image::{ContainerSettings, ExtraContainer, MountText, Network, Pull};
 use super::rules::{self, Ends, Files, Places, When};
@@ -20,72 +24,125 @@ use super::{Outcome, SubmitError, Submitter, job, script, text_file};
 /// The only supported schema version.
 const SCHEMA: &str = "mete.job/v1";
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 struct File {
+    /// Version of the format; only `mete.job/v1` exists
     schema: Option<Spanned<String>>,
+    /// Name of the job; by default the name of the command
     name: Option<String>,
+    /// Role to charge the resources to
     role: Option<String>,
+    /// What the job runs
     run: Run,
+    /// How many elements the job has, and the resources of each
     task: Task,
+    /// Limits of each element
     limits: Limits,
+    #[schemars(skip)]
     logs: Logs,
+    /// When the job starts
     when: When,
+    /// How the job ends, and when it is retried
     ends: Ends,
+    /// Output files
     files: Files,
+    /// Where the job may run
     places: Places,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 struct Run {
+    /// The command and its arguments; with a script or an image, the arguments for the script or
+    /// entry point
     command: Vec<String>,
+    /// A script to run; its path is relative to the job file
     script: Option<Spanned<String>>,
+    /// Environment variables
     env: BTreeMap<String, String>,
+    /// Absolute working directory; by default the submitter's, or the image's in a container
     chdir: Option<String>,
+    /// Run in a container of this image
     image: String,
+    /// When to pull the image; by default only if the node does not have it
     pull: Pull,
+    /// Replaces the image's entry point
     entrypoint: Vec<String>,
+    /// Directories of the node to mount in the container, such as `/data` or `/srv/out:/out:ro`
+    #[schemars(with = "Vec<String>")]
     mounts: Vec<MountText>,
+    /// Whether the containers use the node's network (the default) or get their own address
     network: Network,
+    /// Init containers, which run in order before the main container and must exit with 0
     init: Vec<ExtraContainer>,
+    /// Sidecars, which end with the main container
     beside: Vec<ExtraContainer>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 struct Task {
+    /// Number of elements; 4 is the same as `array = "0-3"`
     count: Option<Spanned<u32>>,
+    /// Start the elements together or not at all
     gang: Option<Spanned<bool>>,
+    /// Run the command only on rank 0 of the gang and let it start the other ranks, as mpirun does
     launcher: Option<Spanned<bool>>,
+    /// Minimum number of elements to start the gang; by default all
     min: Option<Spanned<u32>>,
+    /// Indices of the elements: `0-99`, `0-99:2` or `1,3,7`
     array: Option<Spanned<String>>,
+    /// Maximum number of elements that run at a time
     throttle: Option<Spanned<u32>>,
+    /// Run the elements one after another in at most this many long-lived executors
     reuse: Option<NonZeroU32>,
+    /// CPUs, such as 2, 0.5 or `500m`; by default 0.5
     cpus: Option<Spanned<Amount>>,
+    /// Make the CPUs exclusive, as `--cores` does; `cpus` must be a whole number
     pinned: Option<Spanned<bool>>,
+    /// Allocate exclusive CPUs as whole physical cores
     whole_cores: bool,
+    /// Keep cores, memory, huge pages and devices within one `core`, `cache`, `numa` or `socket`; a
+    /// trailing `?` makes this a preference
     align: Option<Spanned<String>>,
+    /// Spread exclusive CPUs evenly over this level: `core`, `cache`, `numa` or `socket`
     spread_cores: Option<Spanned<String>>,
+    /// Huge pages by size, such as `{ 2MiB = 512 }`
     pages: BTreeMap<String, Spanned<u64>>,
+    /// Memory, such as `2GiB`
     memory: Option<Spanned<Amount>>,
+    /// Disk space
     disk: Option<Spanned<Amount>>,
+    /// GPUs, such as 1, 0.5 or `{ count = 2, model = "a100" }`. In the table, `same_numa = true`
+    /// means `align = "numa"`
     gpus: Option<Spanned<Gpus>>,
+    /// Devices by class, such as `{ fpga = 1 }`
     devices: BTreeMap<String, Spanned<Amount>>,
+    /// Licences from the cluster's pool, such as `{ matlab = 1 }`
     licences: BTreeMap<String, Spanned<Amount>>,
+    /// Priority within the role; higher starts first
     priority: Option<i32>,
+    /// Priority across roles: `spill`, `batch` (the default), `production` or `system`
     band: Option<Spanned<String>>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 struct Limits {
+    /// Time limit, such as `1h30m`
     time: Option<Spanned<String>>,
+    /// Accept a time limit as short as this if the job can then start earlier
     time_min: Option<Spanned<String>>,
+    /// Number of retries after the command fails
     retries: Option<u32>,
+    /// Hard limit on shared CPU, as `--cpu-limit`
     cpus: Option<Spanned<Amount>>,
+    /// Maximum number of processes and threads
     pids: Option<NonZeroU32>,
+    #[schemars(skip)]
     stop_time: Option<Spanned<String>>,
+    #[schemars(skip)]
     no_reclaim: Option<Spanned<bool>>,
 }
 
@@ -95,8 +152,33 @@ struct Logs {
     keep: Option<Spanned<String>>,
 }
 
-/// A whole number, a decimal one, or a text with a unit.
+/// A value and its position in the file. It wraps toml's type to give it a JSON Schema.
 #[derive(Debug, Deserialize)]
+#[serde(transparent)]
+struct Spanned<T>(toml::Spanned<T>);
+
+impl<T> Spanned<T> {
+    fn get_ref(&self) -> &T {
+        self.0.get_ref()
+    }
+
+    fn span(&self) -> std::ops::Range<usize> {
+        self.0.span()
+    }
+}
+
+impl<T: JsonSchema> JsonSchema for Spanned<T> {
+    fn schema_name() -> Cow<'static, str> {
+        T::schema_name()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        T::json_schema(generator)
+    }
+}
+
+/// A whole number, a decimal one, or a text with a unit.
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(untagged)]
 enum Amount {
     Whole(u64),
@@ -115,19 +197,26 @@ impl Amount {
     }
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(untagged)]
 enum Gpus {
     Amount(Amount),
     Table(GpuTable),
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct GpuTable {
     count: Amount,
     model: Option<String>,
     same_numa: Option<bool>,
+}
+
+/// The JSON Schema of a job file's supported keys, without references.
+#[must_use]
+pub fn schema() -> Schema {
+    let settings = SchemaSettings::default().with(|settings| settings.inline_subschemas = true);
+    settings.into_generator().into_root_schema_for::<File>()
 }
 
 /// Reads a job file or a script.

@@ -6,13 +6,14 @@ use mete_proto::batch::v1 as wire;
 use mete_proto::batch::v1::{Conditions, JobSpec, OutputFiles, Warning};
 use mete_proto::types::v1::Constraints;
 use mete_sdk::model::{Span, signal};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::moments::Moment;
 use super::values;
 
 /// When a job runs.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 #[command(next_help_heading = "Scheduling")]
 pub struct When {
@@ -22,6 +23,7 @@ pub struct When {
     pub dependency: Option<String>,
     /// Wait for a job: JOB or JOB:ok, JOB:notok, JOB:any, JOB:begun, JOB:each; may be repeated
     #[arg(long, value_name = "JOB[:HOW]", value_parser = values::after)]
+    #[schemars(with = "Vec<String>")]
     pub after: Vec<After>,
     /// Keep the job pending instead of cancelling it if a dependency can never be met
     #[arg(long)]
@@ -31,19 +33,22 @@ pub struct When {
     pub hold: bool,
     /// Do not start before this time: now+2h, 16:00 or 2026-07-01T08:00
     #[arg(long, value_name = "WHEN")]
+    #[schemars(with = "String")]
     pub begin: Option<Moment>,
     /// Cancel the job if it cannot finish by this time
     #[arg(long, value_name = "WHEN")]
+    #[schemars(with = "String")]
     pub deadline: Option<Moment>,
 }
 
 /// How a job ends and when it is retried.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 #[command(next_help_heading = "Termination and retries")]
 pub struct Ends {
     /// Signal the command this long before its time limit or eviction, such as USR1@60s
     #[arg(long, value_name = "SIGNAL@SPAN")]
+    #[schemars(with = "String")]
     pub signal: Option<SignalAhead>,
     /// Retry only these failures: exit codes, signals such as SIGKILL, or reasons such as
     /// OUT_OF_MEMORY and TIME_LIMIT
@@ -61,7 +66,7 @@ pub struct Ends {
 }
 
 /// Where output goes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 #[command(next_help_heading = "Output")]
 pub struct Files {
@@ -78,7 +83,7 @@ pub struct Files {
 }
 
 /// Where a job may run.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 #[command(next_help_heading = "Placement")]
 pub struct Places {
