@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use mete_common::fs;
 use mete_model::Code;
 use serde::{Deserialize, Serialize};
 
@@ -76,10 +77,8 @@ impl ClientConfig {
         let text = toml::to_string(self)
             .map_err(|error| CliError::new(Code::Internal, format!("writing TOML: {error}")))?;
         let folder = path.parent().unwrap_or(Path::new("."));
-        let fresh = path.with_extension("toml.new");
         std::fs::create_dir_all(folder)
-            .and_then(|()| std::fs::write(&fresh, text))
-            .and_then(|()| std::fs::rename(&fresh, path))
+            .and_then(|()| fs::replace(path, text.as_bytes(), 0o666, fs::Sync::No))
             .map_err(|error| CliError::file("write", path, &error))
     }
 }

@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use mete_model::Code;
+use tempfile::{NamedTempFile, TempPath};
 
 use crate::error::{CliError, Outcome};
 
@@ -80,18 +81,16 @@ impl Target {
         // The contents are sensitive: use mode 0600, and never write through an existing link or
         // file.
         drop(std::fs::remove_file(&unfinished));
-        let file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&unfinished)
-            .map_err(|error| CliError::file("write", &unfinished, &error))?;
-        Ok(Output::File(Unfinished {
-            file,
-            path: unfinished,
-            target: self,
-            done: false,
-        }))
+        let create = || {
+            let file = OpenOptions::new()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(&unfinished)?;
+            TempPath::try_from_path(&unfinished).map(|path| NamedTempFile::from_parts(file, path))
+        };
+        let file = create().map_err(|error| CliError::file("write", &unfinished, &error))?;
+        Ok(Output::File(file, self))
     }
 }
 
@@ -100,17 +99,8 @@ impl Target {
 pub enum Output<'a> {
     /// Written directly.
     Stdout,
-    /// Written under a temporary name.
-    File(Unfinished<'a>),
-}
-
-/// A temporary file that is deleted on drop unless it was finished.
-#[derive(Debug)]
-pub struct Unfinished<'a> {
-    file: File,
-    path: PathBuf,
-    target: &'a Target,
-    done: bool,
+    /// Written to a temporary file, which is deleted on drop.
+    File(NamedTempFile, &'a Target),
 }
 
 impl Output<'_> {
@@ -121,7 +111,7 @@ impl Output<'_> {
     pub fn write(&mut self, bytes: &[u8]) -> Outcome {
         let (result, path) = match self {
             Self::Stdout => (std::io::stdout().write_all(bytes), Path::new("stdout")),
-            Self::File(file) => (file.file.write_all(bytes), &*file.path),
+            Self::File(file, _) => (file.as_file().write_all(bytes), file.path()),
         };
         result.map_err(|error| CliError::file("write", path, &error))
     }
@@ -131,40 +121,29 @@ impl Output<'_> {
     /// # Errors
     /// `FILE`; `ALREADY_EXISTS` if the target appeared in the meantime.
     pub fn finish(self) -> Outcome {
-        let mut file = match self {
-            Self::Stdout => {
-                let flushed = std::io::stdout().flush();
-                return flushed
-                    .map_err(|error| CliError::file("write", Path::new("stdout"), &error));
-            }
-            Self::File(file) => file,
+        let Self::File(
+            file,
+            target @ Target {
+                path: Some(path), ..
+            },
+        ) = self
+        else {
+            let flushed = std::io::stdout().flush();
+            return flushed.map_err(|error| CliError::file("write", Path::new("stdout"), &error));
         };
-        let failed = |path: &Path| {
-            let path = path.to_owned();
-            move |error: std::io::Error| CliError::file("complete", &path, &error)
-        };
-        file.file.sync_all().map_err(failed(&file.path))?;
-        file.target.check()?;
-        let Some(path) = &file.target.path else {
-            return Ok(());
-        };
-        std::fs::rename(&file.path, path).map_err(failed(path))?;
-        file.done = true;
+        let failed = |path: &Path, error: std::io::Error| CliError::file("complete", path, &error);
+        file.as_file()
+            .sync_all()
+            .map_err(|error| failed(file.path(), error))?;
+        target.check()?;
+        file.persist(path)
+            .map_err(|error| failed(path, error.error))?;
         let parent = path
             .parent()
             .filter(|parent| !parent.as_os_str().is_empty());
         let parent = parent.unwrap_or(Path::new("."));
         let synced = File::open(parent).and_then(|directory| directory.sync_all());
-        synced.map_err(failed(parent))
-    }
-}
-
-impl Drop for Unfinished<'_> {
-    fn drop(&mut self) {
-        if !self.done {
-            // If this fails, the name still marks the file as unfinished.
-            drop(std::fs::remove_file(&self.path));
-        }
+        synced.map_err(|error| failed(parent, error))
     }
 }
 
