@@ -61,7 +61,7 @@ struct Waiting {
     reason: String,
     claims: u32,
     tasks: u64,
-    /// One of them, as `mete why claim` takes it.
+    /// One of the claims, named as for `mete why claim`.
     example: String,
     detail: String,
 }
@@ -79,7 +79,7 @@ pub async fn run(client: &Client, flags: &Top) -> Outcome {
         return screen::run(client, pause).await;
     }
     loop {
-        let frame = look(client).await?;
+        let frame = fetch(client).await?;
         print(client, &frame)?;
         if client.globals.watch.is_none() || crate::output::reader_is_gone() {
             return Ok(());
@@ -89,7 +89,7 @@ pub async fn run(client: &Client, flags: &Top) -> Outcome {
 }
 
 /// Fetches a frame from the leader in at most four single-page calls.
-async fn look(client: &Client) -> Outcome<Frame> {
+async fn fetch(client: &Client) -> Outcome<Frame> {
     let call =
         |channel| async move { admin(channel).get_status(GetStatusRequest::default()).await };
     let status = client.cluster.read(call).await?;

@@ -14,10 +14,10 @@ const STRIP: usize = 60;
 /// Cells of a role's bar, without its end.
 const BAR: usize = 28;
 
-/// From nothing granted to everything.
+/// A node's cell, from free to fully granted.
 const SHADES: [char; 6] = ['.', ':', '-', '=', '+', '#'];
 
-/// The parts of the view.
+/// The panes of the view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Pane {
     /// The roles.
@@ -25,7 +25,7 @@ pub(super) enum Pane {
     Roles,
     /// One cell for each node, and the nodes below.
     Nodes,
-    /// What waits, by reason.
+    /// Waiting claims, grouped by reason.
     Waiting,
 }
 
@@ -37,6 +37,16 @@ pub(super) type Subject = (&'static str, String);
 pub(super) struct Line {
     pub(super) text: String,
     pub(super) subject: Option<Subject>,
+}
+
+impl From<String> for Line {
+    /// A line that cannot be selected.
+    fn from(text: String) -> Self {
+        Self {
+            text,
+            subject: None,
+        }
+    }
 }
 
 /// Renders all panes, for non-interactive output.
@@ -116,7 +126,7 @@ pub(super) fn head(status: &GetStatusResponse) -> Vec<String> {
 }
 
 /// The role's figures for its dominant resource, and the cluster's capacity of it.
-fn scarcest<'a>(role: &'a Role, total: &types::Resources) -> Option<(&'a RoleNumbers, u64)> {
+fn dominant<'a>(role: &'a Role, total: &types::Resources) -> Option<(&'a RoleNumbers, u64)> {
     let devices = display::by_class(total);
     let all = |kind: &str| match kind {
         "cpu" => total.cpu_milli,
@@ -141,25 +151,22 @@ fn scarcest<'a>(role: &'a Role, total: &types::Resources) -> Option<(&'a RoleNum
 
 /// One line per role, showing its dominant resource.
 pub(super) fn roles(roles: &[Role], total: &types::Resources) -> Vec<Line> {
-    let mut lines = vec![Line {
-        text: format!(
-            "{:<20} {:<30} {:<8} {:>10} {:>10} {:>10} {:>10} {:>10}  WAITING",
-            "ROLE",
-            bar::MARKS,
-            "KIND",
-            "GUARANTEE",
-            "USED",
-            "BORROWED",
-            "LENT",
-            "LIMIT"
-        ),
-        subject: None,
-    }];
+    let mut lines = vec![Line::from(format!(
+        "{:<20} {:<30} {:<8} {:>10} {:>10} {:>10} {:>10} {:>10}  WAITING",
+        "ROLE",
+        bar::MARKS,
+        "KIND",
+        "GUARANTEE",
+        "USED",
+        "BORROWED",
+        "LENT",
+        "LIMIT"
+    ))];
     lines.extend(roles.iter().map(|role| {
-        let found = scarcest(role, total);
+        let found = dominant(role, total);
         let (numbers, all) = found.map_or_else(Default::default, |(it, all)| (it.clone(), all));
         let kind = numbers.kind.parse::<Counted>().ok();
-        // The unit stands in its own column.
+        // The KIND column shows the unit.
         let number = |amount: u64| {
             let text = kind.as_ref().map(|kind| kind.amount(amount));
             let text = text.unwrap_or_default();
@@ -213,39 +220,32 @@ fn cell(node: &Node) -> char {
     }
 }
 
-/// One cell for each node: shade for what is granted, a letter for what is not ready.
+/// One cell per node: a shade for the granted share, or a letter if the node is not ready.
 pub(super) fn strip(frame: &Frame, width: usize) -> Vec<Line> {
-    let line = |text: String| Line {
-        text,
-        subject: None,
-    };
     if frame.nodes.is_empty() {
         let text = match frame.nodes_not_listed {
             0 => "NODES  none".to_owned(),
             count => format!("NODES  {count}: too many to draw; see the totals above"),
         };
-        return vec![line(text)];
+        return vec![Line::from(text)];
     }
-    let mut lines = vec![line(
+    let mut lines = vec![Line::from(
         "NODES  one cell each: . free to # full, r recovering, d deactivated or drained, ! \
          unreachable"
             .to_owned(),
     )];
     let cells: Vec<char> = frame.nodes.iter().map(cell).collect();
     let rows = cells.chunks(width.max(1));
-    lines.extend(rows.map(|row| line(row.iter().collect())));
+    lines.extend(rows.map(|row| Line::from(String::from_iter(row))));
     lines
 }
 
-/// The nodes, one in a line.
+/// One line per node.
 pub(super) fn nodes(nodes: &[Node]) -> Vec<Line> {
-    let mut lines = vec![Line {
-        text: format!(
-            "{:<24} {:<14} {:<20} {:>14} {:>16} {:>6}",
-            "NODE", "STATE", "GRANTED", "CPU", "MEMORY", "TASKS"
-        ),
-        subject: None,
-    }];
+    let mut lines = vec![Line::from(format!(
+        "{:<24} {:<14} {:<20} {:>14} {:>16} {:>6}",
+        "NODE", "STATE", "GRANTED", "CPU", "MEMORY", "TASKS"
+    ))];
     lines.extend(nodes.iter().map(|node| {
         let total = node.total.clone().unwrap_or_default();
         let granted = node.granted.clone().unwrap_or_default();
@@ -266,21 +266,15 @@ pub(super) fn nodes(nodes: &[Node]) -> Vec<Line> {
     lines
 }
 
-/// What waits, by reason.
+/// One line per waiting reason.
 pub(super) fn waiting(frame: &Frame) -> Vec<Line> {
     if frame.waiting.is_empty() {
-        return vec![Line {
-            text: "WAITING  nothing".to_owned(),
-            subject: None,
-        }];
+        return vec![Line::from("WAITING  nothing".to_owned())];
     }
-    let mut lines = vec![Line {
-        text: format!(
-            "{:<20} {:>8} {:>10}  {:<28} DETAIL OF IT",
-            "WAITING FOR", "CLAIMS", "TASKS", "ONE OF THEM"
-        ),
-        subject: None,
-    }];
+    let mut lines = vec![Line::from(format!(
+        "{:<20} {:>8} {:>10}  {:<28} EXAMPLE DETAIL",
+        "WAITING FOR", "CLAIMS", "TASKS", "EXAMPLE CLAIM"
+    ))];
     lines.extend(frame.waiting.iter().map(|group: &Waiting| Line {
         text: format!(
             "{:<20} {:>8} {:>10}  {:<28} {}",
@@ -289,11 +283,9 @@ pub(super) fn waiting(frame: &Frame) -> Vec<Line> {
         subject: Some(("claim", group.example.clone())),
     }));
     if frame.claims_not_read {
-        lines.push(Line {
-            text: "only the first claims are counted; for all, see mete framework show NAME"
-                .to_owned(),
-            subject: None,
-        });
+        lines.push(Line::from(
+            "only the first claims are counted; for all, see mete framework show NAME".to_owned(),
+        ));
     }
     lines
 }

@@ -1,98 +1,53 @@
-//! The interactive view of `mete top`: the alternate screen, key handling and pane selection.
+//! The interactive view of `mete top`: layout, key handling and pane selection, on ratatui.
 
-use std::io::{Read, Write};
+use std::path::Path;
 use std::time::Duration;
 
-use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::Layout;
+use ratatui::style::Style;
+use ratatui::text::Text;
+use ratatui::widgets::{Block, Borders, List, ListState};
 use tokio::sync::mpsc;
 
 use super::draw::{self, Line, Pane, Subject};
-use super::{Frame, look};
+use super::{Frame, fetch};
 use crate::cli::support::client::Client;
 use crate::cli::why::{self, Kind, Why};
 use crate::error::{CliError, Outcome};
-use crate::output::{CLEAR, out};
 
-/// Capacity of the key queue.
-const MAX_QUEUED_KEYS: usize = 64;
+/// Capacity of the queue of terminal events.
+const MAX_QUEUED_EVENTS: usize = 64;
 
-/// The saved terminal settings, restored on drop.
-struct Terminal(Termios);
+/// Leaves raw mode and the alternate screen on drop.
+struct RestoreTerminal;
 
-impl Terminal {
-    fn take() -> Outcome<Self> {
-        let failed = |error: rustix::io::Errno| {
-            let path = std::path::Path::new("the terminal");
-            CliError::file("read", path, &error.into())
-        };
-        let before = tcgetattr(std::io::stdin()).map_err(failed)?;
-        let mut raw = before.clone();
-        raw.make_raw();
-        // Keep Ctrl-C and newline translation working.
-        raw.local_modes |= rustix::termios::LocalModes::ISIG;
-        raw.output_modes |= rustix::termios::OutputModes::OPOST;
-        tcsetattr(std::io::stdin(), OptionalActions::Now, &raw).map_err(failed)?;
-        let taken = Self(before);
-        // Switch to the alternate screen and hide the cursor.
-        out("\u{1b}[?1049h\u{1b}[?25l")?;
-        Ok(taken)
-    }
-}
-
-impl Drop for Terminal {
+impl Drop for RestoreTerminal {
     fn drop(&mut self) {
-        let mut stdout = std::io::stdout().lock();
-        // A terminal that is gone needs nothing.
-        let _ = write!(stdout, "\u{1b}[?25h\u{1b}[?1049l");
-        let _ = stdout.flush();
-        let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &self.0);
+        // This fails only if the terminal is gone.
+        let _ = ratatui::try_restore();
     }
 }
 
-/// A decoded key press.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Key {
-    Up,
-    Down,
-    Char(char),
-    Enter,
-    Back,
-    Escape,
-}
-
-/// Reads keys on a separate thread, because terminal reads block.
-fn keys() -> mpsc::Receiver<Key> {
-    let (sender, receiver) = mpsc::channel(MAX_QUEUED_KEYS);
+/// Reads keys and resizes on a separate thread, because terminal reads block.
+fn events() -> mpsc::Receiver<Event> {
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_EVENTS);
     std::thread::spawn(move || {
-        let mut bytes = [0_u8; 16];
-        while let Ok(count) = std::io::stdin().lock().read(&mut bytes) {
-            let read = bytes.get(..count).unwrap_or_default();
-            if read.is_empty() {
-                return;
-            }
-            for key in read_keys(read) {
-                if sender.blocking_send(key).is_err() {
-                    return;
-                }
-            }
-        }
+        while event::read().is_ok_and(|event| sender.blocking_send(event).is_ok()) {}
     });
     receiver
 }
 
-fn read_keys(bytes: &[u8]) -> Vec<Key> {
-    match bytes {
-        [0x1b, b'[' | b'O', b'A'] => vec![Key::Up],
-        [0x1b, b'[' | b'O', b'B'] => vec![Key::Down],
-        [0x1b, ..] => vec![Key::Escape],
-        all => String::from_utf8_lossy(all)
-            .chars()
-            .map(|c| match c {
-                '\r' | '\n' => Key::Enter,
-                '\u{7f}' | '\u{8}' => Key::Back,
-                c => Key::Char(c),
-            })
-            .collect(),
+/// The key that an event stands for, or `None` for Ctrl-C, which sends no signal in raw mode.
+fn key_code(key: KeyEvent) -> Option<KeyCode> {
+    match (key.modifiers.contains(KeyModifiers::CONTROL), key.code) {
+        (false, code) => Some(code),
+        (true, KeyCode::Char('c')) => None,
+        // Some terminals send these for Backspace and Enter.
+        (true, KeyCode::Char('h')) => Some(KeyCode::Backspace),
+        (true, KeyCode::Char('j')) => Some(KeyCode::Enter),
+        (true, _) => Some(KeyCode::Null),
     }
 }
 
@@ -104,10 +59,10 @@ struct View {
     filter: String,
     /// The filter is being typed.
     typing: bool,
-    /// An overlay: the help or a `why` answer.
-    over: Option<String>,
+    /// The help or a `why` answer, shown instead of the panes.
+    overlay: Option<String>,
     /// The last transient error.
-    trouble: String,
+    error: String,
 }
 
 const HELP: &str = "\
@@ -120,7 +75,7 @@ This view is read-only.";
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Action {
     Draw,
-    Leave,
+    Exit,
     Why(Subject),
 }
 
@@ -147,81 +102,68 @@ impl View {
         lines.into_iter().filter_map(|line| line.subject).collect()
     }
 
-    fn press(&mut self, key: Key, frame: &Frame) -> Action {
-        if self.over.take().is_some() {
+    fn press(&mut self, key: KeyCode, frame: &Frame) -> Action {
+        if self.overlay.take().is_some() {
             return Action::Draw;
         }
         if self.typing {
-            match key {
-                Key::Enter => self.typing = false,
-                Key::Escape => (self.typing, self.filter) = (false, String::new()),
-                Key::Back => drop(self.filter.pop()),
-                Key::Char(c) if !c.is_control() => self.filter.push(c),
-                Key::Char(_) | Key::Up | Key::Down => {}
-            }
             self.selected = 0;
-            return Action::Draw;
         }
-        let panes = [
-            (Key::Char('n'), Pane::Nodes),
-            (Key::Char('q'), Pane::Roles),
-            (Key::Char('j'), Pane::Waiting),
-        ];
-        let pane = panes.into_iter().find(|(wanted, _)| *wanted == key);
-        if let Some((_, pane)) = pane {
-            (self.pane, self.selected) = (pane, 0);
-            return Action::Draw;
-        }
-        let last = self.subjects(frame).len().saturating_sub(1);
-        match key {
-            Key::Char('x') => return Action::Leave,
-            Key::Char('/') => self.typing = true,
-            Key::Char('?') => self.over = Some(HELP.to_owned()),
-            Key::Up => self.selected = self.selected.saturating_sub(1),
-            Key::Down => self.selected = self.selected.saturating_add(1).min(last),
-            Key::Char('w') => {
-                if let Some(subject) = self.subjects(frame).into_iter().nth(self.selected) {
-                    return Action::Why(subject);
-                }
+        match (self.typing, key) {
+            (_, KeyCode::Esc) => (self.typing, self.filter) = (false, String::new()),
+            (true, KeyCode::Enter) => self.typing = false,
+            (true, KeyCode::Backspace) => drop(self.filter.pop()),
+            (true, KeyCode::Char(c)) => self.filter.push(c),
+            (false, KeyCode::Char('n')) => (self.pane, self.selected) = (Pane::Nodes, 0),
+            (false, KeyCode::Char('q')) => (self.pane, self.selected) = (Pane::Roles, 0),
+            (false, KeyCode::Char('j')) => (self.pane, self.selected) = (Pane::Waiting, 0),
+            (false, KeyCode::Char('x')) => return Action::Exit,
+            (false, KeyCode::Char('/')) => self.typing = true,
+            (false, KeyCode::Char('?')) => self.overlay = Some(HELP.to_owned()),
+            (false, KeyCode::Char('w')) => {
+                let subject = self.subjects(frame).into_iter().nth(self.selected);
+                return subject.map_or(Action::Draw, Action::Why);
             }
-            Key::Escape => self.filter.clear(),
-            Key::Char(_) | Key::Enter | Key::Back => {}
+            (false, KeyCode::Up) => self.selected = self.selected.saturating_sub(1),
+            (false, KeyCode::Down) => {
+                let last = self.subjects(frame).len().saturating_sub(1);
+                self.selected = self.selected.saturating_add(1).min(last);
+            }
+            _ => {}
         }
         Action::Draw
     }
 
-    /// The screen, cut to `width` columns and `height` lines.
-    fn text(&self, frame: &Frame, width: usize, height: usize) -> String {
-        let mut lines: Vec<String> = Vec::new();
-        if let Some(over) = &self.over {
-            lines.extend(over.lines().map(str::to_owned));
-            lines.push(String::new());
-            lines.push("press any key to return".to_owned());
-            return cut(&lines, width, height);
+    /// Draws the overlay, or else the totals, the pane and the key hints.
+    fn render(&self, frame: &Frame, screen: &mut ratatui::Frame<'_>) {
+        let area = screen.area();
+        if let Some(overlay) = &self.overlay {
+            let text = format!("{}\n\npress any key to return", overlay.trim_end());
+            return screen.render_widget(Text::from(text), area);
         }
-        lines.extend(draw::head(&frame.status));
-        lines.push(String::new());
-        let mut number = 0;
-        let mut rows = Vec::new();
-        let mut chosen = 0;
-        for line in self.lines(frame, width) {
-            let mut text = line.text;
-            if line.subject.is_some() {
-                if number == self.selected {
-                    chosen = rows.len();
-                    text = format!("\u{1b}[7m{}\u{1b}[0m", short(&text, width));
-                }
-                number += 1;
-            }
-            rows.push(text);
-        }
-        // Scroll just enough to keep the selected line visible.
-        let room = height.saturating_sub(lines.len() + 1).max(1);
-        let skipped = chosen.saturating_add(1).saturating_sub(room);
-        lines.extend(rows.into_iter().skip(skipped).take(room));
-        lines.resize(height.saturating_sub(1), String::new());
-        lines.push(self.foot());
-        cut(&lines, width, height)
+        let head = draw::head(&frame.status);
+        let height = u16::try_from(head.len()).unwrap_or(u16::MAX);
+        let [top, middle, bottom] =
+            Layout::vertical([Length(height), Fill(1), Length(1)]).areas(area);
+        screen.render_widget(Text::from_iter(head), top);
+        screen.render_widget(Text::from(self.foot()), bottom);
+
+        let title = match self.pane {
+            Pane::Roles => "Roles ",
+            Pane::Nodes => "Nodes ",
+            Pane::Waiting => "Waiting claims ",
+        };
+        let lines = self.lines(frame, usize::from(area.width));
+        let mut selectable = lines
+            .iter()
+            .enumerate()
+            .filter(|(_, line)| line.subject.is_some());
+        let selected = selectable.nth(self.selected).map(|(row, _)| row);
+        let list = List::new(lines.iter().map(|line| line.text.as_str()))
+            .block(Block::new().borders(Borders::TOP).title(title))
+            .highlight_style(Style::new().reversed());
+        let mut state = ListState::default().with_selected(selected);
+        screen.render_stateful_widget(list, middle, &mut state);
     }
 
     fn foot(&self) -> String {
@@ -232,28 +174,12 @@ impl View {
             "" => String::new(),
             filter => format!("   filter '{filter}'"),
         };
-        let trouble = match self.trouble.as_str() {
+        let error = match self.error.as_str() {
             "" => String::new(),
-            trouble => format!("   {trouble}"),
+            error => format!("   {error}"),
         };
-        format!("n nodes  q roles  j waiting  w why  / filter  ? help  x exit{filter}{trouble}")
+        format!("n nodes  q roles  j waiting  w why  / filter  ? help  x exit{filter}{error}")
     }
-}
-
-fn short(line: &str, width: usize) -> String {
-    line.chars().take(width).collect()
-}
-
-fn cut(lines: &[String], width: usize, height: usize) -> String {
-    let shown = lines.iter().take(height);
-    let shown = shown.map(|line| {
-        if line.starts_with('\u{1b}') {
-            line.clone()
-        } else {
-            short(line, width)
-        }
-    });
-    CLEAR.to_owned() + &shown.collect::<Vec<String>>().join("\r\n")
 }
 
 /// Shows the live view until `x`.
@@ -261,54 +187,45 @@ fn cut(lines: &[String], width: usize, height: usize) -> String {
 /// # Errors
 /// A permanent error from the leader, or a terminal failure.
 pub(super) async fn run(client: &Client, pause: Duration) -> Outcome {
-    let mut frame = look(client).await?;
-    let _terminal = Terminal::take()?;
-    let mut keys = keys();
+    let mut frame = fetch(client).await?;
+    let failed = |error: std::io::Error| CliError::file("use", Path::new("the terminal"), &error);
+    let _restore = RestoreTerminal;
+    let mut terminal = ratatui::try_init().map_err(failed)?;
+    let mut events = events();
     let mut view = View::default();
     let mut ticks = tokio::time::interval(pause);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     ticks.reset();
-    let mut resized = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::window_change())
-        .map_err(|error| {
-            CliError::file(
-                "watch the size of",
-                std::path::Path::new("the terminal"),
-                &error,
-            )
-        })?;
     loop {
-        let size = tcgetwinsize(std::io::stdout());
-        let (width, height) = size.map_or((80, 24), |size| {
-            (
-                usize::from(size.ws_col.max(20)),
-                usize::from(size.ws_row.max(6)),
-            )
-        });
-        out(&view.text(&frame, width, height))?;
+        terminal
+            .draw(|screen| view.render(&frame, screen))
+            .map_err(failed)?;
         tokio::select! {
-            _ = ticks.tick() => match look(client).await {
+            _ = ticks.tick() => match fetch(client).await {
                 Ok(new) => {
                     frame = new;
-                    view.trouble.clear();
+                    view.error.clear();
                 }
-                Err(error) if error.is_transient() => view.trouble = error.message,
+                Err(error) if error.is_transient() => view.error = error.message,
                 Err(error) => return Err(error),
             },
-            _ = resized.recv() => {}
             _ = tokio::signal::ctrl_c() => return Ok(()),
-            key = keys.recv() => {
-                let Some(key) = key else { return Ok(()) };
+            event = events.recv() => {
+                let Some(event) = event else { return Ok(()) };
+                // A resize only needs the redraw.
+                let Event::Key(key) = event else { continue };
+                let Some(key) = key_code(key) else { return Ok(()) };
                 match view.press(key, &frame) {
                     Action::Draw => {}
-                    Action::Leave => return Ok(()),
-                    Action::Why(subject) => view.over = Some(ask(client, subject).await),
+                    Action::Exit => return Ok(()),
+                    Action::Why(subject) => view.overlay = Some(explain(client, subject).await),
                 }
             }
         }
     }
 }
 
-async fn ask(client: &Client, (kind, name): Subject) -> String {
+async fn explain(client: &Client, (kind, name): Subject) -> String {
     let kind = match kind {
         "node" => Kind::Node,
         "role" => Kind::Role,
@@ -327,8 +244,19 @@ async fn ask(client: &Client, (kind, name): Subject) -> String {
 #[cfg(test)]
 mod tests {
     use mete_proto::admin::v1::Role;
+    use ratatui::Terminal;
+    use ratatui::backend::TestBackend;
 
     use super::*;
+
+    /// The screen's lines, each in quotes.
+    fn rendered(view: &View, frame: &Frame, width: u16, height: u16) -> String {
+        let mut terminal = Terminal::new(TestBackend::new(width, height)).expect("in memory");
+        terminal
+            .draw(|screen| view.render(frame, screen))
+            .expect("in memory");
+        terminal.backend().to_string()
+    }
 
     fn frame() -> Frame {
         let role = |path: &str| Role {
@@ -344,32 +272,41 @@ mod tests {
     #[test]
     fn keys_choose_a_pane_and_a_line_and_ask_why() {
         let (mut view, frame) = (View::default(), frame());
-        assert_eq!(view.press(Key::Down, &frame), Action::Draw);
+        assert_eq!(view.press(KeyCode::Down, &frame), Action::Draw);
         assert_eq!(
-            view.press(Key::Char('w'), &frame),
+            view.press(KeyCode::Char('w'), &frame),
             Action::Why(("role", "ml".to_owned()))
         );
         for _ in 0..9 {
-            view.press(Key::Down, &frame);
+            view.press(KeyCode::Down, &frame);
         }
         assert_eq!(view.selected, 2, "not below the last line");
-        view.press(Key::Char('n'), &frame);
+        view.press(KeyCode::Char('n'), &frame);
         assert_eq!((view.pane, view.selected), (Pane::Nodes, 0));
-        assert_eq!(view.press(Key::Char('w'), &frame), Action::Draw, "no node");
-        assert_eq!(view.press(Key::Char('x'), &frame), Action::Leave);
+        assert_eq!(
+            view.press(KeyCode::Char('w'), &frame),
+            Action::Draw,
+            "no node"
+        );
+        assert_eq!(view.press(KeyCode::Char('x'), &frame), Action::Exit);
     }
 
     #[test]
     fn a_filter_is_typed_kept_and_dropped() {
         let (mut view, frame) = (View::default(), frame());
-        for key in [Key::Char('/'), Key::Char('m'), Key::Char('x'), Key::Back] {
+        for key in [
+            KeyCode::Char('/'),
+            KeyCode::Char('m'),
+            KeyCode::Char('x'),
+            KeyCode::Backspace,
+        ] {
             view.press(key, &frame);
         }
-        view.press(Key::Enter, &frame);
-        let text = view.text(&frame, 80, 24);
+        view.press(KeyCode::Enter, &frame);
+        let text = rendered(&view, &frame, 80, 24);
         assert!(text.contains("ml") && !text.contains("service"), "{text}");
-        view.press(Key::Escape, &frame);
-        assert!(view.text(&frame, 80, 24).contains("service"));
+        view.press(KeyCode::Esc, &frame);
+        assert!(rendered(&view, &frame, 80, 24).contains("service"));
     }
 
     #[test]
@@ -383,23 +320,30 @@ mod tests {
             .collect();
         let mut view = View::default();
         for _ in 0..150 {
-            view.press(Key::Down, &frame);
+            view.press(KeyCode::Down, &frame);
         }
-        let text = view.text(&frame, 40, 12);
-        let lines: Vec<&str> = text.trim_start_matches(CLEAR).split("\r\n").collect();
+        let text = rendered(&view, &frame, 40, 12);
+        let lines: Vec<&str> = text.lines().map(|line| line.trim_matches('"')).collect();
         assert_eq!(lines.len(), 12);
         assert!(text.contains("role-150"), "{text}");
+        assert!(lines[11].starts_with("n nodes"), "{text}");
         for line in lines {
-            let plain = line.replace("\u{1b}[7m", "").replace("\u{1b}[0m", "");
-            assert!(plain.chars().count() <= 40, "{line}");
+            assert!(line.chars().count() <= 40, "{line}");
         }
     }
 
     #[test]
-    fn arrows_and_letters_are_told_apart() {
-        assert_eq!(read_keys(b"\x1b[A"), [Key::Up]);
-        assert_eq!(read_keys(b"\x1bOB"), [Key::Down]);
-        assert_eq!(read_keys(b"\x1b"), [Key::Escape]);
-        assert_eq!(read_keys(b"nx"), [Key::Char('n'), Key::Char('x')]);
+    fn control_characters_do_not_reach_the_terminal() {
+        let (mut view, mut frame) = (View::default(), frame());
+        frame.roles[0].path = "a\u{1b}[2Jb".to_owned();
+        assert!(!rendered(&view, &frame, 80, 24).contains('\u{1b}'));
+        view.overlay = Some("a\u{1b}[2Jb".to_owned());
+        assert!(!rendered(&view, &frame, 80, 24).contains('\u{1b}'));
+    }
+
+    #[test]
+    fn control_c_exits_and_other_control_keys_type_nothing() {
+        let control = |c| key_code(KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL));
+        assert_eq!((control('c'), control('x')), (None, Some(KeyCode::Null)));
     }
 }
