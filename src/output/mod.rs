@@ -14,6 +14,7 @@ use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
+use anstream::{AutoStream, ColorChoice};
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table as Grid, presets};
 pub use mete_common::suggest::{is_near, nearest};
@@ -437,21 +438,18 @@ pub fn show_error(error: &CliError, format: Format, color: Color, verbose: u8) {
     if format.is_machine() && format != Format::Name {
         return note(&error.to_json().to_string());
     }
-    let stderr = std::io::stderr();
     let colored = match color {
         Color::Always => true,
         Color::Never => false,
-        Color::Auto => {
-            let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-            stderr.is_terminal() && !plain
-        }
+        Color::Auto => AutoStream::choice(&std::io::stderr()) != ColorChoice::Never,
     };
     // Replace control characters: the message may quote names and file contents.
     let is_plain = |letter: char| !letter.is_control() || matches!(letter, '\n' | '\t');
     let text = error.to_string();
     let mut text = text.replace(|letter| !is_plain(letter), "\u{fffd}");
     if colored && let Some((label, rest)) = text.split_once(": ") {
-        text = format!("\u{1b}[1;31m{label}\u{1b}[0m: {rest}");
+        let red = anstyle::AnsiColor::Red.on_default().bold();
+        text = format!("{red}{label}{red:#}: {rest}");
     }
     if verbose > 0 && !error.cause.is_empty() {
         text = format!("{text}\n  cause:    {}", error.cause);

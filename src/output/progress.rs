@@ -1,19 +1,22 @@
-//! A progress line on stderr that shows the subject, its state, the elapsed time and how to stop
-//! waiting.
+//! Reports progress on stderr: the subject, its state, the elapsed time and how to stop waiting. A
+//! terminal gets an indicatif bar or spinner, and other streams get a line per change.
 
-use std::io::{IsTerminal, Write};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mete_model::Span;
 use serde_json::json;
 
 use super::{note, schema};
 
+/// How often the spinner advances.
+const SPINNER_INTERVAL: Duration = Duration::from_millis(150);
+
 /// How to report progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Mode {
-    /// A redrawn line on a terminal, otherwise one line per change
+    /// A progress bar on a terminal, otherwise one line per change
     #[default]
     Auto,
     /// One line per change
@@ -24,76 +27,66 @@ pub enum Mode {
     None,
 }
 
-/// The progress mode, with `auto` resolved.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum How {
-    /// One line, drawn again over itself.
-    Redrawn,
-    /// A line for each change.
-    Lines,
-    /// The same as JSON.
-    Json,
-    /// Not at all.
-    Silent,
-}
-
 /// The progress of one operation.
 #[derive(Debug)]
 pub struct Progress {
-    how: How,
+    /// `Auto` only if stderr can show a bar.
+    mode: Mode,
     what: String,
     leave: &'static str,
     began: Instant,
     /// The last state reported.
     state: String,
-    /// The line is currently on the terminal.
-    drawn: bool,
+    /// The finished and the total amount of work, if known.
+    fraction: Option<(u64, u64)>,
+    /// The bar, while it is on the terminal.
+    bar: Option<ProgressBar>,
 }
 
 impl Progress {
     /// Starts reporting on `what`. `leave` is the hint on how to stop waiting.
     #[must_use]
     pub fn new(mode: Mode, what: impl Into<String>, leave: &'static str) -> Self {
-        let how = match mode {
-            Mode::Auto if std::io::stderr().is_terminal() => How::Redrawn,
-            Mode::Auto | Mode::Plain => How::Lines,
-            Mode::Json => How::Json,
-            Mode::None => How::Silent,
-        };
+        let is_plain = mode == Mode::Auto && ProgressDrawTarget::stderr().is_hidden();
         Self {
-            how,
+            mode: if is_plain { Mode::Plain } else { mode },
             what: what.into(),
             leave,
             began: Instant::now(),
             state: String::new(),
-            drawn: false,
+            fraction: None,
+            bar: None,
         }
     }
 
-    /// Reports the state if it has changed. A redrawn line is always refreshed.
+    /// Reports the state if it has changed. A bar is always redrawn.
     pub fn say(&mut self, state: &str) {
         let new = state != self.state;
         state.clone_into(&mut self.state);
-        match self.how {
-            How::Redrawn => self.draw(),
-            How::Lines if new => note(&self.line()),
-            How::Json if new => note(&self.json()),
-            How::Lines | How::Json | How::Silent => {}
+        match self.mode {
+            Mode::Auto => self.draw(),
+            Mode::Plain if new => note(&self.line()),
+            Mode::Json if new => note(&self.json()),
+            Mode::Plain | Mode::Json | Mode::None => {}
         }
     }
 
-    /// Refreshes the elapsed time of a redrawn line.
+    /// Sets how much of the work is done. The next report draws a bar instead of only a spinner.
+    pub fn set_fraction(&mut self, done: u64, total: u64) {
+        self.fraction = (total > 0).then_some((done, total));
+    }
+
+    /// Draws the bar again after [`Progress::clear`].
     pub fn tick(&mut self) {
-        if self.how == How::Redrawn && !self.state.is_empty() {
+        if self.mode == Mode::Auto && !self.state.is_empty() {
             self.draw();
         }
     }
 
-    /// Erases the redrawn line. Call it before writing other output.
+    /// Erases the bar. Call it before writing other output.
     pub fn clear(&mut self) {
-        if std::mem::take(&mut self.drawn) {
-            // A failed write to stderr cannot be reported.
-            let _ = write!(std::io::stderr().lock(), "\r\u{1b}[2K");
+        if let Some(bar) = self.bar.take() {
+            bar.finish_and_clear();
         }
     }
 
@@ -102,21 +95,11 @@ impl Progress {
     }
 
     fn line(&self) -> String {
-        self.line_within(usize::MAX)
-    }
-
-    /// Fits the line into `columns` by truncating only the state.
-    fn line_within(&self, columns: usize) -> String {
-        // Whole seconds: it is read, not measured.
         let elapsed = Span::seconds(self.elapsed() / 1000).rough();
-        let rest = format!("--{}{elapsed}{}--         ", self.what, self.leave);
-        let room = columns.saturating_sub(rest.chars().count());
-        let mut state: String = self.state.chars().take(room).collect();
-        if state.len() < self.state.len() {
-            state.pop();
-            state.push('~');
-        }
-        format!("-- {} {state}   {elapsed}   {} --", self.what, self.leave)
+        format!(
+            "-- {} {}   {elapsed}   {} --",
+            self.what, self.state, self.leave
+        )
     }
 
     fn json(&self) -> String {
@@ -131,15 +114,31 @@ impl Progress {
     }
 
     fn draw(&mut self) {
-        let width = rustix::termios::tcgetwinsize(std::io::stderr())
-            .map_or(80, |size| usize::from(size.ws_col.max(20)));
-        let line = self.line_within(width.saturating_sub(1));
-        let line: String = line.chars().take(width.saturating_sub(1)).collect();
-        let mut stderr = std::io::stderr().lock();
-        // A failed write to stderr cannot be reported.
-        let _ = write!(stderr, "\r\u{1b}[2K{line}");
-        let _ = stderr.flush();
-        self.drawn = true;
+        let style = self.style();
+        let bar = self.bar.get_or_insert_with(|| {
+            let bar = ProgressBar::no_length().with_style(style.clone());
+            let bar = bar
+                .with_prefix(self.what.clone())
+                .with_elapsed(self.began.elapsed());
+            bar.enable_steady_tick(SPINNER_INTERVAL);
+            bar
+        });
+        bar.set_style(style);
+        if let Some((done, total)) = self.fraction {
+            bar.set_length(total);
+            bar.set_position(done);
+        }
+        bar.set_message(self.state.clone());
+    }
+
+    /// A single line, because redrawing two would erase a note that was printed in between. A bar
+    /// takes the place of the hint, and only the state is truncated.
+    fn style(&self) -> ProgressStyle {
+        let end = self.fraction.map_or(self.leave, |_| "[{bar:20}]");
+        let template = ["{spinner} {prefix} {wide_msg} {elapsed}  ", end].concat();
+        let style = ProgressStyle::with_template(&template);
+        let style = style.unwrap_or_else(|_| ProgressStyle::default_spinner());
+        style.tick_chars("|/-\\ ").progress_chars("=> ")
     }
 }
 
@@ -160,12 +159,6 @@ mod tests {
         assert_eq!(
             progress.line(),
             "-- train-41 waits: NO_CAPACITY   0s   Ctrl-C leaves it running --"
-        );
-        let narrow = progress.line_within(60);
-        assert_eq!(narrow.chars().count(), 60, "{narrow}");
-        assert!(
-            narrow.contains("~   0s   Ctrl-C leaves it running --"),
-            "{narrow}"
         );
         let json: serde_json::Value = serde_json::from_str(&progress.json()).expect("JSON");
         assert_eq!(json["state"], "waits: NO_CAPACITY");

@@ -92,20 +92,18 @@ fn left(job: &str) -> CliError {
         .exit(exit::SIGNAL_BASE.saturating_add(2))
 }
 
-/// The text of the progress line.
-fn state(row: &JobRow) -> String {
-    if row.array {
-        let done = row
-            .completed
-            .saturating_add(row.failed)
-            .saturating_add(row.cancelled);
-        format!(
-            "{done} of {} elements ended, {} running",
-            row.elements, row.running
-        )
-    } else {
-        "running".to_owned()
+/// Reports the progress of a running job.
+fn report(progress: &mut Progress, row: &JobRow) {
+    if !row.array {
+        return progress.say("running");
     }
+    let done = row.completed.saturating_add(row.failed);
+    let done = done.saturating_add(row.cancelled);
+    let (total, running) = (row.elements, row.running);
+    progress.set_fraction(done.into(), total.into());
+    progress.say(&format!(
+        "{done} of {total} elements ended, {running} running"
+    ));
 }
 
 async fn one(
@@ -145,7 +143,7 @@ async fn one(
                 }
                 _ = ticks.tick() => {
                     if let Some(row) = last.as_ref().filter(|row| row.running > 0) {
-                        progress.say(&state(row));
+                        report(&mut progress, row);
                     }
                     progress.tick();
                     // Fetch the waiting reason periodically, with a timeout.

@@ -124,7 +124,10 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: CopyOptions) -> Ou
         let mut logs = open(&source, &how, since_ms, position.clone());
         let error = loop {
             match logs.next().await {
-                Ok(Some(LogChunk::Preparing(preparing))) => progress.say(&state_of(&preparing)),
+                Ok(Some(LogChunk::Preparing(preparing))) => {
+                    progress.set_fraction(preparing.done_bytes, preparing.total_bytes);
+                    progress.say(&state_of(&preparing));
+                }
                 Ok(Some(LogChunk::Lines(lines))) => {
                     progress.clear();
                     told = false;
