@@ -13,7 +13,7 @@ use mete_proto::dial::TcpDial;
 
 use super::kinds::{
     ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNT_U32, COUNTER, CPU_SET, DEVICE, DEVICE_PART,
-    DIRECTORY, DRAW, LISTENER, NODE, PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
+    DIRECTORY, DRAW, NODE, PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
 };
 use super::{Daemon, common};
 use crate::error::{CliError, Outcome};
@@ -285,13 +285,10 @@ fn process() -> Vec<Setting> {
             |agent| &mut agent.agent.cgroup_root,
         )
         .flag("cgroup-root", "PATH"),
-        Setting::one(
-            "listen",
+        common::listen(
             "Listen address of the node API; port 0 picks a free port",
-            LISTENER,
             |agent| &mut agent.listen,
-        )
-        .flag("listen", "ADDR"),
+        ),
         common::insecure(|agent| &mut agent.insecure),
     ]
 }

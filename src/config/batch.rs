@@ -5,12 +5,9 @@ use std::time::Duration;
 use mete_batch::queue::LostNodes;
 use mete_model::partition::{LEAST_SILENCE, MOST_PATIENCE};
 
-use super::kinds::{DURATION, FRAMEWORK, Kind, LISTENER, ROLE, TIME};
+use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
+use super::kinds::{DURATION, Kind, ROLE, TIME};
 use super::{Daemon, common};
-
-/// The permitted range of a framework's failover timeout.
-pub(super) const FAILOVER_TIMEOUT_RANGE: (Duration, Duration) =
-    (Duration::from_secs(1), Duration::from_secs(365 * 86_400));
 
 /// Whether jobs on a lost node fail.
 const LOST_NODE_ACTION: Kind<bool> = Kind {
@@ -70,45 +67,18 @@ impl Batch {
     }
 }
 
-/// Converts the SDK's validation errors to pairs of settings key and message.
-pub(super) fn faults_of(
-    checked: mete_sdk::Result<()>,
-    key_of: fn(&str) -> &'static str,
-) -> Vec<(&'static str, String)> {
-    match checked {
-        Ok(()) => Vec::new(),
-        Err(mete_sdk::Error::Invalid(wrong)) => {
-            let fields = wrong.fields.into_iter();
-            fields
-                .map(|field| (key_of(&field.field), field.fault))
-                .collect()
-        }
-        Err(other) => vec![(key_of(""), other.to_string())],
-    }
-}
-
 impl Daemon for Batch {
     const NAME: &'static str = "batch";
 
     fn settings() -> Vec<Setting> {
-        let (least, most) = FAILOVER_TIMEOUT_RANGE;
         vec![
             common::masters(|batch| &mut batch.masters),
-            Setting::one(
-                "listen",
+            common::listen(
                 "Listen address of the batch API; port 0 picks a free port",
-                LISTENER,
                 |batch| &mut batch.listen,
-            )
-            .flag("listen", "ADDR"),
+            ),
             common::insecure(|batch| &mut batch.insecure),
-            Setting::one(
-                "framework.name",
-                "Name of the framework",
-                FRAMEWORK,
-                |batch| &mut batch.name,
-            )
-            .flag("name", "NAME"),
+            common::name("Name of the framework", |batch| &mut batch.name),
             Setting::many(
                 "framework.roles",
                 "Role that jobs may use; the first is the default",
@@ -121,7 +91,7 @@ impl Daemon for Batch {
                 "framework.failover_timeout",
                 "How long tasks keep running while the framework is disconnected",
                 DURATION,
-                least..=most,
+                FAILOVER_TIMEOUT_RANGE,
                 |batch| &mut batch.failover_timeout,
             ),
             Setting::maybe(

@@ -1,7 +1,14 @@
 //! Settings that several daemons share.
 
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
 use super::Setting;
-use super::kinds::ADDRESS;
+use super::kinds::{ADDRESS, FRAMEWORK, LISTENER};
+
+/// The permitted range of a framework's failover timeout.
+pub(super) const FAILOVER_TIMEOUT_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(365 * 86_400);
 
 /// The `masters` setting.
 pub(super) fn masters<S: 'static>(at: fn(&mut S) -> &mut Vec<String>) -> Setting<S> {
@@ -18,4 +25,31 @@ pub(super) fn masters<S: 'static>(at: fn(&mut S) -> &mut Vec<String>) -> Setting
 pub(super) fn insecure<S: 'static>(at: fn(&mut S) -> &mut bool) -> Setting<S> {
     let about = "Allow non-loopback addresses, although connections are not encrypted";
     Setting::switch("insecure", about, at).flag("insecure", "")
+}
+
+/// The `listen` setting.
+pub(super) fn listen<S: 'static>(about: &'static str, at: fn(&mut S) -> &mut String) -> Setting<S> {
+    Setting::one("listen", about, LISTENER, at).flag("listen", "ADDR")
+}
+
+/// The `framework.name` setting.
+pub(super) fn name<S: 'static>(about: &'static str, at: fn(&mut S) -> &mut String) -> Setting<S> {
+    Setting::one("framework.name", about, FRAMEWORK, at).flag("name", "NAME")
+}
+
+/// Converts the SDK's validation errors to pairs of settings key and message.
+pub(super) fn faults_of(
+    checked: mete_sdk::Result<()>,
+    key_of: fn(&str) -> &'static str,
+) -> Vec<(&'static str, String)> {
+    match checked {
+        Ok(()) => Vec::new(),
+        Err(mete_sdk::Error::Invalid(wrong)) => {
+            let fields = wrong.fields.into_iter();
+            fields
+                .map(|field| (key_of(&field.field), field.fault))
+                .collect()
+        }
+        Err(other) => vec![(key_of(""), other.to_string())],
+    }
 }

@@ -81,7 +81,7 @@ impl<S: Daemon> Reader<'_, S> {
                         .say(at, format!("{key} must be a table: [{key}]")),
                 }
             } else {
-                self.stranger(at, above, &key);
+                self.report_unknown(at, above, &key);
             }
         }
     }
@@ -93,7 +93,7 @@ impl<S: Daemon> Reader<'_, S> {
     }
 
     /// Reports a key that is fixed or unknown.
-    fn stranger(&mut self, at: usize, above: &str, key: &str) {
+    fn report_unknown(&mut self, at: usize, above: &str, key: &str) {
         if let Some((_, why)) = self.fixed.iter().find(|(fixed, _)| *fixed == key) {
             return self
                 .mistakes
@@ -172,8 +172,8 @@ fn commented(text: &str) -> String {
 /// A setting's description, with its range and flag.
 fn explained<S>(setting: &Setting<S>, has_default: bool) -> String {
     let mut about = setting.about.to_owned();
-    if let Some((least, most)) = &setting.range {
-        about = format!("{about} ({least} to {most})");
+    if let Some((min, max)) = &setting.range {
+        about = format!("{about} ({min} to {max})");
     }
     if !has_default {
         about = format!("{about}. Not set by default");

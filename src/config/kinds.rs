@@ -1,7 +1,9 @@
 //! Value types of settings. Each has a parser and a formatter that round-trip.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
 use mete_agent::cpu_list::{format_list, parse_list};
@@ -32,49 +34,52 @@ impl<T> Clone for Kind<T> {
 
 impl<T> Copy for Kind<T> {}
 
-fn read<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, String> {
+fn read<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
     text.parse().map_err(|error| format!("{error}"))
 }
 
-/// A name or another text.
-pub const TEXT: Kind<String> = Kind {
-    read: |text| Ok(text.to_owned()),
-    show: Clone::clone,
-};
+/// A type that parses and displays itself.
+const fn parsed<T: FromStr<Err: Display> + Display>() -> Kind<T> {
+    Kind {
+        read,
+        show: ToString::to_string,
+    }
+}
+
+/// Text that is stored as written if `read` accepts it.
+const fn checked_text(read: fn(&str) -> Result<String, String>) -> Kind<String> {
+    Kind {
+        read,
+        show: Clone::clone,
+    }
+}
+
+/// Any text.
+pub const TEXT: Kind<String> = checked_text(|text| Ok(text.to_owned()));
 
 /// `host:port` that others dial.
-pub const ADDRESS: Kind<String> = Kind {
-    read: values::host_port,
-    show: Clone::clone,
-};
+pub const ADDRESS: Kind<String> = checked_text(values::host_port);
 
 /// Where to listen; port 0 takes any free one.
-pub const LISTENER: Kind<String> = Kind {
-    read: |text| match text.parse::<std::net::SocketAddr>() {
+pub const LISTENER: Kind<String> =
+    checked_text(|text| match text.parse::<std::net::SocketAddr>() {
         Ok(_) => Ok(text.to_owned()),
         Err(_) => {
             Err("expected IP:PORT, such as 127.0.0.1:7443; port 0 picks a free port".to_owned())
         }
-    },
-    show: Clone::clone,
-};
+    });
 
 /// The name of a node.
-pub const NODE: Kind<String> = Kind {
-    read: values::node_name,
-    show: Clone::clone,
-};
+pub const NODE: Kind<String> = checked_text(values::node_name);
 
 /// The name of a built-in framework, which also appears in its tasks' names.
-pub const FRAMEWORK: Kind<String> = Kind {
-    read: |text| match is_printable(text, MAX_FRAMEWORK_NAME_LEN) {
+pub const FRAMEWORK: Kind<String> =
+    checked_text(|text| match is_printable(text, MAX_FRAMEWORK_NAME_LEN) {
         true => Ok(text.to_owned()),
         false => Err(format!(
             "must be 1 to {MAX_FRAMEWORK_NAME_LEN} printable bytes without white space"
         )),
-    },
-    show: Clone::clone,
-};
+    });
 
 const MAX_FRAMEWORK_NAME_LEN: usize = 128;
 
@@ -98,13 +103,10 @@ pub const BAND: Kind<Band> = Kind {
 };
 
 /// A role, by its path.
-pub const ROLE: Kind<String> = Kind {
-    read: |text| match RolePath::new(text) {
-        Ok(_) => Ok(text.to_owned()),
-        Err(error) => Err(error.to_string()),
-    },
-    show: Clone::clone,
-};
+pub const ROLE: Kind<String> = checked_text(|text| match RolePath::new(text) {
+    Ok(_) => Ok(text.to_owned()),
+    Err(error) => Err(error.to_string()),
+});
 
 /// A path, made absolute when it is parsed.
 pub const DIRECTORY: Kind<PathBuf> = Kind {
@@ -180,28 +182,24 @@ fn exact(amount: u64, units: &[(&str, u64)], smallest: &str) -> String {
     }
 }
 
-fn whole<T: std::str::FromStr>(text: &str) -> Result<T, String> {
-    text.parse()
-        .map_err(|_| "expected a whole number".to_owned())
+const fn whole_number<T: FromStr + Display>() -> Kind<T> {
+    Kind {
+        read: |text| {
+            text.parse()
+                .map_err(|_| "expected a whole number".to_owned())
+        },
+        show: ToString::to_string,
+    }
 }
 
 /// A count as a `u64`.
-pub const COUNT: Kind<u64> = Kind {
-    read: whole,
-    show: ToString::to_string,
-};
+pub const COUNT: Kind<u64> = whole_number();
 
 /// A count as a `usize`.
-pub const COUNT_USIZE: Kind<usize> = Kind {
-    read: whole,
-    show: ToString::to_string,
-};
+pub const COUNT_USIZE: Kind<usize> = whole_number();
 
 /// A count as a `u32`.
-pub const COUNT_U32: Kind<u32> = Kind {
-    read: whole,
-    show: ToString::to_string,
-};
+pub const COUNT_U32: Kind<u32> = whole_number();
 
 /// A positive amount of CPU.
 pub const CPUS: Kind<MilliCpu> = Kind {
@@ -246,16 +244,10 @@ pub const DEVICE_PART: Kind<(DeviceId, Part)> = Kind {
 };
 
 /// `DEVICE=NAME:VALUE`.
-pub const ATTRIBUTE: Kind<Attribute> = Kind {
-    read: |text| text.parse::<Attribute>().map_err(|bad| bad.to_string()),
-    show: ToString::to_string,
-};
+pub const ATTRIBUTE: Kind<Attribute> = parsed();
 
 /// `CLASS/NAME:TEST`.
-pub const CLASS_RULE: Kind<ClassRule> = Kind {
-    read: |text| text.parse::<ClassRule>().map_err(|bad| bad.to_string()),
-    show: ToString::to_string,
-};
+pub const CLASS_RULE: Kind<ClassRule> = parsed();
 
 /// `COUNTER=AMOUNT`: a counter that devices share.
 pub const COUNTER: Kind<(CountedName, u64)> = Kind {
@@ -288,10 +280,7 @@ fn counted(text: &str, between: char) -> Result<(CountedName, u64), String> {
 }
 
 /// A class of devices.
-pub const CLASS: Kind<ClassPath> = Kind {
-    read,
-    show: ToString::to_string,
-};
+pub const CLASS: Kind<ClassPath> = parsed();
 
 /// Where device plugins are served.
 pub const PLUGINS: Kind<Plugins> = Kind {
@@ -336,10 +325,7 @@ pub const KUBELET_LISTEN: Kind<KubeletListen> = Kind {
 };
 
 /// `NAME=SOFT:HARD` of a resource limit.
-pub const ULIMIT: Kind<mete_agent::runtime::ResourceLimit> = Kind {
-    read: str::parse,
-    show: ToString::to_string,
-};
+pub const ULIMIT: Kind<mete_agent::runtime::ResourceLimit> = parsed();
 
 /// The socket of a container runtime.
 pub const SOCKET: Kind<Socket> = Kind {

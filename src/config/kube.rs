@@ -6,10 +6,8 @@ use std::time::Duration;
 
 use mete_kubernetes::{Config, Interface};
 
-use super::batch::{FAILOVER_TIMEOUT_RANGE, faults_of};
-use super::kinds::{
-    COUNT_U32, DIRECTORY, DURATION, FRAMEWORK, KUBELET_LISTEN, KubeletListen, LISTENER, ROLE, TEXT,
-};
+use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
+use super::kinds::{COUNT_U32, DIRECTORY, DURATION, KUBELET_LISTEN, KubeletListen, ROLE, TEXT};
 use super::{Daemon, common};
 use crate::values;
 
@@ -127,13 +125,10 @@ impl Daemon for Kube {
     fn settings() -> Vec<Setting> {
         let mut all = vec![
             common::masters(|kube: &mut Self| &mut kube.masters),
-            Setting::one(
-                "listen",
+            common::listen(
                 "Listen address of the extender that the kube-scheduler calls",
-                LISTENER,
                 |kube| &mut kube.listen,
-            )
-            .flag("listen", "ADDR"),
+            ),
             common::insecure(|kube| &mut kube.insecure),
         ];
         all.extend(framework());
@@ -174,15 +169,8 @@ impl Daemon for Kube {
 }
 
 fn framework() -> Vec<Setting> {
-    let (least, most) = FAILOVER_TIMEOUT_RANGE;
     vec![
-        Setting::one(
-            "framework.name",
-            "Name of the framework",
-            FRAMEWORK,
-            |kube| &mut kube.name,
-        )
-        .flag("name", "NAME"),
+        common::name("Name of the framework", |kube| &mut kube.name),
         Setting::one(
             "framework.role",
             "Role that pods are charged to",
@@ -214,7 +202,7 @@ fn framework() -> Vec<Setting> {
             "framework.failover_timeout",
             "How long pods keep running while the framework is disconnected",
             DURATION,
-            least..=most,
+            FAILOVER_TIMEOUT_RANGE,
             |kube| &mut kube.failover_timeout,
         ),
     ]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use mete_broker::config::{Config, Storage, permitted};
 use mete_state::limits;
 
-use super::kinds::{ADDRESS, COUNT, COUNT_USIZE, DIRECTORY, LISTENER, SIZE, SIZE_USIZE, TIME};
+use super::kinds::{ADDRESS, COUNT, COUNT_USIZE, DIRECTORY, SIZE, SIZE_USIZE, TIME};
 use super::{Daemon, common};
 
 type Setting = super::Setting<Master>;
@@ -55,13 +55,7 @@ impl Daemon for Master {
     const NAME: &'static str = "master";
 
     fn settings() -> Vec<Setting> {
-        let mut all = process();
-        all.extend(offers());
-        all.extend(liveness());
-        all.extend(calls());
-        all.extend(elections());
-        all.extend(log());
-        all
+        [process(), offers(), liveness(), calls(), elections(), log()].concat()
     }
 
     fn fixed() -> Vec<(&'static str, String)> {
@@ -109,13 +103,9 @@ fn process() -> Vec<Setting> {
             |master| &mut master.state_directory,
         )
         .flag("state-dir", "DIR"),
-        Setting::one(
-            "listen",
-            "Listen address; port 0 picks a free port",
-            LISTENER,
-            |master| &mut master.listen,
-        )
-        .flag("listen", "ADDR"),
+        common::listen("Listen address; port 0 picks a free port", |master| {
+            &mut master.listen
+        }),
         Setting::maybe(
             "advertise",
             "Address that clients should dial, if it differs from the listen address",

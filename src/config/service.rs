@@ -5,8 +5,8 @@ use mete_model::{Bytes, MilliCpu, Partition, Span};
 use mete_sdk::{Claim, TaskSpec};
 use mete_service::Config;
 
-use super::batch::{FAILOVER_TIMEOUT_RANGE, faults_of};
-use super::kinds::{BAND, BYTES, COUNT_U32, CPUS, FRAMEWORK, KEEP, ROLE, TEXT, TIME};
+use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
+use super::kinds::{BAND, BYTES, COUNT_U32, CPUS, KEEP, ROLE, TEXT, TIME};
 use super::{Daemon, common};
 
 type Setting = super::Setting<Service>;
@@ -80,9 +80,7 @@ impl Daemon for Service {
     const NAME: &'static str = "service";
 
     fn settings() -> Vec<Setting> {
-        let mut all = framework();
-        all.extend(task());
-        all
+        [framework(), task()].concat()
     }
 
     fn faults(&self) -> Vec<(&'static str, String)> {
@@ -100,17 +98,13 @@ impl Daemon for Service {
 }
 
 fn framework() -> Vec<Setting> {
-    let (least, most) = FAILOVER_TIMEOUT_RANGE;
+    let (min, max) = FAILOVER_TIMEOUT_RANGE.into_inner();
     let span = |time: std::time::Duration| Span::seconds(time.as_secs());
     vec![
         common::masters(|service| &mut service.masters),
-        Setting::one(
-            "framework.name",
-            "Name of the framework and of its tasks",
-            FRAMEWORK,
-            |service| &mut service.name,
-        )
-        .flag("name", "NAME"),
+        common::name("Name of the framework and of its tasks", |service| {
+            &mut service.name
+        }),
         Setting::one(
             "framework.role",
             "Role that the tasks are charged to",
@@ -122,7 +116,7 @@ fn framework() -> Vec<Setting> {
             "framework.failover_timeout",
             "How long tasks keep running while the framework is disconnected",
             TIME,
-            span(least)..=span(most),
+            span(min)..=span(max),
             |service| &mut service.failover_timeout,
         ),
     ]

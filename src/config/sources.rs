@@ -63,27 +63,31 @@ impl<S: Daemon> Resolved<S> {
         variables: &BTreeMap<String, String>,
         flags: &Flags<S>,
     ) -> Result<Self, Vec<String>> {
-        let mut told = Self {
+        let mut resolved = Self {
             settings: S::default(),
             origins: BTreeMap::new(),
         };
-        let mut wrong = Vec::new();
+        let mut errors = Vec::new();
         if let Some((path, text)) = file {
-            let (lines, mistakes) = file::read(text, &mut told.settings);
+            let (lines, mistakes) = file::read(text, &mut resolved.settings);
             let shown = path.display();
-            wrong.extend(mistakes.iter().map(|mistake| format!("{shown}, {mistake}")));
+            errors.extend(mistakes.iter().map(|mistake| format!("{shown}, {mistake}")));
             let lines = lines.into_iter();
             let origin = |(key, line)| (key, Origin::File(path.to_owned(), line));
-            told.origins.extend(lines.map(origin));
+            resolved.origins.extend(lines.map(origin));
         }
         for setting in S::settings() {
             let variable = setting.variable();
             if let Some(text) = variables.get(&variable) {
-                let taken = of_variable(&setting, text)
-                    .and_then(|given| setting.take(&mut told.settings, &given));
+                let taken = split_variable(&setting, text)
+                    .and_then(|given| setting.take(&mut resolved.settings, &given));
                 match taken {
-                    Ok(()) => drop(told.origins.insert(setting.key, Origin::Variable(variable))),
-                    Err(fault) => wrong.push(format!("{variable}: {fault}")),
+                    Ok(()) => drop(
+                        resolved
+                            .origins
+                            .insert(setting.key, Origin::Variable(variable)),
+                    ),
+                    Err(fault) => errors.push(format!("{variable}: {fault}")),
                 }
             }
             let cli_form = flags.given.iter().find(|(key, _)| *key == setting.key);
@@ -92,30 +96,30 @@ impl<S: Daemon> Resolved<S> {
                     CliForm::Flag(name, _) => name,
                     CliForm::Not | CliForm::Words(_) => "",
                 };
-                match setting.take(&mut told.settings, given) {
-                    Ok(()) => drop(told.origins.insert(setting.key, Origin::Flag(name))),
-                    Err(fault) => wrong.push(format!("--{name}: {fault}")),
+                match setting.take(&mut resolved.settings, given) {
+                    Ok(()) => drop(resolved.origins.insert(setting.key, Origin::Flag(name))),
+                    Err(fault) => errors.push(format!("--{name}: {fault}")),
                 }
             }
         }
-        if wrong.is_empty() {
-            let place = |key: &str| match told.origins.get(key) {
+        if errors.is_empty() {
+            let place = |key: &str| match resolved.origins.get(key) {
                 Some(origin) => format!(" ({origin})"),
                 None => String::new(),
             };
-            let faults = told.settings.faults().into_iter();
-            wrong.extend(faults.map(|(key, fault)| format!("{key}: {fault}{}", place(key))));
+            let faults = resolved.settings.faults().into_iter();
+            errors.extend(faults.map(|(key, fault)| format!("{key}: {fault}{}", place(key))));
         }
-        if wrong.is_empty() {
-            Ok(told)
+        if errors.is_empty() {
+            Ok(resolved)
         } else {
-            Err(wrong)
+            Err(errors)
         }
     }
 }
 
 /// Splits a variable's value for its setting. Lists are comma-separated or in TOML syntax.
-fn of_variable<S>(setting: &Setting<S>, text: &str) -> Result<Vec<String>, String> {
+fn split_variable<S>(setting: &Setting<S>, text: &str) -> Result<Vec<String>, String> {
     match setting.form {
         Form::One | Form::Switch => Ok(vec![text.to_owned()]),
         Form::Many | Form::Pairs if text.starts_with(['[', '{']) => {
@@ -140,17 +144,17 @@ fn variables() -> BTreeMap<String, String> {
 }
 
 /// Reports variables that look like settings but belong to no daemon, which are probably typos.
-fn strangers(variables: &BTreeMap<String, String>, known: &[String]) -> Vec<String> {
+fn unknown_variables(variables: &BTreeMap<String, String>, known: &[String]) -> Vec<String> {
     let known: Vec<&str> = known.iter().map(String::as_str).collect();
-    let strange = variables
+    let unknown = variables
         .keys()
         .filter(|name| name.contains("__") && !known.contains(&name.as_str()));
-    let said = strange.map(|name| {
+    let messages = unknown.map(|name| {
         let near = nearest(name, &known)
             .map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
         format!("{name} is not a setting of any daemon{near}")
     });
-    said.collect()
+    messages.collect()
 }
 
 /// The file to read: the one that is named, else the usual one if it is there.
@@ -178,17 +182,17 @@ pub fn load_local<S: Daemon>(flags: &Flags<S>) -> Outcome<Resolved<S>> {
         .as_ref()
         .map(|(path, text)| (path.as_path(), text.as_str()));
     let variables = variables();
-    let strange = strangers(&variables, &super::variables());
-    let (told, mut wrong) = match Resolved::gather(file, &variables, flags) {
-        Ok(told) => (Some(told), Vec::new()),
-        Err(wrong) => (None, wrong),
+    let unknown = unknown_variables(&variables, &super::variables());
+    let (resolved, mut errors) = match Resolved::gather(file, &variables, flags) {
+        Ok(resolved) => (Some(resolved), Vec::new()),
+        Err(errors) => (None, errors),
     };
-    wrong.extend(strange);
-    match told {
-        Some(told) if wrong.is_empty() => Ok(told),
+    errors.extend(unknown);
+    match resolved {
+        Some(resolved) if errors.is_empty() => Ok(resolved),
         Some(_) | None => {
             let subject = format!("the {} configuration", S::NAME);
-            Err(refusal(&subject, "", wrong))
+            Err(refusal(&subject, "", errors))
         }
     }
 }
@@ -199,16 +203,18 @@ pub fn load_local<S: Daemon>(flags: &Flags<S>) -> Outcome<Resolved<S>> {
 /// # Errors
 /// As [`load_local`], and `NO_CONTEXT` when a daemon that needs masters knows none.
 pub fn load<S: Daemon>(flags: &Flags<S>, globals: &Globals) -> Outcome<Resolved<S>> {
-    let mut told = load_local(flags)?;
-    if let Some(masters) = told.settings.masters()
+    let mut resolved = load_local(flags)?;
+    if let Some(masters) = resolved.settings.masters()
         && (!globals.masters.is_empty() || globals.context.is_some() || masters.is_empty())
     {
         let chosen = context::choose(&globals.masters, globals.context.as_deref());
         let chosen = chosen.map_err(|error| with_key(error, S::NAME))?;
         *masters = chosen.masters;
-        told.origins.insert("masters", Origin::Cluster(chosen.by));
+        resolved
+            .origins
+            .insert("masters", Origin::Cluster(chosen.by));
     }
-    Ok(told)
+    Ok(resolved)
 }
 
 fn with_key(error: CliError, name: &str) -> CliError {
@@ -224,14 +230,14 @@ fn with_key(error: CliError, name: &str) -> CliError {
 /// As [`load`].
 pub fn show<S: Daemon>(file: Option<PathBuf>, globals: &Globals) -> Outcome<Shown> {
     let flags = Flags::with_file(file);
-    let mut told = match load::<S>(&flags, globals) {
+    let mut resolved = match load::<S>(&flags, globals) {
         Err(error) if error.is(Code::NoContext) => load_local(&flags)?,
-        told => told?,
+        resolved => resolved?,
     };
     let settings = S::settings().into_iter();
     let rows = settings.map(|setting| {
-        let value = setting.shown(&mut told.settings);
-        let origin = match (told.origins.get(setting.key), &value) {
+        let value = setting.shown(&mut resolved.settings);
+        let origin = match (resolved.origins.get(setting.key), &value) {
             (Some(origin), _) => origin.to_string(),
             (None, Some(_)) => "default".to_owned(),
             (None, None) => "not set".to_owned(),
