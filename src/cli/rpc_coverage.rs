@@ -2,6 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use prost::Message;
+use prost_types::{FileDescriptorProto, FileDescriptorSet};
+
 use super::Cli;
 
 /// Packages with user-facing services.
@@ -16,7 +19,7 @@ const PACKAGES: [&str; 5] = [
 /// A service in those packages that only frameworks call.
 const FOR_FRAMEWORKS: &str = "GroupService";
 
-/// Service and call, and a command line that makes it.
+/// Each RPC, and a command line that calls it.
 const REACHED: [(&str, &str); 46] = [
     ("AdminService.GetStatus", "mete status"),
     ("AdminService.List", "mete node list"),
@@ -93,63 +96,22 @@ const REACHED: [(&str, &str); 46] = [
     ),
 ];
 
-/// The length-delimited fields of a protobuf message.
-fn fields(mut bytes: &[u8]) -> Vec<(u64, &[u8])> {
-    let mut fields = Vec::new();
-    while !bytes.is_empty() {
-        let tag = varint(&mut bytes);
-        match tag & 7 {
-            0 => drop(varint(&mut bytes)),
-            2 => {
-                let length = usize::try_from(varint(&mut bytes)).expect("a length");
-                let (field, rest) = bytes.split_at(length);
-                fields.push((tag >> 3, field));
-                bytes = rest;
-            }
-            kind => panic!("wire type {kind} stands in no descriptor"),
-        }
-    }
-    fields
+fn files() -> Vec<FileDescriptorProto> {
+    FileDescriptorSet::decode(mete_proto::DESCRIPTORS)
+        .expect("descriptors")
+        .file
 }
 
-fn varint(bytes: &mut &[u8]) -> u64 {
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let (first, rest) = bytes.split_first().expect("a whole number");
-        *bytes = rest;
-        value |= u64::from(first & 0x7f) << shift;
-        if first & 0x80 == 0 {
-            break;
-        }
-    }
-    value
-}
-
-fn only(message: &[u8], number: u64) -> String {
-    let field = fields(message)
-        .into_iter()
-        .find(|(at, _)| *at == number)
-        .map(|(_, field)| field);
-    String::from_utf8(field.unwrap_or_default().to_vec()).expect("UTF-8")
-}
-
-fn all(message: &[u8], number: u64) -> Vec<&[u8]> {
-    let found = fields(message).into_iter().filter(|(at, _)| *at == number);
-    found.map(|(_, field)| field).collect()
-}
-
-/// `Service.Call` of every call in the packages for people.
+/// `Service.Method` of every user-facing RPC.
 fn calls() -> BTreeSet<String> {
+    let files = files()
+        .into_iter()
+        .filter(|file| PACKAGES.contains(&file.package()));
+    let services = files.flat_map(|file| file.service);
     let mut calls = BTreeSet::new();
-    for file in all(mete_proto::DESCRIPTORS, 1) {
-        if !PACKAGES.contains(&only(file, 2).as_str()) {
-            continue;
-        }
-        let services = all(file, 6).into_iter();
-        for service in services.filter(|service| only(service, 1) != FOR_FRAMEWORKS) {
-            for method in all(service, 2) {
-                calls.insert(format!("{}.{}", only(service, 1), only(method, 1)));
-            }
+    for service in services.filter(|service| service.name() != FOR_FRAMEWORKS) {
+        for method in &service.method {
+            calls.insert(format!("{}.{}", service.name(), method.name()));
         }
     }
     calls
@@ -157,9 +119,8 @@ fn calls() -> BTreeSet<String> {
 
 #[test]
 fn the_protocols_that_are_told_are_those_that_are_served_to_others() {
-    let files = all(mete_proto::DESCRIPTORS, 1).into_iter();
-    let serving = files.filter(|file| !all(file, 6).is_empty());
-    let packages: BTreeSet<String> = serving.map(|file| only(file, 2)).collect();
+    let serving = files().into_iter().filter(|file| !file.service.is_empty());
+    let packages: BTreeSet<String> = serving.filter_map(|file| file.package).collect();
     let own = ["mete.agent.v1", "mete.internal.v1"];
     let others = packages.iter().filter(|name| !own.contains(&name.as_str()));
     assert!(others.eq(mete_proto::PROTOCOLS), "{packages:?}");

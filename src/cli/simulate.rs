@@ -88,7 +88,7 @@ pub fn simulate(flags: &Simulate, style: &Style) -> Outcome {
     figures.put("terms", sums.terms);
     figures.put("runs", sums.runs);
     figures.put("operations", sums.operations);
-    if let (Some(_), [digest]) = (flags.seed, sums.digests.as_slice()) {
+    if let (Some(_), Some(digest)) = (flags.seed, sums.last_digest) {
         figures.put("digest", format!("{digest:016x}"));
     }
     if !trace.is_empty() {
@@ -132,8 +132,7 @@ struct Sums {
     terms: usize,
     runs: usize,
     operations: usize,
-    /// Of the last seed.
-    digests: Vec<u64>,
+    last_digest: Option<u64>,
     failed: Vec<Report>,
 }
 
@@ -146,7 +145,7 @@ impl Sums {
         self.terms += facts.terms;
         self.runs += facts.runs;
         self.operations += facts.operations;
-        self.digests = vec![report.digest];
+        self.last_digest = Some(report.digest);
         if !report.violations.is_empty() {
             self.failed.push(report);
         }
