@@ -2,6 +2,9 @@
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::bpf;
 use super::devices::Instruction;
@@ -218,6 +221,76 @@ pub(super) fn pids(content: &str) -> Vec<u32> {
         .lines()
         .filter_map(|line| line.trim().parse().ok())
         .collect()
+}
+
+/// The processes in a cgroup and, if it is a pod's, in those of its containers.
+pub(super) fn processes(
+    files: &dyn CgroupFiles,
+    directory: &Path,
+    is_pod: bool,
+) -> Result<Vec<u32>, IsolateError> {
+    let procs = |at: &Path| read(files, &at.join("cgroup.procs")).map(|text| pids(&text));
+    let mut all = procs(directory)?;
+    if is_pod {
+        for name in files.names(directory).unwrap_or_default().directories {
+            // A cgroup that was removed meanwhile has no processes.
+            all.extend(procs(&directory.join(name)).unwrap_or_default());
+        }
+    }
+    Ok(all)
+}
+
+/// Like [`processes`], but treats a missing cgroup as empty.
+pub(super) fn remaining(
+    files: &dyn CgroupFiles,
+    directory: &Path,
+    is_pod: bool,
+) -> Result<Vec<u32>, IsolateError> {
+    match processes(files, directory, is_pod) {
+        Err(error) if error.is_missing() => Ok(Vec::new()),
+        found => found,
+    }
+}
+
+/// Sends SIGKILL to all of a cgroup's [`processes`] but the caller.
+pub(super) fn kill_each(
+    files: &dyn CgroupFiles,
+    directory: &Path,
+    is_pod: bool,
+) -> Result<(), IsolateError> {
+    let own = std::process::id();
+    let others = processes(files, directory, is_pod)?
+        .into_iter()
+        .filter(|pid| *pid != own);
+    for pid in others.filter_map(|pid| Pid::from_raw(pid.try_into().ok()?)) {
+        // The process may have exited already; a refusal shows in the next pass.
+        let _gone = kill_process(pid, Signal::KILL);
+    }
+    Ok(())
+}
+
+/// How long a freeze may take before the processes are signalled anyway.
+const FREEZE_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// Polls a control file until it reports a frozen cgroup, for at most [`FREEZE_TIMEOUT`].
+pub(super) fn wait_frozen(files: &dyn CgroupFiles, path: &Path, is_frozen: fn(&str) -> bool) {
+    let until = Instant::now() + FREEZE_TIMEOUT;
+    while files.read(path).is_ok_and(|text| !is_frozen(&text)) && Instant::now() < until {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Removes an agent's top directory if no task is left in it; returns whether it is gone.
+pub(super) fn remove_top(files: &dyn CgroupFiles, top: &Path) -> bool {
+    for common in ["shared", "shims", PROBE] {
+        let _kept = files.remove_directory(&top.join(common));
+    }
+    let gone = remove(files, top).is_ok();
+    if let Some(mete) = top.parent() {
+        // This fails, as it should, while another agent has a directory in it.
+        let _kept = files.remove_directory(mete);
+    }
+    gone
 }
 
 /// The directories from `base` down to `base/first/second/…`, `base` not included.

@@ -147,15 +147,9 @@ impl Isolation {
         let files: Arc<dyn CgroupFiles> = Arc::new(KernelFiles);
         Self {
             v1: Some(V1::detached(Arc::clone(&files))),
-            v2: Some(V2::detached(Arc::clone(&files))),
-            files,
-            part: PartLimits::default(),
+            v2: Some(V2::detached(files)),
             refused: Vec::new(),
-            pods: None,
-            registry: Mutex::default(),
-            numa_cache: Mutex::default(),
-            interrupts: Mutex::default(),
-            own_threads: OnceLock::new(),
+            ..Self::none(PartLimits::default(), String::new())
         }
     }
 

@@ -167,16 +167,7 @@ fn whole_pages(bytes: u64) -> u64 {
 
 /// The settings of a v1 task cgroup. The weight is set on its parent.
 pub(super) fn task_v1(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
-    let mut settings = Vec::new();
-    if let Some(limit) = limits.cpu_limit_milli.filter(|_| limits.cores.is_empty()) {
-        settings.push(Setting::new(
-            Controller::Cpu,
-            "cpu.cfs_period_us",
-            PERIOD_US.to_string(),
-        ));
-        let quota = quota_us(limit).to_string();
-        settings.push(Setting::new(Controller::Cpu, "cpu.cfs_quota_us", quota));
-    }
+    let mut settings = quota_v1(limits.cpu_limit_milli.filter(|_| limits.cores.is_empty()));
     settings.extend(memory_v1(limits.memory_bytes));
     settings.extend(pids(limits.pids));
     settings.extend(cpuset(limits));
@@ -186,11 +177,7 @@ pub(super) fn task_v1(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
 
 /// The settings of a v2 task cgroup. The weight is set on its parent.
 pub(super) fn task_v2(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
-    let mut settings = Vec::new();
-    if let Some(limit) = limits.cpu_limit_milli.filter(|_| limits.cores.is_empty()) {
-        let value = format!("{} {PERIOD_US}", quota_us(limit));
-        settings.push(Setting::new(Controller::Cpu, "cpu.max", value));
-    }
+    let mut settings = quota_v2(limits.cpu_limit_milli.filter(|_| limits.cores.is_empty()));
     settings.extend(memory_v2(limits.memory_bytes));
     if limits.memory_bytes.is_some() {
         settings.push(Setting::optional(
@@ -206,43 +193,24 @@ pub(super) fn task_v2(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
 }
 
 pub(super) fn group_v1(limits: &Limits) -> Vec<Setting> {
-    vec![Setting::new(
-        Controller::Cpu,
-        "cpu.shares",
-        shares(limits.cpu_milli).to_string(),
-    )]
+    let value = shares(limits.cpu_milli).to_string();
+    vec![Setting::new(Controller::Cpu, "cpu.shares", value)]
 }
 
 pub(super) fn group_v2(limits: &Limits) -> Vec<Setting> {
-    vec![Setting::new(
-        Controller::Cpu,
-        "cpu.weight",
-        weight(limits.cpu_milli).to_string(),
-    )]
+    let value = weight(limits.cpu_milli).to_string();
+    vec![Setting::new(Controller::Cpu, "cpu.weight", value)]
 }
 
 /// The settings of the agent's v1 top cgroup. `v1.rs` fills its cpuset, which must not be empty.
 pub(super) fn top_v1(part: &PartLimits) -> Vec<Setting> {
-    let mut settings = Vec::new();
-    if let Some(limit) = part.cpu_milli.filter(|_| part.cores.is_empty()) {
-        settings.push(Setting::new(
-            Controller::Cpu,
-            "cpu.cfs_period_us",
-            PERIOD_US.to_string(),
-        ));
-        let quota = quota_us(limit).to_string();
-        settings.push(Setting::new(Controller::Cpu, "cpu.cfs_quota_us", quota));
-    }
+    let mut settings = quota_v1(part.cpu_milli.filter(|_| part.cores.is_empty()));
     settings.extend(memory_v1(part.memory_bytes));
     settings
 }
 
 pub(super) fn top_v2(part: &PartLimits) -> Vec<Setting> {
-    let mut settings = Vec::new();
-    if let Some(limit) = part.cpu_milli.filter(|_| part.cores.is_empty()) {
-        let value = format!("{} {PERIOD_US}", quota_us(limit));
-        settings.push(Setting::new(Controller::Cpu, "cpu.max", value));
-    }
+    let mut settings = quota_v2(part.cpu_milli.filter(|_| part.cores.is_empty()));
     settings.extend(memory_v2(part.memory_bytes));
     if !part.cores.is_empty() {
         settings.push(Setting::new(
@@ -252,6 +220,21 @@ pub(super) fn top_v2(part: &PartLimits) -> Vec<Setting> {
         ));
     }
     settings
+}
+
+fn quota_v1(cpu_milli: Option<u64>) -> Vec<Setting> {
+    let Some(quota) = cpu_milli.map(quota_us) else {
+        return Vec::new();
+    };
+    vec![
+        Setting::new(Controller::Cpu, "cpu.cfs_period_us", PERIOD_US.to_string()),
+        Setting::new(Controller::Cpu, "cpu.cfs_quota_us", quota.to_string()),
+    ]
+}
+
+fn quota_v2(cpu_milli: Option<u64>) -> Vec<Setting> {
+    let value = cpu_milli.map(|milli| format!("{} {PERIOD_US}", quota_us(milli)));
+    Vec::from_iter(value.map(|value| Setting::new(Controller::Cpu, "cpu.max", value)))
 }
 
 fn memory_v1(bytes: Option<u64>) -> Vec<Setting> {
@@ -264,6 +247,22 @@ fn memory_v1(bytes: Option<u64>) -> Vec<Setting> {
         Setting::new(Controller::Memory, "memory.limit_in_bytes", value.clone()),
         Setting::optional(Controller::Memory, "memory.memsw.limit_in_bytes", value),
     ]
+}
+
+/// Applies the settings that belong to `controllers`, and returns the differences.
+pub(super) fn apply_all(
+    files: &dyn CgroupFiles,
+    directory: &Path,
+    settings: &[Setting],
+    controllers: &[Controller],
+) -> Result<Vec<Difference>, IsolateError> {
+    let mut found = Vec::new();
+    for setting in settings {
+        if controllers.contains(&setting.controller) {
+            found.extend(apply(files, directory, setting)?);
+        }
+    }
+    Ok(found)
 }
 
 /// Raises the memory+swap limit first, because the memory limit may never exceed it.

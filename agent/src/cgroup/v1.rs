@@ -7,9 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-use rustix::process::{Pid, Signal, kill_process};
 
 use super::files::{self, CgroupFiles, path_down};
 use super::limits::{self, Setting};
@@ -18,9 +15,6 @@ use super::{
     CgroupName, CgroupStats, CgroupV1, Cgroups, CommonCpus, Controller, Difference, Home,
     IsolateError, Limits, PartLimits, TaskCgroup, check_name, cpuset, devices, group_above, pod,
 };
-
-/// How long a freeze may take before the processes are signalled anyway.
-const FREEZE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The v1 hierarchies of a host.
 #[derive(Debug, Clone)]
@@ -76,23 +70,6 @@ impl V1 {
         tops.sort_unstable();
         tops.dedup();
         tops
-    }
-
-    /// Applies the settings that belong to the controllers `of`, and returns the differences.
-    fn apply(
-        &self,
-        at: &Path,
-        settings: &[Setting],
-        of: &[Controller],
-    ) -> Result<Vec<Difference>, IsolateError> {
-        let mut found = Vec::new();
-        let own = settings
-            .iter()
-            .filter(|setting| of.contains(&setting.controller));
-        for setting in own {
-            found.extend(limits::apply(&*self.files, at, setting)?);
-        }
-        Ok(found)
     }
 
     /// A v1 cpuset takes no process before it has CPUs and memory nodes: copy the parent's.
@@ -178,7 +155,7 @@ impl V1 {
             devices::hold_v1(&*self.files, &top.join("shared"), &devices::rules(&[]))?;
         }
         files::prove(&*self.files, &top)?;
-        self.apply(&top, &limits::top_v1(part), &[controller])?;
+        limits::apply_all(&*self.files, &top, &limits::top_v1(part), &[controller])?;
         Ok(())
     }
 
@@ -203,7 +180,7 @@ impl V1 {
         let (Some(tracker), Some(own)) = (tracker, cgroup.v1.get(&Controller::Cpuset)) else {
             return found;
         };
-        let pids = |at: &Path| self.pids(at, false).unwrap_or_default();
+        let pids = |at: &Path| files::processes(&*self.files, at, false).unwrap_or_default();
         let top = own.directory.parent().filter(|_| !own.owned);
         if top.is_some_and(|top| pids(top).is_empty()) {
             return found;
@@ -250,14 +227,7 @@ impl V1 {
     pub(super) fn remove_top(&self) -> bool {
         let mut gone = true;
         for top in self.tops() {
-            for common in ["shared", "shims", files::PROBE] {
-                let _kept = self.files.remove_directory(&top.join(common));
-            }
-            gone &= files::remove(&*self.files, &top).is_ok();
-            if let Some(mete) = top.parent() {
-                // Another agent's directory in it makes this fail, and then it must.
-                let _kept = self.files.remove_directory(mete);
-            }
+            gone &= files::remove_top(&*self.files, &top);
         }
         gone
     }
@@ -336,7 +306,7 @@ impl V1 {
             // In some hierarchies the agent's top cgroup is elsewhere, so apply its share here too.
             above.truncate(above.len().saturating_sub(2));
             if let Some(top) = above.last().filter(|top| !self.tops().contains(top)) {
-                self.apply(top, &limits::top_v1(part), &controllers)?;
+                limits::apply_all(&*self.files, top, &limits::top_v1(part), &controllers)?;
             }
             self.fill((&directory, true), limits, &controllers)?;
         }
@@ -352,7 +322,8 @@ impl V1 {
         controllers: &[Controller],
     ) -> Result<Vec<Difference>, IsolateError> {
         let group = group_above(directory);
-        let mut found = self.apply(
+        let mut found = limits::apply_all(
+            &*self.files,
             group.unwrap_or(directory),
             &limits::group_v1(limits),
             controllers,
@@ -365,7 +336,12 @@ impl V1 {
             }
         }
         let settings = limits::task_v1(limits, &self.page_sizes);
-        found.extend(self.apply(directory, &settings, controllers)?);
+        found.extend(limits::apply_all(
+            &*self.files,
+            directory,
+            &settings,
+            controllers,
+        )?);
         if controllers.contains(&Controller::Devices) && !is_pod {
             let rules = devices::rules(&limits.devices);
             found.extend(devices::hold_v1(&*self.files, directory, &rules)?);
@@ -387,8 +363,12 @@ impl V1 {
     }
 
     fn number(&self, cgroup: &TaskCgroup, controller: Controller, file: &str) -> Option<u64> {
-        let path = Self::owned(cgroup, controller)?.join(file);
-        self.files.read(&path).ok()?.trim().parse().ok()
+        self.number_in(Self::owned(cgroup, controller)?, file)
+    }
+
+    fn number_in(&self, directory: &Path, file: &str) -> Option<u64> {
+        let text = self.files.read(&directory.join(file)).ok()?;
+        text.trim().parse().ok()
     }
 
     /// How often the cgroup reached its memory limit.
@@ -398,14 +378,7 @@ impl V1 {
     fn limit_hits(&self, directory: &Path) -> u64 {
         /// The kernel charges up to so many pages at once, and so may stop that far below.
         const BATCH: u64 = 64 * 4096;
-        let number = |file: &str| -> Option<u64> {
-            self.files
-                .read(&directory.join(file))
-                .ok()?
-                .trim()
-                .parse()
-                .ok()
-        };
+        let number = |file: &str| self.number_in(directory, file);
         let counted = ["memory.failcnt", "memory.memsw.failcnt"]
             .into_iter()
             .filter_map(number)
@@ -413,32 +386,6 @@ impl V1 {
         let peak = number("memory.max_usage_in_bytes").unwrap_or(0);
         let limit = number("memory.limit_in_bytes").unwrap_or(u64::MAX);
         counted.max(u64::from(peak.saturating_add(BATCH) >= limit))
-    }
-
-    /// The processes in a directory, and in a pod cgroup those in its containers' groups.
-    fn pids(&self, directory: &Path, is_pod: bool) -> Result<Vec<u32>, IsolateError> {
-        let read = |at: &Path| files::read(&*self.files, &at.join("cgroup.procs"));
-        let mut pids = files::pids(&read(directory)?);
-        if is_pod {
-            let inner = self.files.names(directory).unwrap_or_default().directories;
-            // What is gone meanwhile has no processes.
-            let inner = inner.iter().filter_map(|at| read(&directory.join(at)).ok());
-            pids.extend(inner.flat_map(|content| files::pids(&content)));
-        }
-        Ok(pids)
-    }
-
-    fn signal_all(&self, directory: &Path, is_pod: bool) -> Result<(), IsolateError> {
-        let own = std::process::id();
-        let pids = self.pids(directory, is_pod)?;
-        for pid in pids.into_iter().filter(|pid| *pid != own) {
-            let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-            if let Some(pid) = pid {
-                // Gone meanwhile is what was wanted; not permitted shows in the next pass.
-                let _gone = kill_process(pid, Signal::KILL);
-            }
-        }
-        Ok(())
     }
 }
 
@@ -542,20 +489,13 @@ impl Cgroups for V1 {
         };
         let state = directory.join("freezer.state");
         if Self::owned(cgroup, Controller::Freezer).is_none() {
-            return self.signal_all(directory, cgroup.is_pod);
+            return files::kill_each(&*self.files, directory, cgroup.is_pod);
         }
         let frozen = files::write(&*self.files, &state, "FROZEN");
-        let until = Instant::now() + FREEZE_TIMEOUT;
-        while frozen.is_ok()
-            && self
-                .files
-                .read(&state)
-                .is_ok_and(|state| state.trim() != "FROZEN")
-            && Instant::now() < until
-        {
-            std::thread::sleep(Duration::from_millis(1));
+        if frozen.is_ok() {
+            files::wait_frozen(&*self.files, &state, |text| text.trim() == "FROZEN");
         }
-        let signalled = self.signal_all(directory, cgroup.is_pod);
+        let signalled = files::kill_each(&*self.files, directory, cgroup.is_pod);
         // Whatever went wrong above: a frozen process would never take its signal.
         files::write(&*self.files, &state, "THAWED")?;
         frozen.and(signalled)
@@ -566,14 +506,8 @@ impl Cgroups for V1 {
     }
 
     fn processes(&self, cgroup: &TaskCgroup) -> Result<Option<Vec<u32>>, IsolateError> {
-        let Some(directory) = Self::tracker(cgroup) else {
-            return Ok(None);
-        };
-        match self.pids(directory, cgroup.is_pod) {
-            Ok(pids) => Ok(Some(pids)),
-            Err(error) if error.is_missing() => Ok(Some(Vec::new())),
-            Err(error) => Err(error),
-        }
+        let remaining = |at: &Path| files::remaining(&*self.files, at, cgroup.is_pod);
+        Self::tracker(cgroup).map(remaining).transpose()
     }
 
     fn read_stats(&self, cgroup: &TaskCgroup, facts: &mut CgroupStats) {

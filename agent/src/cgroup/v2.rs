@@ -6,9 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-use rustix::process::{Pid, Signal, kill_process};
 
 use super::files::{self, CgroupFiles, path_down};
 use super::limits::{self, Setting};
@@ -25,8 +22,6 @@ const WANTED: [Controller; 5] = [
     Controller::Pids,
     Controller::Hugetlb,
 ];
-/// How long a freeze may take before the processes are signalled anyway.
-const FREEZE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The v2 tree of a host.
 #[derive(Debug, Clone)]
@@ -52,12 +47,9 @@ impl V2 {
     ) -> Result<Self, IsolateError> {
         check_name(agent)?;
         let mut tree = Self {
-            files,
             home,
             agent: agent.to_owned(),
-            controllers: Vec::new(),
-            page_sizes: Vec::new(),
-            guards_devices: false,
+            ..Self::detached(files)
         };
         tree.make_top()?;
         let available = files::read(&*tree.files, &tree.top().join("cgroup.controllers"))?;
@@ -227,27 +219,13 @@ impl V2 {
     }
 
     fn apply(&self, at: &Path, settings: &[Setting]) -> Result<Vec<Difference>, IsolateError> {
-        let mut found = Vec::new();
-        let controllers = &self.controllers;
-        let own = settings
-            .iter()
-            .filter(|setting| controllers.contains(&setting.controller));
-        for setting in own {
-            found.extend(limits::apply(&*self.files, at, setting)?);
-        }
-        Ok(found)
+        limits::apply_all(&*self.files, at, settings, &self.controllers)
     }
 
     /// Removes the agent's own directories if nothing is left in them; returns whether they are
     /// gone.
     pub(super) fn remove_top(&self) -> bool {
-        for common in ["shims", "shared", files::PROBE] {
-            let _kept = self.files.remove_directory(&self.top().join(common));
-        }
-        let gone = files::remove(&*self.files, &self.top()).is_ok();
-        // Another agent's directory in it makes this fail, and then it must.
-        let _kept = self.files.remove_directory(&self.home.base.join("mete"));
-        gone
+        files::remove_top(&*self.files, &self.top())
     }
 
     fn read(&self, cgroup: &TaskCgroup, file: &str) -> Option<String> {
@@ -259,32 +237,16 @@ impl V2 {
         let freeze = directory.join("cgroup.freeze");
         let events = directory.join("cgroup.events");
         let frozen = files::write(&*self.files, &freeze, "1");
-        let until = Instant::now() + FREEZE_TIMEOUT;
-        while frozen.is_ok()
-            && self
-                .files
-                .read(&events)
-                .is_ok_and(|text| files::keyed(&text, "frozen") != Some(1))
-            && Instant::now() < until
-        {
-            std::thread::sleep(Duration::from_millis(1));
+        if frozen.is_ok() {
+            files::wait_frozen(&*self.files, &events, |text| {
+                files::keyed(text, "frozen") == Some(1)
+            });
         }
-        let own = std::process::id();
-        let content = files::read(&*self.files, &directory.join("cgroup.procs"));
-        for pid in content
-            .iter()
-            .flat_map(|text| files::pids(text))
-            .filter(|pid| *pid != own)
-        {
-            if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
-                // Gone meanwhile is what was wanted.
-                let _gone = kill_process(pid, Signal::KILL);
-            }
-        }
+        let signalled = files::kill_each(&*self.files, directory, false);
         if frozen.is_ok() {
             files::write(&*self.files, &freeze, "0")?;
         }
-        content.map(|_| ())
+        signalled
     }
 }
 
@@ -432,24 +394,8 @@ impl Cgroups for V2 {
     }
 
     fn processes(&self, cgroup: &TaskCgroup) -> Result<Option<Vec<u32>>, IsolateError> {
-        let Some(directory) = &cgroup.v2 else {
-            return Ok(None);
-        };
-        match files::read(&*self.files, &directory.join("cgroup.procs")) {
-            Ok(content) => {
-                let mut pids = files::pids(&content);
-                let names = cgroup.is_pod.then(|| self.files.names(directory).ok());
-                let inner = names.flatten().unwrap_or_default().directories;
-                let read =
-                    |name: &String| self.files.read(&directory.join(name).join("cgroup.procs"));
-                // What is gone meanwhile has no processes.
-                let inner = inner.iter().filter_map(|name| read(name).ok());
-                pids.extend(inner.flat_map(|content| files::pids(&content)));
-                Ok(Some(pids))
-            }
-            Err(error) if error.is_missing() => Ok(Some(Vec::new())),
-            Err(error) => Err(error),
-        }
+        let remaining = |at: &Path| files::remaining(&*self.files, at, cgroup.is_pod);
+        cgroup.v2.as_deref().map(remaining).transpose()
     }
 
     fn read_stats(&self, cgroup: &TaskCgroup, facts: &mut CgroupStats) {
