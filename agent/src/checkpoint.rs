@@ -22,6 +22,8 @@ use std::path::{Path, PathBuf};
 
 use uuid::Uuid;
 
+use crate::not_found::if_found;
+
 mod entry;
 mod format;
 pub mod records;
@@ -374,11 +376,7 @@ fn file_end_of_data(file: &File, size: u64) -> io::Result<u64> {
 /// Puts the new file in the place of the present one, which becomes the previous one.
 fn swap(directory: &Path) -> io::Result<()> {
     let (current, previous) = (directory.join(CURRENT), directory.join(PREVIOUS));
-    match std::fs::rename(&current, &previous) {
-        Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
-    }
+    if_found(std::fs::rename(&current, &previous))?;
     if let Err(error) = std::fs::rename(directory.join(NEXT), &current) {
         // Back, so that the open file keeps its name; if this fails too, reading finds `previous`.
         let _best_effort = std::fs::rename(&previous, &current);

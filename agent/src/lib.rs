@@ -33,6 +33,8 @@ pub mod host;
 #[cfg(feature = "node")]
 pub mod kubelet;
 #[cfg(feature = "node")]
+mod not_found;
+#[cfg(feature = "node")]
 mod private_dir;
 #[cfg(feature = "node")]
 pub mod removal;

@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::node_api::NodeApi;
 use super::refusal::{invalid, invalid_field, refuse};
-use super::sessions::{ForwardStream, carry, first, no_begin, refused};
+use super::sessions::{ForwardStream, carry, first, no_begin};
 use crate::cri::{CriRuntime, Entry, last_state};
 use crate::link::read_key;
 use crate::runtime::records::now_ms;
@@ -93,8 +93,7 @@ impl GroupService for GroupApi {
     ) -> Result<Response<SupplyResponse>, Status> {
         let request = request.into_inner();
         let key = read_key(request.run.clone(), "run").map_err(|faults| invalid(&faults))?;
-        let supplied = self.containers.supply(&run_name(&key), request).await;
-        supplied.map_err(|no| refused(&no))?;
+        self.containers.supply(&run_name(&key), request).await?;
         Ok(Response::new(SupplyResponse {}))
     }
 
@@ -137,8 +136,7 @@ impl GroupService for GroupApi {
             .to
             .ok_or_else(|| invalid_field("begin.to", "must be given"))?;
         tracing::info!(run = %key.run, ?to, "opening a tunnel to a container");
-        let opened = self.containers.tunnel(&run_name(&key), to).await;
-        let (url, pipe) = opened.map_err(|no| refused(&no))?;
+        let (url, pipe) = self.containers.tunnel(&run_name(&key), to).await?;
         let bytes = requests.map(|request| {
             Ok(match request?.what {
                 Some(tunnel_request::What::Data(bytes)) => bytes,
@@ -159,7 +157,7 @@ impl GroupService for GroupApi {
         request: Request<UsageRequest>,
     ) -> Result<Response<UsageResponse>, Status> {
         let framework = framework(&request.into_inner().framework_id)?;
-        let mut uses = self.containers.uses().await.map_err(|no| refused(&no))?;
+        let mut uses = self.containers.uses().await?;
         let entries = self.containers.board().since(0).0;
         let runs = entries
             .iter()

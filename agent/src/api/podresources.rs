@@ -25,6 +25,7 @@ use crate::kubelet::podresources::{
     ContainerResources, GetPodResourcesRequest, GetPodResourcesResponse, ListPodResourcesRequest,
     ListPodResourcesResponse, NumaNode, PodResources, TopologyInfo,
 };
+use crate::not_found::if_found;
 use crate::task_dir::run_name;
 
 /// Labels by which a task says which pod it is.
@@ -55,10 +56,7 @@ pub async fn serve(
     if let Some(directory) = socket.parent() {
         std::fs::create_dir_all(directory)?;
     }
-    match std::fs::remove_file(socket) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        Ok(()) | Err(_) => {}
-    }
+    if_found(std::fs::remove_file(socket))?;
     let connections = authority::incoming(UnixListener::bind(socket)?);
     let api = PodResourcesListerServer::new(PodResourcesApi {
         queries,

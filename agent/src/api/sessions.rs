@@ -50,8 +50,10 @@ pub(super) struct SessionRelay {
     room: Arc<Semaphore>,
 }
 
-pub(super) fn refused(no: &SessionError) -> Status {
-    refuse(no.code, &no.detail)
+impl From<SessionError> for Status {
+    fn from(error: SessionError) -> Self {
+        refuse(error.code, &error.detail)
+    }
 }
 
 /// A message of a session that is under way, which can only be input.
@@ -59,14 +61,10 @@ trait Incoming {
     fn input(self) -> Option<session_input::What>;
 }
 
-fn inner(input: SessionInput) -> Option<session_input::What> {
-    input.what
-}
-
 impl Incoming for ExecRequest {
     fn input(self) -> Option<session_input::What> {
         match self.what {
-            Some(exec_request::What::Input(input)) => inner(input),
+            Some(exec_request::What::Input(input)) => input.what,
             Some(exec_request::What::Begin(_)) | None => None,
         }
     }
@@ -75,7 +73,7 @@ impl Incoming for ExecRequest {
 impl Incoming for AttachRequest {
     fn input(self) -> Option<session_input::What> {
         match self.what {
-            Some(attach_request::What::Input(input)) => inner(input),
+            Some(attach_request::What::Input(input)) => input.what,
             Some(attach_request::What::Begin(_)) | None => None,
         }
     }
@@ -146,8 +144,7 @@ impl SessionRelay {
             from,
             &begin.command.join(" "),
         );
-        let opened = self.sessions.exec(&run, exec(begin)).await;
-        let session = opened.map_err(|no| refused(&no))?;
+        let session = self.sessions.exec(&run, exec(begin)).await?;
         Ok(relay(requests, session, begun, true, place))
     }
 
@@ -174,8 +171,7 @@ impl SessionRelay {
             terminal: is_the_task && row.spec.terminal,
         };
         note("attaching to a task", &run, from, &begin.container);
-        let opened = self.sessions.attach(&run, &begin.container).await;
-        let session = opened.map_err(|no| refused(&no))?;
+        let session = self.sessions.attach(&run, &begin.container).await?;
         Ok(relay(requests, session, begun, false, place))
     }
 
@@ -187,8 +183,7 @@ impl SessionRelay {
         let run = run_name(&api.running(request.run).await?.key);
         let limit_ms = request.time_limit_ms;
         tracing::info!(%run, limit_ms, "changing the time limit of a task");
-        let set = self.sessions.set_time_limit(&run, limit_ms).await;
-        set.map_err(|no| refused(&no))
+        Ok(self.sessions.set_time_limit(&run, limit_ms).await?)
     }
 
     pub(super) async fn forward(
@@ -212,8 +207,7 @@ impl SessionRelay {
             from,
             &port.to_string(),
         );
-        let opened = self.sessions.connect(&run, port).await;
-        let pipe = opened.map_err(|no| refused(&no))?;
+        let pipe = self.sessions.connect(&run, port).await?;
         let (sender, receiver) = mpsc::channel(MAX_CHUNKS);
         let bytes = requests.map(|request| {
             Ok(match request?.what {
@@ -238,10 +232,6 @@ fn exec(begin: ExecBegin) -> Exec {
         stdin: begin.stdin,
         terminal: begin.terminal.map(size),
     }
-}
-
-fn output(what: session_output::What) -> Result<SessionOutput, Status> {
-    Ok(SessionOutput { what: Some(what) })
 }
 
 /// Carries a session until it ends or the caller leaves. `ends_input`: the end of what the caller
@@ -272,26 +262,18 @@ async fn bring(
     begun: SessionBegun,
     sender: &mpsc::Sender<Result<SessionOutput, Status>>,
 ) {
-    let mut next = Some(output(session_output::What::Begun(begun)));
-    while let Some(message) = next.take() {
-        if sender.send(message).await.is_err() {
+    let mut what = session_output::What::Begun(begun);
+    loop {
+        let is_last = matches!(what, session_output::What::End(_));
+        let message = SessionOutput { what: Some(what) };
+        if sender.send(Ok(message)).await.is_err() || is_last {
             return;
         }
-        next = match outputs.recv().await {
-            Some(Output::Stdout(bytes)) => Some(output(session_output::What::Stdout(bytes))),
-            Some(Output::Stderr(bytes)) => Some(output(session_output::What::Stderr(bytes))),
-            Some(Output::Ended(exit)) => {
-                let _left = sender
-                    .send(output(session_output::What::End(end(exit))))
-                    .await;
-                None
-            }
-            None => {
-                let _left = sender
-                    .send(output(session_output::What::End(end(None))))
-                    .await;
-                None
-            }
+        what = match outputs.recv().await {
+            Some(Output::Stdout(bytes)) => session_output::What::Stdout(bytes),
+            Some(Output::Stderr(bytes)) => session_output::What::Stderr(bytes),
+            Some(Output::Ended(exit)) => session_output::What::End(end(exit)),
+            None => session_output::What::End(end(None)),
         };
     }
 }

@@ -112,6 +112,24 @@ pub struct StartTask {
     pub held: bool,
 }
 
+impl StartTask {
+    /// A start with an empty spec and no resources.
+    #[must_use]
+    pub fn bare(key: RunKey) -> Self {
+        Self {
+            key,
+            grant: GrantId::default(),
+            resources: Resources::default(),
+            spec: Arc::default(),
+            environment: BTreeMap::new(),
+            labels: BTreeMap::new(),
+            role: None,
+            framework_name: String::new(),
+            held: false,
+        }
+    }
+}
+
 /// A run to be ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KillTask {

@@ -207,18 +207,7 @@ impl AgentCore {
     /// Handles a kill that arrived before its start. The final status is kept until the masters
     /// acknowledge it, so that a late start finds the run already over.
     fn kill_unknown(&mut self, kill: KillTask, now: Timestamp, actions: &mut Vec<Action>) {
-        let start = StartTask {
-            key: kill.key.clone(),
-            grant: mete_model::GrantId::default(),
-            resources: mete_model::Resources::default(),
-            spec: std::sync::Arc::default(),
-            environment: std::collections::BTreeMap::new(),
-            labels: std::collections::BTreeMap::new(),
-            role: None,
-            framework_name: String::new(),
-            held: false,
-        };
-        let mut task = Task::new(start, now);
+        let mut task = Task::new(StartTask::bare(kill.key.clone()), now);
         task.released = true;
         actions.push(Action::Record(Record::Run {
             start: Box::new(task.start.clone()),

@@ -201,6 +201,8 @@ impl Client {
         let status = within(QUICK_TIMEOUT, line.status(StatusRequest { verbose: true })).await?;
         let conditions = status.status.unwrap_or_default().conditions;
         let not_ready = conditions.into_iter().filter(|condition| !condition.status);
+        let config = status.info.get("config");
+        let says = |text: &str| config.is_some_and(|config| config.contains(text));
         let is_systemd =
             match within(QUICK_TIMEOUT, line.runtime_config(RuntimeConfigRequest {})).await {
                 Ok(config) => config
@@ -208,14 +210,9 @@ impl Client {
                     .is_some_and(|linux| linux.cgroup_driver() == CgroupDriver::Systemd),
                 Err(failed) if failed.is_unavailable() => return Err(failed),
                 // Older releases say it among their settings only.
-                Err(_) => status
-                    .info
-                    .get("config")
-                    .is_some_and(|config| config.contains("\"SystemdCgroup\":true")),
+                Err(_) => says("\"SystemdCgroup\":true"),
             };
-        let config = status.info.get("config").map(String::as_str);
-        let lowers = config.is_some_and(|config| config.contains("\"restrictOOMScoreAdj\":false"));
-        let says = |text: &str| config.is_some_and(|config| config.contains(text));
+        let lowers = says("\"restrictOOMScoreAdj\":false");
         let is_old = version.runtime_name == "containerd"
             && version
                 .runtime_version
@@ -386,10 +383,9 @@ impl Client {
 
     /// Sends the stop signal, and SIGKILL after the grace. Succeeds if the container is gone.
     pub(super) async fn stop(&self, id: &str, grace: Duration) -> Result<(), CriError> {
-        let whole = grace.as_secs() + u64::from(grace.subsec_nanos() > 0);
         let request = StopContainerRequest {
             container_id: id.to_owned(),
-            timeout: i64::try_from(whole).unwrap_or(i64::MAX),
+            timeout: whole_seconds(grace),
         };
         let mut line = self.runtime.clone();
         let limit = grace.saturating_add(SLOW_TIMEOUT);
@@ -451,11 +447,10 @@ impl Client {
         command: &[String],
         limit: Duration,
     ) -> Result<ExecSyncResponse, CriError> {
-        let whole = limit.as_secs() + u64::from(limit.subsec_nanos() > 0);
         let request = ExecSyncRequest {
             container_id: id.to_owned(),
             cmd: command.to_vec(),
-            timeout: i64::try_from(whole).unwrap_or(i64::MAX),
+            timeout: whole_seconds(limit),
         };
         let mut line = self.runtime.clone();
         Ok(line.exec_sync(request).await?.into_inner())
@@ -487,6 +482,11 @@ fn can_lower_score() -> bool {
     let lowered = std::fs::write(score, "-998");
     let _restored = std::fs::write(score, before.trim());
     lowered.is_ok()
+}
+
+/// Rounds up to the whole seconds that CRI timeouts are given in.
+fn whole_seconds(span: Duration) -> i64 {
+    i64::try_from(span.as_nanos().div_ceil(1_000_000_000)).unwrap_or(i64::MAX)
 }
 
 /// Treats "not found" as success.

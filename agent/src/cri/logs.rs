@@ -6,7 +6,7 @@ use std::path::Path;
 use mete_proto::types::v1::ContainerPhase;
 
 use super::run::Run;
-use crate::runtime::logs::{CURRENT, file_path};
+use crate::runtime::logs::{CURRENT, shift_files};
 
 /// Rotates the logs that are full.
 pub(super) async fn rotate_logs(run: &Run) {
@@ -40,25 +40,14 @@ fn rotate(directory: &Path, limit: u64, files: u32) -> std::io::Result<bool> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(true),
         Ok(_) | Err(_) => return Ok(false),
     }
-    for number in (1..files).rev() {
-        let (from, to) = (
-            file_path(directory, number - 1),
-            file_path(directory, number),
-        );
-        match std::fs::rename(from, to) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-            Ok(()) | Err(_) => {}
-        }
-    }
-    if files == 1 {
-        std::fs::remove_file(current)?;
-    }
+    shift_files(directory, files)?;
     Ok(true)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::logs::file_path;
 
     #[test]
     fn a_full_log_is_put_aside_and_as_many_are_kept_as_were_asked_for() {

@@ -18,6 +18,7 @@ use mete_proto::node::v1::SupplyRequest;
 use super::plan;
 use super::volumes::Volumes;
 use crate::cgroup::{Limits, PodCgroup};
+use crate::not_found::if_found;
 use crate::runtime::records::{
     RunDirectory, cgroup_from_wire, ended_from_wire, limits_from_wire, stats_to_wire,
 };
@@ -47,12 +48,7 @@ impl Record {
 
     /// Empty if none was written.
     pub(super) fn progress(&self) -> io::Result<ContainerProgress> {
-        match self.0.read(PROGRESS) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Ok(ContainerProgress::default())
-            }
-            read => read,
-        }
+        Ok(if_found(self.0.read(PROGRESS))?.unwrap_or_default())
     }
 
     pub(super) fn write_supplies(&self, supplies: &SupplyRequest) -> io::Result<()> {
@@ -60,11 +56,7 @@ impl Record {
     }
 
     pub(super) fn supplies(&self) -> io::Result<Option<SupplyRequest>> {
-        match self.0.read(SUPPLIES) {
-            Ok(supplies) => Ok(Some(supplies)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        if_found(self.0.read(SUPPLIES))
     }
 
     /// Where the files of its containers are.
@@ -81,11 +73,7 @@ impl Record {
     }
 
     pub(super) fn end(&self) -> io::Result<Option<Ended>> {
-        match self.0.read(END) {
-            Ok(end) => Ok(Some(end_from_wire(&end))),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        Ok(if_found(self.0.read(END))?.as_ref().map(end_from_wire))
     }
 
     /// Derives the run's state from its records.

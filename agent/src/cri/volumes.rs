@@ -26,6 +26,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
 
 use super::api::{Mount, MountPropagation};
 use crate::cgroup::mounted_below;
+use crate::not_found::if_found;
 use crate::removal::remove_all;
 
 /// Maximum size of a termination message.
@@ -205,10 +206,7 @@ impl Volumes {
         for place in [&self.run, &self.disk] {
             leave(place)?;
         }
-        match remove_all(&self.disk) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            Ok(()) | Err(_) => Ok(()),
-        }
+        if_found(remove_all(&self.disk)).map(drop)
     }
 }
 

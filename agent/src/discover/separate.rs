@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
 use super::part::{is_in_memory, private_memory};
+use crate::not_found::if_found;
 use crate::private_dir::private_directory;
 use crate::removal;
 
@@ -60,10 +61,7 @@ pub fn remove_runtime_directory_of(home: &Path) -> io::Result<()> {
     let Some(place) = linked(&home.join("run")) else {
         return Ok(());
     };
-    match removal::remove_all(&place) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        Ok(()) | Err(_) => Ok(()),
-    }
+    if_found(removal::remove_all(&place)).map(drop)
 }
 
 /// The link's target, if it is a directory that this module creates.

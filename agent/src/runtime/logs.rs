@@ -9,6 +9,8 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use crate::not_found::if_found;
+
 pub mod line;
 
 pub use self::line::{LogLine, Stream};
@@ -33,6 +35,18 @@ pub fn file_path(directory: &Path, number: u32) -> PathBuf {
     } else {
         directory.join(format!("{CURRENT}.{number}"))
     }
+}
+
+/// Renames each log file to the next number, so that `files` are kept once `log` is reopened.
+pub(crate) fn shift_files(directory: &Path, files: u32) -> io::Result<()> {
+    let path = |number| file_path(directory, number);
+    for number in (1..files).rev() {
+        if_found(std::fs::rename(path(number - 1), path(number)))?;
+    }
+    if files == 1 {
+        std::fs::remove_file(path(0))?;
+    }
+    Ok(())
 }
 
 /// The total size of a log's files.
@@ -269,11 +283,7 @@ impl LogReader {
     }
 
     fn open_if_there(&self, number: u32) -> io::Result<Option<Open>> {
-        match Open::new(&file_path(&self.directory, number), 0) {
-            Ok(open) => Ok(Some(open)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        if_found(Open::new(&file_path(&self.directory, number), 0))
     }
 }
 

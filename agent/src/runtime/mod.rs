@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use mete_model::ContainerGroup;
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
+pub use mete_proto::internal::v1::StuckProcess;
 use tokio::sync::mpsc;
 
 use crate::cgroup::Limits;
@@ -290,19 +291,6 @@ impl Ended {
             cgroup_left: None,
         }
     }
-}
-
-/// A process that SIGKILL has not ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StuckProcess {
-    /// Its id.
-    pub pid: u32,
-    /// One letter of proc(5): `D` is a process that waits for a device.
-    pub state: String,
-    /// The kernel function it waits in, where readable.
-    pub wait_channel: String,
-    /// Its name.
-    pub command: String,
 }
 
 /// A runtime's report about a run. The order per run is `Prepared`, `Started`, `Stopping`, `Stuck`,

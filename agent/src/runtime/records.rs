@@ -28,6 +28,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::{Ended, Ending, RunName};
 use crate::cgroup::{CgroupStats, CgroupV1, Controller, DeviceRule, Limits, TaskCgroup};
+use crate::not_found::if_found;
 use crate::removal;
 
 /// The maximum size of a record, for reading and writing.
@@ -79,7 +80,7 @@ impl RunDirectory {
     /// # Errors
     /// Unreadable or damaged.
     pub fn run_record(&self) -> io::Result<Option<RunRecord>> {
-        optional(self.read("run"))
+        if_found(self.read("run"))
     }
 
     /// The exit record, if the run is over.
@@ -87,7 +88,7 @@ impl RunDirectory {
     /// # Errors
     /// Unreadable or damaged.
     pub fn exit_record(&self) -> io::Result<Option<ExitRecord>> {
-        optional(self.read("exit"))
+        if_found(self.read("exit"))
     }
 
     pub(crate) fn read<M: Message + Default>(&self, name: &str) -> io::Result<M> {
@@ -139,10 +140,8 @@ impl RunDirectory {
     /// # Errors
     /// The lock file is there and cannot be opened.
     pub fn shim_lives(&self) -> io::Result<bool> {
-        let file = match File::open(self.path.join("alive")) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            Err(error) => return Err(error),
+        let Some(file) = if_found(File::open(self.path.join("alive")))? else {
+            return Ok(false);
         };
         match flock(&file, FlockOperation::NonBlockingLockShared) {
             Ok(()) => Ok(false),
@@ -187,18 +186,7 @@ impl RunDirectory {
 
     /// Removes everything. Harmless when repeated.
     pub fn remove(&self) -> io::Result<()> {
-        match removal::remove_all(&self.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            Ok(()) | Err(_) => Ok(()),
-        }
-    }
-}
-
-fn optional<M>(read: io::Result<M>) -> io::Result<Option<M>> {
-    match read {
-        Ok(record) => Ok(Some(record)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
+        if_found(removal::remove_all(&self.path)).map(drop)
     }
 }
 

@@ -20,9 +20,7 @@ use super::leftovers::{Left, Search};
 use super::mailbox::Mailbox;
 use super::process::Shared;
 use super::records::{RunDirectory, cgroup_from_wire, ended_from_wire};
-use super::{
-    Ended, Ending, FoundState, Launch, RunName, RuntimeEvent, Stop, StuckProcess, found, reconcile,
-};
+use super::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent, Stop, found, reconcile};
 use crate::cgroup::TaskCgroup;
 
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -431,19 +429,9 @@ impl Run {
             shim_event::What::Stuck(stuck) => {
                 // The shim is responsive; it is the kernel that cannot end the processes.
                 self.kill_shim_at = None;
-                let processes = stuck
-                    .processes
-                    .into_iter()
-                    .map(|found| StuckProcess {
-                        pid: found.pid,
-                        state: found.state,
-                        wait_channel: found.wait_channel,
-                        command: found.command,
-                    })
-                    .collect();
                 self.tell(RuntimeEvent::Stuck {
                     run,
-                    processes,
+                    processes: stuck.processes,
                     total: stuck.total,
                 })
                 .await;

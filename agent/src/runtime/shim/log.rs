@@ -8,7 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::runtime::logs::line::{MAX_CONTENT, Stream, head};
-use crate::runtime::logs::{MAX_FILES, file_path};
+use crate::runtime::logs::{MAX_FILES, file_path, shift_files};
 
 /// Both streams of one run, into one file.
 #[derive(Debug)]
@@ -155,18 +155,11 @@ impl LogWriter {
     }
 
     fn rotate(&mut self) {
-        let path = |number| file_path(&self.directory, number);
-        for number in (0..self.files.saturating_sub(1)).rev() {
-            let renamed = std::fs::rename(path(number), path(number + 1));
-            if renamed.is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
-                // Going on in a file that is too long loses nothing; the next line tries again.
-                return;
-            }
-        }
-        if self.files == 1 && std::fs::remove_file(path(0)).is_err() {
+        if shift_files(&self.directory, self.files).is_err() {
+            // Continuing in an oversized file loses nothing; the next line tries again.
             return;
         }
-        if let Ok(file) = open_append(&path(0)) {
+        if let Ok(file) = open_append(&file_path(&self.directory, 0)) {
             self.file = file;
             self.size = 0;
         }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use mete_model::partition::SILENT_GRACE;
 use mete_proto::internal::v1::{
     ExitRecord, LaunchFailure, RunRecord, ShimCgroups, ShimEvent, ShimGo, ShimRequest, ShimSpec,
-    ShimStarted, ShimStop, ShimStopping, ShimStuck, StuckProcess, shim_event, shim_request,
+    ShimStarted, ShimStop, ShimStopping, ShimStuck, shim_event, shim_request,
 };
 use prost::Message;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -529,14 +529,7 @@ impl Supervisor {
         let processes = left
             .iter()
             .take(MAX_NAMED)
-            .filter_map(|pid| describe(procfs, *pid));
-        let processes = processes
-            .map(|found| StuckProcess {
-                pid: found.pid,
-                state: found.state,
-                wait_channel: found.wait_channel,
-                command: found.command,
-            })
+            .filter_map(|pid| describe(procfs, *pid))
             .collect();
         let total = u32::try_from(left.len()).unwrap_or(u32::MAX);
         self.stuck = left;
