@@ -1,8 +1,8 @@
 //! mete's gRPC protocol: generated messages and services, and conversions to and from the model.
 //!
 //! Conversions validate their input and report every invalid field. They apply no defaults that
-//! affect scheduling. The crate also holds what all clients share: [`dial`] opens connections, and
-//! [`masters`] picks the master to try next.
+//! affect scheduling. The crate also holds the building blocks of the connection layer
+//! (`mete-client`): [`dial`] opens connections, and [`masters`] picks the master to try next.
 
 /// Generated from `mete/**/*.proto`.
 #[allow(

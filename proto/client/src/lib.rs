@@ -1,5 +1,18 @@
-//! The connection layer.
+//! The connection layer. Every gRPC connection to a mete daemon is opened and served here.
+//!
+//! - [`Dialer`] opens a connection to one address.
+//! - [`Connector`] finds the leading master: it picks addresses, follows redirects and backs off.
+//! - [`Server`] serves gRPC and attaches a [`Caller`] to each request.
+//! - [`peer`] separates connections between masters from those of clients on the shared port.
+//! - [`admin`] is a client of the admin API that retries across a failover.
 
-pub mod quota;
-
+pub mod admin;
+mod connector;
+mod dial;
 pub mod peer;
+pub mod quota;
+mod server;
+
+pub use connector::{Connector, Failure, RetryHint, RetryPolicy};
+pub use dial::{Dialer, connect, dialer, root_cause};
+pub use server::{Caller, Identity, Server};

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use mete_proto::dial::{Dial, Dialing, endpoint};
+use mete_proto::dial::{Dialing, endpoint};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -31,19 +31,11 @@ const ACCEPTED: usize = 1_024;
 /// Delay after a failed accept, usually caused by the open file limit.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Dials other masters.
-#[derive(Clone, Copy, Debug)]
-pub struct PeerDial {
-    /// Longest time to establish a connection.
-    pub connect_timeout: Duration,
-}
-
-impl Dial for PeerDial {
-    fn dial(&self, address: &str) -> Dialing {
-        let endpoint = endpoint(address, self.connect_timeout);
-        let address = address.to_owned();
-        Box::pin(async move { endpoint?.connect_with_connector(Greeter { address }).await })
-    }
+/// Connects to another master.
+pub(crate) fn dial(address: &str, connect_timeout: Duration) -> Dialing {
+    let endpoint = endpoint(address, connect_timeout);
+    let address = address.to_owned();
+    Box::pin(async move { endpoint?.connect_with_connector(Greeter { address }).await })
 }
 
 /// Opens a connection and greets.
@@ -77,13 +69,13 @@ impl Service<Uri> for Greeter {
 pub struct Sorted {
     /// Peer connections, after the greeting, registered with the accepting runtime.
     pub peers: mpsc::Receiver<io::Result<TcpStream>>,
-    /// All others. They belong to no runtime yet.
+    /// Client connections, which are not registered with a runtime yet.
     pub others: mpsc::Receiver<std::net::TcpStream>,
-    /// Ends when nobody takes them any more; the port is free then.
+    /// Ends, and frees the port, when `others` is dropped.
     pub accepting: JoinHandle<()>,
 }
 
-/// Accepts connections and sorts them, on the present runtime, until nobody takes them any more.
+/// Accepts and sorts connections on the current runtime.
 #[must_use]
 pub fn sort(listener: TcpListener) -> Sorted {
     let (to_peers, peers) = mpsc::channel(ACCEPTED);
@@ -102,7 +94,7 @@ pub fn sort(listener: TcpListener) -> Sorted {
                     continue;
                 }
             };
-            // One that says nothing must not hold up the next.
+            // An idle connection must not delay the next one.
             tokio::spawn(sort_one(stream, to_peers.clone(), to_others.clone()));
         }
     });
@@ -118,7 +110,7 @@ async fn sort_one(
     peers: mpsc::Sender<io::Result<TcpStream>>,
     others: mpsc::Sender<std::net::TcpStream>,
 ) {
-    // A connection that has gone meanwhile is found out by its first read.
+    // If the connection is already closed, the first read fails too.
     let _ = stream.set_nodelay(true);
     let mut first = [0];
     let peeked = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first)).await;
@@ -127,7 +119,7 @@ async fn sort_one(
     }
     if first.first() != GREETING.first() {
         if let Ok(stream) = stream.into_std() {
-            // Nobody there: the server ends.
+            // This fails only while the server shuts down.
             let _ = others.send(stream).await;
         }
         return;

@@ -1,0 +1,406 @@
+//! A client of a cluster's admin API, its batch framework and its agents. Calls to the masters find
+//! the leader and retry across a failover.
+
+mod error;
+mod retry;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
+use mete_proto::admin::v1::object::Object as Row;
+use mete_proto::admin::v1::{
+    Filter, GetRaftRequest, GetRaftResponse, GetRequest, GetStatusRequest, GetStatusResponse, Kind,
+    ListRequest, Object,
+};
+use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
+use mete_proto::events::v1::event_service_client::EventServiceClient;
+use mete_proto::explain::v1::explain_service_client::ExplainServiceClient;
+use mete_proto::node::v1::node_service_client::NodeServiceClient;
+use parking_lot::Mutex;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+pub use self::error::Error;
+use self::retry::{CallKind, Retry};
+use crate::{Connector, RetryHint, RetryPolicy, connect, dialer};
+
+/// The label of a framework whose service address has an API other than the batch API.
+pub const SERVES_LABEL: &str = "serves";
+
+/// The delay between attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Maximum message size.
+const MAX_MESSAGE_BYTES: usize = 4 << 20;
+
+/// Maximum size of a request to the batch framework, which may carry a session's tasks.
+const MAX_BATCH_REQUEST_BYTES: usize = 20 << 20;
+
+/// How long to wait for the batch framework to connect.
+const BATCH_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A client for one cluster's masters.
+#[derive(Clone, Debug)]
+pub struct Cluster {
+    masters: Vec<String>,
+    timeout: Duration,
+    /// Read lists from any master, not only the leader.
+    local: bool,
+    shared: Arc<Mutex<Shared>>,
+}
+
+/// The state that the clones of a client share.
+#[derive(Debug)]
+struct Shared {
+    /// Each call starts with a copy. Masters that failed are at the back of its list.
+    connector: Connector,
+    /// The connection that answered last.
+    channel: Option<Channel>,
+    /// Describes how stale the last list may be; `None` if the leader served it.
+    behind: Option<String>,
+}
+
+impl Cluster {
+    /// Creates a client without connecting. `timeout` limits each call, including its retries.
+    #[must_use]
+    pub fn new(masters: Vec<String>, timeout: Duration) -> Self {
+        let policy = RetryPolicy {
+            min_delay: RETRY_INTERVAL,
+            first_delay: RETRY_INTERVAL,
+            max_delay: RETRY_INTERVAL,
+            hint: RetryHint::Minimum,
+        };
+        let shared = Shared {
+            connector: Connector::new(masters.clone(), dialer(), policy),
+            channel: None,
+            behind: None,
+        };
+        Self {
+            masters,
+            timeout,
+            local: false,
+            shared: Arc::new(Mutex::new(shared)),
+        }
+    }
+
+    /// Sets whether any master may answer list requests from its own state.
+    #[must_use]
+    pub fn local(self, local: bool) -> Self {
+        Self { local, ..self }
+    }
+
+    /// Describes how stale the last list may be; `None` if the leader served it.
+    #[must_use]
+    pub fn behind(&self) -> Option<String> {
+        self.shared.lock().behind.clone()
+    }
+
+    /// The request timeout.
+    #[must_use]
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Sets the request timeout.
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
+    /// A copy whose timeout is at most `longest`.
+    #[must_use]
+    pub fn within(&self, longest: Duration) -> Self {
+        Self {
+            timeout: self.timeout.min(longest),
+            ..self.clone()
+        }
+    }
+
+    /// The masters, for daemons that are given the same flags.
+    #[must_use]
+    pub fn masters(&self) -> &[String] {
+        &self.masters
+    }
+
+    /// Makes a mutating call on the leader. The call must be idempotent, because it is retried if
+    /// its response is lost.
+    ///
+    /// # Errors
+    /// The refusal, or `UNREACHABLE`, or `TIMED_OUT`.
+    pub async fn call<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.reach(CallKind::Change, call).await
+    }
+
+    /// Makes a read-only call, retrying across masters. For a stream, the timeout covers only
+    /// opening it.
+    ///
+    /// # Errors
+    /// As [`Cluster::call`].
+    pub async fn read<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.reach(CallKind::Read, call).await
+    }
+
+    async fn reach<T, F>(
+        &self,
+        call_kind: CallKind,
+        call: impl Fn(Channel) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let mut retry = Retry::new(self, call_kind);
+        let answered = tokio::time::timeout(self.timeout, retry.run(call)).await;
+        answered.unwrap_or_else(|_late| Err(retry.timed_out()))
+    }
+
+    /// The cluster's status.
+    ///
+    /// # Errors
+    /// As [`Cluster::call`].
+    pub async fn status(&self) -> Result<GetStatusResponse, Error> {
+        self.read(
+            |channel| async move { admin(channel).get_status(GetStatusRequest::default()).await },
+        )
+        .await
+    }
+
+    /// The Raft status of the first master that answers.
+    ///
+    /// # Errors
+    /// As [`Cluster::call`].
+    pub async fn raft(&self) -> Result<GetRaftResponse, Error> {
+        self.read(|channel| async move { admin(channel).get_raft(GetRaftRequest {}).await })
+            .await
+    }
+
+    /// Rows of a kind, all pages.
+    ///
+    /// # Errors
+    /// As [`Cluster::call`].
+    pub async fn list(&self, kind: Kind, filter: Filter) -> Result<(u64, Vec<Object>), Error> {
+        self.some(usize::MAX, kind, filter).await
+    }
+
+    /// The first rows of a kind, at most `most`.
+    ///
+    /// # Errors
+    /// As [`Cluster::call`].
+    pub async fn some(
+        &self,
+        most: usize,
+        kind: Kind,
+        filter: Filter,
+    ) -> Result<(u64, Vec<Object>), Error> {
+        let mut objects = Vec::new();
+        let mut page_token = String::new();
+        loop {
+            let request = ListRequest {
+                kind: kind.into(),
+                filter: Some(filter.clone()),
+                page_token,
+                page_size: u32::try_from(most.min(1_000)).unwrap_or(0),
+                min_revision: 0,
+                local: self.local,
+            };
+            let page = self
+                .read(|channel| {
+                    let request = request.clone();
+                    async move { admin(channel).list(request).await }
+                })
+                .await?;
+            objects.extend(page.objects);
+            let behind = page
+                .freshness
+                .and_then(|known| known.sentence(page.revision));
+            self.shared.lock().behind = behind;
+            if page.next_page_token.is_empty() || objects.len() >= most {
+                objects.truncate(most);
+                return Ok((page.revision, objects));
+            }
+            page_token = page.next_page_token;
+        }
+    }
+
+    /// One object by name or unique prefix. [`Cluster::behind`] then describes this answer.
+    ///
+    /// # Errors
+    /// `NOT_FOUND`, `AMBIGUOUS`, or as [`Cluster::call`].
+    pub async fn get(&self, kind: Kind, name: &str) -> Result<(u64, Object), Error> {
+        self.shared.lock().behind = None;
+        if self.local {
+            return self.pick(kind, name).await;
+        }
+        self.resolve(kind, name, false).await
+    }
+
+    /// The object that a command is about to change. A prefix that could be the name of another
+    /// object is refused.
+    ///
+    /// # Errors
+    /// As [`Cluster::get`].
+    pub async fn target(&self, kind: Kind, name: &str) -> Result<Object, Error> {
+        Ok(self.resolve(kind, name, true).await?.1)
+    }
+
+    async fn resolve(&self, kind: Kind, name: &str, strict: bool) -> Result<(u64, Object), Error> {
+        let request = GetRequest {
+            kind: kind.into(),
+            name: name.to_owned(),
+            strict,
+        };
+        let response = self
+            .read(|channel| {
+                let request = request.clone();
+                async move { admin(channel).get(request).await }
+            })
+            .await?;
+        let missing = || Error::NotFound(name.to_owned());
+        Ok((response.revision, response.object.ok_or_else(missing)?))
+    }
+
+    /// Finds an object by listing, which unlike `Get` works without a leader.
+    async fn pick(&self, kind: Kind, name: &str) -> Result<(u64, Object), Error> {
+        let filter = Filter {
+            name: name.to_owned(),
+            ..Filter::default()
+        };
+        let (revision, mut found) = self.list(kind, filter).await?;
+        let names = |object: &Object| name_of(object.clone());
+        if let Some(exact) = found
+            .iter()
+            .position(|it| names(it).as_deref() == Some(name))
+        {
+            return Ok((revision, found.swap_remove(exact)));
+        }
+        let matches: Vec<String> = found.iter().filter_map(names).take(5).collect();
+        match (found.pop(), found.is_empty()) {
+            (Some(only), true) => Ok((revision, only)),
+            (None, _) => Err(Error::NotFound(name.to_owned())),
+            (Some(_), false) => Err(Error::Ambiguous {
+                name: name.to_owned(),
+                matches,
+            }),
+        }
+    }
+
+    /// Connects to the batch framework at the address that it registered. Waits briefly for a
+    /// framework that is starting or reconnecting.
+    ///
+    /// # Errors
+    /// `FRAMEWORK_AWAY` when no batch framework is connected.
+    pub async fn batch(&self) -> Result<BatchServiceClient<Channel>, Error> {
+        let channel = self.batch_channel().await?;
+        Ok(BatchServiceClient::new(channel)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_BATCH_REQUEST_BYTES))
+    }
+
+    /// A channel to the batch framework, for its other services.
+    ///
+    /// # Errors
+    /// As [`Cluster::batch`].
+    pub async fn batch_channel(&self) -> Result<Channel, Error> {
+        let until = tokio::time::Instant::now() + BATCH_CONNECT_TIMEOUT.min(self.timeout);
+        let address = loop {
+            match self.batch_address().await {
+                Err(Error::NoBatchFramework) if tokio::time::Instant::now() < until => {}
+                found => break found?,
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        };
+        let channel = connect(&address).await;
+        channel.map_err(|error| Error::unreachable("batch framework", &address, &error))
+    }
+
+    async fn batch_address(&self) -> Result<String, Error> {
+        let (_, objects) = self.list(Kind::Framework, Filter::default()).await?;
+        let mut serving: Vec<_> = objects
+            .into_iter()
+            .filter_map(|object| match object.object {
+                Some(Row::Framework(row)) if row.state != "torn_down" => Some(row),
+                _ => None,
+            })
+            .filter(|row| !row.service_address.is_empty())
+            .filter(|row| !row.labels.contains_key(SERVES_LABEL))
+            .collect();
+        // A job talks to its own framework, and anyone else to `batch`. No other stands in for
+        // these, since the same job ids would name other jobs there.
+        let own = std::env::var_os("METE_JOB").and(std::env::var("METE_FRAMEWORK").ok());
+        let mut preferred = own.as_deref().into_iter().chain(["batch"]);
+        if let Some(name) = preferred.find(|name| serving.iter().any(|row| row.name == *name)) {
+            serving.retain(|row| row.name == name);
+        }
+        serving
+            .into_iter()
+            .find(|row| row.state == "connected")
+            .map(|row| row.service_address)
+            .ok_or(Error::NoBatchFramework)
+    }
+
+    /// Calls the batch framework within the request timeout.
+    ///
+    /// # Errors
+    /// The refusal, `FRAMEWORK_AWAY` when there is no batch framework, `TIMED_OUT`.
+    pub async fn ask_batch<T, F>(
+        &self,
+        call: impl FnOnce(BatchServiceClient<Channel>) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let asked = async { Ok(call(self.batch().await?).await?.into_inner()) };
+        let answered = tokio::time::timeout(self.timeout, asked).await;
+        answered.unwrap_or(Err(Error::BatchTimedOut(self.timeout)))
+    }
+}
+
+/// The node API of an agent.
+///
+/// # Errors
+/// `UNREACHABLE`.
+pub async fn node(address: &str) -> Result<NodeServiceClient<Channel>, Error> {
+    if address.is_empty() {
+        return Err(Error::NoNodeApi);
+    }
+    let channel = connect(address).await;
+    let channel = channel.map_err(|error| Error::unreachable("agent", address, &error))?;
+    Ok(NodeServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
+}
+
+/// The admin service on a channel.
+#[must_use]
+pub fn admin(channel: Channel) -> AdminServiceClient<Channel> {
+    AdminServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+/// The explain service on a channel.
+#[must_use]
+pub fn explain(channel: Channel) -> ExplainServiceClient<Channel> {
+    ExplainServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+/// The event service on a channel.
+#[must_use]
+pub fn events(channel: Channel) -> EventServiceClient<Channel> {
+    EventServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+/// The name by which [`Cluster::get`] finds an object.
+#[must_use]
+pub fn name_of(object: Object) -> Option<String> {
+    match object.object? {
+        Row::Node(node) => Some(node.name),
+        Row::Framework(framework) => Some(framework.name),
+        Row::Role(role) => Some(role.path),
+        Row::Claim(claim) => claim.status?.claim.map(|claim| claim.id),
+        Row::Task(task) => task.run.map(|run| run.task),
+        Row::Offer(offer) => Some(offer.id),
+        Row::Ticket(ticket) => Some(ticket.id),
+    }
+}
