@@ -15,12 +15,12 @@ pub(crate) use self::wire::read_key;
 
 use std::time::Duration;
 
+use mete_client::{Connector, Failure, RetryHint, RetryPolicy};
 use mete_model::{FrameworkId, Inventory, NodeKey, Status};
 use mete_proto::agent::v1::agent_service_client::AgentServiceClient;
 use mete_proto::agent::v1::{AgentMessage, MasterMessage, master_message};
-use mete_proto::dial::SharedDial;
-use mete_proto::masters::{Masters, leader_of};
-use rand::RngExt;
+use mete_proto::dial::{Dialing, SharedDial};
+use mete_proto::masters::leader_of;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -33,10 +33,12 @@ use crate::core::{Event, HeldRun};
 
 const MAX_UNSENT: usize = 64;
 
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
-
-/// The lower bound on a retry delay that a master requests.
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
+const RETRY: RetryPolicy = RetryPolicy {
+    min_delay: Duration::from_millis(100),
+    first_delay: Duration::from_millis(200),
+    max_delay: Duration::from_secs(60),
+    hint: RetryHint::Slot,
+};
 
 /// A stream without a message for this long is dead. The leader sends a heartbeat every 3 s.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -108,30 +110,22 @@ pub enum ToLink {
     Beacon(u64),
 }
 
+/// Why a stream ended.
 enum End {
-    /// Go there at once.
-    Redirect(String),
-    /// Try again, not before this.
-    Later(Option<Duration>),
+    /// Another attempt follows.
+    Retry(Failure),
     /// The master rejected this agent.
     Refused(Rejection),
     /// The loop is gone.
     Closed,
 }
 
+const LOST: End = End::Retry(Failure::Unavailable);
+
 struct StreamOutcome {
     end: End,
-    /// A master took this agent on it.
+    /// A master admitted this agent on the stream.
     welcomed: bool,
-}
-
-impl StreamOutcome {
-    fn nowhere(end: End) -> Self {
-        Self {
-            end,
-            welcomed: false,
-        }
-    }
 }
 
 /// Keeps a stream open until the loop closes its channels.
@@ -144,118 +138,59 @@ pub async fn link(
     to_driver: mpsc::Sender<FromLink>,
     mut from_driver: mpsc::Receiver<ToLink>,
 ) -> Result<(), Rejection> {
-    let mut backoff = Backoff::default();
     let mut refusals = RejectionPolicy::new(identity.registered);
-    let mut masters = Masters::new(settings.masters.clone());
-    let mut redirects: u32 = 0;
-    loop {
-        let Some(address) = masters.next_address() else {
-            return Ok(());
-        };
+    let mut connector = Connector::new(settings.masters, settings.dial, RETRY);
+    while let Some(address) = connector.next_address() {
         let target = Target {
-            settings: &settings,
             address: &address,
-            masters: &mut masters,
+            connector: &mut connector,
         };
         let stream = stream(&identity, target, &to_driver, &mut from_driver);
         let StreamOutcome { end, welcomed } = stream.await;
         if welcomed {
-            backoff = Backoff::default();
-            redirects = 0;
+            connector.connected();
             refusals.welcomed();
             let lost = FromLink::Events(vec![Event::LinkLost]);
             if to_driver.send(lost).await.is_err() {
-                return Ok(());
+                break;
             }
         }
-        let wait = match end {
-            End::Closed => return Ok(()),
+        let failure = match end {
+            End::Closed => break,
             End::Refused(refused) if refusals.heard(&refused, Instant::now()) => {
                 return Err(refused);
             }
-            End::Refused(_) => None,
-            // Two masters that point at each other must not make a busy loop.
-            End::Redirect(to) if redirects < 3 => {
-                redirects = redirects.saturating_add(1);
-                masters.prefer(to);
-                continue;
-            }
-            End::Redirect(_) => {
-                redirects = 0;
-                None
-            }
-            // A master that sends a retry delay is alive.
-            End::Later(Some(wait)) => Some(wait),
-            End::Later(None) => {
-                masters.doubt(&address);
-                None
-            }
+            End::Refused(_) => Failure::Refused,
+            End::Retry(failure) => failure,
         };
-        let (wait, same) = backoff.after(wait);
-        if same {
-            masters.prefer(address);
-        }
-        if !discarding(&mut from_driver, tokio::time::sleep(wait))
-            .await
-            .1
-        {
-            return Ok(());
+        if let Some(delay) = connector.failed(&address, failure) {
+            let slept = discarding(&mut from_driver, tokio::time::sleep(delay));
+            if slept.await.is_none() {
+                break;
+            }
         }
     }
+    Ok(())
 }
 
-#[derive(Debug, Default)]
-struct Backoff {
-    failures: u32,
-    /// Consecutive attempts at a master that sent a retry delay.
-    returns: u32,
-}
-
-impl Backoff {
-    /// Returns the delay before the next attempt, and whether to try the same master. `told` is the
-    /// retry delay that the master sent.
-    ///
-    /// That delay is a slot in the master's reconnect schedule, so it gets no jitter, and other
-    /// masters would only redirect back. Every fourth attempt still goes elsewhere, in case this
-    /// master is partitioned.
-    fn after(&mut self, told: Option<Duration>) -> (Duration, bool) {
-        let Some(told) = told else {
-            self.failures = self.failures.saturating_add(1);
-            return (jittered(self.failures), false);
-        };
-        self.returns = (self.returns + 1) % 4;
-        (told.clamp(MIN_RETRY_DELAY, BACKOFF.1), self.returns != 0)
-    }
-}
-
-/// Full jitter: anywhere between the shortest wait and a cap that doubles with each failure.
-fn jittered(failures: u32) -> Duration {
-    let cap = BACKOFF
-        .0
-        .saturating_mul(1_u32 << failures.min(10))
-        .min(BACKOFF.1);
-    rand::rng().random_range(BACKOFF.0..=cap.max(BACKOFF.0))
-}
-
-/// Waits for `future` while throwing away what the loop sends. False when the loop is gone.
+/// Waits for `future` and discards what the loop sends meanwhile. `None` if the loop is gone.
 async fn discarding<T>(
     from_driver: &mut mpsc::Receiver<ToLink>,
     future: impl Future<Output = T>,
-) -> (Option<T>, bool) {
+) -> Option<T> {
     let mut future = std::pin::pin!(future);
     loop {
         tokio::select! {
-            value = &mut future => return (Some(value), true),
-            message = from_driver.recv() => if message.is_none() { return (None, false) },
+            value = &mut future => return Some(value),
+            message = from_driver.recv() => drop(message?),
         }
     }
 }
 
-/// The master to connect to, and the list that its welcome may update.
+/// The master to connect to, and the connector whose list its welcome may update.
 struct Target<'a> {
-    settings: &'a LinkSettings,
     address: &'a str,
-    masters: &'a mut Masters,
+    connector: &'a mut Connector,
 }
 
 async fn stream(
@@ -265,24 +200,22 @@ async fn stream(
     from_driver: &mut mpsc::Receiver<ToLink>,
 ) -> StreamOutcome {
     let address = target.address;
-    let failed = |what: &str, error: &dyn std::fmt::Display| {
-        tracing::debug!(address, %error, "{what}");
-        StreamOutcome::nowhere(End::Later(None))
-    };
-    let opening = open(identity, target.settings, address, to_driver);
-    let (opened, alive) =
-        discarding(from_driver, tokio::time::timeout(WELCOME_TIMEOUT, opening)).await;
-    if !alive {
-        return StreamOutcome::nowhere(End::Closed);
-    }
-    match opened {
-        Some(Ok(Ok(opened))) => exchange(identity, target, opened, to_driver, from_driver).await,
-        Some(Ok(Err(OpenError::Status(status)))) => {
-            StreamOutcome::nowhere(end_of(&status, identity, address))
+    let opening = open(identity, target.connector.dial(address), address, to_driver);
+    let opened = discarding(from_driver, tokio::time::timeout(WELCOME_TIMEOUT, opening)).await;
+    let end = match opened {
+        Some(Ok(Ok(opened))) => {
+            return exchange(identity, target, opened, to_driver, from_driver).await;
         }
-        Some(Ok(Err(OpenError::Dial(error)))) => failed("cannot connect to the master", &error),
-        Some(Err(late)) => failed("connecting to the master timed out", &late),
-        Some(Ok(Err(OpenError::DriverGone))) | None => StreamOutcome::nowhere(End::Closed),
+        Some(Ok(Err(end))) => end,
+        Some(Err(error)) => {
+            tracing::debug!(address, %error, "connecting to the master timed out");
+            LOST
+        }
+        None => End::Closed,
+    };
+    StreamOutcome {
+        end,
+        welcomed: false,
     }
 }
 
@@ -299,9 +232,7 @@ async fn exchange(
     to_driver: &mpsc::Sender<FromLink>,
     from_driver: &mut mpsc::Receiver<ToLink>,
 ) -> StreamOutcome {
-    let Target {
-        address, masters, ..
-    } = target;
+    let Target { address, connector } = target;
     let mut welcomed = false;
     // Only received messages extend the deadline.
     let mut silent_at = Instant::now() + WELCOME_TIMEOUT;
@@ -311,18 +242,18 @@ async fn exchange(
                 let message = match message {
                     Ok(Some(Ok(message))) => message,
                     Ok(Some(Err(status))) => break end_of(&status, identity, address),
-                    Ok(None) => break End::Later(None),
+                    Ok(None) => break LOST,
                     Err(_silence) => {
                         tracing::info!(address, "the master's heartbeat timed out; reconnecting");
-                        break End::Later(None);
+                        break LOST;
                     }
                 };
-                match receive(message, identity, address, masters) {
+                match receive(message, identity, address, connector) {
                     Received::Batch(batch) => {
                         welcomed = welcomed || matches!(batch, FromLink::Welcomed(..));
                         match forward(batch, to_driver, from_driver, &sender).await {
                             Forwarded::Done => {}
-                            Forwarded::Stalled => break End::Later(None),
+                            Forwarded::Stalled => break LOST,
                             Forwarded::Closed => break End::Closed,
                         }
                     }
@@ -336,7 +267,7 @@ async fn exchange(
                 // The loop blocks while this waits, hence the timeout.
                 let sending = sender.send_timeout(wire::outgoing(message), SEND_TIMEOUT);
                 if sending.await.is_err() {
-                    break End::Later(None);
+                    break LOST;
                 }
             }
         }
@@ -346,13 +277,14 @@ async fn exchange(
 
 fn end_of(status: &tonic::Status, identity: &Identity, address: &str) -> End {
     if let Some(leader) = leader_of(status) {
-        return End::Redirect(leader);
+        return End::Retry(Failure::Redirect(leader));
     }
     match refusals::of_status(&identity.node_name, address, status) {
         Some(refused) => End::Refused(refused),
         None => {
-            let told = status.get_details_retry_info();
-            End::Later(told.and_then(|told| told.retry_delay))
+            let info = status.get_details_retry_info();
+            let delay = info.and_then(|info| info.retry_delay);
+            End::Retry(delay.map_or(Failure::Unavailable, Failure::RetryAfter))
         }
     }
 }
@@ -390,27 +322,24 @@ async fn forward(
     }
 }
 
-enum OpenError {
-    DriverGone,
-    Dial(tonic::transport::Error),
-    Status(tonic::Status),
-}
-
 type Opened = (mpsc::Sender<AgentMessage>, Streaming<MasterMessage>);
 
 async fn open(
     identity: &Identity,
-    settings: &LinkSettings,
+    dialing: Dialing,
     address: &str,
     to_driver: &mpsc::Sender<FromLink>,
-) -> Result<Opened, OpenError> {
-    let channel = settings.dial.dial(address).await.map_err(OpenError::Dial)?;
+) -> Result<Opened, End> {
+    let channel = dialing.await.map_err(|error| {
+        tracing::debug!(address, %error, "cannot connect to the master");
+        LOST
+    })?;
     let (answer, hello) = oneshot::channel();
     to_driver
         .send(FromLink::HelloWanted(answer))
         .await
-        .map_err(|_closed| OpenError::DriverGone)?;
-    let hello = hello.await.map_err(|_closed| OpenError::DriverGone)?;
+        .map_err(|_closed| End::Closed)?;
+    let hello = hello.await.map_err(|_closed| End::Closed)?;
     let opening = wire::opening(identity, &hello);
     let (sender, outgoing) = mpsc::channel(MAX_UNSENT.saturating_add(opening.len()));
     for message in opening {
@@ -423,7 +352,7 @@ async fn open(
     let response = client
         .link(ReceiverStream::new(outgoing))
         .await
-        .map_err(OpenError::Status)?;
+        .map_err(|status| end_of(&status, identity, address))?;
     Ok((sender, response.into_inner()))
 }
 
@@ -436,16 +365,16 @@ fn receive(
     message: MasterMessage,
     identity: &Identity,
     address: &str,
-    masters: &mut Masters,
+    connector: &mut Connector,
 ) -> Received {
     match message.message {
         Some(master_message::Message::Welcome(welcome)) => {
-            if let Some(masters) = masters.learn(&welcome.masters) {
+            if let Some(masters) = connector.learn(&welcome.masters) {
                 tracing::info!(?masters, "updated the list of masters from the leader");
             }
             let beacon = Duration::from_millis(welcome.beacon_ms);
             let events = wire::incoming(master_message::Message::Welcome(welcome));
-            // One that cannot be read is no welcome.
+            // An unreadable welcome does not count.
             let is_read = events
                 .iter()
                 .any(|event| matches!(event, Event::Welcome { .. }));
@@ -482,12 +411,14 @@ fn receive(
                     "the master closed the stream"
                 );
             }
-            Received::End(if redirect.leader_address.is_empty() {
-                let wait = Duration::from_millis(redirect.retry_after_ms);
-                End::Later((!wait.is_zero()).then_some(wait))
+            let failure = if !redirect.leader_address.is_empty() {
+                Failure::Redirect(redirect.leader_address)
+            } else if redirect.retry_after_ms > 0 {
+                Failure::RetryAfter(Duration::from_millis(redirect.retry_after_ms))
             } else {
-                End::Redirect(redirect.leader_address)
-            })
+                Failure::Unavailable
+            };
+            Received::End(End::Retry(failure))
         }
         Some(master_message::Message::Beacon(beacon)) => {
             Received::Batch(FromLink::Heard(beacon.heard))
@@ -501,8 +432,6 @@ fn receive(
 mod tests {
     use super::*;
     use mete_proto::agent::v1::MasterBeacon;
-    use mete_proto::dial::TcpDial;
-    use std::sync::Arc;
 
     /// Exchanges with a master that says `words`, one every three seconds, and then nothing, while
     /// the loop heartbeats all the time; gives how long that went.
@@ -513,11 +442,9 @@ mod tests {
             node_name: "n1".to_owned(),
             registered: true,
         };
-        let settings = LinkSettings::new(vec!["a:1".to_owned()], Arc::new(TcpDial::default()));
         let target = Target {
-            settings: &settings,
             address: "a:1",
-            masters: &mut Masters::new(settings.masters.clone()),
+            connector: &mut Connector::new(vec!["a:1".to_owned()], mete_client::dialer(), RETRY),
         };
         let (sender, mut sent) = mpsc::channel(1);
         let (says, incoming) = mpsc::channel(1);
@@ -557,7 +484,7 @@ mod tests {
             () = reading => unreachable!("it goes on for ever"),
             () = driver => unreachable!("it goes on for ever"),
         };
-        assert!(matches!(went.end, End::Later(None)));
+        assert!(matches!(went.end, End::Retry(Failure::Unavailable)));
         began.elapsed()
     }
 
@@ -591,21 +518,6 @@ mod tests {
 
         let end = end_of(&busy, &identity, "a:1");
 
-        assert!(matches!(end, End::Later(Some(told)) if told == wait));
-    }
-
-    #[test]
-    fn a_place_that_a_master_has_given_is_kept_whatever_failed_before() {
-        let mut backoff = Backoff::default();
-        for _ in 0..20 {
-            backoff.after(None);
-        }
-        let told = Duration::from_millis(300);
-
-        let four: Vec<_> = (0..4).map(|_| backoff.after(Some(told))).collect();
-
-        let same = [true, true, true, false];
-        assert_eq!(four, same.map(|same| (told, same)));
-        assert_eq!(backoff.after(Some(Duration::ZERO)).0, MIN_RETRY_DELAY);
+        assert!(matches!(end, End::Retry(Failure::RetryAfter(told)) if told == wait));
     }
 }

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
-use mete_client::peer::{PeerDial, Sorted, sort};
+use mete_client::peer::{Sorted, sort};
+use mete_client::{Dialer, Server};
 use mete_model::{Code, Timestamp};
-use mete_proto::dial::TcpDial;
 use mete_proto::gathered::Gathered;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -23,7 +23,6 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::service::Routes;
-use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use uuid::Uuid;
 
@@ -45,7 +44,7 @@ use crate::transport::{Links, PeerContext};
 /// Events that one turn takes in: all of them share one flush.
 const MAX_EVENTS_PER_TURN: usize = 4_096;
 
-/// How long a connection to another master may take to open.
+/// The connect timeout between masters. It is short, so that a dead address delays nothing.
 const PEER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long open calls may take to end when the process ends.
@@ -115,16 +114,12 @@ impl Opened {
     /// # Panics
     /// Outside of a runtime.
     pub fn connect(&mut self, runtime: tokio::runtime::Handle) {
-        // Between masters a dead address must not hold up the dialling of the right one.
-        let connect_timeout = PEER_CONNECT_TIMEOUT;
+        let dialer = Dialer::default().connect_timeout(PEER_CONNECT_TIMEOUT);
         let identity = self.master.replica().identity();
         let context = PeerContext {
             handle: self.handle.clone(),
-            dial: Arc::new(PeerDial { connect_timeout }),
-            bulk: Arc::new(TcpDial {
-                connect_timeout,
-                ..TcpDial::default()
-            }),
+            dial: dialer.peer().shared(),
+            bulk: dialer.shared(),
             cluster: identity.cluster,
             own: PeerIdentity {
                 node: identity.node,
@@ -441,18 +436,8 @@ where
 {
     // The loop answers many calls at once; their answers leave together.
     let incoming = incoming.map(|accepted| accepted.map(Gathered::new));
-    Server::builder()
-        .http2_keepalive_interval(Some(Duration::from_secs(5)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(3)))
-        .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(4 << 20)
-        .max_concurrent_streams(4_096)
-        // Under load, many callers cancel before their call is accepted, which must not close the
-        // shared connection. The bound limits the cost of a reset flood.
-        .http2_max_pending_accept_reset_streams(Some(1_024))
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(incoming, shutdown)
-        .await
+    let server = Server::for_master(routes);
+    server.serve_until(incoming, shutdown).await
 }
 
 /// Drives the loop on a thread of its own with real clocks, until [`Handle::stop`].

@@ -9,10 +9,11 @@ mod snapshot_receive;
 mod snapshot_send;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use mete_proto::dial::SharedDial;
 use mete_proto::internal::v1 as wire;
+use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Notify, watch};
@@ -54,7 +55,7 @@ pub struct PeerContext {
 
 impl PeerContext {
     fn health(&self) -> wire::PeerHealth {
-        let health = *self.health.lock().unwrap_or_else(PoisonError::into_inner);
+        let health = *self.health.lock();
         wire::PeerHealth {
             space_low: health.space_low,
             takes_no_entries: health.takes_no_entries,
@@ -163,12 +164,7 @@ impl Outlet for Links {
     }
 
     fn health(&mut self, health: PeerHealth) {
-        let mut told = self
-            .context
-            .health
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        *told = health;
+        *self.context.health.lock() = health;
     }
 
     fn arrived(&mut self, node: u64) {
@@ -227,7 +223,7 @@ struct Inside {
 
 impl Frames {
     fn put(&self, frame: Vec<u8>) {
-        let mut inside = self.inside.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inside = self.inside.lock();
         if inside.bytes + frame.len() > QUEUE_BYTES {
             inside.overflowed = true;
         } else {
@@ -249,7 +245,7 @@ impl Frames {
     }
 
     fn take(&self) -> Option<Option<Vec<Bytes>>> {
-        let mut inside = self.inside.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inside = self.inside.lock();
         if std::mem::take(&mut inside.overflowed) {
             return Some(None);
         }
@@ -267,7 +263,7 @@ impl Frames {
 
     /// Drops everything: it was for a connection that is gone.
     fn clear(&self) {
-        let mut inside = self.inside.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inside = self.inside.lock();
         *inside = Inside::default();
     }
 }

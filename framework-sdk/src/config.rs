@@ -1,13 +1,12 @@
 //! A session's settings and their validation.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::RolePath;
 use mete_proto::convert::{At, Faults, check_framework_name, read_roles};
 
-use crate::client::{SharedDial, TcpDial};
+use crate::client::SharedDial;
 use crate::error::{Error, FieldError, Result};
 
 /// A framework's registration settings and master addresses.
@@ -49,7 +48,7 @@ impl SessionConfig {
             labels: BTreeMap::new(),
             service_address: String::new(),
             silence: Duration::from_secs(10),
-            dial: Arc::new(TcpDial::default()),
+            dial: mete_client::dialer(),
         }
     }
 

@@ -8,24 +8,27 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mete_common::Backoff;
+use mete_client::{Connector, Failure, RetryHint, RetryPolicy};
 use mete_proto::framework::v1::{self as fw, event::Event as Wire};
-use mete_proto::masters::Masters;
 use tokio::time::Instant;
 use tonic::Streaming;
 
 use crate::acknowledge::acknowledge;
 use crate::call_stream::CallStream;
 use crate::client::{Advice, advise, framework_client};
-use crate::core::{Connection, Core, Identity, Link, LinkState, backoff};
+use crate::core::{Connection, Core, Identity, Link, LinkState};
 use crate::error::{Error, Result};
 use crate::event::{Connected, Event, Rescinded, Snapshot};
 use crate::task::TaskUpdate;
 use crate::view::{Receipt, ReceivedSnapshot};
 use crate::wire;
 
-/// Redirects followed in a row before backing off: two masters may point at each other.
-const REDIRECTS_AT_ONCE: u32 = 3;
+const RETRY: RetryPolicy = RetryPolicy {
+    min_delay: Duration::ZERO,
+    first_delay: Duration::from_millis(50),
+    max_delay: Duration::from_secs(5),
+    hint: RetryHint::Minimum,
+};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -58,26 +61,23 @@ impl From<Advice> for End {
 
 pub(crate) struct Driver {
     core: Arc<Core>,
-    masters: Masters,
-    /// The master of the present stream.
+    connector: Connector,
+    /// The master of the current stream.
     address: String,
     identity: Option<Identity>,
     generation: u64,
-    backoff: Backoff,
-    redirects: u32,
 }
 
 impl Driver {
     pub(crate) fn new(core: Arc<Core>) -> Self {
-        let masters = Masters::new(core.config.masters.clone());
+        let masters = core.config.masters.clone();
+        let connector = Connector::new(masters, Arc::clone(core.dial()), RETRY);
         Self {
             core,
-            masters,
+            connector,
             address: String::new(),
             identity: None,
             generation: 0,
-            backoff: backoff(),
-            redirects: 0,
         }
     }
 
@@ -95,11 +95,12 @@ impl Driver {
 
     async fn run_until_over(&mut self) -> Error {
         loop {
-            // A session is not begun without a master.
-            let address = self.masters.next_address().unwrap_or_default();
+            // `Session::open` rejects an empty list of masters.
+            let address = self.connector.next_address().unwrap_or_default();
             tracing::debug!(%address, "opening the event stream");
             let served = self.generation;
-            let end = self.attach(&address).await;
+            self.address.clone_from(&address);
+            let Err(end) = self.read(&address).await;
             if self.generation != served {
                 self.core.link.send_if_modified(down);
                 self.core.connection.send_replace(Connection::Connecting);
@@ -107,42 +108,27 @@ impl Driver {
                 self.core.offers.clear();
                 self.core.events.push(Event::Disconnected(end.to_string()));
             }
-            match end {
-                End::Elsewhere(Some(leader)) => {
-                    self.masters.prefer(leader);
-                    self.redirects += 1;
-                    if self.redirects > REDIRECTS_AT_ONCE {
-                        tokio::time::sleep(self.backoff.next_delay()).await;
-                    }
-                }
-                End::Elsewhere(None) => {
-                    self.masters.doubt(&address);
-                    tokio::time::sleep(self.backoff.next_delay()).await;
-                }
+            let failure = match end {
+                End::Elsewhere(leader) => leader.map_or(Failure::Unavailable, Failure::Redirect),
                 End::Lost { why, after } => {
                     tracing::debug!(%address, why, "event stream lost");
-                    // One that says when to come again is there.
                     if after.is_zero() {
-                        self.masters.doubt(&address);
+                        Failure::Unavailable
+                    } else {
+                        Failure::RetryAfter(after)
                     }
-                    tokio::time::sleep(self.backoff.next_delay().max(after)).await;
                 }
                 End::Over(error) => return error,
+            };
+            if let Some(delay) = self.connector.failed(&address, failure) {
+                tokio::time::sleep(delay).await;
             }
         }
     }
 
     /// One stream, from connecting to its end.
-    async fn attach(&mut self, address: &str) -> End {
-        address.clone_into(&mut self.address);
-        match self.read(address).await {
-            Ok(never) => match never {},
-            Err(end) => end,
-        }
-    }
-
     async fn read(&mut self, address: &str) -> Result<std::convert::Infallible, End> {
-        let channel = tokio::time::timeout(CONNECT_TIMEOUT, self.core.dial().dial(address))
+        let channel = tokio::time::timeout(CONNECT_TIMEOUT, self.connector.dial(address))
             .await
             .map_err(|_| lost("timed out connecting"))?
             .map_err(|error| lost(format!("cannot connect: {error}")))?;
@@ -159,8 +145,7 @@ impl Driver {
         self.identity = Some(identity.clone());
         *self.core.identity.lock() = Some(identity.clone());
         self.generation += 1;
-        self.backoff.reset();
-        self.redirects = 0;
+        self.connector.connected();
         let link = Arc::new(Link {
             generation: self.generation,
             client,
@@ -220,7 +205,7 @@ impl Driver {
             match message {
                 Wire::Subscribed(hello) => {
                     arrived.changes_only = hello.changes_only;
-                    self.masters.learn(&hello.masters);
+                    self.connector.learn(&hello.masters);
                     subscribed = Some((self.identity_of(&hello)?, hello.known));
                 }
                 Wire::Snapshot(page) => add_page(&mut arrived, page).map_err(End::Over)?,
@@ -357,8 +342,7 @@ impl Driver {
         loop {
             let mut event = tokio::time::timeout(doubtful, stream.message()).await;
             if event.is_err() {
-                let others = (self.masters).leads_instead(self.core.dial(), &self.address);
-                if let Some(leader) = others.await {
+                if let Some(leader) = self.connector.other_leader(&self.address).await {
                     return Err(End::Elsewhere(Some(leader)));
                 }
                 let rest = silence.saturating_sub(doubtful);

@@ -228,12 +228,9 @@ impl Logs {
     }
 
     async fn open(&self) -> Result<tonic::Streaming<pb::LogChunk>, Advice> {
-        let channel = self
-            .node
-            .dial
-            .dial(&self.node.address)
-            .await
-            .map_err(|error| later(format!("connect to {}: {error}", self.node.address)))?;
+        let NodeClient { dial, address } = &self.node;
+        let channel = dial.dial(address).await;
+        let channel = channel.map_err(|error| later(format!("connect to {address}: {error}")))?;
         let resumed = !self.position.is_empty();
         let stream = match self.options.stream {
             None => pb::LogStream::Unspecified,

@@ -406,15 +406,11 @@ fn born_inside(directory: &Path) -> Row {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use mete_proto::dial::TcpDial;
-
     use super::*;
     use crate::discover::part::Part;
 
     fn config(below: &Path) -> Config {
-        let dial = Arc::new(TcpDial::default());
+        let dial = mete_client::dialer();
         let mut config = Config::new(Vec::new(), dial, below.join("state"));
         config.run_directory = Some(below.join("run"));
         config

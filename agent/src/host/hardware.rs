@@ -217,10 +217,8 @@ async fn watch(
 #[cfg(test)]
 mod tests {
     use std::path::Path;
-    use std::sync::Arc;
 
     use mete_model::{Bytes, NodeMemory};
-    use mete_proto::dial::TcpDial;
     use mete_test_support::tree;
 
     use super::*;
@@ -234,7 +232,7 @@ mod tests {
         fn new(granted: u64) -> Self {
             let at = tempfile::tempdir().expect("a temporary directory");
             tree::write("sockets 2\ncores 2x1\npages 2MiB 10 on 0", at.path());
-            let dial = Arc::new(TcpDial::default());
+            let dial = mete_client::dialer();
             let mut config = Config::new(Vec::new(), dial, at.path().to_owned());
             config.reserved_cpus = Some([].into());
             config.roots = Roots {

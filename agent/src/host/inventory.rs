@@ -244,7 +244,6 @@ fn memory(config: &Config, machine: &discover::Inventory) -> u64 {
 #[cfg(test)]
 mod tests {
     use mete_model::topology::CoreKind;
-    use mete_proto::dial::TcpDial;
 
     use super::*;
 
@@ -264,7 +263,7 @@ mod tests {
     }
 
     fn config() -> Config {
-        Config::new(Vec::new(), Arc::new(TcpDial::default()), "/".into())
+        Config::new(Vec::new(), mete_client::dialer(), "/".into())
     }
 
     /// Eight CPUs, of which one is offline and four may be used, and 1 GiB.

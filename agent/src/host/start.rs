@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_client::Server;
 use mete_model::text::BadText;
 use mete_model::{Code, NodeKey};
 use mete_proto::internal::v1::CheckpointRun;
@@ -188,10 +189,7 @@ async fn serve(
         Some(listener) => {
             let incoming = TcpListenerStream::new(listener);
             let incoming = incoming.map(|accepted| accepted.inspect(make_ready));
-            tonic::transport::Server::builder()
-                .add_routes(routes(api, containers))
-                .serve_with_incoming(incoming)
-                .await
+            Server::new(routes(api, containers)).serve(incoming).await
         }
         None => {
             // Kept, so that the loop's queue of questions stays open.

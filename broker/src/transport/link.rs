@@ -6,10 +6,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_common::Backoff;
 use mete_model::Code;
 use mete_proto::internal::v1 as wire;
 use mete_proto::internal::v1::peer_service_client::PeerServiceClient;
-use rand::RngExt as _;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -80,7 +80,7 @@ pub(super) async fn keep(context: PeerContext, other: Remote) {
         mut address,
         arrived,
     } = other;
-    let mut pause = BACKOFF.0;
+    let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1).with_jitter();
     let mut refused: Option<String> = None;
     // An older master, or something in between, may not know the greeting of masters.
     let mut greets = true;
@@ -128,18 +128,14 @@ pub(super) async fn keep(context: PeerContext, other: Remote) {
             return;
         }
         if stood >= STABLE_AFTER {
-            pause = BACKOFF.0;
-            // Whether its process has ended is seen by the next attempt: the others wait for that.
+            backoff.reset();
+            // Retry at once: only the next attempt shows whether the peer's process has ended.
             continue;
         }
-        // Full jitter: the others try at other moments.
-        let least = pause / 2;
-        let jittered = rand::rng().random_range(least..=pause);
-        let comes = tokio::time::timeout(jittered, arrived.notified()).await;
-        pause = match comes {
-            Ok(()) => BACKOFF.0,
-            Err(_) => (pause * 2).min(BACKOFF.1),
-        };
+        let peer_connected = tokio::time::timeout(backoff.next_delay(), arrived.notified());
+        if peer_connected.await.is_ok() {
+            backoff.reset();
+        }
         tokio::time::sleep_until(begun + MIN_RETRY_INTERVAL).await;
     }
 }
@@ -212,8 +208,7 @@ fn message(message: wire::peer_message::Message) -> wire::PeerMessage {
 
 #[cfg(test)]
 mod tests {
-    use mete_client::peer::PeerDial;
-    use mete_proto::dial::TcpDial;
+    use mete_client::Dialer;
 
     use super::*;
     use crate::event::PeerIdentity;
@@ -224,14 +219,11 @@ mod tests {
         let port = tokio::net::TcpListener::bind("127.0.0.1:0").await;
         let address = port.and_then(|port| port.local_addr()).expect("a port");
         let (handle, _inlet) = channel(1, Arc::default());
-        let connect_timeout = Duration::from_secs(10);
+        let dialer = Dialer::default().connect_timeout(Duration::from_secs(10));
         let context = PeerContext {
             handle,
-            dial: Arc::new(PeerDial { connect_timeout }),
-            bulk: Arc::new(TcpDial {
-                connect_timeout,
-                ..TcpDial::default()
-            }),
+            dial: dialer.peer().shared(),
+            bulk: dialer.shared(),
             cluster: [1; 16],
             own: PeerIdentity {
                 node: 1,

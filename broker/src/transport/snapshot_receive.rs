@@ -1,9 +1,10 @@
 //! Receives a snapshot from the leader. An interrupted transfer is resumed, even after a restart.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use mete_model::{Code, Span};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::snapshot_send::PIECE;
@@ -192,12 +193,11 @@ impl SnapshotReceiver {
     pub fn keep(&self, mut arriving: Option<PartialSnapshot>) {
         // Release the lock only after the transfer is stored.
         let _taken = arriving.as_mut().and_then(|arriving| arriving.taken.take());
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        *kept = arriving;
+        *self.kept.lock() = arriving;
     }
 
     fn take(&self, offer: &Offer) -> Option<PartialSnapshot> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.lock();
         kept.take().filter(|arriving| arriving.is(offer))
     }
 

@@ -142,7 +142,6 @@ pub fn open<I, C, E>(
 where
     I: Stream<Item = Result<C, E>>,
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
-    C::ConnectInfo: Clone + Send + Sync + 'static,
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let roles = config.session.roles.clone();
@@ -161,9 +160,7 @@ where
     if let Err(error) = mete_proto::standard::add(&mut routes, &served) {
         tracing::error!(%error, "gRPC reflection is disabled: cannot read the descriptors");
     }
-    let serving = tonic::transport::Server::builder()
-        .add_routes(routes.routes())
-        .serve_with_incoming(incoming);
+    let serving = mete_client::Server::new(routes.routes()).serve(incoming);
     let shell = EventLoop::new(session.clone(), shared, config.clock, config.lost_nodes);
     let opened = session.clone();
     let running = async move {

@@ -14,6 +14,7 @@ use mete_broker::config::{Config, Storage};
 use mete_broker::ids::SeededIds;
 use mete_broker::server::{self, Clocks};
 use mete_broker::store::{FaultPlan, MemoryDisk, MemoryStore};
+use mete_client::Server;
 use mete_model::quota::{Kind, RolePatch};
 use mete_model::{NodeKey, RolePath, Span, Timestamp};
 use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
@@ -26,6 +27,7 @@ use mete_sdk::{Claim, Framework, Result, Runner, Session, TaskPool, TaskSpec, Wa
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tonic::service::Routes;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::faults::Faults;
@@ -641,10 +643,7 @@ fn start_proxy(net: &MemoryNet, faults: &Faults) -> JoinHandle<()> {
         .max_encoding_message_size(8 << 20);
     let incoming = net.listen(ADDRESS);
     tokio::spawn(async move {
-        let served = tonic::transport::Server::builder()
-            .add_service(service)
-            .serve_with_incoming(incoming)
-            .await;
+        let served = Server::new(Routes::new(service)).serve(incoming).await;
         if let Err(error) = served {
             tracing::warn!(%error, "the test proxy stopped serving");
         }

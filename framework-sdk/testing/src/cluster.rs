@@ -14,7 +14,6 @@ use mete_broker::{RunError, Timing};
 use mete_model::NodeKey;
 use mete_proto::admin::v1::SetRoleRequest;
 use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
-use mete_proto::dial::{Dial as _, TcpDial};
 use mete_sdk::Runner;
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
@@ -126,7 +125,7 @@ impl Cluster {
     /// # Errors
     /// A transport error, or the master's refusal.
     pub async fn add_role(&self, role: &str) -> Result<(), Box<dyn std::error::Error>> {
-        let channel = TcpDial::default().dial(&self.address).await?;
+        let channel = mete_client::connect(&self.address).await?;
         let request = SetRoleRequest {
             path: role.to_owned(),
             ..SetRoleRequest::default()
@@ -150,7 +149,7 @@ impl Cluster {
             node_name: name.to_owned(),
             inventory: described.inventory(),
             masters: vec![self.address.clone()],
-            dial: std::sync::Arc::new(TcpDial::default()),
+            dial: mete_client::dialer(),
             start_delay: described.start_delay,
             beacon: Duration::from_secs(3),
             clock: wall_clock,
