@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use mete_client::admin::Error as AdminError;
 use mete_model::Code;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -326,10 +327,47 @@ impl From<tonic::Status> for CliError {
     }
 }
 
+impl From<AdminError> for CliError {
+    fn from(error: AdminError) -> Self {
+        const MAY_APPLY: &str = "the call may still take effect; check before retrying";
+        let mut base = Self::new(error.code(), error.to_string());
+        match error {
+            AdminError::Status(status) => Self::from_status(&status),
+            AdminError::NoMaster { causes, .. } => {
+                base.facts = causes;
+                base.next("mete dev", "start a local cluster")
+                    .next("mete context list", "list the configured clusters")
+            }
+            AdminError::Unreachable { cause, .. } => base.fact(cause),
+            AdminError::TimedOut {
+                last, may_apply, ..
+            } => {
+                let last = last.map(|last| Self::from(*last).message);
+                base.facts.extend(last);
+                base.facts.extend(may_apply.then(|| MAY_APPLY.to_owned()));
+                base.next("mete status --timeout 60s", "wait longer")
+            }
+            AdminError::MayHaveApplied(last) => Self::from(*last).fact(
+                "an earlier attempt may have succeeded, but its response was lost; \
+                 check before retrying",
+            ),
+            AdminError::NoBatchFramework => base
+                .next("mete batch start", "start one for this cluster")
+                .next("mete framework list", "list the frameworks"),
+            AdminError::BatchTimedOut(_) => base.fact(MAY_APPLY),
+            AdminError::RedirectLoop
+            | AdminError::Unresponsive(_)
+            | AdminError::NotFound(_)
+            | AdminError::Ambiguous { .. }
+            | AdminError::NoNodeApi => base,
+        }
+    }
+}
+
 impl From<mete_bench::BenchError> for CliError {
     fn from(error: mete_bench::BenchError) -> Self {
-        match error.status {
-            Some(status) => Self::from_status(&status),
+        match error.call {
+            Some(call) => Self::from(*call),
             None => Self {
                 facts: error.facts,
                 next: error.next,

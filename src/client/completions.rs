@@ -8,9 +8,9 @@ use std::time::Duration;
 use clap::Arg;
 use clap_complete::CompletionCandidate;
 use clap_complete::engine::ArgValueCandidates;
+use mete_client::admin::name_of;
 use mete_model::Code;
-use mete_proto::admin::v1::object::Object as Row;
-use mete_proto::admin::v1::{Filter, Kind, Object};
+use mete_proto::admin::v1::{Filter, Kind};
 use mete_proto::batch::v1 as batch;
 
 use super::Cluster;
@@ -145,17 +145,4 @@ where
             .await
             .unwrap_or_default()
     })
-}
-
-/// The name that commands take for a row.
-pub(super) fn name_of(object: Object) -> Option<String> {
-    match object.object? {
-        Row::Node(node) => Some(node.name),
-        Row::Framework(framework) => Some(framework.name),
-        Row::Role(role) => Some(role.path),
-        Row::Claim(claim) => claim.status?.claim.map(|claim| claim.id),
-        Row::Task(task) => task.run.map(|run| run.task),
-        Row::Offer(offer) => Some(offer.id),
-        Row::Ticket(ticket) => Some(ticket.id),
-    }
 }

@@ -2,14 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use mete_agent::config::{Config, permitted};
 use mete_agent::device::{self, Classes, Part as DevicePart, check_resource};
 use mete_agent::discover::part::Part;
 use mete_model::quota::CountedName;
 use mete_model::{Bytes, ClassPath, Code, Counters, Counts, Device, DeviceId};
-use mete_proto::dial::TcpDial;
 
 use super::kinds::{
     ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNT_U32, COUNTER, CPU_SET, DEVICE, DEVICE_PART,
@@ -54,7 +52,7 @@ pub struct Agent {
 
 impl Default for Agent {
     fn default() -> Self {
-        let dial = Arc::new(TcpDial::default());
+        let dial = mete_client::dialer();
         let directory = PathBuf::from("/var/lib/mete/agent");
         Self {
             listen: "127.0.0.1:7444".to_owned(),

@@ -4,15 +4,15 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mete_agent::host::check as host;
+use mete_client::{connect, root_cause};
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{GetRaftRequest, GetRaftResponse, Kind, Node};
-use mete_proto::dial::{Dial, TcpDial};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::bind;
-use crate::client::{Cluster, admin, root_cause};
+use crate::client::{Cluster, admin};
 use crate::config::agent::Agent;
 use crate::config::flags::Flags;
 use crate::config::sources::{load, load_local};
@@ -100,7 +100,7 @@ fn clock() -> i64 {
 
 async fn ask(address: String) -> Result<Answer, String> {
     let asked = async {
-        let channel = TcpDial::default().dial(&address).await;
+        let channel = connect(&address).await;
         let mut admin = admin(channel.map_err(|error| root_cause(&error))?);
         let (before, begun) = (clock(), Instant::now());
         let raft = admin.get_raft(GetRaftRequest {}).await;

@@ -20,7 +20,6 @@ use mete_broker::server::Listeners;
 use mete_model::task::FakeTask;
 use mete_model::{Code, MilliCpu, NodeKey, Span};
 use mete_proto::admin::v1::{Filter, GetStatusRequest, GetStatusResponse, Kind, SetRoleRequest};
-use mete_proto::dial::TcpDial;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -304,7 +303,7 @@ impl DevCluster {
                 .unwrap_or_default();
             let mut config = mete_agent::config::Config::new(
                 vec![self.address.clone()],
-                Arc::new(TcpDial::default()),
+                mete_client::dialer(),
                 home.join(&name),
             );
             config.node_name = Some(name);
@@ -332,7 +331,7 @@ impl DevCluster {
     }
 
     fn spawn_fakes(&mut self, count: u32, size: Option<&FakeSize>) {
-        let dial = Arc::new(PooledDial::for_agents(Arc::new(TcpDial::default()), count));
+        let dial = Arc::new(PooledDial::for_agents(mete_client::dialer(), count));
         for number in 1..=count {
             let agent = FakeAgent {
                 node_key: NodeKey(Uuid::new_v4()),

@@ -70,11 +70,10 @@ pub async fn announced(
 
 /// Waits until the health service at `address` reports `SERVING`.
 async fn serves(address: &str) {
-    use mete_proto::dial::{Dial, TcpDial};
     use tonic_health::pb::health_check_response::ServingStatus;
     use tonic_health::pb::health_client::HealthClient;
     loop {
-        if let Ok(channel) = TcpDial::default().dial(address).await {
+        if let Ok(channel) = mete_client::connect(address).await {
             let request = tonic_health::pb::HealthCheckRequest::default();
             // No timeout: a delayed answer arrives once the daemon is ready.
             let answer = HealthClient::new(channel).check(request).await;

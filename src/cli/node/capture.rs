@@ -4,7 +4,6 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
-use std::sync::Arc;
 
 use mete_agent::config::Config;
 use mete_agent::discover::files::{Captured, Files};
@@ -12,7 +11,6 @@ use mete_agent::discover::pci::{PciDevice, PciKind};
 use mete_agent::discover::{Roots, look_at};
 use mete_agent::host::offered;
 use mete_model::{ClassPath, Code, CpuSet, Device, DeviceId, Inventory};
-use mete_proto::dial::TcpDial;
 use serde_json::json;
 
 use crate::cli::support::atomic_file::Target;
@@ -115,7 +113,7 @@ pub fn read(sysroot: &Path, reserved: Option<&CpuSet>) -> Outcome<Inventory> {
             "run this on the machine to capture it",
         )
     })?;
-    let dial = Arc::new(TcpDial::default());
+    let dial = mete_client::dialer();
     let mut config = Config::new(Vec::new(), dial, sysroot.to_owned());
     config.reserved_cpus = reserved.map(|cpus| cpus.iter().collect());
     config.devices = machine.pci.iter().filter_map(device).collect();

@@ -9,11 +9,9 @@ pub mod forward;
 mod relay;
 mod terminal;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::Code;
-use mete_proto::dial::TcpDial;
 use mete_sdk::Error;
 use mete_sdk::node::NodeClient;
 
@@ -29,11 +27,8 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The agent of a task.
 fn agent(place: &Source) -> NodeClient {
-    let dial = TcpDial {
-        answer_timeout: AGENT_TIMEOUT,
-        ..TcpDial::default()
-    };
-    NodeClient::new(Arc::new(dial), &place.node_address)
+    let dialer = mete_client::Dialer::default().keepalive_timeout(AGENT_TIMEOUT);
+    NodeClient::new(dialer.shared(), &place.node_address)
 }
 
 /// Opens a session. Retries until the request timeout while the agent answers `BUSY`, as it does

@@ -1,13 +1,11 @@
 //! Streams a task's log from its agent to stdout and stderr. After a disconnect it resumes at the
 //! last position, so no line is lost or repeated. An incomplete log is an error.
 
-use std::sync::Arc;
 
 use clap::Args;
 use mete_model::{Bytes, Code, RunId, Span, TaskId};
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Kind, Task};
-use mete_proto::dial::TcpDial;
 use mete_proto::types::v1 as types;
 use mete_sdk::node::{
     LogChunk, LogEnd, LogLine, LogOptions, LogPreparing, LogStream, Logs, NodeClient,
@@ -210,7 +208,7 @@ fn open(source: &Source, how: &CopyOptions, since_ms: Option<u64>, resume: Vec<u
         resume,
         container: reading.container.clone().unwrap_or_default(),
     };
-    let node = NodeClient::new(Arc::new(TcpDial::default()), &source.node_address);
+    let node = NodeClient::new(mete_client::dialer(), &source.node_address);
     node.logs(&source.framework_id, &source.run, options)
 }
 

@@ -11,16 +11,16 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mete_client::admin::Cluster;
 use mete_model::Code;
 use mete_model::task::FakeTask;
-use mete_proto::admin::v1::{GetStatusRequest, GetStatusResponse};
+use mete_proto::admin::v1::GetStatusResponse;
 use mete_proto::batch::v1::{GetRequest, JobSpec, SubmitRequest};
 use mete_proto::types::v1 as wire;
 use tokio::process::{Child, Command};
 
 use super::masters::{Fakes, Masters};
 use super::{Figures, ScratchDir, decimal, float};
-use crate::client::{Cluster, admin};
 use crate::error::{BenchError, Outcome};
 
 const MAX_TASKS: u32 = 1_000_000;
@@ -199,8 +199,8 @@ fn submission(flags: &Batch, reuse: u32) -> SubmitRequest {
 /// # Errors
 /// The path of this binary is unknown.
 pub(super) fn daemon(name: &str, masters: &Masters) -> Outcome<Command> {
-    let program =
-        std::env::current_exe().map_err(|error| failed("cannot find the mete binary", &error))?;
+    let program = std::env::current_exe()
+        .map_err(|error| BenchError::io("cannot find the mete binary", &error))?;
     let mut command = Command::new(program);
     command.args([name, "start", "--listen", "127.0.0.1:0"]);
     command.args(masters.addresses.iter().flat_map(|at| ["--master", at]));
@@ -216,7 +216,7 @@ pub(super) fn started(command: &mut Command) -> Outcome<Child> {
     let quiet = quiet.stderr(Stdio::null()).kill_on_drop(true);
     quiet
         .spawn()
-        .map_err(|error| failed("cannot start a daemon", &error))
+        .map_err(|error| BenchError::io("cannot start a daemon", &error))
 }
 
 /// Waits until an agent is there.
@@ -241,9 +241,7 @@ async fn until(
     holds: impl Fn(&GetStatusResponse) -> bool,
 ) -> Outcome {
     loop {
-        let call =
-            |channel| async move { admin(channel).get_status(GetStatusRequest::default()).await };
-        if holds(&client.call(call).await?) {
+        if holds(&client.status().await?) {
             return Ok(());
         }
         if begun.elapsed() > READY_TIMEOUT {
@@ -260,13 +258,9 @@ async fn xargs(tasks: u32) -> Outcome<f64> {
     let script = format!("seq {tasks} | xargs -P {cores} -n 1 true");
     let begun = Instant::now();
     let status = Command::new("sh").args(["-c", &script]).status().await;
-    let status = status.map_err(|error| failed("cannot start xargs", &error))?;
+    let status = status.map_err(|error| BenchError::io("cannot start xargs", &error))?;
     if !status.success() {
         return Err(BenchError::new(Code::Internal, format!("xargs: {status}")));
     }
     Ok(float(tasks.into()) / begun.elapsed().as_secs_f64())
-}
-
-fn failed(what: &str, error: &std::io::Error) -> BenchError {
-    BenchError::new(Code::File, format!("{what}: {error}"))
 }

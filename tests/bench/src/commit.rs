@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use mete_model::Code;
-use mete_proto::dial::{Dial, TcpDial};
 use mete_sdk::store::{Store, Write};
 use mete_sdk::{Events, Session, SessionConfig};
 use serde_json::Value;
@@ -184,7 +183,7 @@ fn connections(clients: u32) -> usize {
 }
 
 async fn dial(address: &str) -> Outcome<Channel> {
-    let channel = TcpDial::default().dial(address).await;
+    let channel = mete_client::connect(address).await;
     channel.map_err(|error| {
         BenchError::new(
             Code::Unreachable,

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use mete_client::admin;
 use mete_model::Code;
 use tonic::Status;
 
@@ -17,8 +18,8 @@ pub struct BenchError {
     pub facts: Vec<String>,
     /// Suggested command lines, with what they do.
     pub next: Vec<(String, String)>,
-    /// The status of the gRPC call that failed, if that is the cause.
-    pub status: Option<Box<Status>>,
+    /// The error of the gRPC call that failed, if that is the cause.
+    pub call: Option<Box<admin::Error>>,
 }
 
 /// The result of a benchmark or of one of its steps.
@@ -31,7 +32,7 @@ impl BenchError {
             message: message.into(),
             facts: Vec::new(),
             next: Vec::new(),
-            status: None,
+            call: None,
         }
     }
 
@@ -40,6 +41,10 @@ impl BenchError {
             Code::File,
             format!("cannot {what} {}: {error}", path.display()),
         )
+    }
+
+    pub(crate) fn io(what: &str, error: &std::io::Error) -> Self {
+        Self::new(Code::File, format!("{what}: {error}"))
     }
 
     pub(crate) fn fact(mut self, fact: impl Into<String>) -> Self {
@@ -53,15 +58,22 @@ impl BenchError {
     }
 }
 
-impl From<Status> for BenchError {
-    fn from(status: Status) -> Self {
-        let reason = mete_sdk::client::reason_of(&status);
-        let mut error = Self::new(reason.code.parse().unwrap_or(Code::Internal), reason.detail);
-        error.status = Some(Box::new(status));
+impl From<admin::Error> for BenchError {
+    fn from(call: admin::Error) -> Self {
+        let mut error = Self::new(call.code(), call.to_string());
+        error.call = Some(Box::new(call));
         error
     }
 }
 
-pub(crate) fn from_sdk(error: &mete_sdk::Error) -> BenchError {
-    BenchError::new(error.code().unwrap_or(Code::Internal), error.to_string())
+impl From<Status> for BenchError {
+    fn from(status: Status) -> Self {
+        admin::Error::Status(status).into()
+    }
+}
+
+impl From<mete_sdk::Error> for BenchError {
+    fn from(error: mete_sdk::Error) -> Self {
+        Self::new(error.code().unwrap_or(Code::Internal), error.to_string())
+    }
 }

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -17,11 +17,12 @@ use mete_model::Code;
 use mete_model::task::FakeTask;
 use mete_sdk::store::Write;
 use mete_sdk::{Claim, Session, SessionConfig, TaskSpec};
+use parking_lot::Mutex;
 
 use super::framework::BenchFramework;
 use super::masters::{Fakes, Masters};
 use super::{Figures, ScratchDir, decimal, percentile, usage};
-use crate::error::{BenchError, Outcome, from_sdk};
+use crate::error::{BenchError, Outcome};
 
 /// Tasks that run through all rounds.
 const STANDING: u32 = 200;
@@ -185,7 +186,7 @@ struct Writer {
 impl Writer {
     fn start(masters: Vec<String>) -> Outcome<Self> {
         let config = SessionConfig::new(masters, "writer", "dev");
-        let (session, mut events) = Session::open(config).map_err(|error| from_sdk(&error))?;
+        let (session, mut events) = Session::open(config)?;
         let acknowledged = Arc::<Mutex<BTreeMap<String, String>>>::default();
         let (writing, noted) = (session.clone(), Arc::clone(&acknowledged));
         let running = tokio::spawn(async move {
@@ -195,8 +196,7 @@ impl Writer {
                     let (key, value) = (format!("k{}", number % 5_000), number.to_string());
                     let write = Write::new().put(key.clone(), value.clone());
                     if writing.store().write(write).await.is_ok() {
-                        let mut noted = noted.lock().unwrap_or_else(PoisonError::into_inner);
-                        noted.insert(key, value);
+                        noted.lock().insert(key, value);
                     }
                 }
             };
@@ -212,12 +212,10 @@ impl Writer {
     /// Writes acknowledged, and keys whose newest acknowledged value is not there.
     async fn stop(self) -> Outcome<(u64, u64)> {
         self.running.abort();
-        let acknowledged = self.acknowledged.lock();
-        let acknowledged = acknowledged.unwrap_or_else(PoisonError::into_inner).clone();
+        let acknowledged = self.acknowledged.lock().clone();
         let (mut lost, mut newest) = (0_u64, 0_u64);
         for (key, value) in acknowledged {
-            let found = self.session.store().get(key).await;
-            let found = found.map_err(|error| from_sdk(&error))?;
+            let found = self.session.store().get(key).await?;
             let number = |text: &str| text.parse::<u64>().unwrap_or(0);
             newest = newest.max(number(&value));
             let there = found.map_or(0, |record| number(&String::from_utf8_lossy(&record.value)));

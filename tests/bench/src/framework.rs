@@ -9,7 +9,7 @@ use mete_sdk::{
     Claim, Event, Events, Launch, Offer, Offers, Refuse, Session, SessionConfig, TaskSpec,
 };
 
-use crate::error::{BenchError, Outcome, from_sdk};
+use crate::error::{BenchError, Outcome};
 
 /// Timeout for any wait.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -48,7 +48,7 @@ impl BenchFramework {
     /// The session cannot be opened.
     pub(super) async fn connect(masters: Vec<String>, name: &str) -> Outcome<Self> {
         let config = SessionConfig::new(masters, name, "dev");
-        let (session, events) = Session::open(config).map_err(|error| from_sdk(&error))?;
+        let (session, events) = Session::open(config)?;
         let subject = Self {
             session,
             events,
@@ -58,8 +58,7 @@ impl BenchFramework {
         };
         tokio::time::timeout(TIMEOUT, subject.session.ready())
             .await
-            .map_err(|_late| late("a session"))?
-            .map_err(|error| from_sdk(&error))?;
+            .map_err(|_late| late("a session"))??;
         Ok(subject)
     }
 
@@ -71,7 +70,7 @@ impl BenchFramework {
         self.session
             .want(claim, wanted)
             .await
-            .map_err(|error| from_sdk(&error))
+            .map_err(BenchError::from)
     }
 
     /// Takes a claim back.
@@ -82,13 +81,13 @@ impl BenchFramework {
         self.session
             .withdraw([claim])
             .await
-            .map_err(|error| from_sdk(&error))
+            .map_err(BenchError::from)
     }
 
     async fn next_event(&mut self, what: &str) -> Outcome<Event> {
         let next = tokio::time::timeout(TIMEOUT, self.events.next()).await;
         match next.map_err(|_late| late(what))? {
-            Some(Event::Closed(error)) => Err(from_sdk(&error)),
+            Some(Event::Closed(error)) => Err(error.into()),
             Some(event) => Ok(event),
             None => Err(BenchError::new(Code::Internal, "the session has ended")),
         }
@@ -134,7 +133,7 @@ impl BenchFramework {
         offers.decline("not wanted", Refuse::UntilDemandChanges);
         // Verdicts are heard through the statuses; a refused launch counts down nothing and is
         // offered again, and its lost time is in the latency of the run that replaces it.
-        let submitted = offers.submit().await.map_err(|error| from_sdk(&error))?;
+        let submitted = offers.submit().await?;
         self.refused = self
             .refused
             .saturating_add(u64::try_from(submitted.unsent.len()).unwrap_or(0));
@@ -222,10 +221,7 @@ impl BenchFramework {
     /// # Errors
     /// The session has ended.
     pub(super) async fn teardown(self) -> Outcome {
-        self.session
-            .teardown()
-            .await
-            .map_err(|error| from_sdk(&error))
+        self.session.teardown().await.map_err(BenchError::from)
     }
 }
 

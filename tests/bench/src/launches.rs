@@ -15,16 +15,15 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mete_client::admin::Cluster;
 use mete_model::Code;
 use mete_model::task::FakeTask;
-use mete_proto::admin::v1::{GetRaftRequest, GetStatusRequest};
 use mete_sdk::{Claim, TaskSpec};
 use tokio::process::{Child, Command};
 
 use super::framework::{BenchFramework, Start};
 use super::masters::{Fakes, Masters};
 use super::{Figures, ScratchDir, decimal, percentile, readers};
-use crate::client::{Cluster, admin};
 use crate::error::{BenchError, Outcome};
 
 /// Claims made one after another to time demand → offer.
@@ -207,8 +206,7 @@ async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
 }
 
 async fn flushes(site: &Site) -> Outcome<u64> {
-    let call = |channel| async move { admin(channel).get_raft(GetRaftRequest {}).await };
-    Ok(site.client().call(call).await?.flushes)
+    Ok(site.client().raft().await?.flushes)
 }
 
 /// Milliseconds from declaring one claim to its first offer, so many times.
@@ -334,12 +332,7 @@ impl RealAgent {
             .checked_add(AGENT_READY)
             .unwrap_or_else(Instant::now);
         loop {
-            let status = site
-                .client()
-                .call(|channel| async move {
-                    admin(channel).get_status(GetStatusRequest::default()).await
-                })
-                .await?;
+            let status = site.client().status().await?;
             if status.nodes.get("ready").copied().unwrap_or(0) > simulated {
                 return Ok(agent);
             }

@@ -17,7 +17,6 @@ use uuid::Uuid;
 pub mod allocator;
 pub mod batch;
 pub mod churn;
-mod client;
 mod commands;
 pub mod commit;
 pub mod control_plane;

@@ -8,19 +8,19 @@ use std::time::{Duration, Instant};
 
 use mete_agent::driver::AgentState;
 use mete_agent::fake::{FakeAgent, PooledDial, simulated_node, wall_clock};
+use mete_client::admin::{Cluster, admin};
 use mete_model::task::FakeTask;
 use mete_model::{Code, Inventory, NodeKey};
-use mete_proto::admin::v1::{GetRaftRequest, GetRaftResponse, GetStatusRequest, SetRoleRequest};
-use mete_proto::dial::TcpDial;
+use mete_proto::admin::v1::{ChangeRolesRequest, GetRaftResponse, SetRoleRequest};
+use mete_proto::types::v1::RoleChange;
 use tokio::process::{Child, Command};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use crate::client::{Cluster, admin};
-use crate::error::{BenchError, Outcome};
 use crate::bind_loopback;
+use crate::error::{BenchError, Outcome};
 
 /// Timeout for any wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,7 +52,7 @@ impl Masters {
             let address = listener.local_addr();
             addresses.push(
                 address
-                    .map_err(|error| file("cannot find a free port", &error))?
+                    .map_err(|error| BenchError::io("cannot find a free port", &error))?
                     .to_string(),
             );
             held.push(listener);
@@ -70,7 +70,7 @@ impl Masters {
             let all = masters.addresses.join(",");
             arguments.extend(["--masters", &all]);
             let done = masters.command("init", at)?.args(arguments).output().await;
-            let done = done.map_err(|error| file("mete master init", &error))?;
+            let done = done.map_err(|error| BenchError::io("mete master init", &error))?;
             if !done.status.success() {
                 let said = String::from_utf8_lossy(&done.stderr).into_owned();
                 return Err(BenchError::new(Code::Internal, said));
@@ -84,8 +84,8 @@ impl Masters {
     }
 
     fn command(&self, verb: &str, at: usize) -> Outcome<Command> {
-        let own =
-            std::env::current_exe().map_err(|error| file("cannot find the mete binary", &error))?;
+        let own = std::env::current_exe()
+            .map_err(|error| BenchError::io("cannot find the mete binary", &error))?;
         let mut command = Command::new(own);
         command
             .args(["master", verb, "--state-dir"])
@@ -96,7 +96,7 @@ impl Masters {
         Ok(command)
     }
 
-    /// Starts one that does not run.
+    /// Starts a stopped master.
     ///
     /// # Errors
     /// It cannot be started.
@@ -106,7 +106,7 @@ impl Masters {
         command.args(["--listen", &address]).stderr(Stdio::null());
         let child = command
             .spawn()
-            .map_err(|error| file("mete master start", &error))?;
+            .map_err(|error| BenchError::io("mete master start", &error))?;
         if let Some(place) = self.children.get_mut(at) {
             *place = Some(child);
         }
@@ -120,12 +120,12 @@ impl Masters {
     pub(super) async fn kill(&mut self, at: usize) -> Outcome {
         if let Some(mut child) = self.children.get_mut(at).and_then(Option::take) {
             let killed = child.kill().await;
-            killed.map_err(|error| file("cannot kill a master", &error))?;
+            killed.map_err(|error| BenchError::io("cannot kill a master", &error))?;
         }
         Ok(())
     }
 
-    /// The processes of those that run, in their order.
+    /// The process ids of the running masters, in order.
     pub(super) fn pids(&self) -> impl Iterator<Item = u32> {
         self.children.iter().flatten().filter_map(Child::id)
     }
@@ -149,11 +149,10 @@ impl Masters {
     pub(super) async fn raft(&self, at: usize) -> Option<GetRaftResponse> {
         let address = self.addresses.get(at)?.clone();
         let cluster = Cluster::new(vec![address], Duration::from_secs(1));
-        let call = |channel| async move { admin(channel).get_raft(GetRaftRequest {}).await };
-        cluster.call(call).await.ok()
+        cluster.raft().await.ok()
     }
 
-    /// Which one leads.
+    /// The index of the leader.
     pub(super) async fn leader(&self) -> Option<usize> {
         for at in 0..self.addresses.len() {
             if let Some(raft) = self.raft(at).await
@@ -199,7 +198,6 @@ impl Masters {
     /// # Errors
     /// The master rejected the request.
     pub(super) async fn make_role_of(&self, role: &str) -> Outcome {
-        let cluster = Cluster::new(self.addresses.clone(), TIMEOUT);
         let request = SetRoleRequest {
             path: role.to_owned(),
             ..SetRoleRequest::default()
@@ -208,10 +206,25 @@ impl Masters {
             let request = request.clone();
             async move { admin(channel).set_role(request).await }
         };
-        cluster.call(call).await.map(drop)
+        self.client().call(call).await?;
+        Ok(())
     }
 
-    /// A client of all of them.
+    /// Creates or changes roles in one commit.
+    pub(super) async fn change_roles(&self, roles: Vec<RoleChange>) -> Outcome {
+        let request = ChangeRolesRequest {
+            roles,
+            ..ChangeRolesRequest::default()
+        };
+        let call = |channel| {
+            let request = request.clone();
+            async move { admin(channel).change_roles(request).await }
+        };
+        self.client().call(call).await?;
+        Ok(())
+    }
+
+    /// A client of all masters.
     pub(super) fn client(&self) -> Cluster {
         Cluster::new(self.addresses.clone(), TIMEOUT)
     }
@@ -237,18 +250,16 @@ impl Drop for Fakes {
 pub(super) const START_DELAY: Duration = Duration::from_millis(5);
 
 impl Fakes {
-    /// Starts so many, and waits until all are registered.
+    /// Starts `count` agents and waits until all are registered.
     ///
     /// # Errors
     /// `TIMED_OUT`.
-    pub(super) async fn start(masters: &Masters, count: u32, unsaid: FakeTask) -> Outcome<Self> {
-        Self::start_with(
-            masters,
-            count,
-            (START_DELAY, unsaid),
-            simulated_node,
-        )
-        .await
+    pub(super) async fn start(
+        masters: &Masters,
+        count: u32,
+        default_task: FakeTask,
+    ) -> Outcome<Self> {
+        Self::start_with(masters, count, (START_DELAY, default_task), simulated_node).await
     }
 
     /// Like [`Self::start`], with a start delay and the inventory `has(n)` for node `n`, from 1.
@@ -258,12 +269,13 @@ impl Fakes {
     pub(super) async fn start_with(
         masters: &Masters,
         count: u32,
-        (start_delay, unsaid): (Duration, FakeTask),
+        (start_delay, default_task): (Duration, FakeTask),
         has: fn(u32) -> Inventory,
     ) -> Outcome<Self> {
-        let dial = Arc::new(PooledDial::for_agents(Arc::new(TcpDial::default()), count));
-        let runtime = Runtime::new()
-            .map_err(|error| file("cannot start the simulated agents' runtime", &error))?;
+        let dial = Arc::new(PooledDial::for_agents(mete_client::dialer(), count));
+        let runtime = Runtime::new().map_err(|error| {
+            BenchError::io("cannot start the simulated agents' runtime", &error)
+        })?;
         let mut running = JoinSet::new();
         for number in 1..=count {
             let agent = FakeAgent {
@@ -279,7 +291,7 @@ impl Fakes {
             let playing = async move {
                 let changes = watch::Sender::new(AgentState::default());
                 let forever = std::future::pending::<()>();
-                agent.run_playing(unsaid, changes, forever).await;
+                agent.run_playing(default_task, changes, forever).await;
             };
             running.spawn_on(playing, runtime.handle());
         }
@@ -291,7 +303,7 @@ impl Fakes {
         Ok(fakes)
     }
 
-    /// Waits until so many are ready; returns how long that took.
+    /// Waits until `count` agents are ready; returns how long that took.
     ///
     /// # Errors
     /// `TIMED_OUT`.
@@ -299,10 +311,7 @@ impl Fakes {
         let (begun, client) = (Instant::now(), masters.client());
         while begun.elapsed() < TIMEOUT {
             let asked = Instant::now();
-            let call = |channel| async move {
-                admin(channel).get_status(GetStatusRequest::default()).await
-            };
-            if let Ok(status) = client.call(call).await
+            if let Ok(status) = client.status().await
                 && status
                     .nodes
                     .get("ready")
@@ -319,8 +328,4 @@ impl Fakes {
         let sentence = format!("{count} simulated agents did not register in time");
         Err(BenchError::new(Code::TimedOut, sentence))
     }
-}
-
-fn file(what: &str, error: &std::io::Error) -> BenchError {
-    BenchError::new(Code::File, format!("{what}: {error}"))
 }

@@ -13,7 +13,7 @@ mod heartbeats;
 
 use std::time::{Duration, Instant};
 
-use mete_proto::admin::v1::GetRaftRequest;
+use mete_client::admin::Cluster;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tokio::task::JoinSet;
@@ -25,7 +25,6 @@ use super::framework::BenchFramework;
 use super::launches::offer_time;
 use super::masters::Masters;
 use super::{Figures, decimal, percentile};
-use crate::client::{Cluster, admin};
 use crate::error::Outcome;
 
 /// Number of alternating phases with and without readers, which evens out drift in the machine's
@@ -113,8 +112,7 @@ async fn measure_into(
         while began.elapsed() < MEASURED {
             times.tick().await;
             let asked_at = Instant::now();
-            let call = |channel| async move { admin(channel).get_raft(GetRaftRequest {}).await };
-            asked.call(call).await?;
+            asked.raft().await?;
             answers.push(asked_at.elapsed().as_secs_f64() * 1000.0);
         }
         Outcome::Ok(answers)

@@ -7,9 +7,10 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mete_client::admin::Cluster;
 use mete_model::Code;
 use mete_proto::admin::v1::object::Object as Row;
-use mete_proto::admin::v1::{ChangeRolesRequest, Filter, GetStatusRequest, Kind};
+use mete_proto::admin::v1::{Filter, Kind};
 use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
 use mete_proto::batch::v1::{CancelRequest, GetRequest, JobSpec, Session, SubmitRequest};
 use mete_proto::types::v1 as wire;
@@ -18,7 +19,6 @@ use tonic::transport::Channel;
 use super::batch::{POLL_INTERVAL, STALL_TIMEOUT, daemon, started, until_ready};
 use super::masters::Masters;
 use super::{Figures, ScratchDir, decimal, float, rate};
-use crate::client::{Cluster, admin};
 use crate::error::{BenchError, Outcome};
 
 /// Programs at a time, together as large as the node.
@@ -66,15 +66,8 @@ pub async fn run(flags: &Sessions) -> Outcome<Figures> {
     agent.arg("--run-dir").arg(home.0.join("run"));
     let _agent = started(&mut agent)?;
     until_ready(&cluster, begun).await?;
-    let call =
-        |channel| async move { admin(channel).get_status(GetStatusRequest::default()).await };
-    let total = cluster
-        .call(call)
-        .await?
-        .total
-        .unwrap_or_default()
-        .cpu_milli;
-    own_half(&cluster, total).await?;
+    let total = cluster.status().await?.total.unwrap_or_default().cpu_milli;
+    own_half(&masters, total).await?;
     let mut framework = daemon("batch", &masters)?;
     framework.args(["--role", "dev", "--role", OWNER.0]);
     let _framework = started(&mut framework)?;
@@ -98,7 +91,7 @@ pub async fn run(flags: &Sessions) -> Outcome<Figures> {
 }
 
 /// Guarantees half of the node to the owner role, which lends it while idle.
-async fn own_half(cluster: &Cluster, total: u64) -> Outcome {
+async fn own_half(masters: &Masters, total: u64) -> Outcome {
     let guarantee = wire::Amount {
         kind: "cpu".to_owned(),
         amount: Some(total / 2),
@@ -112,15 +105,7 @@ async fn own_half(cluster: &Cluster, total: u64) -> Outcome {
         }),
         remove: false,
     };
-    let request = ChangeRolesRequest {
-        roles: vec![change],
-        ..ChangeRolesRequest::default()
-    };
-    let call = |channel| {
-        let request = request.clone();
-        async move { admin(channel).change_roles(request).await }
-    };
-    cluster.call(call).await.map(drop)
+    masters.change_roles(vec![change]).await
 }
 
 struct Site {
@@ -232,7 +217,7 @@ impl Site {
             labels: [("job".to_owned(), job.to_owned())].into(),
             ..Filter::default()
         };
-        let runs = self.cluster.list(Kind::Task, filter).await?;
+        let (_, runs) = self.cluster.list(Kind::Task, filter).await?;
         let now = mete_agent::fake::wall_clock().0;
         let charged = runs.into_iter().filter_map(|object| match object.object {
             Some(Row::Task(run)) => {

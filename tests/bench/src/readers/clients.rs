@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mete_client::admin::Cluster;
 use mete_model::Code;
 use mete_proto::admin::v1::{Kind, ListRequest};
 use tokio::process::{Child, Command};
 use tokio::time::MissedTickBehavior;
 
-use crate::client::Cluster;
 use crate::error::{BenchError, Outcome};
 use crate::raw_call::raw_call;
 

@@ -1,15 +1,16 @@
 //! Measures the jitter of the master's heartbeats as idle frameworks receive them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mete_client::admin::Cluster;
 use mete_proto::framework::v1::event::Event as Told;
 use mete_proto::framework::v1::framework_service_client::FrameworkServiceClient;
 use mete_proto::framework::v1::{Event, SubscribeRequest};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tonic::Streaming;
 
-use crate::client::Cluster;
 use crate::error::Outcome;
 
 /// This many frameworks, started at this interval, receive 50 heartbeats a second in total.
@@ -51,7 +52,7 @@ impl Heartbeats {
 
     /// Milliseconds of jitter, of each pause between two heartbeats that began after this.
     pub(super) fn jitter_since(&self, began: Instant) -> Vec<f64> {
-        let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut heard = self.heard.lock();
         let within = heard.drain(..).filter(|(from, _)| *from >= began);
         within.map(|(_, off)| off.as_secs_f64() * 1000.0).collect()
     }
@@ -65,8 +66,7 @@ async fn hear(mut events: Streaming<Event>, heard: Heard) {
         } else if let Some(Told::Heartbeat(_)) = event
             && let Some(from) = last.replace(Instant::now())
         {
-            let mut heard = heard.lock().unwrap_or_else(PoisonError::into_inner);
-            heard.push((from, from.elapsed().abs_diff(promised)));
+            heard.lock().push((from, from.elapsed().abs_diff(promised)));
         }
     }
 }

@@ -1,17 +1,18 @@
 //! A framework for the replay: declares a claim for each pod and launches it when offered.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mete_model::{RunId, Span, TaskId, TaskPhase};
 use mete_sdk::{Event, Events, Launch, Offers, Refuse, Session, SessionConfig, TaskSpec};
 use mete_testing::TestBroker;
 use mete_testing::broker::ADDRESS;
+use parking_lot::Mutex;
 
 use super::trace::Pod;
-use crate::error::{Outcome, from_sdk};
+use crate::error::{BenchError, Outcome};
 
 /// Statuses taken in one turn.
 const MAX_UPDATES: usize = 4096;
@@ -38,8 +39,8 @@ impl ReplayFramework {
     pub(super) async fn join(broker: &TestBroker, name: &str) -> Outcome<Self> {
         let mut config = SessionConfig::new(vec![ADDRESS.to_owned()], name, name);
         config.dial = broker.dial();
-        let (session, events) = Session::open(config).map_err(|error| from_sdk(&error))?;
-        session.ready().await.map_err(|error| from_sdk(&error))?;
+        let (session, events) = Session::open(config)?;
+        session.ready().await?;
         let lives = Lives::default();
         let counts = Arc::new(Counts::default());
         tokio::spawn(play(
@@ -61,14 +62,14 @@ impl ReplayFramework {
             return Ok(());
         }
         if let Some(life) = life {
-            let mut lives = self.lives.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut lives = self.lives.lock();
             lives.extend(pods.iter().map(|pod| (pod.name.clone(), life)));
         }
         let claims = pods.iter().map(|pod| (pod.name.as_str(), pod.claim()));
         self.session
             .want_all(claims)
             .await
-            .map_err(|error| from_sdk(&error))
+            .map_err(BenchError::from)
     }
 
     /// Launches that were committed.
@@ -134,11 +135,7 @@ async fn play(session: Session, mut events: Events, lives: Lives, counts: Arc<Co
 }
 
 fn launch(pod: &str, lives: &Lives) -> Option<Launch> {
-    let life = lives
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .get(pod)
-        .copied();
+    let life = lives.lock().get(pod).copied();
     let mut spec = TaskSpec::command(pod, ["pod"]);
     if let Some(Span(ms)) = life {
         spec = spec.fake(Duration::from_millis(ms), 0);

@@ -12,7 +12,6 @@ use mete_agent::fake;
 use mete_model::quota::{Kind, RolePatch};
 use mete_model::task::FakeTask;
 use mete_model::{Bytes, Inventory, MilliCpu, RolePath, Span};
-use mete_proto::admin::v1::ChangeRolesRequest;
 use mete_proto::convert::write_role_change;
 use mete_sdk::{Claim, Runner};
 use serde_json::{Value, json};
@@ -23,8 +22,7 @@ use super::super::{Figures, ScratchDir, decimal};
 use super::Sharing;
 use super::baseline::{Job, Policy, Ran, mean_wait, schedule, summary};
 use super::framework::RoleFramework;
-use crate::client::admin;
-use crate::error::{Outcome, from_sdk};
+use crate::error::Outcome;
 
 const PARENTS: usize = 5;
 
@@ -214,15 +212,7 @@ async fn make_roles(masters: &Masters) -> Outcome {
         let path = RolePath::new(&path).ok()?;
         Some(write_role_change(&path, Some(&patch(guarantee))))
     });
-    let request = ChangeRolesRequest {
-        roles: roles.collect(),
-        ..ChangeRolesRequest::default()
-    };
-    let call = |channel| {
-        let request = request.clone();
-        async move { admin(channel).change_roles(request).await }
-    };
-    masters.client().call(call).await.map(drop)
+    masters.change_roles(roles.collect()).await
 }
 
 fn path(role: usize) -> String {
@@ -262,10 +252,8 @@ async fn play(
         let mut stopped = stop.subscribe();
         // Until the sender is gone.
         let stopped = async move { while stopped.changed().await.is_ok() {} };
-        let (session, _) = runner
-            .spawn(leaf, stopped)
-            .map_err(|error| from_sdk(&error))?;
-        session.ready().await.map_err(|error| from_sdk(&error))?;
+        let (session, _) = runner.spawn(leaf, stopped)?;
+        session.ready().await?;
     }
     began.get_or_init(Instant::now);
     let mut ran: Vec<Vec<Option<Ran>>> = jobs.iter().map(|jobs| vec![None; jobs.len()]).collect();
