@@ -331,15 +331,14 @@ mod tests {
     use std::collections::VecDeque;
     use std::sync::Arc;
 
-    use mete_model::{
-        AgentId, FrameworkId, GrantId, Inventory, Resources, RunId, TaskId, TaskSpec,
-    };
+    use mete_model::{AgentId, FrameworkId, Inventory, RunId, TaskId};
     use tokio::sync::Notify;
     use uuid::Uuid;
 
     use super::*;
 
     /// A machine on which everything has begun by the next turn.
+    #[derive(Default)]
     struct AtOnce {
         begun: VecDeque<RunKey>,
         /// How many records each durable write held.
@@ -398,92 +397,60 @@ mod tests {
 
     fn start(number: u32) -> Event {
         let task = TaskId::new(&format!("t{number}")).expect("a good task id");
-        Event::Start(Box::new(StartTask {
-            key: RunKey {
-                framework: FrameworkId(Uuid::from_u128(7)),
-                run: RunId::new(task, 1),
-            },
-            grant: GrantId(1),
-            resources: Resources::default(),
-            spec: Arc::new(TaskSpec::default()),
-            environment: std::collections::BTreeMap::new(),
-            labels: std::collections::BTreeMap::new(),
-            role: None,
-            framework_name: String::new(),
-            held: false,
-        }))
+        Event::Start(Box::new(StartTask::bare(RunKey {
+            framework: FrameworkId(Uuid::from_u128(7)),
+            run: RunId::new(task, 1),
+        })))
+    }
+
+    /// Drives an empty agent, whose link has delivered `first`, until `done` completes.
+    async fn drive_until(
+        host: AtOnce,
+        first: FromLink,
+        to_link: mpsc::Sender<ToLink>,
+        done: impl Future<Output = ()> + Send,
+    ) {
+        let (to_driver, from_link) = mpsc::channel(1);
+        let (_asker, queries) = mpsc::channel(1);
+        let channels = Channels {
+            from_link,
+            to_link,
+            state: watch::channel(AgentState::default()).0,
+            queries,
+        };
+        to_driver.send(first).await.expect("room for one");
+        let core = AgentCore::new(Inventory::default());
+        let hour = Duration::from_secs(3600);
+        let driving = drive(core, host, Vec::new(), channels, hour, done);
+        let driven = tokio::time::timeout(Duration::from_secs(20), driving).await;
+        driven.expect("within the time").expect("nothing fails");
     }
 
     #[tokio::test]
     async fn runs_that_begin_together_cost_one_durable_write_to_start_and_one_to_tell() {
         const RUNS: u32 = 500;
-        let (writes, written) = (Arc::default(), Arc::new(Notify::new()));
-        let host = AtOnce {
-            begun: VecDeque::new(),
-            writes: Arc::clone(&writes),
-            written: Arc::clone(&written),
-        };
-        let (to_driver, from_link) = mpsc::channel(1);
+        let host = AtOnce::default();
+        let (writes, written) = (Arc::clone(&host.writes), Arc::clone(&host.written));
         let (to_link, _from_driver) = mpsc::channel(1);
-        let (_asker, queries) = mpsc::channel(1);
-        let channels = Channels {
-            from_link,
-            to_link,
-            state: watch::channel(AgentState::default()).0,
-            queries,
-        };
-        let events = (0..RUNS).map(start).collect();
-        to_driver
-            .send(FromLink::Events(events))
-            .await
-            .expect("room for one");
-        let core = AgentCore::new(Inventory::default());
+        let events = FromLink::Events((0..RUNS).map(start).collect());
         let all_told = async {
             while writes.lock().iter().sum::<usize>() < 1000 {
                 written.notified().await;
             }
         };
-        let driving = drive(
-            core,
-            host,
-            Vec::new(),
-            channels,
-            Duration::from_secs(60),
-            all_told,
-        );
-        let driven = tokio::time::timeout(Duration::from_secs(20), driving).await;
+        drive_until(host, events, to_link, all_told).await;
 
-        driven
-            .expect("all are told in time")
-            .expect("nothing fails");
         assert_eq!(*writes.lock(), [500, 500]);
     }
 
     #[tokio::test]
     async fn beacons_come_as_often_as_the_master_says() {
-        let host = AtOnce {
-            begun: VecDeque::new(),
-            writes: Arc::default(),
-            written: Arc::new(Notify::new()),
-        };
-        let (to_driver, from_link) = mpsc::channel(1);
         let (to_link, mut from_driver) = mpsc::channel(1);
-        let (_asker, queries) = mpsc::channel(1);
-        let channels = Channels {
-            from_link,
-            to_link,
-            state: watch::channel(AgentState::default()).0,
-            queries,
-        };
         let welcome = Event::Welcome {
             agent: AgentId(Uuid::from_u128(3)),
             discard: Vec::new(),
         };
-        let often = Duration::from_millis(5);
-        to_driver
-            .send(FromLink::Welcomed(vec![welcome], often))
-            .await
-            .expect("room for one");
+        let often = FromLink::Welcomed(vec![welcome], Duration::from_millis(5));
         let heard = async {
             let mut beacons = 0;
             while beacons < 3 {
@@ -491,10 +458,6 @@ mod tests {
                 beacons += u32::from(matches!(message, ToLink::Beacon(_)));
             }
         };
-        let hour = Duration::from_secs(3600);
-        let core = AgentCore::new(Inventory::default());
-        let driving = drive(core, host, Vec::new(), channels, hour, heard);
-        let driven = tokio::time::timeout(Duration::from_secs(20), driving).await;
-        driven.expect("within the time").expect("nothing fails");
+        drive_until(AtOnce::default(), often, to_link, heard).await;
     }
 }

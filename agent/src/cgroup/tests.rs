@@ -17,6 +17,15 @@ const NAME: CgroupName<'static> = CgroupName {
     run: "r",
 };
 
+const OTHER: CgroupName<'static> = CgroupName { group: "h", ..NAME };
+
+/// An agent without a part on a fake host; the arguments are those of [`Fake::new`].
+fn open(v1: &[&str], v2: Option<&str>) -> (Arc<Fake>, Isolation) {
+    let (fake, found) = Fake::new(v1, v2);
+    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    (fake, isolation)
+}
+
 fn limits() -> Limits {
     Limits {
         cpu_milli: 1500,
@@ -37,8 +46,7 @@ fn level(isolation: &Isolation, kind: &str) -> EnforcementLevel {
 
 #[test]
 fn a_v2_host_gets_one_leaf_with_every_limit_and_the_weight_on_the_group() {
-    let (fake, found) = Fake::new(&[], Some("cpuset cpu memory pids"));
-    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    let (fake, isolation) = open(&[], Some("cpuset cpu memory pids"));
 
     let cgroup = isolation.create(NAME, &limits()).expect("all there");
 
@@ -76,8 +84,7 @@ fn a_v2_host_gets_one_leaf_with_every_limit_and_the_weight_on_the_group() {
 
 #[test]
 fn a_v1_host_gets_a_directory_in_each_hierarchy_and_one_cpuset_for_all_shared_tasks() {
-    let (fake, found) = Fake::new(&["cpu", "cpuset", "memory", "pids", "freezer"], None);
-    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    let (fake, isolation) = open(&["cpu", "cpuset", "memory", "pids", "freezer"], None);
 
     let cgroup = isolation.create(NAME, &limits()).expect("all there");
 
@@ -108,8 +115,7 @@ fn a_v1_host_gets_a_directory_in_each_hierarchy_and_one_cpuset_for_all_shared_ta
 
 #[test]
 fn named_cores_get_a_cpuset_of_their_own_and_no_quota() {
-    let (fake, found) = Fake::new(&["cpu", "cpuset"], None);
-    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    let (fake, isolation) = open(&["cpu", "cpuset"], None);
 
     let limits = Limits {
         cores: vec![2, 3],
@@ -125,8 +131,7 @@ fn named_cores_get_a_cpuset_of_their_own_and_no_quota() {
 
 #[test]
 fn a_hybrid_host_limits_in_v1_and_tracks_in_v2() {
-    let (fake, found) = Fake::new(&["cpu", "memory", "freezer"], Some("hugetlb pids"));
-    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    let (fake, isolation) = open(&["cpu", "memory", "freezer"], Some("hugetlb pids"));
 
     let cgroup = isolation.create(NAME, &limits()).expect("all there");
 
@@ -140,8 +145,7 @@ fn a_hybrid_host_limits_in_v1_and_tracks_in_v2() {
 
 #[test]
 fn a_write_that_the_kernel_loses_is_noticed_and_the_leaf_is_removed_again() {
-    let (fake, found) = Fake::new(&["memory", "pids"], None);
-    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    let (fake, isolation) = open(&["memory", "pids"], None);
     fake.lose("memory.limit_in_bytes");
 
     let error = isolation.create(NAME, &limits()).expect_err("lost");
@@ -202,8 +206,7 @@ fn a_part_is_a_limit_on_the_top_and_no_quota_below_may_pass_it() {
 
 #[test]
 fn a_top_that_was_removed_from_outside_is_made_again_before_the_next_launch() {
-    let (fake, found) = Fake::new(&["cpu", "memory", "cpuset"], Some(""));
-    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    let (fake, isolation) = open(&["cpu", "memory", "cpuset"], Some(""));
     isolation.remove_top();
     assert!(!fake.exists("/cg/memory/mete"));
 
@@ -230,8 +233,7 @@ fn a_start_beside_an_agent_that_just_removes_the_directory_of_both_loses_no_hier
 
 #[test]
 fn nothing_outside_of_our_own_directory_is_ever_written_on_v1() {
-    let (fake, found) = Fake::new(&["cpu", "cpuset", "memory", "pids", "freezer"], None);
-    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    let (fake, isolation) = open(&["cpu", "cpuset", "memory", "pids", "freezer"], None);
     let cgroup = isolation.create(NAME, &limits()).expect("all there");
     isolation.kill(&cgroup).expect("a freezer is there");
     isolation.remove(&cgroup).expect("empty");
@@ -257,8 +259,7 @@ fn nothing_outside_of_our_own_directory_is_ever_written_on_v1() {
 
 #[test]
 fn a_v1_kill_always_ends_thawed() {
-    let (fake, found) = Fake::new(&["freezer"], None);
-    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    let (fake, isolation) = open(&["freezer"], None);
     let cgroup = isolation.create(NAME, &limits()).expect("all there");
     // Never reaches FROZEN, as with a process that waits for a device.
     fake.lose("freezer.state");

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::{
-    AgentId, Code, CpuSet, Exit, FrameworkId, GrantId, Inventory, MilliCpu, Resources, RunId, Span,
-    Status, TaskId, TaskPhase, TaskSpec, Timestamp,
+    AgentId, Code, CpuSet, Exit, FrameworkId, Inventory, MilliCpu, Resources, RunId, Span, Status,
+    TaskId, TaskPhase, TaskSpec, Timestamp,
 };
 use proptest::prelude::*;
 use uuid::Uuid;
@@ -29,8 +29,6 @@ fn key(task: &str) -> RunKey {
 fn start_on(task: &str, cores: &str) -> StartTask {
     let cores: CpuSet = cores.parse().expect("a set");
     StartTask {
-        key: key(task),
-        grant: GrantId(1),
         resources: Resources {
             cpu: MilliCpu(1000),
             cores,
@@ -40,11 +38,7 @@ fn start_on(task: &str, cores: &str) -> StartTask {
             command: vec!["true".to_owned()],
             ..TaskSpec::default()
         }),
-        environment: BTreeMap::new(),
-        labels: BTreeMap::new(),
-        role: None,
-        framework_name: "f".to_owned(),
-        held: false,
+        ..StartTask::bare(key(task))
     }
 }
 
@@ -61,6 +55,30 @@ fn agent() -> AgentCore {
     });
     core.step(welcome(), NOW);
     core
+}
+
+/// An agent on which these tasks have started, each with its cores.
+fn running(tasks: &[(&str, &str)]) -> AgentCore {
+    let mut core = agent();
+    for (task, cores) in tasks {
+        core.step(launch(task, cores), NOW);
+        core.step(started(task), NOW);
+    }
+    core
+}
+
+fn adoptable(task: &str, start: Option<StartTask>) -> Found {
+    let (key, state) = (key(task), FoundState::Adoptable);
+    Found { key, start, state }
+}
+
+fn launch(task: &str, cores: &str) -> Event {
+    Event::Start(Box::new(start_on(task, cores)))
+}
+
+fn forget(task: &str, sequence: u64) -> Event {
+    let key = key(task);
+    Event::Forget { key, sequence }
 }
 
 fn welcome() -> Event {
@@ -95,27 +113,19 @@ fn kill(task: &str, grace: Option<u64>) -> Event {
 }
 
 fn sent(actions: &[Action]) -> Vec<Status> {
-    actions
-        .iter()
-        .filter_map(|action| match action {
-            Action::Send(list) => Some(list.iter().map(|(_, status)| status.clone())),
-            Action::Record(_)
-            | Action::Prepare(_)
-            | Action::Open(_)
-            | Action::Resize { .. }
-            | Action::Stop { .. }
-            | Action::Adopt(_)
-            | Action::Release(_)
-            | Action::SendInventory(_) => None,
-        })
-        .flatten()
-        .collect()
+    let mut statuses = Vec::new();
+    for action in actions {
+        if let Action::Send(list) = action {
+            statuses.extend(list.iter().map(|(_, status)| status.clone()));
+        }
+    }
+    statuses
 }
 
 #[test]
 fn a_task_that_goes_on_without_a_device_is_told_so_once_and_again_when_it_works() {
     let mut core = agent();
-    core.step(Event::Start(Box::new(start_on("a", "1"))), NOW);
+    core.step(launch("a", "1"), NOW);
     let gpu = mete_model::DeviceId::new("gpu/0").expect("an id");
     let mut failed = |devices: &[&mete_model::DeviceId], then: Option<Event>| {
         let devices = devices.iter().map(|id| (*id).clone()).collect();
@@ -151,24 +161,19 @@ fn prepares(actions: &[Action]) -> usize {
 fn a_start_is_recorded_before_it_is_prepared_and_a_second_one_changes_nothing() {
     let mut core = agent();
 
-    let actions = core.step(Event::Start(Box::new(start_on("t", ""))), NOW);
+    let actions = core.step(launch("t", ""), NOW);
     assert!(
         matches!(actions[0], Action::Record(Record::Run { .. })),
         "{actions:?}"
     );
     assert!(matches!(actions[1], Action::Prepare(_)), "{actions:?}");
 
-    assert_eq!(
-        core.step(Event::Start(Box::new(start_on("t", ""))), NOW),
-        []
-    );
+    assert_eq!(core.step(launch("t", ""), NOW), []);
 }
 
 #[test]
 fn statuses_are_numbered_and_repeated_at_the_next_welcome_until_confirmed() {
-    let mut core = agent();
-    core.step(Event::Start(Box::new(start_on("t", ""))), NOW);
-    core.step(started("t"), NOW);
+    let mut core = running(&[("t", "")]);
     core.step(ended("t", Ending::Code(7), false), NOW);
     core.step(Event::LinkLost, NOW);
 
@@ -190,22 +195,14 @@ fn statuses_are_numbered_and_repeated_at_the_next_welcome_until_confirmed() {
         ]
     );
 
-    core.step(
-        Event::Forget {
-            key: key("t"),
-            sequence: 2,
-        },
-        NOW,
-    );
+    core.step(forget("t", 2), NOW);
     assert_eq!(core.held(), []);
     assert_eq!(sent(&core.step(welcome(), NOW)), []);
 }
 
 #[test]
 fn a_status_whose_confirmation_was_lost_is_sent_again_after_a_while() {
-    let mut core = agent();
-    core.step(Event::Start(Box::new(start_on("t", ""))), NOW);
-    core.step(started("t"), NOW);
+    let mut core = running(&[("t", "")]);
 
     let soon = NOW.after(Span::seconds(20));
     assert_eq!(sent(&core.step(Event::Tick, soon)), []);
@@ -216,13 +213,7 @@ fn a_status_whose_confirmation_was_lost_is_sent_again_after_a_while() {
         [],
         "not at every tick"
     );
-    core.step(
-        Event::Forget {
-            key: key("t"),
-            sequence: 1,
-        },
-        later,
-    );
+    core.step(forget("t", 1), later);
     let much_later = later.after(Span::minutes(5));
     assert_eq!(sent(&core.step(Event::Tick, much_later)), []);
 }
@@ -237,15 +228,13 @@ fn a_kill_that_overtakes_its_start_ends_the_run_once_and_for_all() {
         (TaskPhase::Killed, Some(Code::KilledByFramework))
     );
 
-    let actions = core.step(Event::Start(Box::new(start_on("t", ""))), NOW);
+    let actions = core.step(launch("t", ""), NOW);
     assert_eq!(prepares(&actions), 0, "a killed run must never start");
 }
 
 #[test]
 fn a_later_kill_may_shorten_the_grace_and_never_lengthens_it() {
-    let mut core = agent();
-    core.step(Event::Start(Box::new(start_on("t", ""))), NOW);
-    core.step(started("t"), NOW);
+    let mut core = running(&[("t", "")]);
 
     let first = core.step(kill("t", Some(5_000)), NOW);
     assert!(first.contains(&Action::Stop {
@@ -265,9 +254,7 @@ fn a_later_kill_may_shorten_the_grace_and_never_lengthens_it() {
 
 #[test]
 fn a_run_that_ended_by_itself_before_the_kill_keeps_its_own_end() {
-    let mut core = agent();
-    core.step(Event::Start(Box::new(start_on("t", ""))), NOW);
-    core.step(started("t"), NOW);
+    let mut core = running(&[("t", "")]);
     core.step(kill("t", None), NOW);
     let told = sent(&core.step(ended("t", Ending::Code(0), false), NOW));
     assert_eq!(told[0].phase, TaskPhase::Finished);
@@ -275,12 +262,10 @@ fn a_run_that_ended_by_itself_before_the_kill_keeps_its_own_end() {
 
 #[test]
 fn a_core_is_never_doubled_a_start_waits_until_a_discarded_holder_is_gone() {
-    let mut core = agent();
-    core.step(Event::Start(Box::new(start_on("old", "2"))), NOW);
-    core.step(started("old"), NOW);
+    let mut core = running(&[("old", "2")]);
     core.step(Event::Discard(key("old")), NOW);
 
-    let actions = core.step(Event::Start(Box::new(start_on("new", "1-2"))), NOW);
+    let actions = core.step(launch("new", "1-2"), NOW);
     assert_eq!(prepares(&actions), 0, "core 2 is still in use: {actions:?}");
 
     let actions = core.step(ended("old", Ending::Signal(15), true), NOW);
@@ -314,9 +299,7 @@ fn a_machine_that_changed_before_the_welcome_is_told_after_it() {
 
 #[test]
 fn a_start_that_waits_for_names_never_begins_after_too_long_a_silence() {
-    let mut core = agent();
-    core.step(Event::Start(Box::new(start_on("old", "2"))), NOW);
-    core.step(started("old"), NOW);
+    let mut core = running(&[("old", "2")]);
     core.step(Event::Discard(key("old")), NOW);
     let mut start = start_on("new", "2");
     Arc::make_mut(&mut start.spec).partition.stop_if_silent = Some(Span::seconds(30));
@@ -339,9 +322,7 @@ fn a_start_that_waits_for_names_never_begins_after_too_long_a_silence() {
 #[test]
 fn a_run_that_ended_itself_out_of_contact_says_so_whatever_its_process_made_of_it() {
     for ending in [Ending::Code(0), Ending::Code(1), Ending::Signal(15)] {
-        let mut core = agent();
-        core.step(Event::Start(Box::new(start_on("a", ""))), NOW);
-        core.step(started("a"), NOW);
+        let mut core = running(&[("a", "")]);
         let mut end = RunEnd::bare(ending);
         (end.stop_asked, end.out_of_contact) = (true, true);
         let told = sent(&core.step(Event::Ended { key: key("a"), end }, NOW));
@@ -355,11 +336,9 @@ fn a_run_that_ended_itself_out_of_contact_says_so_whatever_its_process_made_of_i
 #[test]
 fn a_run_of_the_name_of_a_discarded_one_begins_when_that_one_is_gone() {
     let again = || {
-        let mut core = agent();
-        core.step(Event::Start(Box::new(start_on("t", "2"))), NOW);
-        core.step(started("t"), NOW);
+        let mut core = running(&[("t", "2")]);
         core.step(Event::Discard(key("t")), NOW);
-        let actions = core.step(Event::Start(Box::new(start_on("t", "2"))), NOW);
+        let actions = core.step(launch("t", "2"), NOW);
         assert_eq!(
             prepares(&actions),
             0,
@@ -388,9 +367,7 @@ fn a_run_of_the_name_of_a_discarded_one_begins_when_that_one_is_gone() {
     assert_eq!(core.live_runs(), 0);
 
     // After too long a silence it is not begun; the master owes it to the agent that is back.
-    let mut core = agent();
-    core.step(Event::Start(Box::new(start_on("t", ""))), NOW);
-    core.step(started("t"), NOW);
+    let mut core = running(&[("t", "")]);
     core.step(Event::Discard(key("t")), NOW);
     let mut second = start_on("t", "");
     Arc::make_mut(&mut second.spec).partition.stop_if_silent = Some(Span::seconds(30));
@@ -402,12 +379,10 @@ fn a_run_of_the_name_of_a_discarded_one_begins_when_that_one_is_gone() {
 
 #[test]
 fn disk_pressure_refuses_new_launches_and_leaves_running_ones_alone() {
-    let mut core = agent();
-    core.step(Event::Start(Box::new(start_on("a", ""))), NOW);
-    core.step(started("a"), NOW);
+    let mut core = running(&[("a", "")]);
     core.step(Event::DiskPressure(Some("3 MiB left".to_owned())), NOW);
 
-    let told = sent(&core.step(Event::Start(Box::new(start_on("b", ""))), NOW));
+    let told = sent(&core.step(launch("b", ""), NOW));
     assert_eq!(
         (told[0].phase, told[0].reason),
         (TaskPhase::Refused, Some(Code::DiskPressure))
@@ -415,14 +390,14 @@ fn disk_pressure_refuses_new_launches_and_leaves_running_ones_alone() {
     assert_eq!(core.live_runs(), 1);
 
     core.step(Event::DiskPressure(None), NOW);
-    let actions = core.step(Event::Start(Box::new(start_on("c", ""))), NOW);
+    let actions = core.step(launch("c", ""), NOW);
     assert_eq!(prepares(&actions), 1);
 }
 
 #[test]
 fn names_that_the_machine_lacks_are_refused_and_named() {
     let mut core = agent();
-    let told = sent(&core.step(Event::Start(Box::new(start_on("t", "9"))), NOW));
+    let told = sent(&core.step(launch("t", "9"), NOW));
     assert_eq!(told[0].phase, TaskPhase::Refused);
     assert!(told[0].message.contains("cores 9"), "{}", told[0].message);
 }
@@ -430,11 +405,7 @@ fn names_that_the_machine_lacks_are_refused_and_named() {
 #[test]
 fn an_agent_that_lost_its_memory_numbers_its_statuses_above_what_the_broker_has() {
     let mut core = AgentCore::new(Inventory::default());
-    let orphan = Found {
-        key: key("t"),
-        start: Some(start_on("t", "")),
-        state: FoundState::Adoptable,
-    };
+    let orphan = adoptable("t", Some(start_on("t", "")));
     core.restore(Vec::new(), vec![orphan], false, NOW);
     core.step(welcome(), NOW);
     let told = sent(&core.step(ended("t", Ending::Code(0), false), NOW));
@@ -443,13 +414,7 @@ fn an_agent_that_lost_its_memory_numbers_its_statuses_above_what_the_broker_has(
 
     // Its clock may be wrong.
     let seen = NOW.0 + 1000;
-    let told = sent(&core.step(
-        Event::Forget {
-            key: key("t"),
-            sequence: seen,
-        },
-        NOW,
-    ));
+    let told = sent(&core.step(forget("t", seen), NOW));
     assert_eq!(
         (told[0].sequence, told[0].phase),
         (seen + 1, TaskPhase::Finished)
@@ -469,11 +434,7 @@ fn recorded(phase: TaskPhase, kill: Option<Record>) -> RecordedRun {
 #[test]
 fn after_a_restart_a_live_run_is_adopted_and_nothing_is_told() {
     let mut core = AgentCore::new(Inventory::default());
-    let found = Found {
-        key: key("t"),
-        start: None,
-        state: FoundState::Adoptable,
-    };
+    let found = adoptable("t", None);
     let run = recorded(TaskPhase::Running, None);
     let actions = core.restore(vec![run], vec![found], false, NOW);
     assert_eq!(actions, [Action::Adopt(key("t"))]);
@@ -482,21 +443,13 @@ fn after_a_restart_a_live_run_is_adopted_and_nothing_is_told() {
 #[test]
 fn after_a_restart_a_recorded_start_without_a_trace_is_done_but_never_a_second_time() {
     let mut core = AgentCore::new(Inventory::default());
-    let staged = core.restore(
-        vec![recorded(TaskPhase::Staging, None)],
-        Vec::new(),
-        false,
-        NOW,
-    );
+    let run = recorded(TaskPhase::Staging, None);
+    let staged = core.restore(vec![run], Vec::new(), false, NOW);
     assert_eq!(prepares(&staged), 1);
 
     let mut core = AgentCore::new(Inventory::default());
-    let ran = core.restore(
-        vec![recorded(TaskPhase::Running, None)],
-        Vec::new(),
-        false,
-        NOW,
-    );
+    let run = recorded(TaskPhase::Running, None);
+    let ran = core.restore(vec![run], Vec::new(), false, NOW);
     assert_eq!(prepares(&ran), 0, "it may have run: {ran:?}");
     assert_eq!(core.held()[0].phase, TaskPhase::Failed);
 }
@@ -508,11 +461,7 @@ fn after_a_restart_a_start_still_waits_for_cores_that_an_adopted_run_holds() {
     holder.start = start_on("old", "1");
     let mut waiter = recorded(TaskPhase::Staging, None);
     waiter.start = start_on("new", "0-1");
-    let found = Found {
-        key: key("old"),
-        start: None,
-        state: FoundState::Adoptable,
-    };
+    let found = adoptable("old", None);
 
     // The one that waits is first in the order of the checkpoint.
     let actions = core.restore(vec![waiter, holder], vec![found], false, NOW);
@@ -525,12 +474,8 @@ fn after_a_restart_a_start_still_waits_for_cores_that_an_adopted_run_holds() {
 #[test]
 fn after_a_reboot_every_run_is_lost_and_none_is_looked_for() {
     let mut core = AgentCore::new(Inventory::default());
-    let actions = core.restore(
-        vec![recorded(TaskPhase::Running, None)],
-        Vec::new(),
-        true,
-        NOW,
-    );
+    let run = recorded(TaskPhase::Running, None);
+    let actions = core.restore(vec![run], Vec::new(), true, NOW);
     assert_eq!(prepares(&actions), 0);
     assert!(!actions.contains(&Action::Adopt(key("t"))));
     assert_eq!(core.held()[0].phase, TaskPhase::Lost);
@@ -541,13 +486,10 @@ fn any_event() -> impl Strategy<Value = Event> {
     (task, 0_u8..9, 0_u64..6).prop_map(|(task, kind, number)| match kind {
         0 => welcome(),
         1 => Event::LinkLost,
-        2 => Event::Start(Box::new(start_on(task, if number > 2 { "1" } else { "" }))),
+        2 => launch(task, if number > 2 { "1" } else { "" }),
         3 => kill(task, Some(number)),
         4 => Event::Discard(key(task)),
-        5 => Event::Forget {
-            key: key(task),
-            sequence: number,
-        },
+        5 => forget(task, number),
         6 => started(task),
         7 => ended(
             task,
@@ -623,14 +565,7 @@ fn an_end_that_no_other_node_would_change_has_another_reason_than_this_nodes_tro
         start.resources.memory = mete_model::Bytes(1 << 20);
         core.step(Event::Start(Box::new(start)), NOW);
         let event = Event::Ended { key: key("a"), end };
-        let actions = core.step(event, NOW);
-        let last = actions.iter().find_map(|action| {
-            let Action::Send(list) = action else {
-                return None;
-            };
-            list.first().map(|(_, status)| status.clone())
-        });
-        let status = last.expect("a status");
+        let status = sent(&core.step(event, NOW)).remove(0);
         assert_eq!(status.phase, TaskPhase::Failed);
         (status.reason, status.message)
     };

@@ -395,7 +395,7 @@ mod tests {
     use std::sync::Arc;
 
     use mete_model::device::WHOLE;
-    use mete_model::{ClassPath, FrameworkId, GrantId, Resources, RunId, Span, TaskId, TaskSpec};
+    use mete_model::{ClassPath, FrameworkId, Resources, RunId, Span, TaskId, TaskSpec};
     use mete_proto::internal::v1::KnownDevice;
     use tempfile::TempDir;
     use uuid::Uuid;
@@ -428,11 +428,6 @@ mod tests {
             milli: WHOLE,
         };
         StartTask {
-            key: RunKey {
-                framework: FrameworkId(Uuid::from_u128(3)),
-                run: RunId::new(TaskId::new("t").expect("a name"), 1),
-            },
-            grant: GrantId(1),
             resources: Resources {
                 devices: vec![share],
                 ..Resources::default()
@@ -441,11 +436,10 @@ mod tests {
                 launch_timeout: Some(launch_timeout),
                 ..TaskSpec::default()
             }),
-            environment: BTreeMap::new(),
-            labels: BTreeMap::new(),
-            role: None,
-            framework_name: String::new(),
-            held: false,
+            ..StartTask::bare(RunKey {
+                framework: FrameworkId(Uuid::from_u128(3)),
+                run: RunId::new(TaskId::new("t").expect("a name"), 1),
+            })
         }
     }
 

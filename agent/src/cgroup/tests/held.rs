@@ -4,11 +4,10 @@ use super::*;
 
 /// An agent on one kind of host, and where its files with CPUs are.
 fn with_cpusets(version: u32) -> (Arc<Fake>, Isolation, String) {
-    let (fake, found) = match version {
-        1 => Fake::new(&["cpu", "cpuset", "memory"], Some("")),
-        _ => Fake::new(&[], Some("cpuset cpu memory")),
+    let (fake, isolation) = match version {
+        1 => open(&["cpu", "cpuset", "memory"], Some("")),
+        _ => open(&[], Some("cpuset cpu memory")),
     };
-    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
     let top = match version {
         1 => "/cg/cpuset/mete/a",
         _ => "/cg/unified/mete/a",
@@ -90,12 +89,8 @@ fn what_somebody_else_writes_is_written_back_and_strangers_are_named_and_left() 
         let file = inside.join("cpuset.cpus");
         fake.write(&file, "3").expect("there");
         isolation.reconcile();
-        let late = CgroupName {
-            group: "h",
-            run: "r",
-        };
         let taken = isolation
-            .create(late, &pinned(&[3]))
+            .create(OTHER, &pinned(&[3]))
             .expect_err("a stranger's");
         assert!(taken.to_string().contains("cores 3"), "{taken}");
         // An agent that comes back and is told of its runs finds the same, and writes nothing.
@@ -135,14 +130,12 @@ fn with_the_same(fake: &Arc<Fake>, version: u32) -> Isolation {
 
 #[test]
 fn huge_pages_are_limited_for_every_size_and_are_none_where_none_were_granted() {
-    let (fake, found) = Fake::new(&["hugetlb"], None);
-    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    let (fake, isolation) = open(&["hugetlb"], None);
     isolation.create(NAME, &limits()).expect("room");
     let file = "/cg/hugetlb/mete/a/g/r/hugetlb.64KB.limit_in_bytes";
     assert_eq!(fake.content(file), "0");
 
-    let (fake, found) = Fake::new(&["memory"], Some("hugetlb"));
-    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    let (fake, isolation) = open(&["memory"], Some("hugetlb"));
     assert_eq!(level(&isolation, "pages"), EnforcementLevel::Enforced);
     let mut limits = limits();
     limits.pages.insert(2 << 20, 3);
@@ -156,18 +149,13 @@ fn huge_pages_are_limited_for_every_size_and_are_none_where_none_were_granted() 
         assert_eq!(fake.content(&path), value, "{file}");
     }
     limits.pages.insert(64 << 10, 1);
-    let other = CgroupName {
-        group: "h",
-        run: "r",
-    };
-    let strange = isolation.create(other, &limits).expect_err("no such size");
+    let strange = isolation.create(OTHER, &limits).expect_err("no such size");
     assert!(strange.to_string().contains("65536"), "{strange}");
 }
 
 #[test]
 fn device_rules_are_exact_and_later_changes_write_only_what_differs() {
-    let (fake, found) = Fake::new(&["devices", "cpuset"], None);
-    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    let (fake, isolation) = open(&["devices", "cpuset"], None);
     let plain = isolation.create(NAME, &limits()).expect("room");
     assert!(
         !plain.v1[&Controller::Devices].owned,
@@ -188,11 +176,7 @@ fn device_rules_are_exact_and_later_changes_write_only_what_differs() {
     };
     let mut limits = pinned(&[1]);
     limits.devices.push(fuse);
-    let name = CgroupName {
-        group: "h",
-        run: "r",
-    };
-    let cgroup = isolation.create(name, &limits).expect("room");
+    let cgroup = isolation.create(OTHER, &limits).expect("room");
     let list = "/cg/devices/mete/a/h/r/devices.list";
     assert_eq!(
         fake.content(list).lines().count(),
@@ -216,8 +200,7 @@ fn device_rules_are_exact_and_later_changes_write_only_what_differs() {
 
 #[test]
 fn without_a_controller_for_devices_each_run_has_a_program_or_it_is_said() {
-    let (fake, found) = Fake::new(&["memory"], Some("pids"));
-    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    let (fake, isolation) = open(&["memory"], Some("pids"));
     let cgroup = isolation.create(NAME, &limits()).expect("room");
     let program = |path: &Path| fake.device_program(path).expect("readable");
     let plain = program(cgroup.v2.as_deref().expect("a tree")).expect("one");
@@ -238,8 +221,7 @@ fn without_a_controller_for_devices_each_run_has_a_program_or_it_is_said() {
 fn a_task_whose_only_core_was_offline_gets_it_back() {
     let (fake, isolation, top) = with_cpusets(1);
     let cgroup = isolation.create(NAME, &pinned(&[1])).expect("free");
-    let other = CgroupName { group: "h", ..NAME };
-    isolation.create(other, &pinned(&[3])).expect("free");
+    isolation.create(OTHER, &pinned(&[3])).expect("free");
     let put = |file: &str, value: &str| fake.write(Path::new(file), value).expect("there");
     let containers = |at: &str| format!("{top}/{at}/cgroup.procs");
     let tree = cgroup.v2.as_deref().expect("a tree").join("cgroup.procs");
@@ -297,8 +279,7 @@ fn tasks_get_the_reserved_cpus_when_the_last_shared_one_goes_offline() {
     isolation.set_reserved_cpus([0].into());
     isolation.share_only([1, 2, 3].into());
     isolation.create(NAME, &pinned(&[1, 2])).expect("free");
-    let other = CgroupName { group: "h", ..NAME };
-    isolation.create(other, &limits()).expect("room");
+    isolation.create(OTHER, &limits()).expect("room");
 
     fake.put(Path::new(&format!("{top}/cpuset.cpus.effective")), "0-2");
     isolation.reconcile();
@@ -316,15 +297,11 @@ fn what_somebody_removes_by_hand_gives_its_cores_back() {
         for directory in directories {
             fake.remove_directory(directory).expect("empty");
         }
-        let other = CgroupName {
-            group: "h",
-            run: "r",
-        };
         isolation
-            .create(other, &pinned(&[1]))
+            .create(OTHER, &pinned(&[1]))
             .expect_err("in the book");
         isolation.reconcile();
-        isolation.create(other, &pinned(&[1])).expect("given back");
+        isolation.create(OTHER, &pinned(&[1])).expect("given back");
         assert_eq!(fake.content(&format!("{top}/shared/cpuset.cpus")), "0,2-3");
     }
 }

@@ -82,11 +82,7 @@ fn containers_follow_the_shared_set_and_are_never_wider_than_their_nest() {
         cores: vec![1],
         ..limits()
     };
-    let other = CgroupName {
-        group: "h",
-        run: "r",
-    };
-    let cgroup = isolation.create(other, &own).expect("free");
+    let cgroup = isolation.create(OTHER, &own).expect("free");
     assert_eq!(
         (cpus(at), cpus(&container)),
         ("0,2-3".into(), "0,2-3".into())
@@ -142,14 +138,10 @@ fn beside_a_pinned_container_one_that_shares_follows_the_shared_set() {
             || ["", "/main", "/side"].map(|name| fake.content(&format!("{at}{name}/cpuset.cpus")));
         assert_eq!(cpus(), ["0-3", "3", "0-2"]);
 
-        let other = CgroupName {
-            group: "h",
-            run: "r",
-        };
         isolation
-            .create(other, &with(&[0, 1, 2], false))
+            .create(OTHER, &with(&[0, 1, 2], false))
             .expect_err("the last shared CPU");
-        let cgroup = isolation.create(other, &with(&[1], false)).expect("free");
+        let cgroup = isolation.create(OTHER, &with(&[1], false)).expect("free");
         fake.write(Path::new(&format!("{at}/main/cpuset.cpus")), "0")
             .expect("there");
         isolation.reconcile();

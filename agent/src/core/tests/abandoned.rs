@@ -5,11 +5,7 @@ use super::*;
 /// An agent that has come back to the run `t`.
 fn adopted(recorded: Vec<RecordedRun>) -> AgentCore {
     let mut core = AgentCore::new(Inventory::default());
-    let found = Found {
-        key: key("t"),
-        start: Some(start_on("t", "")),
-        state: FoundState::Adoptable,
-    };
+    let found = adoptable("t", Some(start_on("t", "")));
     core.restore(recorded, vec![found], false, NOW);
     core.step(welcome(), NOW);
     core

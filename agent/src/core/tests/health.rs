@@ -20,15 +20,6 @@ fn online(cpus: &str) -> Event {
     }))
 }
 
-fn running(tasks: &[(&str, &str)]) -> AgentCore {
-    let mut core = agent();
-    for (task, cores) in tasks {
-        core.step(Event::Start(Box::new(start_on(task, cores))), NOW);
-        core.step(started(task), NOW);
-    }
-    core
-}
-
 /// The only status that an event causes.
 fn status_after(core: &mut AgentCore, event: Event) -> Status {
     let mut statuses = sent(&core.step(event, NOW));

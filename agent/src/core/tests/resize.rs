@@ -16,16 +16,12 @@ fn resize(number: u64, cores: &str) -> Event {
 
 #[test]
 fn a_core_that_a_run_leaves_is_the_next_ones_only_when_the_last_size_is_in_force() {
-    let mut core = agent();
-    core.step(Event::Start(Box::new(start_on("t", "0"))), NOW);
-    core.step(started("t"), NOW);
+    let mut core = running(&[("t", "0")]);
     core.step(resize(5, "1"), NOW);
     core.step(resize(6, "2"), NOW);
     assert_eq!(core.free().cores.to_string(), "3");
     let prepares = |actions: &[Action]| actions.iter().any(|it| matches!(it, Action::Prepare(_)));
-    assert!(!prepares(
-        &core.step(Event::Start(Box::new(start_on("next", "0"))), NOW)
-    ));
+    assert!(!prepares(&core.step(launch("next", "0"), NOW)));
 
     let resized = |number| Event::Resized {
         key: key("t"),

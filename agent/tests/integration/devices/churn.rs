@@ -1,7 +1,6 @@
 //! Checks that no device is given to two runs while agents crash and devices come and go.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use mete_agent::checkpoint;
 use mete_agent::checkpoint::records::{Folded, given_devices, to_entry};
@@ -9,8 +8,7 @@ use mete_agent::core::{
     Action, AgentCore, Ending, Event, Found, FoundState, KillTask, RunEnd, RunKey, StartTask,
 };
 use mete_model::{
-    AgentId, Code, Device, FrameworkId, GrantId, Inventory, Resources, RunId, TaskId, TaskSpec,
-    Timestamp,
+    AgentId, Code, Device, FrameworkId, Inventory, Resources, RunId, TaskId, Timestamp,
 };
 use mete_proto::internal::v1::DeviceAllocation;
 use proptest::prelude::*;
@@ -91,18 +89,11 @@ fn start(run: u8, devices: &[usize]) -> StartTask {
         .filter_map(|at| DEVICES.get(*at).copied())
         .collect();
     StartTask {
-        key: key(run),
-        grant: GrantId(1),
         resources: Resources {
             devices: shares(&ids),
             ..Resources::default()
         },
-        spec: Arc::new(TaskSpec::default()),
-        environment: BTreeMap::new(),
-        labels: BTreeMap::new(),
-        role: None,
-        framework_name: String::new(),
-        held: false,
+        ..StartTask::bare(key(run))
     }
 }
 

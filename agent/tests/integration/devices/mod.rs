@@ -10,7 +10,7 @@ use std::time::Duration;
 use mete_agent::device::{Classes, Devices, Listed, NotReady, Settings, placed};
 use mete_agent::kubelet::deviceplugin::{Device, DevicePluginOptions, RegisterRequest};
 use mete_model::{ClassPath, DeviceId, DeviceShare};
-use mete_proto::internal::v1::KnownDevice;
+use mete_proto::internal::v1::{DeviceAllocation, KnownDevice};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -90,6 +90,10 @@ fn shares(ids: &[&str]) -> Vec<DeviceShare> {
         milli: 1000,
     };
     ids.iter().map(share).collect()
+}
+
+async fn allocate(devices: &Devices, id: &str) -> Result<Vec<DeviceAllocation>, NotReady> {
+    devices.allocate(&shares(&[id]), Vec::new(), soon()).await
 }
 
 fn soon() -> Instant {
@@ -200,16 +204,9 @@ async fn one_that_never_answers_keeps_nobody_else_waiting_and_is_given_up() {
     node.lists("a.com/good/0 a.com/stuck/0").await;
 
     let devices = node.devices.clone();
-    let waiting = tokio::spawn(async move {
-        devices
-            .allocate(&shares(&["a.com/stuck/0"]), Vec::new(), soon())
-            .await
-    });
+    let waiting = tokio::spawn(async move { allocate(&devices, "a.com/stuck/0").await });
     until("it to be asked", || stuck.asked().first().cloned()).await;
-    let given = node
-        .devices
-        .allocate(&shares(&["a.com/good/0"]), Vec::new(), soon())
-        .await;
+    let given = allocate(&node.devices, "a.com/good/0").await;
     assert!(given.is_ok() && !waiting.is_finished(), "{given:?}");
     let why = waiting
         .await
@@ -220,10 +217,7 @@ async fn one_that_never_answers_keeps_nobody_else_waiting_and_is_given_up() {
         "{why}"
     );
     good.allocates(Allocates::Refuses);
-    let why = node
-        .devices
-        .allocate(&shares(&["a.com/good/0"]), Vec::new(), soon())
-        .await;
+    let why = allocate(&node.devices, "a.com/good/0").await;
     let why = why.expect_err("it refuses").to_string();
     assert!(why.contains("the card is on fire"), "{why}");
 }
