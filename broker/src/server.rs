@@ -360,6 +360,15 @@ fn check_listeners(
     Ok(addresses)
 }
 
+/// The error for a thread or descriptor that the system refused.
+fn exhausted(code: Code, detail: &str, error: std::io::Error) -> RunError {
+    let next = "check the resource limits of this user and machine";
+    RunError {
+        source: Some(Box::new(error)),
+        ..RunError::new(code, detail, next)
+    }
+}
+
 /// A dedicated tokio runtime.
 struct Threads(Option<Runtime>);
 
@@ -381,12 +390,8 @@ impl Threads {
             .on_thread_start(begins)
             .enable_all()
             .build();
-        let runtime = runtime.map_err(|error| RunError {
-            code: Code::Internal,
-            detail: format!("cannot start the {name} threads"),
-            next: "check the resource limits of this user and machine".to_owned(),
-            source: Some(Box::new(error)),
-        })?;
+        let detail = format!("cannot start the {name} threads");
+        let runtime = runtime.map_err(|error| exhausted(Code::Internal, &detail, error))?;
         Ok(Self(Some(runtime)))
     }
 
@@ -400,12 +405,8 @@ impl Threads {
         let handle = self.handle();
         let _here = handle.enter();
         let listener = listener.into_std().and_then(TcpListener::from_std);
-        let listener = listener.map_err(|error| RunError {
-            code: Code::File,
-            detail: "cannot move a listener to the peer thread".to_owned(),
-            next: "check the resource limits of this user and machine".to_owned(),
-            source: Some(Box::new(error)),
-        })?;
+        let detail = "cannot move a listener to the peer thread";
+        let listener = listener.map_err(|error| exhausted(Code::File, detail, error))?;
         Ok(sort(listener))
     }
 }
@@ -434,7 +435,7 @@ where
     I: Stream<Item = std::io::Result<IO>>,
     IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    // The loop answers many calls at once; their answers leave together.
+    // The loop answers many calls at once, so coalesce the writes.
     let incoming = incoming.map(|accepted| accepted.map(Gathered::new));
     let server = Server::for_master(routes);
     server.serve_until(incoming, shutdown).await
@@ -449,12 +450,7 @@ where
 pub fn spawn_thread(
     opened: Opened,
 ) -> Result<(JoinHandle<Ended>, oneshot::Receiver<()>), RunError> {
-    let failed = |error: std::io::Error| RunError {
-        code: Code::Internal,
-        detail: "cannot start the event loop thread".to_owned(),
-        next: "check the resource limits of this user and machine".to_owned(),
-        source: Some(Box::new(error)),
-    };
+    let failed = |error| exhausted(Code::Internal, "cannot start the event loop thread", error);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()

@@ -76,8 +76,7 @@ pub async fn run(flags: &Batch) -> Outcome<Figures> {
 }
 
 async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
-    let masters = Masters::start(home, 1).await?;
-    masters.make_role().await?;
+    let masters = Masters::with_role(home, 1, "dev").await?;
     let client = masters.client();
     let begun = Instant::now();
     // Where an agent keeps the records of its runs unless it is told otherwise.

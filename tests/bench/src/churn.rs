@@ -61,8 +61,7 @@ pub async fn run(size: Churn) -> Outcome<Figures> {
 
 async fn measure(size: Churn, home: &Path) -> Outcome<Figures> {
     let count = usize::try_from(size.masters).unwrap_or(usize::MAX);
-    let masters = Masters::start(home, count).await?;
-    masters.make_role().await?;
+    let masters = Masters::with_role(home, count, "dev").await?;
     let _fakes = Fakes::start(&masters, AGENTS, FakeTask::default()).await?;
     let writers = MeteClients::connect(&masters, size.clients).await?;
     let load = load(masters.addresses.clone()).await?;

@@ -96,8 +96,7 @@ pub async fn run(size: Commit) -> Outcome<Figures> {
 }
 
 async fn measure(size: Commit, home: &Path) -> Outcome<Figures> {
-    let masters = Masters::start(home, MEMBERS).await?;
-    masters.make_role().await?;
+    let masters = Masters::with_role(home, MEMBERS, "dev").await?;
     let ours = MeteClients::connect(&masters, size.clients).await?;
     let theirs = EtcdClients::start(home, size.clients).await?;
     let term = masters.settled().await?;

@@ -126,8 +126,7 @@ struct Site {
 impl Site {
     async fn start(size: &Size, home: &Path) -> Outcome<Self> {
         let count = usize::try_from(size.masters).unwrap_or(usize::MAX);
-        let masters = Masters::start(home, count).await?;
-        masters.make_role().await?;
+        let masters = Masters::with_role(home, count, "dev").await?;
         let began = Instant::now();
         // Until they are killed: what is measured is launching, not ending.
         let fakes = Fakes::start(&masters, size.agents, FakeTask::default()).await?;

@@ -185,19 +185,9 @@ impl Masters {
         Err(BenchError::new(Code::TimedOut, sentence))
     }
 
-    /// Makes the role that benches run in.
-    ///
-    /// # Errors
-    /// The master rejected the request.
-    pub(super) async fn make_role(&self) -> Outcome {
-        self.make_role_of("dev").await
-    }
-
-    /// Makes the role of a framework.
-    ///
-    /// # Errors
-    /// The master rejected the request.
-    pub(super) async fn make_role_of(&self, role: &str) -> Outcome {
+    /// Like [`Self::start`], and creates the role that the benchmark runs in.
+    pub(super) async fn with_role(home: &Path, count: usize, role: &str) -> Outcome<Self> {
+        let masters = Self::start(home, count).await?;
         let request = SetRoleRequest {
             path: role.to_owned(),
             ..SetRoleRequest::default()
@@ -206,8 +196,8 @@ impl Masters {
             let request = request.clone();
             async move { admin(channel).set_role(request).await }
         };
-        self.client().call(call).await?;
-        Ok(())
+        masters.client().call(call).await?;
+        Ok(masters)
     }
 
     /// Creates or changes roles in one commit.

@@ -49,8 +49,7 @@ pub async fn run(size: Recover) -> Outcome<Figures> {
 
 async fn measure(size: Recover, home: &Path) -> Outcome<Figures> {
     let count = usize::try_from(size.masters).unwrap_or(usize::MAX);
-    let mut masters = Masters::start(home, count).await?;
-    masters.make_role().await?;
+    let mut masters = Masters::with_role(home, count, "dev").await?;
     let fakes = Fakes::start(&masters, size.agents, FakeTask::default()).await?;
     let all = masters.addresses.clone();
     let standing = standing(all.clone(), size.tasks).await?;

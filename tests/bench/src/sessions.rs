@@ -56,8 +56,7 @@ pub async fn run(flags: &Sessions) -> Outcome<Figures> {
         ));
     }
     let home = ScratchDir::make()?;
-    let masters = Masters::start(&home.0, 1).await?;
-    masters.make_role().await?;
+    let masters = Masters::with_role(&home.0, 1, "dev").await?;
     let cluster = masters.client();
     let begun = Instant::now();
     let mut agent = daemon("agent", &masters)?;

@@ -84,8 +84,7 @@ async fn measure(
     (nodes, size): (u32, &Kubernetes),
 ) -> Outcome<Figures> {
     let plane = ControlPlane::start(programs, &home.join("plane")).await?;
-    let masters = Masters::start(home, 1).await?;
-    masters.make_role_of("kubernetes").await?;
+    let masters = Masters::with_role(home, 1, "kubernetes").await?;
     let _fakes = Fakes::start_with(&masters, nodes, (NEVER, FakeTask::default()), node).await?;
     let extender = format!("127.0.0.1:{}", free_port()?);
     let begun = Instant::now();

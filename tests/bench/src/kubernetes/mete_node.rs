@@ -73,8 +73,7 @@ impl MeteNode {
         (name, socket): (&str, &Path),
         extender: &str,
     ) -> Outcome<Self> {
-        let masters = Masters::start(home, 1).await?;
-        masters.make_role_of(ROLE).await?;
+        let masters = Masters::with_role(home, 1, ROLE).await?;
         let state = home.join("agent");
         let records = Records(home.to_owned());
         let runs = runtime_directory_of(home);
