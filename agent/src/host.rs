@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::container::RUNTIME;
-use mete_model::{Code, Span, Timestamp};
+use mete_model::{Code, Exit, Span, Timestamp};
 use mete_proto::node::v1::LogEnd;
 use prost::Message;
 use tokio::sync::watch;
@@ -154,23 +154,10 @@ impl NodeHost {
 
     /// Writes how a run ended next to its logs, for readers that come after the run is forgotten.
     fn write_end(&self, run: &RunName, end: &RunEnd, dropped_bytes: u64) {
-        let (reason, exit) = match &end.ending {
-            crate::core::Ending::Code(code) => {
-                (format!("exit {code}"), Some(mete_model::Exit::Code(*code)))
-            }
-            crate::core::Ending::Signal(signal) => {
-                let exit = mete_model::Exit::Signal(*signal);
-                (format!("signal {signal}"), Some(exit))
-            }
-            other @ (crate::core::Ending::ExecFailed(_)
-            | crate::core::Ending::MemoryTooSmall(_)
-            | crate::core::Ending::PrepareFailed(_)
-            | crate::core::Ending::LaunchTimeout(_)
-            | crate::core::Ending::NeverStarted
-            | crate::core::Ending::Abandoned
-            | crate::core::Ending::SupervisorLost
-            | crate::core::Ending::Unknown
-            | crate::core::Ending::Rebooted) => (other.to_string(), None),
+        let exit = end.ending.exit();
+        let reason = match exit {
+            Some(Exit::Code(code)) => format!("exit {code}"),
+            Some(Exit::Signal(_)) | None => end.ending.to_string(),
         };
         let record = LogEnd {
             reason,

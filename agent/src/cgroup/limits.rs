@@ -9,6 +9,7 @@ use super::devices::DeviceRule;
 use super::files::{self, CgroupFiles};
 use super::pages::PageSize;
 use super::{Controller, DiskLimit, IsolateError, cpuset};
+use crate::cpu_list::format_list;
 
 /// The files that limit huge pages in use and huge page reservations.
 pub(super) const PAGES_V1: [&str; 2] = ["limit_in_bytes", "rsvd.limit_in_bytes"];
@@ -155,11 +156,6 @@ pub(super) fn quota_us(cpu_milli: u64) -> u64 {
         .saturating_mul(PERIOD_US / 1000)
 }
 
-#[must_use]
-pub(super) fn ranges(cores: &[u32]) -> String {
-    crate::cpu_list::format_list(cores)
-}
-
 fn whole_pages(bytes: u64) -> u64 {
     let page = u64::try_from(rustix::param::page_size()).unwrap_or(4096);
     bytes.div_ceil(page).saturating_mul(page)
@@ -216,7 +212,7 @@ pub(super) fn top_v2(part: &PartLimits) -> Vec<Setting> {
         settings.push(Setting::new(
             Controller::Cpuset,
             "cpuset.cpus",
-            ranges(&part.cores),
+            format_list(&part.cores),
         ));
     }
     settings
@@ -308,7 +304,7 @@ fn cpuset(limits: &Limits) -> Vec<Setting> {
     named
         .into_iter()
         .filter(|(_, numbers)| !numbers.is_empty())
-        .map(|(file, numbers)| Setting::new(Controller::Cpuset, file, ranges(numbers)))
+        .map(|(file, numbers)| Setting::new(Controller::Cpuset, file, format_list(numbers)))
         .collect()
 }
 

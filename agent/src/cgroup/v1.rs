@@ -15,6 +15,7 @@ use super::{
     CgroupName, CgroupStats, CgroupV1, Cgroups, CommonCpus, Controller, Difference, Home,
     IsolateError, Limits, PartLimits, TaskCgroup, check_name, cpuset, devices, group_above, pod,
 };
+use crate::cpu_list::{format_list, parse_list};
 
 /// The v1 hierarchies of a host.
 #[derive(Debug, Clone)]
@@ -113,8 +114,7 @@ impl V1 {
             }
             let above = cpus(&files::read(&*self.files, &mete.join(file))?);
             let own = part.cores.iter().filter(|cpu| above.contains(cpu));
-            let own = limits::ranges(&own.copied().collect::<Vec<u32>>());
-            let setting = Setting::new(Controller::Cpuset, file, own);
+            let setting = Setting::new(Controller::Cpuset, file, format_list(own));
             found.extend(limits::apply(&*self.files, &top, &setting)?);
         }
         Ok(found)
@@ -140,7 +140,7 @@ impl V1 {
         let top = self.top(home);
         if controller == Controller::Cpuset {
             if !part.cores.is_empty() {
-                let cpus = limits::ranges(&part.cores);
+                let cpus = format_list(&part.cores);
                 let setting = Setting::new(Controller::Cpuset, "cpuset.cpus", cpus);
                 limits::apply(&*self.files, &top, &setting)?;
             }
@@ -559,7 +559,7 @@ impl Cgroups for V1 {
 
 /// Parses a CPU list, treating invalid text as empty.
 fn cpus(text: &str) -> BTreeSet<u32> {
-    crate::cpu_list::parse_list(text).unwrap_or_default()
+    parse_list(text).unwrap_or_default()
 }
 
 /// Whether a run needs a directory of its own for this controller: making one costs time.

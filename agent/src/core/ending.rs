@@ -33,6 +33,26 @@ pub enum Ending {
     Rebooted,
 }
 
+impl Ending {
+    /// The exit status of the main process, if it ran and its status is known.
+    #[must_use]
+    pub fn exit(&self) -> Option<Exit> {
+        match *self {
+            Self::Code(code) => Some(Exit::Code(code)),
+            Self::Signal(signal) => Some(Exit::Signal(signal)),
+            Self::ExecFailed(_)
+            | Self::MemoryTooSmall(_)
+            | Self::PrepareFailed(_)
+            | Self::LaunchTimeout(_)
+            | Self::NeverStarted
+            | Self::Abandoned
+            | Self::SupervisorLost
+            | Self::Unknown
+            | Self::Rebooted => None,
+        }
+    }
+}
+
 impl fmt::Display for Ending {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -105,19 +125,6 @@ pub(super) struct FinalStatus {
 
 /// Computes the final status. `killed` is the reason code of a requested kill.
 pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> FinalStatus {
-    let exit = match end.ending {
-        Ending::Code(code) => Some(Exit::Code(code)),
-        Ending::Signal(signal) => Some(Exit::Signal(signal)),
-        Ending::ExecFailed(_)
-        | Ending::MemoryTooSmall(_)
-        | Ending::PrepareFailed(_)
-        | Ending::LaunchTimeout(_)
-        | Ending::NeverStarted
-        | Ending::Abandoned
-        | Ending::SupervisorLost
-        | Ending::Unknown
-        | Ending::Rebooted => None,
-    };
     let (phase, reason, message) = if end.time_limit {
         let limit = end.last_time_limit.or(start.spec.time_limit);
         let limit = limit.map_or_else(String::new, |limit| format!(" of {limit}"));
@@ -155,7 +162,7 @@ pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask
     FinalStatus {
         phase,
         reason,
-        exit,
+        exit: end.ending.exit(),
         message,
     }
 }
