@@ -246,26 +246,17 @@ fn add_submitter_context(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     Ok(())
 }
 
-/// The caller's user name.
+/// The caller's user name: from the environment, else from the name service, else the uid.
 #[must_use]
 pub fn user() -> String {
     let named = ["USER", "LOGNAME"]
         .into_iter()
         .find_map(|name| std::env::var(name).ok());
     named.filter(|name| !name.is_empty()).unwrap_or_else(|| {
-        let number = rustix::process::getuid().as_raw().to_string();
-        let accounts = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
-        // Fall back to the numeric uid.
-        account(&accounts, &number).unwrap_or(number)
-    })
-}
-
-/// Looks up a uid in the text of `/etc/passwd`.
-fn account(accounts: &str, number: &str) -> Option<String> {
-    accounts.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        let name = fields.next()?;
-        (fields.nth(1)? == number).then(|| name.to_owned())
+        match uzers::get_current_username() {
+            Some(name) => name.to_string_lossy().into_owned(),
+            None => uzers::get_current_uid().to_string(),
+        }
     })
 }
 
@@ -349,14 +340,6 @@ mod tests {
         assert_eq!(spec.name, "my_tool");
         assert!(spec.environment.is_empty(), "{:?}", spec.environment);
         assert!(spec.working_directory.is_empty());
-    }
-
-    #[test]
-    fn a_user_without_a_name_in_the_environment_is_looked_up() {
-        let accounts =
-            "root:x:0:0:root:/root:/bin/sh\nbroken\nada:x:1000:1000::/home/ada:/bin/sh\n";
-        assert_eq!(account(accounts, "1000").as_deref(), Some("ada"));
-        assert_eq!(account(accounts, "7"), None);
     }
 
     #[test]
