@@ -9,6 +9,7 @@ use mete_sdk::{AgentCondition, Code, Exit, Resources, RunId, RunInfo, TaskPhase,
 use proptest::prelude::*;
 
 use crate::element::{Attempt, State};
+use crate::job::Job;
 use crate::queue::Queue;
 use crate::records;
 
@@ -33,13 +34,38 @@ fn spec(array: &str, retries: u32) -> wire::JobSpec {
     }
 }
 
-pub(crate) fn queue_with(array: &str, retries: u32) -> (Queue, String) {
+fn cpu_shape(cpu_milli: u64) -> Option<types::Shape> {
+    Some(types::Shape {
+        cpu_milli,
+        ..types::Shape::default()
+    })
+}
+
+/// Submits a job and returns its name.
+fn add_job(queue: &mut Queue, spec: wire::JobSpec) -> String {
+    queue.submit(spec, String::new(), NOW).expect("a job").name
+}
+
+/// A queue with one job, and that job's name.
+fn queue_for(spec: wire::JobSpec) -> (Queue, String) {
     let mut queue = Queue::new();
-    let name = queue
-        .submit(spec(array, retries), String::new(), NOW)
-        .expect("a job")
-        .name;
+    let name = add_job(&mut queue, spec);
     (queue, name)
+}
+
+pub(crate) fn queue_with(array: &str, retries: u32) -> (Queue, String) {
+    queue_for(spec(array, retries))
+}
+
+/// A new process's queue, with jobs that were read from the store.
+fn restored(jobs: Vec<Job>) -> Queue {
+    let mut queue = Queue::new();
+    jobs.into_iter().for_each(|job| queue.insert(job));
+    queue
+}
+
+fn state(queue: &Queue, name: &str) -> wire::JobState {
+    queue.find(name).expect("the job").state()
 }
 
 fn ended(run: &RunId, phase: TaskPhase, reason: Option<Code>, exit: Option<Exit>) -> TaskUpdate {
@@ -64,6 +90,26 @@ fn finished(run: &RunId) -> TaskUpdate {
     ended(run, TaskPhase::Finished, None, Some(Exit::Code(0)))
 }
 
+fn exited(run: &RunId, code: u8) -> TaskUpdate {
+    let exit = Some(Exit::Code(code));
+    match code {
+        0 => finished(run),
+        _ => ended(run, TaskPhase::Failed, Some(Code::ExitCode), exit),
+    }
+}
+
+fn began(run: &RunId) -> TaskUpdate {
+    ended(run, TaskPhase::Running, None, None)
+}
+
+fn killed(run: &RunId) -> TaskUpdate {
+    ended(run, TaskPhase::Killed, Some(Code::KilledByFramework), None)
+}
+
+fn evicted(run: &RunId) -> TaskUpdate {
+    ended(run, TaskPhase::Killed, Some(Code::Evicted), None)
+}
+
 fn start(queue: &mut Queue, name: &str) -> Option<RunId> {
     queue
         .start_next(name, Attempt::default())
@@ -74,16 +120,12 @@ fn start(queue: &mut Queue, name: &str) -> Option<RunId> {
 fn stored_again(stored: &mut BTreeMap<Vec<u8>, Vec<u8>>, queue: &mut Queue) -> Queue {
     store(stored, queue);
     let list: Vec<_> = stored.clone().into_iter().collect();
-    let mut fresh = Queue::new();
     let mut jobs = records::read(&list_of(&list, "job/")).expect("our own records");
     assert_eq!(
         records::read_ended(&mut jobs, &list_of(&list, "ended/")),
         []
     );
-    for job in jobs {
-        fresh.insert(job);
-    }
-    fresh
+    restored(jobs)
 }
 
 /// Records under a prefix, as the store lists them.
@@ -156,11 +198,7 @@ fn the_throttle_counts_what_runs() {
 fn a_failed_element_is_tried_again_under_the_next_attempt_after_its_delay() {
     let (mut queue, name) = queue_with("", 1);
     let first = start(&mut queue, &name).expect("a run");
-    let failed = Some(Exit::Code(7));
-    queue.update(
-        &ended(&first, TaskPhase::Failed, Some(Code::ExitCode), failed),
-        NOW,
-    );
+    queue.update(&exited(&first, 7), NOW);
     assert_eq!(start(&mut queue, &name), None, "not at once");
     let row = queue.find(&name).expect("the job").row();
     assert_eq!(row.state(), wire::JobState::Pending, "nothing of it runs");
@@ -168,10 +206,7 @@ fn a_failed_element_is_tried_again_under_the_next_attempt_after_its_delay() {
     assert_eq!(queue.tick(Timestamp(NOW.0 + 1_000)), None);
     let second = start(&mut queue, &name).expect("again");
     assert_eq!((first.attempt, second.attempt), (1, 2));
-    queue.update(
-        &ended(&second, TaskPhase::Failed, Some(Code::ExitCode), failed),
-        NOW,
-    );
+    queue.update(&exited(&second, 7), NOW);
     let row = queue.find(&name).expect("the job").row();
     assert_eq!((row.state(), row.exit_code), (wire::JobState::Failed, 7));
 }
@@ -180,12 +215,7 @@ fn a_failed_element_is_tried_again_under_the_next_attempt_after_its_delay() {
 fn a_status_that_comes_twice_changes_nothing() {
     let (mut queue, name) = queue_with("0-1", 3);
     let run = start(&mut queue, &name).expect("a run");
-    let failed = ended(
-        &run,
-        TaskPhase::Failed,
-        Some(Code::ExitCode),
-        Some(Exit::Code(1)),
-    );
+    let failed = exited(&run, 1);
     queue.update(&failed, NOW);
     let before = queue.find(&name).expect("the job").row();
     queue.update(&failed, NOW);
@@ -200,10 +230,7 @@ fn cancelling_ends_what_waits_at_once_and_kills_what_runs() {
     assert_eq!(kills, std::slice::from_ref(&run));
     assert!(!queue.find(&name).expect("the job").is_over());
 
-    queue.update(
-        &ended(&run, TaskPhase::Killed, Some(Code::KilledByFramework), None),
-        NOW,
-    );
+    queue.update(&killed(&run), NOW);
     let row = queue.find(&name).expect("the job").row();
     assert_eq!((row.state(), row.cancelled), (wire::JobState::Cancelled, 3));
     let error = queue.cancel(&name, false, NOW).expect_err("over");
@@ -257,10 +284,7 @@ fn what_the_broker_would_refuse_at_the_launch_is_refused_at_submit() {
 
     let mut spec = spec("", 0);
     of_image(&mut spec, "example/tool:1");
-    spec.shape = Some(types::Shape {
-        cpu_milli: 1000,
-        ..types::Shape::default()
-    });
+    spec.shape = cpu_shape(1000);
     let words = spec.command.clone();
     let job = Queue::check(spec, String::new(), 1, NOW).expect("a job");
     crate::task_spec::check_task(&job).expect("a task");
@@ -289,10 +313,7 @@ fn what_the_store_refused_is_written_later_and_only_the_last_word_of_it() {
         refused.puts.len(),
         "a key twice is refused whole"
     );
-    let mut again = Queue::new();
-    for job in records::read(&list_of(&refused.puts, "job/")).expect("our own records") {
-        again.insert(job);
-    }
+    let again = restored(records::read(&list_of(&refused.puts, "job/")).expect("our own records"));
     let row = again.find(&name).expect("the job").row();
     assert_eq!(row.state(), wire::JobState::Completed);
 }
@@ -304,10 +325,7 @@ fn a_job_is_stored_whole_or_not_at_all() {
     let mut writes = queue.take_writes();
     assert_eq!(writes.puts.len(), 1, "one record, so one step");
     assert!(writes.has_job(number));
-    let mut again = Queue::new();
-    for job in records::read(&writes.puts).expect("our own records") {
-        again.insert(job);
-    }
+    let again = restored(records::read(&writes.puts).expect("our own records"));
     let row = again.find(&name).expect("the job").row();
     assert_eq!((row.elements, row.pending), (5001, 5001));
 
@@ -322,10 +340,7 @@ fn an_element_that_made_room_for_others_is_wanted_again_at_once_however_often() 
     for _ in 0..8 {
         queue.tick(NOW);
         let run = start(&mut queue, &name).expect("a run");
-        queue.update(
-            &ended(&run, TaskPhase::Killed, Some(Code::Evicted), None),
-            NOW,
-        );
+        queue.update(&evicted(&run), NOW);
     }
     queue.tick(NOW);
     assert_eq!(queue.take_demand(), [(name, 1)]);
@@ -366,10 +381,7 @@ fn a_full_store_makes_room_by_forgetting_what_ended_first() {
     let (mut queue, old) = queue_with("", 0);
     let run = start(&mut queue, &old).expect("a run");
     queue.update(&finished(&run), NOW);
-    let new = queue
-        .submit(spec("", 0), String::new(), NOW)
-        .expect("a job")
-        .name;
+    let new = add_job(&mut queue, spec("", 0));
     queue.forget_oldest();
     assert!(queue.find(&old).is_err());
     assert!(queue.find(&new).is_ok(), "what waits or runs is kept");
@@ -458,9 +470,7 @@ proptest! {
                     queue.update(&finished(&live.remove(at)), now);
                 },
                 3 => if let Some(at) = pick(&live) {
-                    let run = live.remove(at);
-                    let reason = Some(Code::ExitCode);
-                    queue.update(&ended(&run, TaskPhase::Failed, reason, Some(Exit::Code(3))), now);
+                    queue.update(&exited(&live.remove(at), 3), now);
                 },
                 4 => if let Some(at) = pick(&live) {
                     let run = live.remove(at);

@@ -43,20 +43,14 @@ async fn acknowledgements_that_were_refused_are_kept_and_come_again() {
     let _stream = broker.attempt().await.serve(1).await;
     let mut taken = Vec::new();
     while taken.len() < 2 {
-        let Call::Acknowledge(request, reply) = broker.call().await else {
-            panic!("acknowledge")
-        };
+        let (request, reply) = next_call!(broker, Acknowledge);
         let runs = request.items.iter().filter_map(|item| item.run.clone());
         taken.extend(runs.map(|run| run.task));
         let _ = reply.send(Ok(fw::AcknowledgeResponse::default()));
     }
     taken.sort();
     assert_eq!(taken, ["t", "u"]);
-    soon(
-        "the end",
-        session.acknowledged(std::time::Duration::from_secs(9)),
-    )
-    .await;
+    soon("the end", session.acknowledged(Duration::from_secs(9))).await;
 }
 
 #[tokio::test]
@@ -67,9 +61,7 @@ async fn one_acknowledgement_that_is_wrong_holds_up_no_other() {
     session.acknowledge_all(["a", "b", "wrong", "z"].map(|name| (run(name), 1)));
     let mut taken = Vec::new();
     while taken.len() < 3 {
-        let Call::Acknowledge(request, reply) = broker.call().await else {
-            panic!("acknowledge")
-        };
+        let (request, reply) = next_call!(broker, Acknowledge);
         let runs = request.items.iter().filter_map(|item| item.run.clone());
         let tasks: Vec<String> = runs.map(|run| run.task).collect();
         let answer = if tasks.iter().any(|task| task == "wrong") {
@@ -111,10 +103,7 @@ async fn a_call_that_is_refused_for_now_is_repeated_at_its_place() {
     assert_eq!(after.header().answered, 1);
     after.pass();
     for call in [first, second] {
-        soon("the answer", call)
-            .await
-            .expect("no panic")
-            .expect("done");
+        joined("the answer", call).await.expect("done");
     }
 }
 
@@ -135,7 +124,7 @@ async fn a_write_gives_up_in_time_when_nothing_was_written_and_leaves_no_gap() {
     while !write.is_finished() {
         broker.refuse_for(Duration::from_millis(20)).await;
     }
-    let refused = soon("the answer", write).await.expect("no panic");
+    let refused = joined("the answer", write).await;
     let Err(Error::Unavailable(reason)) = refused else {
         panic!("{refused:?}")
     };
@@ -146,7 +135,7 @@ async fn a_write_gives_up_in_time_when_nothing_was_written_and_leaves_no_gap() {
     let call = broker.call().await;
     assert_eq!((call.header().call, call.header().answered), (2, 1));
     // This one may have been done: nobody can tell, and it goes on being asked.
-    let unknown = soon("the answer", write).await.expect("no panic");
+    let unknown = joined("the answer", write).await;
     let Err(Error::Unavailable(reason)) = unknown else {
         panic!("{unknown:?}")
     };
@@ -155,16 +144,6 @@ async fn a_write_gives_up_in_time_when_nothing_was_written_and_leaves_no_gap() {
     let again = broker.call().await;
     assert_eq!(again.header().call, 2);
     again.pass();
-}
-
-fn live(id: &str) -> fw::RunStatus {
-    fw::RunStatus {
-        run: Some(run(id)),
-        phase: Phase::Running.into(),
-        last_sequence: 1,
-        acknowledged_sequence: 1,
-        ..fw::RunStatus::default()
-    }
 }
 
 #[tokio::test]
@@ -176,10 +155,10 @@ async fn runs_are_killed_by_their_labels_and_each_gets_its_verdict() {
             .into(),
         ..live(id)
     };
-    let snapshot = fw::Snapshot {
-        runs: vec![labelled("a#1", "x"), labelled("b#1", "y"), live("c#1")],
-        ..fw::Snapshot::default()
-    };
+    let snapshot = snapshot_of(
+        vec![labelled("a#1", "x"), labelled("b#1", "y"), live("c#1")],
+        Vec::new(),
+    );
     let (session, _events, _stream) = broker.connected_with(snapshot).await;
     let nothing = session.kill_labelled(&[], None, "").await;
     assert!(matches!(nothing, Err(Error::Invalid(_))), "{nothing:?}");
@@ -188,16 +167,11 @@ async fn runs_are_killed_by_their_labels_and_each_gets_its_verdict() {
         let labels = [("kind", "test"), ("job", "y")];
         session.kill_labelled(&labels, None, "over").await
     });
-    let Call::Kill(request, reply) = broker.call().await else {
-        panic!("one call");
-    };
+    let (request, reply) = next_call!(broker, Kill);
     assert_eq!(request.runs, [run("b#1")]);
-    let runs = vec![mete_proto::types::v1::Verdict {
-        code: "ALREADY_TERMINAL".to_owned(),
-        ..mete_proto::types::v1::Verdict::default()
-    }];
+    let runs = vec![verdict("ALREADY_TERMINAL")];
     let _ = reply.send(Ok(fw::KillResponse { revision: 2, runs }));
-    let killed = soon("the verdicts", killing).await.expect("no panic");
+    let killed = joined("the verdicts", killing).await;
     let killed = killed.expect("answered");
     assert_eq!(killed[0].0.to_string(), "b#1");
     let reason = killed[0].1.as_ref().expect_err("it was over");
@@ -211,11 +185,7 @@ async fn a_reconnect_asks_for_what_changed_and_tells_everything() {
     let (session, mut events) = Session::open(broker.config()).expect("good");
     let first = broker.attempt().await;
     assert_eq!(first.request.resume_revision, 0, "a new process");
-    let snapshot = fw::Snapshot {
-        runs: vec![live("a#1"), live("b#1")],
-        claims: vec![claim("c", 3, 2)],
-        ..fw::Snapshot::default()
-    };
+    let snapshot = snapshot_of(vec![live("a#1"), live("b#1")], vec![claim("c", 3, 2)]);
     let stream = first.serve_with(1, snapshot, 40).await;
     assert!(matches!(next(&mut events).await, Event::Connected(_)));
     stream
@@ -237,29 +207,20 @@ async fn a_reconnect_asks_for_what_changed_and_tells_everything() {
     let attempt = broker.attempt().await;
     assert_eq!(attempt.request.resume_revision, 49);
 
-    let changed = fw::RunStatus {
-        phase: Phase::Finished.into(),
-        last_sequence: 2,
-        unacknowledged: vec![status("b#1", 2, Phase::Finished)],
-        ..live("b#1")
-    };
     // Runs that are as they were are left out; claims never are.
-    let changes = fw::Snapshot {
-        runs: vec![changed],
-        claims: vec![claim("c", 3, 2)],
-        ..fw::Snapshot::default()
+    let changes = snapshot_of(vec![finished("b#1")], vec![claim("c", 3, 2)]);
+    let hello = fw::Subscribed {
+        changes_only: true,
+        ..subscribed(1)
     };
-    let _stream = attempt.serve_changes(1, changes, 90).await;
-    let Event::Connected(connected) = next(&mut events).await else {
-        panic!("connected")
-    };
+    let stream = attempt.open();
+    stream.greet(hello, changes, 90).await;
+    let connected = next_event!(events, Connected);
     // The framework is told everything all the same.
     let snapshot = connected.snapshot;
     assert_eq!((snapshot.runs.len(), snapshot.claims.len()), (2, 1));
     assert_eq!(snapshot.revision, 90);
-    let Event::Update(update) = next(&mut events).await else {
-        panic!("an update")
-    };
+    let update = next_event!(events, Update);
     assert_eq!((update.task.as_str(), update.sequence), ("b", 2));
     assert_eq!(session.live_tasks(), 1);
 }
@@ -268,24 +229,16 @@ async fn a_reconnect_asks_for_what_changed_and_tells_everything() {
 #[tokio::test]
 async fn a_reconnect_that_asks_for_what_changed_takes_everything_instead() {
     let mut broker = Broker::start().await;
-    let snapshot = fw::Snapshot {
-        runs: vec![live("a#1"), live("b#1")],
-        ..fw::Snapshot::default()
-    };
+    let snapshot = snapshot_of(vec![live("a#1"), live("b#1")], Vec::new());
     let (_session, mut events, stream) = broker.connected_with(snapshot).await;
     drop(stream);
     assert!(matches!(next(&mut events).await, Event::Disconnected(_)));
     let attempt = broker.attempt().await;
     assert_eq!(attempt.request.resume_revision, 1);
-    let everything = fw::Snapshot {
-        runs: vec![live("b#1")],
-        ..fw::Snapshot::default()
-    };
+    let everything = snapshot_of(vec![live("b#1")], Vec::new());
     let _stream = attempt.serve_with(1, everything, 95).await;
     assert!(matches!(next(&mut events).await, Event::Connected(_)));
-    let Event::Update(update) = next(&mut events).await else {
-        panic!("an update")
-    };
+    let update = next_event!(events, Update);
     assert_eq!((update.task.as_str(), update.phase), ("a", TaskPhase::Lost));
 }
 
@@ -303,8 +256,7 @@ async fn a_flood_of_events_does_not_keep_the_session_from_its_new_leader() {
         }
         stream
     });
-    let caller = session.clone();
-    let want = tokio::spawn(async move { caller.want("c", Claim::cpus(1)).await });
+    let want = spawn_want(&session, "c", Claim::cpus(1));
     let call = old.call().await;
     // Until nothing more is read.
     soon("the flood to stand", async {
@@ -316,10 +268,7 @@ async fn a_flood_of_events_does_not_keep_the_session_from_its_new_leader() {
     call.fail(not_leader(&new.address));
     let _stream = new.attempt().await.serve(1).await;
     new.call().await.pass();
-    soon("the answer", want)
-        .await
-        .expect("no panic")
-        .expect("declared");
+    joined("the answer", want).await.expect("declared");
     flood.abort();
     assert!(matches!(next(&mut events).await, Event::Update(_)));
 }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::scripted::*;
-use mete_proto::framework::v1::{self as fw, event::Event as Wire};
-use mete_proto::types::v1::{self as pb, TaskPhase as Phase};
+use mete_proto::framework::v1 as fw;
+use mete_proto::types::v1::TaskPhase as Phase;
 use mete_sdk::{
     Connected, Error, Framework, LaunchVerdict, Offers, Refuse, Result, Runner, Session, TaskSpec,
     TaskUpdate,
@@ -121,9 +121,7 @@ impl Running {
         let (mut probe, hears) = Probe::new();
         make(&mut probe);
         let (stop, stopped) = oneshot::channel::<()>();
-        let runner = Runner::new(vec![broker.address.clone()])
-            .name("hello")
-            .role("dev");
+        let runner = runner(broker, "hello");
         let stopping = async move {
             if stopped.await.is_err() {
                 std::future::pending::<()>().await;
@@ -149,11 +147,13 @@ impl Running {
     }
 }
 
+fn runner(broker: &Broker, name: &str) -> Runner {
+    let masters = vec![broker.address.clone()];
+    Runner::new(masters).name(name).role("dev")
+}
+
 fn with_claim() -> fw::Snapshot {
-    fw::Snapshot {
-        claims: vec![claim("c", 9, 0)],
-        ..fw::Snapshot::default()
-    }
+    snapshot_of(Vec::new(), vec![claim("c", 9, 0)])
 }
 
 fn update(task: &str, sequence: u64) -> Heard {
@@ -176,9 +176,7 @@ async fn a_status_is_acknowledged_after_its_handler_returned_ok_and_not_before()
     let mut heard = Vec::new();
     let mut acknowledged = Vec::new();
     while acknowledged.len() < 2 {
-        let Call::Acknowledge(request, reply) = broker.call().await else {
-            panic!("acknowledge")
-        };
+        let (request, reply) = next_call!(broker, Acknowledge);
         for item in &request.items {
             let task = item.run.as_ref().expect("a run").task.clone();
             if task == "bad" {
@@ -240,10 +238,7 @@ async fn offers_of_one_agent_go_in_one_accept_and_those_of_two_in_two_at_once() 
         offer(3, 2, "c", 1, 10_000),
         offer(4, 3, "other", 1, 10_000),
     ];
-    running
-        .stream
-        .send(Wire::Offers(fw::Offers { offers }))
-        .await;
+    running.stream.offers(offers).await;
     assert_eq!(running.hear().await, Heard::Offers(4));
 
     let mut accepts = Vec::new();
@@ -290,17 +285,9 @@ async fn offers_of_one_agent_go_in_one_accept_and_those_of_two_in_two_at_once() 
     ids.sort();
     assert_eq!(ids, ["t-1-1", "t-1-2", "t-1-3", "t-1-4"]);
     for (request, reply) in accepts {
-        let mut launches = ok_verdicts(request.launches.len());
-        if request.launches.len() == 1 {
-            launches[0].verdict = Some(pb::Verdict {
-                code: "NAMES_TAKEN".to_owned(),
-                ..pb::Verdict::default()
-            });
-        }
-        let _ = reply.send(Ok(fw::AcceptResponse {
-            revision: 9,
-            launches,
-        }));
+        let count = request.launches.len();
+        let code = if count == 1 { "NAMES_TAKEN" } else { "OK" };
+        let _ = reply.send(Ok(accepted(9, count, code)));
     }
     assert_eq!(
         running.hear().await,
@@ -318,28 +305,17 @@ async fn an_accept_whose_reply_is_lost_comes_again_unchanged() {
     let mut broker = Broker::start().await;
     let mut running = Running::start(&mut broker, with_claim(), |probe| probe.launch = true).await;
     let offers = vec![offer(1, 1, "c", 1, 10_000)];
-    running
-        .stream
-        .send(Wire::Offers(fw::Offers { offers }))
-        .await;
+    running.stream.offers(offers).await;
     assert_eq!(running.hear().await, Heard::Offers(1));
-    let Call::Accept(first, reply) = broker.call().await else {
-        panic!("an accept")
-    };
+    let (first, reply) = next_call!(broker, Accept);
     let _ = reply.send(Err(tonic::Status::unavailable("lost")));
-    let Call::Accept(again, reply) = broker.call().await else {
-        panic!("the same accept")
-    };
+    let (again, reply) = next_call!(broker, Accept);
     assert_eq!(
         first.header.expect("a header").call,
         again.header.expect("a header").call
     );
     assert_eq!(first.launches, again.launches);
-    let launches = ok_verdicts(1);
-    let _ = reply.send(Ok(fw::AcceptResponse {
-        revision: 9,
-        launches,
-    }));
+    let _ = reply.send(Ok(accepted(9, 1, "OK")));
     running.stream.status("t-1-1#1", 1, Phase::Running).await;
     assert_eq!(running.hear().await, update("t-1-1", 1));
     assert_eq!(running.session.live_tasks(), 1);
@@ -355,10 +331,7 @@ async fn a_polite_stop_acknowledges_what_was_handled_and_leaves_tasks_alone() {
     let call = broker.call().await;
     assert_eq!(call.name(), "Acknowledge");
     call.pass();
-    soon("the end", running.end)
-        .await
-        .expect("no panic")
-        .expect("a polite end");
+    joined("the end", running.end).await.expect("a polite end");
     running.stream.hung_up().await;
     broker.no_call();
 }
@@ -379,18 +352,13 @@ async fn a_stop_is_heard_although_the_framework_cannot_be_told_where_things_stan
     }
     let mut broker = Broker::start().await;
     let (stop, stopped) = oneshot::channel::<()>();
-    let runner = Runner::new(vec![broker.address.clone()])
-        .name("deaf")
-        .role("dev");
+    let runner = runner(&broker, "deaf");
     let stopping = async move { drop(stopped.await) };
     let (session, end) = runner.spawn(Deaf, stopping).expect("good");
     let _stream = broker.attempt().await.serve(1).await;
     soon("the session", session.ready()).await.expect("stands");
     stop.send(()).expect("it runs");
-    soon("the end", end)
-        .await
-        .expect("no panic")
-        .expect("a polite end");
+    joined("the end", end).await.expect("a polite end");
 }
 
 /// A framework that knows nothing of its tasks yet would start them a second time.
@@ -398,10 +366,7 @@ async fn a_stop_is_heard_although_the_framework_cannot_be_told_where_things_stan
 async fn nothing_is_asked_of_a_framework_before_it_has_heard_where_things_stand() {
     let mut broker = Broker::start().await;
     let (probe, mut hears) = Probe::new();
-    let runner = Runner::new(vec![broker.address.clone()])
-        .name("hello")
-        .role("dev")
-        .tick(std::time::Duration::from_millis(1));
+    let runner = runner(&broker, "hello").tick(std::time::Duration::from_millis(1));
     let (session, _end) = runner.spawn(probe, std::future::pending()).expect("good");
     session.wake();
     // The subscription waits: so long there is nothing to be told.
@@ -409,13 +374,9 @@ async fn nothing_is_asked_of_a_framework_before_it_has_heard_where_things_stand(
     assert!(hears.try_recv().is_err());
     let stream = attempt.open();
     // Everything at once, the offer last: it still comes after where things stand.
-    stream.send(Wire::Subscribed(subscribed(2))).await;
-    stream.send(Wire::Snapshot(with_claim())).await;
-    stream
-        .send(Wire::SnapshotEnd(fw::SnapshotEnd { revision: 1 }))
-        .await;
+    stream.greet(subscribed(2), with_claim(), 1).await;
     let offers = vec![offer(1, 1, "c", 1, 10_000)];
-    stream.send(Wire::Offers(fw::Offers { offers })).await;
+    stream.offers(offers).await;
     let first = soon("the framework", hears.recv()).await;
     assert_eq!(first, Some(Heard::Connected));
     let mut heard = Vec::new();
@@ -436,11 +397,7 @@ async fn waking_calls_tick() {
 async fn somebody_elses_teardown_is_an_error_of_its_own() {
     let mut broker = Broker::start().await;
     let running = Running::start(&mut broker, fw::Snapshot::default(), |_| {}).await;
-    let moved = fw::Moved {
-        code: "TORN_DOWN".to_owned(),
-        ..fw::Moved::default()
-    };
-    running.stream.send(Wire::Moved(moved)).await;
-    let end = soon("the end", running.end).await.expect("no panic");
+    running.stream.moved("TORN_DOWN", "").await;
+    let end = joined("the end", running.end).await;
     assert!(matches!(end, Err(Error::TornDown)), "{end:?}");
 }

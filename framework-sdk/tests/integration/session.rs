@@ -16,6 +16,10 @@ use mete_sdk::store::Write;
 use mete_sdk::{Claim, Code, Connection, Event, Offers, Session, TaskPhase, TaskSpec};
 use tonic::Code as Grpc;
 
+fn demand_reply(revision: u64, version: u64) -> fw::UpdateDemandResponse {
+    fw::UpdateDemandResponse { revision, version }
+}
+
 #[tokio::test]
 async fn a_redirect_is_followed_to_the_leader() {
     let mut follower = Broker::start().await;
@@ -125,11 +129,7 @@ async fn after_a_leader_that_stands_still_the_others_are_asked_first() {
 async fn a_newer_process_stops_this_one_and_it_does_not_fight() {
     let mut broker = Broker::start().await;
     let (session, mut events, stream) = broker.connected().await;
-    let moved = fw::Moved {
-        code: "STALE_INCARNATION".to_owned(),
-        ..fw::Moved::default()
-    };
-    stream.send(Wire::Moved(moved)).await;
+    stream.moved("STALE_INCARNATION", "").await;
 
     let mut last = next(&mut events).await;
     if let Event::Disconnected(_) = last {
@@ -151,7 +151,7 @@ async fn a_fenced_call_stops_the_session_as_well() {
         .call()
         .await
         .fail(refusal(Grpc::FailedPrecondition, "STALE_INCARNATION"));
-    let answer = soon("the answer", call).await.expect("no panic");
+    let answer = joined("the answer", call).await;
     assert!(matches!(answer, Err(Error::Superseded)), "{answer:?}");
 }
 
@@ -160,8 +160,7 @@ async fn a_fenced_call_stops_the_session_as_well() {
 async fn a_call_keeps_its_number_until_it_is_answered() {
     let mut broker = Broker::start().await;
     let (session, _events, _stream) = broker.connected().await;
-    let caller = session.clone();
-    let want = tokio::spawn(async move { caller.want("c", Claim::cpus(1)).await });
+    let want = spawn_want(&session, "c", Claim::cpus(1));
 
     let lost = broker.call().await;
     assert_eq!((lost.name(), lost.header().call), ("UpdateDemand", 1));
@@ -172,21 +171,15 @@ async fn a_call_keeps_its_number_until_it_is_answered() {
         panic!("the same call")
     };
     assert_eq!((request.version, request.upsert.len()), (1, 1));
-    let _ = reply.send(Ok(fw::UpdateDemandResponse {
-        revision: 5,
-        version: 1,
-    }));
-    soon("the answer", want)
-        .await
-        .expect("no panic")
-        .expect("declared");
+    let _ = reply.send(Ok(demand_reply(5, 1)));
+    joined("the answer", want).await.expect("declared");
     assert_eq!(session.wanted(), 1);
 
     let caller = session.clone();
-    let next_call = tokio::spawn(async move { caller.suppress(&[]).await });
+    let second = tokio::spawn(async move { caller.suppress(&[]).await });
     let header = broker.call().await.header();
     assert_eq!((header.call, header.answered), (2, 1));
-    next_call.abort();
+    second.abort();
 }
 
 #[tokio::test]
@@ -208,10 +201,7 @@ async fn a_call_that_was_given_up_leaves_no_gap() {
     let call = broker.call().await;
     assert_eq!(call.header().call, 2);
     call.pass();
-    soon("the answer", second)
-        .await
-        .expect("no panic")
-        .expect("revived");
+    joined("the answer", second).await.expect("revived");
 }
 
 #[tokio::test]
@@ -219,27 +209,15 @@ async fn calls_in_flight_move_to_the_new_leader_with_the_stream() {
     let mut old = Broker::start().await;
     let mut new = Broker::start().await;
     let (session, mut events, stream) = old.connected().await;
-    let caller = session.clone();
-    let want = tokio::spawn(async move { caller.want("c", Claim::cpus(1)).await });
+    let want = spawn_want(&session, "c", Claim::cpus(1));
     let never_answered = old.call().await;
 
-    let leader_address = new.address.clone();
-    let code = "NOT_LEADER".to_owned();
-    stream
-        .send(Wire::Moved(fw::Moved {
-            code,
-            leader_address,
-            ..fw::Moved::default()
-        }))
-        .await;
+    stream.moved("NOT_LEADER", &new.address).await;
     let _stream = new.attempt().await.serve(1).await;
     let call = new.call().await;
     assert_eq!(call.header().call, never_answered.header().call);
     call.pass();
-    soon("the answer", want)
-        .await
-        .expect("no panic")
-        .expect("declared");
+    joined("the answer", want).await.expect("declared");
     assert!(matches!(next(&mut events).await, Event::Disconnected(_)));
 }
 
@@ -253,10 +231,7 @@ async fn a_call_that_is_told_to_go_elsewhere_takes_the_stream_along() {
 
     let _stream = new.attempt().await.serve(1).await;
     new.call().await.pass();
-    soon("the answer", want)
-        .await
-        .expect("no panic")
-        .expect("declared");
+    joined("the answer", want).await.expect("declared");
     stream.hung_up().await;
 }
 
@@ -278,18 +253,10 @@ async fn declaring_what_stands_sends_nothing() {
 
     let caller = session.clone();
     let more = tokio::spawn(async move { caller.want_more("greetings", 2).await });
-    let Call::UpdateDemand(request, reply) = broker.call().await else {
-        panic!("demand")
-    };
+    let (request, reply) = next_call!(broker, UpdateDemand);
     assert_eq!((request.version, request.upsert[0].count), (10, 5));
-    let _ = reply.send(Ok(fw::UpdateDemandResponse {
-        revision: 5,
-        version: 10,
-    }));
-    soon("the answer", more)
-        .await
-        .expect("no panic")
-        .expect("raised");
+    let _ = reply.send(Ok(demand_reply(5, 10)));
+    joined("the answer", more).await.expect("raised");
     assert_eq!(session.wanted(), 2);
 }
 
@@ -298,24 +265,12 @@ async fn declaring_what_stands_sends_nothing() {
 async fn a_bundle_is_handed_over_whole_and_goes_out_in_one_accept() {
     let mut broker = Broker::start().await;
     let (session, mut events, stream) = broker.connected().await;
-    let wanting = tokio::spawn({
-        let session = session.clone();
-        async move { session.want("c", Claim::cpus(1).together(3)).await }
-    });
-    let Call::UpdateDemand(demand, declared) = broker.call().await else {
-        panic!("a claim is declared");
-    };
+    let wanting = spawn_want(&session, "c", Claim::cpus(1).together(3));
+    let (demand, declared) = next_call!(broker, UpdateDemand);
     let terms = demand.upsert[0].terms.clone().expect("terms");
     assert_eq!((terms.min, demand.upsert[0].count), (3, 3));
-    let version = demand.version;
-    let _ = declared.send(Ok(fw::UpdateDemandResponse {
-        version,
-        revision: 1,
-    }));
-    soon("the claim", wanting)
-        .await
-        .expect("no panic")
-        .expect("declared");
+    let _ = declared.send(Ok(demand_reply(1, demand.version)));
+    joined("the claim", wanting).await.expect("declared");
 
     let part = |number, agent, slots| fw::Offer {
         bundle: Some(pb::OfferId { term: 1, number: 1 }),
@@ -324,11 +279,9 @@ async fn a_bundle_is_handed_over_whole_and_goes_out_in_one_accept() {
     };
     for (number, agent, slots) in [(1, 1, 2), (2, 2, 1)] {
         let offers = vec![part(number, agent, slots)];
-        stream.send(Wire::Offers(fw::Offers { offers })).await;
+        stream.offers(offers).await;
     }
-    let Event::Offers(list) = next(&mut events).await else {
-        panic!("the bundle comes");
-    };
+    let list = next_event!(events, Offers);
     let mut offers = Offers::new(&session, list);
     let slots = offers.take_gang("c");
     assert_eq!(slots.len(), 3, "both parts at once");
@@ -337,9 +290,7 @@ async fn a_bundle_is_handed_over_whole_and_goes_out_in_one_accept() {
     }
     let sent = offers.submit().await.expect("sent");
     assert_eq!(sent.accepting.len(), 1);
-    let Call::Accept(accept, _reply) = broker.call().await else {
-        panic!("nothing is declined");
-    };
+    let (accept, _reply) = next_call!(broker, Accept);
     assert_eq!(accept.mode(), fw::AcceptMode::All);
     let agents = accept
         .launches
@@ -358,18 +309,11 @@ async fn a_bundle_is_handed_over_whole_and_goes_out_in_one_accept() {
 async fn an_offer_that_overtakes_the_reply_to_its_claim_is_used_and_counts() {
     let mut broker = Broker::start().await;
     let (session, mut events, stream) = broker.connected().await;
-    let wanting = tokio::spawn({
-        let session = session.clone();
-        async move { session.want("c", Claim::cpus(1).count(2)).await }
-    });
-    let Call::UpdateDemand(demand, declared) = broker.call().await else {
-        panic!("a claim is declared");
-    };
+    let wanting = spawn_want(&session, "c", Claim::cpus(1).count(2));
+    let (demand, declared) = next_call!(broker, UpdateDemand);
     let offers = vec![offer(1, 1, "c", 1, 10_000)];
-    stream.send(Wire::Offers(fw::Offers { offers })).await;
-    let Event::Offers(list) = next(&mut events).await else {
-        panic!("offers come before the reply");
-    };
+    stream.offers(offers).await;
+    let list = next_event!(events, Offers);
 
     let mut offers = Offers::new(&session, list);
     let slot = offers
@@ -377,27 +321,14 @@ async fn an_offer_that_overtakes_the_reply_to_its_claim_is_used_and_counts() {
         .expect("a slot for the claim that was sent");
     offers.launch(slot, TaskSpec::command("t", ["true"]));
     let mut sent = offers.submit().await.expect("sent");
-    let Call::Accept(_, reply) = broker.call().await else {
-        panic!("nothing is declined");
-    };
-    let verdicts = ok_verdicts(1);
-    let _ = reply.send(Ok(fw::AcceptResponse {
-        revision: 2,
-        launches: verdicts,
-    }));
+    let (_, reply) = next_call!(broker, Accept);
+    let _ = reply.send(Ok(accepted(2, 1, "OK")));
     let accepting = sent.accepting.remove(0);
     let verdicts = soon("the verdicts", accepting).await.expect("granted");
     assert!(verdicts[0].outcome.is_ok());
 
-    let version = demand.version;
-    let _ = declared.send(Ok(fw::UpdateDemandResponse {
-        version,
-        revision: 1,
-    }));
-    soon("the claim", wanting)
-        .await
-        .expect("no panic")
-        .expect("declared");
+    let _ = declared.send(Ok(demand_reply(1, demand.version)));
+    joined("the claim", wanting).await.expect("declared");
     assert_eq!(session.wanted(), 1, "one of two is launched");
 }
 
@@ -405,10 +336,7 @@ async fn an_offer_that_overtakes_the_reply_to_its_claim_is_used_and_counts() {
 async fn changes_that_wait_go_out_together_and_each_hears_of_its_own_fault() {
     let mut broker = Broker::start().await;
     let (session, _events, _stream) = broker.connected().await;
-    let want = |id: &'static str| {
-        let session = session.clone();
-        tokio::spawn(async move { session.want(id, Claim::cpus(1)).await })
-    };
+    let want = |id| spawn_want(&session, id, Claim::cpus(1));
     let first = want("first");
     let sent = broker.call().await;
     let (good, bad) = (want("good"), want("bad"));
@@ -418,9 +346,7 @@ async fn changes_that_wait_go_out_together_and_each_hears_of_its_own_fault() {
 
     let mut sizes = Vec::new();
     for _ in 0..3 {
-        let Call::UpdateDemand(request, reply) = broker.call().await else {
-            panic!("demand")
-        };
+        let (request, reply) = next_call!(broker, UpdateDemand);
         sizes.push(request.upsert.len());
         let answer = if request.upsert.iter().any(|claim| claim.id == "bad") {
             Err(refusal(Grpc::InvalidArgument, "INVALID"))
@@ -430,18 +356,9 @@ async fn changes_that_wait_go_out_together_and_each_hears_of_its_own_fault() {
         let _ = reply.send(answer);
     }
     assert_eq!(sizes, [2, 1, 1], "together, then each alone");
-    soon("first", first)
-        .await
-        .expect("no panic")
-        .expect("declared");
-    soon("good", good)
-        .await
-        .expect("no panic")
-        .expect("declared");
-    let refused = soon("bad", bad)
-        .await
-        .expect("no panic")
-        .expect_err("refused");
+    joined("first", first).await.expect("declared");
+    joined("good", good).await.expect("declared");
+    let refused = joined("bad", bad).await.expect_err("refused");
     assert!(matches!(refused, Error::Invalid(_)), "{refused:?}");
 }
 
@@ -454,26 +371,20 @@ async fn duplicates_are_filtered_and_handled_ones_acknowledged_again() {
     stream.status("t#1", 2, Phase::Finished).await;
     let mut heard = Vec::new();
     for _ in 0..2 {
-        let Event::Update(update) = next(&mut events).await else {
-            panic!("an update")
-        };
+        let update = next_event!(events, Update);
         heard.push((update.sequence, update.phase));
     }
     assert_eq!(heard, [(1, TaskPhase::Running), (2, TaskPhase::Finished)]);
 
     session.acknowledge(&"t#1".parse().expect("a run"), 2);
-    let Call::Acknowledge(request, reply) = broker.call().await else {
-        panic!("acknowledge")
-    };
+    let (request, reply) = next_call!(broker, Acknowledge);
     assert_eq!(request.header.expect("a header").call, 0, "needs no order");
     assert_eq!(request.items[0].sequence, 2);
     let _ = reply.send(Ok(fw::AcknowledgeResponse::default()));
 
     // The broker did not hear it after all.
     stream.status("t#1", 2, Phase::Finished).await;
-    let Call::Acknowledge(request, _) = broker.call().await else {
-        panic!("again")
-    };
+    let (request, _) = next_call!(broker, Acknowledge);
     assert_eq!(request.items[0].sequence, 2);
     assert_eq!(session.live_tasks(), 0);
 }
@@ -494,9 +405,7 @@ async fn many_acknowledgements_travel_in_few_calls() {
         session.acknowledge(&run(7), sequence);
     }
     first.pass();
-    let Call::Acknowledge(request, _) = broker.call().await else {
-        panic!("acknowledge")
-    };
+    let (request, _) = next_call!(broker, Acknowledge);
     assert_eq!(request.items.len(), 1_999);
     let seventh = request
         .items
@@ -516,7 +425,7 @@ async fn offers_overtake_statuses_and_lapsed_ones_are_dropped() {
             .await;
     }
     let offers = vec![offer(1, 1, "c", 1, 0), offer(2, 1, "c", 1, 10_000)];
-    stream.send(Wire::Offers(fw::Offers { offers })).await;
+    stream.offers(offers).await;
 
     // At the latest when all is here, the offer is the very next thing.
     let mut statuses = 0;
@@ -538,43 +447,23 @@ async fn offers_overtake_statuses_and_lapsed_ones_are_dropped() {
 #[tokio::test]
 async fn a_snapshot_brings_what_was_missed_and_says_what_is_gone() {
     let mut broker = Broker::start().await;
-    let live = |id: &str| fw::RunStatus {
-        run: Some(crate::scripted::run(id)),
-        phase: Phase::Running.into(),
-        last_sequence: 1,
-        acknowledged_sequence: 1,
-        ..fw::RunStatus::default()
-    };
-    let snapshot = fw::Snapshot {
-        runs: vec![live("ended#1"), live("gone#1"), live("stays#1")],
-        ..fw::Snapshot::default()
-    };
+    let snapshot = snapshot_of(
+        vec![live("ended#1"), live("gone#1"), live("stays#1")],
+        Vec::new(),
+    );
     let (session, mut events, stream) = broker.connected_with(snapshot).await;
     assert_eq!(session.live_tasks(), 3);
     drop(stream);
     assert!(matches!(next(&mut events).await, Event::Disconnected(_)));
 
-    let ended = fw::RunStatus {
-        phase: Phase::Finished.into(),
-        last_sequence: 2,
-        unacknowledged: vec![status("ended#1", 2, Phase::Finished)],
-        ..live("ended#1")
-    };
-    let snapshot = fw::Snapshot {
-        runs: vec![ended, live("stays#1")],
-        ..fw::Snapshot::default()
-    };
+    let snapshot = snapshot_of(vec![finished("ended#1"), live("stays#1")], Vec::new());
     let _stream = broker.attempt().await.serve_with(1, snapshot, 60).await;
-    let Event::Connected(connected) = next(&mut events).await else {
-        panic!("connected")
-    };
+    let connected = next_event!(events, Connected);
     assert_eq!(connected.snapshot.revision, 60);
 
     let mut told = Vec::new();
     for _ in 0..2 {
-        let Event::Update(update) = next(&mut events).await else {
-            panic!("an update")
-        };
+        let update = next_event!(events, Update);
         told.push((update.task.to_string(), update.phase, update.reason));
     }
     told.sort();
@@ -600,9 +489,7 @@ async fn what_a_newer_broker_says_is_passed_over_and_costs_nothing() {
     unknown_reason.source = 77;
     stream.send(Wire::Status(unknown_reason)).await;
 
-    let Event::Update(update) = next(&mut events).await else {
-        panic!("an update")
-    };
+    let update = next_event!(events, Update);
     assert_eq!(
         (update.sequence, update.phase, update.reason),
         (2, TaskPhase::Failed, None)
@@ -620,10 +507,7 @@ async fn a_teardown_whose_reply_is_lost_is_a_teardown() {
         .call()
         .await
         .fail(refusal(Grpc::FailedPrecondition, "TORN_DOWN"));
-    soon("the answer", teardown)
-        .await
-        .expect("no panic")
-        .expect("torn down");
+    joined("the answer", teardown).await.expect("torn down");
     let last = next(&mut events).await;
     assert!(matches!(last, Event::Closed(Error::TornDown)), "{last:?}");
 }
@@ -638,27 +522,19 @@ async fn the_store_reads_writes_and_names_conflicts() {
             .write(Write::new().put_at("job/1", "spec", 0).delete("job/0"))
             .await
     });
-    let Call::StoreWrite(request, reply) = broker.call().await else {
-        panic!("a write")
-    };
+    let (request, reply) = next_call!(broker, StoreWrite);
     assert_eq!(request.puts[0].expected, Some(0));
     assert_eq!(request.deletes[0].expected, None);
     let _ = reply.send(Ok(fw::StoreWriteResponse {
         revision: 8,
-        verdict: Some(pb::Verdict {
-            code: "CONFLICT".to_owned(),
-            ..pb::Verdict::default()
-        }),
+        verdict: Some(verdict("CONFLICT")),
         conflicts: vec![fw::StoreItem {
             key: "job/1".into(),
             revision: 7,
             ..fw::StoreItem::default()
         }],
     }));
-    let conflict = soon("the answer", writing)
-        .await
-        .expect("no panic")
-        .expect_err("conflict");
+    let conflict = joined("the answer", writing).await.expect_err("conflict");
     let Error::Conflict { keys, .. } = conflict else {
         panic!("{conflict:?}")
     };
@@ -670,9 +546,7 @@ async fn the_store_reads_writes_and_names_conflicts() {
     let store = session.store();
     let listing = tokio::spawn(async move { store.list("job/").await });
     for (token, next_token) in [("", "2"), ("2", "")] {
-        let Call::StoreList(request, reply) = broker.call().await else {
-            panic!("a list")
-        };
+        let (request, reply) = next_call!(broker, StoreList);
         assert_eq!(request.page_token, token);
         let _ = reply.send(Ok(fw::StoreListResponse {
             items: vec![fw::StoreItem {
@@ -683,12 +557,5 @@ async fn the_store_reads_writes_and_names_conflicts() {
             revision: 8,
         }));
     }
-    assert_eq!(
-        soon("the list", listing)
-            .await
-            .expect("no panic")
-            .expect("listed")
-            .len(),
-        2
-    );
+    assert_eq!(joined("the list", listing).await.expect("listed").len(), 2);
 }

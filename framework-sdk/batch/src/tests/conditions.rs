@@ -1,7 +1,5 @@
 //! Tests of dependencies, holds, deadlines, end rules, warning signals and fair share.
 
-use mete_sdk::model::Timestamp;
-
 use super::*;
 use crate::queue::{Alteration, Signal};
 
@@ -35,31 +33,28 @@ fn array(array: &str, more: wire::JobSpec) -> wire::JobSpec {
     }
 }
 
-fn failed(run: &RunId, code: u8) -> TaskUpdate {
-    ended(
-        run,
-        TaskPhase::Failed,
-        Some(Code::ExitCode),
-        Some(Exit::Code(code)),
-    )
-}
-
 /// Everything of a job that may run ends with this code.
 fn run_all(queue: &mut Queue, name: &str, code: u8) {
     while let Some(run) = start(queue, name) {
         queue.launched(&run, NOW);
-        let update = if code == 0 {
-            finished(&run)
-        } else {
-            failed(&run, code)
-        };
-        queue.update(&update, NOW);
+        queue.update(&exited(&run, code), NOW);
         queue.tick(NOW);
     }
 }
 
-fn state(queue: &Queue, name: &str) -> wire::JobState {
-    queue.find(name).expect("the job").state()
+/// A job that gets signal 10 two seconds before it must end.
+fn warned_job(time_limit_ms: u64) -> (Queue, String) {
+    let mut queue = Queue::new();
+    let spec = wire::JobSpec {
+        warning: Some(wire::Warning {
+            signal: 10,
+            before_ms: 2_000,
+        }),
+        time_limit_ms,
+        ..wire::JobSpec::default()
+    };
+    let name = submit(&mut queue, "x", spec);
+    (queue, name)
 }
 
 fn waits(queue: &Queue, name: &str) -> String {
@@ -97,12 +92,8 @@ fn only_the_last_word_of_an_element_counts_for_those_behind_it() {
     let first = submit(&mut queue, "first", array("0-1", wire::JobSpec::default()));
     let second = submit(&mut queue, "second", after("afterok:first"));
     let run = start(&mut queue, &first).expect("an element");
-    let begun = ended(&run, TaskPhase::Running, None, None);
-    queue.update(&begun, NOW);
-    queue.update(
-        &ended(&run, TaskPhase::Killed, Some(Code::Evicted), None),
-        NOW,
-    );
+    queue.update(&began(&run), NOW);
+    queue.update(&evicted(&run), NOW);
     queue.tick(NOW);
     let job = queue.find(&first).expect("the job");
     assert_eq!(job.state(), wire::JobState::Pending);
@@ -136,12 +127,7 @@ fn elements_wait_for_their_counterparts_one_by_one() {
     let second = submit(&mut queue, "b", array("0-3", after("aftercorr:a-1")));
     for code in [0, 1, 0, 0] {
         let run = start(&mut queue, &first).expect("an element");
-        let update = if code == 0 {
-            finished(&run)
-        } else {
-            failed(&run, code)
-        };
-        queue.update(&update, NOW);
+        queue.update(&exited(&run, code), NOW);
         queue.tick(NOW);
     }
     let mut stored = BTreeMap::new();
@@ -244,8 +230,7 @@ fn a_job_is_held_begins_later_and_is_over_by_its_deadline() {
     assert_eq!(queue.tick(Timestamp(10_001)), Some(Timestamp(20_000)));
     queue.tick(Timestamp(20_000));
     assert_eq!(queue.take_kills(), std::slice::from_ref(&run));
-    let killed = ended(&run, TaskPhase::Killed, Some(Code::KilledByFramework), None);
-    queue.update(&killed, Timestamp(20_001));
+    queue.update(&killed(&run), Timestamp(20_001));
     assert_eq!(state(&queue, &name), wire::JobState::Deadline);
 }
 
@@ -262,8 +247,7 @@ fn a_job_runs_once_more_under_its_own_name() {
     assert_eq!(run.attempt, 2);
     let kills = queue.alter(&name, &Alteration::Requeue, false, NOW);
     assert_eq!(kills.expect("it runs"), std::slice::from_ref(&run));
-    let killed = ended(&run, TaskPhase::Killed, Some(Code::KilledByFramework), None);
-    queue.update(&killed, NOW);
+    queue.update(&killed(&run), NOW);
     assert_eq!(state(&queue, &name), wire::JobState::Pending);
 }
 
@@ -305,12 +289,7 @@ fn an_end_means_what_the_user_says() {
         };
         let name = submit(&mut queue, "x", spec);
         let run = start(&mut queue, &name).expect("a run");
-        let update = if code == 0 {
-            finished(&run)
-        } else {
-            failed(&run, code)
-        };
-        queue.update(&update, NOW);
+        queue.update(&exited(&run, code), NOW);
         assert_eq!(state(&queue, &name), then, "{code}");
         let row = queue.find(&name).expect("the job").row();
         assert_eq!(
@@ -323,18 +302,9 @@ fn an_end_means_what_the_user_says() {
 
 #[test]
 fn a_running_element_is_warned_before_its_limit_and_before_it_is_evicted() {
-    let mut queue = Queue::new();
-    let spec = wire::JobSpec {
-        warning: Some(wire::Warning {
-            signal: 10,
-            before_ms: 2_000,
-        }),
-        time_limit_ms: 60_000,
-        ..wire::JobSpec::default()
-    };
-    let name = submit(&mut queue, "x", spec);
+    let (mut queue, name) = warned_job(60_000);
     let run = start(&mut queue, &name).expect("a run");
-    queue.update(&ended(&run, TaskPhase::Running, None, None), NOW);
+    queue.update(&began(&run), NOW);
     let limit = Timestamp(NOW.0 + 58_000);
     assert_eq!(queue.tick(NOW), Some(limit));
     queue.evicted_at(std::slice::from_ref(&run), Timestamp(10_000), "ticket t-1");
@@ -352,18 +322,9 @@ fn a_running_element_is_warned_before_its_limit_and_before_it_is_evicted() {
 
 #[test]
 fn a_new_time_limit_moves_its_warning_and_not_that_of_an_eviction() {
-    let mut queue = Queue::new();
-    let spec = wire::JobSpec {
-        warning: Some(wire::Warning {
-            signal: 10,
-            before_ms: 2_000,
-        }),
-        time_limit_ms: 60_000,
-        ..wire::JobSpec::default()
-    };
-    let name = submit(&mut queue, "x", spec);
+    let (mut queue, name) = warned_job(60_000);
     let runs = [start(&mut queue, &name).expect("a run")];
-    queue.update(&ended(&runs[0], TaskPhase::Running, None, None), NOW);
+    queue.update(&began(&runs[0]), NOW);
     queue.evicted_at(&runs, Timestamp(10_000), "ticket t-1");
     queue.time_limit_changed(&runs, 62_000);
     assert_eq!(queue.tick(NOW), Some(Timestamp(8_000)));
@@ -375,17 +336,9 @@ fn a_new_time_limit_moves_its_warning_and_not_that_of_an_eviction() {
 fn who_leaves_at_the_warning_of_an_eviction_runs_again() {
     // The last one has outlived a notice that was withdrawn.
     for (ends, is_over) in [(7_000, true), (9_000, false), (11_000, true)] {
-        let mut queue = Queue::new();
-        let spec = wire::JobSpec {
-            warning: Some(wire::Warning {
-                signal: 10,
-                before_ms: 2_000,
-            }),
-            ..wire::JobSpec::default()
-        };
-        let name = submit(&mut queue, "x", spec);
+        let (mut queue, name) = warned_job(0);
         let run = start(&mut queue, &name).expect("a run");
-        queue.update(&ended(&run, TaskPhase::Running, None, None), NOW);
+        queue.update(&began(&run), NOW);
         queue.evicted_at(std::slice::from_ref(&run), Timestamp(10_000), "ticket t-1");
         let mut end = ended(&run, TaskPhase::Finished, None, None);
         end.at = Timestamp(ends);
@@ -403,16 +356,13 @@ fn who_has_used_a_role_lately_goes_behind_who_has_not() {
     let mut queue = Queue::new();
     let of = |user: &str| wire::JobSpec {
         user: user.to_owned(),
-        shape: Some(types::Shape {
-            cpu_milli: 1_000,
-            ..types::Shape::default()
-        }),
+        shape: cpu_shape(1_000),
         ..wire::JobSpec::default()
     };
     for (user, ran) in [("ada", 90_000), ("bob", 10_000)] {
         let name = submit(&mut queue, user, of(user));
         let run = start(&mut queue, &name).expect("a run");
-        queue.update(&ended(&run, TaskPhase::Running, None, None), NOW);
+        queue.update(&began(&run), NOW);
         let mut over = finished(&run);
         over.at = Timestamp(NOW.0 + ran);
         queue.update(&over, NOW);

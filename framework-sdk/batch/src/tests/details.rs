@@ -35,14 +35,11 @@ fn another_process_shows_of_ended_elements_what_this_one_did() {
     for (at, (phase, reason, exit, message)) in ends.into_iter().enumerate() {
         let node = ["n1", "n2", "n1"][at];
         let run = queue.start_next(&name, place(node)).expect("a start").run;
-        let update = ended(&run, TaskPhase::Running, None, None);
-        queue.update(
-            &TaskUpdate {
-                at: Timestamp(2_000),
-                ..update
-            },
-            NOW,
-        );
+        let update = TaskUpdate {
+            at: Timestamp(2_000),
+            ..began(&run)
+        };
+        queue.update(&update, NOW);
         let update = TaskUpdate {
             message: message.to_owned(),
             at: Timestamp(61_000),
@@ -110,12 +107,7 @@ fn details_are_kept_within_bounds_in_memory_and_in_the_store_and_what_is_gone_is
     for at in 0..40_000 {
         let run = queue.start_next(&name, place("n1")).expect("a start").run;
         // One failure, at the very beginning: the many that completed do not push it out.
-        let exit = if at == 0 { 7 } else { 0 };
-        let (phase, reason) = match exit {
-            0 => (TaskPhase::Finished, None),
-            _ => (TaskPhase::Failed, Some(Code::ExitCode)),
-        };
-        queue.update(&ended(&run, phase, reason, Some(Exit::Code(exit))), NOW);
+        queue.update(&exited(&run, if at == 0 { 7 } else { 0 }), NOW);
         if at % 1_000 == 0 {
             store(&mut stored, &mut queue);
         }
@@ -147,20 +139,12 @@ fn the_details_of_all_jobs_are_bounded_and_those_of_the_first_jobs_go_first() {
     let mut names = Vec::new();
     let mut stored = BTreeMap::new();
     for _ in 0..3 {
-        let name = queue
-            .submit(spec("0-15999", 0), String::new(), NOW)
-            .expect("a job")
-            .name;
+        let name = add_job(&mut queue, spec("0-15999", 0));
         for _ in 0..16_000 {
             let run = queue.start_next(&name, place("n1")).expect("a start").run;
             let update = TaskUpdate {
                 message: "m".repeat(600),
-                ..ended(
-                    &run,
-                    TaskPhase::Failed,
-                    Some(Code::ExitCode),
-                    Some(Exit::Code(1)),
-                )
+                ..exited(&run, 1)
             };
             queue.update(&update, NOW);
         }
@@ -245,8 +229,7 @@ fn an_end_whose_details_alone_were_stored_is_heard_again() {
     let mut jobs = records::read(&list_of(&list, "job/")).expect("our own records");
     let useless = records::read_ended(&mut jobs, &list_of(&list, "ended/"));
     assert_eq!(useless.len(), 1, "nothing has ended as far as is stored");
-    let mut again = Queue::new();
-    jobs.into_iter().for_each(|job| again.insert(job));
+    let mut again = restored(jobs);
     again.recover(&[running(&run)], NOW);
     again.update(&finished(&run), NOW);
     let seen = ended_elements(&again, &name);
@@ -273,8 +256,7 @@ fn details_that_cannot_be_read_stop_nobody() {
         .map(|(key, _)| key)
         .collect();
     assert_eq!(useless, [good, b"ended/x".to_vec(), other]);
-    let mut again = Queue::new();
-    jobs.into_iter().for_each(|job| again.insert(job));
+    let again = restored(jobs);
     let element = again.find(&name).expect("the job").element(0, "f");
     assert!(element.expect("the element").details_dropped);
 }

@@ -1,21 +1,13 @@
 //! Tests of gangs, whose elements run together or not at all.
 
-use mete_proto::batch::v1 as wire;
-use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, Exit, RunId, TaskPhase};
-
-use super::{NOW, ended, finished, spec};
-use crate::element::Attempt;
-use crate::queue::Queue;
+use super::*;
 
 fn gang(retries: u32) -> (Queue, String) {
-    let mut queue = Queue::new();
     let spec = wire::JobSpec {
         gang: true,
         ..spec("0-2", retries)
     };
-    let name = queue.submit(spec, String::new(), NOW).expect("a job").name;
-    (queue, name)
+    queue_for(spec)
 }
 
 fn places(count: usize) -> Vec<Attempt> {
@@ -25,10 +17,6 @@ fn places(count: usize) -> Vec<Attempt> {
 fn start(queue: &mut Queue, name: &str) -> Vec<RunId> {
     let starts = queue.start_gang(name, places(3)).into_iter();
     starts.map(|start| start.run).collect()
-}
-
-fn state(queue: &Queue, name: &str) -> wire::JobState {
-    queue.find(name).expect("the job").state()
 }
 
 #[test]
@@ -50,13 +38,7 @@ fn all_of_it_starts_or_nothing() {
 fn one_that_fails_takes_the_others_along() {
     let (mut queue, name) = gang(0);
     let runs = start(&mut queue, &name);
-    let failed = ended(
-        &runs[1],
-        TaskPhase::Failed,
-        Some(Code::ExitCode),
-        Some(Exit::Code(3)),
-    );
-    queue.update(&failed, NOW);
+    queue.update(&exited(&runs[1], 3), NOW);
     let kills = queue.take_kills();
     assert_eq!(kills, [runs[0].clone(), runs[2].clone()]);
     for run in &kills {
@@ -78,8 +60,7 @@ fn a_lost_node_starts_all_of_it_anew() {
     queue.update(&lost, NOW);
     assert_eq!(queue.take_kills(), [runs[2].clone()]);
     assert!(start(&mut queue, &name).is_empty(), "one of it still runs");
-    let killed = Some(Code::KilledByFramework);
-    queue.update(&ended(&runs[2], TaskPhase::Killed, killed, None), NOW);
+    queue.update(&killed(&runs[2]), NOW);
 
     queue.tick(Timestamp(NOW.0 + 60_000));
     let again = start(&mut queue, &name);
@@ -93,14 +74,12 @@ fn a_lost_node_starts_all_of_it_anew() {
 
 /// Five elements of which three have to run.
 fn elastic() -> (Queue, String) {
-    let mut queue = Queue::new();
     let spec = wire::JobSpec {
         gang: true,
         gang_min: 3,
         ..spec("0-4", 0)
     };
-    let name = queue.submit(spec, String::new(), NOW).expect("a job").name;
-    (queue, name)
+    queue_for(spec)
 }
 
 fn join(queue: &mut Queue, name: &str, count: usize) -> Vec<(usize, u32)> {
@@ -160,8 +139,7 @@ fn too_few_of_an_elastic_gang_are_repaired_in_time_or_all_start_anew() {
     assert_eq!(queue.take_kills(), left);
     assert_eq!(join(&mut queue, &name, 5), [], "what is left ends first");
     for run in &left {
-        let killed = Some(Code::KilledByFramework);
-        queue.update(&ended(run, TaskPhase::Killed, killed, None), soon);
+        queue.update(&killed(run), soon);
     }
     queue.tick(Timestamp(soon.0 + 200_000));
     assert_eq!(join(&mut queue, &name, 5).len(), 5);
@@ -172,16 +150,11 @@ fn a_failure_that_a_lost_node_explains_starts_the_gang_anew_unless_it_was_cancel
     for (is_cancelled, attempts) in [(false, &[2, 2, 2][..]), (true, &[])] {
         let (mut queue, name) = gang(0);
         let runs = start(&mut queue, &name);
-        let code = Some(Exit::Code(1));
-        queue.update(
-            &ended(&runs[0], TaskPhase::Failed, Some(Code::ExitCode), code),
-            NOW,
-        );
-        let killed = Some(Code::KilledByFramework);
-        queue.update(&ended(&runs[1], TaskPhase::Killed, killed, None), NOW);
+        queue.update(&exited(&runs[0], 1), NOW);
+        queue.update(&killed(&runs[1]), NOW);
         // Another process hears of the node.
-        let mut queue = super::stored_again(&mut [].into(), &mut queue);
-        queue.recover(&[super::running(&runs[2])], NOW);
+        let mut queue = stored_again(&mut [].into(), &mut queue);
+        queue.recover(&[running(&runs[2])], NOW);
         if is_cancelled {
             queue.cancel(&name, false, NOW).expect("one is left");
         }
@@ -203,7 +176,6 @@ fn a_gang_of_which_one_waits_already_is_evicted_with_those_that_run() {
     let runs = start(&mut queue, &name);
     lose(&mut queue, &runs[2], NOW);
     assert_eq!(queue.take_kills(), runs[..2]);
-    let evicted = |run| ended(run, TaskPhase::Killed, Some(Code::Evicted), None);
     runs.iter().for_each(|run| queue.update(&evicted(run), NOW));
     queue.tick(Timestamp(NOW.0 + 60_000));
     assert_eq!(join(&mut queue, &name, 3), [(0, 2), (1, 2), (2, 2)]);
@@ -212,12 +184,10 @@ fn a_gang_of_which_one_waits_already_is_evicted_with_those_that_run() {
 /// Cases 123 and 131.
 #[test]
 fn an_array_has_room_kept_within_its_throttle_until_it_begins_and_keeps_its_limit() {
-    let mut queue = Queue::new();
-    let spec = wire::JobSpec {
+    let (mut queue, name) = queue_for(wire::JobSpec {
         time_limit_ms: 60_000,
         ..spec("0-99%4", 0)
-    };
-    let name = queue.submit(spec, String::new(), NOW).expect("a job").name;
+    });
     for (wanted, kept) in [(4, Some(0)), (3, None)] {
         assert_eq!(queue.take_demand(), [(name.clone(), wanted)]);
         let claim = crate::demand::wire_claim(queue.find(&name).expect("the job"), wanted);

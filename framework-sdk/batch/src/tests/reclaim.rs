@@ -1,27 +1,18 @@
 //! Tests of victim selection after a preemption notice.
 
-use mete_proto::batch::v1 as wire;
-use mete_proto::types::v1 as types;
-use mete_sdk::model::Timestamp;
-use mete_sdk::{RunId, TaskPhase};
-
-use super::{NOW, ended, spec};
-use crate::element::Attempt;
-use crate::queue::{Queue, ReclaimAnswer};
+use super::*;
+use crate::queue::ReclaimAnswer;
 
 const LATER: Timestamp = Timestamp(NOW.0 + 60_000);
 
 fn put(queue: &mut Queue, name: &str, change: impl FnOnce(&mut wire::JobSpec)) -> String {
     let mut spec = wire::JobSpec {
         name: name.to_owned(),
-        shape: Some(types::Shape {
-            cpu_milli: 1000,
-            ..types::Shape::default()
-        }),
+        shape: cpu_shape(1000),
         ..spec("0-1", 0)
     };
     change(&mut spec);
-    queue.submit(spec, String::new(), NOW).expect("a job").name
+    add_job(queue, spec)
 }
 
 fn on(agent: &str) -> Attempt {
@@ -34,7 +25,7 @@ fn on(agent: &str) -> Attempt {
 /// Starts the next element there, at work since this moment.
 fn run(queue: &mut Queue, name: &str, agent: &str, since: Timestamp) -> RunId {
     let run = queue.start_next(name, on(agent)).expect("it waits").run;
-    let mut update = ended(&run, TaskPhase::Running, None, None);
+    let mut update = began(&run);
     update.at = since;
     queue.update(&update, since);
     run
@@ -95,10 +86,7 @@ fn enough_is_given_up_and_nothing_of_other_roles() {
     let mut queue = Queue::new();
     let large = put(&mut queue, "large", |spec| {
         spec.priority = 5;
-        spec.shape = Some(types::Shape {
-            cpu_milli: 2000,
-            ..types::Shape::default()
-        });
+        spec.shape = cpu_shape(2000);
     });
     let small = put(&mut queue, "small", |_| ());
     let other = put(&mut queue, "other", |spec| {

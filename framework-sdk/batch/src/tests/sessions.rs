@@ -1,30 +1,16 @@
 //! Tests of sessions: executors get one task at a time, and two attempts of a task never overlap.
 
-use std::collections::BTreeMap;
-
-use mete_proto::batch::v1 as wire;
-use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, Exit, RunId, TaskPhase};
-
-use super::{NOW, ended, finished, list_of, running, spec, start, store};
-use crate::element::State;
+use super::*;
 use crate::input::Input;
-use crate::queue::{Alteration, Order, Queue};
-use crate::records;
+use crate::queue::{Alteration, Order};
 use crate::task_records;
 
-fn session(settings: wire::Session) -> wire::JobSpec {
-    wire::JobSpec {
+fn queue(settings: wire::Session) -> (Queue, String) {
+    queue_for(wire::JobSpec {
         name: "price".to_owned(),
         session: Some(settings),
         ..spec("0-99", 0)
-    }
-}
-
-fn queue(settings: wire::Session) -> (Queue, String) {
-    let mut queue = Queue::new();
-    let session = queue.submit(session(settings), String::new(), NOW);
-    (queue, session.expect("a session").name)
+    })
 }
 
 fn submit(queue: &mut Queue, session: &str, tasks: usize, retries: u32) -> String {
@@ -184,8 +170,7 @@ fn a_framework_that_begins_anew_gives_nothing_out_before_all_have_said_what_they
     let keys = answers.into_iter().map(|(key, _)| key).collect();
     let useless = task_records::read(&mut jobs, list_of(&list, task_records::INPUT), keys);
     assert_eq!(useless, Ok(Vec::new()));
-    let mut queue = Queue::new();
-    jobs.into_iter().for_each(|job| queue.insert(job));
+    let mut queue = restored(jobs);
     let runs: Vec<_> = executors.iter().map(running).collect();
     assert_eq!(queue.recover(&runs, NOW), []);
 
@@ -256,7 +241,7 @@ fn idle_executors_go_and_a_session_that_closes_ends_with_its_last_task() {
         closing: Some(true),
         ..wire::Changes::default()
     };
-    let closing = crate::queue::Alteration::Change(closing);
+    let closing = Alteration::Change(closing);
     queue
         .alter(&session, &closing, false, NOW)
         .expect("it is open");
@@ -278,9 +263,7 @@ fn a_session_whose_executors_fail_is_given_up_and_says_so_to_its_tasks() {
     let job = submit(&mut queue, &session, 1, 0);
     for _ in 0..5 {
         let run = start(&mut queue, &session).expect("another one");
-        let failed = Some(Code::ExitCode);
-        let exit = Some(Exit::Code(1));
-        queue.update(&ended(&run, TaskPhase::Failed, failed, exit), NOW);
+        queue.update(&exited(&run, 1), NOW);
     }
     queue.tick(NOW);
     queue.tick(NOW);
@@ -347,8 +330,7 @@ fn tasks_that_end_their_executors_end_no_session() {
         executors(&mut queue, &session, 1);
         let (executor, task) = given(&mut queue);
         queue.result(&executor, &result(&task, wire::Outcome::Crashed), NOW);
-        let (failed, exit) = (Some(Code::ExitCode), Some(Exit::Code(1)));
-        queue.update(&ended(&executor, TaskPhase::Failed, failed, exit), NOW);
+        queue.update(&exited(&executor, 1), NOW);
         queue.tick(NOW);
     }
     submit(&mut queue, &session, 1, 0);

@@ -1,5 +1,6 @@
 //! A scripted master, which hands every call to the test to answer.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,8 +11,9 @@ use mete_proto::framework::v1::framework_service_server::{
 };
 use mete_proto::framework::v1::{self as fw, event::Event as Wire};
 use mete_proto::types::v1 as pb;
-use mete_sdk::{Event, Events, Session, SessionConfig};
+use mete_sdk::{Claim, Event, Events, Session, SessionConfig};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -25,6 +27,36 @@ pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
         Err(_) => panic!("waited too long for {what}"),
     }
 }
+
+/// Waits for a spawned task, which must not panic.
+pub(crate) async fn joined<T>(what: &str, task: JoinHandle<T>) -> T {
+    soon(what, task).await.expect("no panic")
+}
+
+/// Takes the broker's next call, which must be of this kind, as its request and its reply sender.
+macro_rules! next_call {
+    ($broker:expr, $kind:ident) => {{
+        let call = $broker.call().await;
+        let name = call.name();
+        let Call::$kind(request, reply) = call else {
+            panic!("expected {}, got {name}", stringify!($kind))
+        };
+        (request, reply)
+    }};
+}
+
+/// Takes the session's next event, which must be of this kind, and returns its content.
+macro_rules! next_event {
+    ($events:expr, $kind:ident) => {{
+        let event = next(&mut $events).await;
+        let mete_sdk::Event::$kind(content) = event else {
+            panic!("expected {}, got {event:?}", stringify!($kind))
+        };
+        content
+    }};
+}
+
+pub(crate) use {next_call, next_event};
 
 macro_rules! scripted {
     ($($method:ident $variant:ident $request:ident $answer:ident;)*) => {
@@ -164,32 +196,8 @@ impl Attempt {
         revision: u64,
     ) -> Stream {
         let stream = self.open();
-        stream.send(Wire::Subscribed(subscribed(incarnation))).await;
-        stream.send(Wire::Snapshot(snapshot)).await;
         stream
-            .send(Wire::SnapshotEnd(fw::SnapshotEnd { revision }))
-            .await;
-        stream
-    }
-}
-
-impl Attempt {
-    /// Opens the stream with what has changed only.
-    pub(crate) async fn serve_changes(
-        self,
-        incarnation: u64,
-        changes: fw::Snapshot,
-        revision: u64,
-    ) -> Stream {
-        let stream = self.open();
-        let hello = fw::Subscribed {
-            changes_only: true,
-            ..subscribed(incarnation)
-        };
-        stream.send(Wire::Subscribed(hello)).await;
-        stream.send(Wire::Snapshot(changes)).await;
-        stream
-            .send(Wire::SnapshotEnd(fw::SnapshotEnd { revision }))
+            .greet(subscribed(incarnation), snapshot, revision)
             .await;
         stream
     }
@@ -228,6 +236,27 @@ impl Stream {
         let _ = self.sender.send(Ok(event)).await;
     }
 
+    /// Sends what every stream starts with.
+    pub(crate) async fn greet(&self, hello: fw::Subscribed, snapshot: fw::Snapshot, revision: u64) {
+        let end = fw::SnapshotEnd { revision };
+        self.send(Wire::Subscribed(hello)).await;
+        self.send(Wire::Snapshot(snapshot)).await;
+        self.send(Wire::SnapshotEnd(end)).await;
+    }
+
+    pub(crate) async fn offers(&self, offers: Vec<fw::Offer>) {
+        self.send(Wire::Offers(fw::Offers { offers })).await;
+    }
+
+    pub(crate) async fn moved(&self, code: &str, leader: &str) {
+        let moved = fw::Moved {
+            code: code.to_owned(),
+            leader_address: leader.to_owned(),
+            ..fw::Moved::default()
+        };
+        self.send(Wire::Moved(moved)).await;
+    }
+
     pub(crate) async fn status(&self, run: &str, sequence: u64, phase: pb::TaskPhase) {
         self.send(Wire::Status(status(run, sequence, phase))).await;
     }
@@ -259,6 +288,42 @@ pub(crate) fn status(id: &str, sequence: u64, phase: pb::TaskPhase) -> pb::Statu
         sequence,
         phase: phase.into(),
         ..pb::Status::default()
+    }
+}
+
+/// A running run whose only status is acknowledged.
+pub(crate) fn live(id: &str) -> fw::RunStatus {
+    fw::RunStatus {
+        run: Some(run(id)),
+        phase: pb::TaskPhase::Running.into(),
+        last_sequence: 1,
+        acknowledged_sequence: 1,
+        ..fw::RunStatus::default()
+    }
+}
+
+/// A run whose end is not acknowledged.
+pub(crate) fn finished(id: &str) -> fw::RunStatus {
+    fw::RunStatus {
+        phase: pb::TaskPhase::Finished.into(),
+        last_sequence: 2,
+        unacknowledged: vec![status(id, 2, pb::TaskPhase::Finished)],
+        ..live(id)
+    }
+}
+
+pub(crate) fn snapshot_of(runs: Vec<fw::RunStatus>, claims: Vec<pb::ClaimStatus>) -> fw::Snapshot {
+    fw::Snapshot {
+        runs,
+        claims,
+        ..fw::Snapshot::default()
+    }
+}
+
+pub(crate) fn verdict(code: &str) -> pb::Verdict {
+    pb::Verdict {
+        code: code.to_owned(),
+        ..pb::Verdict::default()
     }
 }
 
@@ -302,34 +367,25 @@ pub(crate) fn offer(
     }
 }
 
-pub(crate) fn ok_verdicts(count: usize) -> Vec<fw::LaunchVerdict> {
-    (1..)
-        .take(count)
-        .map(|grant_id| fw::LaunchVerdict {
-            verdict: Some(pb::Verdict {
-                code: "OK".to_owned(),
-                ..pb::Verdict::default()
-            }),
-            grant_id,
-        })
-        .collect()
+/// The reply to an accept, with one code for all of its launches.
+pub(crate) fn accepted(revision: u64, count: usize, code: &str) -> fw::AcceptResponse {
+    let launches = (1..).take(count).map(|grant_id| fw::LaunchVerdict {
+        verdict: Some(verdict(code)),
+        grant_id,
+    });
+    let launches = launches.collect();
+    fw::AcceptResponse { revision, launches }
 }
 
 /// A refusal as the broker makes it.
 pub(crate) fn refusal(grpc: tonic::Code, code: &str) -> Status {
-    let mut details = ErrorDetails::new();
-    details.set_error_info(code, "mete", std::collections::HashMap::new());
+    let details = ErrorDetails::with_error_info(code, "mete", HashMap::new());
     Status::with_error_details(grpc, "said so", details)
 }
 
 pub(crate) fn not_leader(leader: &str) -> Status {
-    let mut details = ErrorDetails::new();
-    let leader = ("leader_address".to_owned(), leader.to_owned());
-    details.set_error_info(
-        "NOT_LEADER",
-        "mete",
-        std::collections::HashMap::from([leader]),
-    );
+    let facts = HashMap::from([("leader_address".to_owned(), leader.to_owned())]);
+    let details = ErrorDetails::with_error_info("NOT_LEADER", "mete", facts);
     Status::with_error_details(tonic::Code::Unavailable, "said so", details)
 }
 
@@ -444,4 +500,14 @@ pub(crate) async fn next(events: &mut Events) -> Event {
     soon("an event", events.next())
         .await
         .expect("the session stands")
+}
+
+/// Declares a claim in the background, so that the test can answer the call.
+pub(crate) fn spawn_want(
+    session: &Session,
+    id: &'static str,
+    claim: Claim,
+) -> JoinHandle<mete_sdk::Result<()>> {
+    let session = session.clone();
+    tokio::spawn(async move { session.want(id, claim).await })
 }
