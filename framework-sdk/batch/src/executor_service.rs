@@ -9,7 +9,6 @@ use std::time::Duration;
 use mete_proto::batch::v1 as wire;
 use mete_proto::batch::v1::attach_request::What;
 use mete_proto::batch::v1::executor_service_server::ExecutorService;
-use mete_sdk::RunId;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
@@ -54,8 +53,8 @@ impl ExecutorService for Executors {
         request: Request<Streaming<wire::AttachRequest>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
         self.api.loaded().await?;
-        let mut words = request.into_inner();
-        let first = tokio::time::timeout(HEARTBEAT_TIMEOUT, words.message()).await;
+        let mut incoming = request.into_inner();
+        let first = tokio::time::timeout(HEARTBEAT_TIMEOUT, incoming.message()).await;
         let first =
             first.map_err(|_late| Status::deadline_exceeded("the executor sent no message"))??;
         let Some(What::Ready(ready)) = first.and_then(|first| first.what) else {
@@ -66,19 +65,21 @@ impl ExecutorService for Executors {
         let run = run_id(&ready.task, ready.attempt);
         let run = run.ok_or_else(|| Status::invalid_argument("ready.task: invalid task name"))?;
         let stream = self.streams.fetch_add(1, Ordering::Relaxed);
-        let (line, told) = mpsc::channel(SEND_BUFFER);
+        let (line, outgoing) = mpsc::channel(SEND_BUFFER);
         let (reply, answer) = oneshot::channel();
         let mut loading = ready.loading;
-        let here = ExecutorEvent::Attached { ready, line, reply };
-        self.say(&run, stream, here).await?;
-        let answer = answer.await.map_err(|_closed| service::stopping())?;
-        answer.map_err(|refused| service::status(&refused))?;
+        let attached = ExecutorEvent::Attached { ready, line, reply };
         let commands = self.shared.commands();
+        let sent = commands
+            .send(Command::Executor(run.clone(), stream, attached))
+            .await;
+        sent.map_err(|_closed| service::stopping())?;
+        answer.await.map_err(|_closed| service::stopping())??;
         tokio::spawn(async move {
-            while let Ok(Ok(Some(word))) =
-                tokio::time::timeout(HEARTBEAT_TIMEOUT, words.message()).await
+            while let Ok(Ok(Some(message))) =
+                tokio::time::timeout(HEARTBEAT_TIMEOUT, incoming.message()).await
             {
-                let said = match word.what {
+                let event = match message.what {
                     Some(What::Result(result)) => ExecutorEvent::Result(Box::new(result)),
                     Some(What::Heartbeat(beat)) if beat.loading != loading => {
                         loading = beat.loading;
@@ -86,27 +87,15 @@ impl ExecutorService for Executors {
                     }
                     Some(What::Heartbeat(_) | What::Ready(_)) | None => continue,
                 };
-                let command = Command::Executor(run.clone(), stream, said);
+                let command = Command::Executor(run.clone(), stream, event);
                 if commands.send(command).await.is_err() {
                     return;
                 }
             }
-            // This fails only if the loop has ended.
-            drop(
-                commands
-                    .send(Command::Executor(run, stream, ExecutorEvent::Detached))
-                    .await,
-            );
+            let detached = Command::Executor(run, stream, ExecutorEvent::Detached);
+            let _loop_ended = commands.send(detached).await;
         });
-        let told = ReceiverStream::new(told).map(Ok);
-        Ok(Response::new(Box::pin(told)))
-    }
-}
-
-impl Executors {
-    async fn say(&self, run: &RunId, stream: u64, said: ExecutorEvent) -> Result<(), Status> {
-        let command = Command::Executor(run.clone(), stream, said);
-        let sent = self.shared.commands().send(command).await;
-        sent.map_err(|_closed| service::stopping())
+        let outgoing = ReceiverStream::new(outgoing).map(Ok);
+        Ok(Response::new(Box::pin(outgoing)))
     }
 }

@@ -1,7 +1,9 @@
 //! The gRPC `BatchService`, which users call. Reads lock the queue directly; changes are sent to
 //! the event loop and answered once they are stored.
 
+use std::collections::HashMap;
 use std::pin::Pin;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,21 +46,11 @@ const PAGE: (u32, u32) = (1_000, 10_000);
 
 /// The error for a change that the broker's store did not accept.
 pub(crate) fn not_stored(error: &Error) -> Refused {
-    let (code, detail) = match error {
-        Error::Unavailable(reason) | Error::Refused(reason) => {
-            let code = reason.exact_code().unwrap_or(Code::Busy);
-            (code, reason.detail.as_str())
-        }
-        Error::NotLeader { .. }
-        | Error::Denied(_)
-        | Error::Invalid(_)
-        | Error::Conflict { .. }
-        | Error::Superseded
-        | Error::TornDown
-        | Error::Closed
-        | Error::Protocol(_)
-        | Error::Handler(_)
-        | _ => (error.code().unwrap_or(Code::Internal), ""),
+    let (code, detail) = if let Error::Unavailable(reason) | Error::Refused(reason) = error {
+        let code = reason.exact_code().unwrap_or(Code::Busy);
+        (code, reason.detail.as_str())
+    } else {
+        (error.code().unwrap_or(Code::Internal), "")
     };
     let named = format!("{code}: ");
     let why = match detail.strip_prefix(&named).unwrap_or(detail) {
@@ -92,7 +84,7 @@ async fn in_time<T>(what: impl Future<Output = T>) -> Result<T, Status> {
                 "the batch framework did not process the request within {ANSWER_TIMEOUT:?} but may \
                  still do so; a submit can be repeated with the same idempotency key"
             );
-            status(&Refused::new(Code::Unknown, detail))
+            Refused::new(Code::Unknown, detail).into()
         })
 }
 
@@ -104,34 +96,35 @@ pub(crate) struct Api {
     shared: Arc<Shared>,
 }
 
-pub(crate) fn status(refused: &Refused) -> Status {
-    const GRPC: [(Code, tonic::Code); 9] = [
-        (Code::NotFound, tonic::Code::NotFound),
-        (Code::Invalid, tonic::Code::InvalidArgument),
-        (Code::Ambiguous, tonic::Code::InvalidArgument),
-        (Code::Busy, tonic::Code::ResourceExhausted),
-        (Code::StoreFull, tonic::Code::ResourceExhausted),
-        (Code::DiskFull, tonic::Code::ResourceExhausted),
-        (Code::NoLeader, tonic::Code::Unavailable),
-        (Code::Unknown, tonic::Code::Unknown),
-        (Code::AlreadyTerminal, tonic::Code::FailedPrecondition),
-    ];
-    let known = GRPC.iter().find(|(code, _)| *code == refused.code);
-    let grpc = known.map_or(tonic::Code::Internal, |(_, grpc)| *grpc);
-    let mut details = ErrorDetails::new();
-    details.set_error_info(
-        refused.code.as_str(),
-        "mete",
-        std::collections::HashMap::new(),
-    );
-    let detail = cut(&refused.detail);
-    if !refused.field.is_empty() {
-        details.add_bad_request_violation(refused.field, detail);
+impl From<Refused> for Status {
+    fn from(refused: Refused) -> Self {
+        const GRPC: [(Code, tonic::Code); 9] = [
+            (Code::NotFound, tonic::Code::NotFound),
+            (Code::Invalid, tonic::Code::InvalidArgument),
+            (Code::Ambiguous, tonic::Code::InvalidArgument),
+            (Code::Busy, tonic::Code::ResourceExhausted),
+            (Code::StoreFull, tonic::Code::ResourceExhausted),
+            (Code::DiskFull, tonic::Code::ResourceExhausted),
+            (Code::NoLeader, tonic::Code::Unavailable),
+            (Code::Unknown, tonic::Code::Unknown),
+            (Code::AlreadyTerminal, tonic::Code::FailedPrecondition),
+        ];
+        let known = GRPC.iter().find(|(code, _)| *code == refused.code);
+        let grpc = known.map_or(tonic::Code::Internal, |(_, grpc)| *grpc);
+        let mut details = error_info(refused.code);
+        let detail = cut(&refused.detail);
+        if !refused.field.is_empty() {
+            details.add_bad_request_violation(refused.field, detail);
+        }
+        if refused.code == Code::Busy {
+            details.set_retry_info(Some(Duration::from_secs(1)));
+        }
+        Self::with_error_details(grpc, detail, details)
     }
-    if refused.code == Code::Busy {
-        details.set_retry_info(Some(Duration::from_secs(1)));
-    }
-    Status::with_error_details(grpc, detail, details)
+}
+
+fn error_info(code: Code) -> ErrorDetails {
+    ErrorDetails::with_error_info(code.as_str(), "mete", HashMap::new())
 }
 
 /// Truncates an error message. It travels in headers, which clients limit, and may quote a name of
@@ -142,12 +135,7 @@ fn cut(text: &str) -> &str {
 }
 
 pub(crate) fn stopping() -> Status {
-    let mut details = ErrorDetails::new();
-    details.set_error_info(
-        Code::FrameworkAway.as_str(),
-        "mete",
-        std::collections::HashMap::new(),
-    );
+    let details = error_info(Code::FrameworkAway);
     let detail = "the batch framework is stopping; try again";
     Status::with_error_details(tonic::Code::Unavailable, detail, details)
 }
@@ -165,16 +153,20 @@ impl Api {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(stopping()),
             Err(_late) => {
-                let refused = Refused::new(
-                    Code::Busy,
-                    format!(
-                        "the batch framework is not connected to a master yet ({:?})",
-                        *self.shared.session.connection().borrow()
-                    ),
+                let connection = self.shared.session.connection().borrow().clone();
+                let detail = format!(
+                    "the batch framework is not connected to a master yet ({connection:?})"
                 );
-                Err(status(&refused))
+                Err(Refused::new(Code::Busy, detail).into())
             }
         }
+    }
+
+    /// Sends a command to the event loop and waits for its answer.
+    async fn ask<T>(&self, command: Command, answer: oneshot::Receiver<T>) -> Result<T, Status> {
+        let sent = in_time(self.shared.commands().send(command)).await?;
+        sent.map_err(|_closed| stopping())?;
+        in_time(answer).await?.map_err(|_closed| stopping())
     }
 
     /// Sends a change to the event loop and returns one verdict per job.
@@ -193,9 +185,7 @@ impl Api {
             dry_run,
             reply,
         };
-        let sent = in_time(self.shared.commands().send(command)).await?;
-        sent.map_err(|_closed| stopping())?;
-        let answers = in_time(answer).await?.map_err(|_closed| stopping())?;
+        let answers = self.ask(command, answer).await?;
         Ok(answers.into_iter().map(verdict).collect())
     }
 
@@ -222,12 +212,9 @@ impl Api {
             ));
         }
         demand::shape(&spec).map_err(|faults| {
-            let fault = faults.list().first();
-            Refused {
-                code: Code::Invalid,
-                detail: fault.map_or_else(|| faults.to_string(), |fault| fault.fault.clone()),
-                field: "spec.shape",
-            }
+            let first = faults.list().first();
+            let detail = first.map_or_else(|| faults.to_string(), |first| first.fault.clone());
+            Refused::field("spec.shape", detail)
         })?;
         // Reject now what the broker would reject at launch.
         let job = Queue::check(spec.clone(), String::new(), 1, Timestamp(0))?;
@@ -249,17 +236,13 @@ impl BatchService for Api {
         self.loaded().await?;
         let request = request.into_inner();
         let Some(spec) = request.spec else {
-            return Err(status(&Refused::field("spec", "must be given")));
+            return Err(Refused::field("spec", "must be given").into());
         };
-        let input = Input::read(&request.input);
-        let input = input.map_err(|fault| status(&Refused::field("input", fault)))?;
-        let spec = self.complete(spec, &input);
-        let spec = spec.map_err(|refused| status(&refused))?;
+        let input = Input::read(&request.input).map_err(|fault| Refused::field("input", fault))?;
+        let spec = self.complete(spec, &input)?;
         if request.dry_run {
-            let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))
-                .map_err(|refused| status(&refused))?;
-            let resolved = self.shared.read(|queue| resolve(queue.table(), &mut job));
-            resolved.map_err(|refused| status(&refused))?;
+            let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))?;
+            self.shared.read(|queue| resolve(queue.table(), &mut job))?;
             let elements = u32::try_from(job.elements.len()).unwrap_or(u32::MAX);
             let grants = match job.spec.reuse {
                 0 => job.wanted(),
@@ -287,10 +270,7 @@ impl BatchService for Api {
             input,
             reply,
         };
-        let sent = in_time(self.shared.commands().send(command)).await?;
-        sent.map_err(|_closed| stopping())?;
-        let answer = in_time(answer).await?.map_err(|_closed| stopping())?;
-        let (job, elements) = answer.map_err(|refused| status(&refused))?;
+        let (job, elements) = self.ask(command, answer).await??;
         let elements = u32::try_from(elements).unwrap_or(u32::MAX);
         Ok(Response::new(wire::SubmitResponse {
             job,
@@ -305,7 +285,7 @@ impl BatchService for Api {
     ) -> Result<Response<wire::ListResponse>, Status> {
         self.loaded().await?;
         let request = request.into_inner();
-        let below = read_token(&request.page_token)?.unwrap_or(u64::MAX);
+        let below = read_token(&request.page_token, u64::MAX)?;
         let most = page(request.page_size);
         let wanted = |job: &&Job| {
             (request.user.is_empty() || job.spec.user == request.user)
@@ -337,8 +317,7 @@ impl BatchService for Api {
     ) -> Result<Response<wire::GetResponse>, Status> {
         self.loaded().await?;
         let request = request.into_inner();
-        let from = usize::try_from(read_token(&request.page_token)?.unwrap_or(0))
-            .map_err(|_| status(&Refused::field("page_token", "invalid token")))?;
+        let from = read_token(&request.page_token, 0_usize)?;
         let most = page(request.page_size);
         let response = self.shared.read(|queue| {
             let (name, index) = queue.table().split(&request.job);
@@ -347,12 +326,11 @@ impl BatchService for Api {
             let positions: Vec<usize> = match index {
                 Some(index) => {
                     let index = index.parse().ok().and_then(|index| job.position(index));
-                    let missing = || Refused {
-                        code: Code::NotFound,
-                        detail: format!("job '{}' has no element '{}'", job.name, request.job),
-                        field: "",
+                    let Some(index) = index else {
+                        let detail = format!("job '{}' has no element '{}'", job.name, request.job);
+                        return Err(Refused::new(Code::NotFound, detail));
                     };
-                    vec![index.ok_or_else(missing)?]
+                    vec![index]
                 }
                 None => listed.by_ref().take(most).collect(),
             };
@@ -374,9 +352,7 @@ impl BatchService for Api {
                 past: past(job, from, index.and(positions.first())),
             })
         });
-        response
-            .map(Response::new)
-            .map_err(|refused: Refused| status(&refused))
+        Ok(Response::new(response?))
     }
 
     type WatchStream = Watching;
@@ -389,8 +365,7 @@ impl BatchService for Api {
         let request = request.into_inner();
         let name = self
             .shared
-            .read(|queue| queue.find(&request.job).map(|job| job.name.clone()));
-        let name = name.map_err(|refused| status(&refused))?;
+            .read(|queue| queue.find(&request.job).map(|job| job.name.clone()))?;
         let (sender, receiver) = mpsc::channel(8);
         tokio::spawn(watch_job(
             Arc::clone(&self.shared),
@@ -439,8 +414,7 @@ impl BatchService for Api {
             dry_run,
         } = request.into_inner();
         let changes = changes.filter(|changes| *changes != wire::Changes::default());
-        let nothing = || status(&Refused::field("changes", "no change given"));
-        let changes = changes.ok_or_else(nothing)?;
+        let changes = changes.ok_or_else(|| Refused::field("changes", "no change given"))?;
         let has_time_limit = changes.time_limit_ms.is_some() && !dry_run;
         let what = Alteration::Change(changes);
         let mut verdicts = self.alter(jobs.clone(), what, dry_run).await?;
@@ -464,7 +438,7 @@ impl BatchService for Api {
         let number = u8::try_from(request.signal).unwrap_or(0);
         if !(1..=64).contains(&number) {
             let fault = format!("{} is not a valid signal", request.signal);
-            return Err(status(&Refused::field("signal", fault)));
+            return Err(Refused::field("signal", fault).into());
         }
         let mut jobs = Vec::new();
         for job in &request.jobs {
@@ -487,20 +461,18 @@ impl BatchService for Api {
     ) -> Result<Response<wire::AnswersResponse>, Status> {
         self.loaded().await?;
         let request = request.into_inner();
-        let from = usize::try_from(read_token(&request.page_token)?.unwrap_or(0));
-        let from = from.map_err(|_| status(&Refused::field("page_token", "invalid token")))?;
-        let found = self.shared.read(|queue| {
+        let from = read_token(&request.page_token, 0_usize)?;
+        let (keys, last) = self.shared.read(|queue| {
             let job = queue.find(&request.job)?;
             let mut keys = task_records::answers_from(job, from, ANSWERS);
             keys.truncate(MAX_RECORDS);
             let all = from.saturating_add(keys.len()) >= job.answers.len();
             let last = all && job.is_over() && queue.has_all_answers(job);
-            Ok((keys, last))
-        });
-        let (keys, last) = found.map_err(|refused: Refused| status(&refused))?;
+            Ok::<_, Refused>((keys, last))
+        })?;
         let asked = keys.len();
         let records = self.shared.session.store().get_all(keys).await;
-        let records = records.map_err(|error| status(&not_read(&error)))?;
+        let records = records.map_err(|error| not_read(&error))?;
         // The last records may not have been written yet.
         let records: Vec<_> = records.into_iter().map_while(|record| record).collect();
         let (next, last) = (
@@ -528,12 +500,11 @@ fn not_read(error: &Error) -> Refused {
     )
 }
 
-fn check_jobs(jobs: &[String]) -> Result<(), Status> {
+fn check_jobs(jobs: &[String]) -> Result<(), Refused> {
     if (1..=10_000).contains(&jobs.len()) {
         return Ok(());
     }
-    let fault = "give 1 to 10000 jobs or elements";
-    Err(status(&Refused::field("jobs", fault)))
+    Err(Refused::field("jobs", "give 1 to 10000 jobs or elements"))
 }
 
 fn verdict(answer: Result<(), Refused>) -> Verdict {
@@ -565,12 +536,13 @@ fn page(asked: u32) -> usize {
     usize::try_from(size).unwrap_or(usize::MAX)
 }
 
-fn read_token(token: &str) -> Result<Option<u64>, Status> {
+/// Parses a page token. An empty one means `first`.
+fn read_token<T: FromStr>(token: &str, first: T) -> Result<T, Refused> {
     if token.is_empty() {
-        return Ok(None);
+        return Ok(first);
     }
-    let bad = |_| status(&Refused::field("page_token", "invalid token"));
-    token.parse().map(Some).map_err(bad)
+    let invalid = |_| Refused::field("page_token", "invalid token");
+    token.parse().map_err(invalid)
 }
 
 #[cfg(test)]
@@ -585,7 +557,7 @@ mod tests {
             field: "role",
             detail: format!("no role {name}"),
         };
-        let status = status(&refused);
+        let status = Status::from(refused);
         assert!(status.message().len() <= MAX_ERROR_BYTES);
         // The text appears in the message and in the field violation, plus framing.
         assert!(status.details().len() <= 3 * MAX_ERROR_BYTES);
