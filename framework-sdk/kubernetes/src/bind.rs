@@ -18,7 +18,7 @@ use tokio::time::sleep_until;
 use crate::capacity::node_of_run;
 use crate::dra::{self, Chosen};
 use crate::error::Refusal;
-use crate::pod::fields::{ATTEMPT, REBOOTED, ended_attempt, is_waiting, node_of};
+use crate::pod::fields::{ATTEMPT, REBOOTED, ended_attempt, is_waiting, node_of, uid_of};
 use crate::shared::Shared;
 use crate::status_writer::write_with;
 use crate::{advertised, demand, pod};
@@ -165,7 +165,7 @@ fn names_of(granted: &Resources) -> Option<String> {
 
 /// Returns the pod's run on this node, committing a grant unless it already has one.
 pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, Refusal> {
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = uid_of(pod);
     let _binding = demand::Binding::new(shared, uid, node);
     advertised::learn(shared, pod, node).await;
     let chosen = dra::chosen(shared, pod, node).await?;

@@ -66,26 +66,25 @@ impl Config {
 
     /// Returns a client with this read timeout, and the API server's `host:port`. Watches need no
     /// read timeout, since they detect a dead connection themselves.
-    pub(crate) async fn reach(&self, silence: Option<Duration>) -> Result<(Client, String), Error> {
+    pub(crate) async fn reach(
+        &self,
+        read_timeout: Option<Duration>,
+    ) -> Result<(Client, String), Error> {
         let options = KubeConfigOptions {
             context: self.context.clone(),
             ..KubeConfigOptions::default()
         };
-        let failed = |error: String| Error::Credentials(error);
         let mut config = match &self.kubeconfig {
             Some(path) => {
-                let file = Kubeconfig::read_from(path).map_err(|it| failed(it.to_string()))?;
+                let file = Kubeconfig::read_from(path).map_err(unusable)?;
                 let config = kube::Config::from_custom_kubeconfig(file, &options).await;
-                config.map_err(|error| failed(error.to_string()))?
+                config.map_err(unusable)?
             }
             None if self.context.is_some() => {
                 let config = kube::Config::from_kubeconfig(&options).await;
-                config.map_err(|error| failed(error.to_string()))?
+                config.map_err(unusable)?
             }
-            None => {
-                let inferred = kube::Config::infer().await;
-                inferred.map_err(|error| failed(error.to_string()))?
-            }
+            None => kube::Config::infer().await.map_err(unusable)?,
         };
         let url = &config.cluster_url;
         let usual = if url.scheme_str() == Some("http") {
@@ -96,9 +95,12 @@ impl Config {
         let port = url.port_u16().unwrap_or(usual);
         let address = format!("{}:{port}", url.host().unwrap_or_default());
         config.connect_timeout = Some(API_TIMEOUT);
-        config.read_timeout = silence;
+        config.read_timeout = read_timeout;
         config.reset_reader_on_write = true;
-        let client = Client::try_from(config).map_err(|error| failed(error.to_string()))?;
-        Ok((client, address))
+        Ok((Client::try_from(config).map_err(unusable)?, address))
     }
+}
+
+fn unusable(error: impl ToString) -> Error {
+    Error::Credentials(error.to_string())
 }

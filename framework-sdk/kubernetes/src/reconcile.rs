@@ -17,7 +17,9 @@ use serde_json::json;
 use crate::bind::{NAMESPACE, POD, commit, release, show_grant};
 use crate::capacity::node_of_run;
 use crate::error::Refusal;
-use crate::pod::fields::{ended_attempt, has_run, is_over, name_of, namespace_and_name, node_of};
+use crate::pod::fields::{
+    ended_attempt, has_run, is_over, name_of, namespace_and_name, node_of, uid_of,
+};
 use crate::pod::{collide, host_ports};
 use crate::reboot;
 use crate::resize::Resizer;
@@ -126,7 +128,7 @@ impl Reconciler {
         update: Option<&TaskUpdate>,
     ) -> Result<(), String> {
         let shared = &self.shared;
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = uid_of(pod);
         let (run, standing) = shared.runs.run_of(uid).map_err(|error| error.to_string())?;
         // The run may have ended since `update` was read.
         let is_unrecorded = || {
@@ -228,7 +230,7 @@ impl Reconciler {
     /// Commits a grant for a pod that others bound, or fails the pod as the kubelet would.
     async fn admit(&self, pod: &Pod, node: &str) -> Result<(), String> {
         let shared = &self.shared;
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = uid_of(pod);
         let _one_at_a_time = shared.grants.lock(uid).await;
         let granted = match taken_port(shared, pod) {
             Some(port) => {
@@ -308,7 +310,7 @@ async fn orphans(shared: &Shared) {
 /// run with its next bind.
 async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), String> {
     // Wait for a bind in progress.
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = uid_of(pod);
     let _one_at_a_time = shared.grants.lock(uid).await;
     let is_here = |pod: &Pod| shared.own_node_of(pod).is_some();
     if shared.pods.get(uid).is_some_and(|pod| is_here(&pod)) {

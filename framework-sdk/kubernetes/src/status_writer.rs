@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 use crate::dra;
-use crate::pod::fields::{is_over, namespace_and_name, node_of};
+use crate::pod::fields::{is_over, namespace_and_name, node_of, uid_of};
 use crate::pod::{Missing, NodeFacts, ResizeState, StatusInputs, events_of, status_of};
 use crate::shared::Shared;
 use crate::work_queue::WorkQueue;
@@ -50,7 +50,7 @@ impl StatusWriter {
         sizing: Option<ResizeState>,
         lacks: Option<Missing>,
     ) -> Result<(), String> {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = uid_of(pod);
         let run = update.map(TaskUpdate::run);
         let Some(run) = run.or_else(|| shared.newest_run(uid)) else {
             return Ok(());

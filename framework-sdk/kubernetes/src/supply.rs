@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use crate::certificates::Issuer;
 use crate::dra;
-use crate::pod::fields::node_of;
+use crate::pod::fields::{all_containers, node_of, uid_of};
 use crate::pod::{AUTHORITY, Gatherer, Missing, Token, TokenWanted, supplies_of, wants_of};
 use crate::shared::Shared;
 
@@ -59,11 +59,7 @@ fn asked(pod: &Pod) -> MutableFields {
     let has_notes = spec.volumes.iter().flatten().any(tells_itself);
     let notes = [&pod.metadata.labels, &pod.metadata.annotations];
     let notes = notes.into_iter().flatten().filter(|_| has_notes);
-    let containers = spec
-        .init_containers
-        .iter()
-        .flatten()
-        .chain(&spec.containers);
+    let containers = all_containers(spec);
     MutableFields {
         images: containers.filter_map(|it| it.image.clone()).collect(),
         guests: spec.ephemeral_containers.as_ref().map_or(0, Vec::len),
@@ -102,7 +98,7 @@ impl Supplier {
         pod: &Pod,
         info: &RunInfo,
     ) -> Result<(), String> {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = uid_of(pod);
         let wants = wants_of(pod);
         let node = node_of(pod).unwrap_or_default();
         let facts = shared

@@ -13,7 +13,7 @@ use mete_proto::types::v1::Shape;
 use mete_sdk::TaskPhase;
 use mete_testing::conformance::{NAME, Script, conform_process_to};
 use mete_testing::{
-    Expect, NodeBuilder, Running, TestBroker, broker, conformance_of, virtual_clock,
+    Expect, NodeBuilder, Running, Tasks, TestBroker, broker, conformance_of, virtual_clock,
 };
 use tonic::Status;
 use tonic::transport::Channel;
@@ -89,6 +89,17 @@ fn start_at(broker: &TestBroker, address: &str) -> Running {
     Running::of(session, running)
 }
 
+async fn one_node() -> TestBroker {
+    let builder = TestBroker::builder().nodes("n", 1, |node| node);
+    builder.start().await
+}
+
+/// Waits until one of the broker's task counts has this value.
+async fn until_count(broker: &TestBroker, what: &str, count: fn(&Tasks) -> usize, wanted: usize) {
+    let is_reached = || count(&broker.tasks()) == wanted;
+    broker.until(what, is_reached).await;
+}
+
 fn submission(key: &str) -> SubmitRequest {
     SubmitRequest {
         spec: Some(JobSpec {
@@ -127,10 +138,7 @@ async fn a_job_that_is_doubled_is_found_out() {
 
 #[tokio::test(start_paused = true)]
 async fn a_submit_on_a_full_disk_is_refused_in_time_and_leaves_nothing() {
-    let broker = TestBroker::builder()
-        .nodes("n", 1, |node| node)
-        .start()
-        .await;
+    let broker = one_node().await;
     let site = Site::default();
     let running = site.start(&broker);
     let dial = broker.dial();
@@ -160,18 +168,13 @@ async fn a_submit_on_a_full_disk_is_refused_in_time_and_leaves_nothing() {
     let _running = site.start(&broker);
     let second = site.submit(&dial, "second").await;
     assert_eq!(site.jobs(&dial).await, [second, first]);
-    broker
-        .until("both to finish", || broker.tasks().finished() == 6)
-        .await;
+    until_count(&broker, "both to finish", Tasks::finished, 6).await;
     assert_eq!(broker.tasks().launched(), 6);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_submit_that_nobody_can_answer_for_is_the_same_job_when_it_comes_again() {
-    let broker = TestBroker::builder()
-        .nodes("n", 1, |node| node)
-        .start()
-        .await;
+    let broker = one_node().await;
     let site = Site::default();
     let _running = site.start(&broker);
     let dial = broker.dial();
@@ -193,9 +196,7 @@ async fn a_submit_that_nobody_can_answer_for_is_the_same_job_when_it_comes_again
     let third = site.submit(&dial, "second").await;
     assert_eq!(second, third);
     assert_eq!(site.jobs(&dial).await.len(), 2);
-    broker
-        .until("both to finish", || broker.tasks().finished() == 6)
-        .await;
+    until_count(&broker, "both to finish", Tasks::finished, 6).await;
     assert_eq!(broker.tasks().launched(), 6);
 }
 
@@ -227,22 +228,16 @@ async fn no_element_of_a_gang_begins_before_the_slowest_node_is_ready() {
     let site = Site::default();
     let running = site.start(&broker);
     submit_gang(&site, &broker.dial(), 0).await;
-    broker
-        .until("all to be launched", || broker.tasks().launched() == 4)
-        .await;
+    until_count(&broker, "all to be launched", Tasks::launched, 4).await;
     broker.advance(Duration::from_secs(5)).await;
     assert_eq!(broker.tasks().running(), 0);
     // Nobody has to be there for them to begin.
     running.crash();
     broker.advance(Duration::from_secs(10)).await;
     let _running = site.start(&broker);
-    broker
-        .until("all to run", || broker.tasks().running() == 4)
-        .await;
+    until_count(&broker, "all to run", Tasks::running, 4).await;
     broker.advance(Duration::from_secs(60)).await;
-    broker
-        .until("all to finish", || broker.tasks().finished() == 4)
-        .await;
+    until_count(&broker, "all to finish", Tasks::finished, 4).await;
     assert_eq!(broker.tasks().launched(), 4);
 }
 
@@ -252,9 +247,7 @@ async fn a_gang_with_a_minimum_goes_on_without_what_is_lost_and_gets_it_back() {
     let site = Site::default();
     let _running = site.start(&broker);
     submit_gang(&site, &broker.dial(), 2).await;
-    broker
-        .until("all to run", || broker.tasks().running() == 4)
-        .await;
+    until_count(&broker, "all to run", Tasks::running, 4).await;
     broker.lose_node("n2").await;
     broker.return_node("n2").await;
     broker
@@ -276,19 +269,13 @@ async fn a_gang_whose_node_stays_away_begins_anew_elsewhere_and_all_at_once() {
     let site = Site::default();
     let _running = site.start(&broker);
     submit_gang(&site, &broker.dial(), 0).await;
-    broker
-        .until("all to run", || broker.tasks().running() == 4)
-        .await;
+    until_count(&broker, "all to run", Tasks::running, 4).await;
     let slow = node(NodeBuilder::default()).start_delay(Duration::from_secs(10));
     broker.add_node("n3", slow).await;
     broker.lose_node("n2").await;
     broker.advance(Duration::from_secs(55)).await;
     assert_eq!(broker.tasks().running(), 4, "it may come back");
-    broker
-        .until("all to be launched again", || {
-            broker.tasks().launched() == 8
-        })
-        .await;
+    until_count(&broker, "all to be launched again", Tasks::launched, 8).await;
     broker.advance(Duration::from_secs(5)).await;
     // Nobody has heard of the end of the two that are away.
     assert_eq!(
@@ -296,7 +283,5 @@ async fn a_gang_whose_node_stays_away_begins_anew_elsewhere_and_all_at_once() {
         2,
         "none begins before all are ready"
     );
-    broker
-        .until("all to run again", || broker.tasks().running() == 6)
-        .await;
+    until_count(&broker, "all to run again", Tasks::running, 6).await;
 }

@@ -16,7 +16,7 @@ use mete_sdk::{Code, Shape};
 use super::slices::device_name;
 use super::{CLASS, DRIVER, results, users};
 use crate::error::Refusal;
-use crate::pod::fields::namespace_and_name;
+use crate::pod::fields::{all_containers, namespace_and_name};
 use crate::pod::{Obstacle, resource_of, shape_of};
 use crate::shared::Shared;
 
@@ -48,11 +48,7 @@ pub(super) fn named(pod: &Pod) -> Vec<PodClaim> {
             Some(name) => name,
             None => &claim.resource_claim_name,
         };
-        let containers = spec
-            .init_containers
-            .iter()
-            .flatten()
-            .chain(&spec.containers);
+        let containers = all_containers(spec);
         let uses = containers.flat_map(|container| {
             let all = container.resources.iter().flat_map(|it| &it.claims);
             let all = all.flatten().filter(|used| used.name == claim.name);

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{
     Container, EnvVar, EnvVarSource, Pod, ResourceFieldSelector, Service,
 };
 
+use super::fields::all_containers;
 use super::objects::{Objects, Source};
 use super::quantity::{milli, whole};
 use super::resources::{Of, of_container};
@@ -57,28 +58,17 @@ pub(super) fn expand(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Stri
 fn services(context: &PodContext<'_>) -> Variables {
     let spec = context.pod.spec.as_ref();
     let links = spec.and_then(|spec| spec.enable_service_links) != Some(false);
-    let namespace = context
-        .pod
-        .metadata
-        .namespace
-        .as_deref()
-        .unwrap_or("default");
+    let namespace = context.pod.metadata.namespace.as_deref();
+    let namespace = namespace.unwrap_or("default");
     let mut variables = Variables::new();
-    // Of two of one name the pod's own counts: it comes last.
-    let is_api = |service: &Service| {
+    let is_api = |service: &&Service| {
         let metadata = &service.metadata;
         (metadata.namespace.as_deref(), metadata.name.as_deref()) == (Some(API.0), Some(API.1))
     };
-    let api = context
-        .objects
-        .services
-        .iter()
-        .filter(|service| is_api(service));
-    let own = context
-        .objects
-        .services
-        .iter()
-        .filter(|service| links && service.metadata.namespace.as_deref() == Some(namespace));
+    let all = context.objects.services.iter();
+    let api = all.clone().filter(is_api);
+    let own = all.filter(|it| links && it.metadata.namespace.as_deref() == Some(namespace));
+    // The pod's own services come last, so they override one of the same name.
     for service in api.chain(own) {
         add_service(service, &mut variables);
     }
@@ -180,8 +170,7 @@ pub(super) fn amount(
         .as_deref()
         .filter(|name| !name.is_empty());
     let spec = context.pod.spec.as_ref()?;
-    let mut all = super::objects::all(spec);
-    let container = all.find(|container| container.name == name.unwrap_or(own))?;
+    let container = all_containers(spec).find(|it| it.name == name.unwrap_or(own))?;
     let (list, resource) = wanted.resource.split_once('.')?;
     let of = match list {
         "limits" => Of::Limits,
@@ -204,6 +193,23 @@ pub(super) fn amount(
     Some(known.unwrap_or(0).div_ceil(divisor).to_string())
 }
 
+/// Fails with the kubelet's message for a missing object, or for a missing `key` in one that exists,
+/// unless the reference is optional.
+fn absent(
+    kind: &str,
+    name: &str,
+    key: Option<&str>,
+    optional: Option<bool>,
+) -> Result<(), Missing> {
+    if optional == Some(true) {
+        return Ok(());
+    }
+    Err(Missing::new(match key {
+        Some(key) => format!("couldn't find key {key} in {kind} {name}"),
+        None => format!("{} \"{name}\" not found", kind.to_lowercase()),
+    }))
+}
+
 fn from_source(
     context: &PodContext<'_>,
     container: &str,
@@ -211,10 +217,6 @@ fn from_source(
     from: &EnvVarSource,
 ) -> Result<Option<String>, Missing> {
     let objects = context.objects;
-    let absent = |is_optional: Option<bool>, what: String| match is_optional {
-        Some(true) => Ok(None),
-        Some(false) | None => Err(Missing::new(what)),
-    };
     let unknown = |what: &str| {
         let name = &variable.name;
         Missing::new(format!("variable {name} of container {container}: {what}"))
@@ -222,41 +224,27 @@ fn from_source(
     if let Some(key) = &from.config_map_key_ref {
         let map = objects.config_map(&key.name)?;
         let value = map.and_then(|map| map.data.as_ref()?.get(&key.key));
-        match value {
-            Some(value) => Ok(Some(value.clone())),
-            None => absent(
-                key.optional,
-                match map {
-                    Some(_) => format!("couldn't find key {} in ConfigMap {}", key.key, key.name),
-                    None => format!("configmap \"{}\" not found", key.name),
-                },
-            ),
-        }
+        let Some(value) = value else {
+            let key_in_object = map.map(|_| key.key.as_str());
+            return absent("ConfigMap", &key.name, key_in_object, key.optional).map(|()| None);
+        };
+        Ok(Some(value.clone()))
     } else if let Some(key) = &from.secret_key_ref {
         let secret = objects.secret(&key.name)?;
         let value = secret.and_then(|secret| secret.data.as_ref()?.get(&key.key));
-        match value {
-            Some(value) => Ok(Some(String::from_utf8_lossy(&value.0).into_owned())),
-            None => absent(
-                key.optional,
-                match secret {
-                    Some(_) => format!("couldn't find key {} in Secret {}", key.key, key.name),
-                    None => format!("secret \"{}\" not found", key.name),
-                },
-            ),
-        }
+        let Some(value) = value else {
+            let key_in_object = secret.map(|_| key.key.as_str());
+            return absent("Secret", &key.name, key_in_object, key.optional).map(|()| None);
+        };
+        Ok(Some(String::from_utf8_lossy(&value.0).into_owned()))
     } else if let Some(wanted) = &from.field_ref {
         let path = &wanted.field_path;
-        let value = field(context, path);
-        value
-            .map(Some)
-            .ok_or_else(|| unknown(&format!("unsupported fieldRef {path}")))
+        let unsupported = || unknown(&format!("unsupported fieldRef {path}"));
+        field(context, path).map(Some).ok_or_else(unsupported)
     } else if let Some(wanted) = &from.resource_field_ref {
+        let unsupported = || unknown(&format!("unsupported resourceFieldRef {}", wanted.resource));
         let value = amount(context, container, wanted);
-        let resource = &wanted.resource;
-        value
-            .map(Some)
-            .ok_or_else(|| unknown(&format!("unsupported resourceFieldRef {resource}")))
+        value.map(Some).ok_or_else(unsupported)
     } else {
         Err(unknown("unsupported valueFrom source"))
     }
@@ -280,13 +268,7 @@ pub(super) fn variables(
                         .flatten()
                         .map(|(key, value)| (format!("{prefix}{key}"), value.clone())),
                 ),
-                None if wanted.optional == Some(true) => {}
-                None => {
-                    return Err(Missing::new(format!(
-                        "configmap \"{}\" not found",
-                        wanted.name
-                    )));
-                }
+                None => absent("ConfigMap", &wanted.name, None, wanted.optional)?,
             }
         }
         if let Some(wanted) = &from.secret_ref {
@@ -295,13 +277,7 @@ pub(super) fn variables(
                     let value = String::from_utf8_lossy(&value.0).into_owned();
                     (format!("{prefix}{key}"), value)
                 })),
-                None if wanted.optional == Some(true) => {}
-                None => {
-                    return Err(Missing::new(format!(
-                        "secret \"{}\" not found",
-                        wanted.name
-                    )));
-                }
+                None => absent("Secret", &wanted.name, None, wanted.optional)?,
             }
         }
     }

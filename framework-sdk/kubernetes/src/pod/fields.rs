@@ -1,6 +1,6 @@
 //! Reads a pod's identity, node and lifecycle state from its object.
 
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
 /// Pod annotation: the attempt of its current run.
 pub(crate) const ATTEMPT: &str = "mete/attempt";
@@ -37,6 +37,17 @@ pub(crate) fn is_over(pod: &Pod) -> bool {
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
+/// A pod's init containers, then its main containers.
+pub(crate) fn all_containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
+    let init = spec.init_containers.iter().flatten();
+    init.chain(&spec.containers)
+}
+
+/// A pod's UID, which is also the name of its task.
+pub(crate) fn uid_of(pod: &Pod) -> &str {
+    pod.metadata.uid.as_deref().unwrap_or_default()
+}
+
 /// Namespace and name.
 pub(crate) fn namespace_and_name(pod: &Pod) -> (&str, &str) {
     (
@@ -47,9 +58,8 @@ pub(crate) fn namespace_and_name(pod: &Pod) -> (&str, &str) {
 
 /// `namespace/name`.
 pub(crate) fn name_of(pod: &Pod) -> String {
-    let meta = &pod.metadata;
-    let part = |text: &Option<String>| text.clone().unwrap_or_default();
-    format!("{}/{}", part(&meta.namespace), part(&meta.name))
+    let (namespace, name) = namespace_and_name(pod);
+    format!("{namespace}/{name}")
 }
 
 /// Whether the pod's object shows that it has had a run.

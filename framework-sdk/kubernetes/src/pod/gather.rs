@@ -122,13 +122,9 @@ impl Gatherer {
         let account = spec.and_then(|spec| spec.service_account_name.clone());
         let account = account.filter(|name| !name.is_empty());
         let account = account.unwrap_or_else(|| "default".to_owned());
-        let audiences = match wanted.audience.as_str() {
-            "" => Vec::new(),
-            audience => vec![audience.to_owned()],
-        };
         let request = TokenRequest {
             spec: Some(TokenRequestSpec {
-                audiences: (!audiences.is_empty()).then_some(audiences),
+                audiences: (!wanted.audience.is_empty()).then(|| vec![wanted.audience.clone()]),
                 expiration_seconds: Some(wanted.good_for),
                 bound_object_ref: Some(BoundObjectReference {
                     api_version: Some("v1".to_owned()),

@@ -5,10 +5,11 @@ use std::time::Instant;
 
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Container, Pod, PodCertificateProjection, PodSpec, Secret, Service, VolumeProjection,
+    ConfigMap, Container, Pod, PodCertificateProjection, Secret, Service, VolumeProjection,
 };
 
 use super::ephemeral::guests;
+use super::fields::all_containers;
 use super::{Credential, Missing};
 
 /// A token's default lifetime in seconds.
@@ -126,14 +127,6 @@ pub(super) fn token_wanted(
     }
 }
 
-/// A pod's init containers, then its main containers.
-pub(super) fn all(spec: &PodSpec) -> impl Iterator<Item = &Container> {
-    spec.init_containers
-        .iter()
-        .flatten()
-        .chain(&spec.containers)
-}
-
 /// The objects that a pod refers to.
 #[must_use]
 pub fn wants_of(pod: &Pod) -> Wants {
@@ -146,7 +139,7 @@ pub fn wants_of(pod: &Pod) -> Wants {
     for secret in spec.image_pull_secrets.iter().flatten() {
         wants.secrets.insert(secret.name.clone());
     }
-    for container in all(spec) {
+    for container in all_containers(spec) {
         want_variables(container, &mut wants);
     }
     for guest in guests(spec) {
@@ -159,12 +152,7 @@ pub fn wants_of(pod: &Pod) -> Wants {
         if let Some(secret) = &volume.secret {
             wants.secrets.extend(secret.secret_name.clone());
         }
-        let projected = volume.projected.as_ref();
-        for source in projected
-            .and_then(|it| it.sources.as_ref())
-            .into_iter()
-            .flatten()
-        {
+        for source in volume.projected.iter().flat_map(|it| &it.sources).flatten() {
             want_projection(source, &mut wants);
         }
     }

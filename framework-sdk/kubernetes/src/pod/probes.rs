@@ -106,21 +106,11 @@ fn probe(probe: &PodProbe, container: &Container) -> Result<Probe, String> {
     })
 }
 
-/// Records an error as an obstacle of `field`.
-fn told<T>(read: Result<T, String>, field: String, obstacles: &mut Obstacles) -> Option<T> {
-    match read {
-        Ok(read) => Some(read),
-        Err(why) => {
-            obstacles.push(Obstacle::new(field, why));
-            None
-        }
-    }
-}
-
 pub(super) fn probes(at: &str, container: &Container, obstacles: &mut Obstacles) -> Probes {
     let mut read = |wanted: &Option<PodProbe>, field: &str| {
         let read = probe(wanted.as_ref()?, container);
-        told(read, format!("{at}.{field}"), obstacles)
+        let note = |why: String| obstacles.push(Obstacle::new(format!("{at}.{field}"), why));
+        read.map_err(note).ok()
     };
     Probes {
         startup: read(&container.startup_probe, "startupProbe"),
@@ -154,7 +144,9 @@ pub(super) fn hooks(at: &str, container: &Container, obstacles: &mut Obstacles) 
     }
     let mut read = |wanted: &Option<LifecycleHandler>, field: &str| {
         let read = hook(wanted.as_ref()?, container);
-        told(read, format!("{at}.lifecycle.{field}"), obstacles)
+        let field = format!("{at}.lifecycle.{field}");
+        let note = |why: String| obstacles.push(Obstacle::new(field, why));
+        read.map_err(note).ok()
     };
     Hooks {
         post_start: read(&lifecycle.post_start, "postStart"),

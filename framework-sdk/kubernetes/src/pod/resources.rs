@@ -10,6 +10,7 @@ use mete_sdk::model::{Bytes, DeviceWant, MilliCpu, Pages, Shape};
 
 use super::Obstacle;
 use super::device::class_of;
+use super::fields::all_containers;
 use super::pinning::{OwnCores, layout, own_cores};
 use super::quantity::{milli, whole};
 
@@ -149,9 +150,7 @@ pub fn qos_of(pod: &Pod) -> Qos {
     let Some(spec) = &pod.spec else {
         return Qos::BestEffort;
     };
-    let steps = spec.init_containers.iter().flatten();
-    let parts = spec.containers.iter().chain(steps);
-    let parts = parts.map(|container| container.resources.as_ref());
+    let parts = all_containers(spec).map(|container| container.resources.as_ref());
     let whole = spec.resources.as_ref();
     let all: Vec<_> = match whole {
         Some(_) => vec![whole],
@@ -292,7 +291,7 @@ pub(super) fn own_user(pod: &Pod) -> Option<i64> {
         .security_context
         .as_ref()
         .and_then(|whole| whole.run_as_user);
-    let mut users = super::objects::all(spec).map(|container| {
+    let mut users = all_containers(spec).map(|container| {
         let own = container.security_context.as_ref();
         own.and_then(|own| own.run_as_user).or(whole)
     });

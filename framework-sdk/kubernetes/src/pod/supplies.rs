@@ -17,7 +17,8 @@ use serde::Deserialize;
 use super::NodeFacts;
 use super::environment::{PodContext, Variables, amount, expand, field, variables};
 use super::ephemeral::{Guest, guests};
-use super::objects::{Objects, Source, all, token_wanted};
+use super::fields::all_containers;
+use super::objects::{Objects, Source, token_wanted};
 use super::resources::{own_user, qos_of};
 use super::trust::anchors;
 use super::{credential, task};
@@ -69,13 +70,10 @@ pub fn supplies_of(
     };
     let limit = spec.active_deadline_seconds.unwrap_or(0);
     supplies.time_limit = Some(Span::seconds(u64::try_from(limit).unwrap_or(0)));
-    for container in all(spec) {
-        supplies.images.extend(
-            container
-                .image
-                .clone()
-                .map(|image| (container.name.clone(), image)),
-        );
+    for container in all_containers(spec) {
+        if let Some(image) = container.image.clone() {
+            supplies.images.insert(container.name.clone(), image);
+        }
         let own = container_supplies(&context, container).unwrap_or_else(|lacks| {
             let container = Some(container.name.clone());
             missing.push(Missing { container, ..lacks });
@@ -244,7 +242,7 @@ fn of_object(
     items: Option<&Vec<KeyToPath>>,
     is_optional: Option<bool>,
     usual: FileDefaults,
-) -> Result<Vec<SuppliedFile>, Missing> {
+) -> Files {
     let is_optional = is_optional == Some(true);
     let Some(data) = data else {
         return if is_optional {
@@ -279,7 +277,7 @@ fn of_pod(
     context: &PodContext<'_>,
     items: Option<&Vec<DownwardAPIVolumeFile>>,
     usual: FileDefaults,
-) -> Result<Vec<SuppliedFile>, Missing> {
+) -> Files {
     let one = |item: &DownwardAPIVolumeFile| {
         let of_field = item.field_ref.as_ref();
         let of_field = of_field.and_then(|wanted| field(context, &wanted.field_path));
@@ -382,14 +380,9 @@ fn projected(context: &PodContext<'_>, source: &VolumeProjection, usual: FileDef
         let absent = || Missing::new("the pod's service account has no token yet".to_owned());
         let token = token.ok_or_else(absent)?.text.clone().into_bytes();
         let user = from.user.or(usual.user).or_else(|| own_user(context.pod));
-        // Whoever the pod runs as can read it; where that is not one user, everybody in it.
-        let mode = if user.is_some() {
-            TOKEN_MODE
-        } else {
-            DEFAULT_MODE
-        };
-        let mode = i32::try_from(mode).ok();
-        files.push(usual.file(&from.path, token, mode, user));
+        // Only the pod's user may read it; without a single user, all of its containers must.
+        let mode = user.map_or(DEFAULT_MODE, |_| TOKEN_MODE);
+        files.push(usual.file(&from.path, token, i32::try_from(mode).ok(), user));
     }
     Ok(files)
 }
@@ -412,13 +405,7 @@ struct Logins {
 }
 
 fn logins(secret: &Secret) -> Vec<RegistryLogin> {
-    let data = |key: &str| {
-        secret
-            .data
-            .as_ref()?
-            .get(key)
-            .map(|value| value.0.as_slice())
-    };
+    let data = |key: &str| Some(secret.data.as_ref()?.get(key)?.0.as_slice());
     let new = data(LOGINS[0]).and_then(|text| serde_json::from_slice::<Logins>(text).ok());
     let old = || serde_json::from_slice(data(LOGINS[1])?).ok();
     let all = new.map(|new| new.auths).or_else(old).unwrap_or_default();

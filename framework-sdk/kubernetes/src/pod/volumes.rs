@@ -64,41 +64,21 @@ fn source(spec: &PodSpec, volume: &PodVolume) -> Result<Source, Refused> {
 fn foreign(volume: &PodVolume) -> (&'static str, &'static str) {
     let drivers = "CSI and persistent volumes are not supported";
     let removed = "in-tree volume plugins are not supported";
+    let mount = "not supported; mount it on the nodes and use hostPath";
+    let images = "image volumes are not supported";
+    let clone = "not supported; clone the repository in an init container";
+    let has_claim = volume.persistent_volume_claim.is_some();
     let all = [
-        (
-            volume.persistent_volume_claim.is_some(),
-            "persistentVolumeClaim",
-            drivers,
-        ),
+        (has_claim, "persistentVolumeClaim", drivers),
         (volume.ephemeral.is_some(), "ephemeral", drivers),
         (volume.csi.is_some(), "csi", drivers),
-        (
-            volume.nfs.is_some(),
-            "nfs",
-            "not supported; mount it on the nodes and use hostPath",
-        ),
-        (
-            volume.iscsi.is_some(),
-            "iscsi",
-            "not supported; mount it on the nodes and use hostPath",
-        ),
-        (
-            volume.fc.is_some(),
-            "fc",
-            "not supported; mount it on the nodes and use hostPath",
-        ),
-        (
-            volume.image.is_some(),
-            "image",
-            "image volumes are not supported",
-        ),
-        (
-            volume.git_repo.is_some(),
-            "gitRepo",
-            "not supported; clone the repository in an init container",
-        ),
+        (volume.nfs.is_some(), "nfs", mount),
+        (volume.iscsi.is_some(), "iscsi", mount),
+        (volume.fc.is_some(), "fc", mount),
+        (volume.image.is_some(), "image", images),
+        (volume.git_repo.is_some(), "gitRepo", clone),
     ];
-    let found = all.into_iter().find(|(is_it, ..)| *is_it);
+    let found = all.into_iter().find(|(is_set, ..)| *is_set);
     found.map_or(("source", removed), |(_, field, why)| (field, why))
 }
 

@@ -39,6 +39,7 @@ use tokio::time::timeout;
 use self::access::Subject;
 pub use self::access::{Access, CertificateError, Certificates, Rules};
 use self::stats::Samples;
+use crate::pod::fields::{namespace_and_name, uid_of};
 
 /// Connections to one node at one time.
 const MAX_CONNECTIONS: usize = 1_000;
@@ -180,22 +181,13 @@ struct Found {
 
 impl Server {
     fn find(&self, namespace: &str, name: &str, uid: Option<&str>) -> Result<Found, Refusal> {
-        let is_it = |pod: &Arc<Pod>| {
-            let metadata = &pod.metadata;
-            metadata.namespace.as_deref() == Some(namespace)
-                && metadata.name.as_deref() == Some(name)
-                && uid.is_none_or(|uid| metadata.uid.as_deref() == Some(uid))
+        let is_named = |pod: &Arc<Pod>| {
+            namespace_and_name(pod) == (namespace, name) && uid.is_none_or(|uid| uid_of(pod) == uid)
         };
         let absent = || Refusal::not_found(format!("pod \"{name}\" not found on this node"));
-        let pod = self
-            .node
-            .pods
-            .pods()
-            .into_iter()
-            .find(is_it)
-            .ok_or_else(absent)?;
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let run = self.node.pods.run_of(uid).ok_or_else(|| {
+        let pod = self.node.pods.pods().into_iter().find(is_named);
+        let pod = pod.ok_or_else(absent)?;
+        let run = self.node.pods.run_of(uid_of(&pod)).ok_or_else(|| {
             let text = format!("pod \"{name}\" has not been launched yet");
             Refusal(StatusCode::SERVICE_UNAVAILABLE, text)
         })?;

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::{Answer, Refusal, Server, whole};
+use crate::pod::fields::all_containers;
 
 /// The previous time and CPU counter of each node, pod and container, for computing rates.
 #[derive(Debug, Default)]
@@ -205,8 +206,7 @@ fn scraped(all: impl IntoIterator<Item = Family>) -> Answer {
 
 /// A container's image name, reduced to printable ASCII for use as a label.
 fn image(pod: &Pod, container: &str) -> String {
-    let spec = pod.spec.iter();
-    let mut all = spec.flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers));
+    let mut all = pod.spec.iter().flat_map(all_containers);
     let image = all
         .find(|it| it.name == container)
         .and_then(|it| it.image.as_deref());

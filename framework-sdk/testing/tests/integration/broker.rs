@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use mete_sdk::{
-    Claim, Connected, Framework, Offers, Result, Session, TaskPool, TaskSpec, TaskUpdate, Wanted,
+    Claim, Connected, Framework, Offers, PoolHandle, Result, Session, TaskPool, TaskSpec,
+    TaskUpdate, Wanted,
 };
 use mete_testing::conformance::{Script, conform_to};
 use mete_testing::{Expect, TestBroker, conformance};
@@ -82,16 +83,24 @@ async fn a_status_whose_handler_failed_may_be_delivered_again() {
     assert_eq!(result.expect("no violation").wrong(), [""; 0]);
 }
 
+fn web() -> TaskSpec {
+    TaskSpec::command("web", ["serve"])
+}
+
+fn pool_of_four(task: TaskSpec) -> (PoolHandle, TaskPool) {
+    let pool = TaskPool::new();
+    let wanted = Wanted::new(4, Claim::cpus(1), task);
+    pool.handle().set("web", wanted).expect("a valid task");
+    (pool.handle(), pool)
+}
+
+fn running_in(pool: &PoolHandle) -> u32 {
+    pool.status().first().map_or(0, |group| group.running)
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_pool_survives_every_fault_script() {
-    let make = || {
-        let pool = TaskPool::new();
-        let web = TaskSpec::command("web", ["serve"]);
-        let wanted = Wanted::new(4, Claim::cpus(1), web);
-        pool.handle().set("web", wanted).expect("a good name");
-        pool
-    };
-    conformance(make, Expect::always(4)).await;
+    conformance(|| pool_of_four(web()).1, Expect::always(4)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -100,38 +109,29 @@ async fn a_pool_keeps_its_tasks_running_whatever_ends() {
         .nodes("n", 2, |node| node.tasks_run(Duration::ZERO, 0))
         .start()
         .await;
-    let pool = TaskPool::new();
-    let handle = pool.handle();
-    let web = TaskSpec::command("web", ["serve"]);
-    handle
-        .set("web", Wanted::new(4, Claim::cpus(1), web.clone()))
-        .expect("a good name");
+    let (handle, pool) = pool_of_four(web());
     let running = broker.run_as("pool", pool);
-    let count =
-        |handle: &mete_sdk::PoolHandle| handle.status().first().map_or(0, |group| group.running);
     broker
-        .until("four tasks to run", || count(&handle) == 4)
+        .until("four tasks to run", || running_in(&handle) == 4)
         .await;
 
     broker.lose_node("n1").await;
     broker.return_node("n1").await;
     broker
         .until("four tasks to run again", || {
-            count(&handle) == 4 && broker.tasks().running() == 4
+            running_in(&handle) == 4 && broker.tasks().running() == 4
         })
         .await;
 
     // Another process takes the tasks over: none is started twice.
     let launched = broker.tasks().launched();
     running.crash();
-    let pool = TaskPool::new();
-    let handle = pool.handle();
-    handle
-        .set("web", Wanted::new(4, Claim::cpus(1), web))
-        .expect("a good name");
+    let (handle, pool) = pool_of_four(web());
     let _second = broker.run_as("pool", pool);
     broker
-        .until("the second process to have them", || count(&handle) == 4)
+        .until("the second process to have them", || {
+            running_in(&handle) == 4
+        })
         .await;
     broker.advance(MINUTE).await;
     assert_eq!(broker.tasks().launched(), launched);
@@ -143,27 +143,14 @@ async fn a_pool_keeps_its_tasks_running_whatever_ends() {
         .await;
 }
 
-/// A pool of four tasks that may be replaced when their node was unreachable for a minute.
-fn replaced_after_a_minute() -> (mete_sdk::PoolHandle, TaskPool) {
-    let pool = TaskPool::new();
-    let handle = pool.handle();
-    let web = TaskSpec::command("web", ["serve"]).replace_after(MINUTE);
-    handle
-        .set("web", Wanted::new(4, Claim::cpus(1), web))
-        .expect("a good name and policy");
-    (handle, pool)
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_pool_replaces_what_is_out_of_reach_and_keeps_both_over_its_own_restart() {
     let small = |node: mete_testing::NodeBuilder| node.cpus(2).tasks_run(Duration::ZERO, 0);
     let broker = TestBroker::builder().nodes("n", 2, small).start().await;
-    let (handle, pool) = replaced_after_a_minute();
+    let (handle, pool) = pool_of_four(web().replace_after(MINUTE));
     let running = broker.run_as("pool", pool);
-    let count =
-        |handle: &mete_sdk::PoolHandle| handle.status().first().map_or(0, |group| group.running);
     broker
-        .until("four tasks to fill both nodes", || count(&handle) == 4)
+        .until("four tasks to fill both nodes", || running_in(&handle) == 4)
         .await;
     broker
         .add_node("n3", small(mete_testing::NodeBuilder::default()))
@@ -179,7 +166,7 @@ async fn a_pool_replaces_what_is_out_of_reach_and_keeps_both_over_its_own_restar
     broker.advance(MINUTE / 2).await;
     broker
         .until("two others to take their places", || {
-            count(&handle) == 4 && broker.tasks().launched() == 6
+            running_in(&handle) == 4 && broker.tasks().launched() == 6
         })
         .await;
     assert_eq!(broker.running_on_nodes().await, 4);
@@ -191,10 +178,12 @@ async fn a_pool_replaces_what_is_out_of_reach_and_keeps_both_over_its_own_restar
 
     // Another process finds both runs of a place, and ends neither.
     running.crash();
-    let (handle, pool) = replaced_after_a_minute();
+    let (handle, pool) = pool_of_four(web().replace_after(MINUTE));
     let _second = broker.run_as("pool", pool);
     broker
-        .until("the second process to have four", || count(&handle) == 4)
+        .until("the second process to have four", || {
+            running_in(&handle) == 4
+        })
         .await;
     broker.advance(MINUTE).await;
     assert_eq!((broker.tasks().launched(), broker.tasks().live()), (6, 6));
@@ -204,7 +193,7 @@ async fn a_pool_replaces_what_is_out_of_reach_and_keeps_both_over_its_own_restar
         .until("the first two to be over", || broker.tasks().live() == 4)
         .await;
     broker.advance(MINUTE).await;
-    assert_eq!((count(&handle), broker.tasks().launched()), (4, 6));
+    assert_eq!((running_in(&handle), broker.tasks().launched()), (4, 6));
 }
 
 /// Declares under another name in each process, and so asks for everything again.
