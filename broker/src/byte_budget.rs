@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use mete_model::{Claim, Inventory};
-use mete_state::AnswerKind;
+use mete_state::{AnswerKind, Command};
 
 use crate::event::Event;
-use crate::request::{AcceptLaunch, FrameworkAction, OperatorAction, Request};
+use crate::request::{AcceptLaunch, FrameworkAction, Request};
 
 /// The fixed overhead counted for each item.
 const OVERHEAD_BYTES: usize = 256;
@@ -101,11 +101,13 @@ impl Request {
     pub fn bytes(&self) -> usize {
         let more = match self {
             Self::Framework { action, .. } => action.bytes(),
-            Self::Operator {
-                action: OperatorAction::KillTasks { runs, .. },
-                ..
-            } => runs.len().saturating_mul(128),
-            Self::Operator { .. } | Self::ReadPoint => 0,
+            Self::Operator { command, .. } => {
+                let Command::KillByOperator { runs, .. } = &**command else {
+                    return OVERHEAD_BYTES;
+                };
+                runs.len().saturating_mul(128)
+            }
+            Self::RescindOffers { .. } | Self::TransferLeadership { .. } | Self::ReadPoint => 0,
         };
         more.saturating_add(OVERHEAD_BYTES)
     }

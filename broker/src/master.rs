@@ -286,6 +286,7 @@ impl Master {
         // Queries see the state between two iterations, so they run first.
         let mut rest = Vec::with_capacity(events.len());
         for event in events {
+            #[expect(clippy::wildcard_enum_match_arm, reason = "the leader takes the rest")]
             match event {
                 Event::Look(look) => (look.0)(self),
                 Event::Stop => self.begin_to_stop(now),
@@ -293,16 +294,7 @@ impl Master {
                 Event::Call { .. } if self.leader.is_some() => {
                     rest.extend(self.intercept_membership_call(event));
                 }
-                Event::Call { .. }
-                | Event::AgentHello { .. }
-                | Event::AgentStatuses { .. }
-                | Event::AgentBeacon { .. }
-                | Event::AgentInventory { .. }
-                | Event::AgentDrained { .. }
-                | Event::AgentClosed { .. }
-                | Event::Subscribe { .. }
-                | Event::StreamDrained { .. }
-                | Event::StreamClosed { .. } => rest.push(event),
+                _ => rest.push(event),
             }
         }
         let Some(leader) = &mut self.leader else {

@@ -1,15 +1,14 @@
 //! The requests that the event loop accepts and its replies, as plain data in model types.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use mete_model::quota::{ExtrasChange, RolePatch, RootPatch, TicketId};
+use mete_model::quota::TicketId;
 use mete_model::{
-    AgentId, Claim, ClaimId, Code, FrameworkId, OfferId, Resources, RolePath, RunId, Size, Span,
-    TaskSpec,
+    AgentId, Claim, ClaimId, Code, OfferId, Resources, RolePath, RunId, Size, Span, TaskSpec,
 };
 use mete_state::command::{FrameworkSettings, StoreDelete, StorePut};
-use mete_state::{AnswerKind, Caller, FieldFault, ItemVerdict, Rejection, Verdict};
-use std::sync::Arc;
+use mete_state::{AnswerKind, Caller, Command, FieldFault, ItemVerdict, Rejection, Verdict};
 
 /// One call.
 #[derive(Clone, Debug)]
@@ -21,17 +20,40 @@ pub enum Request {
         /// What it wants.
         action: FrameworkAction,
     },
-    /// An operator's call.
+    /// An operator's change of the replicated state.
     Operator {
-        /// Who, for the audit.
-        actor: String,
-        /// What it wants.
-        action: OperatorAction,
+        /// The change, with the operator as its actor.
+        command: Box<Command>,
+        /// Check everything, change nothing.
+        dry_run: bool,
+    },
+    /// An operator takes back outstanding offers. Nothing is logged.
+    RescindOffers {
+        /// The offers.
+        offers: Vec<OfferId>,
+        /// Check everything, change nothing.
+        dry_run: bool,
+    },
+    /// An operator moves the leadership to another voter. Nothing is logged.
+    TransferLeadership {
+        /// Its node id; `None` = any voter that has caught up.
+        to: Option<u64>,
         /// Check everything, change nothing.
         dry_run: bool,
     },
     /// A read barrier: later reads on this leader see every earlier answer.
     ReadPoint,
+}
+
+impl Request {
+    /// An operator's request to apply `command`.
+    #[must_use]
+    pub fn operator(command: Command) -> Self {
+        Self::Operator {
+            command: Box::new(command),
+            dry_run: false,
+        }
+    }
 }
 
 /// What a framework may ask for.
@@ -194,119 +216,6 @@ impl Refuse {
     }
 }
 
-/// What an operator may ask for.
-#[derive(Clone, Debug)]
-pub enum OperatorAction {
-    /// A role made or changed.
-    SetRole {
-        /// Which.
-        path: RolePath,
-        /// In thousandths; `None` = unchanged.
-        weight_milli: Option<u32>,
-    },
-    /// Several roles and the root changed in one step.
-    ChangeRoles {
-        /// What changes of each role; `None` = it is removed.
-        roles: BTreeMap<RolePath, Option<RolePatch>>,
-        /// What changes at the root.
-        root: RootPatch,
-        /// Changes of `insist` and percentages.
-        extras: ExtrasChange,
-        /// Refused when the tree has changed after this revision.
-        basis: Option<u64>,
-    },
-    /// A role removed.
-    RemoveRole {
-        /// Which.
-        path: RolePath,
-    },
-    /// Runs to be ended.
-    KillTasks {
-        /// Which.
-        runs: Vec<(FrameworkId, RunId)>,
-        /// SIGTERM to SIGKILL; `None` = the spec's.
-        grace: Option<Span>,
-        /// The reason to display.
-        reason: String,
-    },
-    /// Roles of a framework suppressed or revived.
-    SuppressFramework {
-        /// Which framework.
-        framework: FrameworkId,
-        /// To suppress.
-        suppress: Vec<RolePath>,
-        /// To revive.
-        revive: Vec<RolePath>,
-    },
-    /// A framework torn down.
-    RemoveFramework {
-        /// Which.
-        framework: FrameworkId,
-    },
-    /// Open offers taken back.
-    RescindOffers {
-        /// Which.
-        offers: Vec<OfferId>,
-    },
-    /// A master named, so that it may join.
-    AddMaster {
-        /// `host:port`.
-        address: String,
-        /// Gets no vote by itself.
-        learner: bool,
-        /// A voter that leaves when this one gets its vote.
-        replaces: Option<u64>,
-        /// Its node id lies above this one; filled in by the loop, which knows the members.
-        above: u64,
-    },
-    /// A vote for a master that was added without one.
-    PromoteMaster {
-        /// Its node id.
-        node: u64,
-    },
-    /// A master taken out, for ever.
-    RemoveMaster {
-        /// Its node id.
-        node: u64,
-    },
-    /// The leadership given to another voter.
-    TransferLeadership {
-        /// Its node id; `None` = any that has everything.
-        to: Option<u64>,
-    },
-    /// A reclaim ticket ended.
-    CancelTicket {
-        /// Which.
-        ticket: TicketId,
-        /// The reason to display.
-        reason: String,
-    },
-    /// Work moved away from a node until a deadline; `None` = not any more.
-    DrainNode {
-        /// Which.
-        agent: AgentId,
-        /// From now to the deadline, and the longest time from SIGTERM to SIGKILL then.
-        drain: Option<(Span, Span)>,
-    },
-    /// A node that never comes back.
-    RemoveNode {
-        /// Which.
-        agent: AgentId,
-    },
-    /// A node that gets no new work.
-    DeactivateNode {
-        /// Which.
-        agent: AgentId,
-        /// The reason to display.
-        reason: String,
-    },
-    /// A node that gets new work again.
-    ReactivateNode {
-        /// Which.
-        agent: AgentId,
-    },
-}
-
 /// The answer to a call that was evaluated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
@@ -357,7 +266,8 @@ pub enum KnownLeader {
 }
 
 /// A refused call. Nothing was done, unless the code is `UNKNOWN`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{rejection}")]
 pub struct Refusal {
     /// Code, sentence, fields at fault.
     pub rejection: Rejection,
@@ -421,11 +331,3 @@ impl From<Rejection> for Refusal {
         }
     }
 }
-
-impl std::fmt::Display for Refusal {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.rejection.fmt(f)
-    }
-}
-
-impl std::error::Error for Refusal {}

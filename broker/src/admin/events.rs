@@ -117,46 +117,32 @@ fn roles_changed(
 }
 
 fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<EventKind> {
+    let actor = || Box::<str>::from(done.command.actor());
     match &done.command {
         Command::AdmitAgent(_) => admitted(&outcome.verdict, state, done.at),
         Command::SetAgentCondition { agent, condition } => vec![match condition {
             AgentCondition::Ready => EventKind::NodeReady(*agent),
             AgentCondition::Unreachable => EventKind::NodeUnreachable(*agent),
-            AgentCondition::Gone => EventKind::NodeRemoved(*agent, "".into()),
+            AgentCondition::Gone => EventKind::NodeRemoved(*agent, actor()),
         }],
-        Command::RemoveAgent { agent, actor } => {
-            vec![EventKind::NodeRemoved(*agent, actor.as_str().into())]
-        }
-        Command::DeactivateAgent { agent, actor, .. } => {
+        Command::RemoveAgent { agent, .. } => vec![EventKind::NodeRemoved(*agent, actor())],
+        Command::DeactivateAgent { agent, .. } => {
             let why = state.agent(*agent).and_then(Agent::deactivation);
             let why = why.map_or_else(String::new, ToString::to_string);
-            vec![EventKind::NodeDeactivated(
-                *agent,
-                why.into(),
-                actor.as_str().into(),
-            )]
+            vec![EventKind::NodeDeactivated(*agent, why.into(), actor())]
         }
-        Command::ReactivateAgent { agent, actor } => {
-            vec![EventKind::NodeReactivated(*agent, actor.as_str().into())]
-        }
-        Command::Subscribe(_) => match &outcome.verdict {
-            Verdict::Subscribed {
+        Command::ReactivateAgent { agent, .. } => vec![EventKind::NodeReactivated(*agent, actor())],
+        Command::Subscribe(_) => {
+            let Verdict::Subscribed {
                 framework,
                 incarnation,
                 ..
-            } => vec![EventKind::FrameworkConnected(*framework, *incarnation)],
-            Verdict::Done
-            | Verdict::Admitted { .. }
-            | Verdict::Launched(_)
-            | Verdict::Killed(_)
-            | Verdict::Acknowledged(_)
-            | Verdict::StoreWritten(_)
-            | Verdict::TornDown(_)
-            | Verdict::MasterAdded { .. }
-            | Verdict::TicketOpened(_)
-            | Verdict::ReclaimAnswered(_)
-            | Verdict::RoleSet { .. } => Vec::new(),
-        },
+            } = &outcome.verdict
+            else {
+                return Vec::new();
+            };
+            vec![EventKind::FrameworkConnected(*framework, *incarnation)]
+        }
         Command::Disconnect { framework, .. } => vec![EventKind::FrameworkDisconnected(*framework)],
         Command::UpdateFramework { caller, .. } => {
             vec![EventKind::FrameworkChanged(caller.framework)]
@@ -166,34 +152,25 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
             upsert,
             remove,
             ..
-        } => vec![EventKind::DemandChanged(
-            caller.framework,
-            count(upsert.len()),
-            count(remove.len()),
-        )],
+        } => {
+            let (put, removed) = (count(upsert.len()), count(remove.len()));
+            vec![EventKind::DemandChanged(caller.framework, put, removed)]
+        }
         Command::Suppress {
             caller,
             roles,
             suppressed,
-        } => suppressed_roles(caller.framework, roles, *suppressed, "")
-            .into_iter()
-            .collect(),
+        } => vec![suppressed_roles(caller.framework, roles, *suppressed, "")],
         Command::SuppressByOperator {
             framework,
             suppress,
             revive,
             actor,
-        } => {
-            let none = |roles: &[RolePath]| roles.is_empty();
-            let mut list = Vec::new();
-            if !none(suppress) {
-                list.extend(suppressed_roles(*framework, suppress, true, actor));
-            }
-            if !none(revive) {
-                list.extend(suppressed_roles(*framework, revive, false, actor));
-            }
-            list
-        }
+        } => [(suppress, true), (revive, false)]
+            .into_iter()
+            .filter(|(roles, _)| !roles.is_empty())
+            .map(|(roles, suppressed)| suppressed_roles(*framework, roles, suppressed, actor))
+            .collect(),
         Command::LaunchTogether(together) => together
             .parts()
             .flat_map(|part| launched(part, outcome))
@@ -208,23 +185,15 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
             let runs = runs.iter().map(|run| (caller.framework, run));
             kills(runs, reason, "", outcome)
         }
-        Command::KillByOperator {
-            runs,
-            reason,
-            actor,
-            ..
-        } => {
+        Command::KillByOperator { runs, reason, .. } => {
             let runs = runs.iter().map(|(framework, run)| (*framework, run));
-            kills(runs, reason, actor, outcome)
+            kills(runs, reason, done.command.actor(), outcome)
         }
         Command::Teardown { caller } => {
-            vec![EventKind::FrameworkTornDown(caller.framework, "".into())]
+            vec![EventKind::FrameworkTornDown(caller.framework, actor())]
         }
-        Command::RemoveFramework { framework, actor } => {
-            vec![EventKind::FrameworkTornDown(
-                *framework,
-                actor.as_str().into(),
-            )]
+        Command::RemoveFramework { framework, .. } => {
+            vec![EventKind::FrameworkTornDown(*framework, actor())]
         }
         Command::ExpireFramework { framework, .. } => {
             let actor = mete_state::due::FAILOVER_TIMEOUT.into();
@@ -233,18 +202,11 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
             what.into_iter().collect()
         }
         Command::SetRole {
-            path,
-            weight_milli,
-            actor,
+            path, weight_milli, ..
         } => {
             let created = matches!(outcome.verdict, Verdict::RoleSet { created: true });
-            let actor = actor.as_str().into();
-            vec![EventKind::RoleSet(
-                path.clone(),
-                *weight_milli,
-                created,
-                actor,
-            )]
+            let set = EventKind::RoleSet(path.clone(), *weight_milli, created, actor());
+            vec![set]
         }
         Command::ChangeRoles(change) => roles_changed(change, outcome, done, state),
         Command::EvictTicket { ticket } => vec![EventKind::TicketEvicts(*ticket)],
@@ -255,22 +217,14 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         | Command::Resize { .. }
         | Command::RecordTimeLimit { .. }
         | Command::AnswerReclaim { .. } => Vec::new(),
-        Command::DrainAgent { agent, actor, .. } => {
-            vec![EventKind::NodeDrained(*agent, true, actor.as_str().into())]
-        }
-        Command::EndDrain { agent, actor } => {
-            vec![EventKind::NodeDrained(*agent, false, actor.as_str().into())]
-        }
-        Command::RemoveRole { path, actor } => {
-            vec![EventKind::RoleRemoved(path.clone(), actor.as_str().into())]
-        }
+        Command::DrainAgent { agent, .. } => vec![EventKind::NodeDrained(*agent, true, actor())],
+        Command::EndDrain { agent, .. } => vec![EventKind::NodeDrained(*agent, false, actor())],
+        Command::RemoveRole { path, .. } => vec![EventKind::RoleRemoved(path.clone(), actor())],
         Command::AddMaster(add) => masters_set(outcome, &add.actor, state),
         // Recording a store's birth id is not an event.
         Command::SetMaster(set) if set.birth.is_some() => Vec::new(),
         Command::SetMaster(set) => masters_set(outcome, &set.actor, state),
-        Command::RemoveMaster { node, actor } => {
-            vec![EventKind::MasterRemoved(*node, actor.as_str().into())]
-        }
+        Command::RemoveMaster { node, .. } => vec![EventKind::MasterRemoved(*node, actor())],
         Command::MarkReplaceable { agent } => {
             let runs = outcome.changes.iter();
             let runs = runs.filter(|change| matches!(change, Change::Run(..)));
@@ -304,21 +258,15 @@ fn admitted(verdict: &Verdict, state: &State, at: Timestamp) -> Vec<EventKind> {
 
 /// Masters that a command has named or changed, as they are now.
 fn masters_set(outcome: &Outcome, actor: &str, state: &State) -> Vec<EventKind> {
-    let changed = outcome.changes.iter().filter_map(|change| match change {
-        Change::Master(node) => state.master(*node),
-        Change::Agent(_)
-        | Change::Framework(_)
-        | Change::Role(_)
-        | Change::Claim(..)
-        | Change::Run(..)
-        | Change::Ticket(_) => None,
-    });
-    changed
-        .map(|master| {
-            let address = master.address.as_str().into();
-            EventKind::MasterSet(master.node, address, master.seat, actor.into())
-        })
-        .collect()
+    let set = |change: &Change| {
+        let Change::Master(node) = change else {
+            return None;
+        };
+        let master = state.master(*node)?;
+        let (address, seat) = (master.address.as_str().into(), master.seat);
+        Some(EventKind::MasterSet(*node, address, seat, actor.into()))
+    };
+    outcome.changes.iter().filter_map(set).collect()
 }
 
 fn suppressed_roles(
@@ -326,18 +274,18 @@ fn suppressed_roles(
     roles: &[RolePath],
     suppressed: bool,
     actor: &str,
-) -> Option<EventKind> {
+) -> EventKind {
     let roles: Vec<&str> = roles.iter().map(RolePath::as_str).collect();
     let roles = if roles.is_empty() {
         "all".to_owned()
     } else {
         roles.join(" ")
     };
-    Some(if suppressed {
+    if suppressed {
         EventKind::RolesSuppressed(framework, roles.into(), actor.into())
     } else {
         EventKind::RolesRevived(framework, roles.into(), actor.into())
-    })
+    }
 }
 
 fn kills<'a>(
@@ -389,17 +337,9 @@ fn ends(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<EventKin
         let what = EventKind::TaskEnded(framework, id.clone(), run.phase, end.reason, end.exit);
         Some((what, end.source))
     };
-    let changed = outcome.changes.iter().filter_map(|change| match change {
-        Change::Run(framework, id) => Some((*framework, id)),
-        Change::Agent(_)
-        | Change::Framework(_)
-        | Change::Role(_)
-        | Change::Claim(..)
-        | Change::Master(_)
-        | Change::Ticket(_) => None,
-    });
-    match &done.command {
-        Command::RecordStatuses { statuses, .. } => statuses
+    let command = &done.command;
+    if let Command::RecordStatuses { statuses, .. } = command {
+        return statuses
             .iter()
             .filter(|(framework, status)| {
                 let change = Change::Run(*framework, status.run.clone());
@@ -407,49 +347,20 @@ fn ends(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<EventKin
             })
             .filter_map(|(framework, status)| ended(*framework, &status.run))
             .map(|(what, _)| what)
-            .collect(),
-        Command::Acknowledge { .. } | Command::Launch(_) | Command::LaunchTogether(_) => Vec::new(),
-        // An agent's status with the same timestamp is reported with its own command.
-        Command::AdmitAgent(_)
-        | Command::SetAgentCondition { .. }
-        | Command::MarkReplaceable { .. }
-        | Command::RemoveAgent { .. }
-        | Command::DeactivateAgent { .. }
-        | Command::ReactivateAgent { .. }
-        | Command::Subscribe(_)
-        | Command::Disconnect { .. }
-        | Command::UpdateFramework { .. }
-        | Command::UpdateDemand { .. }
-        | Command::Suppress { .. }
-        | Command::SuppressByOperator { .. }
-        | Command::Kill { .. }
-        | Command::KillByOperator { .. }
-        | Command::WriteStore { .. }
-        | Command::Teardown { .. }
-        | Command::RemoveFramework { .. }
-        | Command::ExpireFramework { .. }
-        | Command::SetRole { .. }
-        | Command::ChangeRoles(_)
-        | Command::OpenTicket(_)
-        | Command::Resize { .. }
-        | Command::RecordTimeLimit { .. }
-        | Command::AnswerReclaim { .. }
-        | Command::EvictTicket { .. }
-        | Command::ExpireTicket { .. }
-        | Command::CancelTicket { .. }
-        | Command::DrainAgent { .. }
-        | Command::EndDrain { .. }
-        | Command::RemoveRole { .. }
-        | Command::AddMaster(_)
-        | Command::SetMaster(_)
-        | Command::RemoveMaster { .. }
-        | Command::RaiseLevel { .. }
-        | Command::Tick => changed
-            .filter_map(|(framework, id)| ended(framework, id))
-            .filter(|(_, source)| *source != StatusSource::Agent)
-            .map(|(what, _)| what)
-            .collect(),
+            .collect();
     }
+    if let Command::Acknowledge { .. } | Command::Launch(_) | Command::LaunchTogether(_) = command {
+        return Vec::new();
+    }
+    let ended_by_master = |change: &Change| {
+        let Change::Run(framework, id) = change else {
+            return None;
+        };
+        // An agent's status with the same timestamp is reported with its own command.
+        let (what, source) = ended(*framework, id)?;
+        (source != StatusSource::Agent).then_some(what)
+    };
+    outcome.changes.iter().filter_map(ended_by_master).collect()
 }
 
 impl ClusterEvent {
@@ -479,36 +390,27 @@ impl ClusterEvent {
             }
         };
         match &self.what {
-            EventKind::NodeAdmitted(id) => (
-                "node_admitted",
-                names.node(*id),
-                "admitted for the first time".to_owned(),
-                "",
-            ),
-            EventKind::NodeReturned(id) => (
-                "node_returned",
-                names.node(*id),
-                "re-registered after a restart or a change".to_owned(),
-                "",
-            ),
-            EventKind::NodeReady(id) => (
-                "node_ready",
-                names.node(*id),
-                "is reachable again".to_owned(),
-                "",
-            ),
-            EventKind::NodeUnreachable(id) => (
-                "node_unreachable",
-                names.node(*id),
-                "missed its heartbeats; its tasks may still be running".to_owned(),
-                "",
-            ),
-            EventKind::TasksReplaceable(id, tasks) => (
-                "tasks_replaceable",
-                names.node(*id),
-                format!("unreachable for so long that {tasks} of its tasks may be replaced"),
-                "",
-            ),
+            EventKind::NodeAdmitted(id) => {
+                let text = "admitted for the first time".to_owned();
+                ("node_admitted", names.node(*id), text, "")
+            }
+            EventKind::NodeReturned(id) => {
+                let text = "re-registered after a restart or a change".to_owned();
+                ("node_returned", names.node(*id), text, "")
+            }
+            EventKind::NodeReady(id) => {
+                let text = "is reachable again".to_owned();
+                ("node_ready", names.node(*id), text, "")
+            }
+            EventKind::NodeUnreachable(id) => {
+                let text = "missed its heartbeats; its tasks may still be running".to_owned();
+                ("node_unreachable", names.node(*id), text, "")
+            }
+            EventKind::TasksReplaceable(id, tasks) => {
+                let text =
+                    format!("unreachable for so long that {tasks} of its tasks may be replaced");
+                ("tasks_replaceable", names.node(*id), text, "")
+            }
             EventKind::NodeRemoved(id, actor) => {
                 let text = format!("declared gone{}: its tasks are lost", by(actor));
                 ("node_removed", names.node(*id), text, actor)
@@ -529,12 +431,10 @@ impl ClusterEvent {
                 let text = "disconnected; its tasks keep running".to_owned();
                 ("framework_disconnected", framework(*id), text, "")
             }
-            EventKind::FrameworkChanged(id) => (
-                "framework_changed",
-                framework(*id),
-                "changed its settings".to_owned(),
-                "",
-            ),
+            EventKind::FrameworkChanged(id) => {
+                let text = "changed its settings".to_owned();
+                ("framework_changed", framework(*id), text, "")
+            }
             EventKind::FrameworkTornDown(id, actor) => {
                 let text = format!("torn down{}: its tasks are being killed", by(actor));
                 ("framework_torn_down", framework(*id), text, actor)
@@ -577,19 +477,13 @@ impl ClusterEvent {
                 } else {
                     "drain ended"
                 };
-                (
-                    "node_drained",
-                    names.node(*id),
-                    format!("{what}{}", by(actor)),
-                    actor,
-                )
+                let text = format!("{what}{}", by(actor));
+                ("node_drained", names.node(*id), text, actor)
             }
-            EventKind::RoleRemoved(path, actor) => (
-                "role_removed",
-                path.to_string(),
-                format!("removed{}", by(actor)),
-                actor,
-            ),
+            EventKind::RoleRemoved(path, actor) => {
+                let text = format!("removed{}", by(actor));
+                ("role_removed", path.to_string(), text, actor)
+            }
             EventKind::TaskLaunched(id, run, agent) => {
                 let text = format!("launched on {}", names.node(*agent));
                 ("task_launched", task(names, *id, run), text, "")

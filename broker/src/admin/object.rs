@@ -90,16 +90,11 @@ async fn offer(handle: &Handle, name: &str) -> Result<wire::GetResponse, ReadErr
 /// # Errors
 /// `NOT_FOUND`, `AMBIGUOUS`, or `INVALID` when nothing is given.
 pub fn framework(handle: &Handle, field: &str, name: &str) -> Result<FrameworkId, ReadError> {
-    let word = find::word(wire::Kind::Framework);
-    match named(handle, wire::Kind::Framework, field, name)? {
-        Change::Framework(framework) => Ok(framework),
-        Change::Agent(_)
-        | Change::Role(_)
-        | Change::Claim(..)
-        | Change::Run(..)
-        | Change::Master(_)
-        | Change::Ticket(_) => Err(ReadError::not_found(word, name)),
-    }
+    let kind = wire::Kind::Framework;
+    let Change::Framework(framework) = named(handle, kind, field, name)? else {
+        return Err(ReadError::not_found(find::word(kind), name));
+    };
+    Ok(framework)
 }
 
 /// The node that the field's text means.
@@ -107,15 +102,10 @@ pub fn framework(handle: &Handle, field: &str, name: &str) -> Result<FrameworkId
 /// # Errors
 /// As [`framework`].
 pub fn node(handle: &Handle, field: &str, name: &str) -> Result<AgentId, ReadError> {
-    match named(handle, wire::Kind::Node, field, name)? {
-        Change::Agent(agent) => Ok(agent),
-        Change::Framework(_)
-        | Change::Role(_)
-        | Change::Claim(..)
-        | Change::Run(..)
-        | Change::Master(_)
-        | Change::Ticket(_) => Err(ReadError::not_found(find::word(wire::Kind::Node), name)),
-    }
+    let Change::Agent(agent) = named(handle, wire::Kind::Node, field, name)? else {
+        return Err(ReadError::not_found(find::word(wire::Kind::Node), name));
+    };
+    Ok(agent)
 }
 
 fn named(handle: &Handle, kind: wire::Kind, field: &str, name: &str) -> Result<Change, ReadError> {

@@ -11,7 +11,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mete_model::quota::{Charge, ExtrasChange, RolePatch, RootPatch};
+use mete_model::quota::Charge;
 use mete_model::{Code, RolePath, Span};
 use mete_proto::admin::v1 as wire;
 use mete_state::{ChangeRoles, Rejection};
@@ -21,7 +21,7 @@ use super::{ReadError, list};
 use crate::guard::run_guarded_here;
 use crate::handle::Handle;
 use crate::leader::dry_run::{DryRunInput, ForecastVictim, QuotaForecast, forecast_quota_change};
-use crate::request::{OperatorAction, Refusal};
+use crate::request::Refusal;
 
 /// Maximum number of stored plans.
 const MAX_PLANS: usize = 100;
@@ -34,17 +34,6 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The retry delay suggested after that.
 const RETRY_DELAY: Span = Span(1_000);
-
-/// A change of the role tree.
-#[derive(Clone, Debug, Default)]
-pub struct Change {
-    /// What changes of each role; `None` = it is removed.
-    pub roles: BTreeMap<RolePath, Option<RolePatch>>,
-    /// What changes at the root.
-    pub root: RootPatch,
-    /// Changes of `insist` and percentages.
-    pub extras: ExtrasChange,
-}
 
 /// A plan id such as `p-41-7`. It includes the term, so two leaders never share one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +54,7 @@ struct Plan {
     id: Id,
     made: Instant,
     revision: u64,
-    change: Change,
+    change: ChangeRoles,
     edits: Vec<wire::RoleEdit>,
     takes: PreemptedByRole,
 }
@@ -107,12 +96,8 @@ impl Plans {
     ///
     /// # Errors
     /// What the change itself would be refused with; `BUSY`; `NOT_LEADER` with where to go.
-    pub async fn plan(
-        &self,
-        change: Change,
-        basis: Option<u64>,
-    ) -> Result<wire::RolePlan, ReadError> {
-        let (term, outlook) = self.work_out(change.clone(), basis).await?;
+    pub async fn plan(&self, change: ChangeRoles) -> Result<wire::RolePlan, ReadError> {
+        let (term, outlook) = self.work_out(change.clone()).await?;
         let mut told = render::plan(&self.handle.state(), &outlook);
         let mut kept = self.kept();
         kept.last = kept.last.saturating_add(1);
@@ -140,40 +125,29 @@ impl Plans {
     /// # Errors
     /// `NOT_FOUND`, or as [`Plans::plan`].
     pub async fn again(&self, id: &str) -> Result<wire::RolePlan, ReadError> {
-        let change = self.find(id)?.change;
-        self.plan(change, None).await
+        let mut change = self.find(id)?.change;
+        change.basis = None;
+        self.plan(change).await
     }
 
-    /// The action that applies a plan, and the edits that it makes.
+    /// The change that applies a plan, and the edits that it makes.
     ///
     /// # Errors
     /// `NOT_FOUND`; `CONFLICT` if the plan is outdated; otherwise as [`Plans::plan`].
     pub async fn to_apply(
         &self,
         id: &str,
-    ) -> Result<(OperatorAction, Vec<wire::RoleEdit>), ReadError> {
+    ) -> Result<(ChangeRoles, Vec<wire::RoleEdit>), ReadError> {
         // Only the leader stores plans, so redirect first.
         list::read_barrier(&self.handle).await?;
-        let plan = self.find(id)?;
-        let is_as_it_was = self.handle.state().revision() == plan.revision;
-        if !is_as_it_was {
-            let change = plan.change.clone();
-            let (_, outlook) = self.work_out(change, Some(plan.revision)).await?;
+        let mut plan = self.find(id)?;
+        plan.change.basis = Some(plan.revision);
+        let is_current = self.handle.state().revision() == plan.revision;
+        if !is_current {
+            let (_, outlook) = self.work_out(plan.change.clone()).await?;
             more(&plan.takes, &takes(&outlook.leaves))?;
         }
-        let Change {
-            roles,
-            root,
-            extras,
-        } = plan.change;
-        let basis = Some(plan.revision);
-        let action = OperatorAction::ChangeRoles {
-            roles,
-            root,
-            extras,
-            basis,
-        };
-        Ok((action, plan.edits))
+        Ok((plan.change, plan.edits))
     }
 
     fn find(&self, id: &str) -> Result<Plan, ReadError> {
@@ -190,11 +164,7 @@ impl Plans {
         })
     }
 
-    async fn work_out(
-        &self,
-        change: Change,
-        basis: Option<u64>,
-    ) -> Result<(u64, QuotaForecast), ReadError> {
+    async fn work_out(&self, change: ChangeRoles) -> Result<(u64, QuotaForecast), ReadError> {
         list::read_barrier(&self.handle).await?;
         let turn = tokio::time::timeout(QUEUE_TIMEOUT, self.turn.lock());
         let Ok(_turn) = turn.await else {
@@ -211,13 +181,6 @@ impl Plans {
         let Some((term, cast)) = cast.await? else {
             let detail = "the leader changed during the request; try again";
             return Err(ReadError::refused(Code::NoLeader, detail));
-        };
-        let change = ChangeRoles {
-            roles: change.roles,
-            root: change.root,
-            extras: change.extras,
-            basis,
-            actor: String::new(),
         };
         let worked_out = tokio::task::spawn_blocking(move || rehearsed(cast, change));
         let failed = |_| Refusal::new(Code::Internal, "computing the quota plan failed");

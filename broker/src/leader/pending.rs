@@ -99,29 +99,18 @@ pub(crate) enum CallKind {
 
 impl CallKind {
     pub(crate) fn of(action: &FrameworkAction) -> Self {
-        match action {
-            FrameworkAction::UpdateDemand { .. } => Self::Demand,
-            FrameworkAction::Suppress {
-                roles,
-                suppressed: false,
-            } => Self::Revive {
-                roles: roles.clone(),
-            },
-            FrameworkAction::Acknowledge { items } => Self::Acknowledge {
-                items: u64::try_from(items.len()).unwrap_or(u64::MAX),
-            },
-            FrameworkAction::Suppress { .. }
-            | FrameworkAction::UpdateFramework { .. }
-            | FrameworkAction::Kill { .. }
-            | FrameworkAction::Resize { .. }
-            | FrameworkAction::RecordTimeLimit { .. }
-            | FrameworkAction::AnswerReclaim { .. }
-            | FrameworkAction::WriteStore { .. }
-            | FrameworkAction::Teardown
-            | FrameworkAction::Accept(_)
-            | FrameworkAction::Grant(_)
-            | FrameworkAction::Decline { .. }
-            | FrameworkAction::Read => Self::Other,
+        if let FrameworkAction::UpdateDemand { .. } = action {
+            Self::Demand
+        } else if let FrameworkAction::Suppress { roles, suppressed } = action
+            && !suppressed
+        {
+            let roles = roles.clone();
+            Self::Revive { roles }
+        } else if let FrameworkAction::Acknowledge { items } = action {
+            let items = u64::try_from(items.len()).unwrap_or(u64::MAX);
+            Self::Acknowledge { items }
+        } else {
+            Self::Other
         }
     }
 }

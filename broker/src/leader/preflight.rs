@@ -1,16 +1,15 @@
-//! Converts requests to commands, and checks each command before it is proposed.
+//! Converts frameworks' calls to commands, and checks each command before it is proposed.
 //!
 //! The check runs `State::check` under a panic guard. A command that panics is refused and never
 //! logged, because a panic on apply would stop every master on every restart.
 
 use mete_model::quota::{RolePatch, RootPatch};
 use mete_model::{Code, RolePath};
-use mete_state::command::{AddMaster, SetMaster};
-use mete_state::{Caller, Command, DesiredMembership, Preview, Stamped, State};
+use mete_state::{Caller, Command, Preview, Stamped, State};
 
 use crate::guard;
 use crate::leader::counters::Counters;
-use crate::request::{FrameworkAction, OperatorAction, Refusal};
+use crate::request::{FrameworkAction, Refusal};
 
 /// Runs `State::check` under the panic guard.
 pub(crate) fn check(
@@ -109,141 +108,29 @@ fn weight_alone(change: &mete_state::ChangeRoles) -> Option<(RolePath, Option<u3
     is_alone.then(|| (path.clone(), patch.weight_milli))
 }
 
-/// The command for an operator's action; `None` if the action changes no replicated state.
+/// Adapts an operator's command to the cluster's feature level.
 ///
 /// # Errors
-/// `NOT_FOUND` for an unknown master.
-pub(crate) fn operator_command(
-    state: &State,
-    actor: String,
-    action: OperatorAction,
-) -> Result<Option<Command>, Refusal> {
-    Ok(Some(match action {
-        OperatorAction::SetRole { path, weight_milli } => Command::SetRole {
+/// `NOT_FOUND` for an unknown master, which `SetMaster` would otherwise register.
+pub(crate) fn operator_command(state: &State, command: Command) -> Result<Command, Refusal> {
+    if let Command::SetMaster(set) = &command
+        && state.master(set.node).is_none()
+    {
+        let known: Vec<String> = state.masters().map(|it| it.node.to_string()).collect();
+        let (node, known) = (set.node, known.join(", "));
+        let detail = format!("master {node} does not exist; the masters are {known}");
+        return Err(Refusal::new(Code::NotFound, detail));
+    }
+    // At level 0, masters of an earlier release may be members, and they know only `SetRole`.
+    if let Command::ChangeRoles(change) = &command
+        && state.level() == 0
+        && let Some((path, weight_milli)) = weight_alone(change)
+    {
+        return Ok(Command::SetRole {
             path,
             weight_milli,
-            actor,
-        },
-        OperatorAction::ChangeRoles {
-            roles,
-            root,
-            extras,
-            basis,
-        } => {
-            let change = mete_state::ChangeRoles {
-                roles,
-                root,
-                extras,
-                basis,
-                actor,
-            };
-            match weight_alone(&change) {
-                // At level 0, masters of an earlier release may be members; they know only this.
-                Some((path, weight_milli)) if state.level() == 0 => Command::SetRole {
-                    path,
-                    weight_milli,
-                    actor: change.actor,
-                },
-                _ => Command::ChangeRoles(change),
-            }
-        }
-        OperatorAction::RemoveRole { path } => Command::RemoveRole { path, actor },
-        OperatorAction::KillTasks {
-            runs,
-            grace,
-            reason,
-        } => Command::KillByOperator {
-            runs,
-            grace,
-            reason,
-            actor,
-        },
-        OperatorAction::SuppressFramework {
-            framework,
-            suppress,
-            revive,
-        } => Command::SuppressByOperator {
-            framework,
-            suppress,
-            revive,
-            actor,
-        },
-        OperatorAction::RemoveFramework { framework } => {
-            Command::RemoveFramework { framework, actor }
-        }
-        OperatorAction::CancelTicket { ticket, reason } => Command::CancelTicket {
-            ticket,
-            keep: 0,
-            reason,
-            actor,
-        },
-        OperatorAction::DrainNode { agent, drain } => match drain {
-            Some((within, kill_grace)) => Command::DrainAgent {
-                agent,
-                within,
-                kill_grace,
-                actor,
-            },
-            None => Command::EndDrain { agent, actor },
-        },
-        OperatorAction::RemoveNode { agent } => Command::RemoveAgent { agent, actor },
-        OperatorAction::DeactivateNode { agent, reason } => Command::DeactivateAgent {
-            agent,
-            pause: None,
-            reason,
-            actor,
-        },
-        OperatorAction::ReactivateNode { agent } => Command::ReactivateAgent { agent, actor },
-        OperatorAction::AddMaster {
-            address,
-            learner,
-            replaces,
-            above,
-        } => Command::AddMaster(AddMaster {
-            address,
-            seat: if learner {
-                DesiredMembership::Learner
-            } else {
-                DesiredMembership::Voter
-            },
-            replaces: replaces.unwrap_or(0),
-            above,
-            actor,
-        }),
-        OperatorAction::PromoteMaster { node } => {
-            reseated(state, node, DesiredMembership::Voter, actor)?
-        }
-        OperatorAction::RemoveMaster { node } => {
-            reseated(state, node, DesiredMembership::Leaving, actor)?
-        }
-        // These need no command.
-        OperatorAction::TransferLeadership { .. } | OperatorAction::RescindOffers { .. } => {
-            return Ok(None);
-        }
-    }))
-}
-
-fn reseated(
-    state: &State,
-    node: u64,
-    seat: DesiredMembership,
-    actor: String,
-) -> Result<Command, Refusal> {
-    if state.master(node).is_none() {
-        let known = state.masters().map(|known| known.node.to_string());
-        let known: Vec<String> = known.collect();
-        let known = known.join(", ");
-        return Err(Refusal::new(
-            Code::NotFound,
-            format!("master {node} does not exist; the masters are {known}"),
-        ));
+            actor: change.actor.clone(),
+        });
     }
-    Ok(Command::SetMaster(SetMaster {
-        node,
-        address: None,
-        seat: Some(seat),
-        replaces: None,
-        birth: None,
-        actor,
-    }))
+    Ok(command)
 }

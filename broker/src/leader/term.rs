@@ -428,18 +428,5 @@ pub(crate) fn refuse_event(event: Event, why: &Refusal) -> Option<Output> {
 /// thousands; they wait in [`crate::handle::Handle::wait_to_lead`].
 #[must_use]
 pub(crate) fn may_be_held(event: &Event) -> bool {
-    match event {
-        Event::Call { .. } | Event::Subscribe { .. } => true,
-        Event::AgentHello { .. }
-        | Event::AgentStatuses { .. }
-        | Event::AgentBeacon { .. }
-        | Event::AgentInventory { .. }
-        | Event::AgentDrained { .. }
-        | Event::AgentClosed { .. }
-        | Event::StreamDrained { .. }
-        | Event::StreamClosed { .. }
-        | Event::Peer(_)
-        | Event::Look(_)
-        | Event::Stop => false,
-    }
+    matches!(event, Event::Call { .. } | Event::Subscribe { .. })
 }

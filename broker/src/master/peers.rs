@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
 
 use mete_model::Code;
-use mete_state::{Command, State, Verdict};
+use mete_state::{Command, DesiredMembership, State, Verdict};
 
 use super::Master;
 use super::leader_transfer::LeaderTransfer;
@@ -19,7 +19,7 @@ use crate::output::{Outlet, Output};
 use crate::reconfiguration::{self, MemberReport, MembershipView, Peer, Step};
 use crate::replica::membership::Change;
 use crate::replica::{Input, Outgoing, Received, Transfer};
-use crate::request::{OperatorAction, Refusal, Reply, Request};
+use crate::request::{Refusal, Reply, Request};
 
 /// How many connected masters that are not in the state are remembered.
 const MAX_UNKNOWN_PEERS: usize = 32;
@@ -433,70 +433,43 @@ impl Master {
     /// Answers or refuses operator calls that depend on Raft membership. Returns the event if the
     /// leader logic is to handle it.
     pub(super) fn intercept_membership_call(&mut self, event: Event) -> Option<Event> {
-        let Event::Call {
-            request:
-                Request::Operator {
-                    mut action,
-                    dry_run,
-                    actor,
-                },
-            reply,
-        } = event
-        else {
+        let Event::Call { mut request, reply } = event else {
             return Some(event);
         };
-        let answer = match &mut action {
-            OperatorAction::AddMaster {
-                address,
-                replaces,
-                above,
-                ..
-            } => {
-                let members = self.replica.members();
-                let seated = members.voters.iter().chain(&members.learners);
-                *above = seated.copied().max().unwrap_or(0);
-                self.added_before(address, replaces.unwrap_or(0))
-            }
-            OperatorAction::RemoveMaster { node } => self
-                .read_seats(|facts| reconfiguration::may_leave(facts, *node))
-                .err()
-                .map(|why| Err(Refusal::new(Code::QuorumLoss, why))),
-            OperatorAction::TransferLeadership { to } => {
-                let to = *to;
-                Some(self.transfer(to, dry_run))
-            }
-            OperatorAction::SetRole { .. }
-            | OperatorAction::ChangeRoles { .. }
-            | OperatorAction::RemoveRole { .. }
-            | OperatorAction::KillTasks { .. }
-            | OperatorAction::SuppressFramework { .. }
-            | OperatorAction::RemoveFramework { .. }
-            | OperatorAction::RescindOffers { .. }
-            | OperatorAction::PromoteMaster { .. }
-            | OperatorAction::CancelTicket { .. }
-            | OperatorAction::DrainNode { .. }
-            | OperatorAction::RemoveNode { .. }
-            | OperatorAction::DeactivateNode { .. }
-            | OperatorAction::ReactivateNode { .. } => None,
+        let Some(answer) = self.membership_answer(&mut request) else {
+            return Some(Event::Call { request, reply });
         };
-        if let Some(answer) = answer {
-            match &mut self.leader {
-                // A transfer is answered at once, because it may depose this leader first.
-                Some(leader) if !matches!(answer, Ok(Reply::LeadershipTransferred { .. })) => {
-                    leader.answer_confirmed(None, vec![reply], answer);
-                }
-                _ => self.outputs.push(Output::Reply { to: reply, answer }),
+        match &mut self.leader {
+            // A transfer is answered at once, because it may depose this leader first.
+            Some(leader) if !matches!(answer, Ok(Reply::LeadershipTransferred { .. })) => {
+                leader.answer_confirmed(None, vec![reply], answer);
             }
-            return None;
+            _ => self.outputs.push(Output::Reply { to: reply, answer }),
         }
-        Some(Event::Call {
-            request: Request::Operator {
-                action,
-                dry_run,
-                actor,
-            },
-            reply,
-        })
+        None
+    }
+
+    /// The answer to a call, if the Raft membership decides it. Also fills in `AddMaster::above`.
+    fn membership_answer(&mut self, request: &mut Request) -> Option<Result<Reply, Refusal>> {
+        if let Request::TransferLeadership { to, dry_run } = request {
+            return Some(self.transfer(*to, *dry_run));
+        }
+        let Request::Operator { command, .. } = request else {
+            return None;
+        };
+        if let Command::AddMaster(add) = &mut **command {
+            let members = self.replica.members();
+            let ids = members.voters.iter().chain(&members.learners);
+            add.above = ids.copied().max().unwrap_or(0);
+            return self.added_before(&add.address, add.replaces);
+        }
+        if let Command::SetMaster(set) = &**command
+            && set.seat == Some(DesiredMembership::Leaving)
+            && let Err(why) = self.read_seats(|facts| reconfiguration::may_leave(facts, set.node))
+        {
+            return Some(Err(Refusal::new(Code::QuorumLoss, why)));
+        }
+        None
     }
 
     /// The answer to an `AddMaster` call that is a repeat or conflicts with a member.

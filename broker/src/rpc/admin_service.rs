@@ -10,24 +10,25 @@ use mete_proto::admin::v1 as wire;
 use mete_proto::admin::v1::admin_service_server::AdminService;
 use mete_proto::convert::{
     At, Faults, read_amount, read_extras_change, read_role, read_role_change, read_roles,
-    read_root_patch, read_run_ref, read_text, whole, write_run,
+    read_root_patch, read_run_ref, read_text, write_run,
 };
-use mete_proto::types::v1::{RoleChange, RootQuota, Verdict as WireVerdict};
-use mete_state::{ItemVerdict, Verdict};
-use tonic::metadata::MetadataMap;
+use mete_proto::types::v1::{RoleChange, RootQuota};
+use mete_state::DesiredMembership::{Learner, Leaving, Voter};
+use mete_state::command::{AddMaster, SetMaster};
+use mete_state::{ChangeRoles, Command, Verdict};
 use tonic::{Request, Response, Status};
 
 use super::feed_stream::{Answers, SendError, Sink, stream};
-use super::read_error::from_read_error;
+use super::reply::{applied, offer_verdicts, validate, verdict, verdicts, wrong_reply};
 use super::save_snapshot::Saves;
 use super::status;
 use crate::admin::filter::Filter;
-use crate::admin::plans::{self, Plans};
+use crate::admin::plans::Plans;
 use crate::admin::role_watch::WatchRoles;
 use crate::admin::watch::{Watch, cut};
 use crate::admin::{Feed, ReadError, cluster, list, object, role_history};
 use crate::handle::Handle;
-use crate::request::{OperatorAction, Reply};
+use crate::request::{Reply, Request as LoopRequest};
 use crate::security::identity;
 
 /// Items of one call.
@@ -57,64 +58,26 @@ impl Admin {
         }
     }
 
-    /// Asks the loop for a change, in the name of the caller.
-    async fn change(
-        &self,
-        metadata: &MetadataMap,
-        action: OperatorAction,
-        dry_run: bool,
-    ) -> Result<Reply, Status> {
-        let request = crate::request::Request::Operator {
-            actor: identity::actor(metadata),
-            action,
-            dry_run,
-        };
-        let reply = self.handle.call(request).await;
-        reply.map_err(|refusal| super::refusal::to_status(&refusal))
-    }
-
-    async fn applied(
-        &self,
-        metadata: &MetadataMap,
-        action: OperatorAction,
-        dry_run: bool,
-    ) -> Result<(u64, Verdict), Status> {
-        match self.change(metadata, action, dry_run).await? {
-            Reply::Applied { revision, verdict } => Ok((revision, verdict)),
-            Reply::Offers { .. } | Reply::ReadAt { .. } | Reply::LeadershipTransferred { .. } => {
-                Err(wrong_reply())
-            }
-        }
+    /// Applies an operator's command, or only checks it if `dry_run` is set.
+    async fn apply(&self, command: Command, dry_run: bool) -> Result<(u64, Verdict), Status> {
+        let command = Box::new(command);
+        let request = LoopRequest::Operator { command, dry_run };
+        applied(self.handle.call(request).await?)
     }
 }
 
-/// The error for a reply of the wrong kind.
-fn wrong_reply() -> Status {
-    status::refuse(
-        Code::Internal,
-        "internal error: the reply does not match the request; please report this",
-    )
+/// Splits a request into the operator's name and the message.
+fn with_actor<T>(request: Request<T>) -> (String, T) {
+    (identity::actor(request.metadata()), request.into_inner())
 }
 
-fn invalid(faults: Faults) -> Status {
-    status::invalid(&faults)
-}
-
-fn verdict(item: ItemVerdict) -> WireVerdict {
-    WireVerdict {
-        code: item.code.as_str().to_owned(),
-        detail: item.detail,
-        ..WireVerdict::default()
-    }
-}
-
-fn verdicts(items: Vec<ItemVerdict>) -> Vec<WireVerdict> {
-    items.into_iter().map(verdict).collect()
-}
-
-/// What is to change of the role tree.
-fn read_change(roles: Vec<RoleChange>, root: Option<RootQuota>) -> Result<plans::Change, Status> {
-    let read = whole(|faults| {
+/// Reads a change of the role tree. Its actor is left empty.
+fn read_change(
+    roles: Vec<RoleChange>,
+    root: Option<RootQuota>,
+    basis: Option<u64>,
+) -> Result<ChangeRoles, Status> {
+    validate(|faults| {
         let extras = read_extras_change(&roles, root.as_ref(), faults);
         let mut read = BTreeMap::new();
         for (index, change) in roles.into_iter().enumerate() {
@@ -129,13 +92,14 @@ fn read_change(roles: Vec<RoleChange>, root: Option<RootQuota>) -> Result<plans:
             read.insert(change.path, change.patch);
         }
         let root = read_root_patch(root.unwrap_or_default(), At::root("root"), faults)?;
-        Some(plans::Change {
+        Some(ChangeRoles {
             roles: read,
             root,
             extras: extras?,
+            basis,
+            actor: String::new(),
         })
-    });
-    read.map_err(invalid)
+    })
 }
 
 fn too_many(count: usize, field: &str, faults: &mut Faults) -> bool {
@@ -160,20 +124,16 @@ impl AdminService for Admin {
         request: Request<wire::GetStatusRequest>,
     ) -> Result<Response<wire::GetStatusResponse>, Status> {
         let local = request.into_inner().local;
-        let answer = cluster::status(&self.handle, &self.feed, local).await;
-        answer
-            .map(Response::new)
-            .map_err(|problem| from_read_error(&problem))
+        let answer = cluster::status(&self.handle, &self.feed, local).await?;
+        Ok(Response::new(answer))
     }
 
     async fn list(
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListResponse>, Status> {
-        let answer = list::list(&self.handle, &self.feed, request.into_inner()).await;
-        answer
-            .map(Response::new)
-            .map_err(|problem| from_read_error(&problem))
+        let answer = list::list(&self.handle, &self.feed, request.into_inner()).await?;
+        Ok(Response::new(answer))
     }
 
     async fn get(
@@ -181,7 +141,7 @@ impl AdminService for Admin {
         request: Request<wire::GetRequest>,
     ) -> Result<Response<wire::GetResponse>, Status> {
         let request = request.into_inner();
-        let kind = whole(|faults| {
+        let kind = validate(|faults| {
             let kind = wire::Kind::try_from(request.kind).unwrap_or(wire::Kind::Unspecified);
             if kind == wire::Kind::Unspecified {
                 let fault = format_args!("{} is not an object kind: expected 1 to 7", request.kind);
@@ -192,19 +152,10 @@ impl AdminService for Admin {
             }
             read_text(request.name.clone(), 1024, At::root("name"), faults)?;
             Some(kind)
-        });
-        let kind = kind.map_err(invalid)?;
-        let answer = object::get(
-            &self.handle,
-            &self.feed,
-            kind,
-            &request.name,
-            request.strict,
-        )
-        .await;
-        answer
-            .map(Response::new)
-            .map_err(|problem| from_read_error(&problem))
+        })?;
+        let (name, strict) = (&request.name, request.strict);
+        let answer = object::get(&self.handle, &self.feed, kind, name, strict).await?;
+        Ok(Response::new(answer))
     }
 
     async fn watch(
@@ -212,7 +163,7 @@ impl AdminService for Admin {
         request: Request<wire::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let request = request.into_inner();
-        let read = whole(|faults| {
+        let (kinds, filter) = validate(|faults| {
             let mut kinds = BTreeSet::new();
             for (index, kind) in request.kinds.iter().enumerate() {
                 match wire::Kind::try_from(*kind) {
@@ -231,11 +182,9 @@ impl AdminService for Admin {
                 }
             }
             Some((kinds, Filter::read(request.filter, faults)?))
-        });
-        let (kinds, filter) = read.map_err(invalid)?;
+        })?;
         let (handle, feed) = (self.handle.clone(), Arc::clone(&self.feed));
-        let watch = Watch::begin(&handle, &feed, kinds, filter, request.from_revision)
-            .map_err(|problem| from_read_error(&problem))?;
+        let watch = Watch::begin(&handle, &feed, kinds, filter, request.from_revision)?;
         let answers = stream(move |sink| feed_watch(handle, feed, watch, sink));
         Ok(Response::new(answers))
     }
@@ -244,8 +193,8 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::SetRoleRequest>,
     ) -> Result<Response<wire::SetRoleResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let path = whole(|faults| {
+        let (actor, request) = with_actor(request);
+        let path = validate(|faults| {
             if request
                 .weight_milli
                 .is_some_and(|weight| weight > LARGEST_WEIGHT)
@@ -254,12 +203,13 @@ impl AdminService for Admin {
                 faults.add(At::root("weight_milli"), fault);
             }
             read_role(&request.path, At::root("path"), faults)
-        });
-        let action = OperatorAction::SetRole {
-            path: path.map_err(invalid)?,
+        })?;
+        let command = Command::SetRole {
+            path,
             weight_milli: request.weight_milli,
+            actor,
         };
-        let (revision, verdict) = self.applied(&metadata, action, request.dry_run).await?;
+        let (revision, verdict) = self.apply(command, request.dry_run).await?;
         let created = matches!(verdict, Verdict::RoleSet { created: true });
         Ok(Response::new(wire::SetRoleResponse { revision, created }))
     }
@@ -268,20 +218,10 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::ChangeRolesRequest>,
     ) -> Result<Response<wire::ChangeRolesResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let plans::Change {
-            roles,
-            root,
-            extras,
-        } = read_change(request.roles, request.root)?;
-        let basis = request.basis;
-        let action = OperatorAction::ChangeRoles {
-            roles,
-            root,
-            extras,
-            basis,
-        };
-        let (revision, verdict) = self.applied(&metadata, action, request.dry_run).await?;
+        let (actor, request) = with_actor(request);
+        let change = read_change(request.roles, request.root, request.basis)?;
+        let command = Command::ChangeRoles(ChangeRoles { actor, ..change });
+        let (revision, verdict) = self.apply(command, request.dry_run).await?;
         let created = matches!(verdict, Verdict::RoleSet { created: true });
         Ok(Response::new(wire::ChangeRolesResponse {
             revision,
@@ -295,12 +235,12 @@ impl AdminService for Admin {
     ) -> Result<Response<wire::PlanRolesResponse>, Status> {
         let request = request.into_inner();
         let plan = if request.again.is_empty() {
-            let change = read_change(request.roles, request.root)?;
-            self.plans.plan(change, request.basis).await
+            let change = read_change(request.roles, request.root, request.basis)?;
+            self.plans.plan(change).await
         } else {
             self.plans.again(&request.again).await
         };
-        let plan = Some(plan.map_err(|problem| from_read_error(&problem))?);
+        let plan = Some(plan?);
         Ok(Response::new(wire::PlanRolesResponse { plan }))
     }
 
@@ -308,10 +248,10 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::ApplyPlanRequest>,
     ) -> Result<Response<wire::ApplyPlanResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let planned = self.plans.to_apply(&request.plan).await;
-        let (action, edits) = planned.map_err(|problem| from_read_error(&problem))?;
-        let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
+        let (actor, request) = with_actor(request);
+        let (change, edits) = self.plans.to_apply(&request.plan).await?;
+        let command = Command::ChangeRoles(ChangeRoles { actor, ..change });
+        let (revision, _) = self.apply(command, request.dry_run).await?;
         Ok(Response::new(wire::ApplyPlanResponse { revision, edits }))
     }
 
@@ -319,10 +259,8 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::GetRoleHistoryRequest>,
     ) -> Result<Response<wire::GetRoleHistoryResponse>, Status> {
-        let answer = role_history::history(&self.handle, request.into_inner()).await;
-        answer
-            .map(Response::new)
-            .map_err(|problem| from_read_error(&problem))
+        let answer = role_history::history(&self.handle, request.into_inner()).await?;
+        Ok(Response::new(answer))
     }
 
     async fn watch_roles(
@@ -332,8 +270,7 @@ impl AdminService for Admin {
         let mut watch = WatchRoles::of(request.into_inner().role);
         let (handle, feed) = (self.handle.clone(), Arc::clone(&self.feed));
         // Poll before opening the stream, so that a follower redirects in the response itself.
-        let first = watch.next(&handle, &feed).await;
-        let first = first.map_err(|problem| from_read_error(&problem))?;
+        let first = watch.next(&handle, &feed).await?;
         let answers = stream(move |sink| feed_roles(handle, feed, (watch, first), sink));
         Ok(Response::new(answers))
     }
@@ -342,12 +279,10 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::RemoveRoleRequest>,
     ) -> Result<Response<wire::RemoveRoleResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let path = whole(|faults| read_role(&request.path, At::root("path"), faults));
-        let action = OperatorAction::RemoveRole {
-            path: path.map_err(invalid)?,
-        };
-        let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
+        let (actor, request) = with_actor(request);
+        let path = validate(|faults| read_role(&request.path, At::root("path"), faults))?;
+        let command = Command::RemoveRole { path, actor };
+        let (revision, _) = self.apply(command, request.dry_run).await?;
         Ok(Response::new(wire::RemoveRoleResponse { revision }))
     }
 
@@ -355,11 +290,11 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::KillTasksRequest>,
     ) -> Result<Response<wire::KillTasksResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (actor, request) = with_actor(request);
         let dry_run = request.dry_run;
         let count = request.runs.len();
-        let action = whole(|faults| {
-            if too_many(request.runs.len(), "runs", faults) {
+        let command = validate(|faults| {
+            if too_many(count, "runs", faults) {
                 return None;
             }
             let list = At::root("runs");
@@ -372,29 +307,21 @@ impl AdminService for Admin {
                 None => None,
                 Some(grace) => Some(Span(read_amount(grace, At::root("grace_ms"), faults)?)),
             };
-            Some(OperatorAction::KillTasks {
+            Some(Command::KillByOperator {
                 runs,
                 grace,
                 reason,
+                actor,
             })
-        });
-        let action = action.map_err(invalid)?;
-        let (revision, verdict) = self.applied(&metadata, action, dry_run).await?;
-        let runs = match verdict {
-            Verdict::Killed(items) => verdicts(items),
-            // A dry run that would change something says so for all together.
-            Verdict::Done if dry_run => (0..count).map(|_| ok()).collect(),
-            Verdict::Done
-            | Verdict::Admitted { .. }
-            | Verdict::Subscribed { .. }
-            | Verdict::Launched(_)
-            | Verdict::Acknowledged(_)
-            | Verdict::StoreWritten(_)
-            | Verdict::TornDown(_)
-            | Verdict::MasterAdded { .. }
-            | Verdict::TicketOpened(_)
-            | Verdict::ReclaimAnswered(_)
-            | Verdict::RoleSet { .. } => return Err(wrong_reply()),
+        })?;
+        let (revision, outcome) = self.apply(command, dry_run).await?;
+        let runs = if let Verdict::Killed(items) = outcome {
+            verdicts(items)
+        } else if dry_run && outcome == Verdict::Done {
+            // A dry run that would change something has one verdict for all runs.
+            vec![verdict(Code::Ok, String::new()); count]
+        } else {
+            return Err(wrong_reply());
         };
         Ok(Response::new(wire::KillTasksResponse { revision, runs }))
     }
@@ -403,8 +330,8 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::SetFrameworkRequest>,
     ) -> Result<Response<wire::SetFrameworkResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let lists = whole(|faults| {
+        let (actor, request) = with_actor(request);
+        let (suppress, revive) = validate(|faults| {
             let suppress = read_roles(&request.suppress, At::root("suppress"), faults);
             let revive = read_roles(&request.revive, At::root("revive"), faults);
             if request.suppress.is_empty() && request.revive.is_empty() {
@@ -414,16 +341,15 @@ impl AdminService for Admin {
                 );
             }
             Some((suppress?, revive?))
-        });
-        let (suppress, revive) = lists.map_err(invalid)?;
-        let framework = object::framework(&self.handle, "framework", &request.framework)
-            .map_err(|problem| from_read_error(&problem))?;
-        let action = OperatorAction::SuppressFramework {
+        })?;
+        let framework = object::framework(&self.handle, "framework", &request.framework)?;
+        let command = Command::SuppressByOperator {
             framework,
             suppress,
             revive,
+            actor,
         };
-        let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
+        let (revision, _) = self.apply(command, request.dry_run).await?;
         Ok(Response::new(wire::SetFrameworkResponse { revision }))
     }
 
@@ -431,11 +357,10 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::RemoveFrameworkRequest>,
     ) -> Result<Response<wire::RemoveFrameworkResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let framework = object::framework(&self.handle, "framework", &request.framework)
-            .map_err(|problem| from_read_error(&problem))?;
-        let action = OperatorAction::RemoveFramework { framework };
-        let (revision, verdict) = self.applied(&metadata, action, request.dry_run).await?;
+        let (actor, request) = with_actor(request);
+        let framework = object::framework(&self.handle, "framework", &request.framework)?;
+        let command = Command::RemoveFramework { framework, actor };
+        let (revision, verdict) = self.apply(command, request.dry_run).await?;
         let killing = if let Verdict::TornDown(killing) = verdict {
             killing
         } else {
@@ -451,63 +376,52 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::RescindOffersRequest>,
     ) -> Result<Response<wire::RescindOffersResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let offers = whole(|faults| {
+        let request = request.into_inner();
+        let offers = validate(|faults| {
             if too_many(request.offers.len(), "offers", faults) {
                 return None;
             }
             let list = At::root("offers");
-            let mut offers: Vec<OfferId> = Vec::with_capacity(request.offers.len());
+            let mut offers = Vec::with_capacity(request.offers.len());
             for (index, offer) in request.offers.iter().enumerate() {
-                match offer.parse() {
+                match offer.parse::<OfferId>() {
                     Ok(offer) => offers.push(offer),
-                    Err(error) => {
-                        let error: mete_model::text::BadText = error;
-                        faults.add(list.index(index), error);
-                    }
+                    Err(bad) => faults.add(list.index(index), bad),
                 }
             }
             Some(offers)
-        });
-        let action = OperatorAction::RescindOffers {
-            offers: offers.map_err(invalid)?,
-        };
-        match self.change(&metadata, action, request.dry_run).await? {
-            Reply::Offers { verdicts: items } => Ok(Response::new(wire::RescindOffersResponse {
-                offers: verdicts(items),
-            })),
-            Reply::Applied { .. } | Reply::ReadAt { .. } | Reply::LeadershipTransferred { .. } => {
-                Err(wrong_reply())
-            }
-        }
+        })?;
+        let dry_run = request.dry_run;
+        let rescind = LoopRequest::RescindOffers { offers, dry_run };
+        let offers = offer_verdicts(self.handle.call(rescind).await?)?;
+        Ok(Response::new(wire::RescindOffersResponse { offers }))
     }
 
     async fn get_raft(
         &self,
         _request: Request<wire::GetRaftRequest>,
     ) -> Result<Response<wire::GetRaftResponse>, Status> {
-        let answer = cluster::raft(&self.handle).await;
-        answer
-            .map(Response::new)
-            .map_err(|problem| from_read_error(&problem))
+        Ok(Response::new(cluster::raft(&self.handle).await?))
     }
 
     async fn cancel_ticket(
         &self,
         request: Request<wire::CancelTicketRequest>,
     ) -> Result<Response<wire::CancelTicketResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let ticket = whole(|faults| {
+        let (actor, request) = with_actor(request);
+        let ticket = validate(|faults| {
             let ticket = request.ticket.parse::<TicketId>();
             ticket
                 .map_err(|bad| faults.add(At::root("ticket"), bad))
                 .ok()
-        });
-        let action = OperatorAction::CancelTicket {
-            ticket: ticket.map_err(invalid)?,
+        })?;
+        let command = Command::CancelTicket {
+            ticket,
+            keep: 0,
             reason: request.reason,
+            actor,
         };
-        let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
+        let (revision, _) = self.apply(command, request.dry_run).await?;
         Ok(Response::new(wire::CancelTicketResponse { revision }))
     }
 
@@ -515,22 +429,26 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::DrainNodeRequest>,
     ) -> Result<Response<wire::DrainNodeResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let agent = object::node(&self.handle, "node", &request.node)
-            .map_err(|problem| from_read_error(&problem))?;
-        let spans = whole(|faults| {
+        let (actor, request) = with_actor(request);
+        let agent = object::node(&self.handle, "node", &request.node)?;
+        let (within, kill_grace) = validate(|faults| {
             let within = read_amount(request.within_ms, At::root("within_ms"), faults)?;
             let grace = read_amount(request.kill_grace_ms, At::root("kill_grace_ms"), faults)?;
             let grace = if grace == 0 { KILL_GRACE } else { Span(grace) };
             Some((Span(within), grace))
-        });
-        let spans = spans.map_err(invalid)?;
+        })?;
         let runs = object::runs_on(&self.handle, agent);
-        let action = OperatorAction::DrainNode {
-            agent,
-            drain: (!request.cancel).then_some(spans),
+        let command = if request.cancel {
+            Command::EndDrain { agent, actor }
+        } else {
+            Command::DrainAgent {
+                agent,
+                within,
+                kill_grace,
+                actor,
+            }
         };
-        let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
+        let (revision, _) = self.apply(command, request.dry_run).await?;
         Ok(Response::new(wire::DrainNodeResponse {
             revision,
             runs: u32::try_from(runs).unwrap_or(u32::MAX),
@@ -541,12 +459,11 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::RemoveNodeRequest>,
     ) -> Result<Response<wire::RemoveNodeResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let agent = object::node(&self.handle, "node", &request.node)
-            .map_err(|problem| from_read_error(&problem))?;
+        let (actor, request) = with_actor(request);
+        let agent = object::node(&self.handle, "node", &request.node)?;
         let runs = object::runs_on(&self.handle, agent);
-        let action = OperatorAction::RemoveNode { agent };
-        let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
+        let command = Command::RemoveAgent { agent, actor };
+        let (revision, _) = self.apply(command, request.dry_run).await?;
         Ok(Response::new(wire::RemoveNodeResponse {
             revision,
             runs_lost: u32::try_from(runs).unwrap_or(u32::MAX),
@@ -557,12 +474,15 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::DeactivateNodeRequest>,
     ) -> Result<Response<wire::DeactivateNodeResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let agent = object::node(&self.handle, "node", &request.node)
-            .map_err(|problem| from_read_error(&problem))?;
-        let reason = request.reason;
-        let action = OperatorAction::DeactivateNode { agent, reason };
-        let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
+        let (actor, request) = with_actor(request);
+        let agent = object::node(&self.handle, "node", &request.node)?;
+        let command = Command::DeactivateAgent {
+            agent,
+            pause: None,
+            reason: request.reason,
+            actor,
+        };
+        let (revision, _) = self.apply(command, request.dry_run).await?;
         Ok(Response::new(wire::DeactivateNodeResponse { revision }))
     }
 
@@ -570,11 +490,10 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::ReactivateNodeRequest>,
     ) -> Result<Response<wire::ReactivateNodeResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let agent = object::node(&self.handle, "node", &request.node)
-            .map_err(|problem| from_read_error(&problem))?;
-        let action = OperatorAction::ReactivateNode { agent };
-        let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
+        let (actor, request) = with_actor(request);
+        let agent = object::node(&self.handle, "node", &request.node)?;
+        let command = Command::ReactivateAgent { agent, actor };
+        let (revision, _) = self.apply(command, request.dry_run).await?;
         Ok(Response::new(wire::ReactivateNodeResponse { revision }))
     }
 
@@ -582,16 +501,18 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::AddMasterRequest>,
     ) -> Result<Response<wire::AddMasterResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let action = OperatorAction::AddMaster {
+        let (actor, request) = with_actor(request);
+        let seat = if request.learner { Learner } else { Voter };
+        let command = Command::AddMaster(AddMaster {
             address: request.address,
-            learner: request.learner,
-            replaces: Some(request.replaces).filter(|node| *node != 0),
+            seat,
+            replaces: request.replaces,
+            // The event loop, which knows the Raft members, fills this in.
             above: 0,
-        };
-        let (revision, verdict) = self.applied(&metadata, action, request.dry_run).await?;
-        let raft = cluster::raft(&self.handle).await;
-        let raft = raft.map_err(|problem| from_read_error(&problem))?;
+            actor,
+        });
+        let (revision, verdict) = self.apply(command, request.dry_run).await?;
+        let raft = cluster::raft(&self.handle).await?;
         let id = if let Verdict::MasterAdded { node } = verdict {
             node
         } else {
@@ -609,9 +530,9 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::PromoteMasterRequest>,
     ) -> Result<Response<wire::PromoteMasterResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let action = OperatorAction::PromoteMaster { node: request.id };
-        let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
+        let (actor, request) = with_actor(request);
+        let command = Command::SetMaster(SetMaster::membership(request.id, Voter, actor));
+        let (revision, _) = self.apply(command, request.dry_run).await?;
         Ok(Response::new(wire::PromoteMasterResponse { revision }))
     }
 
@@ -619,9 +540,9 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::RemoveMasterRequest>,
     ) -> Result<Response<wire::RemoveMasterResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let action = OperatorAction::RemoveMaster { node: request.id };
-        let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
+        let (actor, request) = with_actor(request);
+        let command = Command::SetMaster(SetMaster::membership(request.id, Leaving, actor));
+        let (revision, _) = self.apply(command, request.dry_run).await?;
         Ok(Response::new(wire::RemoveMasterResponse { revision }))
     }
 
@@ -629,20 +550,16 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::TransferLeadershipRequest>,
     ) -> Result<Response<wire::TransferLeadershipResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let request = request.into_inner();
         let to = Some(request.to).filter(|node| *node != 0);
-        let action = OperatorAction::TransferLeadership { to };
-        // The answer goes out before the leadership does, so who leads is asked first.
-        let present = list::read_barrier(&self.handle).await;
-        present.map_err(|problem| from_read_error(&problem))?;
-        match self.change(&metadata, action, request.dry_run).await? {
-            Reply::LeadershipTransferred { to } => {
-                Ok(Response::new(wire::TransferLeadershipResponse { to }))
-            }
-            Reply::Applied { .. } | Reply::Offers { .. } | Reply::ReadAt { .. } => {
-                Err(wrong_reply())
-            }
-        }
+        let dry_run = request.dry_run;
+        // The transfer is answered without a quorum, so confirm the leader first.
+        list::read_barrier(&self.handle).await?;
+        let transfer = LoopRequest::TransferLeadership { to, dry_run };
+        let Reply::LeadershipTransferred { to } = self.handle.call(transfer).await? else {
+            return Err(wrong_reply());
+        };
+        Ok(Response::new(wire::TransferLeadershipResponse { to }))
     }
 
     async fn save_snapshot(
@@ -651,13 +568,6 @@ impl AdminService for Admin {
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
         let answers = self.saves.begin(request.into_inner().local).await;
         answers.map(Response::new)
-    }
-}
-
-fn ok() -> WireVerdict {
-    WireVerdict {
-        code: Code::Ok.as_str().to_owned(),
-        ..WireVerdict::default()
     }
 }
 
@@ -681,7 +591,7 @@ async fn feed_roles(
             found = watch.next(&handle, &feed) => found,
             () = sink.closed() => return Ok(()),
         };
-        message = found.map_err(|problem| from_read_error(&problem))?;
+        message = found?;
     }
 }
 
@@ -698,13 +608,13 @@ async fn feed_watch(
             found = watch.next(&handle, &feed) => found,
             () = sink.closed() => return Ok(()),
         };
-        let message = found.map_err(|problem| from_read_error(&problem))?;
+        let message = found?;
         for part in cut(message, sent) {
             match sink.send(part).await {
                 Ok(()) => {}
                 Err(SendError::Gone) => return Ok(()),
                 Err(SendError::Slow) => {
-                    return Err(from_read_error(&ReadError::Slow { resume: sent }));
+                    return Err(ReadError::Slow { resume: sent }.into());
                 }
             }
         }

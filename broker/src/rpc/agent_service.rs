@@ -18,7 +18,6 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 
-use super::refusal::to_status;
 use super::status;
 use crate::event::{Event, LinkId};
 use crate::handle::Handle;
@@ -56,16 +55,14 @@ impl AgentService for Agents {
         &self,
         request: Request<Streaming<wire::AgentMessage>>,
     ) -> Result<Response<Messages>, Status> {
-        let leads = self.handle.wait_to_lead().await;
-        leads.map_err(|refusal| to_status(&refusal))?;
+        self.handle.wait_to_lead().await?;
         let mut incoming = request.into_inner();
         let (hello, turn) = receive_hello_with_permit(&self.handle, &mut incoming).await?;
         let hello = read_hello(hello).map_err(|faults| status::invalid(&faults))?;
         let outbox = Outbox::new(AgentQueue::new(OUTBOX_BYTES));
         let (link, listener) = self.handle.new_link();
         let reader = outbox.reader(listener);
-        let attached = self.handle.attach_agent(link, hello, outbox).await;
-        attached.map_err(|refusal| to_status(&refusal))?;
+        self.handle.attach_agent(link, hello, outbox).await?;
         drop(turn);
         let handle = self.handle.clone();
         Ok(Response::new(Box::pin(AgentStream {
@@ -137,10 +134,7 @@ async fn take_in(
             continue;
         };
         let event = read_message(link, message)?;
-        handle
-            .send_patiently(event)
-            .await
-            .map_err(|refusal| to_status(&refusal))?;
+        handle.send_patiently(event).await?;
     }
     Ok(())
 }

@@ -10,7 +10,6 @@ use mete_state::State;
 use tonic::{Request, Response, Status};
 
 use super::feed_stream::{Answers, SendError, Sink, stream};
-use super::read_error::from_read_error;
 use super::status;
 use crate::admin::events::Names;
 use crate::admin::feed::Cursor;
@@ -68,10 +67,7 @@ impl EventService for Events {
         request: Request<wire::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let request = request.into_inner();
-        let (from, place) = self
-            .begin(&request)
-            .await
-            .map_err(|problem| from_read_error(&problem))?;
+        let (from, place) = self.begin(&request).await?;
         let reading = Reading {
             handle: self.handle.clone(),
             feed: Arc::clone(&self.feed),
@@ -97,9 +93,10 @@ impl Reading {
         let mut latest = self.feed.latest();
         loop {
             latest.mark_unchanged();
-            let batch = self.feed.events(self.place, EVENTS).map_err(|compacted| {
-                from_read_error(&ReadError::compacted(self.sent, compacted))
-            })?;
+            let batch = self
+                .feed
+                .events(self.place, EVENTS)
+                .map_err(|compacted| ReadError::compacted(self.sent, compacted))?;
             let events: Vec<wire::Event> = {
                 let state = self.handle.state();
                 let names = Known {
@@ -120,7 +117,7 @@ impl Reading {
                         // Some events of this revision may be unsent, so the reader resumes before
                         // it.
                         let resume = revision.saturating_sub(1);
-                        return Err(from_read_error(&ReadError::Slow { resume }));
+                        return Err(ReadError::Slow { resume }.into());
                     }
                 }
             }

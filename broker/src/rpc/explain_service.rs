@@ -6,7 +6,6 @@ use mete_proto::explain::v1 as wire;
 use mete_proto::explain::v1::explain_service_server::ExplainService;
 use tonic::{Request, Response, Status};
 
-use super::read_error::from_read_error;
 use crate::admin::what_if::WhatIf;
 use crate::admin::{Feed, admission, why};
 use crate::handle::Handle;
@@ -38,35 +37,24 @@ impl ExplainService for Explain {
         &self,
         request: Request<wire::ExplainRequest>,
     ) -> Result<Response<wire::ExplainResponse>, Status> {
-        let answer = why::explain(
-            &self.handle,
-            &self.feed,
-            &self.what_if,
-            request.into_inner(),
-        )
-        .await;
-        answer
-            .map(Response::new)
-            .map_err(|problem| from_read_error(&problem))
+        let request = request.into_inner();
+        let answer = why::explain(&self.handle, &self.feed, &self.what_if, request).await?;
+        Ok(Response::new(answer))
     }
 
     async fn check_claim(
         &self,
         request: Request<wire::CheckClaimRequest>,
     ) -> Result<Response<wire::CheckClaimResponse>, Status> {
-        let answer = admission::check(&self.handle, request.into_inner()).await;
-        answer
-            .map(Response::new)
-            .map_err(|problem| from_read_error(&problem))
+        let answer = admission::check(&self.handle, request.into_inner()).await?;
+        Ok(Response::new(answer))
     }
 
     async fn preview(
         &self,
         request: Request<wire::PreviewRequest>,
     ) -> Result<Response<wire::PreviewResponse>, Status> {
-        let answer = self.what_if.preview(request.into_inner()).await;
-        answer
-            .map(Response::new)
-            .map_err(|problem| from_read_error(&problem))
+        let answer = self.what_if.preview(request.into_inner()).await?;
+        Ok(Response::new(answer))
     }
 }

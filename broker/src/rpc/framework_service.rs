@@ -5,17 +5,16 @@ use std::sync::Arc;
 
 use mete_model::{Code, RunId};
 use mete_proto::call_stream::Answers;
-use mete_proto::convert::{At, Faults, whole, write_run};
+use mete_proto::convert::{At, Faults, write_run};
 use mete_proto::framework::v1 as wire;
 use mete_proto::framework::v1::framework_service_server::FrameworkService;
-use mete_proto::types::v1::Verdict as WireVerdict;
-use mete_state::{Caller, ItemVerdict, State, StoreVerdict, Verdict};
+use mete_state::{Caller, State, StoreVerdict, Verdict};
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::framework_pages as pages;
 use super::framework_read as read;
-use super::refusal::to_status;
+use super::reply::{applied, offer_verdicts, validate, verdict, verdicts, wrong_reply};
 use super::status;
 use crate::handle::Handle;
 use crate::leader::LeaderTerm;
@@ -42,43 +41,40 @@ impl Frameworks {
         Self { handle }
     }
 
-    /// Reads the whole request, asks, and gives what applied.
+    /// Validates a request and passes it to the event loop.
+    async fn call<T>(
+        &self,
+        header: Option<wire::CallHeader>,
+        request: T,
+        read: impl FnOnce(T, &mut Faults) -> Option<FrameworkAction>,
+    ) -> Result<Reply, Status> {
+        let (caller, action) = validate(|faults| {
+            let caller = read::header(header, faults);
+            let action = read(request, faults);
+            Some((caller?, action?))
+        })?;
+        let request = crate::request::Request::Framework { caller, action };
+        Ok(self.handle.call(request).await?)
+    }
+
+    /// Like [`Self::call`], for a call that maps to a command.
     async fn change<T>(
         &self,
         header: Option<wire::CallHeader>,
         request: T,
         read: impl FnOnce(T, &mut Faults) -> Option<FrameworkAction>,
     ) -> Result<(u64, Verdict), Status> {
-        let asked = whole(|faults| {
-            let caller = read::header(header, faults);
-            let action = read(request, faults);
-            Some((caller?, action?))
-        });
-        let (caller, action) = asked.map_err(|faults| status::invalid(&faults))?;
-        match self.ask(caller, action).await? {
-            Reply::Applied { revision, verdict } => Ok((revision, verdict)),
-            Reply::Offers { .. } | Reply::ReadAt { .. } | Reply::LeadershipTransferred { .. } => {
-                Err(wrong_reply())
-            }
-        }
-    }
-
-    async fn ask(&self, caller: Caller, action: FrameworkAction) -> Result<Reply, Status> {
-        let request = crate::request::Request::Framework { caller, action };
-        self.handle
-            .call(request)
-            .await
-            .map_err(|refusal| to_status(&refusal))
+        applied(self.call(header, request, read).await?)
     }
 
     /// Checks the caller's incarnation and waits for a read barrier.
     async fn fence(&self, caller: Caller) -> Result<(), Status> {
-        match self.ask(caller, FrameworkAction::Read).await? {
-            Reply::ReadAt { .. } => Ok(()),
-            Reply::Applied { .. } | Reply::Offers { .. } | Reply::LeadershipTransferred { .. } => {
-                Err(wrong_reply())
-            }
-        }
+        let action = FrameworkAction::Read;
+        let request = crate::request::Request::Framework { caller, action };
+        let Reply::ReadAt { .. } = self.handle.call(request).await? else {
+            return Err(wrong_reply());
+        };
+        Ok(())
     }
 }
 
@@ -91,27 +87,6 @@ fn launched(applied: Verdict) -> Result<Vec<wire::LaunchVerdict>, Status> {
         verdict: Some(verdict(launch.code, launch.detail)),
     });
     Ok(launches.collect())
-}
-
-/// The error for a reply of the wrong kind.
-fn wrong_reply() -> Status {
-    status::refuse(
-        Code::Internal,
-        "internal error: the reply does not match the request; please report this",
-    )
-}
-
-fn verdicts(items: Vec<ItemVerdict>) -> Vec<WireVerdict> {
-    let write = |item: ItemVerdict| verdict(item.code, item.detail);
-    items.into_iter().map(write).collect()
-}
-
-fn verdict(code: Code, detail: String) -> WireVerdict {
-    WireVerdict {
-        code: code.as_str().to_owned(),
-        detail,
-        ..WireVerdict::default()
-    }
 }
 
 type Events = Pin<Box<dyn Stream<Item = Result<wire::Event, Status>> + Send>>;
@@ -142,8 +117,7 @@ impl FrameworkService for Frameworks {
         let (stream, listener) = self.handle.new_stream();
         // Create the reader first, so that the loop learns if the caller goes away meanwhile.
         let reader = outbox.reader(listener);
-        let subscribed = self.handle.subscribe(stream, asked, outbox).await;
-        subscribed.map_err(|refusal| to_status(&refusal))?;
+        self.handle.subscribe(stream, asked, outbox).await?;
         Ok(Response::new(Box::pin(reader)))
     }
 
@@ -187,18 +161,17 @@ impl FrameworkService for Frameworks {
         request: Request<wire::ViewRequest>,
     ) -> Result<Response<wire::ViewResponse>, Status> {
         let request = request.into_inner();
-        let asked = whole(|faults| {
+        let (caller, asked) = validate(|faults| {
             let caller = read::header(request.header, faults);
             let since = pages::point("since", &request.since, faults);
             let next = pages::point("page_token", &request.page_token, faults);
             let size = pages::view_size(request.page_size);
             let (since, next) = (since?, next?);
             Some((caller?, PageRequest { since, next, size }))
-        });
-        let (caller, asked) = asked.map_err(|faults| status::invalid(&faults))?;
+        })?;
         self.fence(caller).await?;
         let page = self.of_leader(move |leader, state| leader.free_page(state, asked));
-        let page = page.await?.map_err(|refusal| to_status(&refusal))?;
+        let page = page.await??;
         Ok(Response::new(pages::free(&self.handle.state(), page)))
     }
 
@@ -208,20 +181,8 @@ impl FrameworkService for Frameworks {
     ) -> Result<Response<wire::DeclineResponse>, Status> {
         let mut request = request.into_inner();
         let header = request.header.take();
-        let asked = whole(|faults| {
-            let caller = read::header(header, faults);
-            let action = read::decline(request, faults);
-            Some((caller?, action?))
-        });
-        let (caller, action) = asked.map_err(|faults| status::invalid(&faults))?;
-        match self.ask(caller, action).await? {
-            Reply::Offers { verdicts: items } => Ok(Response::new(wire::DeclineResponse {
-                offers: verdicts(items),
-            })),
-            Reply::Applied { .. } | Reply::ReadAt { .. } | Reply::LeadershipTransferred { .. } => {
-                Err(wrong_reply())
-            }
-        }
+        let offers = offer_verdicts(self.call(header, request, read::decline).await?)?;
+        Ok(Response::new(wire::DeclineResponse { offers }))
     }
 
     async fn suppress(
@@ -330,12 +291,11 @@ impl FrameworkService for Frameworks {
     ) -> Result<Response<wire::ReconcileResponse>, Status> {
         let request = request.into_inner();
         let token = request.page_token;
-        let asked = whole(|faults| {
+        let (caller, runs) = validate(|faults| {
             let caller = read::header(request.header, faults);
             let runs = read::runs(request.runs, faults);
             Some((caller?, runs?))
-        });
-        let (caller, runs) = asked.map_err(|faults| status::invalid(&faults))?;
+        })?;
         let bad_token =
             || status::invalid_field("page_token", "is not a token from an earlier response");
         let after: Option<RunId> = match token.as_str() {
@@ -368,15 +328,14 @@ impl FrameworkService for Frameworks {
         request: Request<wire::StoreGetRequest>,
     ) -> Result<Response<wire::StoreGetResponse>, Status> {
         let request = request.into_inner();
-        let asked = whole(|faults| {
+        let caller = validate(|faults| {
             let count = request.keys.len();
             if count == 0 || count > MAX_GET_KEYS {
                 let fault = format_args!("has {count} items, but must have 1 to {MAX_GET_KEYS}");
                 faults.add(At::root("keys"), fault);
             }
             read::header(request.header, faults)
-        });
-        let caller = asked.map_err(|faults| status::invalid(&faults))?;
+        })?;
         self.fence(caller).await?;
         let state = self.handle.state();
         Ok(Response::new(pages::records(
@@ -391,7 +350,7 @@ impl FrameworkService for Frameworks {
         request: Request<wire::StoreListRequest>,
     ) -> Result<Response<wire::StoreListResponse>, Status> {
         let request = request.into_inner();
-        let asked = whole(|faults| {
+        let (caller, after) = validate(|faults| {
             let after = match request.page_token.as_str() {
                 "" => Some(None),
                 token => {
@@ -406,8 +365,7 @@ impl FrameworkService for Frameworks {
                 }
             };
             Some((read::header(request.header, faults)?, after?))
-        });
-        let (caller, after) = asked.map_err(|faults| status::invalid(&faults))?;
+        })?;
         self.fence(caller).await?;
         let values = if request.keys_only {
             pages::Values::LeftOut
@@ -469,55 +427,44 @@ impl Frameworks {
             let leader = master.leader()?;
             Some(master.read_state(|state| look(leader, state)))
         };
-        let seen = self.handle.read(look).await;
-        let seen = seen.map_err(|refusal| to_status(&refusal))?;
+        let seen = self.handle.read(look).await?;
         seen.ok_or_else(|| {
             let detail = "this master lost leadership during the request; ask the new leader";
-            to_status(&Refusal::new(Code::NoLeader, detail))
+            Refusal::new(Code::NoLeader, detail).into()
         })
     }
 }
 
 fn store_response(revision: u64, written: StoreVerdict) -> wire::StoreWriteResponse {
-    match written {
-        StoreVerdict::Written => wire::StoreWriteResponse {
-            revision,
-            verdict: Some(verdict(Code::Ok, String::new())),
-            conflicts: Vec::new(),
-        },
-        StoreVerdict::Conflict(keys) => wire::StoreWriteResponse {
-            revision,
-            verdict: Some(verdict(
-                Code::Conflict,
-                format!(
-                    "{} keys are not at the expected revision; read them again",
-                    keys.len()
-                ),
-            )),
-            conflicts: keys
-                .into_iter()
-                .map(|(key, present)| wire::StoreItem {
-                    key: key.into(),
-                    found: present > 0,
-                    revision: present,
-                    ..wire::StoreItem::default()
-                })
-                .collect(),
-        },
+    let mut conflicts = Vec::new();
+    let (code, detail) = match written {
+        StoreVerdict::Written => (Code::Ok, String::new()),
+        StoreVerdict::Conflict(keys) => {
+            let count = keys.len();
+            conflicts.extend(keys.into_iter().map(|(key, present)| wire::StoreItem {
+                key: key.into(),
+                found: present > 0,
+                revision: present,
+                ..wire::StoreItem::default()
+            }));
+            let detail = format!("{count} keys are not at the expected revision; read them again");
+            (Code::Conflict, detail)
+        }
         StoreVerdict::Full {
             used,
             wanted,
             limit,
-        } => wire::StoreWriteResponse {
-            revision,
-            verdict: Some(verdict(
-                Code::StoreFull,
-                format!(
-                    "the framework store holds {used} bytes, this write would make it {wanted}, \
-                     and the limit is {limit}; delete records first"
-                ),
-            )),
-            conflicts: Vec::new(),
-        },
+        } => {
+            let detail = format!(
+                "the framework store holds {used} bytes, this write would make it {wanted}, and \
+                 the limit is {limit}; delete records first"
+            );
+            (Code::StoreFull, detail)
+        }
+    };
+    wire::StoreWriteResponse {
+        revision,
+        verdict: Some(verdict(code, detail)),
+        conflicts,
     }
 }

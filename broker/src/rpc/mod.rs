@@ -14,9 +14,9 @@ mod framework_read;
 pub mod framework_service;
 mod low_priority;
 pub mod peer_service;
-pub mod read_error;
 pub mod redirect;
-pub mod refusal;
+mod refusal;
+mod reply;
 mod save_snapshot;
 pub mod status;
 

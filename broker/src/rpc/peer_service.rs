@@ -9,7 +9,6 @@ use mete_proto::internal::v1 as wire;
 use mete_proto::internal::v1::peer_service_server::PeerService;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::refusal::to_status;
 use super::status;
 use crate::event::{Event, PeerEvent, PeerHealth, PeerIdentity};
 use crate::handle::Handle;
@@ -38,7 +37,7 @@ impl Peers {
         let hello = hello.ok_or_else(|| status::invalid_field("hello", "is missing"))?;
         let from = hello.from;
         let look = self.handle.read(|master| master.replica().identity());
-        let own = look.await.map_err(|refusal| to_status(&refusal))?;
+        let own = look.await?;
         let node = own.node;
         if hello.cluster[..] != own.cluster {
             self.check_old(&hello)?;
@@ -119,8 +118,7 @@ impl Peers {
     }
 
     async fn tell(&self, event: Event) -> Result<(), Status> {
-        let told = self.handle.send_patiently(event).await;
-        told.map_err(|refusal| to_status(&refusal))
+        Ok(self.handle.send_patiently(event).await?)
     }
 
     /// Takes pieces in until the snapshot is whole; what is here is kept when the stream breaks.
@@ -146,8 +144,8 @@ impl Peers {
                 ));
             };
             let content = piece.content.to_vec();
-            let written = self.arrivals.write(arriving, content, piece.checksum).await;
-            arriving = written.map_err(|refusal| to_status(&refusal))?;
+            let written = self.arrivals.write(arriving, content, piece.checksum);
+            arriving = written.await?;
         }
         Ok(arriving)
     }
@@ -237,8 +235,7 @@ impl PeerService for Peers {
     ) -> Result<Response<wire::SnapshotWanted>, Status> {
         let offer = request.into_inner();
         self.admit(offer.hello.clone()).await?;
-        let offset = self.arrivals.here(&read_offer(offer)).await;
-        let offset = offset.map_err(|refusal| to_status(&refusal))?;
+        let offset = self.arrivals.here(&read_offer(offer)).await?;
         Ok(Response::new(wire::SnapshotWanted { offset }))
     }
 
@@ -246,17 +243,15 @@ impl PeerService for Peers {
         &self,
         request: Request<Streaming<wire::SnapshotMessage>>,
     ) -> Result<Response<wire::SnapshotTaken>, Status> {
-        let refused = |refusal| to_status(&refusal);
         let mut incoming = request.into_inner();
         let first = incoming.message().await?.and_then(|first| first.message);
         let Some(wire::snapshot_message::Message::Offer(offer)) = first else {
             return Err(status::invalid_field("offer", "must be the first message"));
         };
         self.admit(offer.hello.clone()).await?;
-        let arriving = self.arrivals.begin(read_offer(offer)).await;
-        let arriving = arriving.map_err(refused)?;
+        let arriving = self.arrivals.begin(read_offer(offer)).await?;
         let arriving = self.receive(arriving, &mut incoming).await?;
-        self.arrivals.finish(arriving).await.map_err(refused)?;
+        self.arrivals.finish(arriving).await?;
         Ok(Response::new(wire::SnapshotTaken {}))
     }
 }

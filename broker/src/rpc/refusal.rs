@@ -1,4 +1,4 @@
-//! Converts the event loop's refusals to gRPC statuses.
+//! Converts the event loop's refusals and the errors of admin reads to gRPC statuses.
 
 use std::time::Duration;
 
@@ -6,19 +6,51 @@ use mete_model::Code;
 use tonic::Status;
 
 use super::{redirect, status};
+use crate::admin::ReadError;
 use crate::request::{Leader, Refusal};
 
-/// The status of a refusal.
-#[must_use]
-pub fn to_status(refusal: &Refusal) -> Status {
-    match (&refusal.leader, refusal.code()) {
-        (Some(Leader { address, term }), Code::NotLeader) => redirect::not_leader(address, *term),
-        (_, Code::Busy) => {
-            let again_in = refusal
-                .retry_after
-                .map_or(Duration::from_secs(1), Duration::from);
-            status::busy(&refusal.rejection.detail, again_in)
+impl From<Refusal> for Status {
+    fn from(refusal: Refusal) -> Self {
+        match (&refusal.leader, refusal.code()) {
+            (Some(Leader { address, term }), Code::NotLeader) => {
+                redirect::not_leader(address, *term)
+            }
+            (_, Code::Busy) => {
+                let again_in = refusal
+                    .retry_after
+                    .map_or(Duration::from_secs(1), Duration::from);
+                status::busy(&refusal.rejection.detail, again_in)
+            }
+            _ => status::from_rejection(&refusal.rejection),
         }
-        _ => status::from_rejection(&refusal.rejection),
+    }
+}
+
+impl From<ReadError> for Status {
+    fn from(problem: ReadError) -> Self {
+        match problem {
+            ReadError::Refused(refusal) => refusal.into(),
+            ReadError::Compacted { asked, oldest } => status::with_facts(
+                Code::Compacted,
+                format!(
+                    "changes after revision {asked} were compacted, and the oldest revision to \
+                     watch from is {oldest}; list again and watch from the list's revision"
+                ),
+                &[("oldest_revision", oldest.to_string())],
+            ),
+            ReadError::Slow { resume } => status::with_facts(
+                Code::Busy,
+                format!("this watch fell behind and was closed; resume from revision {resume}"),
+                &[("resume_revision", resume.to_string())],
+            ),
+            ReadError::Ambiguous { name, candidates } => {
+                let list = candidates.join(", ");
+                status::with_facts(
+                    Code::Ambiguous,
+                    format!("'{name}' matches {list}; give more of the name"),
+                    &[("candidates", list.clone())],
+                )
+            }
+        }
     }
 }

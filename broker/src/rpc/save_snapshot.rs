@@ -16,8 +16,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 use super::feed_stream::{Answers, SendError, Sink, stream};
-use super::read_error::from_read_error;
-use super::refusal::to_status;
 use super::status;
 use crate::admin::list;
 use crate::backup::{self, StateCopy};
@@ -56,11 +54,9 @@ impl Saves {
             status::refuse(Code::Busy, detail)
         })?;
         if !local {
-            let present = list::read_barrier(&self.handle).await;
-            present.map_err(|problem| from_read_error(&problem))?;
+            list::read_barrier(&self.handle).await?;
         }
-        let taken = self.handle.read(StateCopy::of).await;
-        let taken = taken.map_err(|refusal| to_status(&refusal))?;
+        let taken = self.handle.read(StateCopy::of).await?;
         if taken.is_empty() {
             let detail =
                 "this master has received nothing of the cluster's state yet; ask another master";

@@ -366,10 +366,50 @@ pub struct SetMaster {
     pub actor: String,
 }
 
+impl SetMaster {
+    /// Changes only the desired membership of a master.
+    #[must_use]
+    pub fn membership(node: u64, seat: DesiredMembership, actor: String) -> Self {
+        Self {
+            node,
+            address: None,
+            seat: Some(seat),
+            replaces: None,
+            birth: None,
+            actor,
+        }
+    }
+}
+
+/// Who issued a command.
+enum Origin<'a> {
+    Framework(&'a Caller),
+    /// An operator, or the leader acting like one.
+    Actor(&'a str),
+    /// The leader, on its own or for an agent or a subscription.
+    Leader,
+}
+
 impl Command {
-    /// The framework that calls, for commands that one gives.
+    /// The calling framework, if the command is a framework's call.
     #[must_use]
     pub fn caller(&self) -> Option<&Caller> {
+        match self.origin() {
+            Origin::Framework(caller) => Some(caller),
+            Origin::Actor(_) | Origin::Leader => None,
+        }
+    }
+
+    /// Who requested the command; empty if it names nobody.
+    #[must_use]
+    pub fn actor(&self) -> &str {
+        match self.origin() {
+            Origin::Actor(actor) => actor,
+            Origin::Framework(_) | Origin::Leader => "",
+        }
+    }
+
+    fn origin(&self) -> Origin<'_> {
         match self {
             Self::UpdateFramework { caller, .. }
             | Self::UpdateDemand { caller, .. }
@@ -380,36 +420,36 @@ impl Command {
             | Self::Acknowledge { caller, .. }
             | Self::WriteStore { caller, .. }
             | Self::AnswerReclaim { caller, .. }
-            | Self::Teardown { caller } => Some(caller),
-            Self::Launch(launch) => Some(&launch.caller),
-            Self::LaunchTogether(together) => Some(&together.first.caller),
+            | Self::Teardown { caller } => Origin::Framework(caller),
+            Self::Launch(launch) => Origin::Framework(&launch.caller),
+            Self::LaunchTogether(together) => Origin::Framework(&together.first.caller),
+            Self::RemoveAgent { actor, .. }
+            | Self::DeactivateAgent { actor, .. }
+            | Self::ReactivateAgent { actor, .. }
+            | Self::SuppressByOperator { actor, .. }
+            | Self::KillByOperator { actor, .. }
+            | Self::RemoveFramework { actor, .. }
+            | Self::SetRole { actor, .. }
+            | Self::ChangeRoles(ChangeRoles { actor, .. })
+            | Self::RemoveRole { actor, .. }
+            | Self::CancelTicket { actor, .. }
+            | Self::DrainAgent { actor, .. }
+            | Self::EndDrain { actor, .. }
+            | Self::AddMaster(AddMaster { actor, .. })
+            | Self::SetMaster(SetMaster { actor, .. })
+            | Self::RemoveMaster { actor, .. } => Origin::Actor(actor),
             Self::AdmitAgent(_)
             | Self::SetAgentCondition { .. }
             | Self::MarkReplaceable { .. }
-            | Self::RemoveAgent { .. }
-            | Self::DeactivateAgent { .. }
-            | Self::ReactivateAgent { .. }
             | Self::Subscribe(_)
             | Self::Disconnect { .. }
-            | Self::SuppressByOperator { .. }
-            | Self::KillByOperator { .. }
             | Self::RecordStatuses { .. }
-            | Self::RemoveFramework { .. }
             | Self::ExpireFramework { .. }
-            | Self::SetRole { .. }
-            | Self::ChangeRoles(_)
-            | Self::RemoveRole { .. }
             | Self::OpenTicket(_)
             | Self::EvictTicket { .. }
             | Self::ExpireTicket { .. }
-            | Self::CancelTicket { .. }
-            | Self::DrainAgent { .. }
-            | Self::EndDrain { .. }
-            | Self::AddMaster(_)
-            | Self::SetMaster(_)
-            | Self::RemoveMaster { .. }
             | Self::RaiseLevel { .. }
-            | Self::Tick => None,
+            | Self::Tick => Origin::Leader,
         }
     }
 }

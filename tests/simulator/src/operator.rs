@@ -3,10 +3,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use mete_broker::request::{OperatorAction, Refusal, Reply, Request};
+use mete_broker::request::{Refusal, Reply, Request};
 use mete_model::RunId;
 use mete_model::quota::{Kind, RolePatch, RootPatch};
-use mete_state::DesiredMembership;
+use mete_state::DesiredMembership::{Learner, Leaving, Voter};
+use mete_state::command::{AddMaster, SetMaster};
+use mete_state::{ChangeRoles, Command};
 
 use crate::clients::role;
 use crate::event_queue::{MILLISECOND, Time};
@@ -47,7 +49,7 @@ pub(crate) struct Operator {
     /// The call on its way, and when it is given up.
     call: Option<(u64, Time)>,
     /// The request for the current operation, kept so that a retry is identical.
-    action: Option<OperatorAction>,
+    action: Option<Request>,
     last_added: u64,
     /// When each framework was asked to close.
     closed: BTreeMap<usize, Time>,
@@ -111,22 +113,15 @@ impl World {
             return;
         };
         self.operator.action = Some(action.clone());
-        let request = Request::Operator {
-            actor: "operator".to_owned(),
-            action,
-            dry_run: false,
-        };
-        let call = self.send_call(Endpoint::Operator, leader, request);
+        let call = self.send_call(Endpoint::Operator, leader, action);
         self.operator.call = Some((call, now + 2_000 * MILLISECOND));
     }
 
     /// Builds the request for an operation from the leader's state; `None` if it does not apply.
-    fn action_of(&mut self, wish: OperatorGoal, leader: u64) -> Option<OperatorAction> {
+    fn action_of(&mut self, wish: OperatorGoal, leader: u64) -> Option<Request> {
         let running = self.running(leader)?;
         let (voters, last) = running.master.read_state(|state| {
-            let voters = state
-                .masters()
-                .filter(|master| master.seat == DesiredMembership::Voter);
+            let voters = state.masters().filter(|master| master.seat == Voter);
             (
                 voters.map(|it| it.node).collect::<Vec<_>>(),
                 state.last_master(),
@@ -140,65 +135,70 @@ impl World {
                 runs.extend(live.map(|run| (run.framework, run.id.clone())));
             });
         }
-        let add = |learner: bool, replaces: Option<u64>| {
-            Some(OperatorAction::AddMaster {
+        let actor = || "operator".to_owned();
+        let add = |seat, replaces| {
+            Command::AddMaster(AddMaster {
                 address: address(next),
-                learner,
+                seat,
                 replaces,
                 above: 0,
+                actor: actor(),
             })
         };
-        match wish {
-            OperatorGoal::Role(framework) => Some(OperatorAction::SetRole {
+        let set = |node, seat| Command::SetMaster(SetMaster::membership(node, seat, actor()));
+        let command = match wish {
+            OperatorGoal::Role(framework) => Command::SetRole {
                 path: role(framework),
                 weight_milli: None,
-            }),
-            OperatorGoal::Guarantee => self.guarantee(),
+                actor: actor(),
+            },
+            OperatorGoal::Guarantee => Command::ChangeRoles(self.guarantee(actor())?),
             OperatorGoal::Replace(node) if voters.contains(&node) => {
                 self.operator.last_added = next;
-                add(false, Some(node))
+                add(Voter, node)
             }
             OperatorGoal::Add if voters.len() < 6 => {
                 self.operator.last_added = next;
-                add(false, None)
+                add(Voter, 0)
             }
             OperatorGoal::AddLearner if voters.len() < 6 => {
                 self.operator.last_added = next;
-                add(true, None)
+                add(Learner, 0)
             }
-            OperatorGoal::PromoteLast => Some(OperatorAction::PromoteMaster {
-                node: self.operator.last_added,
-            }),
+            OperatorGoal::PromoteLast => set(self.operator.last_added, Voter),
             OperatorGoal::Remove(node) if voters.len() > 3 && voters.contains(&node) => {
-                Some(OperatorAction::RemoveMaster { node })
+                set(node, Leaving)
             }
             OperatorGoal::TransferLeadership => {
-                Some(OperatorAction::TransferLeadership { to: None })
+                let (to, dry_run) = (None, false);
+                return Some(Request::TransferLeadership { to, dry_run });
             }
             OperatorGoal::Kill => {
                 let (framework, run): (_, RunId) = self.operator.rng.pick(&runs)?;
                 self.checkers.status.kill_asked(framework, &run);
-                Some(OperatorAction::KillTasks {
+                Command::KillByOperator {
                     runs: vec![(framework, run)],
                     grace: None,
                     reason: "the operator says so".to_owned(),
-                })
+                    actor: actor(),
+                }
             }
             OperatorGoal::Replace(_)
             | OperatorGoal::Add
             | OperatorGoal::AddLearner
-            | OperatorGoal::Remove(_) => None,
-        }
+            | OperatorGoal::Remove(_) => return None,
+        };
+        Some(Request::operator(command))
     }
 
-    fn guarantee(&self) -> Option<OperatorAction> {
+    fn guarantee(&self, actor: String) -> Option<ChangeRoles> {
         let (milli, grace) = self.plan.owns?;
         let patch = RolePatch {
             guarantee: BTreeMap::from([(Kind::Cpu, Some(milli))]),
             grace: Some(grace),
             ..RolePatch::default()
         };
-        Some(OperatorAction::ChangeRoles {
+        Some(ChangeRoles {
             roles: BTreeMap::from([(role(0), Some(patch))]),
             root: RootPatch {
                 overcommit: Some(true),
@@ -207,8 +207,8 @@ impl World {
                     .map(|(name, count)| (Kind::Counted(name.clone()), Some(count)))
                     .collect(),
             },
-            extras: Default::default(),
-            basis: None,
+            actor,
+            ..ChangeRoles::default()
         })
     }
 
@@ -248,9 +248,7 @@ impl World {
             return;
         };
         let named: Vec<u64> = running.master.read_state(|state| {
-            let masters = state
-                .masters()
-                .filter(|it| it.seat != DesiredMembership::Leaving);
+            let masters = state.masters().filter(|it| it.seat != Leaving);
             masters.map(|master| master.node).collect()
         });
         for node in named {

@@ -308,6 +308,10 @@ impl LeaderTerm {
     }
 
     /// Updates connections and outstanding offers after a command has applied.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "other commands reach the offers through the objects that they change"
+    )]
     fn follow(&mut self, command: &Command, state: &State, now: Now) {
         match command {
             Command::AdmitAgent(admit) => {
@@ -362,31 +366,7 @@ impl LeaderTerm {
                     self.framework_removed(*framework, now);
                 }
             }
-            Command::Disconnect { .. }
-            | Command::MarkReplaceable { .. }
-            | Command::UpdateDemand { .. }
-            | Command::Launch(_)
-            | Command::LaunchTogether(_)
-            | Command::Kill { .. }
-            | Command::KillByOperator { .. }
-            | Command::RecordStatuses { .. }
-            | Command::Acknowledge { .. }
-            | Command::WriteStore { .. }
-            | Command::SetRole { .. }
-            | Command::ChangeRoles(_)
-            | Command::OpenTicket(_)
-            | Command::Resize { .. }
-            | Command::RecordTimeLimit { .. }
-            | Command::AnswerReclaim { .. }
-            | Command::EvictTicket { .. }
-            | Command::ExpireTicket { .. }
-            | Command::CancelTicket { .. }
-            | Command::RemoveRole { .. }
-            | Command::AddMaster(_)
-            | Command::SetMaster(_)
-            | Command::RemoveMaster { .. }
-            | Command::RaiseLevel { .. }
-            | Command::Tick => {}
+            _ => {}
         }
     }
 

@@ -4,7 +4,7 @@
 //! and either proposed as a command or answered without one.
 
 use mete_model::{Code, FrameworkId};
-use mete_state::{Caller, Command, Preview, State, Verdict};
+use mete_state::{Caller, Command, LaunchVerdict, Preview, State, Verdict};
 
 use super::LeaderTerm;
 use crate::event::ReplyTo;
@@ -16,9 +16,7 @@ use crate::leader::offers::grants::{LaunchCall, offers_stopped_refusal};
 use crate::leader::offers::launches::PendingLaunch;
 use crate::leader::pending::{Call, CallKind, UnloggedAnswer, Waiting};
 use crate::leader::preflight::{framework_command, operator_command};
-use crate::request::{
-    Accept, AcceptLaunch, FrameworkAction, Grant, OperatorAction, Refusal, Reply, Request,
-};
+use crate::request::{Accept, AcceptLaunch, FrameworkAction, Grant, Refusal, Reply, Request};
 
 /// Whether a call could be evaluated.
 enum Handled {
@@ -35,11 +33,20 @@ impl LeaderTerm {
             Request::Framework { caller, action } => {
                 self.framework_call(caller, action, reply, state, now);
             }
-            Request::Operator {
-                actor,
-                action,
-                dry_run,
-            } => self.operator_call(actor, action, dry_run, reply, state, now),
+            Request::Operator { command, dry_run } => {
+                self.operator_call(*command, dry_run, reply, state, now);
+            }
+            Request::RescindOffers { offers, dry_run } => {
+                let verdicts =
+                    self.offers
+                        .rescind_by_operator(&offers, dry_run, &self.frameworks, now);
+                self.answer_confirmed(None, vec![reply], Ok(Reply::Offers { verdicts }));
+            }
+            // The event loop answers this before the leader sees it.
+            Request::TransferLeadership { .. } => {
+                let detail = "internal error: the leader has no command for this call";
+                self.refuse_all(vec![reply], &Refusal::new(Code::Internal, detail));
+            }
             Request::ReadPoint => self.read_point(None, reply),
         }
     }
@@ -395,19 +402,7 @@ impl LeaderTerm {
         let mut on_the_way = PendingLaunch::new(&basis, passed, asked);
         let Some(command) = command else {
             // Nothing to launch: the offers are declined.
-            let verdicts = self.offers.settle(
-                caller,
-                on_the_way,
-                Vec::new(),
-                state,
-                now,
-                &mut self.counters,
-            );
-            let reply = Reply::Applied {
-                revision: state.revision(),
-                verdict: Verdict::Launched(verdicts),
-            };
-            self.answer_confirmed(Some(caller), replies, Ok(reply));
+            self.settle_unlogged(caller, on_the_way, Vec::new(), replies, state, now);
             return Handled::Yes;
         };
         let is_busy = caller.call != 0 && self.orders.has_in_flight(caller);
@@ -420,19 +415,7 @@ impl LeaderTerm {
             Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
             Ok(Preview::NoChange(Verdict::Launched(verdicts))) if !is_busy => {
                 // The state refuses every launch: log nothing and release the offers.
-                let verdicts = self.offers.settle(
-                    caller,
-                    on_the_way,
-                    verdicts,
-                    state,
-                    now,
-                    &mut self.counters,
-                );
-                let reply = Reply::Applied {
-                    revision: state.revision(),
-                    verdict: Verdict::Launched(verdicts),
-                };
-                self.answer_confirmed(Some(caller), replies, Ok(reply));
+                self.settle_unlogged(caller, on_the_way, verdicts, replies, state, now);
             }
             Ok(Preview::NoChange(_) | Preview::Change | Preview::Repeat { .. }) => {
                 let cx = Context::new(&self.agents, &self.frameworks, state, now);
@@ -444,29 +427,38 @@ impl LeaderTerm {
         Handled::Yes
     }
 
+    /// Releases the offers of a launch call that logs no command, and answers the call.
+    fn settle_unlogged(
+        &mut self,
+        caller: Caller,
+        launch: PendingLaunch,
+        verdicts: Vec<LaunchVerdict>,
+        replies: Vec<ReplyTo>,
+        state: &State,
+        now: Now,
+    ) {
+        let counters = &mut self.counters;
+        let verdicts = self
+            .offers
+            .settle(caller, launch, verdicts, state, now, counters);
+        let (revision, verdict) = (state.revision(), Verdict::Launched(verdicts));
+        self.answer_confirmed(
+            Some(caller),
+            replies,
+            Ok(Reply::Applied { revision, verdict }),
+        );
+    }
+
     fn operator_call(
         &mut self,
-        actor: String,
-        action: OperatorAction,
+        command: Command,
         dry_run: bool,
         reply: ReplyTo,
         state: &State,
         now: Now,
     ) {
-        if let OperatorAction::RescindOffers { offers } = &action {
-            let verdicts = self
-                .offers
-                .rescind_by_operator(offers, dry_run, &self.frameworks, now);
-            self.answer_confirmed(None, vec![reply], Ok(Reply::Offers { verdicts }));
-            return;
-        }
-        let command = match operator_command(state, actor, action) {
-            Ok(Some(command)) => command,
-            Ok(None) => {
-                let detail = "internal error: the leader has no command for this call";
-                let refusal = Refusal::new(mete_model::Code::Internal, detail);
-                return self.refuse_all(vec![reply], &refusal);
-            }
+        let command = match operator_command(state, command) {
+            Ok(command) => command,
             Err(refusal) => return self.refuse_confirmed(None, vec![reply], refusal),
         };
         let revision = state.revision();

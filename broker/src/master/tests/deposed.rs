@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mete_model::{Code, FrameworkId, RunId, TaskId};
-use mete_state::{Caller, State};
+use mete_state::{Caller, Command, State};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
@@ -12,7 +12,7 @@ use crate::event::Event;
 use crate::ids::SeededIds;
 use crate::leader::{LeaderTerm, Now};
 use crate::output::Output;
-use crate::request::{FrameworkAction, Leader, OperatorAction, Refusal, Reply, Request};
+use crate::request::{FrameworkAction, Leader, Refusal, Reply, Request};
 
 type Answer = Result<Reply, Refusal>;
 
@@ -52,15 +52,12 @@ fn requests() -> [Request; 3] {
             caller: caller(4),
             action: FrameworkAction::Read,
         },
-        Request::Operator {
-            action: OperatorAction::KillTasks {
-                runs: vec![(FrameworkId(Uuid::from_u128(9)), run)],
-                grace: None,
-                reason: String::new(),
-            },
-            dry_run: false,
+        Request::operator(Command::KillByOperator {
+            runs: vec![(FrameworkId(Uuid::from_u128(9)), run)],
+            grace: None,
+            reason: String::new(),
             actor: "ann".to_owned(),
-        },
+        }),
     ]
 }
 

@@ -12,9 +12,7 @@ use tokio::sync::oneshot;
 use super::trio::{NODES, Trio};
 use super::world::*;
 use crate::event::Event;
-use crate::request::{
-    AcceptLaunch, FrameworkAction, Grant, OperatorAction, Refusal, Reply, Request,
-};
+use crate::request::{AcceptLaunch, FrameworkAction, Grant, Refusal, Reply, Request};
 
 type Answer = oneshot::Receiver<Result<Reply, Refusal>>;
 
@@ -67,14 +65,7 @@ impl Race {
             callers: Vec::new(),
             asked: BTreeMap::new(),
         };
-        race.call(Request::Operator {
-            actor: "test".to_owned(),
-            action: OperatorAction::SetRole {
-                path: role("a"),
-                weight_milli: None,
-            },
-            dry_run: false,
-        });
+        race.call(Request::operator(set_role("a", None)));
         race.connect(frameworks);
         race
     }

@@ -1,13 +1,13 @@
 //! Node deactivation, by an operator or because the agent is flapping.
 
-use mete_model::Code;
+use mete_model::{AgentId, Code};
 use mete_proto::framework::v1::event;
 use mete_state::deactivation::FLAPPING;
-use mete_state::{Deactivation, Verdict};
+use mete_state::{Command, Deactivation, Verdict};
 
 use super::world::*;
 use crate::event::Event;
-use crate::request::{OperatorAction, Reply, Request};
+use crate::request::Reply;
 
 fn deactivation(world: &World, agent: &Agent) -> Option<Deactivation> {
     world.master.read_state(|state| {
@@ -16,23 +16,27 @@ fn deactivation(world: &World, agent: &Agent) -> Option<Deactivation> {
     })
 }
 
-fn order(world: &mut World, action: OperatorAction) {
-    let request = Request::Operator {
-        actor: "ops".to_owned(),
-        action,
-        dry_run: false,
+fn order(world: &mut World, command: Command) {
+    let answer = world.operate(command);
+    let Ok(Reply::Applied { verdict, .. }) = answer else {
+        panic!("{answer:?}");
     };
-    let answer = world.ask(request);
-    assert!(
-        matches!(
-            answer,
-            Ok(Reply::Applied {
-                verdict: Verdict::Done,
-                ..
-            })
-        ),
-        "{answer:?}"
-    );
+    assert_eq!(verdict, Verdict::Done);
+}
+
+fn deactivate(world: &mut World, agent: AgentId, reason: &str) {
+    let command = Command::DeactivateAgent {
+        agent,
+        pause: None,
+        reason: reason.to_owned(),
+        actor: actor(),
+    };
+    order(world, command);
+}
+
+fn reactivate(world: &mut World, agent: AgentId) {
+    let actor = actor();
+    order(world, Command::ReactivateAgent { agent, actor });
 }
 
 /// The stream breaks, and the agent is back at once.
@@ -45,25 +49,19 @@ fn flap(world: &mut World, agent: Agent) -> Agent {
 fn a_deactivated_node_is_not_offered_and_its_open_offers_are_taken_back() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 4000);
-    let id = world
-        .master
-        .read_state(|state| state.agent_of_key(agent.key).unwrap().id);
+    let id = world.id_of(&agent);
     let mut framework = world.framework("f", &["a"]);
     world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
     let offers = framework.offers();
 
-    let deactivate = OperatorAction::DeactivateNode {
-        agent: id,
-        reason: "bad fan".to_owned(),
-    };
-    order(&mut world, deactivate);
+    deactivate(&mut world, id, "bad fan");
     assert_eq!(rescinds_in(&framework.hears()), [(1, "AGENT".to_owned())]);
     let verdicts = world.accept(&mut framework, &[offers[0].0], vec![launch("t", "c", 1000)]);
     assert_eq!(verdicts[0].code, Code::OfferRescinded);
     world.pass_alive(5000, &mut [&mut agent]);
     assert!(framework.offers().is_empty());
 
-    order(&mut world, OperatorAction::ReactivateNode { agent: id });
+    reactivate(&mut world, id);
     world.pass_alive(2000, &mut [&mut agent]);
     assert_eq!(framework.offers().len(), 1);
 }
@@ -72,14 +70,8 @@ fn a_deactivated_node_is_not_offered_and_its_open_offers_are_taken_back() {
 fn a_framework_is_told_that_nothing_new_starts_where_its_task_runs() {
     let mut world = World::new();
     let (agent, mut framework) = world.running();
-    let id = world
-        .master
-        .read_state(|state| state.agent_of_key(agent.key).unwrap().id);
-    let deactivate = OperatorAction::DeactivateNode {
-        agent: id,
-        reason: String::new(),
-    };
-    order(&mut world, deactivate);
+    let id = world.id_of(&agent);
+    deactivate(&mut world, id, "");
     let told = |framework: &mut Framework| -> Vec<bool> {
         let heard = framework.hears();
         let told = heard.iter().filter_map(|heard| match &heard.event {
@@ -89,7 +81,7 @@ fn a_framework_is_told_that_nothing_new_starts_where_its_task_runs() {
         told.collect()
     };
     assert_eq!(told(&mut framework), [true]);
-    order(&mut world, OperatorAction::ReactivateNode { agent: id });
+    reactivate(&mut world, id);
     assert_eq!(told(&mut framework), [false]);
 }
 
@@ -148,10 +140,8 @@ fn whom_an_operator_trusts_again_begins_anew() {
     }
     world.pass(1500);
     assert!(deactivation(&world, &agent).is_some());
-    let id = world
-        .master
-        .read_state(|state| state.agent_of_key(agent.key).unwrap().id);
-    order(&mut world, OperatorAction::ReactivateNode { agent: id });
+    let id = world.id_of(&agent);
+    reactivate(&mut world, id);
     for _ in 0..2 {
         agent = flap(&mut world, agent);
     }

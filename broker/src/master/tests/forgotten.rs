@@ -1,10 +1,11 @@
 //! The leader frees its records of removed frameworks and roles.
 
 use mete_model::{Span, TaskPhase};
+use mete_state::Command;
 
 use super::offers::audits;
 use super::world::*;
-use crate::request::{FrameworkAction, OperatorAction, Refuse, Request};
+use crate::request::{FrameworkAction, Refuse};
 
 /// What leaks leaks with each: more of them show no more.
 const CYCLES: usize = 500;
@@ -35,14 +36,12 @@ fn come_and_go(world: &mut World, agent: &Agent, cycle: usize) {
         world.status(agent, framework.id, status("t", 1, TaskPhase::Killed));
     }
     for path in ["x/y", "x"] {
-        let action = OperatorAction::RemoveRole { path: role(path) };
-        let request = Request::Operator {
-            actor: "test".to_owned(),
-            action,
-            dry_run: false,
+        let remove = Command::RemoveRole {
+            path: role(path),
+            actor: actor(),
         };
         // The parent was not asked for, and may not be there.
-        let removed = world.ask(request);
+        let removed = world.operate(remove);
         assert!(removed.is_ok() || path == "x", "{removed:?}");
     }
     agent.hears();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::quota::{Kind, RolePatch, RootPatch};
+use mete_model::quota::{Kind, RolePatch};
 use mete_model::{AgentId, Claim, ClaimTerms, Code, Span, TaskPhase};
 use mete_proto::agent::v1::master_message::Message;
 use mete_state::LaunchVerdict;
@@ -12,7 +12,7 @@ use super::world::*;
 use crate::event::Event;
 use crate::leader::offers::free::{Page, PageRequest};
 use crate::leader::offers::grants::LaunchCounts;
-use crate::request::{AcceptLaunch, FrameworkAction, Grant, OperatorAction, Request};
+use crate::request::{AcceptLaunch, FrameworkAction, Grant, Request};
 
 fn asked() -> PageRequest {
     PageRequest {
@@ -72,21 +72,6 @@ fn task(name: &str, milli: u64) -> AcceptLaunch {
 
 fn codes(verdicts: &[LaunchVerdict]) -> Vec<Code> {
     verdicts.iter().map(|verdict| verdict.code).collect()
-}
-
-fn set(world: &mut World, name: &str, patch: RolePatch) {
-    let action = OperatorAction::ChangeRoles {
-        roles: BTreeMap::from([(role(name), Some(patch))]),
-        root: RootPatch::default(),
-        extras: Default::default(),
-        basis: None,
-    };
-    let request = Request::Operator {
-        actor: "test".to_owned(),
-        action,
-        dry_run: false,
-    };
-    world.ask(request).unwrap();
 }
 
 #[test]
@@ -176,7 +161,7 @@ fn reserves_and_limits_hold_back_direct_grants_and_a_claim_gets_what_it_is_entit
         reserve: cpu(4000),
         ..RolePatch::default()
     };
-    set(&mut world, "b", owner);
+    world.change_role("b", owner);
     let mut guest = world.framework("guest", &["a"]);
     let mut owner = world.framework("owner", &["b"]);
     let (at, _) = free(&world)[0];
@@ -205,7 +190,7 @@ fn reserves_and_limits_hold_back_direct_grants_and_a_claim_gets_what_it_is_entit
         reserve: BTreeMap::from([(Kind::Cpu, None)]),
         ..RolePatch::default()
     };
-    set(&mut world, "b", limit);
+    world.change_role("b", limit);
     let beyond = grant("b", at, vec![task("t4", 1000)]);
     let verdicts = launched(world.call(&mut owner, beyond));
     assert_eq!(codes(&verdicts), [Code::QuotaLimit]);
@@ -253,7 +238,7 @@ fn the_last_of_a_roles_limit_is_kept_for_its_claim_that_has_waited() {
         limit: BTreeMap::from([(Kind::Cpu, Some(4000))]),
         ..RolePatch::default()
     };
-    set(&mut world, "a", limit);
+    world.change_role("a", limit);
     let mut patient = world.framework("patient", &["a"]);
     let mut direct = world.framework("direct", &["a"]);
     let first = Claim {

@@ -1,10 +1,10 @@
 //! Every kill has an answer.
 
 use mete_model::{Code, TaskPhase};
-use mete_state::Verdict;
+use mete_state::{Command, Verdict};
 
 use super::world::*;
-use crate::request::{FrameworkAction, OperatorAction, Reply, Request};
+use crate::request::{FrameworkAction, Reply};
 
 /// Case 73.
 #[test]
@@ -24,21 +24,18 @@ fn a_kill_is_answered_for_runs_that_are_awaited_over_or_unknown() {
         grace: None,
         reason: String::new(),
     };
-    let by_operator = Request::Operator {
-        actor: "ops".to_owned(),
-        action: OperatorAction::KillTasks {
-            runs: ["t", "over", "never"]
-                .map(|name| (framework.id, run(name)))
-                .into(),
-            grace: None,
-            reason: String::new(),
-        },
-        dry_run: false,
+    let by_operator = Command::KillByOperator {
+        runs: ["t", "over", "never"]
+            .map(|name| (framework.id, run(name)))
+            .into(),
+        grace: None,
+        reason: String::new(),
+        actor: actor(),
     };
     let answers = [
         world.call(&mut framework, kill.clone()),
         world.call(&mut framework, kill),
-        world.ask(by_operator),
+        world.operate(by_operator),
     ];
     for answer in answers {
         let Ok(Reply::Applied {

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use mete_model::quota::{CountedName, Kind, RolePatch, RootPatch};
-use mete_model::{AgentId, Claim, Code, Counts, MilliCpu, Span, TaskPhase};
+use mete_model::{Claim, Code, Counts, MilliCpu, Span, TaskPhase};
 use mete_state::TicketPhase;
 
 use super::offers::audits;
 use super::world::*;
-use crate::request::{AcceptLaunch, FrameworkAction, Grant, OperatorAction, Request};
+use crate::request::{AcceptLaunch, FrameworkAction, Grant};
 
 fn matlab(count: u64) -> Counts {
     let name = CountedName::new("matlab").unwrap();
@@ -41,24 +41,15 @@ fn world(count: u64, owned: u64) -> World {
         grace: Some(Span::seconds(30)),
         ..RolePatch::default()
     };
-    let action = OperatorAction::ChangeRoles {
-        roles: BTreeMap::from([
-            (role("a"), Some(RolePatch::default())),
-            (role("b"), Some(patch)),
-        ]),
-        root: RootPatch {
-            counted: BTreeMap::from([(kind(), Some(count))]),
-            ..RootPatch::default()
-        },
-        extras: Default::default(),
-        basis: None,
+    let roles = BTreeMap::from([
+        (role("a"), Some(RolePatch::default())),
+        (role("b"), Some(patch)),
+    ]);
+    let root = RootPatch {
+        counted: BTreeMap::from([(kind(), Some(count))]),
+        ..RootPatch::default()
     };
-    let request = Request::Operator {
-        actor: "ops".to_owned(),
-        action,
-        dry_run: false,
-    };
-    world.ask(request).unwrap();
+    world.change_roles(roles, root);
     world
 }
 
@@ -66,14 +57,6 @@ impl World {
     fn licences(&self, in_role: &str) -> u64 {
         let used = |state: &mete_state::State| state.used_by_role(&role(in_role)).get(&kind());
         self.master.read_state(used)
-    }
-
-    fn id_of(&self, agent: &Agent) -> AgentId {
-        self.master.read_state(|state| {
-            let mut agents = state.agents();
-            let found = agents.find(|known| known.node_name == agent.name);
-            found.unwrap().id
-        })
     }
 
     /// Accepts all that is offered, a task for each slot; gives their names.

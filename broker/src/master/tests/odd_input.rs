@@ -3,8 +3,8 @@
 //! `METE_LONG=1` makes ten million calls; `METE_SEED=n` repeats a flood.
 
 use mete_model::{Code, FrameworkId, NodeKey, OfferId, Resources, Span, TaskPhase};
-use mete_state::Caller;
 use mete_state::command::{FrameworkSettings, HeldRun, StoreDelete, StorePut};
+use mete_state::{Caller, Command};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::world::*;
 use crate::event::{Event, LinkId, PeerEvent, PeerHealth, StreamId};
-use crate::request::{Accept, FrameworkAction, OperatorAction, Refusal, Refuse, Reply, Request};
+use crate::request::{Accept, FrameworkAction, Refusal, Refuse, Reply, Request};
 
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![0..5_u64, Just(u64::MAX), Just(u64::MAX - 1), any::<u64>()]
@@ -93,25 +93,34 @@ fn action() -> impl Strategy<Value = FrameworkAction> {
     ]
 }
 
-fn operator_action() -> impl Strategy<Value = OperatorAction> {
+fn operator_request() -> impl Strategy<Value = Request> {
+    let remove_role = |name: &str| {
+        let (path, actor) = (role(name), actor());
+        Request::operator(Command::RemoveRole { path, actor })
+    };
     prop_oneof![
-        Just(OperatorAction::RemoveRole { path: role("a") }),
-        Just(OperatorAction::RemoveRole { path: role("none") }),
-        any::<u32>().prop_map(|weight| OperatorAction::SetRole {
-            path: role("a"),
-            weight_milli: Some(weight),
+        Just(remove_role("a")),
+        Just(remove_role("none")),
+        any::<u32>().prop_map(|weight| Request::operator(set_role("a", Some(weight)))),
+        framework_id().prop_map(|framework| {
+            let actor = actor();
+            Request::operator(Command::RemoveFramework { framework, actor })
         }),
-        framework_id().prop_map(|framework| OperatorAction::RemoveFramework { framework }),
-        (framework_id(), number()).prop_map(|(framework, grace)| OperatorAction::KillTasks {
-            runs: vec![(framework, run("t1"))],
-            grace: Some(Span(grace)),
-            reason: String::new(),
+        (framework_id(), number()).prop_map(|(framework, grace)| {
+            Request::operator(Command::KillByOperator {
+                runs: vec![(framework, run("t1"))],
+                grace: Some(Span(grace)),
+                reason: String::new(),
+                actor: actor(),
+            })
         }),
-        odd_offer().prop_map(|offer| OperatorAction::RescindOffers {
+        odd_offer().prop_map(|offer| Request::RescindOffers {
             offers: vec![offer],
+            dry_run: false,
         }),
-        any::<u128>().prop_map(|bits| OperatorAction::RemoveNode {
-            agent: mete_model::AgentId(uuid::Uuid::from_u128(bits)),
+        any::<u128>().prop_map(|bits| {
+            let (agent, actor) = (mete_model::AgentId(uuid::Uuid::from_u128(bits)), actor());
+            Request::operator(Command::RemoveAgent { agent, actor })
         }),
     ]
 }
@@ -247,7 +256,7 @@ fn flood(seed: u64, most: u64) {
     let mut runner = runner(seed);
     let calls = (
         action(),
-        operator_action(),
+        operator_request(),
         prop_oneof![Just(framework.id), framework_id()],
         number(),
         number(),
@@ -255,15 +264,16 @@ fn flood(seed: u64, most: u64) {
     );
     let mut pending = Vec::new();
     for at in 0..most {
-        let (action, operator, id, incarnation, call, answered) =
+        let (action, mut operator, id, incarnation, call, answered) =
             calls.new_tree(&mut runner).unwrap().current();
         let (reply, answer) = oneshot::channel();
         let request = if at % 5 == 0 {
-            Request::Operator {
-                actor: "odd".to_owned(),
-                action: operator,
-                dry_run: at % 10 == 0,
+            if let Request::Operator { dry_run, .. } | Request::RescindOffers { dry_run, .. } =
+                &mut operator
+            {
+                *dry_run = at % 10 == 0;
             }
+            operator
         } else {
             let caller = Caller {
                 framework: id,

@@ -316,11 +316,8 @@ fn an_operator_takes_offers_back() {
     let mut framework = world.framework("f", &["a"]);
     world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
     let offers = framework.offers();
-    let request = Request::Operator {
-        actor: "ops".to_owned(),
-        action: crate::request::OperatorAction::RescindOffers {
-            offers: vec![offers[0].0],
-        },
+    let request = Request::RescindOffers {
+        offers: vec![offers[0].0],
         dry_run: false,
     };
     world.ask(request).unwrap();

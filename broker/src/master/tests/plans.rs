@@ -8,7 +8,6 @@ use mete_state::ChangeRoles;
 
 use super::world::*;
 use crate::leader::dry_run::{QuotaForecast, forecast_quota_change};
-use crate::request::{OperatorAction, Request};
 
 /// Numbers that a seed decides.
 pub(super) struct Numbers(u64);
@@ -61,17 +60,7 @@ impl Cluster {
     }
 
     pub(super) fn set(&mut self, roles: Change) {
-        let request = Request::Operator {
-            actor: "ops".to_owned(),
-            action: OperatorAction::ChangeRoles {
-                roles,
-                root: RootPatch::default(),
-                extras: Default::default(),
-                basis: None,
-            },
-            dry_run: false,
-        };
-        self.world.ask(request).unwrap();
+        self.world.change_roles(roles, RootPatch::default());
     }
 
     /// A framework of its own for a role, with one claim.

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::quota::{Band, Kind, RolePatch, RootPatch};
+use mete_model::quota::{Band, Kind, RolePatch};
 use mete_state::command::HeldRun;
 
 use super::offers::audits;
 use super::world::*;
-use crate::request::{OperatorAction, Request};
 
 /// Thousandths of a core.
 pub(super) fn cores(milli: u64) -> BTreeMap<Kind, Option<u64>> {
@@ -15,21 +14,6 @@ pub(super) fn cores(milli: u64) -> BTreeMap<Kind, Option<u64>> {
 }
 
 impl World {
-    pub(super) fn change_role(&mut self, name: &str, patch: RolePatch) {
-        let action = OperatorAction::ChangeRoles {
-            roles: BTreeMap::from([(role(name), Some(patch))]),
-            root: RootPatch::default(),
-            extras: Default::default(),
-            basis: None,
-        };
-        self.ask(Request::Operator {
-            actor: "ops".to_owned(),
-            action,
-            dry_run: false,
-        })
-        .unwrap();
-    }
-
     /// Cores that a role uses.
     pub(super) fn used(&self, name: &str) -> u64 {
         let used = |state: &mete_state::State| state.used_by_role(&role(name)).get(&Kind::Cpu);

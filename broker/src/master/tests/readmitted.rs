@@ -7,7 +7,6 @@ use mete_state::{Command, State};
 
 use super::pair::{Pair, Stream, at};
 use super::world::*;
-use crate::request::{OperatorAction, Request};
 
 #[test]
 fn one_that_comes_back_before_its_loss_is_committed_is_admitted_again() {
@@ -60,12 +59,11 @@ fn one_that_was_removed_while_it_lived_comes_as_a_new_one_and_ends_what_it_still
         world.master.read_state(find).expect("one is ready")
     };
     let before = the_only(&world);
-    let request = Request::Operator {
-        actor: "test".to_owned(),
-        action: OperatorAction::RemoveNode { agent: before },
-        dry_run: false,
+    let remove = Command::RemoveAgent {
+        agent: before,
+        actor: actor(),
     };
-    world.ask(request).unwrap();
+    world.operate(remove).unwrap();
 
     let held = vec![HeldRun {
         framework: framework.id,

@@ -8,14 +8,14 @@ use mete_model::{Code, Timestamp};
 use mete_state::{Command, Part, Stamped, State};
 use tokio::sync::oneshot;
 
-use super::world::role;
+use super::world::{role, set_role};
 use crate::config::{Config, Storage};
 use crate::event::{Event, Monotonic, PeerEvent, PeerHealth, PeerIdentity, Turn};
 use crate::ids::SeededIds;
 use crate::master::Master;
 use crate::output::{Outlet, Output};
 use crate::replica::{self, Encoding, Outgoing};
-use crate::request::{OperatorAction, Refusal, Reply, Request};
+use crate::request::{Refusal, Reply, Request};
 use crate::store::{FaultPlan, MemoryDisk, MemoryStore};
 
 pub(super) const NODES: [u64; 3] = [1, 2, 3];
@@ -250,19 +250,11 @@ impl Trio {
     /// Has a new role written, if there is a leader to ask.
     pub(super) fn write(&mut self) -> Option<Answer> {
         self.roles += 1;
-        let action = OperatorAction::SetRole {
-            path: role(&format!("r{}", self.roles % 100)),
-            weight_milli: Some(1 + self.roles),
-        };
-        self.ask(action)
+        let command = set_role(&format!("r{}", self.roles % 100), Some(1 + self.roles));
+        self.ask(Request::operator(command))
     }
 
-    fn ask(&mut self, action: OperatorAction) -> Option<Answer> {
-        let request = Request::Operator {
-            actor: "test".to_owned(),
-            action,
-            dry_run: false,
-        };
+    fn ask(&mut self, request: Request) -> Option<Answer> {
         let (reply, answer) = oneshot::channel();
         let one = self.masters.get_mut(&self.leader()?)?;
         one.arrived.push(Event::Call { request, reply });
@@ -286,7 +278,10 @@ impl Trio {
             if self.leader() == Some(to) {
                 return;
             }
-            let answer = self.ask(OperatorAction::TransferLeadership { to: Some(to) });
+            let answer = self.ask(Request::TransferLeadership {
+                to: Some(to),
+                dry_run: false,
+            });
             for _ in 0..50 {
                 self.turn();
             }

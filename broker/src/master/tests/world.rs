@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mete_model::quota::{RolePatch, RootPatch};
 use mete_model::{
-    Bytes, Claim, ClaimId, Code, FrameworkId, Inventory, MilliCpu, NodeKey, OfferId, Resources,
-    RolePath, RunId, Shape, Span, Status, StatusSource, TaskId, TaskPhase, TaskSpec, Timestamp,
+    AgentId, Bytes, Claim, ClaimId, Code, FrameworkId, Inventory, MilliCpu, NodeKey, OfferId,
+    Resources, RolePath, RunId, Shape, Span, Status, StatusSource, TaskId, TaskPhase, TaskSpec,
+    Timestamp,
 };
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::framework::v1::{self as wire, event};
 use mete_state::command::{AdmitAgent, FrameworkSettings, HeldRun};
-use mete_state::{Caller, LaunchVerdict, State, Verdict};
+use mete_state::{Caller, ChangeRoles, Command, LaunchVerdict, State, Verdict};
 use tokio::sync::oneshot;
 
 use crate::config::{Config, Storage};
@@ -19,9 +21,7 @@ use crate::event::{Event, LinkId, Monotonic, StreamId, SubscribeRequest, Subscri
 use crate::ids::SeededIds;
 use crate::master::Master;
 use crate::output::Output;
-use crate::request::{
-    Accept, AcceptLaunch, FrameworkAction, OperatorAction, Refusal, Refuse, Reply, Request,
-};
+use crate::request::{Accept, AcceptLaunch, FrameworkAction, Refusal, Refuse, Reply, Request};
 use crate::session::OUTBOX_BYTES;
 use crate::session::agent::{AgentOutbox, AgentQueue};
 use crate::session::framework::{FrameworkOutbox, FrameworkQueue};
@@ -99,6 +99,18 @@ pub(super) fn role(name: &str) -> RolePath {
     RolePath::new(name).unwrap()
 }
 
+pub(super) fn actor() -> String {
+    "ops".to_owned()
+}
+
+pub(super) fn set_role(name: &str, weight_milli: Option<u32>) -> Command {
+    Command::SetRole {
+        path: role(name),
+        weight_milli,
+        actor: actor(),
+    }
+}
+
 pub(super) fn run(name: &str) -> RunId {
     RunId::new(TaskId::new(name).unwrap(), 1)
 }
@@ -162,29 +174,15 @@ impl World {
 
     /// The same with other settings.
     pub(super) fn restart_with(self, tune: impl FnOnce(&mut Config)) -> Result<Self, RunError> {
-        let Self {
-            disk,
-            milliseconds,
-            ahead,
-            failover_timeout,
-            labels,
-            last_stream,
-            life,
-            master,
-        } = self;
-        drop(master);
-        disk.crash(0);
-        let store = MemoryStore::open(&disk).unwrap();
-        let life = life + 1;
+        drop(self.master);
+        self.disk.crash(0);
+        let store = MemoryStore::open(&self.disk).unwrap();
+        let life = self.life + 1;
+        let master = open(Box::new(store), life, tune)?;
         Ok(Self {
-            master: open(Box::new(store), life, tune)?,
-            disk,
-            milliseconds,
-            ahead,
-            failover_timeout,
-            labels,
-            last_stream,
+            master,
             life,
+            ..self
         })
     }
 
@@ -255,29 +253,14 @@ impl World {
     pub(super) fn pass_alive(&mut self, milliseconds: u64, agents: &mut [&mut Agent]) {
         for _ in 0..milliseconds.div_ceil(1000) {
             self.pass(1000);
-            let beacons = agents.iter_mut().map(|agent| {
-                agent.progress += 1;
-                Event::AgentBeacon {
-                    link: agent.link,
-                    progress: agent.progress,
-                }
-            });
-            let beacons = beacons.collect();
-            self.step(beacons);
+            self.step(agents.iter_mut().map(|it| it.heartbeat()).collect());
         }
     }
 
     /// A second in one turn, in which these agents' work loops are alive.
     pub(super) fn second(&mut self, agents: &mut [&mut Agent]) {
         self.skip(1000);
-        let beacons = agents.iter_mut().map(|agent| {
-            agent.progress += 1;
-            Event::AgentBeacon {
-                link: agent.link,
-                progress: agent.progress,
-            }
-        });
-        self.step(beacons.collect());
+        self.step(agents.iter_mut().map(|it| it.heartbeat()).collect());
     }
 
     pub(super) fn ask(&mut self, request: Request) -> Result<Reply, Refusal> {
@@ -288,16 +271,35 @@ impl World {
             .unwrap_or_else(|_| panic!("the call was not answered"))
     }
 
+    pub(super) fn operate(&mut self, command: Command) -> Result<Reply, Refusal> {
+        self.ask(Request::operator(command))
+    }
+
     pub(super) fn set_role(&mut self, name: &str) {
-        let request = Request::Operator {
-            actor: "test".to_owned(),
-            action: OperatorAction::SetRole {
-                path: role(name),
-                weight_milli: None,
-            },
-            dry_run: false,
+        self.operate(set_role(name, None)).unwrap();
+    }
+
+    pub(super) fn change_roles(
+        &mut self,
+        roles: BTreeMap<RolePath, Option<RolePatch>>,
+        root: RootPatch,
+    ) {
+        let change = ChangeRoles {
+            roles,
+            root,
+            actor: actor(),
+            ..ChangeRoles::default()
         };
-        self.ask(request).unwrap();
+        self.operate(Command::ChangeRoles(change)).unwrap();
+    }
+
+    pub(super) fn change_role(&mut self, name: &str, patch: RolePatch) {
+        self.change_roles([(role(name), Some(patch))].into(), RootPatch::default());
+    }
+
+    pub(super) fn id_of(&self, agent: &Agent) -> AgentId {
+        let id = |state: &State| state.agent_of_key(agent.key).unwrap().id;
+        self.master.read_state(id)
     }
 
     fn next_stream(&mut self) -> u64 {
@@ -336,7 +338,7 @@ impl World {
         let link = LinkId(self.next_stream());
         let outbox = Outbox::new(AgentQueue::new(OUTBOX_BYTES));
         let hello = AdmitAgent {
-            agent: mete_model::AgentId(uuid::Uuid::nil()),
+            agent: AgentId(uuid::Uuid::nil()),
             node_key: key,
             node_name: name.to_owned(),
             inventory: Inventory {
@@ -602,6 +604,12 @@ pub(super) fn queued(outbox: &AgentOutbox) -> Vec<Message> {
 }
 
 impl Agent {
+    fn heartbeat(&mut self) -> Event {
+        self.progress += 1;
+        let (link, progress) = (self.link, self.progress);
+        Event::AgentBeacon { link, progress }
+    }
+
     /// Everything that waits to be sent to it.
     pub(super) fn hears(&self) -> Vec<Message> {
         queued(&self.outbox)

@@ -9,10 +9,11 @@ use mete_broker::ids::SeededIds;
 use mete_broker::master::Master;
 use mete_broker::output::Output;
 use mete_broker::replica::{self, Encoding};
-use mete_broker::request::{OperatorAction, Refusal, Reply, Request};
+use mete_broker::request::{Refusal, Reply, Request};
 use mete_broker::store::{MemoryDisk, MemoryStore};
 use mete_model::quota::ExtrasChange;
 use mete_model::{ClaimId, RolePath, RunId, Span, Timestamp};
+use mete_state::{ChangeRoles, Command};
 use tokio::sync::oneshot;
 
 use super::Stuck;
@@ -26,6 +27,11 @@ use crate::world::{CLUSTER, START};
 /// The longest time between two iterations of the master's loop: half of its deadline check's
 /// interval.
 const PAUSE: Span = Span(250);
+
+/// The actor of every operator command.
+fn actor() -> String {
+    "scenario".to_owned()
+}
 
 /// Interval between a node's heartbeats.
 const HEARTBEAT_INTERVAL: Span = Span::seconds(3);
@@ -319,30 +325,35 @@ impl Cluster {
                 };
                 self.inbox.extend(machine.hang_up(now));
                 if let Some(agent) = machine.agent() {
-                    self.operate(OperatorAction::RemoveNode { agent });
+                    self.operate(Command::RemoveAgent {
+                        agent,
+                        actor: actor(),
+                    });
                 }
             }
             ScenarioAction::Roles { roles, root } => {
                 let roles = roles.iter();
                 let roles = roles.map(|(path, patch)| (path.clone(), patch.as_deref().cloned()));
-                self.operate(OperatorAction::ChangeRoles {
+                self.operate(Command::ChangeRoles(ChangeRoles {
                     roles: roles.collect(),
                     root: root.clone(),
                     extras: ExtrasChange::default(),
                     basis: None,
-                });
+                    actor: actor(),
+                }));
             }
             ScenarioAction::RolesWithExtras {
                 roles,
                 root,
                 extras,
             } => {
-                self.operate(OperatorAction::ChangeRoles {
+                self.operate(Command::ChangeRoles(ChangeRoles {
                     roles: roles.clone(),
                     root: root.clone(),
                     extras: extras.clone(),
                     basis: None,
-                });
+                    actor: actor(),
+                }));
             }
             ScenarioAction::Withdraw(claim) => {
                 self.of_claim(claim, |framework| framework.withdraw(claim))
@@ -363,14 +374,10 @@ impl Cluster {
         self.inbox.extend(machine.map(|machine| machine.call(link)));
     }
 
-    fn operate(&mut self, action: OperatorAction) {
+    fn operate(&mut self, command: Command) {
         let (reply, answer) = oneshot::channel();
         self.operator.push(answer);
-        let request = Request::Operator {
-            actor: "scenario".to_owned(),
-            action,
-            dry_run: false,
-        };
+        let request = Request::operator(command);
         self.inbox.push(Event::Call { request, reply });
     }
 
