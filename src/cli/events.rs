@@ -1,19 +1,19 @@
 //! `mete events`: lists or follows cluster events. After a disconnect it resumes in order and
 //! without duplicates.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use clap::Args;
 use mete_model::Code;
-use mete_proto::admin::v1::GetStatusRequest;
 use mete_proto::events::v1::{Event, WatchRequest};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::support::client::Client;
-use crate::client::{admin, events};
+use crate::client::events;
 use crate::error::{CliError, Outcome};
-use crate::output::{Format, Listing, Row, display, note, out, reader_is_gone};
+use crate::output::view::{Time, non_zero};
+use crate::output::{Format, Listing, Table, note, out, reader_is_gone, view};
 use crate::values::{self, Since};
 
 /// How far back to list without `--since` or `--follow`.
@@ -57,7 +57,7 @@ pub async fn run(client: &Client, flags: Events) -> Outcome {
     }
     let mut printer = Printer {
         client,
-        rows: Vec::new(),
+        events: Vec::new(),
         last: (0, 0),
         follow,
     };
@@ -98,9 +98,7 @@ pub async fn run(client: &Client, flags: Events) -> Outcome {
 /// # Errors
 /// `INVALID` unless following.
 async fn check_reached(client: &Client, revision: u64, follow: bool) -> Outcome {
-    let call =
-        |channel| async move { admin(channel).get_status(GetStatusRequest::default()).await };
-    let newest = client.cluster.call(call).await?.revision;
+    let newest = client.cluster.status().await?.revision;
     match ahead(revision, newest, follow) {
         None => Ok(()),
         Some(said) if follow => {
@@ -130,14 +128,13 @@ fn ahead(revision: u64, newest: u64, follow: bool) -> Option<String> {
     (revision > newest).then(|| said + waits)
 }
 
+async fn open(client: &Client, request: WatchRequest) -> Outcome<tonic::Streaming<Event>> {
+    let call = |channel| async move { events(channel).watch(request).await };
+    client.cluster.read(call).await
+}
+
 async fn copy(client: &Client, request: &WatchRequest, printer: &mut Printer<'_>) -> Outcome {
-    let mut stream = client
-        .cluster
-        .read(|channel| {
-            let request = *request;
-            async move { events(channel).watch(request).await }
-        })
-        .await?;
+    let mut stream = open(client, *request).await?;
     while let Some(event) = stream.message().await? {
         printer.take(event)?;
         if reader_is_gone() {
@@ -149,8 +146,8 @@ async fn copy(client: &Client, request: &WatchRequest, printer: &mut Printer<'_>
 
 struct Printer<'a> {
     client: &'a Client,
-    /// Kept until the end where the format needs all of them at once.
-    rows: Vec<Row>,
+    /// The events to print at the end, unless following.
+    events: Vec<Event>,
     /// Revision and number of the last one.
     last: (u64, u32),
     follow: bool,
@@ -163,111 +160,85 @@ impl Printer<'_> {
             return Ok(());
         }
         self.last = place;
-        let row = row(&event);
-        let style = &self.client.style;
         if !self.follow {
-            self.rows.push(row);
+            self.events.push(event);
             return Ok(());
         }
-        let wanted = |(field, value): &(String, String)| {
-            row.facts.get(field).is_some_and(|fact| {
-                let text = fact
-                    .as_str()
-                    .map_or_else(|| fact.to_string(), str::to_owned);
-                text == *value
-            })
+        let mut style = self.client.style.clone();
+        let item = view::to_json(&EventView::new(&event));
+        let wanted = |(field, value): &(String, String)| match item.get(field) {
+            Some(Value::String(text)) => text == value,
+            other => other.map(Value::to_string).as_ref() == Some(value),
         };
         if !style.filter.iter().all(wanted) {
             return Ok(());
         }
-        match style.format {
-            Format::Table | Format::Wide => {
-                let [time, kind, object, message, ..] = row.cells.as_slice() else {
-                    return Ok(());
-                };
-                out(&format!("{time}  {kind:<24} {object:<28} {message}\n"))
-            }
-            Format::Json | Format::Jsonl | Format::Yaml | Format::Name => {
-                let mut listing = listing(vec![row]);
-                let name = style.format == Format::Name;
-                let format = if name { Format::Name } else { Format::Jsonl };
-                let style = crate::output::Style {
-                    format,
-                    ..style.clone()
-                };
-                listing.choose(&style)?;
-                out(&listing.text(&style)?)
-            }
+        if !style.format.is_machine() {
+            let (time, kind, object) = (time(&event), &event.kind, &event.object);
+            let message = &event.message;
+            return out(&format!("{time}  {kind:<24} {object:<28} {message}\n"));
         }
+        if style.format != Format::Name {
+            style.format = Format::Jsonl;
+        }
+        let mut listing = listing(&[event], 0);
+        listing.choose(&style)?;
+        out(&listing.text(&style)?)
     }
 
     fn finish(self) -> Outcome {
         if self.follow {
             return Ok(());
         }
-        let mut listing = listing(self.rows);
-        listing.revision = (self.last.0 > 0).then_some(self.last.0);
-        listing.print(&self.client.style)
+        listing(&self.events, self.last.0).print(&self.client.style)
     }
 }
 
 /// The newest `most` events of the last `back_ms` milliseconds, as JSON.
-///
-/// # Errors
-/// A call fails or is refused.
 pub async fn latest(client: &Client, back_ms: u64, most: usize) -> Outcome<Vec<Value>> {
     let request = WatchRequest {
         since_ms_ago: Some(back_ms),
         ..WatchRequest::default()
     };
-    let call = |channel| async move { events(channel).watch(request).await };
-    let mut stream = client.cluster.read(call).await?;
+    let mut stream = open(client, request).await?;
     let mut latest = VecDeque::new();
     while let Some(event) = stream.message().await? {
         if latest.len() >= most {
             latest.pop_front();
         }
-        latest.push_back(Value::Object(row(&event).facts));
+        latest.push_back(view::to_json(&EventView::new(&event)));
     }
     Ok(latest.into())
 }
 
-fn listing(rows: Vec<Row>) -> Listing {
-    Listing {
-        kind: "EventList",
-        revision: None,
-        columns: vec!["TIME", "KIND", "OBJECT", "MESSAGE", "ACTOR", "REVISION"],
-        narrow: 4,
-        rows,
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
+view! {
+    struct EventView(event: &Event) as "EventList" {
+        revision: u64,
+        number: u32,
+        at: Time = Time(event.at_ms),
+        kind: String,
+        object: String,
+        message: String,
+        actor: Option<String>,
+        facts: BTreeMap<String, String>,
+        name: String = format!("{}.{}", event.revision, event.number),
     }
 }
 
-fn row(event: &Event) -> Row {
-    let time = display::time(event.at_ms);
-    Row::new(
-        format!("{}.{}", event.revision, event.number),
-        vec![
-            time.as_str().unwrap_or_default().to_owned(),
-            event.kind.clone(),
-            event.object.clone(),
-            event.message.clone(),
-            event.actor.clone(),
-            event.revision.to_string(),
-        ],
-        json!({
-            "revision": event.revision,
-            "number": event.number,
-            "at": time,
-            "kind": event.kind,
-            "object": event.object,
-            "message": event.message,
-            "actor": display::known(&event.actor),
-            "facts": event.facts,
-        }),
-    )
+fn time(event: &Event) -> String {
+    Time(event.at_ms).text().unwrap_or_default()
+}
+
+fn listing(events: &[Event], revision: u64) -> Listing {
+    Table::new("EventList", events, EventView::new)
+        .column("TIME", time)
+        .column("KIND", |event| &event.kind)
+        .column("OBJECT", |event| &event.object)
+        .column("MESSAGE", |event| &event.message)
+        .wide()
+        .column("ACTOR", |event| &event.actor)
+        .column("REVISION", |event| event.revision)
+        .finish(non_zero(revision))
 }
 
 #[cfg(test)]
@@ -307,14 +278,15 @@ mod tests {
         };
         let mut printer = Printer {
             client: &client,
-            rows: Vec::new(),
+            events: Vec::new(),
             last: (0, 0),
             follow: false,
         };
         for (revision, number) in [(5, 0), (5, 1), (5, 0), (5, 1), (5, 2), (6, 0)] {
             printer.take(event(revision, number)).expect("taken");
         }
-        let names: Vec<&str> = printer.rows.iter().map(|row| row.name.as_str()).collect();
+        let rows = listing(&printer.events, 0).rows;
+        let names: Vec<&str> = rows.iter().map(|row| row.name.as_str()).collect();
         assert_eq!(names, ["5.0", "5.1", "5.2", "6.0"]);
     }
 }

@@ -1,22 +1,26 @@
 //! `mete framework`: lists, shows, suppresses and removes frameworks.
 
+use std::collections::BTreeMap;
+
 use clap::{Args, Subcommand};
-use mete_model::Code;
 use mete_model::quota::Band;
+use mete_model::{Bytes, Code, MilliCpu};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{
-    ClaimRow, Filter, Framework, Kind, LaunchCounts, Object, RemoveFrameworkRequest,
+    ClaimRow, Filter, Framework, Kind, LaunchCounts, Object, OfferCounts, RemoveFrameworkRequest,
     SetFrameworkRequest,
 };
 use mete_proto::convert::{At, read_terms, whole};
-use serde_json::{Value, json};
+use mete_proto::types::v1::{Claim, ClaimStatus};
 
 use super::support::client::Client;
 use super::support::confirm::confirm;
 use super::support::watch;
 use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome};
-use crate::output::{Listing, Row, display, print_checked, print_one};
+use crate::output::shared::{ResourcesView, ShapeView};
+use crate::output::view::{Time, non_empty};
+use crate::output::{Listing, Table, View, display, view};
 
 /// `framework …`.
 #[derive(Clone, Debug, Subcommand)]
@@ -60,9 +64,6 @@ pub struct FrameworkSet {
 }
 
 /// Runs the subcommand.
-///
-/// # Errors
-/// A call fails or is refused.
 pub async fn run(client: &Client, command: Command) -> Outcome {
     match command {
         Command::List => watch::show(client, Kind::Framework, Filter::default(), listing).await,
@@ -83,7 +84,79 @@ pub async fn require_exists(client: &Client, framework: Option<&str>) -> Outcome
     Ok(())
 }
 
-fn of(object: Object) -> Option<Framework> {
+view! {
+    struct FrameworkView(framework: &Framework) as "FrameworkList" {
+        name: String,
+        id: String,
+        principal: Option<String>,
+        incarnation: u64,
+        state: String,
+        state_since: Time = Time(framework.state_since_ms),
+        roles: Vec<String>,
+        suppressed_roles: Vec<String>,
+        plain_offers: bool,
+        failover_timeout_ms: u64,
+        labels: BTreeMap<String, String>,
+        service_address: Option<String>,
+        tasks: u32,
+        claims: u32,
+        waiting: u64,
+        offers: u32,
+        store_bytes: u64,
+        granted: ResourcesView,
+        demand_version: u64,
+        offer_counts: OfferCountsView =
+            OfferCountsView::new(framework.offer_counts.unwrap_or_default()),
+        launches_on_offers: LaunchCountsView =
+            LaunchCountsView::new(framework.launches_on_offers.unwrap_or_default()),
+        direct_grants: LaunchCountsView =
+            LaunchCountsView::new(framework.direct_grants.unwrap_or_default()),
+    }
+    struct OfferCountsView(counts: OfferCounts) {
+        made: u64,
+        accepted: u64,
+        declined: u64,
+        expired: u64,
+        rescinded: u64,
+        average_hold_ms: u64,
+    }
+    struct LaunchCountsView(counts: LaunchCounts) { granted: u64, conflicts: u64, refused: u64 }
+    struct FrameworkInFullView as "Framework" {
+        #[serde(flatten)]
+        framework: FrameworkView,
+        claim_list: Vec<ClaimView>,
+    }
+    struct ClaimView(claim: &Claim, status: &ClaimStatus, row: &ClaimRow) as "ClaimList" {
+        claim: String = claim.id.clone(),
+        framework: String = row.framework.clone(),
+        framework_id: String = row.framework_id.clone(),
+        role: String,
+        shape: ShapeView,
+        count: u32,
+        launched: u32 = status.launched,
+        offered: u32 = row.offered,
+        priority: i32,
+        labels: BTreeMap<String, String>,
+        expected_runtime_ms: Option<u64>,
+        submitted: Time = Time(status.submitted_ms),
+        reason: Option<String> = non_empty(&row.reason),
+        reason_detail: Option<String> = non_empty(&row.reason_detail),
+        name: String = claim.id.clone(),
+    }
+    struct FrameworkSetView as "FrameworkSet" {
+        name: String,
+        suppressed: Vec<String>,
+        revived: Vec<String>,
+        dry_run: bool,
+    }
+    struct FrameworkRemovedView as "FrameworkRemoved" {
+        name: String,
+        killing: Vec<String>,
+        dry_run: bool,
+    }
+}
+
+pub(super) fn of(object: Object) -> Option<Framework> {
     let Content::Framework(framework) = object.object? else {
         return None;
     };
@@ -93,64 +166,27 @@ fn of(object: Object) -> Option<Framework> {
 /// Frameworks as a listing.
 pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
     let mut frameworks: Vec<Framework> = objects.into_iter().filter_map(of).collect();
-    frameworks.sort_by_cached_key(|framework| {
-        let since = framework.state_since_ms;
-        (
-            display::natural(&framework.name),
-            since,
-            framework.id.clone(),
-        )
-    });
-    Listing {
-        kind: "FrameworkList",
-        revision: Some(revision),
-        columns: vec![
-            "NAME",
-            "STATE",
-            "ROLES",
-            "TASKS",
-            "CLAIMS",
-            "WAITING",
-            "OFFERS",
-            "CPU",
-            "SINCE",
-            "ID",
-            "PRINCIPAL",
-            "SUPPRESSED",
-            "STORE",
-            "ADDRESS",
-        ],
-        narrow: 9,
-        rows: frameworks.iter().map(row).collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
-    }
-}
-
-fn row(framework: &Framework) -> Row {
-    let granted = framework.granted.clone().unwrap_or_default();
-    Row::new(
-        framework.name.clone(),
-        vec![
-            framework.name.clone(),
-            framework.state.clone(),
-            framework.roles.join(","),
-            framework.tasks.to_string(),
-            framework.claims.to_string(),
-            framework.waiting.to_string(),
-            framework.offers.to_string(),
-            mete_model::MilliCpu(granted.cpu_milli).to_string(),
-            display::ago(framework.state_since_ms),
-            framework.id.clone(),
-            framework.principal.clone(),
-            framework.suppressed_roles.join(","),
-            mete_model::Bytes(framework.store_bytes).to_string(),
-            framework.service_address.clone(),
-        ],
-        facts(framework),
-    )
-    .problem(problem(framework))
+    frameworks
+        .sort_by_cached_key(|it| (display::natural(&it.name), it.state_since_ms, it.id.clone()));
+    let cpu = |it: &Framework| it.granted.as_ref().map_or(0, |granted| granted.cpu_milli);
+    Table::new("FrameworkList", &frameworks, FrameworkView::new)
+        .column("NAME", |it| &it.name)
+        .column("STATE", |it| &it.state)
+        .column("ROLES", |it| it.roles.join(","))
+        .column("TASKS", |it| it.tasks)
+        .column("CLAIMS", |it| it.claims)
+        .column("WAITING", |it| it.waiting)
+        .column("OFFERS", |it| it.offers)
+        .column("CPU", |it| MilliCpu(cpu(it)))
+        .column("SINCE", |it| display::ago(it.state_since_ms))
+        .wide()
+        .column("ID", |it| &it.id)
+        .column("PRINCIPAL", |it| &it.principal)
+        .column("SUPPRESSED", |it| it.suppressed_roles.join(","))
+        .column("STORE", |it| Bytes(it.store_bytes))
+        .column("ADDRESS", |it| &it.service_address)
+        .problem(problem)
+        .finish(revision)
 }
 
 /// Why the framework fails `--check`. One that was torn down passes.
@@ -161,57 +197,10 @@ fn problem(framework: &Framework) -> String {
     }
 }
 
-fn facts(framework: &Framework) -> Value {
-    let counts = framework.offer_counts.unwrap_or_default();
-    json!({
-        "name": framework.name,
-        "id": framework.id,
-        "principal": display::known(&framework.principal),
-        "incarnation": framework.incarnation,
-        "state": framework.state,
-        "state_since": display::time(framework.state_since_ms),
-        "roles": framework.roles,
-        "suppressed_roles": framework.suppressed_roles,
-        "plain_offers": framework.plain_offers,
-        "failover_timeout_ms": framework.failover_timeout_ms,
-        "labels": framework.labels,
-        "service_address": display::known(&framework.service_address),
-        "tasks": framework.tasks,
-        "claims": framework.claims,
-        "waiting": framework.waiting,
-        "offers": framework.offers,
-        "store_bytes": framework.store_bytes,
-        "granted": display::resources(&framework.granted),
-        "demand_version": framework.demand_version,
-        "offer_counts": {
-            "made": counts.made,
-            "accepted": counts.accepted,
-            "declined": counts.declined,
-            "expired": counts.expired,
-            "rescinded": counts.rescinded,
-            "average_hold_ms": counts.average_hold_ms,
-        },
-        "launches_on_offers": launch_facts(framework.launches_on_offers),
-        "direct_grants": launch_facts(framework.direct_grants),
-    })
-}
-
-fn launch_facts(counts: Option<LaunchCounts>) -> Value {
-    let counts = counts.unwrap_or_default();
-    json!({
-        "granted": counts.granted,
-        "conflicts": counts.conflicts,
-        "refused": counts.refused,
-    })
-}
-
 /// `120 granted, 3 lost to others (2.4 %), 1 refused`; nothing if there were none.
 fn launches(counts: Option<LaunchCounts>) -> String {
-    let LaunchCounts {
-        granted,
-        conflicts,
-        refused,
-    } = counts.unwrap_or_default();
+    let counts = counts.unwrap_or_default();
+    let (granted, conflicts, refused) = (counts.granted, counts.conflicts, counts.refused);
     let all = granted.saturating_add(conflicts).saturating_add(refused);
     if all == 0 {
         return String::new();
@@ -256,57 +245,37 @@ fn offers(framework: &Framework) -> String {
     )
 }
 
-async fn find(client: &Client, name: &str) -> Outcome<(u64, Framework)> {
-    let (revision, object) = client.cluster.get(Kind::Framework, name).await?;
-    let missing = || CliError::new(Code::NotFound, format!("no framework '{name}'"));
-    Ok((revision, of(object).ok_or_else(missing)?))
-}
-
 async fn target(client: &Client, name: &str) -> Outcome<Framework> {
     let object = client.cluster.target(Kind::Framework, name).await?;
     of(object).ok_or_else(|| CliError::new(Code::NotFound, format!("no framework '{name}'")))
 }
 
 async fn show(client: &Client, name: &str) -> Outcome {
-    let (revision, framework) = find(client, name).await?;
+    let (revision, object) = client.cluster.get(Kind::Framework, name).await?;
+    let missing = || CliError::new(Code::NotFound, format!("no framework '{name}'"));
+    let framework = of(object).ok_or_else(missing)?;
     let filter = Filter {
         framework: framework.id.clone(),
         ..Filter::default()
     };
     let (_, objects) = client.cluster.list(Kind::Claim, filter).await?;
+    let item = FrameworkInFullView::new(FrameworkView::new(&framework), claim_views(&objects));
     let claims = claims(revision, objects);
-    let mut item = facts(&framework);
-    item["claim_list"] = claims
-        .rows
-        .iter()
-        .map(|row| Value::Object(row.facts.clone()))
-        .collect();
+    let since = display::ago(framework.state_since_ms);
+    let waiting = format!("{} tasks of {} claims", framework.waiting, framework.claims);
     let mut text = display::sheet(&[
         ("framework", framework.name.clone()),
         ("id", framework.id.clone()),
-        (
-            "state",
-            format!(
-                "{} for {}",
-                framework.state,
-                display::ago(framework.state_since_ms)
-            ),
-        ),
+        ("state", format!("{} for {since}", framework.state)),
         ("roles", framework.roles.join(", ")),
         ("suppressed", framework.suppressed_roles.join(", ")),
         ("tasks", framework.tasks.to_string()),
-        (
-            "waiting",
-            format!("{} tasks of {} claims", framework.waiting, framework.claims),
-        ),
+        ("waiting", waiting),
         ("offers", offers(&framework)),
         ("launches", launches(framework.launches_on_offers)),
         ("direct grants", launches(framework.direct_grants)),
         ("granted", display::amounts(&framework.granted)),
-        (
-            "store",
-            mete_model::Bytes(framework.store_bytes).to_string(),
-        ),
+        ("store", Bytes(framework.store_bytes).to_string()),
         ("service", framework.service_address.clone()),
         ("failover", display::span(framework.failover_timeout_ms)),
         ("labels", display::labels(&framework.labels)),
@@ -314,44 +283,43 @@ async fn show(client: &Client, name: &str) -> Outcome {
     if !claims.rows.is_empty() {
         text = format!("{text}\n{}", claims.text(&client.style.as_table())?);
     }
-    let problem = problem(&framework);
-    print_checked(
-        &client.style,
-        "Framework",
-        Some(revision),
-        item,
-        &text,
-        &problem,
-    )
+    item.print_checked(&client.style, revision, &text, &problem(&framework))
+}
+
+fn claim_of(object: &Object) -> Option<(&Claim, &ClaimStatus, &ClaimRow)> {
+    let Some(Content::Claim(row)) = &object.object else {
+        return None;
+    };
+    let status = row.status.as_ref()?;
+    Some((status.claim.as_ref()?, status, row))
+}
+
+/// The views of the claims among `objects`.
+pub(crate) fn claim_views(objects: &[Object]) -> Vec<ClaimView> {
+    let claims = objects.iter().filter_map(claim_of);
+    claims.map(|it| ClaimView::new(it.0, it.1, it.2)).collect()
 }
 
 /// Claims as a listing.
 pub fn claims(revision: u64, objects: Vec<Object>) -> Listing {
-    let rows = objects.into_iter().filter_map(|object| {
-        let Content::Claim(claim) = object.object? else {
-            return None;
-        };
-        claim_row(&claim)
-    });
-    Listing {
-        kind: "ClaimList",
-        revision: Some(revision),
-        columns: vec![
-            "CLAIM", "ROLE", "EACH", "LAUNCHED", "OFFERED", "AGE", "REASON", "DETAIL",
-        ],
-        narrow: 7,
-        rows: rows.collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
-    }
+    let claims: Vec<_> = objects.iter().filter_map(claim_of).collect();
+    Table::new("ClaimList", &claims, |it| ClaimView::new(it.0, it.1, it.2))
+        .column("CLAIM", |(claim, ..)| &claim.id)
+        .column("ROLE", |(claim, ..)| &claim.role)
+        .column("EACH", |(claim, ..)| per_task(claim))
+        .column("LAUNCHED", |it| format!("{}/{}", it.1.launched, it.0.count))
+        .column("OFFERED", |(.., row)| row.offered)
+        .column("AGE", |(_, status, _)| display::ago(status.submitted_ms))
+        .column("REASON", |(.., row)| &row.reason)
+        .wide()
+        .column("DETAIL", |(.., row)| &row.reason_detail)
+        .finish(revision)
 }
 
-fn claim_row(row: &ClaimRow) -> Option<Row> {
-    let status = row.status.as_ref()?;
-    let claim = status.claim.as_ref()?;
+/// What each task of the claim needs.
+fn per_task(claim: &Claim) -> String {
     let shape = claim.shape.clone().unwrap_or_default();
-    let mut each = format!("{} cpu", mete_model::MilliCpu(shape.cpu_milli));
+    let mut each = format!("{} cpu", MilliCpu(shape.cpu_milli));
     if shape.cores > 0 {
         each = match shape.cpu_milli {
             0 => format!("{} cores", shape.cores),
@@ -359,7 +327,7 @@ fn claim_row(row: &ClaimRow) -> Option<Row> {
         };
     }
     if shape.memory_bytes > 0 {
-        each = format!("{each}, {}", mete_model::Bytes(shape.memory_bytes));
+        each = format!("{each}, {}", Bytes(shape.memory_bytes));
     }
     for want in &shape.devices {
         each = format!("{each}, {} {}", want.count, want.class);
@@ -372,56 +340,23 @@ fn claim_row(row: &ClaimRow) -> Option<Row> {
     if band != Band::default() {
         each = format!("{each}, band {}", band.as_str());
     }
-    Some(Row::new(
-        claim.id.clone(),
-        vec![
-            claim.id.clone(),
-            claim.role.clone(),
-            each,
-            format!("{}/{}", status.launched, claim.count),
-            row.offered.to_string(),
-            display::ago(status.submitted_ms),
-            row.reason.clone(),
-            row.reason_detail.clone(),
-        ],
-        json!({
-            "claim": claim.id,
-            "framework": row.framework,
-            "framework_id": row.framework_id,
-            "role": claim.role,
-            "shape": display::shape(&shape),
-            "count": claim.count,
-            "launched": status.launched,
-            "offered": row.offered,
-            "priority": claim.priority,
-            "labels": claim.labels,
-            "expected_runtime_ms": display::known_number(claim.expected_runtime_ms),
-            "submitted": display::time(status.submitted_ms),
-            "reason": display::known(&row.reason),
-            "reason_detail": display::known(&row.reason_detail),
-        }),
-    ))
+    each
 }
 
 async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
     if flags.suppress.is_empty() && flags.revive.is_empty() {
+        let set = format!("mete framework set {}", flags.framework);
         return Err(CliError::new(Code::Usage, "missing --suppress or --revive")
-            .next(
-                format!("mete framework set {} --suppress", flags.framework),
-                "stop its offers",
-            )
-            .next(
-                format!("mete framework set {} --revive", flags.framework),
-                "resume its offers",
-            ));
+            .next(format!("{set} --suppress"), "stop its offers")
+            .next(format!("{set} --revive"), "resume its offers"));
     }
     let framework = target(client, &flags.framework).await?;
     // A flag without a role means every role of the framework.
-    let roles = |said: Vec<String>| {
-        if said.iter().any(String::is_empty) {
+    let roles = |given: Vec<String>| {
+        if given.iter().any(String::is_empty) {
             framework.roles.clone()
         } else {
-            said
+            given
         }
     };
     let request = SetFrameworkRequest {
@@ -430,44 +365,18 @@ async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
         revive: roles(flags.revive),
         dry_run: client.globals.dry_run,
     };
-    let answer = client
-        .cluster
-        .call(|channel| {
-            let request = request.clone();
-            async move { admin(channel).set_framework(request).await }
-        })
-        .await?;
-    let would = if client.globals.dry_run {
-        "would be "
-    } else {
-        ""
-    };
-    let mut said = Vec::new();
-    for (word, roles) in [
-        ("suppressed", &request.suppress),
-        ("revived", &request.revive),
-    ] {
+    let call = |channel| async { admin(channel).set_framework(request.clone()).await };
+    let answer = client.cluster.call(call).await?;
+    let (name, would) = (&framework.name, client.word("", "would be "));
+    let (suppressed, revived) = (request.suppress, request.revive);
+    let mut text = String::new();
+    for (word, roles) in [("suppressed", &suppressed), ("revived", &revived)] {
         if !roles.is_empty() {
-            said.push(format!(
-                "{} {would}{word} in {}",
-                framework.name,
-                roles.join(", ")
-            ));
+            text += &format!("{name} {would}{word} in {}\n", roles.join(", "));
         }
     }
-    let item = json!({
-        "name": framework.name,
-        "suppressed": request.suppress,
-        "revived": request.revive,
-        "dry_run": request.dry_run,
-    });
-    print_one(
-        &client.style,
-        "FrameworkSet",
-        Some(answer.revision),
-        item,
-        &said.join("\n"),
-    )
+    let item = FrameworkSetView::new(name, suppressed, revived, request.dry_run);
+    item.print(&client.style, answer.revision, &text)
 }
 
 async fn remove(client: &Client, name: &str) -> Outcome {
@@ -478,47 +387,21 @@ async fn remove(client: &Client, name: &str) -> Outcome {
         framework.name,
         framework.state,
         framework.tasks,
-        mete_model::Bytes(framework.store_bytes)
+        Bytes(framework.store_bytes)
     );
     confirm(client, &[what])?;
     let request = RemoveFrameworkRequest {
         framework: framework.id.clone(),
         dry_run: client.globals.dry_run,
     };
-    let answer = client
-        .cluster
-        .call(|channel| {
-            let request = request.clone();
-            async move { admin(channel).remove_framework(request).await }
-        })
-        .await?;
-    let killing: Vec<String> = answer
-        .killing
-        .iter()
-        .map(|run| format!("{}#{}", run.task, run.attempt))
-        .collect();
-    let word = if client.globals.dry_run {
-        "would be"
-    } else {
-        "is"
-    };
-    let text = format!(
-        "framework {} {word} torn down; {} tasks to kill",
-        framework.name,
-        killing.len()
-    );
-    let item = json!({
-        "name": framework.name,
-        "killing": killing,
-        "dry_run": client.globals.dry_run,
-    });
-    print_one(
-        &client.style,
-        "FrameworkRemoved",
-        Some(answer.revision),
-        item,
-        &text,
-    )
+    let call = |channel| async { admin(channel).remove_framework(request.clone()).await };
+    let answer = client.cluster.call(call).await?;
+    let killing: Vec<String> = answer.killing.iter().map(display::run).collect();
+    let (name, tasks) = (&framework.name, killing.len());
+    let word = client.word("is", "would be");
+    let text = format!("framework {name} {word} torn down; {tasks} tasks to kill");
+    let item = FrameworkRemovedView::new(name, killing, request.dry_run);
+    item.print(&client.style, answer.revision, &text)
 }
 
 #[cfg(test)]
@@ -580,7 +463,11 @@ mod tests {
             reason: "NO_CAPACITY".to_owned(),
             ..ClaimRow::default()
         };
-        let row = claim_row(&row).expect("a row");
+        let object = Object {
+            revision: 1,
+            object: Some(Content::Claim(row)),
+        };
+        let row = claims(1, vec![object]).rows.remove(0);
         assert_eq!(row.cells[2..4], ["2 cpu".to_owned(), "1/4".to_owned()]);
         assert_eq!(row.facts["reason"], "NO_CAPACITY");
     }

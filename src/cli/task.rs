@@ -1,12 +1,13 @@
 //! `mete task`: lists, shows and kills tasks and prints their logs. Interactive subcommands are in
 //! [`sessions`].
 
+use std::collections::BTreeMap;
+
 use clap::{Args, Subcommand};
-use mete_model::{Code, Span};
+use mete_model::{Bytes, Code, MilliCpu, Span};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, KillTasksRequest, Kind, Object, Task};
 use mete_proto::types::v1 as types;
-use serde_json::{Value, json};
 
 use super::sessions::attach::TaskAttach;
 use super::sessions::copy::TaskCopy;
@@ -14,13 +15,15 @@ use super::sessions::exec::TaskExec;
 use super::sessions::forward::TaskForward;
 use super::support::client::Client;
 use super::support::confirm::{confirm, confirm_protected};
-use super::support::logs::{self, CopyOptions, Reading, Source, Target};
-use super::support::watch;
+use super::support::logs::{self, CopyOptions, Reading, Source};
+use super::support::{verdicts, watch};
 use super::{framework, node, sessions};
 use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
-use crate::output::{Listing, Row, display, note, print_checked};
+use crate::output::shared::{ResourcesView, UsageView, exit_code, exit_signal};
+use crate::output::view::Time;
+use crate::output::{Listing, Table, View, display, note, view};
 use crate::values;
 
 /// Maximum number of tasks per kill request.
@@ -107,9 +110,6 @@ pub struct TaskLogs {
 }
 
 /// Runs the subcommand.
-///
-/// # Errors
-/// A call fails or is refused.
 pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
     let done = |()| 0;
     let client = match (Client::new(globals), &command) {
@@ -155,11 +155,14 @@ pub async fn place(client: &Client, name: &str) -> Outcome<Source> {
         return Err(CliError::new(Code::AlreadyTerminal, sentence)
             .next(format!("mete task logs {label}"), "show its output"));
     }
-    let run = types::RunRef {
+    Source::new(&label, Some(&reference(&task)), &task.node_address)
+}
+
+fn reference(task: &Task) -> types::RunRef {
+    types::RunRef {
         framework_id: task.framework_id.clone(),
         run: task.run.clone(),
-    };
-    Source::new(&label, Some(&run), &task.node_address)
+    }
 }
 
 async fn list(client: &Client, flags: TaskList) -> Outcome {
@@ -174,60 +177,90 @@ async fn list(client: &Client, flags: TaskList) -> Outcome {
     watch::show(client, Kind::Task, filter, listing).await
 }
 
-fn of(object: Object) -> Option<Task> {
+pub(super) fn of(object: Object) -> Option<Task> {
     let Content::Task(task) = object.object? else {
         return None;
     };
     Some(task)
 }
 
-/// Tasks as a listing.
-pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
+view! {
+    struct TaskView(task: &Task) as "Task" | "TaskList"
+    where run = task.run.clone().unwrap_or_default();
+    {
+        name: String = display::run(&run),
+        task: String = run.task,
+        attempt: u32 = run.attempt,
+        framework: String,
+        framework_id: String,
+        role: String,
+        claim: Option<String>,
+        node: String,
+        agent_id: String,
+        node_address: Option<String>,
+        agent_state: Option<String>,
+        agent_state_since: Time = Time(task.agent_state_since_ms),
+        phase: String = display::bare(task.phase().as_str_name(), "TASK_PHASE_"),
+        reason: Option<String>,
+        message: Option<String>,
+        exit_code: Option<u32> = exit_code(&task.exit),
+        exit_signal: Option<u32> = exit_signal(&task.exit),
+        resources: ResourcesView,
+        grant_id: u64,
+        labels: BTreeMap<String, String>,
+        command: Vec<String>,
+        launched: Time = Time(task.launched_ms),
+        running: Time = Time(task.running_ms),
+        ended: Time = Time(task.ended_ms),
+        last_sequence: u64,
+        acknowledged_sequence: u64,
+        kill_owed: bool,
+        replace_after_ms: Option<u64>,
+        keep: Option<String>,
+        stop_if_silent_ms: Option<u64>,
+        replaceable_since: Time = Time(task.replaceable_since_ms),
+        replaces: Option<String> = task.replaces.as_ref().map(display::run),
+        replaced_by: Option<String> = task.replaced_by.as_ref().map(display::run),
+        usage: UsageView,
+    }
+}
+
+/// The tasks among `objects`, sorted by framework and name.
+pub(crate) fn sorted(objects: Vec<Object>) -> Vec<Task> {
     let mut tasks: Vec<Task> = objects.into_iter().filter_map(of).collect();
     tasks.sort_by_cached_key(|task| {
         let owner = (task.framework.clone(), task.framework_id.clone());
         (owner, display::natural(&run_name(task)))
     });
-    Listing {
-        kind: "TaskList",
-        revision: Some(revision),
-        columns: vec![
-            "TASK",
-            "FRAMEWORK",
-            "ROLE",
-            "NODE",
-            "PHASE",
-            "CPU",
-            "MEMORY",
-            "DEVICES",
-            "AGE",
-            "EXIT",
-            "REASON",
-            "MESSAGE",
-            "CORES",
-            "COMMAND",
-        ],
-        narrow: 11,
-        rows: tasks.iter().map(row).collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
-    }
+    tasks
+}
+
+/// Tasks as a listing.
+pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
+    let resources = |task: &Task| task.resources.clone().unwrap_or_default();
+    Table::new("TaskList", &sorted(objects), TaskView::new)
+        .column("TASK", run_name)
+        .column("FRAMEWORK", |task| &task.framework)
+        .column("ROLE", |task| &task.role)
+        .column("NODE", |task| &task.node)
+        .column("PHASE", phase_cell)
+        .column("CPU", |task| MilliCpu(resources(task).cpu_milli))
+        .column("MEMORY", |task| Bytes(resources(task).memory_bytes))
+        .column("DEVICES", |task| display::devices(&task.resources))
+        .column("AGE", |task| display::ago(task.launched_ms))
+        .column("EXIT", |task| display::exit(&task.exit))
+        .column("REASON", |task| &task.reason)
+        .wide()
+        .column("MESSAGE", |task| &task.message)
+        .column("CORES", |task| resources(task).cores)
+        .column("COMMAND", |task| task.command.join(" "))
+        .problem(problem)
+        .finish(revision)
 }
 
 /// `task#attempt`.
 pub(super) fn run_name(task: &Task) -> String {
-    let run = task.run.clone().unwrap_or_default();
-    format!("{}#{}", run.task, run.attempt)
-}
-
-fn run_text(run: Option<&types::Run>) -> String {
-    run.map_or_else(String::new, |run| format!("{}#{}", run.task, run.attempt))
-}
-
-/// `None` for zero, which means unset.
-fn given(milliseconds: u64) -> Option<u64> {
-    (milliseconds > 0).then_some(milliseconds)
+    display::run(&task.run.clone().unwrap_or_default())
 }
 
 /// The task's policy for an unreachable node.
@@ -254,20 +287,16 @@ fn replacement(task: &Task) -> String {
         let ago = display::ago(task.replaceable_since_ms);
         parts.push(format!("replaceable for {ago}"));
     }
-    if task.replaced_by.is_some() {
-        parts.push(format!(
-            "replaced by {}",
-            run_text(task.replaced_by.as_ref())
-        ));
+    if let Some(run) = &task.replaced_by {
+        parts.push(format!("replaced by {}", display::run(run)));
     }
-    if task.replaces.is_some() {
-        parts.push(format!("replaces {}", run_text(task.replaces.as_ref())));
+    if let Some(run) = &task.replaces {
+        parts.push(format!("replaces {}", display::run(run)));
     }
     parts.join(", ")
 }
 
-fn row(task: &Task) -> Row {
-    let resources = task.resources.clone().unwrap_or_default();
+fn phase_cell(task: &Task) -> String {
     let mut phase = display::phase(task.phase());
     if task.kill_owed {
         phase += ", to be killed";
@@ -275,27 +304,7 @@ fn row(task: &Task) -> Row {
     if !task.agent_state.is_empty() {
         phase = format!("{phase}, node {}", task.agent_state);
     }
-    Row::new(
-        run_name(task),
-        vec![
-            run_name(task),
-            task.framework.clone(),
-            task.role.clone(),
-            task.node.clone(),
-            phase,
-            mete_model::MilliCpu(resources.cpu_milli).to_string(),
-            mete_model::Bytes(resources.memory_bytes).to_string(),
-            display::devices(&task.resources),
-            display::ago(task.launched_ms),
-            display::exit(&task.exit),
-            task.reason.clone(),
-            task.message.clone(),
-            resources.cores,
-            task.command.join(" "),
-        ],
-        facts(task),
-    )
-    .problem(problem(task))
+    phase
 }
 
 /// Why the task fails `--check`. It passes if it is running, finished or killed.
@@ -303,9 +312,7 @@ fn problem(task: &Task) -> String {
     use types::TaskPhase as Phase;
     let phase = display::phase(task.phase());
     match task.phase() {
-        Phase::Running | Phase::Finished | Phase::Killed if task.agent_state.is_empty() => {
-            String::new()
-        }
+        Phase::Running if task.agent_state.is_empty() => String::new(),
         Phase::Finished | Phase::Killed => String::new(),
         Phase::Running => format!("runs on node {}, {}", task.node, task.agent_state),
         Phase::Failed | Phase::Lost | Phase::Refused => format!("is {phase} ({})", task.reason),
@@ -313,47 +320,6 @@ fn problem(task: &Task) -> String {
             format!("is {phase}")
         }
     }
-}
-
-fn facts(task: &Task) -> Value {
-    let run = task.run.clone().unwrap_or_default();
-    let (exit_code, exit_signal) = display::exit_facts(&task.exit);
-    json!({
-        "name": run_name(task),
-        "task": run.task,
-        "attempt": run.attempt,
-        "framework": task.framework,
-        "framework_id": task.framework_id,
-        "role": task.role,
-        "claim": display::known(&task.claim),
-        "node": task.node,
-        "agent_id": task.agent_id,
-        "node_address": display::known(&task.node_address),
-        "agent_state": display::known(&task.agent_state),
-        "agent_state_since": display::time(task.agent_state_since_ms),
-        "phase": display::bare(task.phase().as_str_name(), "TASK_PHASE_"),
-        "reason": display::known(&task.reason),
-        "message": display::known(&task.message),
-        "exit_code": exit_code,
-        "exit_signal": exit_signal,
-        "resources": display::resources(&task.resources),
-        "grant_id": task.grant_id,
-        "labels": task.labels,
-        "command": task.command,
-        "launched": display::time(task.launched_ms),
-        "running": display::time(task.running_ms),
-        "ended": display::time(task.ended_ms),
-        "last_sequence": task.last_sequence,
-        "acknowledged_sequence": task.acknowledged_sequence,
-        "kill_owed": task.kill_owed,
-        "replace_after_ms": given(task.replace_after_ms),
-        "keep": display::known(&task.keep),
-        "stop_if_silent_ms": given(task.stop_if_silent_ms),
-        "replaceable_since": display::time(task.replaceable_since_ms),
-        "replaces": display::known(&run_text(task.replaces.as_ref())),
-        "replaced_by": display::known(&run_text(task.replaced_by.as_ref())),
-        "usage": display::usage(&task.usage),
-    })
 }
 
 async fn find(client: &Client, name: &str) -> Outcome<(u64, Task)> {
@@ -369,52 +335,31 @@ async fn target(client: &Client, name: &str) -> Outcome<Task> {
 
 async fn show(client: &Client, name: &str) -> Outcome {
     let (revision, task) = find(client, name).await?;
-    let text = sheet(&task);
-    let problem = problem(&task);
-    print_checked(
-        &client.style,
-        "Task",
-        Some(revision),
-        facts(&task),
-        &text,
-        &problem,
-    )
+    TaskView::new(&task).print_checked(&client.style, revision, &sheet(&task), &problem(&task))
 }
 
 fn sheet(task: &Task) -> String {
-    let stage = |from: u64, to: u64| match (from, to) {
-        (0, _) => String::new(),
-        (from, 0) => display::ago(from),
-        (from, to) => display::span(to.saturating_sub(from)),
-    };
     let usage = task.usage.unwrap_or_default();
     let mut used = Vec::new();
     if usage.cpu_ms > 0 {
         used.push(format!("cpu time {}", display::span(usage.cpu_ms)));
     }
     if usage.memory_peak_bytes > 0 {
-        used.push(format!(
-            "memory peak {}",
-            mete_model::Bytes(usage.memory_peak_bytes)
-        ));
+        used.push(format!("memory peak {}", Bytes(usage.memory_peak_bytes)));
     }
     let node = match task.agent_state.as_str() {
         "" => task.node.clone(),
         state => format!(
             "{} (agent {state} since {}, for {})",
             task.node,
-            display::time(task.agent_state_since_ms)
-                .as_str()
-                .unwrap_or_default(),
+            Time(task.agent_state_since_ms).text().unwrap_or_default(),
             display::ago(task.agent_state_since_ms)
         ),
     };
+    let framework = format!("{} ({})", task.framework, task.framework_id);
     display::sheet(&[
         ("task", run_name(task)),
-        (
-            "framework",
-            format!("{} ({})", task.framework, task.framework_id),
-        ),
+        ("framework", framework),
         ("role", task.role.clone()),
         ("claim", task.claim.clone()),
         ("node", node),
@@ -425,8 +370,11 @@ fn sheet(task: &Task) -> String {
         ("message", task.message.clone()),
         ("granted", display::amounts(&task.resources)),
         ("used", used.join(", ")),
-        ("to start", stage(task.launched_ms, task.running_ms)),
-        ("ran", stage(task.running_ms, task.ended_ms)),
+        (
+            "to start",
+            display::elapsed(task.launched_ms, task.running_ms),
+        ),
+        ("ran", display::elapsed(task.running_ms, task.ended_ms)),
         ("if unreachable", policy(task)),
         ("labels", display::labels(&task.labels)),
         ("command", task.command.join(" ")),
@@ -448,14 +396,8 @@ async fn kill(client: &Client, flags: TaskKill) -> Outcome {
     } else {
         labelled(client, &flags).await?
     };
-    let runs: Vec<types::RunRef> = tasks
-        .into_iter()
-        .map(|task| types::RunRef {
-            framework_id: task.framework_id,
-            run: task.run,
-        })
-        .collect();
-    let (mut verdicts, mut revision) = (Vec::new(), 0);
+    let runs: Vec<types::RunRef> = tasks.iter().map(reference).collect();
+    let (mut results, mut revision) = (Vec::new(), 0);
     for part in runs.chunks(KILLS_AT_ONCE) {
         let request = KillTasksRequest {
             runs: part.to_vec(),
@@ -463,27 +405,14 @@ async fn kill(client: &Client, flags: TaskKill) -> Outcome {
             reason: flags.reason.clone(),
             dry_run: client.globals.dry_run,
         };
-        let answer = client
-            .cluster
-            .call(|channel| {
-                let request = request.clone();
-                async move { admin(channel).kill_tasks(request).await }
-            })
-            .await?;
-        verdicts.extend(answer.runs);
+        let call = |channel| async { admin(channel).kill_tasks(request.clone()).await };
+        let answer = client.cluster.call(call).await?;
+        results.extend(answer.runs);
         revision = answer.revision;
     }
-    let word = if client.globals.dry_run {
-        "would be killed"
-    } else {
-        "is being killed"
-    };
-    let names: Vec<String> = runs
-        .iter()
-        .filter_map(|run| run.run.as_ref())
-        .map(|run| format!("{}#{}", run.task, run.attempt))
-        .collect();
-    super::support::verdicts::show(client, "KilledTasks", &names, &verdicts, word, revision)
+    let word = client.word("is being killed", "would be killed");
+    let names: Vec<String> = tasks.iter().map(run_name).collect();
+    verdicts::show(client, "KilledTasks", &names, &results, word, revision)
 }
 
 /// Selects live tasks by label and asks for confirmation.
@@ -520,30 +449,13 @@ async fn labelled(client: &Client, flags: &TaskKill) -> Outcome<Vec<Task>> {
 async fn follow(client: &Client, flags: TaskLogs) -> Outcome {
     let (_, task) = find(client, &flags.task).await?;
     let label = run_name(&task);
-    let run = types::RunRef {
-        framework_id: task.framework_id.clone(),
-        run: task.run.clone(),
-    };
-    let source = Source::new(&label, Some(&run), &task.node_address)?;
+    let source = Source::new(&label, Some(&reference(&task)), &task.node_address)?;
     if !task.message.is_empty() && task.ended_ms != 0 {
         note(&format!("-- {label} {}: {} --", task.reason, task.message));
     }
     let follow = flags.reading.follow;
-    let target = if client.style.format.is_machine() {
-        Target::Json
-    } else {
-        Target::Own
-    };
-    let end = logs::copy(
-        &client.cluster,
-        source,
-        CopyOptions {
-            reading: flags.reading,
-            target,
-            progress: client.globals.progress,
-        },
-    )
-    .await?;
+    let options = CopyOptions::new(client, flags.reading);
+    let end = logs::copy(&client.cluster, source, options).await?;
     if follow {
         logs::print_end(&label, &end);
     }
@@ -552,6 +464,8 @@ async fn follow(client: &Client, flags: TaskLogs) -> Outcome {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
     use crate::output::Style;
 
@@ -596,7 +510,7 @@ hello-1/0#2  batch      batch  n1    failed  1    64 MiB  -        -    7     EX
 
     #[test]
     fn enum_values_are_upper_case_and_unknown_times_null() {
-        let facts = facts(&task());
+        let facts = view::to_json(&TaskView::new(&task()));
         assert_eq!(facts["phase"], "FAILED");
         assert_eq!(facts["exit_code"], 7);
         assert_eq!(facts["exit_signal"], Value::Null);

@@ -4,18 +4,18 @@ use clap::Subcommand;
 use mete_model::Code;
 use mete_model::quota::Cause;
 use mete_proto::admin::v1::object::Object as Content;
-use mete_proto::admin::v1::{CancelTicketRequest, Filter, Kind, Object, Ticket, TicketVictim};
+use mete_proto::admin::v1::{
+    CancelTicketRequest, Filter, Kind, Object, Ticket, TicketPlace, TicketVictim,
+};
 use mete_proto::types::v1::Resources;
-use serde_json::{Value, json};
 
 use super::support::client::Client;
 use super::support::watch;
 use crate::client::admin;
 use crate::error::{CliError, Outcome};
-use crate::output::{Listing, Row, display, print_one};
-
-/// Terminal phases.
-const TERMINAL_PHASES: [&str; 3] = ["consumed", "cancelled", "expired"];
+use crate::output::shared::ResourcesView;
+use crate::output::view::Time;
+use crate::output::{Listing, Table, View, display, view};
 
 /// `ticket …`.
 #[derive(Clone, Debug, Subcommand)]
@@ -44,9 +44,6 @@ pub enum Command {
 }
 
 /// Runs the subcommand.
-///
-/// # Errors
-/// A call fails or is refused.
 pub async fn run(client: &Client, command: Command) -> Outcome {
     match command {
         Command::List { all } => list(client, all).await,
@@ -65,43 +62,79 @@ async fn list(client: &Client, all: bool) -> Outcome {
     watch::show(client, Kind::Ticket, filter, listing).await
 }
 
-/// Tickets as a table.
-pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
-    let tickets = objects.into_iter().filter_map(of);
-    Listing {
-        kind: "TicketList",
-        revision: Some(revision),
-        columns: vec![
-            "TICKET", "RULE", "PHASE", "FOR", "ROLE", "TASKS", "DEADLINE", "NODES", "OPENED",
-        ],
-        narrow: 7,
-        rows: tickets.map(|ticket| row(&ticket)).collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
+view! {
+    struct TicketView(ticket: &Ticket) as "Ticket" | "TicketList" {
+        name: String = ticket.id.clone(),
+        id: String,
+        cause: String,
+        phase: String,
+        framework: Option<String>,
+        claim: Option<String>,
+        role: Option<String>,
+        opened: Time = Time(ticket.opened_ms),
+        deadline: Time = Time(ticket.deadline_ms),
+        ended: Time = Time(ticket.ended_ms),
+        places: Vec<TicketPlaceView> = ticket.places.iter().map(TicketPlaceView::new).collect(),
+        reason: Option<String>,
+        answers: Vec<String>,
+        launched: u32,
     }
+    struct TicketPlaceView(place: &TicketPlace) {
+        node: String,
+        slots: u32,
+        need: ResourcesView,
+        freed: ResourcesView,
+        victims: Vec<TicketVictimView> = place.victims.iter().map(TicketVictimView::new).collect(),
+    }
+    struct TicketVictimView(victim: &TicketVictim) {
+        framework: String,
+        task: Option<String> = run_name(victim),
+        end: String,
+        role: Option<String>,
+    }
+    struct TicketCancelledView as "TicketCancelled" { name: String, id: String, dry_run: bool }
+}
+
+/// Tickets as a listing.
+pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
+    let tickets: Vec<Ticket> = objects.into_iter().filter_map(of).collect();
+    Table::new("TicketList", &tickets, TicketView::new)
+        .column("TICKET", |ticket| &ticket.id)
+        .column("RULE", rule)
+        .column("PHASE", |ticket| &ticket.phase)
+        .column("FOR", beneficiary)
+        .column("ROLE", |ticket| &ticket.role)
+        .column("TASKS", tally)
+        .column("DEADLINE", deadline)
+        .wide()
+        .column("NODES", |ticket| {
+            let nodes = ticket.places.iter().map(|place| place.node.as_str());
+            nodes.collect::<Vec<_>>().join(",")
+        })
+        .column("OPENED", |ticket| display::ago(ticket.opened_ms))
+        .finish(revision)
 }
 
 fn of(object: Object) -> Option<Ticket> {
-    if let Content::Ticket(ticket) = object.object? {
-        Some(ticket)
-    } else {
-        None
-    }
+    let Content::Ticket(ticket) = object.object? else {
+        return None;
+    };
+    Some(ticket)
 }
 
-fn victims(ticket: &Ticket) -> impl Iterator<Item = &TicketVictim> {
-    ticket.places.iter().flat_map(|place| &place.victims)
+fn is_over(ticket: &Ticket) -> bool {
+    matches!(ticket.phase.as_str(), "consumed" | "cancelled" | "expired")
+}
+
+fn run_name(victim: &TicketVictim) -> Option<String> {
+    victim.run.as_ref()?.run.as_ref().map(display::run)
 }
 
 /// `ended/total` victims, not counting spared ones.
 fn tally(ticket: &Ticket) -> String {
-    let all = victims(ticket)
-        .filter(|victim| victim.end != "spared")
-        .count();
-    let left = victims(ticket)
-        .filter(|victim| victim.end == "running")
-        .count();
+    let victims = || ticket.places.iter().flat_map(|place| &place.victims);
+    let all = victims().filter(|victim| victim.end != "spared").count();
+    let left = victims().filter(|victim| victim.end == "running").count();
     format!("{}/{all}", all - left)
 }
 
@@ -119,89 +152,20 @@ fn beneficiary(ticket: &Ticket) -> String {
     }
 }
 
-fn row(ticket: &Ticket) -> Row {
-    let is_over = TERMINAL_PHASES.contains(&ticket.phase.as_str());
-    let nodes = ticket.places.iter().map(|place| place.node.as_str());
-    let nodes: Vec<&str> = nodes.collect();
-    let deadline = if is_over {
-        "-".to_owned()
-    } else {
-        until(ticket.deadline_ms)
-    };
-    Row::new(
-        ticket.id.clone(),
-        vec![
-            ticket.id.clone(),
-            rule(ticket),
-            ticket.phase.clone(),
-            beneficiary(ticket),
-            ticket.role.clone(),
-            tally(ticket),
-            deadline,
-            nodes.join(","),
-            display::ago(ticket.opened_ms),
-        ],
-        facts(ticket),
-    )
-}
-
-/// `in 12s`, or `now` when it has passed.
-fn until(at_ms: u64) -> String {
-    match at_ms.saturating_sub(display::now().0) {
+/// `in 12s`, or `now` when it has passed; empty if the ticket has ended.
+fn deadline(ticket: &Ticket) -> String {
+    match ticket.deadline_ms.saturating_sub(display::now().0) {
+        _ if is_over(ticket) => String::new(),
         0 => "now".to_owned(),
         left => format!("in {}", display::span(left)),
     }
-}
-
-fn facts(ticket: &Ticket) -> Value {
-    let places = ticket.places.iter().map(|place| {
-        let victims = place.victims.iter().map(|victim| {
-            let run = victim.run.as_ref().and_then(|run| run.run.as_ref());
-            json!({
-                "framework": victim.framework,
-                "task": run.map(|run| format!("{}#{}", run.task, run.attempt)),
-                "end": victim.end,
-                "role": display::known(&victim.role),
-            })
-        });
-        json!({
-            "node": place.node,
-            "slots": place.slots,
-            "need": display::resources(&place.need),
-            "freed": display::resources(&place.freed),
-            "victims": victims.collect::<Vec<Value>>(),
-        })
-    });
-    json!({
-        "name": ticket.id,
-        "id": ticket.id,
-        "cause": ticket.cause,
-        "phase": ticket.phase,
-        "framework": display::known(&ticket.framework),
-        "claim": display::known(&ticket.claim),
-        "role": display::known(&ticket.role),
-        "opened": display::time(ticket.opened_ms),
-        "deadline": display::time(ticket.deadline_ms),
-        "ended": display::time(ticket.ended_ms),
-        "places": places.collect::<Vec<Value>>(),
-        "reason": display::known(&ticket.reason),
-        "answers": ticket.answers,
-        "launched": ticket.launched,
-    })
 }
 
 async fn show(client: &Client, name: &str) -> Outcome {
     let (revision, object) = client.cluster.get(Kind::Ticket, name).await?;
     let missing = || CliError::new(Code::NotFound, format!("no ticket '{name}'"));
     let ticket = of(object).ok_or_else(missing)?;
-    let text = sheet(&ticket);
-    print_one(
-        &client.style,
-        "Ticket",
-        Some(revision),
-        facts(&ticket),
-        &text,
-    )
+    TicketView::new(&ticket).print(&client.style, revision, &sheet(&ticket))
 }
 
 fn phase(ticket: &Ticket) -> String {
@@ -223,7 +187,6 @@ fn sheet(ticket: &Ticket) -> String {
         0 => String::new(),
         tasks => format!("{tasks} of the claim's tasks"),
     };
-    let is_over = TERMINAL_PHASES.contains(&ticket.phase.as_str());
     let mut text = display::sheet(&[
         ("ticket", ticket.id.clone()),
         ("rule", rule(ticket)),
@@ -231,10 +194,10 @@ fn sheet(ticket: &Ticket) -> String {
         ("for", beneficiary(ticket)),
         ("role", ticket.role.clone()),
         ("opened", format!("{} ago", display::ago(ticket.opened_ms))),
-        if is_over {
+        if is_over(ticket) {
             ("ended", format!("{} ago", display::ago(ticket.ended_ms)))
         } else {
-            ("deadline", until(ticket.deadline_ms))
+            ("deadline", deadline(ticket))
         },
         ("launched", launched),
         ("reason", ticket.reason.clone()),
@@ -242,22 +205,17 @@ fn sheet(ticket: &Ticket) -> String {
     ]);
     for place in &ticket.places {
         text += &format!("\n{}", place.node);
-        if place.slots > 0 && !is_over {
+        if place.slots > 0 && !is_over(ticket) {
             let need = display::amounts(&place.need);
             text += &format!("  {need} for {} of the claim's tasks", place.slots);
         }
-        if place
-            .freed
-            .as_ref()
-            .is_some_and(|it| *it != Resources::default())
-        {
+        if place.freed.clone().unwrap_or_default() != Resources::default() {
             text += &format!("  freed {}", display::amounts(&place.freed));
         }
         text += "\n";
         for victim in &place.victims {
-            let run = victim.run.as_ref().and_then(|run| run.run.as_ref());
-            let run = run.map(|run| format!("{}#{}", run.task, run.attempt));
-            text += &format!("  {}/{}", victim.framework, run.unwrap_or_default());
+            let run = run_name(victim).unwrap_or_default();
+            text += &format!("  {}/{run}", victim.framework);
             if !victim.role.is_empty() {
                 text += &format!("  role {}", victim.role);
             }
@@ -273,32 +231,10 @@ async fn cancel(client: &Client, ticket: String, reason: Option<String>) -> Outc
         reason: reason.unwrap_or_default(),
         dry_run: client.globals.dry_run,
     };
-    let answer = client
-        .cluster
-        .call(|channel| {
-            let request = request.clone();
-            async move { admin(channel).cancel_ticket(request).await }
-        })
-        .await?;
-    let word = if client.globals.dry_run {
-        "would be cancelled"
-    } else {
-        "cancelled"
-    };
-    let item = json!({
-        "name": request.ticket,
-        "id": request.ticket,
-        "dry_run": request.dry_run,
-    });
-    let text = format!(
-        "ticket {} {word}; victims that are not yet stopping keep running",
-        request.ticket
-    );
-    print_one(
-        &client.style,
-        "TicketCancelled",
-        Some(answer.revision),
-        item,
-        &text,
-    )
+    let call = |channel| async { admin(channel).cancel_ticket(request.clone()).await };
+    let answer = client.cluster.call(call).await?;
+    let id = &request.ticket;
+    let word = client.word("cancelled", "would be cancelled");
+    let text = format!("ticket {id} {word}; victims that are not yet stopping keep running");
+    TicketCancelledView::new(id, id, request.dry_run).print(&client.style, answer.revision, &text)
 }

@@ -6,14 +6,16 @@ mod pod;
 use clap::{Args, ValueEnum};
 use mete_model::Code;
 use mete_proto::batch::v1::{JobRow, JobState};
-use mete_proto::explain::v1::{ExplainRequest, ExplainResponse, Help, Reason, Subject};
-use serde_json::{Value, json};
+use mete_proto::explain::v1::{
+    Amount, ExplainRequest, ExplainResponse, Help, NodeGroup, Reason, Subject,
+};
 
 use super::batch;
 use super::support::client::Client;
 use crate::client::{completions, explain};
 use crate::error::Outcome;
-use crate::output::{display, print_checked};
+use crate::output::view::Time;
+use crate::output::{View, display, view};
 
 /// Maximum number of nodes named per group.
 const MAX_NAMED_NODES: usize = 8;
@@ -51,27 +53,43 @@ pub struct Why {
     pub nodes: bool,
 }
 
+view! {
+    struct WhyView(answer: &ExplainResponse, name: &str) as "Why" {
+        name: String = name.to_owned(),
+        title: String,
+        state: String,
+        reasons: Vec<ReasonView> = answer.reasons.iter().map(ReasonView::new).collect(),
+        nodes: Vec<NodeGroupView> = answer.nodes.iter().map(NodeGroupView::new).collect(),
+        nodes_total: u32,
+        helps: Vec<AdviceView> = answer.helps.iter().map(AdviceView::new).collect(),
+        decided_ms_ago: u64,
+    }
+    struct ReasonView(reason: &Reason) {
+        code: String,
+        layer: String,
+        detail: String,
+        amounts: Vec<AmountView> = reason.amounts.iter().map(AmountView::new).collect(),
+        since: Time = Time(reason.since_ms),
+    }
+    struct AmountView(amount: &Amount) { kind: String, want: u64, have: u64, short_by: u64 }
+    struct NodeGroupView(group: &NodeGroup) {
+        code: String,
+        detail: String,
+        count: u32,
+        nodes: Vec<String>,
+    }
+    struct AdviceView(help: &Help) { who: String, text: String, command: Option<String> }
+}
+
 /// Runs the command.
-///
-/// # Errors
-/// A call fails or is refused.
 pub async fn run(client: &Client, why: Why) -> Outcome {
     let answer = answered(client, &why).await?;
     let text = text(&answer, why.nodes);
-    print_checked(
-        &client.style,
-        "Why",
-        Some(answer.revision),
-        facts(&why.name, &answer),
-        &text,
-        &problem(&answer),
-    )
+    let item = WhyView::new(&answer, &why.name);
+    item.print_checked(&client.style, answer.revision, &text, &problem(&answer))
 }
 
 /// The explanation as text, for `mete top`.
-///
-/// # Errors
-/// A call fails or is refused.
 pub async fn told(client: &Client, why: &Why) -> Outcome<String> {
     Ok(text(&answered(client, why).await?, why.nodes))
 }
@@ -103,17 +121,22 @@ async fn answered(client: &Client, why: &Why) -> Outcome<ExplainResponse> {
     Ok(answer)
 }
 
+/// A reason without amounts.
+pub(super) fn reason(code: &str, layer: &str, detail: String) -> Reason {
+    Reason {
+        code: code.to_owned(),
+        layer: layer.to_owned(),
+        detail,
+        ..Reason::default()
+    }
+}
+
 /// Why a job has pending elements without a claim: a hold, a dependency, a begin time or its
 /// throttle.
 #[must_use]
 pub fn held_back(row: &JobRow) -> Option<Reason> {
     if !row.waits.is_empty() && row.pending > 0 {
-        return Some(Reason {
-            code: row.waits.clone(),
-            layer: "framework".to_owned(),
-            detail: row.waits_detail.clone(),
-            ..Reason::default()
-        });
+        return Some(reason(&row.waits, "framework", row.waits_detail.clone()));
     }
     let (waiting, most) = (row.pending, row.throttle);
     if most == 0 || waiting == 0 || row.running < most {
@@ -121,12 +144,8 @@ pub fn held_back(row: &JobRow) -> Option<Reason> {
     }
     let verb = if waiting == 1 { "waits" } else { "wait" };
     let run = if most == 1 { "runs" } else { "run" };
-    Some(Reason {
-        code: Code::Throttled.as_str().to_owned(),
-        layer: "framework".to_owned(),
-        detail: format!("{waiting} {verb}: at most {most} {run} at a time"),
-        ..Reason::default()
-    })
+    let detail = format!("{waiting} {verb}: at most {most} {run} at a time");
+    Some(reason(Code::Throttled.as_str(), "framework", detail))
 }
 
 /// The command that lifts the setting which holds the job back.
@@ -208,9 +227,6 @@ fn problem(answer: &ExplainResponse) -> String {
 }
 
 /// Asks the leader.
-///
-/// # Errors
-/// A call fails or is refused.
 pub async fn ask(
     client: &Client,
     subject: Subject,
@@ -222,24 +238,16 @@ pub async fn ask(
         name: name.to_owned(),
         nodes,
     };
-    client
-        .cluster
-        .read(|channel| {
-            let request = request.clone();
-            async move { explain(channel).explain(request).await }
-        })
-        .await
+    let call = |channel| async { explain(channel).explain(request.clone()).await };
+    client.cluster.read(call).await
 }
 
 fn text(answer: &ExplainResponse, nodes: bool) -> String {
-    let mut title = answer.title.clone();
+    let mut text = answer.title.clone();
     if answer.decided_ms_ago > 0 {
-        title = format!(
-            "{title}   decided {} ago",
-            display::span(answer.decided_ms_ago)
-        );
+        text += &format!("   decided {} ago", display::span(answer.decided_ms_ago));
     }
-    let mut text = title + "\n";
+    text += "\n";
     if let Some(first) = answer.reasons.first() {
         text += &format!("\n{}  {}\n", first.code, first.detail);
     }
@@ -267,20 +275,7 @@ fn reasons(answer: &ExplainResponse) -> String {
     let width = widest(answer.reasons.iter().map(|it| &it.code)).max("REASON".len());
     let mut text = format!("\n{:<10} {:<width$}  DETAIL\n", "LAYER", "REASON");
     for reason in &answer.reasons {
-        let amounts: Vec<String> = reason
-            .amounts
-            .iter()
-            .map(|amount| {
-                let short = if amount.short_by > 0 {
-                    format!(", short by {}", shown(&amount.kind, amount.short_by))
-                } else {
-                    String::new()
-                };
-                let want = shown(&amount.kind, amount.want);
-                let have = shown(&amount.kind, amount.have);
-                format!("{} want {want}, have {have}{short}", amount.kind)
-            })
-            .collect();
+        let amounts: Vec<String> = reason.amounts.iter().map(amount_text).collect();
         let since = match reason.since_ms {
             0 => String::new(),
             since => format!("   since {}", display::ago(since)),
@@ -298,6 +293,17 @@ fn reasons(answer: &ExplainResponse) -> String {
     text
 }
 
+/// `cpu want 8, have 2, short by 6`.
+fn amount_text(amount: &Amount) -> String {
+    let kind = &amount.kind;
+    let (want, have) = (shown(kind, amount.want), shown(kind, amount.have));
+    let text = format!("{kind} want {want}, have {have}");
+    match amount.short_by {
+        0 => text,
+        short_by => format!("{text}, short by {}", shown(kind, short_by)),
+    }
+}
+
 /// An amount in the unit that its kind implies: thousandths of a core, bytes, or a number.
 fn shown(kind: &str, amount: u64) -> String {
     match kind {
@@ -311,61 +317,25 @@ fn funnel(answer: &ExplainResponse) -> String {
     let mut text = format!("\n{} nodes\n", answer.nodes_total);
     let width = widest(answer.nodes.iter().map(|it| &it.code));
     for group in &answer.nodes {
-        let named: Vec<&str> = group
-            .nodes
-            .iter()
-            .take(MAX_NAMED_NODES)
-            .map(String::as_str)
-            .collect();
-        let more = usize::try_from(group.count)
-            .unwrap_or(usize::MAX)
-            .saturating_sub(named.len());
-        let more = if more > 0 {
-            format!(" and {more} more")
-        } else {
-            String::new()
-        };
-        let names = format!("{}{more}", named.join(" "));
-        text += &format!(
-            "{:>5}  {:<width$}  {}   {names}\n",
-            group.count, group.code, group.detail
-        );
+        let names = name_nodes(group.nodes.iter().cloned(), " ", group.count);
+        let (count, code, detail) = (group.count, &group.code, &group.detail);
+        text += &format!("{count:>5}  {code:<width$}  {detail}   {names}\n");
     }
     text
 }
 
-/// A reason as JSON.
-#[must_use]
-pub fn reason_facts(reason: &Reason) -> Value {
-    let amounts: Vec<Value> = reason
-        .amounts
-        .iter()
-        .map(|amount| {
-            json!({
-                "kind": amount.kind,
-                "want": amount.want,
-                "have": amount.have,
-                "short_by": amount.short_by,
-            })
-        })
-        .collect();
-    json!({
-        "code": reason.code,
-        "layer": reason.layer,
-        "detail": reason.detail,
-        "amounts": amounts,
-        "since": display::time(reason.since_ms),
-    })
-}
-
-/// A suggestion as JSON.
-#[must_use]
-pub fn help_facts(help: &Help) -> Value {
-    json!({
-        "who": help.who,
-        "text": help.text,
-        "command": display::known(&help.command),
-    })
+/// Names the first of `total` nodes and counts the rest: `n1 n2 and 4 more`.
+pub(super) fn name_nodes(
+    nodes: impl Iterator<Item = String>,
+    separator: &str,
+    total: u32,
+) -> String {
+    let named: Vec<String> = nodes.take(MAX_NAMED_NODES).collect();
+    let total = usize::try_from(total).unwrap_or(usize::MAX);
+    match total.saturating_sub(named.len()) {
+        0 => named.join(separator),
+        more => format!("{} and {more} more", named.join(separator)),
+    }
 }
 
 /// Suggestions as text, one per line.
@@ -380,37 +350,8 @@ pub fn helps_text(helps: &[Help]) -> String {
     lines.collect()
 }
 
-fn facts(name: &str, answer: &ExplainResponse) -> Value {
-    let reasons: Vec<Value> = answer.reasons.iter().map(reason_facts).collect();
-    let nodes: Vec<Value> = answer
-        .nodes
-        .iter()
-        .map(|group| {
-            json!({
-                "code": group.code,
-                "detail": group.detail,
-                "count": group.count,
-                "nodes": group.nodes,
-            })
-        })
-        .collect();
-    let helps: Vec<Value> = answer.helps.iter().map(help_facts).collect();
-    json!({
-        "name": name,
-        "title": answer.title,
-        "state": answer.state,
-        "reasons": reasons,
-        "nodes": nodes,
-        "nodes_total": answer.nodes_total,
-        "helps": helps,
-        "decided_ms_ago": answer.decided_ms_ago,
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use mete_proto::explain::v1::{Amount, NodeGroup};
-
     use super::*;
 
     fn answer() -> ExplainResponse {
@@ -500,9 +441,7 @@ mod tests {
 
     #[test]
     fn facts_carry_the_same_numbers() {
-        assert_eq!(
-            facts("train", &answer())["reasons"][0]["amounts"][0]["short_by"],
-            6000
-        );
+        let item = view::to_json(&WhyView::new(&answer(), "train"));
+        assert_eq!(item["reasons"][0]["amounts"][0]["short_by"], 6000);
     }
 }

@@ -6,7 +6,7 @@ use mete_agent::driver::AgentState;
 use mete_agent::host::StartError;
 use tokio::sync::watch;
 
-use super::{announced, bind, stop_signal};
+use super::{address_of, announced, bind, stop_signal};
 use crate::config::agent::Agent;
 use crate::error::{CliError, Outcome};
 use crate::output::note;
@@ -18,10 +18,7 @@ use crate::output::note;
 pub async fn start(settings: &Agent) -> Outcome {
     let mut config = settings.config()?;
     let listener = bind(&settings.listen, settings.insecure).await?;
-    let address = listener
-        .local_addr()
-        .map(|address| address.to_string())
-        .unwrap_or_default();
+    let address = address_of(&listener);
     config.node_address.clone_from(&address);
     config.variables = variables(&config.masters);
     let changes = watch::Sender::new(AgentState::default());

@@ -6,17 +6,16 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::ValueHint::{DirPath, FilePath};
-use mete_broker::backup::{self, Backup, BackupError};
+use mete_broker::backup::{self, Backup, BackupError, Founded, Head};
 use mete_model::{Bytes, Code};
-use mete_proto::admin::v1::GetRaftRequest;
-use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::make_directory;
 use super::master::from_run;
-use crate::client::{Cluster, admin};
+use crate::client::Cluster;
 use crate::error::{CliError, Outcome};
-use crate::output::{Style, display, note, print_one};
+use crate::output::view::Time;
+use crate::output::{Style, View, display, note, view};
 use crate::values;
 
 /// Timeout for probing whether a master of the old cluster is still running.
@@ -66,42 +65,52 @@ fn from_backup(error: &BackupError) -> CliError {
     shown
 }
 
-/// What a backup holds, as counts.
-#[derive(Default)]
-struct Counts {
-    nodes: usize,
-    frameworks: usize,
-    roles: usize,
-    claims: usize,
-    tasks: BTreeMap<String, u64>,
-    ended: usize,
-    masters: Vec<String>,
+view! {
+    struct SnapshotView(backup: &Backup, file: &Path) as "Snapshot"
+    where head = &backup.head; state = &backup.state;
+    {
+        name: String = file.display().to_string(),
+        cluster_id: String = Uuid::from_bytes(head.cluster).to_string(),
+        index: u64 = head.index,
+        term: u64 = head.term,
+        level: u32 = head.level,
+        version: String = head.release.clone(),
+        taken: Time = Time(head.taken.0),
+        master: u64 = head.node,
+        leads: bool = head.led,
+        bytes: u64,
+        checksum: String = checksum(backup.checksum),
+        digest: String = digest(backup.digest),
+        masters: Vec<String> =
+            state.masters().map(|it| format!("m{} {}", it.node, it.address)).collect(),
+        nodes: usize = state.agents().count(),
+        frameworks: usize = state.frameworks().count(),
+        store_bytes: u64 = state.store_bytes_in_all(),
+        roles: usize = state.roles().count(),
+        claims: usize = state.frameworks().map(|it| state.claims(it.id).count()).sum(),
+        tasks: BTreeMap<String, u64> = tasks_by_phase(backup),
+        tasks_in_history: usize = state.history().count(),
+    }
+    struct SnapshotRestoredView(founded: &Founded, from: &Head, directory: &str)
+    as "SnapshotRestored"
+    {
+        name: String = directory.to_owned(),
+        id: u64 = founded.node,
+        cluster_id: String = founded.cluster.to_string(),
+        from_cluster_id: String = Uuid::from_bytes(from.cluster).to_string(),
+        from_index: u64 = from.index,
+        taken: Time = Time(from.taken.0),
+        index: u64,
+    }
 }
 
-impl Counts {
-    fn of(backup: &Backup) -> Self {
-        let state = &backup.state;
-        let mut counts = Self {
-            nodes: state.agents().count(),
-            frameworks: state.frameworks().count(),
-            roles: state.roles().count(),
-            claims: state
-                .frameworks()
-                .map(|framework| state.claims(framework.id).count())
-                .sum(),
-            ended: state.history().count(),
-            masters: state
-                .masters()
-                .map(|master| format!("m{} {}", master.node, master.address))
-                .collect(),
-            ..Self::default()
-        };
-        for run in state.all_runs() {
-            let count = counts.tasks.entry(run.phase.to_string()).or_default();
-            *count = count.saturating_add(1);
-        }
-        counts
+fn tasks_by_phase(backup: &Backup) -> BTreeMap<String, u64> {
+    let mut counts = BTreeMap::new();
+    for run in backup.state.all_runs() {
+        let count: &mut u64 = counts.entry(run.phase.to_string()).or_default();
+        *count = count.saturating_add(1);
     }
+    counts
 }
 
 /// Verifies a backup and prints a summary of its contents.
@@ -109,63 +118,31 @@ impl Counts {
 /// # Errors
 /// `SNAPSHOT_DAMAGED`, `SNAPSHOT_FOREIGN`, `FILE`.
 pub fn inspect(style: &Style, file: &Path) -> Outcome {
-    let backup = read(file)?;
-    let (head, counts) = (&backup.head, Counts::of(&backup));
-    let cluster = Uuid::from_bytes(head.cluster).to_string();
-    let store = backup.state.store_bytes_in_all();
-    let tasks = counts.tasks.iter();
-    let tasks: Vec<String> = tasks
-        .map(|(phase, count)| format!("{count} {phase}"))
-        .collect();
-    let taken = display::time(head.taken.0);
-    let led = if head.led { "the leader" } else { "a follower" };
-    let text = format!(
-        "{}\n  cluster     {cluster}\n  index       {} (term {}, level {})\n  taken       {} by \
-         m{} ({led}), release {}\n  size        {}, {}\n  digest      {} (verified)\n  \
-         masters     {}\n  nodes       {}\n  frameworks  {} with {} in their stores\n  \
-         roles       {}, claims {}\n  tasks       {}, and {} in history",
-        file.display(),
-        head.index,
-        head.term,
-        head.level,
-        taken.as_str().unwrap_or("at an unknown time"),
-        head.node,
-        head.release,
-        Bytes(backup.bytes),
-        checksum(backup.checksum),
-        digest(backup.digest),
-        or_none(&counts.masters),
-        counts.nodes,
-        counts.frameworks,
-        Bytes(store),
-        counts.roles,
-        counts.claims,
-        or_none(&tasks),
-        counts.ended,
-    );
-    let item = json!({
-        "name": file.display().to_string(),
-        "cluster_id": cluster,
-        "index": head.index,
-        "term": head.term,
-        "level": head.level,
-        "version": head.release,
-        "taken": taken,
-        "master": head.node,
-        "leads": head.led,
-        "bytes": backup.bytes,
-        "checksum": checksum(backup.checksum),
-        "digest": digest(backup.digest),
-        "masters": counts.masters,
-        "nodes": counts.nodes,
-        "frameworks": counts.frameworks,
-        "store_bytes": store,
-        "roles": counts.roles,
-        "claims": counts.claims,
-        "tasks": counts.tasks,
-        "tasks_in_history": counts.ended,
-    });
-    print_one(style, "Snapshot", Some(head.index), item, &text)
+    let it = SnapshotView::new(&read(file)?, file);
+    let tasks = it.tasks.iter().map(|(phase, n)| format!("{n} {phase}"));
+    let (masters, tasks) = (or_none(&it.masters), or_none(&tasks.collect::<Vec<_>>()));
+    let taken = it.taken.text();
+    let taken = taken.as_deref().unwrap_or("at an unknown time");
+    let led = if it.leads { "the leader" } else { "a follower" };
+    let (master, release, store) = (it.master, &it.version, Bytes(it.store_bytes));
+    let (term, level, frameworks) = (it.term, it.level, it.frameworks);
+    let lines = [
+        it.name.clone(),
+        format!("cluster     {}", it.cluster_id),
+        format!("index       {} (term {term}, level {level})", it.index),
+        format!("taken       {taken} by m{master} ({led}), release {release}"),
+        format!("size        {}, {}", Bytes(it.bytes), it.checksum),
+        format!("digest      {} (verified)", it.digest),
+        format!("masters     {masters}"),
+        format!("nodes       {}", it.nodes),
+        format!("frameworks  {frameworks} with {store} in their stores"),
+        format!("roles       {}, claims {}", it.roles, it.claims),
+        format!(
+            "tasks       {tasks}, and {} in history",
+            it.tasks_in_history
+        ),
+    ];
+    it.print(style, it.index, &lines.join("\n  "))
 }
 
 fn or_none(list: &[String]) -> String {
@@ -189,36 +166,24 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
     }
     let directory = flags.state_dir;
     make_directory(&directory)?;
-    let (index, taken) = (backup.head.index, backup.head.taken);
-    let former: Vec<String> = backup
-        .state
-        .masters()
-        .map(|master| master.address.clone())
-        .collect();
+    let head = backup.head.clone();
+    let (index, taken) = (head.index, head.taken);
+    let former = backup.state.masters().next().map(|it| it.address.clone());
     let founded = backup::restore(backup, &directory, display::now());
     let founded = founded.map_err(|error| from_run(&error))?;
     let shown = directory.display().to_string();
-    let item: Value = json!({
-        "name": shown,
-        "id": founded.node,
-        "cluster_id": founded.cluster.to_string(),
-        "from_cluster_id": old.to_string(),
-        "from_index": index,
-        "taken": display::time(taken.0),
-        "index": founded.index,
-    });
     let text = format!(
         "restored cluster {} from index {index} of cluster {old}: master m{} is initialized in \
          {shown}",
         founded.cluster, founded.node
     );
-    print_one(style, "SnapshotRestored", None, item, &text)?;
+    SnapshotRestoredView::new(&founded, &head, &shown).print(style, None, &text)?;
     note(&format!(
         "changes after {} are lost ({} ago by this machine's clock)",
-        display::time(taken.0).as_str().unwrap_or("the backup"),
+        Time(taken.0).text().as_deref().unwrap_or("the backup"),
         display::ago(taken.0)
     ));
-    let listen = former.first().map_or("HOST:PORT", String::as_str);
+    let listen = former.as_deref().unwrap_or("HOST:PORT");
     note(&format!(
         "next: mete master start --state-dir {shown} --listen {listen}"
     ));
@@ -226,7 +191,7 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
         "      to add masters, use empty directories: mete master init --state-dir DIR --join \
          {listen} --advertise HOST:PORT"
     ));
-    if former.is_empty() {
+    if former.is_none() {
         note("      the backup lists no masters, so mete could not check that they have stopped");
     }
     note("      never start a master of the old cluster again: mete help MASTER_REMOVED");
@@ -242,9 +207,8 @@ async fn check_old_cluster_is_down(backup: &Backup, old: Uuid) -> Outcome {
         let (node, address) = (master.node, master.address.clone());
         asking.spawn(async move {
             let cluster = Cluster::new(vec![address.clone()], PROBE_TIMEOUT);
-            let call = |channel| async move { admin(channel).get_raft(GetRaftRequest {}).await };
             // No answer, or one from another service, is the expected case.
-            let answer = cluster.read(call).await.ok()?;
+            let answer = cluster.raft().await.ok()?;
             Some((node, address, answer.cluster_id))
         });
     }

@@ -2,7 +2,7 @@
 
 use tokio::net::TcpListener;
 
-use super::{announced, bind, stop_signal};
+use super::{address_of, announced, bind, stop_signal};
 use crate::config::batch::Batch;
 use crate::error::{CliError, Outcome};
 use crate::output::note;
@@ -13,17 +13,13 @@ use crate::output::note;
 /// The listener cannot be bound, or the framework's session ended.
 pub async fn start(settings: &Batch) -> Outcome {
     let listener = bind(&settings.listen, settings.insecure).await?;
-    let address = listener
-        .local_addr()
-        .map(|address| address.to_string())
-        .unwrap_or_default();
+    let address = address_of(&listener);
     let running = Box::pin(serve(settings, listener, &address));
     announced(&address, format!("batch listens on {address}"), running).await
 }
 
 /// Runs the framework, and restarts it with empty memory after the cluster is restored.
-async fn serve(settings: &Batch, listener: TcpListener, address: &str) -> Outcome {
-    let mut listener = listener;
+async fn serve(settings: &Batch, mut listener: TcpListener, address: &str) -> Outcome {
     loop {
         let ended = mete_batch::run(settings.config(), listener, stop_signal()).await;
         if !is_restored(&ended) {

@@ -56,44 +56,26 @@ pub struct Demo {
     pub kubernetes: bool,
 }
 
-/// Options of the demo.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// Number of real agents.
-    pub nodes: u32,
-    /// Extra seconds for which both frameworks run before the demo continues.
-    pub seconds: u64,
-    /// Where to keep the cluster's state, if anywhere.
-    pub state_directory: Option<PathBuf>,
-}
-
 /// `mete demo`.
 ///
 /// # Errors
 /// A component or one of the demo's checks failed.
 pub async fn run(flags: Demo) -> Outcome {
+    let nodes = flags.nodes.unwrap_or(2);
+    // Boxed because the futures hold a whole cluster.
     if flags.kubernetes {
-        return Box::pin(kubernetes::run(flags.nodes.unwrap_or(2))).await;
+        return Box::pin(kubernetes::run(nodes)).await;
     }
-    let options = Options {
-        nodes: flags.nodes.unwrap_or(2),
-        seconds: flags.seconds.unwrap_or(0),
-        state_directory: flags.state_dir,
-    };
-    // Boxed because the future holds a whole cluster.
-    Box::pin(play(options)).await
-}
-
-/// Runs the demo.
-///
-/// # Errors
-/// A component or one of the demo's checks failed.
-async fn play(options: Options) -> Outcome {
     let settings = Settings {
-        nodes: options.nodes,
-        state_directory: options.state_directory,
+        nodes,
+        state_directory: flags.state_dir,
         ..Settings::default()
     };
+    Box::pin(play(settings, flags.seconds.unwrap_or(0))).await
+}
+
+/// Runs the demo, in which the frameworks compete for `seconds` longer than they need to.
+async fn play(settings: Settings, seconds: u64) -> Outcome {
     if let Some(cleared) = leftovers::clear().await {
         note(&cleared);
     }
@@ -106,8 +88,8 @@ async fn play(options: Options) -> Outcome {
     ))?;
     let (pool, serving) = services(cluster.address.clone())?;
     let asking = cluster.client(CALL_TIMEOUT);
-    let longest = DEMO_TIMEOUT + Duration::from_secs(options.seconds);
-    let telling = tokio::time::timeout(longest, narrate(&asking, &pool, options.seconds));
+    let longest = DEMO_TIMEOUT + Duration::from_secs(seconds);
+    let telling = tokio::time::timeout(longest, narrate(&asking, &pool, seconds));
     let told = tokio::select! {
         told = telling => told.unwrap_or_else(|_late| {
             let sentence = format!("the demo did not finish within {}s", longest.as_secs());
@@ -163,7 +145,7 @@ async fn narrate(cluster: &Cluster, pool: &PoolHandle, seconds: u64) -> Outcome 
         "\nA user submits a job array of {ELEMENTS} processes to the batch framework."
     ))?;
     let began = Instant::now();
-    let job = submit(cluster).await?;
+    let job = submit_array(cluster).await?;
     say(&format!(
         "  $ mete submit --array 0-{} --cpus 0.4 -- sh -c ...   {job}",
         ELEMENTS - 1
@@ -205,25 +187,17 @@ async fn narrate(cluster: &Cluster, pool: &PoolHandle, seconds: u64) -> Outcome 
     summary(cluster, &job, completed, took).await
 }
 
-async fn tasks(cluster: &Cluster, role: &str) -> Outcome<Vec<Task>> {
+async fn running(cluster: &Cluster, role: &str) -> Outcome<Vec<Task>> {
     let filter = Filter {
         role: role.to_owned(),
         ..Filter::default()
     };
     let (_, objects) = cluster.list(Kind::Task, filter).await?;
-    let tasks = objects
-        .into_iter()
-        .filter_map(|object| match object.object {
-            Some(Row::Task(task)) => Some(task),
-            _ => None,
-        });
+    let tasks = objects.into_iter().filter_map(|it| match it.object {
+        Some(Row::Task(task)) if task.phase() == TaskPhase::Running => Some(task),
+        _ => None,
+    });
     Ok(tasks.collect())
-}
-
-async fn running(cluster: &Cluster, role: &str) -> Outcome<Vec<Task>> {
-    let mut tasks = tasks(cluster, role).await?;
-    tasks.retain(|task| task.phase() == TaskPhase::Running);
-    Ok(tasks)
 }
 
 /// Polls until the closure returns a value. The demo's overall timeout bounds the wait.
@@ -264,33 +238,39 @@ async fn show_roles(cluster: &Cluster) -> Outcome {
     Ok(())
 }
 
-async fn submit(cluster: &Cluster) -> Outcome<String> {
+async fn submit_array(cluster: &Cluster) -> Outcome<String> {
     let command = "echo \"hello from element $METE_INDEX\"; sleep 1";
+    let shape = Shape {
+        cpu_milli: 400,
+        memory_bytes: 32 << 20,
+        ..Shape::default()
+    };
+    let array = format!("0-{}", ELEMENTS - 1);
+    submit(cluster, "render", &["sh", "-c", command], shape, array).await
+}
+
+/// Submits a job array and returns its id.
+async fn submit(
+    cluster: &Cluster,
+    name: &str,
+    command: &[&str],
+    shape: Shape,
+    array: String,
+) -> Outcome<String> {
     let spec = JobSpec {
-        name: "render".to_owned(),
-        command: ["sh", "-c", command].map(str::to_owned).to_vec(),
-        shape: Some(Shape {
-            cpu_milli: 400,
-            memory_bytes: 32 << 20,
-            ..Shape::default()
-        }),
-        array: format!("0-{}", ELEMENTS - 1),
+        name: name.to_owned(),
+        command: command.iter().map(|word| (*word).to_owned()).collect(),
+        shape: Some(shape),
+        array,
         user: "demo".to_owned(),
         ..JobSpec::default()
     };
     let request = SubmitRequest {
         spec: Some(spec),
-        key: String::new(),
-        dry_run: false,
         ..SubmitRequest::default()
     };
-    Ok(cluster
-        .batch()
-        .await?
-        .submit(request)
-        .await?
-        .into_inner()
-        .job)
+    let answer = cluster.batch().await?.submit(request).await?;
+    Ok(answer.into_inner().job)
 }
 
 async fn why(cluster: &Cluster, job: &str) -> Outcome {
@@ -299,12 +279,8 @@ async fn why(cluster: &Cluster, job: &str) -> Outcome {
         name: job.to_owned(),
         nodes: false,
     };
-    let answer = cluster
-        .read(|channel| {
-            let request = request.clone();
-            async move { explain(channel).explain(request).await }
-        })
-        .await?;
+    let call = |channel| async { explain(channel).explain(request.clone()).await };
+    let answer = cluster.read(call).await?;
     say(&format!("  $ mete why job {job}"))?;
     match answer.reasons.first() {
         Some(reason) => say(&format!("  {}: {}", reason.code, reason.detail)),
@@ -327,12 +303,8 @@ async fn kill_one(cluster: &Cluster) -> Outcome<String> {
         reason: "demo".to_owned(),
         dry_run: false,
     };
-    cluster
-        .call(|channel| {
-            let request = request.clone();
-            async move { admin(channel).kill_tasks(request).await }
-        })
-        .await?;
+    let call = |channel| async { admin(channel).kill_tasks(request.clone()).await };
+    cluster.call(call).await?;
     Ok(task.run.clone().map(|run| run.task).unwrap_or_default())
 }
 
@@ -383,11 +355,8 @@ async fn first_line_of(cluster: &Cluster, job: &str) -> Outcome<String> {
         run: element.run,
         ..LogsRequest::default()
     };
-    let mut chunks = node(&element.node_address)
-        .await?
-        .logs(request)
-        .await?
-        .into_inner();
+    let mut agent = node(&element.node_address).await?;
+    let mut chunks = agent.logs(request).await?.into_inner();
     while let Some(chunk) = chunks.message().await? {
         if let Some(log_chunk::Chunk::Lines(lines)) = chunk.chunk
             && let Some(line) = lines.lines.first()
@@ -400,13 +369,7 @@ async fn first_line_of(cluster: &Cluster, job: &str) -> Outcome<String> {
 
 async fn summary(cluster: &Cluster, job: &str, completed: u32, seconds: f64) -> Outcome {
     let services = running(cluster, "service").await?.len();
-    let status = cluster
-        .call(|channel| async move {
-            admin(channel)
-                .get_status(mete_proto::admin::v1::GetStatusRequest::default())
-                .await
-        })
-        .await?;
+    let status = cluster.status().await?;
     let count = |name: &str| status.counters.get(name).copied().unwrap_or(0);
     say("\nSummary")?;
     say(&format!(

@@ -19,7 +19,8 @@ use mete_broker::config::{Config as MasterConfig, Storage};
 use mete_broker::server::Listeners;
 use mete_model::task::FakeTask;
 use mete_model::{Code, MilliCpu, NodeKey, Span};
-use mete_proto::admin::v1::{Filter, GetStatusRequest, GetStatusResponse, Kind, SetRoleRequest};
+use mete_proto::admin::v1::object::Object as Row;
+use mete_proto::admin::v1::{Filter, GetStatusResponse, Kind, SetRoleRequest};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -28,11 +29,11 @@ use uuid::Uuid;
 use super::fake_size::FakeSize;
 use super::leftovers::{self, TempStateDir};
 use super::teardown::tear_down;
-use super::{bind, machine, make_directory, stop_signal};
+use super::{address_of, bind, machine, make_directory, stop_signal};
 use crate::client::context::{ClientConfig, Context, config_path};
 use crate::client::{Cluster, admin};
 use crate::error::{CliError, Outcome};
-use crate::output::{note, out};
+use crate::output::{note, out, view};
 use crate::values;
 
 /// Timeout for the cluster to become ready.
@@ -167,15 +168,7 @@ impl DevCluster {
     pub async fn start(settings: &Settings) -> Outcome<Self> {
         let began = Instant::now();
         let listener = bind(&settings.listen, settings.insecure).await?;
-        let address = listener
-            .local_addr()
-            .map_err(|error| {
-                CliError::new(
-                    Code::File,
-                    format!("cannot read the listener's address: {error}"),
-                )
-            })?
-            .to_string();
+        let address = address_of(&listener);
         let (home, temporary) = home(settings)?;
         let stop = watch::Sender::new(Stop::None);
         let mut cluster = Self {
@@ -297,10 +290,6 @@ impl DevCluster {
         for (number, part) in (1_u32..).zip(parts) {
             let name = format!("n{number}");
             let listener = bind("127.0.0.1:0", false).await?;
-            let address = listener
-                .local_addr()
-                .map(|address| address.to_string())
-                .unwrap_or_default();
             let mut config = mete_agent::config::Config::new(
                 vec![self.address.clone()],
                 mete_client::dialer(),
@@ -310,21 +299,16 @@ impl DevCluster {
             config.part = part;
             // The same with and without root.
             config.view = View::Host;
-            config.node_address = address;
+            config.node_address = address_of(&listener);
             config.containers.clone_from(&settings.containers);
             config.variables = super::agent::variables(&config.masters);
             config.run_directory = Some(run_directory.clone());
             let stopped = self.stopped(Stop::All);
             self.parts.spawn(async move {
                 let changes = watch::Sender::new(AgentState::default());
-                Box::pin(mete_agent::host::run(
-                    config,
-                    Some(listener),
-                    changes,
-                    stopped,
-                ))
-                .await
-                .map_err(|error| super::agent::from_start(&error))
+                let running = mete_agent::host::run(config, Some(listener), changes, stopped);
+                let ended = Box::pin(running).await;
+                ended.map_err(|error| super::agent::from_start(&error))
             });
         }
         Ok(())
@@ -388,12 +372,9 @@ impl DevCluster {
         let deadline = tokio::time::Instant::now() + READY_TIMEOUT;
         loop {
             let began = Instant::now();
-            let asked = asking.call(|channel| async move {
-                admin(channel).get_status(GetStatusRequest::default()).await
-            });
             tokio::select! {
                 error = self.failed() => return Err(error),
-                answer = asked => {
+                answer = asking.status() => {
                     if let Ok(status) = answer
                         && wanted(&status)
                     {
@@ -470,12 +451,8 @@ fn check_home(directory: &Path) -> Outcome {
 }
 
 async fn make_roles(cluster: &Cluster, more: &[String]) -> Outcome {
-    let roles = ROLES
-        .iter()
-        .map(|role| (*role).to_owned())
-        .chain(more.iter().cloned());
+    let roles = ROLES.map(str::to_owned).into_iter().chain(more.to_vec());
     let (_, known) = cluster.list(Kind::Role, Filter::default()).await?;
-    use mete_proto::admin::v1::object::Object as Row;
     for path in roles {
         let there = known
             .iter()
@@ -488,17 +465,26 @@ async fn make_roles(cluster: &Cluster, more: &[String]) -> Outcome {
             weight_milli: None,
             dry_run: false,
         };
-        cluster
-            .call(|channel| {
-                let request = request.clone();
-                async move { admin(channel).set_role(request).await }
-            })
-            .await?;
+        let call = |channel| async { admin(channel).set_role(request.clone()).await };
+        cluster.call(call).await?;
     }
     Ok(())
 }
 
-/// `mete dev`.
+view! {
+    /// The line of `--ready-json`.
+    struct DevReady(cluster: &DevCluster) {
+        schema: &'static str = view::SCHEMA,
+        kind: &'static str = "DevReady",
+        version: &'static str = env!("CARGO_PKG_VERSION"),
+        protocols: Vec<&'static str> = mete_proto::PROTOCOLS.to_vec(),
+        masters: Vec<String> = vec![cluster.address.clone()],
+        ready_ms: u64 = u64::try_from(cluster.ready_in.as_millis()).unwrap_or(u64::MAX),
+        pid: u32 = std::process::id(),
+    }
+}
+
+/// `mete dev`: runs a cluster until Ctrl-C.
 ///
 /// # Errors
 /// A component could not start.
@@ -516,31 +502,15 @@ pub async fn run(flags: Dev) -> Outcome {
         roles: flags.roles,
         ..Settings::default()
     };
-    serve(settings, flags.headless, flags.ready_json).await
-}
-
-/// Runs a dev cluster until Ctrl-C.
-///
-/// # Errors
-/// A component could not start.
-async fn serve(settings: Settings, headless: bool, ready_json: bool) -> Outcome {
+    let headless = flags.headless;
     if let Some(cleared) = leftovers::clear().await
         && !headless
     {
         note(&cleared);
     }
     let mut cluster = DevCluster::start(&settings).await?;
-    if ready_json {
-        let ready = serde_json::json!({
-            "schema": "mete.cli/v1",
-            "kind": "DevReady",
-            "version": env!("CARGO_PKG_VERSION"),
-            "protocols": mete_proto::PROTOCOLS,
-            "masters": [cluster.address],
-            "ready_ms": u64::try_from(cluster.ready_in.as_millis()).unwrap_or(u64::MAX),
-            "pid": std::process::id(),
-        });
-        out(&format!("{ready}\n"))?;
+    if flags.ready_json {
+        out(&format!("{}\n", view::to_json(&DevReady::new(&cluster))))?;
     }
     if !headless {
         banner(&settings, &cluster).await?;
@@ -597,7 +567,6 @@ async fn banner(settings: &Settings, cluster: &DevCluster) -> Outcome {
 
 /// Suggests a first command that fits a node: it requests one CPU, or all of a smaller node.
 async fn tip(settings: &Settings, cluster: &DevCluster, reached: &str) -> Outcome<Option<String>> {
-    use mete_proto::admin::v1::object::Object as Row;
     if settings.nodes == 0 || !settings.batch {
         return Ok(None);
     }
@@ -638,12 +607,7 @@ fn remember(address: &str) -> Outcome<(String, String)> {
             protected: false,
         },
     );
-    let others: Vec<&String> = config
-        .contexts
-        .keys()
-        .filter(|name| *name != "dev")
-        .collect();
-    let text = match (&config.current, others.is_empty()) {
+    let text = match (&config.current, config.contexts.len() == 1) {
         (Some(current), _) if current != "dev" => {
             format!("'dev' written; the current context is '{current}', so pass --context dev")
         }

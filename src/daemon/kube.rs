@@ -4,8 +4,10 @@
 use clap::{Args, Subcommand};
 use mete_kubernetes::{check, manifests};
 use mete_model::Code;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde_json::Value;
 
+use super::service::with_role_hint;
 use super::{bind, stop_signal};
 use crate::config::flags::Flags;
 use crate::config::kube::Kube;
@@ -13,7 +15,7 @@ use crate::config::sources::{load, load_local};
 use crate::error::{CliError, Outcome, exit};
 use crate::globals::Globals;
 use crate::output::checks::{Check, Found, any_fails, listing};
-use crate::output::{Style, note, print_one};
+use crate::output::{Style, View, note, view};
 
 /// `kube …`.
 #[derive(Clone, Debug, Subcommand)]
@@ -149,14 +151,26 @@ fn advised(error: &mete_kubernetes::Error, role: &str) -> CliError {
             "--kubeconfig FILE",
             "name the file with the credentials for the API server",
         )
-    } else if said.is(Code::Denied) {
-        said.next(
-            format!("mete quota set {role} --weight 1"),
-            "create the role if it does not exist",
-        )
     } else {
-        said
+        with_role_hint(said, role)
     }
+}
+
+view! {
+    struct ManifestsView as "KubeManifests" {
+        name: String,
+        #[schemars(with = "Vec<ManifestView>")]
+        objects: Vec<Value>,
+    }
+}
+
+/// The fields that every Kubernetes object has.
+#[derive(JsonSchema)]
+#[schemars(rename_all = "camelCase", extend("x-more" = true))]
+#[allow(dead_code, reason = "only its schema is used")]
+struct ManifestView {
+    api_version: String,
+    kind: String,
 }
 
 /// Prints the Kubernetes manifests or the kube-scheduler's configuration.
@@ -164,25 +178,14 @@ fn advised(error: &mete_kubernetes::Error, role: &str) -> CliError {
 /// # Errors
 /// Stdout cannot be written.
 pub fn manifests(flags: &KubeManifests, style: &Style) -> Outcome {
+    let kubeconfig = &flags.scheduler_kubeconfig;
     let objects = match flags.which {
         Manifests::Objects => manifests::objects(),
-        Manifests::Scheduler => {
-            vec![manifests::scheduler(
-                &flags.extender,
-                &flags.scheduler_kubeconfig,
-            )]
-        }
+        Manifests::Scheduler => vec![manifests::scheduler(&flags.extender, kubeconfig)],
     };
     let texts: Result<Vec<String>, _> = objects.iter().map(serde_saphyr::to_string).collect();
     let texts = texts.map_err(|error| CliError::new(Code::Internal, error.to_string()))?;
-    let item = json!({ "name": "manifests", "objects": Value::from(objects) });
-    print_one(
-        style,
-        "KubeManifests",
-        None,
-        item,
-        texts.join("---\n").trim_end(),
-    )
+    ManifestsView::new("manifests", objects).print(style, None, &texts.join("---\n"))
 }
 
 /// Checks the Kubernetes cluster's setup. The exit code is 0 if the framework can work there.

@@ -13,13 +13,13 @@ use mete_model::Code;
 use mete_proto::admin::v1::AddMasterRequest;
 use uuid::Uuid;
 
-use super::{announced, bind, stop_signal};
+use super::{address_of, announced, bind, stop_signal};
 use crate::client::{Cluster, admin};
 use crate::config::flags::Flags;
 use crate::config::master::Master;
 use crate::config::sources::load_local;
 use crate::error::{CliError, Outcome};
-use crate::output::{Style, note, print_one};
+use crate::output::{Style, View, note, view};
 use crate::values;
 
 /// Timeout for the request to join a cluster.
@@ -173,7 +173,7 @@ pub enum InitMode {
 pub async fn init(directory: &Path, init_mode: InitMode, style: &Style) -> Outcome {
     super::make_directory(directory)?;
     let shown = directory.display().to_string();
-    let begun = match init_mode {
+    let (node, cluster, text, notes) = match init_mode {
         InitMode::Single => {
             let mut config = config_of(directory);
             config.founders = vec![1];
@@ -209,18 +209,16 @@ pub async fn init(directory: &Path, init_mode: InitMode, style: &Style) -> Outco
             (node, cluster, text, Vec::new())
         }
     };
-    let (node, cluster, text, notes) = begun;
-    let item = serde_json::json!({
-        "name": shown,
-        "id": node,
-        "cluster_id": cluster.to_string(),
-    });
-    print_one(style, "MasterFounded", None, item, &text)?;
+    FoundedView::new(&shown, node, cluster.to_string()).print(style, None, &text)?;
     for line in notes {
         note(&line);
     }
     note(&format!("next: mete master start --state-dir {shown}"));
     Ok(())
+}
+
+view! {
+    struct FoundedView as "MasterFounded" { name: String, id: u64, cluster_id: String }
 }
 
 type Initialized = (u64, Uuid, String, Vec<String>);
@@ -276,10 +274,7 @@ fn prepare(directory: &Path, cluster: Uuid, node: u64) -> Outcome {
 /// Asks a running cluster to add this master. Returns the master's id and the cluster's.
 async fn take_in(at: &str, request: AddMasterRequest) -> Outcome<(u64, Uuid)> {
     let cluster = Cluster::new(vec![at.to_owned()], JOIN_TIMEOUT);
-    let call = |channel| {
-        let request = request.clone();
-        async move { admin(channel).add_master(request).await }
-    };
+    let call = |channel| async { admin(channel).add_master(request.clone()).await };
     let answer = cluster.call(call).await?;
     let id = answer.cluster_id.parse().map_err(|_| {
         let sentence = format!("'{}' is not a valid cluster id", answer.cluster_id);
@@ -294,10 +289,7 @@ async fn take_in(at: &str, request: AddMasterRequest) -> Outcome<(u64, Uuid)> {
 /// The master cannot start.
 pub async fn start(settings: &Master) -> Outcome {
     let listener = bind(&settings.listen, settings.broker.insecure).await?;
-    let address = listener
-        .local_addr()
-        .map(|address| address.to_string())
-        .unwrap_or_default();
+    let address = address_of(&listener);
     let listeners = Listeners {
         grpc: vec![listener],
     };

@@ -48,6 +48,12 @@ pub async fn bind(listen: &str, insecure: bool) -> Outcome<TcpListener> {
     })
 }
 
+/// The listener's `host:port`; empty if it cannot be read.
+fn address_of(listener: &TcpListener) -> String {
+    let address = listener.local_addr();
+    address.map(|it| it.to_string()).unwrap_or_default()
+}
+
 /// Runs a daemon and prints `text` once the gRPC health service at `address` reports it as serving.
 ///
 /// # Errors

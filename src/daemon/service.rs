@@ -51,7 +51,7 @@ pub async fn start(settings: &Service) -> Outcome {
     loop {
         let ended = mete_service::run(settings.config(), stop_signal()).await;
         if !is_restored(&ended) {
-            return ended.map_err(|error| advised(from_sdk(&error), &settings.role));
+            return ended.map_err(|error| with_role_hint(from_sdk(&error), &settings.role));
         }
     }
 }
@@ -78,7 +78,7 @@ async fn check_band(settings: &Service) -> Outcome {
 }
 
 /// Adds a hint to `DENIED`, which in a new cluster usually means that the role does not exist.
-fn advised(error: CliError, role: &str) -> CliError {
+pub(super) fn with_role_hint(error: CliError, role: &str) -> CliError {
     if error.is(Code::Denied) {
         return error.next(
             format!("mete quota set {role} --weight 1"),

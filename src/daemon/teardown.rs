@@ -45,12 +45,8 @@ async fn leave(cluster: &Cluster) -> Outcome {
             framework: row.id,
             dry_run: false,
         };
-        cluster
-            .call(|channel| {
-                let request = request.clone();
-                async move { admin(channel).remove_framework(request).await }
-            })
-            .await?;
+        let call = |channel| async { admin(channel).remove_framework(request.clone()).await };
+        cluster.call(call).await?;
     }
     let (_, nodes) = cluster.list(Kind::Node, Filter::default()).await?;
     let real: BTreeSet<String> = nodes
@@ -71,22 +67,16 @@ async fn leave(cluster: &Cluster) -> Outcome {
             reason: "the temporary cluster is shutting down".to_owned(),
             dry_run: false,
         };
-        cluster
-            .call(|channel| {
-                let request = request.clone();
-                async move { admin(channel).kill_tasks(request).await }
-            })
-            .await?;
+        let call = |channel| async { admin(channel).kill_tasks(request.clone()).await };
+        cluster.call(call).await?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn live(cluster: &Cluster, real: &BTreeSet<String>) -> Outcome<Vec<RunRef>> {
-    let states = ["staging", "starting", "running", "finishing"]
-        .map(str::to_owned)
-        .to_vec();
+    let states = ["staging", "starting", "running", "finishing"];
     let filter = Filter {
-        states,
+        states: states.map(str::to_owned).into(),
         ..Filter::default()
     };
     let (_, tasks) = cluster.list(Kind::Task, filter).await?;

@@ -53,6 +53,21 @@ pub fn time(at_ms: u64) -> Value {
     stamp.map_or(Value::Null, |stamp| json!(format!("{stamp:.3}")))
 }
 
+/// The time from `from_ms` to `to_ms`, or to now if that is zero; empty if `from_ms` is zero.
+#[must_use]
+pub fn elapsed(from_ms: u64, to_ms: u64) -> String {
+    if from_ms == 0 || to_ms == 0 {
+        return ago(from_ms);
+    }
+    span(to_ms.saturating_sub(from_ms))
+}
+
+/// `task#attempt`.
+#[must_use]
+pub fn run(run: &types::Run) -> String {
+    format!("{}#{}", run.task, run.attempt)
+}
+
 /// A duration as people read it.
 #[must_use]
 pub fn span(ms: u64) -> String {
@@ -259,6 +274,14 @@ pub fn usage(usage: &Option<types::Usage>) -> Value {
         "memory_peak_bytes": known_number(usage.memory_peak_bytes),
         "wall_ms": known_number(usage.wall_ms),
     })
+}
+
+/// `1 task` or `2 tasks`.
+#[must_use]
+pub fn count(number: impl std::fmt::Display, noun: &str) -> String {
+    let number = number.to_string();
+    let plural = if number == "1" { "" } else { "s" };
+    format!("{number} {noun}{plural}")
 }
 
 /// Lines `name  value`, aligned; empty values are left out.

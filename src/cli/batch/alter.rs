@@ -66,15 +66,9 @@ pub struct Set {
     pub dependency: Option<String>,
 }
 
-/// Picks the wording for a real run or a dry run.
-fn word(client: &Client, done: &'static str, would: &'static str) -> &'static str {
-    if client.globals.dry_run { would } else { done }
-}
-
 async fn change(client: &Client, jobs: &[String], changes: Changes, done: &str) -> Outcome {
-    let names = jobs.to_vec();
     let request = ChangeRequest {
-        jobs: names.clone(),
+        jobs: jobs.to_vec(),
         changes: Some(changes),
         dry_run: client.globals.dry_run,
     };
@@ -82,7 +76,7 @@ async fn change(client: &Client, jobs: &[String], changes: Changes, done: &str) 
         .cluster
         .ask_batch(|mut batch| async move { batch.change(request).await });
     let answer = answer.await?;
-    verdicts::show(client, "ChangedJobs", &names, &answer.jobs, done, 0)
+    verdicts::show(client, "ChangedJobs", jobs, &answer.jobs, done, 0)
 }
 
 /// Holds or releases jobs.
@@ -95,9 +89,9 @@ pub async fn hold(client: &Client, jobs: Vec<String>, held: bool) -> Outcome {
         ..Changes::default()
     };
     let done = if held {
-        word(client, "is held", "would be held")
+        client.word("is held", "would be held")
     } else {
-        word(client, "is released", "would be released")
+        client.word("is released", "would be released")
     };
     change(client, &jobs, changes, done).await
 }
@@ -111,8 +105,7 @@ pub async fn close(client: &Client, sessions: &[String]) -> Outcome {
         closing: Some(true),
         ..Changes::default()
     };
-    let done = word(
-        client,
+    let done = client.word(
         "will end after its last task",
         "would end after its last task",
     );
@@ -139,7 +132,7 @@ pub async fn set(client: &Client, flags: Set) -> Outcome {
         let sentence = "no change given; pass a flag such as --priority 5";
         return Err(CliError::new(Code::Usage, sentence));
     }
-    let done = word(client, "is changed", "would be changed");
+    let done = client.word("is changed", "would be changed");
     change(client, &flags.jobs, changes, done).await
 }
 
@@ -160,7 +153,7 @@ pub async fn requeue(client: &Client, names: Vec<String>) -> Outcome {
         .cluster
         .ask_batch(|mut batch| async move { batch.requeue(request).await });
     let answer = answer.await?;
-    let done = word(client, "is requeued", "would be requeued");
+    let done = client.word("is requeued", "would be requeued");
     verdicts::show(client, "RequeuedJobs", &names, &answer.jobs, done, 0)
 }
 
@@ -179,6 +172,6 @@ pub async fn signal(client: &Client, flags: Signal) -> Outcome {
         .cluster
         .ask_batch(|mut batch| async move { batch.signal(request).await });
     let answer = answer.await?;
-    let done = word(client, "was signalled", "would be signalled");
+    let done = client.word("was signalled", "would be signalled");
     verdicts::show(client, "SignalledJobs", &names, &answer.jobs, done, 0)
 }

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use mete_proto::batch::v1::CancelRequest;
+use mete_proto::types::v1::Verdict;
 
 use crate::cli::support::client::Client;
 use crate::cli::support::confirm::confirm_protected;
@@ -28,35 +29,22 @@ pub async fn cancel(client: &Client, names: Vec<String>) -> Outcome {
         .iter()
         .map(|job| format!("job {job} will be cancelled"));
     confirm_protected(client, &ending.collect::<Vec<_>>())?;
-    let request = CancelRequest {
-        jobs: names.clone(),
-        dry_run: client.globals.dry_run,
-    };
+    let results = send(client, names.clone(), client.globals.dry_run).await?;
+    let word = client.word("is being cancelled", "would be cancelled");
+    verdicts::show(client, "CancelledJobs", &names, &results, word, 0)
+}
+
+async fn send(client: &Client, jobs: Vec<String>, dry_run: bool) -> Outcome<Vec<Verdict>> {
+    let request = CancelRequest { jobs, dry_run };
     let answer = client
         .cluster
         .ask_batch(|mut batch| async move { batch.cancel(request).await });
-    let answer = answer.await?;
-    let word = if client.globals.dry_run {
-        "would be cancelled"
-    } else {
-        "is being cancelled"
-    };
-    verdicts::show(client, "CancelledJobs", &names, &answer.jobs, word, 0)
+    Ok(answer.await?.jobs)
 }
 
 /// Cancels one job and prints nothing: for a Ctrl-C in `run`.
-///
-/// # Errors
-/// The request failed or was rejected.
 pub async fn cancel_quietly(client: &Client, job: &str) -> Outcome {
-    let request = CancelRequest {
-        jobs: vec![job.to_owned()],
-        dry_run: false,
-    };
-    let answer = client
-        .cluster
-        .ask_batch(|mut batch| async move { batch.cancel(request).await });
-    match answer.await?.jobs.first() {
+    match send(client, vec![job.to_owned()], false).await?.first() {
         // A job that has already ended is not an error.
         Some(verdict) if verdict.code != "OK" && verdict.code != "ALREADY_TERMINAL" => {
             Err(CliError::from_verdict(&verdict.code, &verdict.detail))

@@ -3,18 +3,14 @@
 
 use mete_model::Code;
 use mete_proto::batch::v1::SubmitResponse;
-use mete_proto::explain::v1::{ClaimPreview, Outlook, PreviewRequest, Reason};
-use serde_json::{Value, json};
+use mete_proto::explain::v1::{ClaimPreview, Outlook, PreviewRequest};
 
-use super::submit::noun;
+use super::submit::{SubmittedView, noun};
 use crate::cli::support::client::Client;
 use crate::cli::why;
 use crate::client::explain;
 use crate::error::{Outcome, exit};
-use crate::output::{display, print_one};
-
-/// Maximum number of nodes named in text output.
-const MAX_LISTED_NODES: usize = 8;
+use crate::output::View;
 
 /// Asks the leader to preview the claim of a dry-run submission, and prints the forecast.
 ///
@@ -25,18 +21,12 @@ pub async fn print(client: &Client, answer: &SubmitResponse) -> Outcome<u8> {
         framework: answer.framework_id.clone(),
         claims: answer.claim.iter().cloned().collect(),
     };
-    let response = client
-        .cluster
-        .read(|channel| {
-            let request = request.clone();
-            async move { explain(channel).preview(request).await }
-        })
-        .await?;
+    let call = |channel| async { explain(channel).preview(request.clone()).await };
+    let response = client.cluster.read(call).await?;
     let preview = response.claims.into_iter().next().unwrap_or_default();
     let preview = with_conditions(preview, answer);
-    let revision = Some(response.revision);
-    let (item, text) = (facts(answer, &preview), text(answer.elements, &preview));
-    print_one(&client.style, "Submitted", revision, item, &text)?;
+    let text = text(answer.elements, &preview);
+    SubmittedView::new(answer, Some(&preview)).print(&client.style, response.revision, &text)?;
     Ok(match preview.outlook() {
         Outlook::Never => exit::INFEASIBLE,
         Outlook::Starts | Outlook::Waits | Outlook::Unspecified => 0,
@@ -48,40 +38,18 @@ fn with_conditions(preview: ClaimPreview, answer: &SubmitResponse) -> ClaimPrevi
     if answer.waits.is_empty() || preview.outlook() == Outlook::Never {
         return preview;
     }
-    let is_late = answer.waits == Code::Deadline.as_str();
+    let outlook = if answer.waits == Code::Deadline.as_str() {
+        Outlook::Never
+    } else {
+        Outlook::Waits
+    };
+    let detail = answer.waits_detail.clone();
     ClaimPreview {
-        outlook: if is_late {
-            Outlook::Never
-        } else {
-            Outlook::Waits
-        }
-        .into(),
+        outlook: outlook.into(),
         count: preview.count,
-        reason: Some(Reason {
-            code: answer.waits.clone(),
-            layer: "framework".to_owned(),
-            detail: answer.waits_detail.clone(),
-            ..Reason::default()
-        }),
+        reason: Some(why::reason(&answer.waits, "framework", detail)),
         ..ClaimPreview::default()
     }
-}
-
-fn facts(answer: &SubmitResponse, preview: &ClaimPreview) -> Value {
-    let nodes = preview.nodes.iter();
-    let nodes = nodes.map(|on| json!({ "node": on.node, "tasks": on.tasks }));
-    json!({
-        "name": answer.job,
-        "job": null,
-        "elements": answer.elements,
-        "dry_run": true,
-        "outlook": display::bare(preview.outlook().as_str_name(), "OUTLOOK_"),
-        "starting": preview.starting,
-        "nodes": nodes.collect::<Vec<Value>>(),
-        "nodes_total": preview.nodes_total,
-        "reasons": preview.reason.iter().map(why::reason_facts).collect::<Vec<Value>>(),
-        "helps": preview.helps.iter().map(why::help_facts).collect::<Vec<Value>>(),
-    })
 }
 
 fn text(elements: u32, preview: &ClaimPreview) -> String {
@@ -122,24 +90,16 @@ fn text(elements: u32, preview: &ClaimPreview) -> String {
 
 /// ` on n1 (3), n2 and 4 more`
 fn places(preview: &ClaimPreview) -> String {
-    let named = preview.nodes.iter().take(MAX_LISTED_NODES);
-    let named: Vec<String> = named
-        .map(|on| match on.tasks {
-            1 => on.node.clone(),
-            tasks => format!("{} ({tasks})", on.node),
-        })
-        .collect();
-    let total = usize::try_from(preview.nodes_total).unwrap_or(usize::MAX);
-    let more = match total.saturating_sub(named.len()) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    format!(" on {}{more}", named.join(", "))
+    let nodes = preview.nodes.iter().map(|on| match on.tasks {
+        1 => on.node.clone(),
+        tasks => format!("{} ({tasks})", on.node),
+    });
+    format!(" on {}", why::name_nodes(nodes, ", ", preview.nodes_total))
 }
 
 #[cfg(test)]
 mod tests {
-    use mete_proto::explain::v1::NodeTasks;
+    use mete_proto::explain::v1::{NodeTasks, Reason};
 
     use super::*;
 

@@ -60,30 +60,26 @@ async fn place(client: &Client, job: &str) -> Outcome<Source> {
             "run the command in one of the executors",
         ));
     }
-    let mut running = elements
-        .iter()
-        .filter(|element| element.state() == JobState::Running && element.run.is_some());
-    let Some(only) = running.next() else {
-        return Err(none_runs(&row));
+    let running: Vec<&Element> = elements.iter().filter(is_running).collect();
+    let several = match running.as_slice() {
+        [] => return Err(none_runs(&row)),
+        [only] => return source(&row, only, false),
+        several => several.len(),
     };
-    let others: Vec<&Element> = running.collect();
-    if others.is_empty() {
-        return source(&row, only, false);
-    }
-    let several = others.len() + 1;
     let sentence = format!("{several} elements of {} are running; choose one", row.job);
-    let mut error = CliError::new(Code::Ambiguous, sentence);
-    let named = std::iter::once(only)
-        .chain(others)
-        .take(MAX_LISTED_ELEMENTS);
+    let named = running.iter().take(MAX_LISTED_ELEMENTS);
     let named: Vec<String> = named.map(|element| label(&row, element)).collect();
     let more = if several > named.len() { ", …" } else { "" };
-    error = error.fact(format!("{}{more}", named.join(", ")));
+    let mut error = CliError::new(Code::Ambiguous, sentence).fact(named.join(", ") + more);
     if let Some(first) = named.first() {
         let command = format!("mete batch exec {first} -- …");
         error = error.next(command, "run the command in the first one");
     }
     Err(error)
+}
+
+pub(super) fn is_running(element: &&Element) -> bool {
+    element.state() == JobState::Running && element.run.is_some()
 }
 
 fn none_runs(row: &JobRow) -> CliError {

@@ -5,11 +5,14 @@
 //! and otherwise 1.
 
 use mete_proto::batch::v1::{Element, JobRow, JobState};
-use mete_proto::types::v1::exit::How;
-use serde_json::{Value, json};
 
+use super::list::state_name;
 use crate::error::exit;
-use crate::output::display;
+use crate::output::shared::{exit_code, exit_signal};
+use crate::output::view;
+
+/// The exit code after Ctrl-C: 128 + SIGINT.
+pub(super) const INTERRUPTED: u8 = exit::SIGNAL_BASE + 2;
 
 /// Who produced an exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,23 +33,18 @@ pub struct JobExit {
 }
 
 /// How a job or element ended.
-#[derive(Clone, Debug, Default)]
-pub struct Termination<'a> {
-    /// The job's or element's state.
-    pub state: JobState,
-    /// Code of the command, if it gave one.
-    pub code: Option<u32>,
-    /// Signal that ended it, if one did.
-    pub signal: Option<u32>,
-    /// Stable reason code.
-    pub reason: &'a str,
+#[derive(Debug)]
+struct Termination<'a> {
+    state: JobState,
+    code: Option<u32>,
+    signal: Option<u32>,
+    /// The reason code.
+    reason: &'a str,
     /// The agent's message.
-    pub message: &'a str,
+    message: &'a str,
 }
 
-/// The exit code of an end.
-#[must_use]
-pub fn of(end: &Termination<'_>) -> JobExit {
+fn of(end: &Termination<'_>) -> JobExit {
     let mete = |code| JobExit {
         code,
         by: ExitSource::Mete,
@@ -100,17 +98,10 @@ pub fn not_executed(message: &str) -> u8 {
 /// The exit code of one element.
 #[must_use]
 pub fn of_element(element: &Element) -> JobExit {
-    let how = element.exit.as_ref().and_then(|exit| exit.how.as_ref());
     of(&Termination {
         state: element.state(),
-        code: match how {
-            Some(How::Code(code)) => Some(*code),
-            Some(How::Signal(_)) | None => None,
-        },
-        signal: match how {
-            Some(How::Signal(signal)) => Some(*signal),
-            Some(How::Code(_)) | None => None,
-        },
+        code: exit_code(&element.exit),
+        signal: exit_signal(&element.exit),
         reason: &element.reason,
         message: &element.message,
     })
@@ -129,150 +120,70 @@ pub fn of_row(row: &JobRow) -> JobExit {
     })
 }
 
-/// The JSON form of a job's end.
-#[must_use]
-pub fn facts(row: &JobRow, ending: JobExit) -> Value {
-    let by = match ending.by {
-        ExitSource::Command => "COMMAND",
-        ExitSource::Mete => "METE",
-    };
-    json!({
-        "job": row.job,
-        "name": row.job,
-        "state": display::bare(row.state().as_str_name(), "JOB_STATE_"),
-        "reason": display::known(&row.reason),
-        "exit_code": ending.code,
-        "exit_by": by,
-        "exit_signal": display::known_number(u64::from(row.exit_signal)),
-        "elements": row.elements,
-        "completed": row.completed,
-        "failed": row.failed,
-        "cancelled": row.cancelled,
-    })
+view! {
+    struct JobEndView(row: &JobRow, ending: JobExit) as "JobEnd" | "JobEndList" {
+        job: String,
+        name: String = row.job.clone(),
+        state: String = state_name(row.state()),
+        reason: Option<String>,
+        exit_code: u8 = ending.code,
+        exit_by: &'static str = match ending.by {
+            ExitSource::Command => "COMMAND",
+            ExitSource::Mete => "METE",
+        },
+        exit_signal: Option<u64> = view::non_zero(row.exit_signal.into()),
+        elements: u32,
+        completed: u32,
+        failed: u32,
+        cancelled: u32,
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::ExitSource::{Command, Mete};
+    use super::JobState::{Cancelled, Completed, Failed, NodeFail, OutOfMemory, Timeout};
     use super::*;
 
     #[test]
     fn exit_codes_pass_through_and_ours_are_reserved() {
-        let end = |state, code, signal, reason, message| Termination {
+        let end = |state, code, signal, reason| Termination {
             state,
             code,
             signal,
             reason,
-            message,
+            message: "",
         };
-        let table = [
-            (
-                end(JobState::Completed, Some(0), None, "", ""),
-                0,
-                ExitSource::Command,
-            ),
-            (
-                end(JobState::Failed, Some(7), None, "EXIT_CODE", ""),
-                7,
-                ExitSource::Command,
-            ),
-            (
-                end(JobState::Failed, Some(125), None, "EXIT_CODE", ""),
-                125,
-                ExitSource::Command,
-            ),
-            (
-                end(JobState::Failed, Some(255), None, "EXIT_CODE", ""),
-                255,
-                ExitSource::Command,
-            ),
-            (
-                end(JobState::Failed, None, Some(11), "SIGNAL", ""),
-                139,
-                ExitSource::Mete,
-            ),
-            (
-                end(
-                    JobState::Cancelled,
-                    None,
-                    Some(15),
-                    "KILLED_BY_FRAMEWORK",
-                    "",
-                ),
-                143,
-                ExitSource::Mete,
-            ),
-            (
-                end(JobState::OutOfMemory, None, Some(9), "OUT_OF_MEMORY", ""),
-                137,
-                ExitSource::Mete,
-            ),
-            (
-                end(
-                    JobState::Failed,
-                    None,
-                    None,
-                    "EXEC_FAILED",
-                    "execve: No such file or directory (os error 2)",
-                ),
-                127,
-                ExitSource::Mete,
-            ),
-            (
-                end(
-                    JobState::Failed,
-                    None,
-                    None,
-                    "EXEC_FAILED",
-                    "execve: Permission denied (os error 13)",
-                ),
-                126,
-                ExitSource::Mete,
-            ),
-            (
-                end(
-                    JobState::Failed,
-                    None,
-                    None,
-                    "EXEC_FAILED",
-                    "change directory: No such file or directory (os error 2)",
-                ),
-                125,
-                ExitSource::Mete,
-            ),
-            (
-                end(
-                    JobState::Failed,
-                    None,
-                    None,
-                    "PREPARE_FAILED",
-                    "cgroup: busy",
-                ),
-                125,
-                ExitSource::Mete,
-            ),
-            (
-                end(JobState::Timeout, None, Some(15), "TIME_LIMIT", ""),
-                1,
-                ExitSource::Mete,
-            ),
-            (
-                end(JobState::NodeFail, None, None, "AGENT_GONE", ""),
-                1,
-                ExitSource::Mete,
-            ),
-            (
-                end(JobState::Cancelled, None, None, "", ""),
-                1,
-                ExitSource::Mete,
-            ),
-            (
-                end(JobState::Cancelled, Some(0), None, "", ""),
-                1,
-                ExitSource::Mete,
-            ),
-        ];
-        for (end, code, by) in table {
+        let check = |end: Termination<'_>, code, by| {
             assert_eq!(of(&end), JobExit { code, by }, "{end:?}");
+        };
+        check(end(Completed, Some(0), None, ""), 0, Command);
+        for code in [7_u8, 125, 255] {
+            let failed = end(Failed, Some(u32::from(code)), None, "EXIT_CODE");
+            check(failed, code, Command);
+        }
+        for (end, code) in [
+            (end(Failed, None, Some(11), "SIGNAL"), 139),
+            (end(Cancelled, None, Some(15), "KILLED_BY_FRAMEWORK"), 143),
+            (end(OutOfMemory, None, Some(9), "OUT_OF_MEMORY"), 137),
+            (end(Timeout, None, Some(15), "TIME_LIMIT"), 1),
+            (end(NodeFail, None, None, "AGENT_GONE"), 1),
+            (end(Cancelled, None, None, ""), 1),
+            (end(Cancelled, Some(0), None, ""), 1),
+        ] {
+            check(end, code, Mete);
+        }
+        let no_file = "execve: No such file or directory (os error 2)";
+        let denied = "execve: Permission denied (os error 13)";
+        let no_directory = "change directory: No such file or directory (os error 2)";
+        for (reason, message, code) in [
+            ("EXEC_FAILED", no_file, 127),
+            ("EXEC_FAILED", denied, 126),
+            ("EXEC_FAILED", no_directory, 125),
+            ("PREPARE_FAILED", "cgroup: busy", 125),
+        ] {
+            let failed = end(Failed, None, None, reason);
+            check(Termination { message, ..failed }, code, Mete);
         }
     }
 }

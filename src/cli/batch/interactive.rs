@@ -6,23 +6,17 @@
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobSpec};
 
-use super::exit_code::{self, JobExit};
+use super::exit_code::{self, INTERRUPTED};
 use super::logs::{launch_failure, source};
+use super::run::say_ending;
+use super::show::no_job;
 use super::watch::JobWatch;
 use crate::cli::sessions::attach::{AttachEnd, converse};
 use crate::cli::support::client::Client;
 use crate::cli::support::logs::{CopyOptions, Reading, Source, copy};
-use crate::error::{CliError, Outcome, exit};
+use crate::error::{CliError, Outcome};
 use crate::output::note;
 use crate::output::progress::Progress;
-
-/// How an interactive run ended.
-pub(super) enum InteractiveEnd {
-    /// The job ended.
-    Job(Box<JobRow>, JobExit),
-    /// The user detached, with this exit code; the job continues.
-    Left(u8),
-}
 
 /// Rejects `-i` and `-t` for an array.
 pub(super) fn check(spec: &JobSpec) -> Outcome {
@@ -36,11 +30,8 @@ pub(super) fn check(spec: &JobSpec) -> Outcome {
     Ok(())
 }
 
-/// Attaches this terminal to each attempt of the job in turn.
-///
-/// # Errors
-/// The request failed or was rejected.
-pub(super) async fn attach_terminal(client: &Client, job: &str) -> Outcome<InteractiveEnd> {
+/// Attaches this terminal to each attempt of the job in turn, and returns the exit code.
+pub(super) async fn attach_terminal(client: &Client, job: &str) -> Outcome<u8> {
     let mut following = JobWatch::new(client, job, true).submitted(true);
     let mut progress = Progress::new(client.globals.progress, job, "Ctrl-C detaches");
     let mut last: Option<(JobRow, Option<Element>)> = None;
@@ -53,7 +44,7 @@ pub(super) async fn attach_terminal(client: &Client, job: &str) -> Outcome<Inter
                 note(&format!("-- detached; {job} continues --"));
                 note(&format!("  attach:  mete task attach {job}"));
                 note(&format!("  cancel:  mete batch cancel {job}"));
-                return Ok(InteractiveEnd::Left(exit::SIGNAL_BASE.saturating_add(2)));
+                return Ok(INTERRUPTED);
             }
         };
         let Some(change) = change else { break };
@@ -70,17 +61,17 @@ pub(super) async fn attach_terminal(client: &Client, job: &str) -> Outcome<Inter
             if let Some(said) = launch_failure(&row.job, begun) {
                 note(&said);
             } else if let Some(code) = talk(client, source(&row, begun, false)?).await? {
-                return Ok(InteractiveEnd::Left(code));
+                return Ok(code);
             }
         }
         last = Some((row, element.or(before)));
     }
-    let missing = || CliError::new(Code::NotFound, format!("no job '{job}'"));
-    let (row, element) = last.ok_or_else(missing)?;
+    let (row, element) = last.ok_or_else(|| no_job(job))?;
     let ending = element
         .as_ref()
         .map_or_else(|| exit_code::of_row(&row), exit_code::of_element);
-    Ok(InteractiveEnd::Job(Box::new(row), ending))
+    say_ending(&row, ending);
+    Ok(ending.code)
 }
 
 /// Attaches to one attempt. Returns an exit code if the user detached.

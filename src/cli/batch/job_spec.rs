@@ -8,12 +8,11 @@ use mete_batch::submit::slurm::Roles;
 use mete_batch::submit::{Fault, SubmitError, Submitter, job, script};
 use mete_model::Code;
 use mete_proto::batch::v1::JobSpec;
-use serde_json::json;
 
 use crate::client::context::{ClientConfig, config_path};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
-use crate::output::{note, print_one};
+use crate::output::{View, note, view};
 use crate::text_file;
 
 const SUBMITTER: Submitter = Submitter {
@@ -28,6 +27,10 @@ pub struct Convert {
     /// A script with #SBATCH lines
     #[arg(value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub path: PathBuf,
+}
+
+view! {
+    struct ConvertedView as "Converted" { name: String, script: String, notes: Vec<String> }
 }
 
 fn slurm_roles() -> Result<Roles, SubmitError> {
@@ -63,15 +66,11 @@ pub fn convert(globals: &Globals, path: &Path) -> Outcome {
     let said = theirs.notes.iter().chain(&theirs.refused);
     let notes: Vec<String> = said.cloned().collect();
     let script = script::converted(&text, &theirs);
-    let item = json!({
-        "name": path.display().to_string(),
-        "script": script,
-        "notes": notes,
-    });
+    let item = ConvertedView::new(path.display().to_string(), &script, notes);
     let style = globals.style();
-    print_one(&style, "Converted", None, item, script.trim_end())?;
+    item.print(&style, None, &script)?;
     if !style.format.is_machine() {
-        notes.iter().for_each(|said| note(said));
+        item.notes.iter().for_each(|said| note(said));
     }
     Ok(())
 }

@@ -8,12 +8,12 @@ use mete_model::Code;
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object};
 use mete_proto::batch::v1::{JobRow, JobState, ListRequest};
-use serde_json::json;
 
 use crate::cli::support::client::Client;
 use crate::cli::why;
 use crate::error::{CliError, Outcome};
-use crate::output::{Listing, Row, display, nearest};
+use crate::output::view::{Time, non_zero};
+use crate::output::{Listing, Table, display, nearest, view};
 
 /// The claim label that holds the job's id.
 const LABEL: &str = "job";
@@ -47,19 +47,43 @@ pub struct List {
     pub states: Vec<String>,
 }
 
-/// Lists jobs.
-///
-/// # Errors
-/// `USAGE` for an unknown state, or the request failed.
-pub async fn list(client: &Client, flags: List) -> Outcome {
-    show(client, flags, |_job| true).await
+view! {
+    /// The fields that `list` and `show` share.
+    struct JobSummary(row: &JobRow) {
+        job: String,
+        name: String = row.job.clone(),
+        state: String = state_name(row.state()),
+        user: String,
+        role: String,
+        submitted: Time = Time(row.submitted_ms),
+        started: Time = Time(row.started_ms),
+        ended: Time = Time(row.ended_ms),
+        elements: u32,
+        pending: u32,
+        running: u32,
+        completed: u32,
+        failed: u32,
+        cancelled: u32,
+        exit_code: Option<u32> = has_exit(row).then_some(row.exit_code),
+        exit_signal: Option<u64> = non_zero(row.exit_signal.into()),
+        reason: Option<String>,
+        command: Vec<String>,
+        array: bool,
+        is_session: bool,
+        in_session: Option<String>,
+    }
+    struct JobView(row: &JobRow, waits: &Waits) as "JobList" {
+        #[serde(flatten)]
+        summary: JobSummary = JobSummary::new(row),
+        waits: Option<String> = waits.get(&row.job).map(|(code, text)| format!("{code}: {text}")),
+    }
 }
 
 /// Lists the jobs that match both the flags and `which`.
 ///
 /// # Errors
-/// As [`list`].
-pub async fn show(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> Outcome {
+/// `USAGE` for an unknown state, or the request failed.
+pub async fn list(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> Outcome {
     let states: Outcome<Vec<i32>> = flags.states.iter().map(|word| state(word)).collect();
     let states = states?;
     let user = if flags.all {
@@ -86,27 +110,25 @@ pub async fn show(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
             break;
         }
     }
-    let (mut waits, warning) = match waits(client, &jobs).await {
-        Ok(waits) => (waits, None),
-        Err(error) => (
-            Waits::new(),
-            Some(format!(
-                "cannot get waiting reasons from the masters: {}",
-                error.message
-            )),
-        ),
-    };
+    let mut warnings = Vec::new();
+    let mut waits = waits(client, &jobs).await.unwrap_or_else(|error| {
+        let cause = error.message;
+        warnings.push(format!(
+            "cannot get waiting reasons from the masters: {cause}"
+        ));
+        Waits::new()
+    });
     waits.extend(jobs.iter().filter_map(|job| {
         let held = why::held_back(job)?;
         Some((job.job.clone(), (held.code, held.detail)))
     }));
     let mut listing = listing(&jobs, &waits);
-    listing.warnings.extend(warning);
+    listing.warnings = warnings;
     listing.print(&client.style)
 }
 
 /// Why jobs wait, by name: `(code, detail)`.
-pub type Waits = BTreeMap<String, (String, String)>;
+type Waits = BTreeMap<String, (String, String)>;
 
 /// Fetches the leader's waiting reason for every pending job in one request.
 async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
@@ -145,15 +167,10 @@ fn reason(object: Object) -> Option<(String, (String, String))> {
 }
 
 fn state(word: &str) -> Outcome<i32> {
-    let names: Vec<String> = STATES
-        .iter()
-        .map(|state| state_name(*state).to_lowercase())
-        .collect();
+    let names = STATES.map(|state| state_name(state).to_lowercase());
     let wanted = word.to_lowercase().replace('-', "_");
-    if let Some(at) = names.iter().position(|name| *name == wanted)
-        && let Some(state) = STATES.get(at)
-    {
-        return Ok((*state).into());
+    if let Some((_, state)) = names.iter().zip(STATES).find(|(name, _)| **name == wanted) {
+        return Ok(state.into());
     }
     let known: Vec<&str> = names.iter().map(String::as_str).collect();
     let near = nearest(&wanted, &known)
@@ -170,42 +187,36 @@ pub fn state_name(state: JobState) -> String {
     display::bare(state.as_str_name(), "JOB_STATE_")
 }
 
-/// Jobs as a listing.
-#[must_use]
-pub fn listing(jobs: &[JobRow], waits: &Waits) -> Listing {
-    Listing {
-        kind: "JobList",
-        revision: None,
-        columns: vec![
-            "JOB",
-            "STATE",
-            "USER",
-            "ROLE",
-            "DONE",
-            "AGE",
-            "TIME",
-            "EXIT",
-            "REASON",
-            "PENDING",
-            "RUNNING",
-            "COMPLETED",
-            "FAILED",
-            "COMMAND",
-        ],
-        narrow: 9,
-        rows: jobs
-            .iter()
-            .map(|job| row(job, waits.get(&job.job)))
-            .collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
-    }
+fn listing(jobs: &[JobRow], waits: &Waits) -> Listing {
+    let reason = |job: &JobRow| waits.get(&job.job).map_or(&job.reason, |it| &it.0).clone();
+    Table::new("JobList", jobs, |job| JobView::new(job, waits))
+        .column("JOB", |job| &job.job)
+        .column("STATE", |job| state_name(job.state()))
+        .column("USER", |job| &job.user)
+        .column("ROLE", |job| &job.role)
+        .column("DONE", |job| format!("{}/{}", done(job), job.elements))
+        .column("AGE", |job| display::ago(job.submitted_ms))
+        .column("TIME", |job| display::elapsed(job.started_ms, job.ended_ms))
+        .column("EXIT", exit)
+        .column("REASON", reason)
+        .wide()
+        .column("PENDING", |job| job.pending)
+        .column("RUNNING", |job| job.running)
+        .column("COMPLETED", |job| job.completed)
+        .column("FAILED", |job| job.failed)
+        .column("COMMAND", |job| job.command.join(" "))
+        .problem(|job| problem(job.state(), &reason(job)))
+        .finish(None)
+}
+
+/// The number of elements that have ended.
+pub(super) fn done(row: &JobRow) -> u32 {
+    let finished = row.completed.saturating_add(row.failed);
+    finished.saturating_add(row.cancelled)
 }
 
 /// Whether the job has an exit code: it has ended, and its command ran.
-#[must_use]
-pub fn has_exit(row: &JobRow) -> bool {
+fn has_exit(row: &JobRow) -> bool {
     let some = row.exit_code != 0 || row.exit_signal != 0;
     row.ended_ms != 0 && (some || row.state() == JobState::Completed)
 }
@@ -220,50 +231,9 @@ pub fn exit(row: &JobRow) -> String {
     }
 }
 
-/// The job's run time so far.
-#[must_use]
-pub fn ran(row: &JobRow) -> String {
-    match (row.started_ms, row.ended_ms) {
-        (0, _) => String::new(),
-        (started, 0) => display::ago(started),
-        (started, ended) => display::span(ended.saturating_sub(started)),
-    }
-}
-
-fn row(job: &JobRow, waits: Option<&(String, String)>) -> Row {
-    let reason = waits.map_or(&job.reason, |(code, _)| code);
-    let mut item = facts(job);
-    item["waits"] = json!(waits.map(|(code, detail)| format!("{code}: {detail}")));
-    let done = job
-        .completed
-        .saturating_add(job.failed)
-        .saturating_add(job.cancelled);
-    Row::new(
-        job.job.clone(),
-        vec![
-            job.job.clone(),
-            state_name(job.state()),
-            job.user.clone(),
-            job.role.clone(),
-            format!("{done}/{}", job.elements),
-            display::ago(job.submitted_ms),
-            ran(job),
-            exit(job),
-            reason.clone(),
-            job.pending.to_string(),
-            job.running.to_string(),
-            job.completed.to_string(),
-            job.failed.to_string(),
-            job.command.join(" "),
-        ],
-        item,
-    )
-    .problem(amiss(job.state(), reason))
-}
-
 /// Describes an unhealthy state; empty if the job is running, completed or cancelled.
 #[must_use]
-pub fn amiss(state: JobState, reason: &str) -> String {
+pub fn problem(state: JobState, reason: &str) -> String {
     use JobState::{Cancelled, Completed, Running};
     let is_unknown = state == Running && reason == Code::NodeUnreachable.as_str();
     if matches!(state, Running | Completed | Cancelled) && !is_unknown {
@@ -273,34 +243,6 @@ pub fn amiss(state: JobState, reason: &str) -> String {
         "" => format!("is {}", state_name(state)),
         reason => format!("is {} ({reason})", state_name(state)),
     }
-}
-
-/// The JSON form of a job.
-#[must_use]
-pub fn facts(job: &JobRow) -> serde_json::Value {
-    json!({
-        "job": job.job,
-        "name": job.job,
-        "state": state_name(job.state()),
-        "user": job.user,
-        "role": job.role,
-        "submitted": display::time(job.submitted_ms),
-        "started": display::time(job.started_ms),
-        "ended": display::time(job.ended_ms),
-        "elements": job.elements,
-        "pending": job.pending,
-        "running": job.running,
-        "completed": job.completed,
-        "failed": job.failed,
-        "cancelled": job.cancelled,
-        "exit_code": has_exit(job).then_some(job.exit_code),
-        "exit_signal": display::known_number(u64::from(job.exit_signal)),
-        "reason": display::known(&job.reason),
-        "command": job.command,
-        "array": job.array,
-        "is_session": job.is_session,
-        "in_session": display::known(&job.in_session),
-    })
 }
 
 #[cfg(test)]
@@ -356,8 +298,9 @@ mod tests {
             state: JobState::Running.into(),
             ..JobRow::default()
         };
-        assert_eq!(facts(&row)["exit_code"], serde_json::Value::Null);
-        assert_eq!(facts(&row)["state"], "RUNNING");
+        let item = view::to_json(&JobSummary::new(&row));
+        assert_eq!(item["exit_code"], serde_json::Value::Null);
+        assert_eq!(item["state"], "RUNNING");
         // A command that was never executed gave no code either.
         let row = JobRow {
             state: JobState::Failed.into(),

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::{exit_code, session, show, unreachable};
 use crate::cli::support::client::Client;
-use crate::cli::support::logs::{CopyOptions, Reading, Source, Target, copy, print_end};
+use crate::cli::support::logs::{CopyOptions, Reading, Source, copy, print_end};
 use crate::client::{Cluster, completions};
 use crate::error::{CliError, Outcome};
 use crate::output::note;
@@ -35,25 +35,13 @@ pub struct Logs {
     pub exit_code: bool,
 }
 
-/// Elements that reuse grants write into the logs of their executors.
-async fn of_executors(client: &Client, flags: Logs, job: String) -> Outcome<u8> {
-    note(&format!(
-        "-- the elements of this job write to the logs of {job} --"
-    ));
-    Box::pin(logs(
-        client,
-        Logs {
-            job,
-            exit_code: false,
-            ..flags
-        },
-    ))
-    .await?;
-    if !flags.exit_code {
+/// The command's exit code: the job's own with `--exit-code`.
+async fn final_code(client: &Client, job: &str, with_exit_code: bool) -> Outcome<u8> {
+    if !with_exit_code {
         return Ok(0);
     }
-    let (row, _, _) = show::get(client, &flags.job).await?;
-    Ok(super::exit_code::of_row(&row).code)
+    let (row, _, _) = show::get(client, job).await?;
+    Ok(exit_code::of_row(&row).code)
 }
 
 /// Prints a job's logs.
@@ -63,7 +51,18 @@ async fn of_executors(client: &Client, flags: Logs, job: String) -> Outcome<u8> 
 pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     let (row, spec, elements) = show::get(client, &flags.job).await?;
     if spec.reuse > 0 {
-        return of_executors(client, flags, row.in_session).await;
+        // Elements that reuse grants write into the logs of their executors.
+        let job = row.in_session;
+        note(&format!(
+            "-- the elements of this job write to the logs of {job} --"
+        ));
+        let executors = Logs {
+            job,
+            exit_code: false,
+            ..flags
+        };
+        Box::pin(logs(client, executors)).await?;
+        return final_code(client, &flags.job, flags.exit_code).await;
     }
     if !row.in_session.is_empty() {
         return session::answers(client, &flags, &row).await;
@@ -107,17 +106,8 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     }
     let mut reading = flags.reading;
     reading.prefix |= sources.len() > 1;
-    let target = if client.style.format.is_machine() {
-        Target::Json
-    } else {
-        Target::Own
-    };
     let follow = reading.follow;
-    let how = CopyOptions {
-        reading,
-        target,
-        progress: client.globals.progress,
-    };
+    let how = CopyOptions::new(client, reading);
     let mut copies = LogCopier::new(client.cluster.clone(), how, follow);
     for source in sources {
         copies.add(source);
@@ -129,11 +119,7 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
         }
     }
     missing.map_or(Ok(()), Err)?;
-    if flags.exit_code {
-        let (row, _, _) = show::get(client, &flags.job).await?;
-        return Ok(exit_code::of_row(&row).code);
-    }
-    Ok(0)
+    final_code(client, &flags.job, flags.exit_code).await
 }
 
 /// An element's display name: `JOB/INDEX` in an array, otherwise the job's id.
@@ -153,11 +139,7 @@ pub fn label(row: &JobRow, element: &Element) -> String {
 pub fn source(row: &JobRow, element: &Element, previous: bool) -> Outcome<Source> {
     let mut reference = element.run.clone();
     let label = label(row, element);
-    if previous
-        && let Some(run) = reference
-            .as_mut()
-            .and_then(|reference| reference.run.as_mut())
-    {
+    if previous && let Some(run) = reference.as_mut().and_then(|it| it.run.as_mut()) {
         if run.attempt <= 1 {
             let sentence = format!("{label} has no previous attempt");
             return Err(CliError::new(Code::NotFound, sentence));
@@ -206,7 +188,7 @@ pub struct LogCopier {
 }
 
 impl LogCopier {
-    /// With `say_end`, prints to stderr why each log ended.
+    /// With `print_end`, prints to stderr why each log ended.
     #[must_use]
     pub fn new(cluster: Cluster, how: CopyOptions, print_end: bool) -> Self {
         Self {
@@ -269,49 +251,36 @@ mod tests {
         }
     }
 
-    #[test]
-    fn only_elements_of_arrays_are_called_by_their_index() {
-        let job = JobRow {
+    fn job() -> JobRow {
+        JobRow {
             job: "a-1".to_owned(),
             ..JobRow::default()
-        };
+        }
+    }
+
+    #[test]
+    fn only_elements_of_arrays_are_called_by_their_index() {
+        let job = job();
         assert_eq!(label(&job, &element(1)), "a-1");
         assert_eq!(label(&JobRow { array: true, ..job }, &element(1)), "a-1/3");
     }
 
     #[test]
     fn the_attempt_before_the_first_does_not_exist() {
-        let job = JobRow {
-            job: "a-1".to_owned(),
-            ..JobRow::default()
-        };
-        assert_eq!(
-            &*source(&job, &element(1), true).expect_err("none").code,
-            "NOT_FOUND"
-        );
-        assert_eq!(
-            source(&job, &element(2), true)
-                .expect("a source")
-                .run
-                .attempt,
-            1
-        );
+        let error = source(&job(), &element(1), true).expect_err("none");
+        assert_eq!(&*error.code, "NOT_FOUND");
+        let previous = source(&job(), &element(2), true).expect("a source");
+        assert_eq!(previous.run.attempt, 1);
     }
 
     #[test]
     fn a_node_without_logs_is_said() {
-        let job = JobRow {
-            job: "a-1".to_owned(),
-            ..JobRow::default()
-        };
         let element = Element {
             node_address: String::new(),
             ..element(1)
         };
-        assert_eq!(
-            &*source(&job, &element, false).expect_err("none").code,
-            "UNSUPPORTED"
-        );
+        let error = source(&job(), &element, false).expect_err("none");
+        assert_eq!(&*error.code, "UNSUPPORTED");
     }
 
     #[test]

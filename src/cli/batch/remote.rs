@@ -3,8 +3,8 @@
 
 use clap::Args;
 use mete_model::Code;
-use mete_proto::batch::v1::JobState;
 
+use super::exec::is_running;
 use super::logs::source;
 use super::show;
 use crate::cli::sessions;
@@ -77,9 +77,7 @@ pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
     let (row, _, elements) = show::get(client, &format!("{job}/{rank}"))
         .await
         .map_err(CliError::with_mete_exit_code)?;
-    let mut running = elements.iter();
-    let place = running.find(|it| it.state() == JobState::Running && it.run.is_some());
-    let Some(place) = place else {
+    let Some(place) = elements.iter().find(is_running) else {
         let text = format!("rank {rank} of {job} is not running");
         return Err(CliError::new(Code::NotReady, text).with_mete_exit_code());
     };

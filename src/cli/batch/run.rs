@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use clap::Args;
 use mete_batch::submit::flags::JobFlags;
-use mete_proto::batch::v1::{Element, JobRow, WatchResponse};
+use mete_model::Code;
+use mete_proto::batch::v1::{Element, JobRow, JobState, WatchResponse};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::exit_code::{self, ExitSource, JobExit};
+use super::exit_code::{self, ExitSource, INTERRUPTED, JobEndView, JobExit};
+use super::list::state_name;
 use super::logs::{LogCopier, Logs, label, launch_failure, source};
 use super::missing_output::MissingOutput;
 use super::watch::JobWatch;
@@ -22,7 +24,7 @@ use crate::cli::support::logs::{self, CopyOptions, Reading, Source, Target};
 use crate::client::completions;
 use crate::error::{CliError, Outcome, exit};
 use crate::output::progress::Progress;
-use crate::output::{note, print_one};
+use crate::output::{View, note};
 
 /// How often the waiting reason of a pending job is fetched.
 const REASON_INTERVAL: Duration = Duration::from_secs(3);
@@ -68,7 +70,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     if spec.reuse > 0 {
         let sentence =
             "mete run does not support --reuse: the elements share their executors' logs";
-        return Err(CliError::new(mete_model::Code::Usage, sentence).next(
+        return Err(CliError::new(Code::Usage, sentence).next(
             "mete submit --wait",
             "add --out to write one file per element",
         ));
@@ -96,13 +98,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let limit = client.globals.timeout.map(Duration::from);
     let client = client.clone().with_default_timeout();
     if has_terminal {
-        return match Box::pin(interactive::attach_terminal(&client, &answer.job)).await? {
-            interactive::InteractiveEnd::Job(row, ending) => {
-                say_ending(&row, ending);
-                Ok(ending.code)
-            }
-            interactive::InteractiveEnd::Left(code) => Ok(code),
-        };
+        return Box::pin(interactive::attach_terminal(&client, &answer.job)).await;
     }
     let mut follower = JobFollower::new(&client, &answer.job, how, false);
     follower.feeds = has_input;
@@ -114,88 +110,55 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let watched = watched.unwrap_or_else(|_late| {
         let job = &answer.job;
         let sentence = format!("timed out waiting for {job}; the job continues");
-        Err(CliError::new(mete_model::Code::TimedOut, sentence)
+        Err(CliError::new(Code::TimedOut, sentence)
             .next(format!("mete logs -f {job}"), "follow it again")
             .next(format!("mete batch cancel {job}"), "cancel it"))
     });
-    let (row, ending) = match watched? {
-        Watched::Over(row, ending) => (row, ending),
-        Watched::Left => return Ok(exit::SIGNAL_BASE.saturating_add(2)),
+    let Some((row, ending)) = watched? else {
+        return Ok(INTERRUPTED);
     };
     say_ending(&row, ending);
     if machine {
-        print_one(
-            &client.style,
-            "JobEnd",
-            None,
-            exit_code::facts(&row, ending),
-            "",
-        )?;
+        JobEndView::new(&row, ending).print(&client.style, None, "")?;
     }
     Ok(ending.code)
 }
 
 /// Reports an end that mete caused or observed, as opposed to the command's own exit.
-fn say_ending(row: &JobRow, ending: JobExit) {
-    if ending.by == ExitSource::Mete {
-        let reason = if row.reason.is_empty() {
-            String::new()
-        } else {
-            format!(" ({})", row.reason)
-        };
+pub(super) fn say_ending(row: &JobRow, ending: JobExit) {
+    if ending.by == ExitSource::Command {
+        return;
+    }
+    let (job, state) = (&row.job, state_name(row.state()));
+    match row.reason.as_str() {
+        "" => note(&format!("-- {job} {state} --")),
+        reason => note(&format!("-- {job} {state} ({reason}) --")),
+    }
+    if row.state() == JobState::Evicted {
         note(&format!(
-            "-- {} {}{reason} --",
-            row.job,
-            super::list::state_name(row.state())
+            "the job was preempted; for details: mete batch show {job}"
         ));
-        if row.state() == mete_proto::batch::v1::JobState::Evicted {
-            note(&format!(
-                "the job was preempted; for details: mete batch show {}",
-                row.job
-            ));
-        }
     }
 }
 
 /// Implements `mete logs -f` for an unfinished job, including elements that start later.
-///
-/// # Errors
-/// The request failed or was rejected.
 pub async fn attach(client: &Client, job: &str, only: Option<u32>, flags: Logs) -> Outcome<u8> {
-    let target = if client.style.format.is_machine() {
-        Target::Json
-    } else {
-        Target::Own
-    };
-    let how = CopyOptions {
-        reading: flags.reading,
-        target,
-        progress: client.globals.progress,
-    };
+    let how = CopyOptions::new(client, flags.reading);
     let client = client.clone().with_default_timeout();
     let mut follower = JobFollower::new(&client, job, how, true);
     follower.only_leaves = true;
     follower.only = only;
     match follower.watch(false).await? {
-        Watched::Over(_, ending) if flags.exit_code => Ok(ending.code),
-        Watched::Over(..) => Ok(0),
-        Watched::Left => Ok(exit::SIGNAL_BASE.saturating_add(2)),
+        Some((_, ending)) if flags.exit_code => Ok(ending.code),
+        Some(_) => Ok(0),
+        None => Ok(INTERRUPTED),
     }
-}
-
-/// How watching ended.
-enum Watched {
-    /// The job is over.
-    Over(Box<JobRow>, JobExit),
-    /// The user detached; the job continues.
-    Left,
 }
 
 struct JobFollower<'a> {
     client: &'a Client,
     job: String,
     copies: LogCopier,
-    how: CopyOptions,
     /// The (index, attempt) pairs whose logs have been requested.
     seen: BTreeSet<(u32, u32)>,
     row: Option<JobRow>,
@@ -216,8 +179,7 @@ impl<'a> JobFollower<'a> {
         Self {
             client,
             job: job.to_owned(),
-            copies: LogCopier::new(client.cluster.clone(), how.clone(), print_end),
-            how,
+            copies: LogCopier::new(client.cluster.clone(), how, print_end),
             seen: BTreeSet::new(),
             row: None,
             element: None,
@@ -229,7 +191,8 @@ impl<'a> JobFollower<'a> {
         }
     }
 
-    async fn watch(mut self, kill_on_interrupt: bool) -> Outcome<Watched> {
+    /// Follows the job to its end. Returns `None` if the user detached before that.
+    async fn watch(mut self, kill_on_interrupt: bool) -> Outcome<Option<(JobRow, JobExit)>> {
         let mut following =
             JobWatch::new(self.client, &self.job, true).submitted(!self.only_leaves);
         let mut ticks = interval(TICK);
@@ -254,7 +217,7 @@ impl<'a> JobFollower<'a> {
                     if kill_on_interrupt {
                         self.cancel().await;
                     } else if self.leave().await {
-                        return Ok(Watched::Left);
+                        return Ok(None);
                     }
                 }
             }
@@ -266,29 +229,24 @@ impl<'a> JobFollower<'a> {
                     Some((source, copied)) => self.missing.record(&source, copied),
                     None => break,
                 },
-                _ = tokio::signal::ctrl_c() => return Ok(Watched::Left),
+                _ = tokio::signal::ctrl_c() => return Ok(None),
             }
         }
-        let row = self.row.clone().ok_or_else(|| {
-            CliError::new(mete_model::Code::NotFound, format!("no job '{}'", self.job))
-        })?;
+        let row = self.row.clone().ok_or_else(|| show::no_job(&self.job))?;
         let ending = match &self.element {
             Some(element) if !row.array => exit_code::of_element(element),
             Some(_) | None => exit_code::of_row(&row),
         };
-        let state = super::list::state_name(row.state());
-        let fact = format!("job {} is {state}", self.job);
+        let fact = format!("job {} is {}", self.job, state_name(row.state()));
         match self.missing.into_error() {
             Some(error) if self.only_leaves => Err(error.fact(fact)),
             // A failed command keeps its own code; success would claim that the output is there.
-            Some(error) if ending.code == 0 && error.is(mete_model::Code::File) => {
-                Err(error.fact(fact))
-            }
+            Some(error) if ending.code == 0 && error.is(Code::File) => Err(error.fact(fact)),
             Some(error) if ending.code == 0 => Err(error
                 .fact(fact)
                 .next(format!("mete logs {}", self.job), "try again")
                 .exit(exit::METE_FAILED)),
-            Some(_) | None => Ok(Watched::Over(Box::new(row), ending)),
+            Some(_) | None => Ok(Some((row, ending))),
         }
     }
 
@@ -334,7 +292,7 @@ impl<'a> JobFollower<'a> {
         let client = self.client.clone();
         tokio::spawn(async move {
             if let Err(error) = send_input(&client, &place).await
-                && !error.is(mete_model::Code::AlreadyTerminal)
+                && !error.is(Code::AlreadyTerminal)
             {
                 note(&format!("-- cannot forward stdin: {} --", error.message));
             }
@@ -394,14 +352,5 @@ impl<'a> JobFollower<'a> {
         if let Err(error) = cancel::cancel_quietly(self.client, &self.job).await {
             note(&error.to_string());
         }
-    }
-}
-
-impl std::fmt::Debug for JobFollower<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Spectator")
-            .field("job", &self.job)
-            .field("how", &self.how)
-            .finish()
     }
 }

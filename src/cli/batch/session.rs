@@ -18,7 +18,7 @@ use super::{alter, cancel, exit_code, job_spec, show, submit};
 use crate::cli::support::client::Client;
 use crate::client::completions;
 use crate::error::{CliError, Outcome};
-use crate::output::{Format, note, out, print_one};
+use crate::output::{note, out};
 use crate::values;
 
 /// How often `-f` polls for new answers.
@@ -95,13 +95,10 @@ pub struct StopSession {
 }
 
 /// Dispatches a `session` subcommand.
-///
-/// # Errors
-/// The request failed or was rejected.
 pub async fn run(client: &Client, command: Session) -> Outcome<u8> {
     match command {
         Session::Start(flags) => start(client, *flags).await?,
-        Session::List(flags) => list::show(client, flags, |job| job.is_session).await?,
+        Session::List(flags) => list::list(client, flags, |job| job.is_session).await?,
         Session::Stop(flags) if flags.drain => alter::close(client, &flags.sessions).await?,
         Session::Stop(flags) => cancel::cancel(client, flags.sessions).await?,
     }
@@ -116,12 +113,7 @@ async fn start(client: &Client, flags: StartSession) -> Outcome {
         note("the session would be started");
         return Ok(());
     }
-    match client.style.format {
-        Format::Table | Format::Wide => out(&format!("{name}\n"))?,
-        Format::Json | Format::Jsonl | Format::Yaml | Format::Name => {
-            print_one(&client.style, "Submitted", None, submit::facts(&answer), "")?;
-        }
-    }
+    submit::print_id(client, &answer)?;
     note("session started; executors start when tasks arrive; next:");
     note(&format!("  mete batch submit --session {name} TASKS.jsonl"));
     note(&format!("  mete batch session stop {name}"));
@@ -212,15 +204,9 @@ pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, 
 }
 
 /// Prints the tasks' answers, one per line; with `-f`, until the job ends.
-///
-/// # Errors
-/// The request failed or was rejected.
 pub async fn answers(client: &Client, flags: &Logs, row: &JobRow) -> Outcome<u8> {
-    let only = flags
-        .job
-        .split_once('/')
-        .map(|(_, index)| index.parse::<u32>());
-    let only = only.and_then(Result::ok);
+    let index = flags.job.split_once('/').map(|(_, index)| index);
+    let only = index.and_then(|index| index.parse::<u32>().ok());
     let mut page_token = String::new();
     loop {
         let request = AnswersRequest {

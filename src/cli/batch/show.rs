@@ -1,18 +1,22 @@
 //! `mete batch show`: one job, its elements, and why it waits.
 
-use clap::Args;
-use mete_model::Code;
-use mete_proto::batch::v1::{Element, GetRequest, GetResponse, JobRow, JobSpec, PastAttempt};
-use mete_proto::explain::v1::Subject;
-use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
-use super::{list, unreachable};
+use clap::Args;
+use mete_model::{Bytes, Code};
+use mete_proto::batch::v1::{Element, GetRequest, JobRow, JobSpec, JobState, PastAttempt};
+use mete_proto::explain::v1::Subject;
+
+use super::list::{self, JobSummary, state_name};
+use super::unreachable;
 use crate::cli::support::client::Client;
 use crate::cli::why;
 use crate::client::completions;
 use crate::error::{CliError, Outcome};
 use crate::output::display::{self, band_name};
-use crate::output::{Listing, Row, print_checked};
+use crate::output::shared::{ShapeView, UsageView, exit_code, exit_signal};
+use crate::output::view::{Time, non_empty};
+use crate::output::{Listing, Table, View, view};
 
 /// Maximum number of elements in text output; JSON has all.
 const MAX_SHOWN: usize = 20;
@@ -25,29 +29,82 @@ pub struct Show {
     pub job: String,
 }
 
+view! {
+    struct JobInFullView(job: &JobDetails, waits: Option<String>) as "Job" {
+        #[serde(flatten)]
+        summary: JobSummary = JobSummary::new(&job.row),
+        elements_list: Vec<ElementView> = job.elements.iter().map(ElementView::new).collect(),
+        spec: SpecView = SpecView::new(&job.spec),
+        waits: Option<String> = waits,
+        past: Vec<PastAttemptView> = job.past.iter().map(PastAttemptView::new).collect(),
+    }
+    struct ElementView(element: &Element) as "ElementList"
+    where run = element.run.as_ref().and_then(|run| run.run.as_ref());
+    {
+        index: u32,
+        state: String = state_name(element.state()),
+        attempt: u32,
+        node: Option<String>,
+        agent_id: Option<String>,
+        node_address: Option<String>,
+        exit_code: Option<u32> = exit_code(&element.exit),
+        exit_signal: Option<u32> = exit_signal(&element.exit),
+        reason: Option<String>,
+        message: Option<String>,
+        started: Time = Time(element.started_ms),
+        ended: Time = Time(element.ended_ms),
+        task: Option<String> = run.map(|run| run.task.clone()),
+        usage: UsageView,
+        details_dropped: bool,
+    }
+    struct PastAttemptView(past: &PastAttempt) {
+        index: u32,
+        attempt: u32,
+        state: String = state_name(past.state()),
+        node: Option<String>,
+        reason: Option<String>,
+        message: Option<String>,
+        exit_code: Option<u32> = exit_code(&past.exit),
+        exit_signal: Option<u32> = exit_signal(&past.exit),
+        started: Time = Time(past.started_ms),
+        ended: Time = Time(past.ended_ms),
+        usage: UsageView,
+    }
+    struct SpecView(spec: &JobSpec)
+    where
+        conditions = spec.conditions.clone().unwrap_or_default();
+        files = spec.files.clone().unwrap_or_default();
+    {
+        command: Vec<String>,
+        environment: BTreeMap<String, String>,
+        working_directory: Option<String>,
+        shape: ShapeView,
+        array: Option<String>,
+        throttle: u32,
+        retries: u32,
+        time_limit_ms: Option<u64>,
+        priority: i32,
+        band: Option<String> = non_empty(band_name(spec.band())),
+        dependency: Option<String> = non_empty(&conditions.dependency),
+        held: bool = conditions.held,
+        begin: Time = Time(conditions.begin_ms),
+        deadline: Time = Time(conditions.deadline_ms),
+        output: Option<String> = non_empty(&files.output),
+        error: Option<String> = non_empty(&files.error),
+    }
+}
+
 /// Prints a job.
-///
-/// # Errors
-/// The request failed or was rejected.
 pub async fn show(client: &Client, name: &str) -> Outcome {
-    let details = details(client, name).await?;
-    let (row, spec, elements) = (details.row, details.spec, details.elements);
-    let reason = waiting_reason(client, &row).await;
-    let mut item = list::facts(&row);
-    item["elements_list"] = elements.iter().map(element_facts).collect();
-    item["spec"] = spec_facts(&spec);
-    item["waits"] = json!(reason);
-    item["past"] = details.past.iter().map(past_facts).collect();
-    let mut text = text(client, &row, &spec, &elements, reason.as_deref())?;
-    text += &past_text(&details.past);
-    print_checked(
-        &client.style,
-        "Job",
-        None,
-        item,
-        &text,
-        &list::amiss(row.state(), &row.reason),
-    )
+    let job = details(client, name).await?;
+    let reason = waiting_reason(client, &job.row).await;
+    let text = text(client, &job, reason.as_deref())? + &past_text(&job.past);
+    let problem = list::problem(job.row.state(), &job.row.reason);
+    JobInFullView::new(&job, reason).print_checked(&client.style, None, &text, &problem)
+}
+
+pub(super) fn no_job(name: &str) -> CliError {
+    CliError::new(Code::NotFound, format!("no job '{name}'"))
 }
 
 /// A job with its elements and earlier attempts.
@@ -64,18 +121,12 @@ pub struct JobDetails {
 }
 
 /// A job and all its elements.
-///
-/// # Errors
-/// The request failed or was rejected.
 pub async fn get(client: &Client, name: &str) -> Outcome<(JobRow, JobSpec, Vec<Element>)> {
     let details = details(client, name).await?;
     Ok((details.row, details.spec, details.elements))
 }
 
 /// Like [`get`], but includes earlier attempts.
-///
-/// # Errors
-/// The request failed or was rejected.
 pub async fn details(client: &Client, name: &str) -> Outcome<JobDetails> {
     let (mut elements, mut past) = (Vec::new(), Vec::new());
     let mut page_token = String::new();
@@ -88,21 +139,14 @@ pub async fn details(client: &Client, name: &str) -> Outcome<JobDetails> {
         let page = client
             .cluster
             .ask_batch(|mut batch| async move { batch.get(request).await });
-        let GetResponse {
-            row,
-            spec,
-            elements: more,
-            next_page_token,
-            past: earlier,
-        } = page.await?;
-        elements.extend(more);
-        past.extend(earlier);
-        page_token = next_page_token;
+        let page = page.await?;
+        elements.extend(page.elements);
+        past.extend(page.past);
+        page_token = page.next_page_token;
         if page_token.is_empty() {
-            let missing = || CliError::new(Code::NotFound, format!("no job '{name}'"));
             return Ok(JobDetails {
-                row: row.ok_or_else(missing)?,
-                spec: spec.unwrap_or_default(),
+                row: page.row.ok_or_else(|| no_job(name))?,
+                spec: page.spec.unwrap_or_default(),
                 elements,
                 past,
             });
@@ -137,28 +181,16 @@ fn breadth(spec: &JobSpec) -> (&'static str, String) {
     let Some(session) = spec.session else {
         return ("array", spec.array.clone());
     };
-    let end = if session.closing {
-        ", until its tasks are done"
-    } else {
-        ""
-    };
-    (
-        "executors",
-        format!("{} to {}{end}", session.min, session.max),
-    )
+    let mut range = format!("{} to {}", session.min, session.max);
+    if session.closing {
+        range += ", until its tasks are done";
+    }
+    ("executors", range)
 }
 
-fn text(
-    client: &Client,
-    row: &JobRow,
-    spec: &JobSpec,
-    elements: &[Element],
-    reason: Option<&str>,
-) -> Outcome<String> {
-    let waited = match (row.started_ms, row.submitted_ms) {
-        (0, submitted) => display::ago(submitted),
-        (started, submitted) => display::span(started.saturating_sub(submitted)),
-    };
+fn text(client: &Client, job: &JobDetails, reason: Option<&str>) -> Outcome<String> {
+    let (row, spec, elements) = (&job.row, &job.spec, &job.elements);
+    let warning = unreachable::summary_with_limit(elements, spec.time_limit_ms);
     let counts = format!(
         "{} pending, {} running, {} completed, {} failed, {} cancelled",
         row.pending, row.running, row.completed, row.failed, row.cancelled
@@ -173,12 +205,9 @@ fn text(
     };
     let sheet = display::sheet(&[
         ("job", row.job.clone()),
-        ("state", list::state_name(row.state())),
+        ("state", state_name(row.state())),
         ("reason", row.reason.clone()),
-        (
-            "warning",
-            unreachable::summary_with_limit(elements, spec.time_limit_ms).unwrap_or_default(),
-        ),
+        ("warning", warning.unwrap_or_default()),
         ("exit", list::exit(row)),
         ("user", row.user.clone()),
         ("role", row.role.clone()),
@@ -193,15 +222,10 @@ fn text(
         ("at most", ceilings(spec)),
         breadth(spec),
         ("elements", if row.array { counts } else { String::new() }),
-        ("waited", waited),
-        ("ran", list::ran(row)),
+        ("waited", display::elapsed(row.submitted_ms, row.started_ms)),
+        ("ran", display::elapsed(row.started_ms, row.ended_ms)),
         ("limit", limit),
-        (
-            "output",
-            spec.files
-                .as_ref()
-                .map_or_else(String::new, |files| files.output.clone()),
-        ),
+        ("output", spec.files.clone().unwrap_or_default().output),
         ("waits", reason.map(str::to_owned).unwrap_or_default()),
     ]);
     let shown: Vec<Element> = interesting(elements);
@@ -216,10 +240,7 @@ fn text(
     }
     footers.extend(dropped(elements));
     table.footer = footers.join("\n");
-    Ok(format!(
-        "{sheet}\n{}",
-        table.text(&client.style.as_table())?
-    ))
+    Ok(sheet + "\n" + &table.text(&client.style.as_table())?)
 }
 
 /// A note on elements whose details have been discarded, if there are any.
@@ -237,7 +258,6 @@ pub fn dropped(elements: &[Element]) -> Option<String> {
 
 /// Selects the elements to show: failed first, then running, pending and finished.
 fn interesting(elements: &[Element]) -> Vec<Element> {
-    use mete_proto::batch::v1::JobState;
     let rank = |element: &Element| match element.state() {
         JobState::Failed
         | JobState::Timeout
@@ -256,98 +276,28 @@ fn interesting(elements: &[Element]) -> Vec<Element> {
 }
 
 fn element_listing(elements: &[Element]) -> Listing {
-    Listing {
-        kind: "ElementList",
-        revision: None,
-        columns: vec![
-            "INDEX",
-            "STATE",
-            "ATTEMPT",
-            "NODE",
-            "TIME",
-            "EXIT",
-            "REASON",
-            "MESSAGE",
-            "MEMORY PEAK",
-            "CPU TIME",
-        ],
-        narrow: 8,
-        rows: elements.iter().map(element_row).collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
-    }
-}
-
-fn element_row(element: &Element) -> Row {
-    let time = match (element.started_ms, element.ended_ms) {
-        (0, _) => String::new(),
-        (started, 0) => display::ago(started),
-        (started, ended) => display::span(ended.saturating_sub(started)),
-    };
-    let usage = element.usage.unwrap_or_default();
-    let known = |amount: u64, text: String| if amount == 0 { String::new() } else { text };
-    Row::new(
-        element.index.to_string(),
-        vec![
-            element.index.to_string(),
-            list::state_name(element.state()),
-            element.attempt.to_string(),
-            element.node.clone(),
-            time,
-            display::exit(&element.exit),
-            element.reason.clone(),
-            if element.details_dropped {
-                "details discarded".to_owned()
-            } else {
-                element.message.clone()
-            },
-            known(
-                usage.memory_peak_bytes,
-                mete_model::Bytes(usage.memory_peak_bytes).to_string(),
-            ),
-            known(usage.cpu_ms, display::span(usage.cpu_ms)),
-        ],
-        element_facts(element),
-    )
-}
-
-fn element_facts(element: &Element) -> Value {
-    let (exit_code, exit_signal) = display::exit_facts(&element.exit);
-    json!({
-        "index": element.index,
-        "state": list::state_name(element.state()),
-        "attempt": element.attempt,
-        "node": display::known(&element.node),
-        "agent_id": display::known(&element.agent_id),
-        "node_address": display::known(&element.node_address),
-        "exit_code": exit_code,
-        "exit_signal": exit_signal,
-        "reason": display::known(&element.reason),
-        "message": display::known(&element.message),
-        "started": display::time(element.started_ms),
-        "ended": display::time(element.ended_ms),
-        "task": element.run.as_ref().and_then(|run| run.run.as_ref()).map(|run| run.task.clone()),
-        "usage": display::usage(&element.usage),
-        "details_dropped": element.details_dropped,
-    })
-}
-
-pub(super) fn past_facts(past: &PastAttempt) -> Value {
-    let (exit_code, exit_signal) = display::exit_facts(&past.exit);
-    json!({
-        "index": past.index,
-        "attempt": past.attempt,
-        "state": list::state_name(past.state()),
-        "node": display::known(&past.node),
-        "reason": display::known(&past.reason),
-        "message": display::known(&past.message),
-        "exit_code": exit_code,
-        "exit_signal": exit_signal,
-        "started": display::time(past.started_ms),
-        "ended": display::time(past.ended_ms),
-        "usage": display::usage(&past.usage),
-    })
+    Table::new("ElementList", elements, ElementView::new)
+        .column("INDEX", |it| it.index)
+        .column("STATE", |it| state_name(it.state()))
+        .column("ATTEMPT", |it| it.attempt)
+        .column("NODE", |it| &it.node)
+        .column("TIME", |it| display::elapsed(it.started_ms, it.ended_ms))
+        .column("EXIT", |it| display::exit(&it.exit))
+        .column("REASON", |it| &it.reason)
+        .column("MESSAGE", |it| {
+            let discarded = it.details_dropped.then_some("details discarded");
+            discarded.unwrap_or(it.message.as_str())
+        })
+        .wide()
+        .column("MEMORY PEAK", |it| {
+            let peak = view::non_zero(it.usage.unwrap_or_default().memory_peak_bytes);
+            peak.map_or_else(String::new, |bytes| Bytes(bytes).to_string())
+        })
+        .column("CPU TIME", |it| {
+            let used = view::non_zero(it.usage.unwrap_or_default().cpu_ms);
+            used.map_or_else(String::new, display::span)
+        })
+        .finish(None)
 }
 
 /// One line for each of the most recent earlier attempts.
@@ -355,10 +305,7 @@ pub(super) fn past_text(past: &[PastAttempt]) -> String {
     let last = past.iter().rev().take(MAX_SHOWN).rev();
     let lines = last.map(|past| {
         let used = past.usage.map_or_else(String::new, |usage| {
-            let (cpu, memory) = (
-                display::span(usage.cpu_ms),
-                mete_model::Bytes(usage.memory_peak_bytes),
-            );
+            let (cpu, memory) = (display::span(usage.cpu_ms), Bytes(usage.memory_peak_bytes));
             format!("  used {cpu} of cpu, peak memory {memory}")
         });
         let message = match past.message.as_str() {
@@ -369,7 +316,7 @@ pub(super) fn past_text(past: &[PastAttempt]) -> String {
             "\n  element {} attempt {}  {}  {} on {}, {} ago  {}{used}{message}",
             past.index,
             past.attempt,
-            list::state_name(past.state()),
+            state_name(past.state()),
             display::span(past.ended_ms.saturating_sub(past.started_ms)),
             past.node,
             display::ago(past.ended_ms),
@@ -383,34 +330,8 @@ pub(super) fn past_text(past: &[PastAttempt]) -> String {
     format!("\nearlier attempts{lines}")
 }
 
-fn spec_facts(spec: &JobSpec) -> Value {
-    let conditions = spec.conditions.clone().unwrap_or_default();
-    let files = spec.files.clone().unwrap_or_default();
-    let shape = spec.shape.clone().unwrap_or_default();
-    json!({
-        "command": spec.command,
-        "environment": spec.environment,
-        "working_directory": display::known(&spec.working_directory),
-        "shape": display::shape(&shape),
-        "array": display::known(&spec.array),
-        "throttle": spec.throttle,
-        "retries": spec.retries,
-        "time_limit_ms": display::known_number(spec.time_limit_ms),
-        "priority": spec.priority,
-        "band": display::known(band_name(spec.band())),
-        "dependency": display::known(&conditions.dependency),
-        "held": conditions.held,
-        "begin": display::time(conditions.begin_ms),
-        "deadline": display::time(conditions.deadline_ms),
-        "output": display::known(&files.output),
-        "error": display::known(&files.error),
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use mete_proto::batch::v1::JobState;
-
     use super::*;
 
     #[test]
@@ -440,7 +361,8 @@ mod tests {
         };
         assert_eq!(dropped(&[element.clone()]), None);
         element.details_dropped = true;
-        assert_eq!(element_facts(&element)["details_dropped"], true);
+        let item = view::to_json(&ElementView::new(&element));
+        assert_eq!(item["details_dropped"], true);
         let style = crate::output::Style::default();
         let table = element_listing(&[element.clone()]).text(&style);
         let table = table.expect("a table");

@@ -5,12 +5,11 @@ use mete_batch::submit::values::exact_size;
 use mete_model::{Bytes, MilliCpu};
 use mete_proto::batch::v1::{Element, JobSpec};
 use mete_proto::types::v1::{Shape, Usage};
-use serde_json::{Value, json};
 
-use super::show;
+use super::show::{self, JobDetails, PastAttemptView};
 use crate::cli::support::client::Client;
 use crate::error::Outcome;
-use crate::output::{display, print_one};
+use crate::output::{View, display, view};
 
 /// Suggest a smaller request when peak usage is below this percentage of it.
 const UNDERUSE_PERCENT: u64 = 50;
@@ -19,7 +18,7 @@ const UNDERUSE_PERCENT: u64 = 50;
 const MEMORY_STEP: u64 = 64 << 20;
 
 /// The per-element request, peak and mean of one resource.
-struct Stat {
+pub(crate) struct Stat {
     what: &'static str,
     asked: u64,
     peak: u64,
@@ -28,54 +27,39 @@ struct Stat {
     show: fn(u64) -> String,
 }
 
+view! {
+    struct JobStatsView(job: &JobDetails, stats: &[Stat]) as "JobStats" {
+        name: String = job.row.job.clone(),
+        job: String = job.row.job.clone(),
+        elements: u32 = job.row.elements,
+        measured: usize = job.elements.iter().filter(|it| it.usage.is_some()).count(),
+        attempts: u64 = job.elements.iter().map(|it| u64::from(it.attempt)).sum(),
+        past: Vec<PastAttemptView> = job.past.iter().map(PastAttemptView::new).collect(),
+        rows: Vec<StatView> = stats.iter().map(StatView::new).collect(),
+    }
+    struct StatView(stat: &Stat) {
+        what: &'static str,
+        asked: Option<u64>,
+        peak: Option<u64>,
+        mean: Option<u64>,
+        advice: Option<String>,
+    }
+}
+
 /// Prints a job's statistics.
-///
-/// # Errors
-/// The request failed or was rejected.
 pub async fn stats(client: &Client, name: &str) -> Outcome {
-    let show::JobDetails {
-        row,
-        spec,
-        elements,
-        past,
-    } = show::details(client, name).await?;
-    let measured = elements.iter().filter(|element| element.usage.is_some());
-    let measured = measured.count();
-    let stats = measure(&spec, &elements);
-    let attempts = elements.iter().map(|element| u64::from(element.attempt));
-    let rows = stats.iter().map(|stat| {
-        json!({
-            "what": stat.what,
-            "asked": display::known_number(stat.asked),
-            "peak": display::known_number(stat.peak),
-            "mean": display::known_number(stat.mean),
-            "advice": display::known(&stat.advice),
-        })
-    });
-    let item = json!({
-        "name": row.job,
-        "job": row.job,
-        "elements": row.elements,
-        "measured": measured,
-        "attempts": attempts.sum::<u64>(),
-        "past": past.iter().map(show::past_facts).collect::<Vec<Value>>(),
-        "rows": rows.collect::<Vec<Value>>(),
-    });
-    let text = if !row.in_session.is_empty() {
-        format!(
-            "usage is measured per executor: mete batch stats {}",
-            row.in_session
-        )
-    } else if measured == 0 {
-        format!(
-            "{}: no usage is recorded yet, because no element has ended",
-            row.job
-        )
+    let job = show::details(client, name).await?;
+    let stats = measure(&job.spec, &job.elements);
+    let item = JobStatsView::new(&job, &stats);
+    let (name, session) = (&job.row.job, &job.row.in_session);
+    let text = if !session.is_empty() {
+        format!("usage is measured per executor: mete batch stats {session}")
+    } else if item.measured == 0 {
+        format!("{name}: no usage is recorded yet, because no element has ended")
     } else {
-        text(&stats, measured, elements.len())
+        text(&stats, item.measured, job.elements.len())
     };
-    let text = text + &show::past_text(&past);
-    print_one(&client.style, "JobStats", None, item, &text)
+    item.print(&client.style, None, &(text + &show::past_text(&job.past)))
 }
 
 fn measure(spec: &JobSpec, elements: &[Element]) -> Vec<Stat> {
@@ -169,14 +153,8 @@ fn text(stats: &[Stat], measured: usize, elements: usize) -> String {
         "", "ASKED", "PEAK", "MEAN"
     )];
     for stat in stats {
-        let shown = |amount: u64| {
-            if amount == 0 {
-                "-".to_owned()
-            } else {
-                (stat.show)(amount)
-            }
-        };
-        let (asked, peak, mean) = (shown(stat.asked), shown(stat.peak), shown(stat.mean));
+        let [asked, peak, mean] = [stat.asked, stat.peak, stat.mean]
+            .map(|amount| view::non_zero(amount).map_or_else(|| "-".to_owned(), stat.show));
         let line = format!(
             "{:<8} {asked:>10} {peak:>10} {mean:>10}  {}",
             stat.what, stat.advice

@@ -6,15 +6,17 @@ use clap::Args;
 use mete_batch::submit::flags::JobFlags;
 use mete_model::Code;
 use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
-use serde_json::json;
+use mete_proto::explain::v1::{ClaimPreview, NodeTasks};
 use tokio::time::Instant;
 
 use super::watch::RETRY_INTERVAL;
-use super::{dry_run, job_spec, preflight, session, wait};
+use super::{dry_run, job_spec, session, wait};
 use crate::cli::support::client::Client;
+use crate::cli::why::{AdviceView, ReasonView};
 use crate::client::completions;
+use crate::client::preflight::check_claim;
 use crate::error::{CliError, Outcome};
-use crate::output::{Format, note, out, print_one};
+use crate::output::{View, display, note, out, view};
 
 /// `submit`.
 #[derive(Clone, Debug, Args)]
@@ -57,21 +59,32 @@ pub fn noun(elements: u32) -> &'static str {
     if elements == 1 { "element" } else { "elements" }
 }
 
-/// The JSON form of a submission.
-#[must_use]
-pub fn facts(answer: &SubmitResponse) -> serde_json::Value {
-    json!({
-        "name": answer.job,
-        "job": answer.job,
-        "elements": answer.elements,
-        "dry_run": false,
-        "outlook": null,
-        "starting": null,
-        "nodes": [],
-        "nodes_total": null,
-        "reasons": [],
-        "helps": [],
-    })
+view! {
+    /// A submitted job, or with a preview the forecast of a dry run.
+    struct SubmittedView(answer: &SubmitResponse, preview: Option<&ClaimPreview>) as "Submitted"
+    where forecast = preview.cloned().unwrap_or_default();
+    {
+        name: String = answer.job.clone(),
+        job: Option<String> = preview.is_none().then(|| answer.job.clone()),
+        elements: u32,
+        dry_run: bool = preview.is_some(),
+        outlook: Option<String> =
+            preview.map(|it| display::bare(it.outlook().as_str_name(), "OUTLOOK_")),
+        starting: Option<u32> = preview.map(|it| it.starting),
+        nodes: Vec<NodeTasksView> = forecast.nodes.iter().map(NodeTasksView::new).collect(),
+        nodes_total: Option<u32> = preview.map(|it| it.nodes_total),
+        reasons: Vec<ReasonView> = forecast.reason.iter().map(ReasonView::new).collect(),
+        helps: Vec<AdviceView> = forecast.helps.iter().map(AdviceView::new).collect(),
+    }
+    struct NodeTasksView(on: &NodeTasks) { node: String, tasks: u32 }
+}
+
+/// Prints the new job's id, or its JSON form.
+pub(super) fn print_id(client: &Client, answer: &SubmitResponse) -> Outcome {
+    if client.style.format.is_machine() {
+        return SubmittedView::new(answer, None).print(&client.style, None, "");
+    }
+    out(&format!("{}\n", answer.job))
 }
 
 /// Submits a job, and waits for it with `--wait`.
@@ -95,29 +108,17 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     if tried {
         return dry_run::print(client, &answer).await;
     }
-    let elements = answer.elements;
-    let item = facts(&answer);
-    let said = match client.style.format {
-        Format::Table | Format::Wide => out(&format!("{}\n", answer.job)),
-        Format::Json | Format::Jsonl | Format::Yaml | Format::Name => {
-            print_one(&client.style, "Submitted", None, item, "")
-        }
-    };
+    let (job, elements) = (&answer.job, answer.elements);
     // A user who does not see the id might submit the job again.
-    said.map_err(|error| error.fact(format!("job {} was submitted anyway", answer.job)))?;
+    print_id(client, &answer)
+        .map_err(|error| error.fact(format!("job {job} was submitted anyway")))?;
     if flags.wait {
-        let deadline = client.globals.timeout.map(|it| Instant::now() + it.into());
-        return wait::ended(
-            &client.clone().with_default_timeout(),
-            &answer.job,
-            deadline,
-        )
-        .await;
+        return wait::ended(&client.clone().with_default_timeout(), job).await;
     }
     note(&format!("{elements} {} submitted; next:", noun(elements)));
-    note(&format!("  mete logs -f {}", answer.job));
-    note(&format!("  mete why job {}", answer.job));
-    note(&format!("  mete batch cancel {}", answer.job));
+    note(&format!("  mete logs -f {job}"));
+    note(&format!("  mete why job {job}"));
+    note(&format!("  mete batch cancel {job}"));
     Ok(0)
 }
 
@@ -135,9 +136,17 @@ async fn send_with(
     input: Vec<u8>,
     dry_run: bool,
 ) -> Outcome<SubmitResponse> {
-    if dry_run || preflight::is_needed(&spec) {
+    // The leader checks the claim against its role's quota. That costs two more calls, which a real
+    // submission makes only for a gang or a band.
+    if dry_run || spec.gang || spec.band != 0 {
         let trial = call(client, spec.clone(), input.clone(), true).await?;
-        preflight::check(client, &spec, &trial).await?;
+        if let Some(claim) = &trial.claim {
+            if claim.terms.as_ref().map_or(0, |terms| terms.band) != spec.band {
+                let sentence = "the batch framework is too old for --band; upgrade it";
+                return Err(CliError::new(Code::Unsupported, sentence));
+            }
+            check_claim(&client.cluster, claim).await?;
+        }
         if dry_run {
             return Ok(trial);
         }

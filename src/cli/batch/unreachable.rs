@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobState};
-use mete_proto::explain::v1::{ExplainResponse, Help, Reason};
+use mete_proto::explain::v1::{ExplainResponse, Help};
 
+use crate::cli::why;
 use crate::output::display;
 
 const MAX_NAMED_NODES: usize = 5;
@@ -54,12 +55,7 @@ pub fn explain(answer: &mut ExplainResponse, elements: &[Element], limit_ms: u64
     let Some(detail) = summary_with_limit(elements, limit_ms) else {
         return;
     };
-    let reason = Reason {
-        code: Code::NodeUnreachable.to_string(),
-        layer: "node".to_owned(),
-        detail,
-        ..Reason::default()
-    };
+    let reason = why::reason(Code::NodeUnreachable.as_str(), "node", detail);
     answer.reasons.insert(0, reason);
     let named = nodes(elements).into_iter().take(MAX_NAMED_NODES);
     answer.helps.extend(named.map(|node| Help {

@@ -7,13 +7,15 @@ use mete_model::Code;
 use mete_proto::batch::v1::JobRow;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::exit_code::{self, JobExit};
+use super::exit_code::{self, INTERRUPTED, JobEndView};
+use super::list::{done, state_name};
+use super::show;
 use super::watch::JobWatch;
 use crate::cli::support::client::Client;
 use crate::client::completions;
-use crate::error::{CliError, Outcome, exit};
+use crate::error::{CliError, Outcome};
 use crate::output::progress::Progress;
-use crate::output::{Listing, Row, note};
+use crate::output::{Table, note};
 
 /// What `wait` waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -45,38 +47,37 @@ pub struct Wait {
 /// # Errors
 /// The request failed; `TIMED_OUT` if `--timeout` expires, which does not affect the jobs.
 pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
-    let deadline = client
-        .globals
-        .timeout
-        .map(|timeout| Instant::now() + timeout.into());
+    let deadline = deadline(client);
     let mut rows = Vec::new();
     for job in &flags.jobs {
-        rows.push(one(client, (job, false), flags.until, deadline).await?);
+        rows.push(one(client, job, false, flags.until, deadline).await?);
     }
-    let endings: Vec<(JobRow, JobExit)> = rows
-        .into_iter()
-        .map(|row| {
-            let ending = exit_code::of_row(&row);
-            (row, ending)
+    let code = |row: &JobRow| (row.ended_ms != 0).then(|| exit_code::of_row(row).code);
+    let item = |row: &JobRow| JobEndView::new(row, exit_code::of_row(row));
+    Table::new("JobEndList", &rows, item)
+        .column("JOB", |row| &row.job)
+        .column("STATE", |row| state_name(row.state()))
+        .column("EXIT", |row| {
+            code(row).map_or_else(String::new, |code| code.to_string())
         })
-        .collect();
-    listing(&endings).print(&client.style)?;
-    let code = |(row, ending): &(JobRow, JobExit)| if row.ended_ms == 0 { 0 } else { ending.code };
-    Ok(endings.iter().map(code).max().unwrap_or(0))
+        .column("REASON", |row| &row.reason)
+        .finish(None)
+        .print(&client.style)?;
+    Ok(rows.iter().filter_map(code).max().unwrap_or(0))
 }
 
-/// Waits for the end of one job, and gives its code; for `submit --wait`.
+/// Waits for a job that this process submitted, and returns its exit code.
 ///
 /// # Errors
 /// The request failed, or `TIMED_OUT`.
-pub async fn ended(client: &Client, job: &str, deadline: Option<Instant>) -> Outcome<u8> {
-    let row = one(client, (job, true), WaitFor::Ended, deadline).await?;
-    let ending = exit_code::of_row(&row);
-    note(&format!(
-        "-- {job} {} --",
-        super::list::state_name(row.state())
-    ));
-    Ok(ending.code)
+pub async fn ended(client: &Client, job: &str) -> Outcome<u8> {
+    let row = one(client, job, true, WaitFor::Ended, deadline(client)).await?;
+    note(&format!("-- {job} {} --", state_name(row.state())));
+    Ok(exit_code::of_row(&row).code)
+}
+
+fn deadline(client: &Client) -> Option<Instant> {
+    client.globals.timeout.map(|it| Instant::now() + it.into())
 }
 
 /// How often the progress line is redrawn.
@@ -89,7 +90,7 @@ const REASON_INTERVAL: Duration = Duration::from_secs(2);
 fn left(job: &str) -> CliError {
     CliError::new(Code::TimedOut, format!("interrupted; {job} continues"))
         .next(format!("mete batch wait {job}"), "wait again")
-        .exit(exit::SIGNAL_BASE.saturating_add(2))
+        .exit(INTERRUPTED)
 }
 
 /// Reports the progress of a running job.
@@ -97,9 +98,7 @@ fn report(progress: &mut Progress, row: &JobRow) {
     if !row.array {
         return progress.say("running");
     }
-    let done = row.completed.saturating_add(row.failed);
-    let done = done.saturating_add(row.cancelled);
-    let (total, running) = (row.elements, row.running);
+    let (done, total, running) = (done(row), row.elements, row.running);
     progress.set_fraction(done.into(), total.into());
     progress.say(&format!(
         "{done} of {total} elements ended, {running} running"
@@ -108,35 +107,29 @@ fn report(progress: &mut Progress, row: &JobRow) {
 
 async fn one(
     client: &Client,
-    (job, is_own): (&str, bool),
+    job: &str,
+    is_own: bool,
     until: WaitFor,
     deadline: Option<Instant>,
 ) -> Outcome<JobRow> {
     let waiting = async {
         let mut following = JobWatch::new(client, job, false).submitted(is_own);
-        let mut progress = Progress::new(
-            client.globals.progress,
-            job,
-            "Ctrl-C stops waiting; the job continues",
-        );
+        let hint = "Ctrl-C stops waiting; the job continues";
+        let mut progress = Progress::new(client.globals.progress, job, hint);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last: Option<JobRow> = None;
         let mut said = Instant::now();
         loop {
             tokio::select! {
-                change = following.next() => match change? {
-                    None => break,
-                    Some(change) => {
-                        let Some(row) = change.row else { continue };
-                        let running = until == WaitFor::Running && row.running > 0;
-                        let enough = row.ended_ms != 0 || running;
-                        last = Some(row);
-                        if enough {
-                            break;
-                        }
+                change = following.next() => {
+                    let Some(change) = change? else { break };
+                    let Some(row) = change.row else { continue };
+                    if row.ended_ms != 0 || (until == WaitFor::Running && row.running > 0) {
+                        return Ok(row);
                     }
-                },
+                    last = Some(row);
+                }
                 _ = tokio::signal::ctrl_c() => {
                     progress.clear();
                     return Err(left(job));
@@ -150,7 +143,7 @@ async fn one(
                     if let Some(row) = last.as_ref().filter(|row| row.running == 0)
                         && said.elapsed() >= REASON_INTERVAL
                     {
-                        let asked = super::show::waiting_reason(client, row);
+                        let asked = show::waiting_reason(client, row);
                         let asked = tokio::time::timeout(REASON_INTERVAL, asked);
                         if let Ok(Some(reason)) = asked.await {
                             progress.say(&format!("waits: {reason}"));
@@ -160,46 +153,16 @@ async fn one(
                 }
             }
         }
-        last.ok_or_else(|| CliError::new(Code::NotFound, format!("no job '{job}'")))
+        last.ok_or_else(|| show::no_job(job))
     };
     let Some(deadline) = deadline else {
         return waiting.await;
     };
-    tokio::time::timeout_at(deadline, waiting)
-        .await
-        .unwrap_or_else(|_late| {
-            Err(CliError::new(
-                Code::TimedOut,
-                format!("timed out waiting for {job}; the job continues"),
-            )
+    let waited = tokio::time::timeout_at(deadline, waiting).await;
+    waited.unwrap_or_else(|_late| {
+        let sentence = format!("timed out waiting for {job}; the job continues");
+        Err(CliError::new(Code::TimedOut, sentence)
             .next(format!("mete batch wait {job}"), "wait again")
             .next(format!("mete why job {job}"), "see why it has not finished"))
-        })
-}
-
-fn listing(endings: &[(JobRow, JobExit)]) -> Listing {
-    let rows = endings.iter().map(|(row, ending)| {
-        let exit = if row.ended_ms == 0 {
-            String::new()
-        } else {
-            ending.code.to_string()
-        };
-        let cells = vec![
-            row.job.clone(),
-            super::list::state_name(row.state()),
-            exit,
-            row.reason.clone(),
-        ];
-        Row::new(row.job.clone(), cells, exit_code::facts(row, *ending))
-    });
-    Listing {
-        kind: "JobEndList",
-        revision: None,
-        columns: vec!["JOB", "STATE", "EXIT", "REASON"],
-        narrow: 4,
-        rows: rows.collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
-    }
+    })
 }

@@ -1,7 +1,6 @@
 //! Watches a job through the batch framework's `Watch` stream, and reconnects when the stream
 //! breaks.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -27,7 +26,7 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 type Opening = Pin<Box<dyn Future<Output = Outcome<Streaming<WatchResponse>>> + Send>>;
 
 /// A reconnecting watch of one job.
-pub struct JobWatch<'a> {
+pub(super) struct JobWatch<'a> {
     client: &'a Client,
     request: WatchRequest,
     stream: Option<Streaming<WatchResponse>>,
@@ -39,19 +38,9 @@ pub struct JobWatch<'a> {
     begun: bool,
 }
 
-impl std::fmt::Debug for JobWatch<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Following")
-            .field("request", &self.request)
-            .field("over", &self.over)
-            .finish_non_exhaustive()
-    }
-}
-
 impl<'a> JobWatch<'a> {
     /// Watches a job; with `elements` also those that changed.
-    #[must_use]
-    pub fn new(client: &'a Client, job: &str, elements: bool) -> Self {
+    pub(super) fn new(client: &'a Client, job: &str, elements: bool) -> Self {
         Self {
             client,
             request: WatchRequest {
@@ -68,8 +57,7 @@ impl<'a> JobWatch<'a> {
 
     /// Set `is_own` if this process just submitted the job. Transient errors are then retried even
     /// before the first response.
-    #[must_use]
-    pub fn submitted(mut self, is_own: bool) -> Self {
+    pub(super) fn submitted(mut self, is_own: bool) -> Self {
         self.begun = is_own;
         self
     }
@@ -80,7 +68,7 @@ impl<'a> JobWatch<'a> {
     ///
     /// # Errors
     /// The request was rejected, or the framework stayed unreachable for too long.
-    pub async fn next(&mut self) -> Outcome<Option<WatchResponse>> {
+    pub(super) async fn next(&mut self) -> Outcome<Option<WatchResponse>> {
         loop {
             if self.over {
                 return Ok(None);

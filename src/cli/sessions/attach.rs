@@ -132,9 +132,6 @@ pub async fn converse(
 }
 
 /// Forwards stdin only. The caller reads the output from the log.
-///
-/// # Errors
-/// A call fails or is refused.
 pub async fn send_input(client: &Client, place: &Source) -> Outcome {
     let session = session(client, place, "").await?;
     let mut output = session.output;

@@ -7,7 +7,6 @@ use clap::Args;
 use mete_common::archive::{Destination, pack, split};
 use mete_model::{Code, Exit};
 use mete_sdk::node::{Exec, SessionEvent};
-use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
@@ -17,7 +16,7 @@ use crate::cli::support::client::Client;
 use crate::cli::support::logs::Source;
 use crate::cli::task::place;
 use crate::error::{CliError, Outcome};
-use crate::output::{note, out_bytes, print_one, reader_is_gone};
+use crate::output::{View, note, out_bytes, reader_is_gone, view};
 use crate::values;
 
 /// Chunks buffered between the local files and the session.
@@ -71,42 +70,35 @@ impl<'a> Side<'a> {
     }
 }
 
+view! {
+    struct CopiedView as "Copied" { name: String, from: String, to: String, bytes: u64 }
+}
+
 /// Runs the command.
 ///
 /// # Errors
 /// Neither or both sides are a task; the task has no `tar`, or that fails; a file here cannot be
 /// read or written.
 pub async fn copy(client: &Client, flags: TaskCopy) -> Outcome {
-    let container = flags.container.clone().unwrap_or_default();
-    let sides = (Side::read(&flags.from), Side::read(&flags.to));
+    let (from, to) = (&flags.from, &flags.to);
+    let container = flags.container.as_deref().unwrap_or_default();
+    let tar = |place| Tar {
+        client,
+        place,
+        container,
+    };
+    let sides = (Side::read(from), Side::read(to));
     let bytes = match &sides {
         (Side::There(task, path), to @ (Side::Archive | Side::Here(_))) => {
-            let place = place(client, task).await?;
-            let tar = Tar {
-                client,
-                place,
-                container,
-            };
-            tar.fetch(path, to).await?
+            tar(place(client, task).await?).fetch(path, to).await?
         }
         (from @ (Side::Archive | Side::Here(_)), Side::There(task, path)) => {
-            let place = place(client, task).await?;
-            let tar = Tar {
-                client,
-                place,
-                container,
-            };
-            tar.bring(from, path).await?
+            tar(place(client, task).await?).bring(from, path).await?
         }
         (Side::There(..), Side::There(..)) => {
             let sentence = "cannot copy directly between two tasks";
-            return Err(CliError::new(Code::Usage, sentence).next(
-                format!(
-                    "mete task cp {} - | mete task cp - {}",
-                    flags.from, flags.to
-                ),
-                "copy through a pipe",
-            ));
+            let piped = format!("mete task cp {from} - | mete task cp - {to}");
+            return Err(CliError::new(Code::Usage, sentence).next(piped, "copy through a pipe"));
         }
         (Side::Archive | Side::Here(_), Side::Archive | Side::Here(_)) => {
             let sentence = "either the source or the destination must be TASK:PATH";
@@ -116,8 +108,7 @@ pub async fn copy(client: &Client, flags: TaskCopy) -> Outcome {
     if sides.1 == Side::Archive {
         return Ok(());
     }
-    let item = json!({ "name": flags.to, "from": flags.from, "to": flags.to, "bytes": bytes });
-    print_one(&client.style, "Copied", None, item, "")
+    CopiedView::new(to, from, to, bytes).print(&client.style, None, "")
 }
 
 /// Resolves symlinks in an existing destination, and refuses to replace a special file.
@@ -140,7 +131,7 @@ fn file_behind(path: &Path) -> Outcome<PathBuf> {
 struct Tar<'a> {
     client: &'a Client,
     place: Source,
-    container: String,
+    container: &'a str,
 }
 
 fn broken(error: &tokio::task::JoinError) -> CliError {
@@ -278,7 +269,7 @@ impl Tar<'_> {
     ) -> Outcome<(Exit, Vec<u8>, u64)> {
         let place = &self.place;
         let wanted = Exec {
-            container: self.container.clone(),
+            container: self.container.to_owned(),
             command,
             stdin: input.is_some(),
             ..Exec::default()

@@ -1,11 +1,8 @@
 //! `mete task exec` and `mete batch exec`: run an additional command in a running task.
 
-use std::collections::BTreeMap;
-
 use clap::Args;
 use mete_model::{Code, Exit};
 use mete_sdk::node::Exec;
-use serde_json::json;
 
 use super::relay::{RelayOptions, SessionEnd, code, relay};
 use super::{open, terminal};
@@ -13,7 +10,7 @@ use crate::cli::batch::exit_code::not_executed;
 use crate::cli::support::client::Client;
 use crate::cli::support::logs::Source;
 use crate::error::{CliError, Outcome, exit};
-use crate::output::print_one;
+use crate::output::{View, view};
 use crate::values;
 
 /// Options shared by `task exec` and `batch exec`.
@@ -69,8 +66,10 @@ pub async fn exec(
 ) -> Outcome<u8> {
     let environment = values::once(beside.environment);
     let mut environment = environment.map_err(|fault| CliError::flag("--env", fault))?;
-    if beside.tty {
-        take_over("TERM", &mut environment);
+    if beside.tty
+        && let Ok(term) = std::env::var("TERM")
+    {
+        environment.entry("TERM".to_owned()).or_insert(term);
     }
     let wanted = Exec {
         container: beside.container.unwrap_or_default(),
@@ -95,7 +94,7 @@ pub async fn exec(
     match over.map_err(CliError::with_mete_exit_code)? {
         SessionEnd::Ended(Some(exit)) => {
             if is_machine {
-                say(client, place, &command, exit)?;
+                CommandEndView::new(exit, &place.label, command).print(&client.style, None, "")?;
             }
             Ok(code(exit))
         }
@@ -112,13 +111,6 @@ pub async fn exec(
     }
 }
 
-/// Passes on a local environment variable unless `--env` sets it.
-fn take_over(name: &str, environment: &mut BTreeMap<String, String>) {
-    if let Ok(value) = std::env::var(name) {
-        environment.entry(name.to_owned()).or_insert(value);
-    }
-}
-
 fn why_not(error: CliError) -> CliError {
     if !error.is(Code::ExecFailed) {
         return error.with_mete_exit_code();
@@ -129,18 +121,14 @@ fn why_not(error: CliError) -> CliError {
     error.exit(exit)
 }
 
-fn say(client: &Client, place: &Source, command: &[String], exit: Exit) -> Outcome {
-    let signal = match exit {
-        Exit::Signal(signal) => Some(signal),
-        Exit::Code(_) => None,
-    };
-    let by = if signal.is_some() { "METE" } else { "COMMAND" };
-    let item = json!({
-        "name": place.label,
-        "command": command,
-        "exit_code": code(exit),
-        "exit_by": by,
-        "exit_signal": signal,
-    });
-    print_one(&client.style, "CommandEnd", None, item, "")
+view! {
+    struct CommandEndView(exit: Exit, task: &str, command: Vec<String>) as "CommandEnd"
+    where signal = if let Exit::Signal(signal) = exit { Some(signal) } else { None };
+    {
+        name: String = task.to_owned(),
+        command: Vec<String> = command,
+        exit_code: u8 = code(exit),
+        exit_by: &'static str = if signal.is_some() { "METE" } else { "COMMAND" },
+        exit_signal: Option<u8> = signal,
+    }
 }

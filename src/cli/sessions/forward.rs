@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use clap::Args;
 use mete_model::Code;
-use serde_json::json;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
@@ -15,7 +14,7 @@ use super::{agent, refused};
 use crate::cli::support::client::Client;
 use crate::cli::support::logs::Source;
 use crate::error::{CliError, Outcome};
-use crate::output::{Listing, Row, note};
+use crate::output::{Table, note, view};
 use crate::values::{self, PortPair};
 
 /// Maximum concurrent connections; further ones wait.
@@ -33,6 +32,10 @@ pub struct TaskForward {
     pub ports: Vec<PortPair>,
 }
 
+view! {
+    struct ForwardedPortView as "ForwardedPortList" { name: String, task: String, port: u16 }
+}
+
 /// Listens until Ctrl-C, or until the task is over.
 ///
 /// # Errors
@@ -43,28 +46,22 @@ pub async fn forward(client: &Client, place: &Source, ports: &[PortPair]) -> Out
     for pair in ports {
         let listener = listen(place, *pair).await?;
         let local = listener.local_addr().map_err(|error| {
-            CliError::new(
-                Code::Internal,
-                format!("cannot read the listening address: {error}"),
-            )
+            let sentence = format!("cannot read the listening address: {error}");
+            CliError::new(Code::Internal, sentence)
         })?;
-        let (here, remote) = (local.to_string(), pair.remote);
-        let cells = vec![here.clone(), place.label.clone(), remote.to_string()];
-        let facts = json!({ "name": here, "task": place.label, "port": remote });
-        rows.push(Row::new(here, cells, facts));
-        listeners.push((listener, remote));
+        rows.push(ForwardedPortView::new(
+            local.to_string(),
+            &place.label,
+            pair.remote,
+        ));
+        listeners.push((listener, pair.remote));
     }
-    let listing = Listing {
-        kind: "ForwardedPortList",
-        revision: None,
-        columns: vec!["LISTENS", "TASK", "PORT"],
-        narrow: 3,
-        rows,
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
-    };
-    listing.print(&client.style)?;
+    Table::new("ForwardedPortList", &rows, ForwardedPortView::clone)
+        .column("LISTENS", |row| &row.name)
+        .column("TASK", |row| &row.task)
+        .column("PORT", |row| row.port)
+        .finish(None)
+        .print(&client.style)?;
     let (over, mut ended) = mpsc::channel(1);
     let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     for (listener, remote) in listeners {

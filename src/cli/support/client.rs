@@ -40,6 +40,12 @@ impl Client {
         })
     }
 
+    /// Picks the wording for a real run or for `--dry-run`.
+    #[must_use]
+    pub fn word(&self, done: &'static str, would: &'static str) -> &'static str {
+        if self.globals.dry_run { would } else { done }
+    }
+
     /// Restores the default request timeout, for commands whose `--timeout` limits the whole wait.
     #[must_use]
     pub fn with_default_timeout(mut self) -> Self {

@@ -1,7 +1,6 @@
 //! Streams a task's log from its agent to stdout and stderr. After a disconnect it resumes at the
 //! last position, so no line is lost or repeated. An incomplete log is an error.
 
-
 use clap::Args;
 use mete_model::{Bytes, Code, RunId, Span, TaskId};
 use mete_proto::admin::v1::object::Object as Row;
@@ -10,12 +9,13 @@ use mete_proto::types::v1 as types;
 use mete_sdk::node::{
     LogChunk, LogEnd, LogLine, LogOptions, LogPreparing, LogStream, Logs, NodeClient,
 };
-use serde_json::json;
 
+use super::client::Client;
 use crate::client::Cluster;
 use crate::error::{CliError, Outcome};
 use crate::output::progress::{Mode, Progress};
-use crate::output::{display, note, out_bytes, reader_is_gone};
+use crate::output::view::Time;
+use crate::output::{display, note, out_bytes, reader_is_gone, view};
 
 /// The flags that select and format log lines.
 #[derive(Clone, Debug, Default, Args)]
@@ -101,7 +101,20 @@ pub struct CopyOptions {
     pub progress: Mode,
 }
 
-/// Copies a log to its end and gives back why it ended.
+impl CopyOptions {
+    /// Options that copy the log in the command's output format.
+    #[must_use]
+    pub fn new(client: &Client, reading: Reading) -> Self {
+        let is_json = client.style.format.is_machine();
+        Self {
+            reading,
+            target: if is_json { Target::Json } else { Target::Own },
+            progress: client.globals.progress,
+        }
+    }
+}
+
+/// Copies a log to its end and returns why it ended.
 ///
 /// When following, it retries an unreachable node for as long as the task is alive. It also follows
 /// the agent to a new address.
@@ -131,7 +144,11 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: CopyOptions) -> Ou
                     told = false;
                     write(&source, &how, &lines, &mut middle)?;
                     if reader_is_gone() {
-                        return Ok(end("stdout was closed"));
+                        return Ok(LogEnd {
+                            reason: "stdout was closed".to_owned(),
+                            phase: None,
+                            exit: None,
+                        });
                     }
                 }
                 Ok(Some(LogChunk::End(end))) => {
@@ -212,14 +229,6 @@ fn open(source: &Source, how: &CopyOptions, since_ms: Option<u64>, resume: Vec<u
     node.logs(&source.framework_id, &source.run, options)
 }
 
-fn end(reason: &str) -> LogEnd {
-    LogEnd {
-        reason: reason.to_owned(),
-        phase: None,
-        exit: None,
-    }
-}
-
 /// Asks the masters about a task whose log cannot be read, and updates its agent's address. Returns
 /// what became of the task if there is no reason to wait for it any longer.
 async fn refresh_source(cluster: &Cluster, source: &mut Source) -> Option<String> {
@@ -267,7 +276,8 @@ fn write(source: &Source, how: &CopyOptions, lines: &[LogLine], middle: &mut boo
             to_stderr = stderr;
         }
         if how.target == Target::Json {
-            bytes.extend_from_slice(as_json(source, line).as_bytes());
+            let item = view::to_json(&LogLineView::new(line, &source.label));
+            bytes.extend_from_slice(format!("{item}\n").as_bytes());
             continue;
         }
         if how.reading.prefix && !*middle {
@@ -295,28 +305,23 @@ fn flush(bytes: &[u8], to_stderr: bool) -> Outcome {
     Ok(())
 }
 
-fn as_json(source: &Source, line: &LogLine) -> String {
-    let stream = match line.stream {
-        LogStream::Stdout => "STDOUT",
-        LogStream::Stderr => "STDERR",
-    };
-    let item = json!({
-        "source": source.label,
-        "at": display::time(line.at_ns / 1_000_000),
-        "stream": stream,
-        "text": String::from_utf8_lossy(&line.text),
-        "partial": line.partial,
-    });
-    item.to_string() + "\n"
+view! {
+    struct LogLineView(line: &LogLine, source: &str) {
+        source: String = source.to_owned(),
+        at: Time = Time(line.at_ns / 1_000_000),
+        stream: &'static str = match line.stream {
+            LogStream::Stdout => "STDOUT",
+            LogStream::Stderr => "STDERR",
+        },
+        text: String = String::from_utf8_lossy(&line.text).into_owned(),
+        partial: bool,
+    }
 }
 
 /// Converts an SDK error.
 fn from_sdk(source: &Source, error: &mete_sdk::Error) -> CliError {
     let (code, what) = if matches!(error, mete_sdk::Error::Unavailable(_)) {
-        (
-            Code::Unreachable,
-            "the node's agent does not answer".to_owned(),
-        )
+        (Code::Unreachable, "the node's agent does not answer".into())
     } else {
         (error.code().unwrap_or(Code::Internal), error.to_string())
     };

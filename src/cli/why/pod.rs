@@ -3,13 +3,13 @@
 
 use mete_kubernetes::why::{self, Known, Unknown};
 use mete_model::Code;
-use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Filter, Kind, Task};
 use mete_proto::explain::v1::{ExplainResponse, Help, Reason, Subject};
 
-use super::ask;
+use super::{ask, reason};
+use crate::cli::framework;
 use crate::cli::support::client::Client;
-use crate::cli::task::run_name;
+use crate::cli::task::{self, run_name};
 use crate::error::{CliError, Outcome};
 use crate::output::display;
 
@@ -60,12 +60,7 @@ async fn newest(client: &Client, namespace: &str, name: &str) -> Outcome<Option<
         ..Filter::default()
     };
     let (_, objects) = client.cluster.list(Kind::Task, filter).await?;
-    let tasks = objects
-        .into_iter()
-        .filter_map(|object| match object.object {
-            Some(Row::Task(task)) => Some(task),
-            _ => None,
-        });
+    let tasks = objects.into_iter().filter_map(task::of);
     Ok(tasks.max_by_key(|task| (task.ended_ms == 0, task.launched_ms)))
 }
 
@@ -79,15 +74,6 @@ async fn placed(client: &Client, task: &Task, title: &str) -> Outcome<ExplainRes
     Ok(answer)
 }
 
-fn reason(code: &str, layer: &str, detail: String) -> Reason {
-    Reason {
-        code: code.to_owned(),
-        layer: layer.to_owned(),
-        detail,
-        ..Reason::default()
-    }
-}
-
 /// Asks the connected Kubernetes frameworks about the pod.
 async fn known(client: &Client, namespace: &str, name: &str) -> Outcome<Known> {
     let (label, value) = why::SERVES;
@@ -96,15 +82,10 @@ async fn known(client: &Client, namespace: &str, name: &str) -> Outcome<Known> {
         ..Filter::default()
     };
     let (_, objects) = client.cluster.list(Kind::Framework, filter).await?;
-    let serving = objects
-        .into_iter()
-        .filter_map(|object| match object.object {
-            Some(Row::Framework(row)) if row.state == "connected" => Some(row),
-            _ => None,
-        });
+    let frameworks = objects.into_iter().filter_map(framework::of);
     let mut last = CliError::new(Code::FrameworkAway, "no Kubernetes framework is connected")
         .next("mete kube start", "start one for this cluster");
-    for framework in serving {
+    for framework in frameworks.filter(|it| it.state == "connected") {
         match why::ask(&framework.service_address, namespace, name).await {
             Ok(known) => {
                 // The masters know claims by their framework.

@@ -15,14 +15,12 @@ use mete_bench::control_plane::control::ControlPlane;
 use mete_bench::control_plane::programs::Programs;
 use mete_bench::control_plane::{ScratchDir, own_address};
 use mete_kubernetes::{Config, Interface};
-use mete_model::{Code, MilliCpu};
-use mete_proto::batch::v1::{JobSpec, SubmitRequest};
-use mete_proto::types::v1::Shape;
+use mete_model::Code;
 use serde_json::json;
 use tokio::process::Command;
 
 use super::lending::{
-    GRACE, Slots, cancel, ends, expect, numbers, open_ticket, own, parts, until_used,
+    GRACE, Slots, cancel, ends, expect, numbers, open_ticket, own, parts, submit, until_used,
 };
 use super::{CALL_TIMEOUT, say, until};
 use crate::client::Cluster;
@@ -164,36 +162,10 @@ async fn deploy(plane: &ControlPlane, parts: Slots, count: u32) -> Outcome {
     Ok(plane.apply(&deployment).await?)
 }
 
-async fn submit(cluster: &Cluster, parts: Slots, count: u32) -> Outcome<String> {
-    let spec = JobSpec {
-        name: "render".to_owned(),
-        command: ["sleep", "600"].map(str::to_owned).to_vec(),
-        shape: Some(Shape {
-            cpu_milli: parts.milli,
-            ..Shape::default()
-        }),
-        array: format!("1-{count}"),
-        user: "demo".to_owned(),
-        ..JobSpec::default()
-    };
-    let request = SubmitRequest {
-        spec: Some(spec),
-        ..SubmitRequest::default()
-    };
-    let answer = cluster.batch().await?.submit(request).await?;
-    Ok(answer.into_inner().job)
-}
-
 /// The name of a pending pod, if there is one.
 async fn waiting(plane: &ControlPlane) -> Outcome<Option<String>> {
-    let asked = [
-        "get",
-        "pods",
-        "-o",
-        "name",
-        "--field-selector",
-        "spec.nodeName=",
-    ];
+    let unbound = "spec.nodeName=";
+    let asked = ["get", "pods", "-o", "name", "--field-selector", unbound];
     let said = plane.kubectl(&asked).await?;
     let mut names = said.lines().filter_map(|line| line.strip_prefix("pod/"));
     Ok(names.next().map(str::to_owned))
@@ -213,10 +185,6 @@ async fn narrate(cluster: &Cluster, address: &str, plane: &ControlPlane) -> Outc
     say("\nPods and batch jobs are each guaranteed half of the cluster. Unused capacity is lent.")?;
     for role in ["batch", ROLE] {
         own(cluster, role, parts.of(owned)).await?;
-        let amount = MilliCpu(parts.of(owned));
-        say(&format!(
-            "  $ mete quota set {role} --guarantee cpu={amount} --grace {GRACE}"
-        ))?;
     }
     deploy(plane, parts, owned).await?;
     until_used(cluster, ROLE, parts.of(owned)).await?;
@@ -234,7 +202,7 @@ async fn narrate(cluster: &Cluster, address: &str, plane: &ControlPlane) -> Outc
         "\nBatch needs its half back: a user submits a job array of {owned} elements."
     ))?;
     let asked = Instant::now();
-    let job = submit(cluster, parts, owned).await?;
+    let job = submit(cluster, "render", parts, owned).await?;
     let ticket = until(|| async { open_ticket(cluster).await }).await?;
     say(&format!(
         "  {job}: ticket {} preempts {} pods with a grace period of {GRACE}",

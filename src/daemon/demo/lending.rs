@@ -9,7 +9,7 @@ use mete_model::quota::{Kind as Amount, RolePatch};
 use mete_model::{Code, MilliCpu, Span};
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{ChangeRolesRequest, Filter, Kind, RoleNumbers, Ticket};
-use mete_proto::batch::v1::{CancelRequest, JobSpec, SubmitRequest};
+use mete_proto::batch::v1::CancelRequest;
 use mete_proto::convert::write_role_patch;
 use mete_proto::types::v1::{RoleChange, Shape};
 use mete_sdk::{Claim, PoolHandle, TaskSpec, Wanted};
@@ -51,12 +51,8 @@ pub(super) async fn narrate(cluster: &Cluster, pool: &PoolHandle) -> Outcome {
     until_used(cluster, "service", 0).await?;
     for role in ["batch", "service"] {
         own(cluster, role, parts.of(owned)).await?;
-        let amount = MilliCpu(parts.of(owned));
-        say(&format!(
-            "  $ mete quota set {role} --guarantee cpu={amount} --grace {GRACE}"
-        ))?;
     }
-    let job = submit(cluster, parts).await?;
+    let job = submit(cluster, "simulate", parts, all).await?;
     until_used(cluster, "batch", parts.of(all)).await?;
     let borrowed = all.saturating_sub(owned);
     until(|| async {
@@ -127,6 +123,7 @@ pub(super) async fn parts(cluster: &Cluster) -> Outcome<Slots> {
     Ok(Slots { all, owned, milli })
 }
 
+/// Sets a role's CPU guarantee and prints the equivalent command.
 pub(super) async fn own(cluster: &Cluster, role: &str, milli: u64) -> Outcome {
     let patch = RolePatch {
         guarantee: [(Amount::Cpu, Some(milli))].into(),
@@ -141,11 +138,12 @@ pub(super) async fn own(cluster: &Cluster, role: &str, milli: u64) -> Outcome {
         }],
         ..ChangeRolesRequest::default()
     };
-    let call = cluster.call(|channel| {
-        let request = request.clone();
-        async move { admin(channel).change_roles(request).await }
-    });
-    call.await.map(drop)
+    let call = |channel| async { admin(channel).change_roles(request.clone()).await };
+    cluster.call(call).await?;
+    let amount = MilliCpu(milli);
+    say(&format!(
+        "  $ mete quota set {role} --guarantee cpu={amount} --grace {GRACE}"
+    ))
 }
 
 fn want(pool: &PoolHandle, parts: Slots, count: u32) -> Outcome {
@@ -155,24 +153,19 @@ fn want(pool: &PoolHandle, parts: Slots, count: u32) -> Outcome {
         .map_err(|error| batch::from_sdk(&error))
 }
 
-async fn submit(cluster: &Cluster, parts: Slots) -> Outcome<String> {
-    let spec = JobSpec {
-        name: "simulate".to_owned(),
-        command: ["sleep", "600"].map(str::to_owned).to_vec(),
-        shape: Some(Shape {
-            cpu_milli: parts.milli,
-            ..Shape::default()
-        }),
-        array: format!("1-{}", parts.all),
-        user: "demo".to_owned(),
-        ..JobSpec::default()
+/// Submits `count` idle elements of one slot each.
+pub(super) async fn submit(
+    cluster: &Cluster,
+    name: &str,
+    parts: Slots,
+    count: u32,
+) -> Outcome<String> {
+    let shape = Shape {
+        cpu_milli: parts.milli,
+        ..Shape::default()
     };
-    let request = SubmitRequest {
-        spec: Some(spec),
-        ..SubmitRequest::default()
-    };
-    let answer = cluster.batch().await?.submit(request).await?;
-    Ok(answer.into_inner().job)
+    let array = format!("1-{count}");
+    super::submit(cluster, name, &["sleep", "600"], shape, array).await
 }
 
 pub(super) async fn cancel(cluster: &Cluster, job: String) -> Outcome {
@@ -187,12 +180,10 @@ pub(super) async fn cancel(cluster: &Cluster, job: String) -> Outcome {
 /// A role's CPU quota and usage.
 pub(super) async fn numbers(cluster: &Cluster, role: &str) -> Outcome<RoleNumbers> {
     let (_, objects) = cluster.list(Kind::Role, Filter::default()).await?;
-    let mut roles = objects
-        .into_iter()
-        .filter_map(|object| match object.object {
-            Some(Row::Role(found)) if found.path == role => Some(found.numbers),
-            _ => None,
-        });
+    let mut roles = objects.into_iter().filter_map(|it| match it.object {
+        Some(Row::Role(found)) if found.path == role => Some(found.numbers),
+        _ => None,
+    });
     let numbers = roles.next().into_iter().flatten();
     let mut cpus = numbers.filter(|numbers| numbers.kind == "cpu");
     Ok(cpus.next_back().unwrap_or_default())
@@ -204,12 +195,10 @@ pub(super) async fn until_used(cluster: &Cluster, role: &str, milli: u64) -> Out
 
 async fn tickets(cluster: &Cluster) -> Outcome<Vec<Ticket>> {
     let (_, objects) = cluster.list(Kind::Ticket, Filter::default()).await?;
-    let tickets = objects
-        .into_iter()
-        .filter_map(|object| match object.object {
-            Some(Row::Ticket(ticket)) => Some(ticket),
-            _ => None,
-        });
+    let tickets = objects.into_iter().filter_map(|it| match it.object {
+        Some(Row::Ticket(ticket)) => Some(ticket),
+        _ => None,
+    });
     Ok(tickets.collect())
 }
 
