@@ -1,18 +1,15 @@
 //! Tests claims with topology requirements on their cores, memory and huge pages.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_allocator::{
-    AgentView, Change, ClaimView, Dirty, FrameworkView, Limits, Round, Site, View, allocate,
-    explain, reference,
-};
-use mete_model::quota::Charge;
+use mete_allocator::{AgentView, Change, Site, View, explain, reference};
 use mete_model::topology::{Core, Node};
 use mete_model::{
     Align, Bytes, ClaimId, Code, CpuSet, Layout, Level, MilliCpu, NodeMemory, Resources, RolePath,
-    Shape, Terms, Topology,
+    Shape, Topology,
 };
+
+use crate::support::{claim_view, cpu_shape, framework_in, idle_agent, whole_round};
 
 const PAGE: Bytes = Bytes(2 << 20);
 
@@ -67,11 +64,8 @@ fn world_on(topology: Topology, cores: &str, shape: Shape) -> View {
     let mut view = View::new();
     let (agent, role) = (reference::agent_id(0), RolePath::new("a").expect("a role"));
     let seen = AgentView {
-        overhead: Default::default(),
-        total: free("0-7"),
         free: free(cores),
-        schedulable: true,
-        active: true,
+        ..idle_agent(free("0-7"))
     };
     view.patch(Change::Agent(agent, Some(seen)));
     let site = Site {
@@ -79,26 +73,10 @@ fn world_on(topology: Topology, cores: &str, shape: Shape) -> View {
         ..Site::default()
     };
     view.patch(Change::Site(agent, Some(site)));
-    let framework = FrameworkView {
-        connected: true,
-        plain_offers: false,
-        roles: [(role.clone(), false)].into(),
-        held: BTreeMap::new(),
-        offered: Charge::default(),
-        cap_halvings: 0,
-        doubts: 0,
-    };
+    let framework = framework_in(&role);
     let id = reference::framework_id(0);
     view.patch(Change::Framework(id, Some(framework)));
-    let claim = ClaimView {
-        role,
-        shape,
-        remaining: 1,
-        priority: 0,
-        submitted: 0,
-        lasts: None,
-        terms: Terms::default(),
-    };
+    let claim = claim_view(role, shape, 1);
     view.patch(Change::Claim(id, claim_id(), Some(claim)));
     view
 }
@@ -107,17 +85,9 @@ fn claim_id() -> ClaimId {
     ClaimId::new("c").expect("an id")
 }
 
-fn round(view: &View) -> Round {
-    let all = Dirty {
-        all: true,
-        ..Dirty::default()
-    };
-    allocate(view, &all, Limits::NONE)
-}
-
 /// The names that the claim is offered, or why it waits.
 fn given(cores: &str, shape: &Shape) -> Result<Resources, Code> {
-    let round = round(&world(cores, shape.clone()));
+    let round = whole_round(&world(cores, shape.clone()));
     let placement = round.placements.into_iter().next();
     placement
         .map(|placement| placement.resources)
@@ -189,15 +159,13 @@ fn a_reason_for_missing_pages_names_the_agent_with_the_most() {
         let mut view = world("0-7", shape);
         for (number, (total, free)) in (0..).zip([(0, 0), (200, free_pages), (100, 100)]) {
             let agent = AgentView {
-                overhead: Default::default(),
-                total: with(total),
                 free: with(free),
-                schedulable: true,
-                active: true,
+                ..idle_agent(with(total))
             };
             view.patch(Change::Agent(reference::agent_id(number), Some(agent)));
         }
-        let waiting = round(&view).waiting.into_iter().next().expect("it waits");
+        let round = whole_round(&view);
+        let waiting = round.waiting.into_iter().next().expect("it waits");
         let short = waiting.short.expect("a number");
         (waiting.reason, short.want, short.have)
     };
@@ -212,11 +180,8 @@ fn isolated_cpus_are_nothing_for_shared_work() {
         core.isolated = true;
     }
     let tasks = |cpus: u64| {
-        let shape = Shape {
-            cpu: MilliCpu(cpus * 1000),
-            ..Shape::default()
-        };
-        let round = round(&world_on(isolated.clone(), "0-7", shape));
+        let shape = cpu_shape(cpus * 1000);
+        let round = whole_round(&world_on(isolated.clone(), "0-7", shape));
         round.placements.len()
     };
     assert_eq!((tasks(4), tasks(5)), (1, 0));

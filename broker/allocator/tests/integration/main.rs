@@ -1,5 +1,7 @@
 //! Integration tests of the allocator: worked cases, golden scripts and properties.
 
+mod support;
+
 mod layout;
 mod places;
 mod properties;

@@ -1,20 +1,13 @@
 //! Property P10, checked against an exhaustive search: a gang is placed whole, within its
 //! constraints, and whenever it fits.
 
-#![expect(clippy::arithmetic_side_effects, reason = "numbers in tests are small")]
-
 use std::collections::BTreeMap;
 
-use mete_allocator::{
-    AgentView, Change, ClaimView, Dirty, FrameworkView, Limits, Round, Site, View, allocate,
-    reference,
-};
-use mete_model::quota::Charge;
-use mete_model::{
-    AgentId, ClaimId, ClaimTerms, Constraints, FrameworkId, MilliCpu, Resources, RolePath, Shape,
-    Terms,
-};
+use mete_allocator::{Change, ClaimView, Round, Site, View, reference};
+use mete_model::{AgentId, ClaimId, ClaimTerms, Constraints, FrameworkId, RolePath, Terms};
 use proptest::prelude::*;
+
+use crate::support::{cases, claim_view, cpu, cpu_shape, framework_in, idle_agent, whole_round};
 
 /// Free CPUs and the rack of each agent.
 type Agents = Vec<(u64, u8)>;
@@ -32,17 +25,7 @@ fn view(agents: &Agents) -> View {
     let role = RolePath::new("a").expect("a role");
     for (number, (cpus, rack)) in (0..).zip(agents) {
         let id = reference::agent_id(number);
-        let total = Resources {
-            cpu: MilliCpu(cpus * 1000),
-            ..Resources::default()
-        };
-        let agent = AgentView {
-            overhead: Default::default(),
-            free: total.clone(),
-            total,
-            schedulable: true,
-            active: true,
-        };
+        let agent = idle_agent(cpu(cpus * 1000));
         view.patch(Change::Agent(id, Some(agent)));
         let labels = [("node", format!("n{number}")), ("rack", format!("r{rack}"))];
         let site = Site {
@@ -51,15 +34,7 @@ fn view(agents: &Agents) -> View {
         };
         view.patch(Change::Site(id, Some(site)));
     }
-    let framework_view = FrameworkView {
-        connected: true,
-        plain_offers: false,
-        roles: [(role, false)].into(),
-        held: BTreeMap::new(),
-        offered: Charge::default(),
-        cap_halvings: 0,
-        doubts: 0,
-    };
+    let framework_view = framework_in(&role);
     view.patch(Change::Framework(framework(), Some(framework_view)));
     view
 }
@@ -67,20 +42,12 @@ fn view(agents: &Agents) -> View {
 /// Tasks of one CPU each.
 fn gang(min: u32, most: u32, constraints: Constraints) -> ClaimView {
     ClaimView {
-        role: RolePath::new("a").expect("a role"),
-        shape: Shape {
-            cpu: MilliCpu(1000),
-            ..Shape::default()
-        },
-        remaining: most,
-        priority: 0,
-        submitted: 0,
-        lasts: None,
         terms: Terms::from(ClaimTerms {
             min,
             constraints,
             ..ClaimTerms::default()
         }),
+        ..claim_view(RolePath::new("a").expect("a role"), cpu_shape(1000), most)
     }
 }
 
@@ -89,14 +56,6 @@ fn together(label: &str) -> Constraints {
         together: vec![label.parse().expect("a label")],
         ..Constraints::default()
     }
-}
-
-fn round(view: &View) -> Round {
-    let all = Dirty {
-        all: true,
-        ..Dirty::default()
-    };
-    allocate(view, &all, Limits::NONE)
 }
 
 /// Tasks of a claim by agent.
@@ -130,11 +89,7 @@ fn what_is_known_of_places_goes_with_its_agent_and_its_framework() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 256,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(cases(256))]
 
     #[test]
     fn a_gang_starts_if_and_only_if_one_rack_has_room(agents in agents(), min in 2..12_u32) {
@@ -142,7 +97,7 @@ proptest! {
         let claim = gang(min, min, together("rack"));
         view.patch(Change::Claim(framework(), claim_id(0), Some(claim)));
 
-        let round = round(&view);
+        let round = whole_round(&view);
 
         let mut racks: BTreeMap<u8, u64> = BTreeMap::new();
         for (cpus, rack) in &agents {
@@ -176,7 +131,7 @@ proptest! {
             view.patch(Change::Claim(framework(), claim_id(number), Some(claim)));
         }
 
-        let round = round(&view);
+        let round = whole_round(&view);
 
         let mut used: BTreeMap<AgentId, u64> = BTreeMap::new();
         for (number, (min, more, kind)) in wanted.iter().enumerate() {

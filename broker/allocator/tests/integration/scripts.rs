@@ -25,6 +25,8 @@ use mete_model::{
     DeviceWant, FrameworkId, MilliCpu, Resources, RolePath, Shape, Terms,
 };
 
+use crate::support::{cpu, idle_agent};
+
 type Anything = Result<String, Box<dyn Error>>;
 
 #[derive(Default)]
@@ -158,11 +160,8 @@ impl Script {
         args.reject_next().map_err(|error| error.to_string())?;
         self.view.patch(Change::Site(id, Some(site)));
         let agent = AgentView {
-            overhead: Default::default(),
-            free: total.clone(),
-            total,
             schedulable,
-            active: true,
+            ..idle_agent(total)
         };
         self.view.patch(Change::Agent(id, Some(agent)));
         Ok(String::new())
@@ -197,12 +196,8 @@ impl Script {
         let offered = before
             .map(|before| before.offered.clone())
             .unwrap_or_default();
-        if let Some((role, cpu)) = args.take_key("held").and_then(|text| text.split_once(':')) {
-            let resources = Resources {
-                cpu: MilliCpu(cpu.parse()?),
-                ..Resources::default()
-            };
-            held.insert(RolePath::new(role)?, Charge::of(&resources));
+        if let Some((role, amount)) = args.take_key("held").and_then(|text| text.split_once(':')) {
+            held.insert(RolePath::new(role)?, Charge::of(&cpu(amount.parse()?)));
         }
         let framework = FrameworkView {
             connected: number(&mut args, "connected", true)?,

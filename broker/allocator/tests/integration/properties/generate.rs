@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 
 use mete_allocator::reference::{agent_id, framework_id};
 use mete_allocator::{
-    AgentView, Change, ClaimView, CountedView, Dirty, FrameworkView, Limits, RefusalView, RoleView,
-    Round, View, allocate,
+    AgentView, Change, ClaimView, CountedView, FrameworkView, RefusalView, RoleView, View,
 };
 use mete_model::quota::{Charge, CountedName};
 use mete_model::{
@@ -16,17 +15,6 @@ use mete_model::{
 use proptest::prelude::*;
 
 pub(crate) const GIB: u64 = 1 << 30;
-
-pub(crate) fn everything() -> Dirty {
-    Dirty {
-        all: true,
-        ..Dirty::default()
-    }
-}
-
-pub(crate) fn whole_round(view: &View) -> Round {
-    allocate(view, &everything(), Limits::NONE)
-}
 
 pub(crate) fn role(byte: u8) -> RolePath {
     RolePath::new(["a", "b", "b/c"][usize::from(byte % 3)]).unwrap()

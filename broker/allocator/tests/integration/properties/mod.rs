@@ -9,27 +9,18 @@ use std::collections::BTreeMap;
 
 use mete_allocator::reference::{accept_all, agent_id, book, framework_id, naive};
 use mete_allocator::{
-    AgentView, Change, ClaimView, CountedView, Dirty, Limits, Placement, RoleView, Round, View,
-    Waiting, allocate, explain,
+    Change, ClaimView, CountedView, Dirty, Limits, Placement, RoleView, Round, View, Waiting,
+    allocate, explain,
 };
 use mete_model::quota::{Charge, Kind};
 use mete_model::{Bytes, ClaimId, Code, FrameworkId, MilliCpu, Resources, Shape};
 use proptest::prelude::*;
 
 use crate::properties::generate::{
-    GIB, Model, change, changes, claim_id, everything, framework, licences, role, view_of,
-    whole_round,
+    GIB, Model, change, changes, claim_id, framework, licences, role, view_of,
 };
 use crate::properties::oracle::{check_cap, check_placements, check_reasons};
-
-/// Failures are shrunk and printed; nothing is written beside the tests.
-fn cases(cases: u32) -> ProptestConfig {
-    ProptestConfig {
-        cases,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    }
-}
+use crate::support::{cases, claim_view, cpu_shape, everything, idle_agent, whole_round};
 
 fn sorted(mut placements: Vec<Placement>) -> Vec<Placement> {
     let key = |placement: &Placement| {
@@ -240,13 +231,7 @@ fn contest(claims: &[(u8, u8, u8, u8)], weights: [u8; 3], frameworks: u8) -> Vie
         memory: Bytes(64 * GIB),
         ..Resources::default()
     };
-    let agent = AgentView {
-        overhead: Default::default(),
-        free: total.clone(),
-        total,
-        schedulable: true,
-        active: true,
-    };
+    let agent = idle_agent(total);
     view.patch(Change::Agent(agent_id(0), Some(agent)));
     view.patch(Change::Counted(CountedView {
         total: licences(60),
@@ -320,15 +305,7 @@ proptest! {
     ) {
         let mut view = contest(&[], weights.map(|weight| weight % 3 + 1), 18);
         for at in 0..18_u8 {
-            let claim = ClaimView {
-                role: role(at),
-                shape: Shape { cpu: MilliCpu(sizes[usize::from(at % 3)]), ..Shape::default() },
-                remaining: 100_000,
-                priority: 0,
-                submitted: 0,
-                lasts: None,
-                terms: mete_model::Terms::default(),
-            };
+            let claim = claim_view(role(at), cpu_shape(sizes[usize::from(at % 3)]), 100_000);
             view.patch(Change::Claim(framework_id(u32::from(at)), claim_id(0), Some(claim)));
         }
         let before = whole_round(&view);

@@ -11,9 +11,10 @@ use mete_model::topology::Core;
 use mete_model::{Align, Bytes, Level, MilliCpu, Resources, Shape, Topology};
 
 use crate::reclaim::world::{
-    ask, ask_fairly, bind, claim, claim_gpus, cluster, cpu, device, gang, gpus, run, start, taken,
+    ask, ask_fairly, bind, claim, claim_gpus, cluster, device, gang, gpus, run, start, taken,
     urgent, with_targets,
 };
+use crate::support::cpu;
 
 /// Case 15.
 #[test]

@@ -7,7 +7,8 @@ use mete_allocator::reclaim::{Agent, Claimant, Cluster, NoPlan, Plan, Unit};
 use mete_model::fraction::Fraction;
 use mete_model::quota::{Band, Cause, Charge, Kind};
 
-use crate::reclaim::world::{claim, cluster, cpu, gang, start, with_targets};
+use crate::reclaim::world::{claim, cluster, gang, start, with_targets};
+use crate::support::cpu;
 
 /// Reclaims after which a system should have come to rest long ago.
 const MOST_RECLAIMS: usize = 200;

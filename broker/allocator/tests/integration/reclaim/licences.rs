@@ -5,7 +5,8 @@ use std::borrow::Cow;
 use mete_model::Counts;
 use mete_model::quota::{Charge, CountedName, Kind};
 
-use crate::reclaim::world::{ask, claim, cluster, cpu, run, start};
+use crate::reclaim::world::{ask, claim, cluster, run, start};
+use crate::support::cpu;
 
 #[test]
 fn a_licence_is_found_behind_however_many_tasks_that_have_none() {

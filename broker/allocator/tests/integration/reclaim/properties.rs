@@ -6,19 +6,11 @@ use std::cell::RefCell;
 use mete_allocator::reclaim::{Claimant, Cluster, NoPlan, Pace, Plan, Rules};
 use mete_model::quota::{Band, Cause, Charge};
 use proptest::prelude::*;
-use proptest::test_runner::{RngAlgorithm, TestError, TestRng, TestRunner};
+use proptest::test_runner::TestError;
 
 use crate::reclaim::closed::{Closed, Job, Plans, without_guarantees};
-use crate::reclaim::world::{ask, ask_fairly, cpu};
-
-fn config(cases: u32) -> ProptestConfig {
-    let is_long = std::env::var("METE_LONG").is_ok_and(|value| value != "0");
-    ProptestConfig {
-        cases: if is_long { 20_000 } else { cases },
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    }
-}
+use crate::reclaim::world::{ask, ask_fairly};
+use crate::support::{cases, cpu, fault_finder, is_long};
 
 /// Two to four roles on up to three agents; tasks as large as an agent or small, gangs or none.
 fn closed(most_members: u32) -> impl Strategy<Value = Closed> {
@@ -90,7 +82,7 @@ fn settles(closed: &Closed, plans: Plans<'_>) -> Result<(), TestCaseError> {
 }
 
 proptest! {
-    #![proptest_config(config(1_000))]
+    #![proptest_config(cases(if is_long() { 20_000 } else { 1_000 }))]
 
     #[test]
     fn i6_to_i15_hold_where_tasks_start_alone(closed in closed(1)) {
@@ -216,15 +208,7 @@ impl Minutes {
 
 /// A planner with one fault makes the check fail that is there for it.
 fn is_caught(invariant: &str, plans: Plans<'_>) {
-    let config = ProptestConfig {
-        cases: 5_000,
-        max_shrink_iters: 0,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    };
-    let mut runner =
-        TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
-    let found = runner.run(&closed(3), |closed| {
+    let found = fault_finder(5_000).run(&closed(3), |closed| {
         match first_come(&closed).settle(plans) {
             Err(fault) if fault.starts_with(invariant) => Err(TestCaseError::fail(fault)),
             _ => Ok(()),

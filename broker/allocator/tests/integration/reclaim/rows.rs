@@ -4,9 +4,10 @@ use mete_allocator::reclaim::{Agent, Cluster, NoPlan, Pace, Planner, Role, Rules
 use mete_model::quota::{Band, Cause, Charge, Kind};
 
 use crate::reclaim::world::{
-    ask, ask_fairly, bind, claim, claim_gpus, cluster, cpu, device, gang, gpus, run, start, taken,
+    ask, ask_fairly, bind, claim, claim_gpus, cluster, device, gang, gpus, run, start, taken,
     urgent, with_targets,
 };
+use crate::support::cpu;
 
 #[test]
 fn w3b_exactly_what_the_owner_lacks_is_taken() {

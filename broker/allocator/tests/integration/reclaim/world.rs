@@ -7,14 +7,9 @@ use mete_allocator::reclaim::{
     Agent, Claimant, Cluster, NoPlan, Plan, Planner, Problem, Role, Rules, Unit, may_reclaim, plan,
 };
 use mete_model::quota::{Band, Charge, Kind};
-use mete_model::{ClassPath, DeviceId, DeviceShare, DeviceWant, MilliCpu, Resources, Shape};
+use mete_model::{ClassPath, DeviceId, DeviceShare, DeviceWant, Resources, Shape};
 
-pub(crate) fn cpu(amount: u64) -> Resources {
-    Resources {
-        cpu: MilliCpu(amount),
-        ..Resources::default()
-    }
-}
+use crate::support::{cpu, cpu_shape};
 
 /// Whole devices `gpu/MODEL`, numbered from `first`.
 pub(crate) fn gpus(model: &str, first: usize, count: usize) -> Resources {
@@ -102,10 +97,7 @@ pub(crate) fn bind(cluster: &mut Cluster<'_>, count: usize, min: u32) {
 pub(crate) fn claim(role: usize, size: u64, count: u32) -> Claimant {
     Claimant {
         role,
-        shape: Shape {
-            cpu: MilliCpu(size),
-            ..Shape::default()
-        },
+        shape: cpu_shape(size),
         count,
         min: 1,
         ..Claimant::default()

@@ -2,20 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::quota::{Kind, RoleQuota};
-use mete_model::{ClaimTerms, Code};
+use mete_model::Code;
+use mete_model::quota::RoleQuota;
 
 use crate::rounds::world::{World, claim};
+use crate::support::{gang_of, limited, owning};
 
 /// Case 21. A limit that binds nobody gives the targets a say: a quarter of the cluster is out to
 /// somebody at a time, and the rest of what he is due is kept.
 #[test]
 fn claims_of_a_role_that_has_nothing_go_before_more_for_one_that_has() {
-    let wide = RoleQuota {
-        limit: BTreeMap::from([(Kind::Cpu, 100)]),
-        ..RoleQuota::default()
-    };
-    let mut world = World::new(&[4], &[("a", wide), ("b", RoleQuota::default())]);
+    let mut world = World::new(&[4], &[("a", limited(100)), ("b", RoleQuota::default())]);
     world.runs(0, (0, "a"), 2, None);
     world.wants(0, "a2", claim("a", 1, 1));
     world.wants(1, "b0", claim("b", 1, 1));
@@ -30,11 +27,7 @@ fn a_gang_that_is_too_large_for_the_cluster_blocks_nobody() {
     let mut world = World::new(&[10], &[("a", RoleQuota::default())]);
     let mut gang = claim("a", 4, 3);
     gang.priority = 1;
-    gang.terms = ClaimTerms {
-        min: 3,
-        ..ClaimTerms::default()
-    }
-    .into();
+    gang.terms = gang_of(3);
     world.wants(0, "gang", gang);
     world.wants(0, "next", claim("a", 3, 1));
     assert_eq!(world.settle(), BTreeMap::from([("next".to_owned(), 1)]));
@@ -48,11 +41,7 @@ fn a_gang_that_is_too_large_for_the_cluster_blocks_nobody() {
 fn what_a_gang_wants_beyond_its_minimum_starts_when_there_is_room() {
     let mut world = World::new(&[3], &[("a", RoleQuota::default())]);
     let mut gang = claim("a", 1, 5);
-    gang.terms = ClaimTerms {
-        min: 3,
-        ..ClaimTerms::default()
-    }
-    .into();
+    gang.terms = gang_of(3);
     world.wants(0, "gang", gang);
     assert_eq!(world.settle().get("gang"), Some(&3));
     world.adds(2);
@@ -62,10 +51,7 @@ fn what_a_gang_wants_beyond_its_minimum_starts_when_there_is_room() {
 /// Case 115.
 #[test]
 fn an_owner_whose_next_claim_is_too_large_stops_no_borrower() {
-    let owner = RoleQuota {
-        guarantee: BTreeMap::from([(Kind::Cpu, 200)]),
-        ..RoleQuota::default()
-    };
+    let owner = owning(200);
     let mut world = World::new(&[200], &[("owner", owner), ("other", RoleQuota::default())]);
     world.runs(0, (0, "owner"), 100, None);
     world.wants(0, "head", claim("owner", 200, 1));

@@ -2,15 +2,14 @@
 //!
 //! Each also runs with an injected fault that it must detect.
 
-use std::collections::BTreeMap;
-
 use mete_allocator::reference::agent_id;
 use mete_allocator::{Change, RoleView};
-use mete_model::quota::{Kind, RoleQuota};
+use mete_model::quota::RoleQuota;
 use proptest::prelude::*;
-use proptest::test_runner::{RngAlgorithm, TestCaseResult, TestError, TestRng, TestRunner};
+use proptest::test_runner::{TestCaseResult, TestError, TestRunner};
 
 use crate::rounds::world::{World, claim, lasting, path, patient};
+use crate::support::{cases, fault_finder, limited};
 
 const ROLES: [&str; 3] = ["a", "b/x", "b/y"];
 
@@ -30,13 +29,6 @@ enum Fault {
 /// claim, of what size, how many tasks, how long.
 type History = (Vec<u64>, [u64; 4], Vec<[u8; 4]>);
 
-fn quota(limit: u64) -> RoleQuota {
-    RoleQuota {
-        limit: BTreeMap::from([(Kind::Cpu, limit)]),
-        ..RoleQuota::default()
-    }
-}
-
 fn histories() -> impl Strategy<Value = History> {
     let agents = proptest::collection::vec(2_u64..12, 1..4);
     let events = proptest::collection::vec(any::<[u8; 4]>(), 4..20);
@@ -55,7 +47,7 @@ fn check((agents, sizes, events): History, fault: Fault) -> TestCaseResult {
     let roles = ROLES.map(|role| {
         (
             role,
-            quota(limits.iter().find(|it| it.0 == role).unwrap().1),
+            limited(limits.iter().find(|it| it.0 == role).unwrap().1),
         )
     });
     let mut world = World::new(&agents, &roles);
@@ -66,7 +58,7 @@ fn check((agents, sizes, events): History, fault: Fault) -> TestCaseResult {
             world.view.patch(change);
         }
     } else {
-        let change = Change::Role(path("b"), Some(RoleView { quota: quota(b) }));
+        let change = Change::Role(path("b"), Some(RoleView { quota: limited(b) }));
         world.view.patch(change);
     }
     for (second, [whose, size, tasks, lasts]) in (0_u32..).zip(events) {
@@ -116,28 +108,18 @@ fn check((agents, sizes, events): History, fault: Fault) -> TestCaseResult {
 
 #[test]
 fn i1_i2_i4_agents_and_limits_hold_and_nothing_idles_while_somebody_waits_for_it() {
-    let config = ProptestConfig {
-        cases: 300,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    };
-    let found = TestRunner::new(config.clone()).run(&histories(), |it| check(it, Fault::None));
+    let found = TestRunner::new(cases(300)).run(&histories(), |it| check(it, Fault::None));
     if let Err(fault) = found {
         panic!("{fault}");
     }
-    let config = ProptestConfig {
-        max_shrink_iters: 0,
-        ..config
-    };
+
     let faults = [
         (Fault::FreeTwice, "I1"),
         (Fault::NoLimits, "I2"),
         (Fault::Late, "I4"),
     ];
     for (fault, invariant) in faults {
-        let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
-        let mut runner = TestRunner::new_with_rng(config.clone(), rng);
-        let found = runner.run(&histories(), |it| check(it, fault));
+        let found = fault_finder(300).run(&histories(), |it| check(it, fault));
         let Err(TestError::Fail(why, _)) = found else {
             panic!("{fault:?} passes: {found:?}");
         };

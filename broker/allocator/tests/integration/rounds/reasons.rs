@@ -7,15 +7,14 @@
 use std::collections::BTreeMap;
 
 use mete_allocator::reference::{agent_id, framework_id};
-use mete_allocator::{
-    AgentView, Change, ClaimView, Dirty, Limits, RoleView, View, Waiting, allocate,
-};
+use mete_allocator::{Change, ClaimView, RoleView, View, Waiting};
 use mete_model::quota::{Kind, RoleQuota};
-use mete_model::{ClaimId, ClaimTerms, Code, FrameworkId, Resources};
+use mete_model::{ClaimId, Code, FrameworkId, Resources};
 use proptest::prelude::*;
-use proptest::test_runner::{RngAlgorithm, TestCaseResult, TestError, TestRng, TestRunner};
+use proptest::test_runner::{TestCaseResult, TestError, TestRunner};
 
-use crate::rounds::world::{World, claim, cpu, path};
+use crate::rounds::world::{World, claim, path};
+use crate::support::{cases, cpu, fault_finder, gang_of, idle_agent, whole_round};
 
 const ROLES: [&str; 4] = ["a", "b/x", "b/y", "c"];
 
@@ -61,12 +60,7 @@ fn fill(world: &mut World, agents: &[u64], roles: &[Made]) {
             let mut wanted = claim(role, u64::from(size % 16) + 1, tasks);
             wanted.priority = i32::from(bytes[7] % 2);
             if bytes[7].is_multiple_of(5) && tasks > 1 {
-                let min = 2;
-                wanted.terms = ClaimTerms {
-                    min,
-                    ..ClaimTerms::default()
-                }
-                .into();
+                wanted.terms = gang_of(2);
             }
             if tasks > 0 {
                 world.wants(at, &format!("{name}-{at}"), wanted);
@@ -83,11 +77,7 @@ fn fill(world: &mut World, agents: &[u64], roles: &[Made]) {
 
 /// Says whether a round gives a claim anything.
 fn starts(view: &View, framework: FrameworkId, id: &ClaimId) -> bool {
-    let all = Dirty {
-        all: true,
-        ..Dirty::default()
-    };
-    let round = allocate(view, &all, Limits::NONE);
+    let round = whole_round(view);
     let mut placements = round.placements.iter();
     placements.any(|it| it.framework == framework && it.claim.as_ref() == Some(id))
 }
@@ -110,13 +100,7 @@ fn alone(view: &View, framework: FrameworkId, id: &ClaimId) -> View {
 
 /// One more agent with nothing on it.
 fn with_node(view: &mut View, amount: u64) {
-    let agent = AgentView {
-        overhead: Default::default(),
-        total: cpu(amount),
-        free: cpu(amount),
-        schedulable: true,
-        active: true,
-    };
+    let agent = idle_agent(cpu(amount));
     view.patch(Change::Agent(agent_id(99), Some(agent)));
 }
 
@@ -231,11 +215,7 @@ fn check(told: Told, (agents, roles): (Vec<u64>, Vec<Made>)) -> TestCaseResult {
             if starts(&view, framework, id) {
                 break;
             }
-            let all = Dirty {
-                all: true,
-                ..Dirty::default()
-            };
-            let round = allocate(&view, &all, Limits::NONE);
+            let round = whole_round(&view);
             next = round.waiting.into_iter().find(|it| it.claim == *id);
             prop_assert!(next.is_some(), "it neither starts nor waits");
         }
@@ -250,17 +230,9 @@ fn worlds() -> impl Strategy<Value = (Vec<u64>, Vec<Made>)> {
     (agents, roles)
 }
 
-fn config(cases: u32) -> ProptestConfig {
-    ProptestConfig {
-        cases,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    }
-}
-
 #[test]
 fn i22_what_a_reason_asks_for_helps() {
-    let found = TestRunner::new(config(2000)).run(&worlds(), |case| check(|told| told, case));
+    let found = TestRunner::new(cases(2000)).run(&worlds(), |case| check(|told| told, case));
     if let Err(fault) = found {
         panic!("{fault}");
     }
@@ -292,13 +264,7 @@ fn i22_a_reason_that_is_missing_doubled_or_wrong_is_noticed() {
         }),
     ];
     for (name, told) in spoilt {
-        let config = ProptestConfig {
-            max_shrink_iters: 0,
-            ..config(500)
-        };
-        let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
-        let mut runner = TestRunner::new_with_rng(config, rng);
-        let found = runner.run(&worlds(), |case| check(told, case));
+        let found = fault_finder(500).run(&worlds(), |case| check(told, case));
         assert!(
             matches!(found, Err(TestError::Fail(..))),
             "{name}: {found:?}"

@@ -4,28 +4,15 @@ use std::collections::BTreeMap;
 
 use mete_allocator::reference::{agent_id, framework_id};
 use mete_allocator::{Change, ClaimView};
-use mete_model::quota::{Kind, RoleQuota};
+use mete_model::quota::RoleQuota;
 use mete_model::{ClaimId, ClaimTerms, Code, Span};
 use proptest::prelude::*;
 
 use crate::rounds::world::{World, claim, lasting, patient};
+use crate::support::{cases, gang_of, limited, owning};
 
 fn usual() -> RoleQuota {
     RoleQuota::default()
-}
-
-fn owning(amount: u64) -> RoleQuota {
-    RoleQuota {
-        guarantee: BTreeMap::from([(Kind::Cpu, amount)]),
-        ..usual()
-    }
-}
-
-fn limited(amount: u64) -> RoleQuota {
-    RoleQuota {
-        limit: BTreeMap::from([(Kind::Cpu, amount)]),
-        ..usual()
-    }
 }
 
 /// Ten cores, six of which are free in a minute.
@@ -356,11 +343,7 @@ fn without_room_kept_for_it_a_large_task_starves() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 60,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(cases(60))]
 
     #[test]
     fn p11_a_large_task_starts_when_it_was_told(
@@ -467,11 +450,7 @@ fn a_gang_below_its_minimum_goes_before_a_role_that_has_nothing() {
         let mut world = World::new(&[4], &[("a", usual()), ("b", usual())]);
         world.runs(0, (0, "a"), 3, None);
         let mut gang = claim("a", 1, 1);
-        gang.terms = ClaimTerms {
-            min,
-            ..ClaimTerms::default()
-        }
-        .into();
+        gang.terms = gang_of(min);
         let (id, members) = (ClaimId::new("gang").unwrap(), [(agent_id(0), 3)].into());
         world
             .view

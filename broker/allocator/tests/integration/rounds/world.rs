@@ -4,15 +4,11 @@ use std::collections::BTreeMap;
 
 use mete_allocator::reference::{accept_all, agent_id, book, framework_id};
 use mete_allocator::reservation::{End, NEVER, ReservationInput, compute};
-use mete_allocator::{
-    AgentView, Change, ClaimView, Dirty, FrameworkView, Limits, Reservation, RoleView, Round, View,
-    allocate, targets,
-};
+use mete_allocator::{Change, ClaimView, Reservation, RoleView, Round, View, targets};
 use mete_model::quota::{Charge, RoleQuota};
-use mete_model::{
-    AgentId, ClaimId, ClaimTerms, FrameworkId, MilliCpu, Resources, RolePath, Shape, Span,
-    Timestamp,
-};
+use mete_model::{AgentId, ClaimId, ClaimTerms, FrameworkId, Resources, RolePath, Span, Timestamp};
+
+use crate::support::{claim_view, cpu, cpu_shape, framework_in, idle_agent, whole_round};
 
 /// Where its clock begins: a view without a time keeps nothing.
 pub(crate) const START: u64 = 1_000_000;
@@ -31,13 +27,6 @@ pub(crate) struct World {
     pub(crate) now: u64,
 }
 
-pub(crate) fn cpu(amount: u64) -> Resources {
-    Resources {
-        cpu: MilliCpu(amount),
-        ..Resources::default()
-    }
-}
-
 pub(crate) fn path(role: &str) -> RolePath {
     RolePath::new(role).unwrap()
 }
@@ -45,16 +34,8 @@ pub(crate) fn path(role: &str) -> RolePath {
 /// A claim for tasks of so much CPU, submitted at the start.
 pub(crate) fn claim(role: &str, amount: u64, tasks: u32) -> ClaimView {
     ClaimView {
-        role: path(role),
-        shape: Shape {
-            cpu: MilliCpu(amount),
-            ..Shape::default()
-        },
-        remaining: tasks,
-        priority: 0,
         submitted: START,
-        lasts: None,
-        terms: mete_model::Terms::default(),
+        ..claim_view(path(role), cpu_shape(amount), tasks)
     }
 }
 
@@ -88,15 +69,7 @@ impl World {
             let quota = quota.clone();
             let change = Change::Role(path(role), Some(RoleView { quota }));
             world.view.patch(change);
-            let framework = FrameworkView {
-                connected: true,
-                plain_offers: false,
-                roles: BTreeMap::from([(path(role), false)]),
-                held: BTreeMap::new(),
-                offered: Charge::default(),
-                cap_halvings: 0,
-                doubts: 0,
-            };
+            let framework = framework_in(&path(role));
             let change = Change::Framework(framework_id(at), Some(framework));
             world.view.patch(change);
         }
@@ -106,13 +79,7 @@ impl World {
     /// One more agent.
     pub(crate) fn adds(&mut self, amount: u64) {
         let number = u32::try_from(self.view.agents().count()).unwrap();
-        let agent = AgentView {
-            overhead: Default::default(),
-            total: cpu(amount),
-            free: cpu(amount),
-            schedulable: true,
-            active: true,
-        };
+        let agent = idle_agent(cpu(amount));
         let change = Change::Agent(agent_id(number), Some(agent));
         self.view.patch(change);
     }
@@ -225,11 +192,7 @@ impl World {
     /// One whole round, nothing of which is taken yet.
     pub(crate) fn look(&mut self) -> Round {
         self.update_reservations();
-        let all = Dirty {
-            all: true,
-            ..Dirty::default()
-        };
-        allocate(&self.view, &all, Limits::NONE)
+        whole_round(&self.view)
     }
 
     /// Rounds until nothing more is placed, all of which is started; tasks by claim.

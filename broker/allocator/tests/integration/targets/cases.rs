@@ -2,27 +2,21 @@
 //! case number.
 
 use mete_allocator::reference::{agent_id, framework_id};
-use mete_allocator::{Change, ClaimView, Dirty, Limits, RoleView, View, allocate, targets};
+use mete_allocator::{Change, ClaimView, RoleView, View, targets};
 use mete_model::quota::Kind;
 use mete_model::{Bytes, ClaimId, MilliCpu, RolePath, Shape};
 
+use crate::support::{claim_view, cpu_shape, whole_round};
 use crate::targets::order::settle;
 use crate::targets::tree::{cluster, divided, role, target};
 
 /// A claim for so much memory beside the one for CPU.
 fn wants_memory(view: &mut View, framework: u32, path: &str, units: u32) {
-    let claim = ClaimView {
-        role: RolePath::new(path).unwrap(),
-        shape: Shape {
-            memory: Bytes(1),
-            ..Shape::default()
-        },
-        remaining: units,
-        priority: 0,
-        submitted: 0,
-        lasts: None,
-        terms: mete_model::Terms::default(),
+    let shape = Shape {
+        memory: Bytes(1),
+        ..Shape::default()
     };
+    let claim = claim_view(RolePath::new(path).unwrap(), shape, units);
     let id = ClaimId::new("memory").unwrap();
     let change = Change::Claim(framework_id(framework), id, Some(claim));
     view.patch(change);
@@ -89,11 +83,7 @@ fn who_has_less_of_what_he_owns_goes_first() {
     let mut agent = view.agent(agent_id(0)).unwrap().clone();
     agent.free.cpu = MilliCpu(1);
     view.patch(Change::Agent(agent_id(0), Some(agent)));
-    let all = Dirty {
-        all: true,
-        ..Dirty::default()
-    };
-    let round = allocate(&view, &all, Limits::NONE);
+    let round = whole_round(&view);
     assert_eq!(round.placements[0].role.as_str(), "b");
 }
 
@@ -102,28 +92,16 @@ fn who_has_less_of_what_he_owns_goes_first() {
 fn a_long_queue_of_claims_is_served_at_once() {
     let mut view = cluster(1000, &[], &[role("a", 0)]);
     for at in 0..536 {
-        let mut claim = ClaimView {
-            role: RolePath::new("a").unwrap(),
-            shape: Shape {
-                cpu: MilliCpu(1),
-                ..Shape::default()
-            },
-            remaining: 1,
-            priority: 0,
+        let claim = ClaimView {
+            priority: i32::try_from(at % 3).unwrap(),
             submitted: at,
-            lasts: None,
-            terms: mete_model::Terms::default(),
+            ..claim_view(RolePath::new("a").unwrap(), cpu_shape(1), 1)
         };
-        claim.priority = i32::try_from(at % 3).unwrap();
         let id = ClaimId::new(&format!("one-{at}")).unwrap();
         view.patch(Change::Claim(framework_id(0), id, Some(claim)));
     }
     // A quarter of the cluster is out at a time.
-    let all = Dirty {
-        all: true,
-        ..Dirty::default()
-    };
-    let round = allocate(&view, &all, Limits::NONE);
+    let round = whole_round(&view);
     assert_eq!(round.placements.iter().map(|it| it.slots).sum::<u32>(), 250);
     assert!(settle(&mut view).waiting.is_empty());
 }

@@ -3,30 +3,21 @@
 use std::collections::BTreeMap;
 
 use mete_allocator::reference::{accept_all, agent_id, book, framework_id};
-use mete_allocator::{
-    Change, ClaimView, Direct, Dirty, Limits, Pass, Round, Taking, View, Waiting, allocate,
-};
+use mete_allocator::{Change, Direct, Pass, Round, Taking, View, Waiting};
 use mete_model::quota::{Band, Kind};
 use mete_model::{
     Bytes, ClaimId, ClaimTerms, Code, MilliCpu, Resources, RolePath, Shape, Span, Terms,
 };
 use proptest::prelude::*;
 
+use crate::support::{claim_view, whole_round};
 use crate::targets::properties::{cases, level, tree};
 use crate::targets::tree::{Role, charge, cluster, divided, role};
-
-fn round(view: &View) -> Round {
-    let all = Dirty {
-        all: true,
-        ..Dirty::default()
-    };
-    allocate(view, &all, Limits::NONE)
-}
 
 /// Rounds, all offers of which are accepted, until one places nothing; gives that one.
 pub(crate) fn settle(view: &mut View) -> Round {
     for _ in 0..200 {
-        let round = round(view);
+        let round = whole_round(view);
         if round.placements.is_empty() {
             return round;
         }
@@ -107,19 +98,12 @@ fn w16_the_passes_together_give_the_dominant_share_result() {
     agent.free.cpu = MilliCpu(9);
     view.patch(Change::Agent(agent_id(0), Some(agent)));
     for (at, (path, cpu, memory)) in (0..).zip([("a", 1, 4), ("b", 3, 1)]) {
-        let claim = ClaimView {
-            role: RolePath::new(path).unwrap(),
-            shape: Shape {
-                cpu: MilliCpu(cpu),
-                memory: Bytes(memory),
-                ..Shape::default()
-            },
-            remaining: 100,
-            priority: 0,
-            submitted: 0,
-            lasts: None,
-            terms: mete_model::Terms::default(),
+        let shape = Shape {
+            cpu: MilliCpu(cpu),
+            memory: Bytes(memory),
+            ..Shape::default()
         };
+        let claim = claim_view(RolePath::new(path).unwrap(), shape, 100);
         let id = ClaimId::new("claim").unwrap();
         view.patch(Change::Claim(framework_id(at), id, Some(claim)));
     }
@@ -201,7 +185,7 @@ fn an_owner_goes_before_those_who_borrow_and_each_is_told_what_he_waits_for() {
 fn who_has_nothing_yet_goes_first_in_his_share() {
     let roles = [role("a", 100).holds(1).limited(99), role("b", 1)];
     let view = with_free(1, &roles);
-    assert_eq!(round(&view).placements[0].role.as_str(), "b");
+    assert_eq!(whole_round(&view).placements[0].role.as_str(), "b");
 }
 
 #[test]
@@ -215,7 +199,7 @@ fn inside_a_role_the_band_goes_before_the_priority() {
     });
     let id = ClaimId::new("urgent").unwrap();
     view.patch(Change::Claim(framework_id(0), id.clone(), Some(urgent)));
-    assert_eq!(round(&view).placements[0].claim, Some(id));
+    assert_eq!(whole_round(&view).placements[0].claim, Some(id));
 }
 
 #[test]

@@ -8,18 +8,14 @@ use mete_allocator::{Targets, targets};
 use mete_model::RolePath;
 use mete_model::quota::Kind;
 use proptest::prelude::*;
-use proptest::test_runner::{RngAlgorithm, TestCaseResult, TestError, TestRng, TestRunner};
+use proptest::test_runner::{TestCaseResult, TestError, TestRunner};
 
+use crate::support::{self, fault_finder, is_long};
 use crate::targets::tree::{Role, charge, cluster, role, target};
 
 /// So many cases, or a hundred times as many with `METE_LONG=1`.
 pub(crate) fn cases(cases: u32) -> ProptestConfig {
-    let is_long = std::env::var("METE_LONG").is_ok_and(|value| value != "0");
-    ProptestConfig {
-        cases: if is_long { cases * 100 } else { cases },
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    }
+    support::cases(if is_long() { cases * 100 } else { cases })
 }
 
 /// Works out what everybody gets of so much.
@@ -42,13 +38,7 @@ fn holds<S: Strategy>(
     if let Err(fault) = found {
         panic!("{fault}");
     }
-    let config = ProptestConfig {
-        max_shrink_iters: 0,
-        ..config
-    };
-    let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
-    let mut runner = TestRunner::new_with_rng(config, rng);
-    let found = runner.run(&strategy, |case| property(broken, case));
+    let found = fault_finder(config.cases).run(&strategy, |case| property(broken, case));
     let is_found = matches!(found, Err(TestError::Fail(..)));
     assert!(is_found, "what is broken passes: {found:?}");
 }

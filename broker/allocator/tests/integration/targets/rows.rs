@@ -1,10 +1,11 @@
 //! The fair-share targets of worked examples W1 to W28.
 
 use mete_allocator::reference::book;
-use mete_allocator::{Dirty, Limits, Waiting, allocate, targets};
+use mete_allocator::{Waiting, targets};
 use mete_model::quota::Kind;
 use mete_model::{Code, RolePath};
 
+use crate::support::whole_round;
 use crate::targets::tree::{charge, cluster, divided, owned, role, target};
 
 #[test]
@@ -228,11 +229,7 @@ fn a_round_never_passes_a_limit_on_the_path_and_says_which_kind_is_short() {
         role("b", 20),
     ];
     let mut view = cluster(1000, &[], &roles);
-    let all = Dirty {
-        all: true,
-        ..Dirty::default()
-    };
-    let round = allocate(&view, &all, Limits::NONE);
+    let round = whole_round(&view);
     let limited = |entry: &&Waiting| entry.reason == Code::QuotaLimit;
     assert_eq!(round.waiting.iter().filter(limited).count(), 2);
     let mut bounds = round.waiting.iter().filter_map(|entry| entry.bound.clone());

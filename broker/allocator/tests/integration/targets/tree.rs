@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use mete_allocator::reference::{agent_id, framework_id};
-use mete_allocator::{
-    AgentView, Change, ClaimView, FrameworkView, RoleView, Targets, View, targets,
-};
+use mete_allocator::{Change, FrameworkView, RoleView, Targets, View, targets};
 use mete_model::quota::{Charge, Kind, RoleQuota};
 use mete_model::{
     Bytes, ClaimId, ClassPath, DeviceId, DeviceShare, DeviceWant, MilliCpu, Resources, RolePath,
-    Shape, Terms,
+    Shape,
 };
+
+use crate::support::{claim_view, cpu_shape, framework_in, idle_agent};
 
 /// One role: what is set, what it uses, and what waits, in units of one kind.
 #[derive(Clone, Debug)]
@@ -84,10 +84,7 @@ impl Role {
 /// One unit of a kind; devices are counted in thousandths, so that a unit is one of them.
 fn unit(kind: &Kind) -> Shape {
     match kind {
-        Kind::Cpu => Shape {
-            cpu: MilliCpu(1),
-            ..Shape::default()
-        },
+        Kind::Cpu => cpu_shape(1),
         Kind::Memory => Shape {
             memory: Bytes(1),
             ..Shape::default()
@@ -126,37 +123,19 @@ pub(crate) fn cluster(amount: u64, classes: &[(&str, u32)], roles: &[Role]) -> V
             milli: *milli,
         });
     }
-    let agent = AgentView {
-        overhead: Default::default(),
-        free: total.clone(),
-        total,
-        schedulable: true,
-        active: true,
-    };
+    let agent = idle_agent(total);
     view.patch(Change::Agent(agent_id(0), Some(agent)));
     for (at, role) in (0..).zip(roles) {
         let path = RolePath::new(&role.path).unwrap();
         let quota = role.quota.clone();
         view.patch(Change::Role(path.clone(), Some(RoleView { quota })));
         let framework = FrameworkView {
-            connected: true,
-            plain_offers: false,
-            roles: BTreeMap::from([(path.clone(), false)]),
             held: BTreeMap::from([(path.clone(), charge(&role.kind, role.held))]),
-            offered: Charge::default(),
-            cap_halvings: 0,
             doubts: role.doubts,
+            ..framework_in(&path)
         };
         view.patch(Change::Framework(framework_id(at), Some(framework)));
-        let claim = ClaimView {
-            role: path,
-            shape: unit(&role.kind),
-            remaining: role.waits,
-            priority: 0,
-            submitted: 0,
-            lasts: None,
-            terms: Terms::default(),
-        };
+        let claim = claim_view(path, unit(&role.kind), role.waits);
         let id = ClaimId::new("claim").unwrap();
         view.patch(Change::Claim(framework_id(at), id, Some(claim)));
     }
