@@ -1,16 +1,14 @@
 //! Tests the state's size limits, and that reaching one refuses a command instead of losing data.
 
-#![expect(clippy::arithmetic_side_effects, reason = "numbers in tests are small")]
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::support::{
-    admit, agent_id, claim, claim_id, framework_id, machine, resources, role, run_id, settings,
-    status, task,
+    admit, agent_id, claim, claim_id, framework_id, machine, new_framework, report, resources,
+    role, run_id, set_role, status, task, unnumbered,
 };
-use mete_model::{Code, FrameworkId, RunId, TaskPhase, Timestamp};
-use mete_state::command::{HeldRun, Launch, StorePut, Subscribe};
+use mete_model::{Code, RunId, TaskPhase, Timestamp};
+use mete_state::command::{HeldRun, Launch, StorePut};
 use mete_state::{
     Caller, Command, Outcome, Part, Rejection, Stamped, State, StoreVerdict, Verdict, invariants,
     limits,
@@ -28,11 +26,7 @@ impl Small {
             state: State::new(),
             revision: 0,
         };
-        small.pass(Command::SetRole {
-            path: role("batch"),
-            weight_milli: None,
-            actor: String::new(),
-        });
+        small.pass(set_role("batch"));
         small.pass(Command::AdmitAgent(admit(1, machine("b"))));
         small.subscribe(1);
         small
@@ -52,46 +46,30 @@ impl Small {
     }
 
     fn subscribe(&mut self, number: u128) {
-        self.pass(Command::Subscribe(Subscribe {
-            framework: framework_id(number),
-            principal: "p".to_owned(),
-            name: format!("f{number}"),
-            incarnation: 0,
-            settings: settings(&["batch"]),
-        }));
+        self.pass(Command::Subscribe(new_framework(number, &["batch"])));
     }
 
     fn launch(&mut self, run: RunId, call: u64) -> Result<Outcome, Rejection> {
-        self.apply(Command::Launch(Launch {
-            caller: caller(framework_id(1), call),
-            role: role("batch"),
-            agent: agent_id(1),
-            topology_epoch: 1,
-            tasks: vec![task(run, None, resources(1, 0, "", Vec::new()))],
-            each_alone: false,
-        }))
+        self.apply(launch(1, run, call))
     }
 
     fn tell(&mut self, run: &RunId, sequence: u64, phase: TaskPhase) {
         let one = status(run.clone(), sequence, phase, None);
-        self.pass(Command::RecordStatuses {
-            agent: agent_id(1),
-            statuses: vec![(framework_id(1), one)],
-        });
+        self.pass(report(agent_id(1), framework_id(1), one));
     }
 
     fn whole_life(&mut self, run: RunId) {
         self.launch(run.clone(), 0).expect("there is room");
         self.tell(&run, 1, TaskPhase::Finished);
         self.pass(Command::Acknowledge {
-            caller: caller(framework_id(1), 0),
+            caller: unnumbered(framework_id(1), 1),
             items: vec![(run, 1)],
         });
     }
 
     fn put(&mut self, framework: u128, key: &str, length: usize) -> Verdict {
         self.pass(Command::WriteStore {
-            caller: caller(framework_id(framework), 0),
+            caller: unnumbered(framework_id(framework), 1),
             puts: vec![StorePut {
                 key: key.as_bytes().to_vec(),
                 value: vec![0; length],
@@ -102,13 +80,18 @@ impl Small {
     }
 }
 
-fn caller(framework: FrameworkId, call: u64) -> Caller {
-    Caller {
-        framework,
-        incarnation: 1,
-        call,
-        answered: 0,
-    }
+fn launch(agent: u128, run: RunId, call: u64) -> Command {
+    Command::Launch(Launch {
+        caller: Caller {
+            call,
+            ..unnumbered(framework_id(1), 1)
+        },
+        role: role("batch"),
+        agent: agent_id(agent),
+        topology_epoch: 1,
+        tasks: vec![task(run, None, resources(1, 0, "", Vec::new()))],
+        each_alone: false,
+    })
 }
 
 fn numbered(number: usize) -> RunId {
@@ -199,7 +182,7 @@ fn a_framework_has_ten_thousand_claims_and_no_more() {
             .collect::<Vec<_>>()
     };
     let demand = |version, upsert, remove: &[&str]| Command::UpdateDemand {
-        caller: caller(framework_id(1), 0),
+        caller: unnumbered(framework_id(1), 1),
         version,
         upsert,
         remove: remove.iter().map(|id| claim_id(id)).collect(),
@@ -333,20 +316,16 @@ fn an_agent_that_was_taken_in_under_older_rules_comes_back_with_its_runs() {
 
 /// It comes, runs one task to its end, and goes for good.
 fn whole_life_of_an_agent(agent: u128, run: &RunId) -> [Command; 6] {
-    let of_it = |sequence, phase| Command::RecordStatuses {
-        agent: agent_id(agent),
-        statuses: vec![(framework_id(1), status(run.clone(), sequence, phase, None))],
+    let of_it = |sequence, phase| {
+        report(
+            agent_id(agent),
+            framework_id(1),
+            status(run.clone(), sequence, phase, None),
+        )
     };
-    let launch = Command::Launch(Launch {
-        caller: caller(framework_id(1), 0),
-        role: role("batch"),
-        agent: agent_id(agent),
-        topology_epoch: 1,
-        tasks: vec![task(run.clone(), None, resources(1, 0, "", Vec::new()))],
-        each_alone: false,
-    });
+
     let acknowledge = Command::Acknowledge {
-        caller: caller(framework_id(1), 0),
+        caller: unnumbered(framework_id(1), 1),
         items: vec![(run.clone(), 2)],
     };
     let remove = Command::RemoveAgent {
@@ -357,7 +336,7 @@ fn whole_life_of_an_agent(agent: u128, run: &RunId) -> [Command; 6] {
     let admit = Command::AdmitAgent(admit(agent, machine("b")));
     [
         admit,
-        launch,
+        launch(agent, run.clone(), 0),
         of_it(1, TaskPhase::Running),
         ended,
         acknowledge,

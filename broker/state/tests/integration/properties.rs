@@ -5,23 +5,23 @@
 //! The tests also check convergence: carrying out everything that is owed leaves nothing owed.
 
 #![expect(
-    clippy::arithmetic_side_effects,
     clippy::wildcard_enum_match_arm,
-    reason = "numbers in tests are small; a step that is of no use somewhere is passed"
+    reason = "a step that is of no use somewhere is passed"
 )]
 
 use std::collections::BTreeSet;
 
 use crate::steps::{Step, command, step, step_apart, step_together};
 use crate::support::{
-    Cluster, admit, agent_id, framework_id, licences, machine, role, settings, split, status,
+    Cluster, admit, agent_id, framework_id, licences, machine, new_framework, report, role,
+    set_role, settings, split, status, unnumbered,
 };
 use mete_model::quota::{Kind, RootPatch};
 use mete_model::{Code, Span, TaskPhase};
 use mete_state::command::Subscribe;
 use mete_state::{
-    AgentCondition, Caller, ChangeRoles, ClaimRecord, Command, Effect, LEVEL, Outcome, Rejection,
-    Stamped, State, StoreVerdict, Verdict,
+    AgentCondition, ChangeRoles, ClaimRecord, Command, Effect, LEVEL, Outcome, Rejection, Stamped,
+    State, StoreVerdict, Verdict,
 };
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -46,12 +46,7 @@ fn begun() -> Cluster {
     let change = cluster.step(Command::ChangeRoles(change));
     change.expect("three licences");
     for path in ["a", "a/b"] {
-        let set = Command::SetRole {
-            path: role(path),
-            weight_milli: None,
-            actor: String::new(),
-        };
-        cluster.step(set).expect("a new role");
+        cluster.step(set_role(path)).expect("a new role");
     }
     for number in 0..3 {
         let admit = admit(number, split(machine("b0"), number == 1));
@@ -60,13 +55,7 @@ fn begun() -> Cluster {
             .expect("a new agent");
     }
     for number in 0..3_u8 {
-        let subscribe = Subscribe {
-            framework: framework_id(number.into()),
-            principal: "p".to_owned(),
-            name: format!("f{number}"),
-            incarnation: 0,
-            settings: settings(&["a", "a/b"]),
-        };
+        let subscribe = new_framework(number.into(), &["a", "a/b"]);
         cluster
             .step(Command::Subscribe(subscribe))
             .expect("a new framework");
@@ -358,10 +347,7 @@ fn carry_out(cluster: &mut Cluster, effect: Effect) {
         } => {
             let live = cluster.state.run(framework, &run).expect("it is owed");
             let ended = status(run, live.sequence + 1, TaskPhase::Killed, None);
-            let record = Command::RecordStatuses {
-                agent,
-                statuses: vec![(framework, ended)],
-            };
+            let record = report(agent, framework, ended);
             cluster.step(record).expect("a known agent's status");
         }
         Effect::TellStatus {
@@ -376,12 +362,7 @@ fn carry_out(cluster: &mut Cluster, effect: Effect) {
             let told = cluster.state.status(framework, &run, sequence);
             assert!(told.is_some() || cluster.state.past_run(framework, &run).is_some());
             let acknowledge = Command::Acknowledge {
-                caller: Caller {
-                    framework,
-                    incarnation: known.incarnation,
-                    call: 0,
-                    answered: 0,
-                },
+                caller: unnumbered(framework, known.incarnation),
                 items: vec![(run, sequence)],
             };
             let outcome = cluster.step(acknowledge).expect("its own status");
@@ -395,12 +376,7 @@ fn carry_out(cluster: &mut Cluster, effect: Effect) {
             let runs = own.map(|(_, victim)| victim.run.clone()).collect();
             let incarnation = cluster.state.framework(framework);
             let kill = Command::Kill {
-                caller: Caller {
-                    framework,
-                    incarnation: incarnation.map_or(1, |known| known.incarnation),
-                    call: 0,
-                    answered: 0,
-                },
+                caller: unnumbered(framework, incarnation.map_or(1, |known| known.incarnation)),
                 runs,
                 grace: None,
                 reason: String::new(),
@@ -515,12 +491,7 @@ impl SuppressionStep {
             ..settings(&[])
         };
         let framework = framework_id(7);
-        let caller = Caller {
-            framework,
-            incarnation,
-            call: 0,
-            answered: 0,
-        };
+        let caller = unnumbered(framework, incarnation);
         match *self {
             Self::Subscribe(roles, suppressed) => Command::Subscribe(Subscribe {
                 framework,
@@ -562,12 +533,7 @@ proptest! {
     ) {
         let mut cluster = Cluster::default();
         for path in ROLES {
-            let set = Command::SetRole {
-                path: role(path),
-                weight_milli: None,
-                actor: String::new(),
-            };
-            cluster.step(set).expect("a new role");
+            cluster.step(set_role(path)).expect("a new role");
         }
         cluster.step(SuppressionStep::Subscribe(1, 0).command(0)).expect("a new framework");
         let (mut model, mut incarnation) = ((1, 0), 1);

@@ -1,15 +1,14 @@
 //! Tests restoring a state from a backup.
 
 #![expect(
-    clippy::arithmetic_side_effects,
     clippy::wildcard_enum_match_arm,
-    reason = "numbers in tests are small; a step that is of no use here is passed"
+    reason = "a step that is of no use here is passed"
 )]
 
 use crate::steps::{Step, command, step, step_apart, step_together};
 use crate::support::{
-    Cluster, admit, agent_id, claim, claim_id, framework_id, machine, resources, role, run_id,
-    settings, status, task,
+    Cluster, admit, agent_id, claim, claim_id, framework_id, machine, new_framework, report,
+    resources, role, run_id, set_role, status, task,
 };
 use mete_model::{Code, Span, TaskPhase};
 use mete_state::command::{AddMaster, HeldRun, Launch, Subscribe};
@@ -21,11 +20,9 @@ use proptest::prelude::*;
 
 fn subscribe(incarnation: u64) -> Subscribe {
     Subscribe {
-        framework: framework_id(1),
-        principal: "p".to_owned(),
         name: "f".to_owned(),
         incarnation,
-        settings: settings(&["a"]),
+        ..new_framework(1, &["a"])
     }
 }
 
@@ -43,11 +40,7 @@ fn begun() -> Cluster {
     let mut cluster = Cluster::default();
     let mut pass = |command| cluster.step(command).expect("a good command");
     pass(Command::RaiseLevel { level: LEVEL });
-    pass(Command::SetRole {
-        path: role("a"),
-        weight_milli: None,
-        actor: String::new(),
-    });
+    pass(set_role("a"));
     pass(Command::AddMaster(AddMaster {
         address: "m:1".to_owned(),
         seat: DesiredMembership::Voter,
@@ -79,10 +72,7 @@ fn begun() -> Cluster {
         each_alone: false,
     }));
     let starting = status(run_id("heard#1"), 1, TaskPhase::Starting, None);
-    pass(Command::RecordStatuses {
-        agent: agent_id(1),
-        statuses: vec![(framework_id(1), starting)],
-    });
+    pass(report(agent_id(1), framework_id(1), starting));
     cluster
 }
 
@@ -252,10 +242,7 @@ fn what_an_agent_has_told_the_old_cluster_is_taken_over_from_what_it_holds() {
 
     // What comes next has the next number; what is held is not taken for news a second time.
     let next = status(run_id("heard#1"), 4, TaskPhase::Finished, None);
-    let recorded = cluster.step(Command::RecordStatuses {
-        agent: agent_id(1),
-        statuses: vec![(framework_id(1), next)],
-    });
+    let recorded = cluster.step(report(agent_id(1), framework_id(1), next));
     recorded.expect("recorded");
     assert_eq!(phase(&cluster, "heard#1"), (TaskPhase::Finished, 4));
     back(&mut cluster, vec![held("silent#1", TaskPhase::Running, 2)]);

@@ -2,16 +2,16 @@
 //! well under 4 GiB.
 
 #![cfg(target_os = "linux")]
-#![expect(clippy::arithmetic_side_effects, reason = "numbers in tests are small")]
 
 use std::sync::Arc;
 
 use crate::support::{
-    admit, agent_id, framework_id, machine, resources, role, run_id, settings, status, task,
+    admit, agent_id, framework_id, machine, new_framework, resources, role, run_id, set_role,
+    status, task, unnumbered,
 };
 use mete_model::{Bytes, TaskPhase, TaskSpec, Timestamp};
 use mete_state::command::{Launch, Subscribe};
-use mete_state::{Caller, Command, Stamped, State, Verdict};
+use mete_state::{Command, Stamped, State, Verdict};
 
 const AGENTS: u64 = 2_500;
 const RUNS_OF_AN_AGENT: u64 = 20;
@@ -41,15 +41,6 @@ fn apply(state: &mut State, command: Command) -> Verdict {
         .verdict
 }
 
-fn caller() -> Caller {
-    Caller {
-        framework: framework_id(1),
-        incarnation: 1,
-        call: 0,
-        answered: 0,
-    }
-}
-
 /// As an array job would: ids with a number, its index in the environment, a spec that was
 /// decoded anew from each message.
 fn launch(agent: u64) -> Command {
@@ -74,7 +65,7 @@ fn launch(agent: u64) -> Command {
         task.spec = Arc::clone(&spec);
     }
     Command::Launch(Launch {
-        caller: caller(),
+        caller: unnumbered(framework_id(1), 1),
         role: role("batch"),
         agent: agent_id(agent.into()),
         topology_epoch: 1,
@@ -100,7 +91,7 @@ fn run_all(state: &mut State, agent: u64) {
     };
     apply(state, record);
     let acknowledge = Command::Acknowledge {
-        caller: caller(),
+        caller: unnumbered(framework_id(1), 1),
         items: runs.into_iter().map(|run| (run, 1)).collect(),
     };
     apply(state, acknowledge);
@@ -110,18 +101,10 @@ fn run_all(state: &mut State, agent: u64) {
 fn a_running_task_takes_less_than_a_kibibyte() {
     let mut state = State::new();
     let before = resident();
-    let set = Command::SetRole {
-        path: role("batch"),
-        weight_milli: None,
-        actor: String::new(),
-    };
-    apply(&mut state, set);
+    apply(&mut state, set_role("batch"));
     let subscribe = Subscribe {
-        framework: framework_id(1),
-        principal: "p".to_owned(),
         name: "batch".to_owned(),
-        incarnation: 0,
-        settings: settings(&["batch"]),
+        ..new_framework(1, &["batch"])
     };
     apply(&mut state, Command::Subscribe(subscribe));
     for agent in 0..AGENTS {

@@ -6,7 +6,6 @@
 
 #![expect(
     clippy::unwrap_used,
-    clippy::arithmetic_side_effects,
     reason = "a script that is wrong shall stop its test"
 )]
 

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use mete_model::{ClaimId, FrameworkId, Keep, Partition, RunId, Span};
 use mete_state::command::{Launch, LaunchTask, LaunchTogether};
-use mete_state::{AgentCondition, Caller, Command, State};
+use mete_state::{AgentCondition, Command, State};
 use proptest::prelude::*;
 
 use super::{Step, Task, boot, run, step};
-use crate::support::{agent_id, device, licensed, resources, task};
+use crate::support::{agent_id, device, licensed, resources, task, unnumbered};
 
 /// Steps around agents that are lost and found, and runs that are replaced meanwhile.
 pub(crate) fn step_apart() -> impl Strategy<Value = Step> {
@@ -48,12 +48,7 @@ pub(super) fn replacement(state: &State, number: u8) -> Option<Command> {
     one.spec = Arc::clone(&old.spec);
     one.replaces = Some(old.id.clone());
     Some(Command::Launch(Launch {
-        caller: Caller {
-            framework: old.framework,
-            incarnation: known.incarnation,
-            call: 0,
-            answered: 0,
-        },
+        caller: unnumbered(old.framework, known.incarnation),
         role: known.settings.roles.first()?.clone(),
         agent: ready.nth(usize::from(number / 2))?.id,
         topology_epoch: 1,
@@ -72,12 +67,7 @@ pub(super) fn gang(state: &State, number: u8) -> Option<Command> {
         .filter(|agent| agent.condition == AgentCondition::Ready);
     let claim = Some(record.claim.id.clone());
     let mut parts = ready.zip(number..).map(|(agent, number)| Launch {
-        caller: Caller {
-            framework: record.framework,
-            incarnation: known.incarnation,
-            call: 0,
-            answered: 0,
-        },
+        caller: unnumbered(record.framework, known.incarnation),
         role: record.claim.role.clone(),
         agent: agent.id,
         topology_epoch: 1,

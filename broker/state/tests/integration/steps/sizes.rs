@@ -1,11 +1,11 @@
 //! Random steps for resizes, which agents confirm promptly, late or never.
 
 use mete_model::{Resources, Status, TaskPhase};
-use mete_state::{Caller, Command, State};
+use mete_state::{Command, State};
 
 use super::Step;
 use super::apart::held_by;
-use crate::support::{resize, status};
+use crate::support::{resize, status, unnumbered};
 
 pub(super) fn command(state: &State, step: &Step) -> Option<Command> {
     let Step::Resize(task) = *step else {
@@ -27,12 +27,7 @@ pub(super) fn command(state: &State, step: &Step) -> Option<Command> {
             statuses: vec![(run.framework, said)],
         });
     }
-    let caller = Caller {
-        framework: run.framework,
-        incarnation: state.framework(run.framework)?.incarnation,
-        call: 0,
-        answered: 0,
-    };
+    let caller = unnumbered(run.framework, state.framework(run.framework)?.incarnation);
     let Resources { cpu, cores, .. } = held_by(task);
     Some(resize(
         caller,

@@ -1,8 +1,6 @@
 //! Helpers for golden scripts and property tests: inventories, command builders and a step that
 //! checks all general properties.
 
-#![expect(clippy::arithmetic_side_effects, reason = "numbers in tests are small")]
-
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -12,10 +10,10 @@ use mete_model::{
     DeviceWant, FrameworkId, Inventory, MilliCpu, NodeKey, Resources, RolePath, RunId, Shape,
     Status, StatusSource, TaskPhase, TaskSpec, Timestamp,
 };
-use mete_state::command::{AdmitAgent, FrameworkSettings, Launch, LaunchTask};
+use mete_state::command::{AdmitAgent, FrameworkSettings, Launch, LaunchTask, Subscribe};
 use mete_state::{
-    Change, Command, Outcome, Preview, Rejection, RestoreParams, Stamped, State, Ticket, Verdict,
-    invariants,
+    Caller, Change, Command, Outcome, Preview, Rejection, RestoreParams, Stamped, State, Ticket,
+    Verdict, invariants,
 };
 use uuid::Uuid;
 
@@ -134,6 +132,41 @@ pub(crate) fn settings(roles: &[&str]) -> FrameworkSettings {
     }
 }
 
+/// The first subscription of the framework `f<number>`.
+pub(crate) fn new_framework(number: u128, roles: &[&str]) -> Subscribe {
+    Subscribe {
+        framework: framework_id(number),
+        principal: "p".to_owned(),
+        name: format!("f{number}"),
+        incarnation: 0,
+        settings: settings(roles),
+    }
+}
+
+pub(crate) fn set_role(path: &str) -> Command {
+    Command::SetRole {
+        path: role(path),
+        weight_milli: None,
+        actor: String::new(),
+    }
+}
+
+/// The caller of a call that has no number.
+pub(crate) fn unnumbered(framework: FrameworkId, incarnation: u64) -> Caller {
+    Caller {
+        framework,
+        incarnation,
+        call: 0,
+        answered: 0,
+    }
+}
+
+/// Records one status from an agent.
+pub(crate) fn report(agent: AgentId, framework: FrameworkId, status: Status) -> Command {
+    let statuses = vec![(framework, status)];
+    Command::RecordStatuses { agent, statuses }
+}
+
 pub(crate) fn claim(id: &str, role_path: &str, cpu: u64, count: u32) -> Claim {
     Claim {
         id: claim_id(id),
@@ -188,7 +221,7 @@ pub(crate) fn contain(task: &mut LaunchTask) {
 }
 
 /// Another size for such a task.
-pub(crate) fn resize(caller: mete_state::Caller, run: RunId, resources: Resources) -> Command {
+pub(crate) fn resize(caller: Caller, run: RunId, resources: Resources) -> Command {
     let size = Box::new(mete_model::Size {
         resources,
         group: mete_model::GroupSize::of(&group()),
@@ -422,7 +455,7 @@ fn objects(state: &State) -> BTreeMap<Change, String> {
 }
 
 /// Whether a call may go on, asked without a command, is what the check of one says.
-fn answered_as_checked(state: &State, caller: mete_state::Caller) {
+fn answered_as_checked(state: &State, caller: Caller) {
     let probe = Command::Suppress {
         caller,
         roles: Vec::new(),
