@@ -5,7 +5,7 @@
 //! meanwhile, and if it crashes, its unsent messages are lost.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_broker::admin::Feed;
@@ -20,6 +20,7 @@ use mete_broker::request::{Refusal, Reply};
 use mete_broker::store::{Fault, FaultPlan, MemoryDisk, MemoryStore};
 use mete_model::{FrameworkId, Timestamp};
 use mete_state::State;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::checker::{expiry, tickets};
@@ -132,8 +133,7 @@ impl Running {
 
     /// How it says that it is.
     pub(super) fn health(&self) -> PeerHealth {
-        let sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
-        sent.health
+        self.sent.lock().health
     }
 }
 
@@ -151,19 +151,17 @@ struct CapturingOutlet(Arc<Mutex<Sent>>);
 
 impl Outlet for CapturingOutlet {
     fn send(&mut self, outgoing: Outgoing) {
-        let mut sent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sent = self.0.lock();
         let flushes = sent.disk.operations().1;
         sent.outgoing.push((outgoing, flushes));
     }
 
     fn health(&mut self, health: PeerHealth) {
-        let mut sent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        sent.health = health;
+        self.0.lock().health = health;
     }
 
     fn directory(&mut self, addresses: &BTreeMap<u64, String>) {
-        let mut sent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        sent.directory.clone_from(addresses);
+        self.0.lock().directory.clone_from(addresses);
     }
 }
 
@@ -177,23 +175,20 @@ pub(crate) enum ReplicaReport {
 #[derive(Debug)]
 struct Listener(Arc<Mutex<Vec<ReplicaReport>>>);
 
-impl Listener {
-    fn push(&self, told: ReplicaReport) {
-        let mut list = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        list.push(told);
-    }
-}
-
 impl ApplyObserver for Listener {
     fn applied(&mut self, _state: &State, done: &AppliedCommand) {
-        self.push(ReplicaReport::Applied(Box::new(done.clone())));
+        self.0
+            .lock()
+            .push(ReplicaReport::Applied(Box::new(done.clone())));
     }
 
     fn complete(&mut self, state: &State, revision: u64) {
         // A digest walks over the whole state: every eighth index is enough.
         if revision.is_multiple_of(8) {
             let digest = state.digest();
-            self.push(ReplicaReport::Digest { revision, digest });
+            self.0
+                .lock()
+                .push(ReplicaReport::Digest { revision, digest });
         }
     }
 
@@ -201,7 +196,9 @@ impl ApplyObserver for Listener {
         // A master that joins begins with nothing at all, founders with the founders.
         if state.revision() > 0 {
             let (revision, digest) = (state.revision(), state.digest());
-            self.push(ReplicaReport::Digest { revision, digest });
+            self.0
+                .lock()
+                .push(ReplicaReport::Digest { revision, digest });
         }
     }
 }
@@ -468,9 +465,7 @@ impl World {
         let result = running.master.step(turn);
         let flushes = process.disk.operations().1 - before;
         let busy = flush * flushes;
-        let mut sent = running.sent.lock().unwrap_or_else(PoisonError::into_inner);
-        let outgoing = std::mem::take(&mut sent.outgoing);
-        drop(sent);
+        let outgoing = std::mem::take(&mut running.sent.lock().outgoing);
         running.blocked_until = running.blocked_until.max(now + busy);
         running.stood |= running.master.replica().standing().role == Role::Candidate;
         for (outgoing, flushed) in outgoing {
@@ -610,8 +605,7 @@ impl World {
         let Some(running) = self.running(node) else {
             return;
         };
-        let told =
-            std::mem::take(&mut *running.told.lock().unwrap_or_else(PoisonError::into_inner));
+        let told = std::mem::take(&mut *running.told.lock());
         let standing = running.master.replica().standing();
         let (role, term) = (standing.role, standing.term);
         let is_news = std::mem::replace(&mut running.said, (role, term)) != (role, term);

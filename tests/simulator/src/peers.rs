@@ -1,7 +1,5 @@
 //! Simulated traffic between masters: Raft messages, handshakes and snapshot transfers.
 
-use std::sync::PoisonError;
-
 use mete_broker::event::{Event, PeerEvent, PeerIdentity};
 use mete_broker::replica::{Outgoing, Received};
 use mete_broker::store::Manifest;
@@ -115,8 +113,7 @@ impl World {
             // It died after the message had left.
             return true;
         };
-        let sent = running.sent.lock().unwrap_or_else(PoisonError::into_inner);
-        sent.directory.contains_key(&to)
+        running.sent.lock().directory.contains_key(&to)
     }
 
     fn begin_transfer(

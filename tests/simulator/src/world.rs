@@ -4,12 +4,13 @@
 //! `clients`, `operator`, `faults`), which may schedule further events. The checkers only observe.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use mete_broker::config::{FlapPolicy, Timing};
 use mete_broker::replica::Outgoing;
 use mete_broker::request::{Refusal, Reply, Request};
 use mete_model::{FrameworkId, Span, Timestamp};
+use parking_lot::Mutex;
 
 use crate::agents::{AgentInput, AgentProcess, HostStep};
 use crate::checker::Checkers;
@@ -143,16 +144,13 @@ impl Trace {
 
     pub(crate) fn lines(&self) -> Vec<String> {
         let lines = self.0.as_ref();
-        lines.map_or_else(Vec::new, |lines| {
-            lines.lock().unwrap_or_else(PoisonError::into_inner).clone()
-        })
+        lines.map_or_else(Vec::new, |lines| lines.lock().clone())
     }
 
     pub(crate) fn say(&self, now: Time, line: impl FnOnce() -> String) {
         if let Some(lines) = &self.0 {
             let line = format!("{:>10} {}", millis(now), line());
-            let mut lines = lines.lock().unwrap_or_else(PoisonError::into_inner);
-            lines.push(line);
+            lines.lock().push(line);
         }
     }
 }
