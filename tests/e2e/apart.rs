@@ -4,11 +4,6 @@
 //! The daemons are separate processes. The agent is killed and stays down for half a minute, which
 //! is longer than the heartbeat timeout.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 use std::time::{Duration, Instant};
 
 use crate::support::reap::alive_since;
@@ -70,8 +65,7 @@ fn wait_for_replacement(site: &Site, name: &str) -> (u32, u64) {
 
 #[test]
 fn tasks_of_a_lost_node_end_themselves_and_are_replaced_and_one_stays_when_it_is_back() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_agent("n1", &["--share", "500m,512MiB"]);
     let strict = ["--replace-after", "11s", "--stop-if-silent", "10s"];
     serve(&mut site, "strict", &strict);

@@ -1,11 +1,6 @@
 //! Interactive access to running tasks from the command line: exec, terminals, files and port
 //! forwarding.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -26,25 +21,17 @@ fn running(site: &Site, flags: &[&str], script: &str) -> String {
     let small = ["submit", "--cpus", "0.1", "--memory", "64MiB"];
     let command = ["--", "sh", "-c", script];
     let job = site.mete(&[&small[..], flags, &command].concat()).done();
-    let wait = [
-        "batch",
-        "wait",
-        &job,
-        "--for",
-        "running",
-        "--timeout",
-        "60s",
-    ];
-    site.mete(&wait).done();
+    site.cli(&format!("batch wait {job} --for running --timeout 60s"))
+        .done();
     job
 }
 
 /// Bytes without an order, the same each time.
 fn noise(size: usize) -> Vec<u8> {
-    let mut dice = crate::support::Dice::of(41);
+    let mut rng = crate::support::Rng::new(41);
     let mut bytes: Vec<u8> = Vec::with_capacity(size);
     while bytes.len() < size {
-        bytes.extend(dice.next().to_le_bytes());
+        bytes.extend(rng.next_u64().to_le_bytes());
     }
     bytes.truncate(size);
     bytes
@@ -72,18 +59,7 @@ fn codes(site: &Site, job: &str) {
     let nobody = site.mete(&["task", "exec", "nobody", "--", "true"]);
     assert_eq!(nobody.code, 125, "{nobody}");
     nobody.says("error[NOT_FOUND]");
-    let json = [
-        "task",
-        "exec",
-        job,
-        "-o",
-        "json",
-        "--",
-        "sh",
-        "-c",
-        "echo hi; exit 3",
-    ];
-    let json = site.mete(&json);
+    let json = site.sh(&format!("task exec {job} -o json"), "echo hi; exit 3");
     let end = crate::support::ask::Envelope::read(&json).one().clone();
     assert_eq!((json.code, &end["exit_by"]), (3, &Value::from("COMMAND")));
     assert_eq!(json.stderr, "hi\n");

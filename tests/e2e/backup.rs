@@ -1,28 +1,12 @@
 //! Backup and restore: after all masters and their directories are lost, a cluster restored from a
 //! backup adopts the tasks that still run.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::support::reap::alive_since;
 use crate::support::trio::{MASTERS, Trio};
 use crate::support::{Site, free_port, holds, until};
-use serde_json::Value;
-
-/// A process that a task has named in a file, with its start; it must live.
-fn process(site: &Site, file: &str) -> (u32, u64) {
-    until(&format!("{file} to name a process"), || {
-        let text = std::fs::read_to_string(site.path("work").join(file)).unwrap_or_default();
-        let pid: u32 = text.trim().parse().map_err(|_| format!("'{text}'"))?;
-        let since = alive_since(pid).ok_or_else(|| format!("{pid} is gone"))?;
-        Ok((pid, since))
-    })
-}
 
 fn is_alive((pid, since): (u32, u64)) -> bool {
     alive_since(pid) == Some(since)
@@ -42,20 +26,8 @@ fn submit(site: &Site, name: &str, code: u8) -> String {
 
 fn submit_and_wait(site: &Site, name: &str, code: u8) -> String {
     let job = submit(site, name, code);
-    wait_for_state(site, &job, "RUNNING");
+    site.wait_for_job(&job, "state", "RUNNING");
     job
-}
-
-fn wait_for_state(site: &Site, job: &str, state: &str) {
-    until(&format!("{job} to be {state}"), || {
-        let row = job_of(site, job)?;
-        holds(row["state"] == state, || row.to_string())
-    });
-}
-
-fn job_of(site: &Site, job: &str) -> Result<Value, String> {
-    let list = site.json(&["batch", "list", "-A"]);
-    list.find("job", job).cloned()
 }
 
 fn let_go(site: &Site, name: &str) {
@@ -71,10 +43,7 @@ fn revision(site: &Site) -> u64 {
 fn start_master(site: &mut Site, name: &str, directory: &str, listen: &str) {
     let flags = ["master", "start", "--state-dir", directory];
     site.spawn(name, &[&flags[..], &["--listen", listen]].concat());
-    until(&format!("{name} to serve"), || {
-        let said = site.daemon(name).alive()?;
-        holds(said.contains("master listens on"), || said)
-    });
+    site.wait_for_log(name, "master listens on");
 }
 
 type Process = (u32, u64);
@@ -104,7 +73,7 @@ fn begin() -> (Site, [String; 2], [Process; 2]) {
     site.spawn("web", &[&flags[..], &rest].concat());
     let long = submit_and_wait(&site, "long", 7);
     let between = submit_and_wait(&site, "between", 0);
-    let processes = [process(&site, "pid.web"), process(&site, "pid.long")];
+    let processes = [site.process("pid.web"), site.process("pid.long")];
     until("the master to know that all run", || {
         let tasks = site.json(&["task", "list", "--state", "running"]);
         holds(tasks.items().len() == 3, || tasks.0.to_string())
@@ -153,9 +122,9 @@ impl Story {
         let file = save(&site);
         // What the backup knows nothing of: a job that ends, one that begins, a role.
         let_go(&site, "between");
-        wait_for_state(&site, &between, "COMPLETED");
+        site.wait_for_job(&between, "state", "COMPLETED");
         let after = submit_and_wait(&site, "after", 0);
-        let of_after = process(&site, "pid.after");
+        let of_after = site.process("pid.after");
         site.mete(&["quota", "set", "forgotten"]).done();
         let refused = site.mete(&["admin", "snapshot", "restore", &file, "--state-dir", "x"]);
         refused.refused(6, "IN_USE").says("still answers");
@@ -208,7 +177,7 @@ impl Story {
         let old = self.revision.to_string();
         let since = site.mete(&["events", "--since", &old]);
         since.refused(1, "COMPACTED");
-        assert!(job_of(site, &self.after.0).is_err(), "it is not known");
+        assert!(site.find_job(&self.after.0).is_err(), "it is not known");
         let roles = site.json(&["quota", "tree"]);
         assert!(!roles.texts("path").contains(&"forgotten"), "{}", roles.0);
     }
@@ -224,7 +193,7 @@ impl Story {
         });
         assert!(is_alive(*of_first), "the first one is still on its way out");
         std::fs::write(site.path("work/end"), "").expect("a file");
-        let of_second = process(site, "pid.after");
+        let of_second = site.process("pid.after");
         assert!(!is_alive(*of_first), "one after the other");
         assert_ne!(of_second, *of_first);
         let_go(site, "after");
@@ -236,10 +205,7 @@ impl Story {
     /// runs a lost element again.
     fn check_what_ended_between(&self) {
         let (site, between) = (&self.site, &self.between);
-        until("it to have run again", || {
-            let row = job_of(site, between)?;
-            holds(row["state"] == "COMPLETED", || row.to_string())
-        });
+        site.wait_for_job(between, "state", "COMPLETED");
         let shown = site.json(&["batch", "show", between]);
         let element = &shown.one()["elements_list"][0];
         assert_eq!(element["attempt"], 2, "{element}");
@@ -260,7 +226,7 @@ impl Story {
             is_alive(self.web) && is_alive(*of_long),
             "the same processes"
         );
-        assert_eq!(process(site, "pid.web"), self.web, "and no second one");
+        assert_eq!(site.process("pid.web"), self.web, "and no second one");
         until("the service to run as before", || {
             let tasks = site.json(&["task", "list", "--framework", "web", "--state", "running"]);
             holds(tasks.items().len() == 1, || tasks.0.to_string())
@@ -293,16 +259,8 @@ fn a_restored_cluster_takes_over_the_running_tasks() {
 fn grow(site: &mut Site, address: &str) {
     for name in ["m3", "m4"] {
         let (directory, listen) = (site.arg(name), format!("127.0.0.1:{}", free_port()));
-        let flags = [
-            "master",
-            "init",
-            "--state-dir",
-            &directory,
-            "--join",
-            address,
-        ];
-        site.mete(&[&flags[..], &["--advertise", &listen]].concat())
-            .done();
+        let init = format!("master init --state-dir {directory} --join {address}");
+        site.cli(&format!("{init} --advertise {listen}")).done();
         start_master(site, name, &directory, &listen);
     }
     until("three voters", || {
@@ -404,11 +362,7 @@ fn a_master_that_has_received_nothing_gives_no_backup_of_nothing() {
 
 #[test]
 fn files_that_are_no_good_are_refused_with_a_code_and_nothing_is_left_behind() {
-    let site = {
-        let mut site = Site::new();
-        site.start_master();
-        site
-    };
+    let site = Site::with_master();
     let file = site.arg("backup");
     site.mete(&["admin", "snapshot", "save", &file]).done();
     let good = std::fs::read(&file).expect("the file");
@@ -416,17 +370,10 @@ fn files_that_are_no_good_are_refused_with_a_code_and_nothing_is_left_behind() {
         let bad = site.path("bad");
         std::fs::write(&bad, bytes).expect("a file");
         let (bad, nothing) = (site.arg("bad"), site.arg("nothing"));
-        let restore = [
-            "admin",
-            "snapshot",
-            "restore",
-            &bad,
-            "--state-dir",
-            &nothing,
-        ];
+        let restore = format!("admin snapshot restore {bad} --state-dir {nothing}");
         let answers = [
             site.mete(&["admin", "snapshot", "inspect", &bad]),
-            site.mete(&restore),
+            site.cli(&restore),
         ];
         assert!(
             !site.path("nothing").exists(),

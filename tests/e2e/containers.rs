@@ -1,15 +1,10 @@
 //! Container jobs, submitted from the command line and from job files, on a cluster where one node
 //! has a container runtime.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 use std::time::Duration;
 
 use crate::support::ask::Answer;
-use crate::support::{Site, holds, until, within};
+use crate::support::{Site, holds, until, wait_for_file, within};
 use mete_test_support::containers::{Containerd, IMAGE, Release};
 use mete_test_support::has_kernel;
 use serde_json::Value;
@@ -101,13 +96,9 @@ fn a_job_runs_in_an_image_on_the_node_that_can() {
 fn a_job_outlasts_a_throttled_registry_and_a_failing_network_plugin() {
     const DEADLINE: Duration = Duration::from_secs(180);
     let mut site = Site::new();
-    let Some(containerd) = Containerd::start(Release::Packaged, &site.path("containerd")) else {
+    let Some(containerd) = site.start_with_containers(Release::Packaged) else {
         return;
     };
-    site.start_master();
-    let socket = containerd.socket().display().to_string();
-    site.start_agent("n1", &["--share", "1,1GiB", "--containers", &socket]);
-    site.start_batch();
     let image = containerd.serve_image("busy");
     containerd.throttle("busy", true);
     containerd.break_network(true);
@@ -145,10 +136,7 @@ fn a_group(site: &Site) {
     let task = task(site, |task| task["phase"] == "RUNNING");
     let beside = ["task", "exec", &task, "--container", "helper", "--", "true"];
     // The task runs with its first container; the others begin a moment later.
-    until("the helper to run", || {
-        let answer = site.mete(&beside);
-        holds(answer.code == 0, || answer.to_string())
-    });
+    site.until_done(&beside);
     until("the helper to be heard", || {
         let logs = site.mete(&["task", "logs", &task, "--container", "helper"]);
         holds(logs.stdout == "helping\n", || logs.to_string())
@@ -169,7 +157,7 @@ fn a_group(site: &Site) {
 fn a_container_goes_on_though_its_agent_ends_before_the_start_is_answered() {
     for release in Release::ALL {
         let mut site = Site::new();
-        let Some(containerd) = one_node(&mut site, release) else {
+        let Some(containerd) = site.start_with_containers(release) else {
             return;
         };
         let [slow, begun] = ["work/slow", "work/begun"].map(|it| site.path(it));
@@ -177,9 +165,7 @@ fn a_container_goes_on_though_its_agent_ends_before_the_start_is_answered() {
         for is_killed in [true, false] {
             std::fs::write(&slow, "").expect("a file");
             let job = submit_one_that_waits(&site);
-            until("the container to run", || {
-                holds(begun.exists(), || "not yet".to_owned())
-            });
+            wait_for_file(&begun);
             task(&site, |task| task["phase"] == "STARTING");
             if is_killed {
                 site.kill("n1");
@@ -198,7 +184,7 @@ fn a_container_goes_on_though_its_agent_ends_before_the_start_is_answered() {
 fn a_sandbox_is_completed_without_its_agent_and_the_next_makes_no_second_one() {
     for release in Release::ALL {
         let mut site = Site::new();
-        let Some(containerd) = one_node(&mut site, release) else {
+        let Some(containerd) = site.start_with_containers(release) else {
             return;
         };
         let [next, held] = ["work/next", "work/held"].map(|it| site.path(it));
@@ -241,16 +227,6 @@ fn is_back(site: &mut Site) {
         let said = site.daemon("n1").said();
         holds(said.contains("is registered"), || said.clone())
     });
-}
-
-/// A cluster for batch with the node `n1`; gives its container runtime.
-fn one_node(site: &mut Site, release: Release) -> Option<Containerd> {
-    let containerd = Containerd::start(release, &site.path("containerd"))?;
-    site.start_master();
-    let socket = containerd.socket().display().to_string();
-    site.start_agent("n1", &["--share", "1,1GiB", "--containers", &socket]);
-    site.start_batch();
-    Some(containerd)
 }
 
 /// A job that writes the file `work/begun`, and waits for [`has_run_once`].

@@ -1,11 +1,6 @@
 //! Devices end to end: an unmodified Kubernetes device plugin registers with a real agent, and real
 //! tasks get its devices. Monitoring tools get the same answers as from a kubelet.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -118,6 +113,15 @@ impl Drop for Story {
     }
 }
 
+/// Starts a cluster whose agent has this settings file and these flags.
+fn start_with(site: &mut Site, settings: &str, flags: &[&str]) {
+    let file = site.arg("agent.toml");
+    std::fs::write(&file, settings).expect("a file");
+    site.start_master();
+    site.start_agent("n1", &[&["--config", file.as_str()], flags].concat());
+    site.start_batch();
+}
+
 /// Waits until the node offers so many devices.
 fn wait_for_devices(site: &Site, count: usize) {
     until("the plugin's devices", || {
@@ -136,9 +140,8 @@ fn submit(site: &Site, name: &str, class: &str) {
          while [ ! -e {name}.end ]; do sleep 0.1; done"
     );
     let device = format!("{class}=1");
-    let flags = ["submit", "--cpus", "0.1", "--device", &device];
-    let rest = ["--", "sh", "-c", &script];
-    site.mete(&[&flags[..], &rest].concat()).done();
+    site.sh(&format!("submit --cpus 0.1 --device {device}"), &script)
+        .done();
 }
 
 /// Of such a task its process, its device, and what the plugin gave as a variable.
@@ -225,11 +228,7 @@ fn a_task_keeps_its_device_over_a_restart_and_gets_another_when_it_fails() {
         "[devices]\nplugins = \"{}\"\nend_with = [\"gpu\"]\n",
         directory.display()
     );
-    std::fs::write(site.path("agent.toml"), settings).expect("a file");
-    site.start_master();
-    let file = site.arg("agent.toml");
-    site.start_agent("n1", &["--config", &file]);
-    site.start_batch();
+    start_with(&mut site, &settings, &[]);
     let both = || ["0", "1"].map(|id| device(id, true, &[])).to_vec();
     let begin = |name| {
         let plugin = Plugin::begin(directory.join(name), both(), DevicePluginOptions::default());
@@ -269,11 +268,7 @@ fn a_framework_is_told_of_a_device_that_fails_under_a_task_which_goes_on() {
     let mut site = Site::new();
     let directory = site.path("plugins");
     let settings = format!("[devices]\nplugins = \"{}\"\n", directory.display());
-    std::fs::write(site.path("agent.toml"), settings).expect("a file");
-    site.start_master();
-    let file = site.arg("agent.toml");
-    site.start_agent("n1", &["--config", &file]);
-    site.start_batch();
+    start_with(&mut site, &settings, &[]);
     let options = DevicePluginOptions::default();
     let plugin = Plugin::begin(directory.join("gpu"), vec![device("0", true, &[])], options);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -309,11 +304,7 @@ fn a_device_that_has_moved_to_another_number_is_the_same_one() {
     let mut site = Site::new();
     let link = site.arg("by-serial");
     let settings = format!("[devices]\nparts = [\"SN-7={link}\"]\n");
-    std::fs::write(site.path("agent.toml"), settings).expect("a file");
-    site.start_master();
-    let file = site.arg("agent.toml");
-    site.start_agent("n1", &["--config", &file, "--device=card=SN-7"]);
-    site.start_batch();
+    start_with(&mut site, &settings, &["--device=card=SN-7"]);
     // Neither opens for a task that was not granted it.
     for node in ["/dev/fuse", "/dev/loop-control"] {
         if File::open(node).is_err() {
@@ -323,16 +314,7 @@ fn a_device_that_has_moved_to_another_number_is_the_same_one() {
         std::os::unix::fs::symlink(node, &link).expect("writable");
         let script = format!("head -c 0 {node} && echo $METE_DEVICES");
         assert_eq!(
-            site.mete(&[
-                "run",
-                "--cpus=0.1",
-                "--device=card=1",
-                "--",
-                "sh",
-                "-c",
-                &script
-            ])
-            .done(),
+            site.sh("run --cpus=0.1 --device=card=1", &script).done(),
             "SN-7"
         );
     }
@@ -348,10 +330,7 @@ plugins = "{directory}"
 attributes = ["a.com/gpu=memory_gib:16", "a.com/gpu/c3=memory_gib:80"]
 rules = ["gpu/large:memory_gib>=40"]"#
     );
-    std::fs::write(site.path("agent.toml"), settings).expect("a file");
-    site.start_master();
-    site.start_agent("n1", &["--config", &site.arg("agent.toml")]);
-    site.start_batch();
+    start_with(&mut site, &settings, &[]);
     // By the plugin's advice those with the same digit belong together.
     let all = |failed| {
         ["a1", "a2", "b1", "b2", "c3"]
@@ -383,7 +362,7 @@ rules = ["gpu/large:memory_gib>=40"]"#
     site.mete(&["quota", "set", "batch", "--limit=gpu/large=0"])
         .done();
     let job = "submit --device=gpu/large=1 --end-with-device --no-requeue -- sleep 1000";
-    let job = site.mete(&job.split(' ').collect::<Vec<_>>()).done();
+    let job = site.cli(job).done();
     let until_said = |command: &[&str], word: &str| {
         until(word, || {
             let said = site.mete(&[command, &[&job]].concat()).to_string();

@@ -5,17 +5,18 @@
 //! intact after the restart. There are 20 kills, or 100 with `METE_LONG=1`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::support::framework::runtime;
-use crate::support::{Dice, Site};
+use crate::support::{Rng, Site};
 use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
 use mete_proto::batch::v1::{JobSpec, SubmitRequest};
 use mete_proto::types::v1::Shape;
 use mete_sdk::store::{Store, Write};
 use mete_sdk::{Session, SessionConfig};
+use parking_lot::Mutex;
 
 /// What was acknowledged.
 #[derive(Debug, Default)]
@@ -33,19 +34,19 @@ impl Acknowledged {
     }
 
     fn check_refusals(&self) {
-        let refused = self.refused.lock().expect("not poisoned").clone();
+        let refused = self.refused.lock().clone();
         assert!(refused.is_none(), "a good job was refused: {refused:?}");
     }
 
     fn counts(&self) -> (usize, usize) {
-        let jobs = self.jobs.lock().expect("not poisoned").len();
-        (jobs, self.records.lock().expect("not poisoned").len())
+        let jobs = self.jobs.lock().len();
+        (jobs, self.records.lock().len())
     }
 }
 
 fn rounds() -> u32 {
-    let long = std::env::var("METE_LONG").is_ok_and(|long| long != "0");
-    if long { 100 } else { 20 }
+    let is_long = mete_test_support::is_long();
+    if is_long { 100 } else { 20 }
 }
 
 /// Submits jobs until it is over; whatever fails is simply not acknowledged.
@@ -76,19 +77,11 @@ async fn submit(address: String, name: String, acknowledged: Arc<Acknowledged>) 
             Ok(Ok(answer)) => {
                 let job = answer.into_inner().job;
                 assert!(job.starts_with(&name), "{job} for {name}");
-                let fresh = acknowledged
-                    .jobs
-                    .lock()
-                    .expect("not poisoned")
-                    .insert(job.clone());
+                let fresh = acknowledged.jobs.lock().insert(job.clone());
                 assert!(fresh, "{job} was given to two submits");
             }
             Ok(Err(status)) if status.code() == tonic::Code::InvalidArgument => {
-                acknowledged
-                    .refused
-                    .lock()
-                    .expect("not poisoned")
-                    .replace(status);
+                acknowledged.refused.lock().replace(status);
             }
             Ok(Err(_)) | Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
@@ -109,18 +102,14 @@ async fn write(store: Store, name: String, acknowledged: Arc<Acknowledged>) {
             tokio::time::timeout(Duration::from_secs(20), store.write(write)).await
         {
             assert!(revision > 0, "a stored record has a revision");
-            acknowledged
-                .records
-                .lock()
-                .expect("not poisoned")
-                .insert((key, value));
+            acknowledged.records.lock().insert((key, value));
         }
     }
 }
 
 async fn check_records(store: &Store, acknowledged: &Acknowledged) {
     // Before the reading: what is acknowledged later need not be in it.
-    let wanted = acknowledged.records.lock().expect("not poisoned").clone();
+    let wanted = acknowledged.records.lock().clone();
     let records = store
         .list(b"".as_slice())
         .await
@@ -143,7 +132,7 @@ fn check_jobs(site: &mut Site, acknowledged: &Acknowledged) {
     site.restart("batch");
     site.wait_for_batch();
     // Before the list: what is acknowledged later need not be in it.
-    let wanted = acknowledged.jobs.lock().expect("not poisoned").clone();
+    let wanted = acknowledged.jobs.lock().clone();
     let list = site.json(&["batch", "list", "-A"]);
     let there: BTreeSet<&str> = list.texts("job").into_iter().collect();
     let lost: Vec<_> = wanted
@@ -160,9 +149,8 @@ fn check_jobs(site: &mut Site, acknowledged: &Acknowledged) {
 
 #[test]
 fn nothing_acknowledged_is_lost_when_the_master_is_killed_again_and_again() {
-    let mut dice = Dice::new();
-    let mut site = Site::new();
-    site.start_master();
+    let mut rng = Rng::from_env();
+    let mut site = Site::with_master();
     // Its own address for its clients, the same over restarts.
     let serving = format!("127.0.0.1:{}", crate::support::free_port());
     site.spawn(
@@ -196,7 +184,7 @@ fn nothing_acknowledged_is_lost_when_the_master_is_killed_again_and_again() {
                 format!("{before:?} {now:?}")
             })
         });
-        std::thread::sleep(Duration::from_micros(dice.below(300_000)));
+        std::thread::sleep(Duration::from_micros(rng.below(300_000)));
         site.kill("master");
         before = acknowledged.counts();
         site.restart("master");

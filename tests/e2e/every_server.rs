@@ -1,10 +1,5 @@
 //! Every gRPC server supports reflection and health checks, so that generic tools work with it.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 use crate::support::Site;
 use serde_json::Value;
 

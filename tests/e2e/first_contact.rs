@@ -1,10 +1,5 @@
 //! A new user's first steps: `mete dev`, `mete run`, listings, help and `mete demo`.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -94,18 +89,7 @@ fn ends(site: &Site) {
         assert_eq!(answer.code, code, "{answer}");
         assert!(answer.stdout.is_empty(), "{answer}");
     }
-    let flags = [
-        "run",
-        "-o",
-        "json",
-        "--cpus",
-        "0.1",
-        "--",
-        "sh",
-        "-c",
-        "echo hi; exit 3",
-    ];
-    let json = site.mete(&flags);
+    let json = site.sh("run -o json --cpus 0.1", "echo hi; exit 3");
     assert_eq!(json.code, 3, "{json}");
     let end = crate::support::ask::Envelope::read(&json).one().clone();
     assert_eq!(
@@ -118,17 +102,8 @@ fn ends(site: &Site) {
 /// The second try comes after a second; a minute would be the pause of an idle framework.
 fn tries_again(site: &Site) {
     let began = std::time::Instant::now();
-    let flags = [
-        "run",
-        "--retries",
-        "1",
-        "--cpus",
-        "0.1",
-        "--memory",
-        "32MiB",
-    ];
-    let command = ["--", "sh", "-c", "echo once; exit 5"];
-    let answer = site.mete(&[&flags[..], &command[..]].concat());
+    let run = "run --retries 1 --cpus 0.1 --memory 32MiB";
+    let answer = site.sh(run, "echo once; exit 5");
     assert_eq!(answer.code, 5, "{answer}");
     assert_eq!(answer.stdout.matches("once").count(), 2, "{answer}");
     let took = began.elapsed();
@@ -288,14 +263,12 @@ fn events(site: &Site) {
 #[test]
 fn every_listing_says_the_same_to_people_and_to_programs() {
     let site = Site::dev(&["--nodes", "1", "--fake", "2", "--role", "render"]);
-    let flags = [
-        "submit", "--name", "calm", "--cpus", "0.1", "--", "sleep", "1000",
-    ];
-    let calm = site.mete(&flags).done();
-    let flags = [
-        "submit", "--name", "huge", "--cpus", "15", "--array", "0-9", "--", "sleep", "9",
-    ];
-    let huge = site.mete(&flags).done();
+    let calm = site
+        .cli("submit --name calm --cpus 0.1 -- sleep 1000")
+        .done();
+    let huge = site
+        .cli("submit --name huge --cpus 15 --array 0-9 -- sleep 9")
+        .done();
     until("one to run and one to wait", || {
         let jobs = site.json(&["batch", "list", "-A"]);
         let (calm, huge) = (jobs.find("job", &calm)?, jobs.find("job", &huge)?);
@@ -343,10 +316,9 @@ fn every_listing_says_the_same_to_people_and_to_programs() {
 #[test]
 fn a_unique_prefix_is_as_good_as_a_name() {
     let site = Site::dev(&["--nodes", "1", "--fake", "1"]);
-    let flags = [
-        "submit", "--name", "prefixed", "--cpus", "0.1", "--", "sleep", "1000",
-    ];
-    let job = site.mete(&flags).done();
+    let job = site
+        .cli("submit --name prefixed --cpus 0.1 -- sleep 1000")
+        .done();
     until("it to run", || {
         let tasks = site.json(&["task", "list", "--state", "running"]);
         holds(tasks.items().len() == 1, || tasks.0.to_string())
@@ -455,23 +427,12 @@ fn two_dev_clusters_on_one_machine_do_not_meet_and_leave_nothing_behind() {
     let other = Site::dev(&["--nodes", "2"]);
     let submit = |site: &Site| {
         let script = "echo $$ > pid; exec sleep 1000";
-        site.mete(&[
-            "submit", "--name", "calm", "--cpus", "0.1", "--", "sh", "-c", script,
-        ])
-        .done()
+        site.sh("submit --name calm --cpus 0.1", script).done()
     };
-    let process = |site: &Site| {
-        until("the task to say its process id", || {
-            let text = std::fs::read_to_string(site.path("work/pid")).unwrap_or_default();
-            let pid: u32 = text.trim().parse().map_err(|_| format!("'{text}'"))?;
-            alive_since(pid)
-                .map(|at| (pid, at))
-                .ok_or(format!("{pid} is gone"))
-        })
-    };
+
     submit(&one);
     submit(&other);
-    let (first, second) = (process(&one), process(&other));
+    let (first, second) = (one.process("pid"), other.process("pid"));
     // Agents of the same name, and nothing shared: each would put its limits over the other's.
     let (theirs, ours) = (groups(first.0), groups(second.0));
     if theirs.is_empty() || ours.is_empty() {
@@ -489,7 +450,7 @@ fn two_dev_clusters_on_one_machine_do_not_meet_and_leave_nothing_behind() {
         })
     });
     assert_eq!(
-        process(&other),
+        other.process("pid"),
         second,
         "the other cluster's task is untouched"
     );
@@ -567,10 +528,7 @@ fn what_a_killed_dev_cluster_has_left_is_cleared_by_the_next_one_and_a_living_on
         "second",
         &["dev", "--listen", "127.0.0.1:0", "--nodes", "1"],
     );
-    until("the second one to be ready", || {
-        let said = site.daemon("second").alive()?;
-        holds(said.contains("try: mete run"), || said)
-    });
+    site.wait_for_log("second", "try: mete run");
     let said = site.daemon("second").said();
     let path = left.display().to_string();
     let lines: Vec<&str> = said.lines().filter(|line| line.contains(&path)).collect();
@@ -600,10 +558,7 @@ fn what_a_killed_dev_cluster_has_left_is_cleared_by_the_next_one_and_a_living_on
             "1",
         ],
     );
-    until("the third one to be ready", || {
-        let said = site.daemon("third").alive()?;
-        holds(said.contains("frameworks batch"), || said)
-    });
+    site.wait_for_log("third", "frameworks batch");
     let said = site.daemon("third").said();
     assert!(!said.contains("cleaned up"), "{said}");
     assert!(living.exists(), "the second one's directory");
@@ -628,18 +583,10 @@ fn what_a_dev_cluster_keeps_in_a_state_directory_is_there_again() {
     ];
     site.spawn("dev", &flags);
     site.set_address(&listen);
-    let ready = |site: &mut Site| {
-        until("mete dev to be ready", || {
-            let said = site.daemon("dev").alive()?;
-            holds(said.contains("DevReady"), || said)
-        });
-    };
-    ready(&mut site);
+
+    site.wait_for_log("dev", "DevReady");
     let script = "echo $$ > pid; exec sleep 1000";
-    let flags = [
-        "submit", "--name", "kept", "--cpus", "0.1", "--", "sh", "-c", script,
-    ];
-    let job = site.mete(&flags).done();
+    let job = site.sh("submit --name kept --cpus 0.1", script).done();
     let pid: u32 = until("the task to say its process id", || {
         let text = std::fs::read_to_string(site.path("work/pid")).unwrap_or_default();
         text.trim().parse().map_err(|_| text)
@@ -653,7 +600,7 @@ fn what_a_dev_cluster_keeps_in_a_state_directory_is_there_again() {
             site.kill("dev");
         }
         site.restart("dev");
-        ready(&mut site);
+        site.wait_for_log("dev", "DevReady");
         assert_eq!(
             alive_since(pid),
             before,

@@ -1,12 +1,7 @@
 //! Batch features familiar from Slurm (scripts, dependencies, signals, output files and backfill),
 //! and sessions with reused executors.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
-use crate::support::{Dice, Site, holds, until};
+use crate::support::{Rng, Site, holds, until, wait_for_file};
 
 /// As its users write it.
 const SCRIPT: &str = "#!/bin/bash
@@ -28,12 +23,6 @@ fn submit(site: &Site, flags: &[&str], script: &str) -> String {
 fn written(site: &Site, name: &str) -> String {
     let text = std::fs::read_to_string(site.path(&format!("work/{name}")));
     text.unwrap_or_else(|error| format!("{name}: {error}"))
-}
-
-fn state(site: &Site, job: &str) -> Result<String, String> {
-    let jobs = site.json(&["batch", "list", "-A"]);
-    let row = jobs.find("job", job)?;
-    Ok(format!("{} {}", row["state"], row["waits"]))
 }
 
 #[test]
@@ -63,14 +52,9 @@ fn jobs_wait_for_one_another_and_run_as_scripts_for_slurm() {
         let text = written(&site, &format!("{sweep}_{index}.out"));
         assert_eq!(text, format!("point {index} of 2 in sweep\n"));
     }
-    until("what can never run to be cancelled", || {
-        let state = state(&site, &never)?;
-        holds(state.starts_with("\"CANCELLED\""), || state)
-    });
+    site.wait_for_job(&never, "state", "CANCELLED");
 
-    until("the job to be ready for a signal", || {
-        holds(site.path("work/told").exists(), || "it is not".to_owned())
-    });
+    wait_for_file(&site.path("work/told"));
     site.mete(&["batch", "signal", "USR2", &told]).done();
     assert_eq!(site.mete(&["batch", "wait", &told]).code, 5);
     assert_eq!(site.mete(&["batch", "wait", &warned]).code, 0);
@@ -133,10 +117,7 @@ fn programs_that_stay_take_many_tasks_and_lose_none() {
     );
     site.mete(&["batch", "session", "stop", "--drain", &session])
         .done();
-    until("the session to end", || {
-        let state = state(&site, &session)?;
-        holds(state.starts_with("\"COMPLETED\""), || state)
-    });
+    site.wait_for_job(&session, "state", "COMPLETED");
     let late = site.mete(&["submit", "--session", &session, &path]);
     late.refused(1, "ALREADY_TERMINAL");
 }
@@ -151,26 +132,18 @@ fn a_session_that_is_drained_waits_for_no_program_that_still_loads() {
         ["--", "sh", "-c", &loads],
     ];
     let session = site.mete(&session.concat()).done();
-    until("the program to load", || {
-        holds(site.path("work/loads").exists(), String::new)
-    });
+    wait_for_file(&site.path("work/loads"));
     site.mete(&["batch", "session", "stop", "--drain", &session])
         .done();
-    until("the session to end", || {
-        let state = state(&site, &session)?;
-        holds(state.starts_with("\"COMPLETED\""), || state)
-    });
+    site.wait_for_job(&session, "state", "COMPLETED");
 }
 
 // Case 123.
 #[test]
 fn a_wide_job_is_told_its_start_and_only_what_is_over_by_then_passes_it() {
-    let mut site = Site::new();
-    site.start_master();
-    site.start_agent("n1", &["--share", "500m,512MiB"]);
-    site.start_batch();
+    let site = Site::with_agents(&["n1"], &["--share", "500m,512MiB"]);
     let runs = submit(&site, &["--gang", "3", "--time", "50m"], "exec sleep 1000");
-    until_running(&site, &runs);
+    site.wait_for_job(&runs, "state", "RUNNING");
     let wide = submit(
         &site,
         &["--gang", "5", "--time", "1h"],
@@ -199,9 +172,9 @@ fn a_wide_job_is_told_its_start_and_only_what_is_over_by_then_passes_it() {
 // Case 125. With METE_LONG=1 it is killed 200 times in 10 000 elements.
 #[test]
 fn every_element_runs_once_however_often_the_framework_is_killed() {
-    let is_long = std::env::var("METE_LONG").is_ok_and(|long| long != "0");
+    let is_long = mete_test_support::is_long();
     let (kills, elements) = if is_long { (200, 10_000) } else { (10, 500) };
-    let (mut site, mut dice) = (Site::cluster(), Dice::new());
+    let (mut site, mut rng) = (Site::cluster(), Rng::from_env());
     let array = format!("0-{}", elements - 1);
     let flags = ["--array", &array, "--throttle", "12"];
     let job = submit(&site, &flags, "echo $METE_INDEX >> ran");
@@ -211,7 +184,7 @@ fn every_element_runs_once_however_often_the_framework_is_killed() {
         text.lines().filter_map(|line| line.parse().ok()).collect()
     };
     // Some lie so close together that it dies while it starts.
-    let mut moments: Vec<u64> = (0..kills).map(|_| dice.below(elements - 150)).collect();
+    let mut moments: Vec<u64> = (0..kills).map(|_| rng.below(elements - 150)).collect();
     moments.sort_unstable();
     for moment in moments {
         until("the array to get on", || {
@@ -262,13 +235,9 @@ fn elements_that_reuse_a_grant_have_ends_and_files_of_their_own_and_run_once() {
     let script = "echo $METE_INDEX >> ran; echo $PPID
 case $METE_INDEX in 3) exit 7;; 5) sleep 1000;; 7) [ $METE_ATTEMPT = 2 ] || exit 75;; esac";
     let flags = "submit --array=1-399:2 --reuse=3 --cpus=0.1 --time=5s --out=%a.out --retries=1 \
-                 --retry-on=75 -- sh -c";
-    let job = site
-        .mete(&flags.split(' ').chain([script]).collect::<Vec<_>>())
-        .done();
-    until("some to have run", || {
-        holds(site.path("work/21.out").exists(), String::new)
-    });
+                 --retry-on=75";
+    let job = site.sh(flags, script).done();
+    wait_for_file(&site.path("work/21.out"));
     site.kill("batch");
     site.restart("batch");
     site.wait_for_batch();
@@ -297,10 +266,8 @@ fn an_element_leaves_nothing_in_the_grant_that_the_next_one_reuses() {
     let site = Site::cluster();
     let script = "flock -n lock true || exit 9; test $METE_MASTER = nowhere || exit 8
 exec 3>lock; flock 3; setsid sleep 1000 &";
-    let flags = "submit --array=0-9 --reuse=1 --cpus=0.1 --env=METE_MASTER=nowhere -- sh -c";
-    let job = site
-        .mete(&flags.split(' ').chain([script]).collect::<Vec<_>>())
-        .done();
+    let flags = "submit --array=0-9 --reuse=1 --cpus=0.1 --env=METE_MASTER=nowhere";
+    let job = site.sh(flags, script).done();
     site.mete(&["batch", "wait", &job, "--timeout=50s"]).done();
     let shown = site.json(&["batch", "show", &job]);
     let executors = shown.one()["in_session"].as_str().expect("a job");
@@ -327,17 +294,9 @@ fn an_array_says_why_its_executors_do_not_run() {
     }
 }
 
-fn until_running(site: &Site, job: &str) {
-    until("a job to run", || {
-        let state = state(site, job)?;
-        holds(state.starts_with("\"RUNNING\""), || state)
-    });
-}
-
 #[test]
 fn who_waits_for_a_submission_gives_up_in_time() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_batch();
     let said = site.mete(&["submit", "--hold", "--wait", "--timeout=3s", "--", "true"]);
     assert_eq!(said.code, 7, "{said}");
@@ -345,10 +304,7 @@ fn who_waits_for_a_submission_gives_up_in_time() {
 
 #[test]
 fn many_executors_may_die_at_once() {
-    let mut site = Site::new();
-    site.start_master();
-    site.start_agent("n1", &["--share", "1,1GiB"]);
-    site.start_batch();
+    let site = Site::with_agents(&["n1"], &["--share", "1,1GiB"]);
     let script = "mkdir died$METE_INDEX || exit 0
         until [ $(ls -d died* | wc -l) = 6 ]; do sleep 0.05; done; kill -9 $PPID";
     let array = submit(&site, &["--array=0-5", "--reuse=6"], script);
@@ -358,19 +314,16 @@ fn many_executors_may_die_at_once() {
 // Case Q131.
 #[test]
 fn an_element_is_shortened_to_fit_a_hole_and_the_next_has_the_whole_limit() {
-    let mut site = Site::new();
-    site.start_master();
-    site.start_agent("n1", &["--share", "500m,512MiB"]);
-    site.start_batch();
+    let site = Site::with_agents(&["n1"], &["--share", "500m,512MiB"]);
     let runs = submit(&site, &["--gang", "3", "--time", "40m"], "exec sleep 1000");
-    until_running(&site, &runs);
+    site.wait_for_job(&runs, "state", "RUNNING");
     let wide = submit(&site, &["--gang", "5", "--time", "1h"], "true");
     let long = submit(&site, &["--time", "1h", "--time-min", "45m"], "true");
     let flags = ["--array", "0-1%1", "--time", "1h", "--time-min", "10m"];
     let script = "echo $METE_TIME_LIMIT > limit$METE_INDEX; until [ -e go ]; do sleep 0.05; done";
     let array = submit(&site, &flags, script);
-    until_running(&site, &array);
-    assert!(state(&site, &long).expect("there").starts_with("\"PENDING"));
+    site.wait_for_job(&array, "state", "RUNNING");
+    assert_eq!(site.job(&long)["state"], "PENDING");
     site.mete(&["batch", "cancel", &wide, "--yes"]).done();
     site.mete(&["batch", "wait", &long]).done();
     std::fs::write(site.path("work/go"), "").expect("a file");
@@ -396,12 +349,8 @@ fn executors_that_the_framework_chooses_leave_between_two_tasks_long_before_the_
     ];
     let session = site.mete(&session.concat()).done();
     std::fs::write(site.path("work/tasks"), "1\n".repeat(2_000)).expect("a file");
-    until_running(
-        &site,
-        &site
-            .mete(&["submit", "--session", &session, &site.arg("work/tasks")])
-            .done(),
-    );
+    let tasks = site.mete(&["submit", "--session", &session, &site.arg("work/tasks")]);
+    site.wait_for_job(&tasks.done(), "state", "RUNNING");
     // The youngest, which the broker suggests; to the framework they are the dearest.
     let dear = submit(
         &site,
@@ -422,23 +371,15 @@ fn executors_that_the_framework_chooses_leave_between_two_tasks_long_before_the_
         .done();
     assert_eq!(written(&site, "gang"), format!("{owner} 1\n"));
     assert_eq!(written(&site, "left"), "bye\nbye\n");
-    until_running(&site, &dear);
+    site.wait_for_job(&dear, "state", "RUNNING");
 }
 
 /// A node of 0.4 CPUs, of which `service` owns the half and gets it back after so long.
 fn lent(grace: &str) -> Site {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_agent("n1", &["--share", "400m,512MiB"]);
-    site.mete(&[
-        "quota",
-        "set",
-        "service",
-        "--guarantee=cpu=0.2",
-        "--grace",
-        grace,
-    ])
-    .done();
+    let quota = format!("quota set service --guarantee=cpu=0.2 --grace {grace}");
+    site.cli(&quota).done();
     site.spawn(
         "batch",
         &[
@@ -464,11 +405,7 @@ fn a_launcher_saves_its_work_and_resumes_though_the_framework_is_killed_meanwhil
         &["--gang=4", "--launcher", "--signal=USR1@10m"],
         script,
     );
-    let there = |site: &Site, name: &str| {
-        until(name, || {
-            holds(site.path("work").join(name).exists(), String::new)
-        })
-    };
+    let there = |site: &Site, name: &str| wait_for_file(&site.path("work").join(name));
     there(&site, "begun");
     submit(&site, &["--role=service"], "true");
     there(&site, "warned");

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::support::trio::Trio;
-use crate::support::{DEADLINE, Site, holds, until, within};
+use crate::support::{DEADLINE, Site, holds, within};
 
 const RING: &str = "framework-sdk/batch/examples/mpi/ring.c";
 
@@ -104,7 +104,7 @@ fn places(site: &Site, job: &str) -> Vec<(u64, String)> {
 /// With METE_LONG=1 there are 64 ranks, and no operator says that the node is gone.
 #[test]
 fn ranks_start_all_or_none_outlive_the_leader_and_start_anew_when_an_agent_dies() {
-    let is_long = std::env::var("METE_LONG").is_ok_and(|long| long != "0");
+    let is_long = mete_test_support::is_long();
     let ranks = if is_long { 64 } else { 8 };
     let mut trio = Trio::start(false);
     let site = &mut trio.site;
@@ -124,11 +124,8 @@ fn ranks_start_all_or_none_outlive_the_leader_and_start_anew_when_an_agent_dies(
          mpirun.openmpi --allow-run-as-root --mca mpi_yield_when_idle 1 {program}",
         1280 / ranks
     );
-    let job = site.mete(&submit.split(' ').collect::<Vec<_>>()).done();
-    until("the job to lack a node", || {
-        let why = site.mete(&["why", "job", &job]);
-        holds(why.stdout.contains("INFEASIBLE"), || why.to_string())
-    });
+    let job = site.cli(&submit).done();
+    site.wait_for_reason(&job, "INFEASIBLE");
     assert!(site.json(&["task", "list"]).items().is_empty());
     site.start_agent("n1", &["--share", &share]);
     touch(site, "work/step.0");
@@ -149,10 +146,7 @@ fn ranks_start_all_or_none_outlive_the_leader_and_start_anew_when_an_agent_dies(
     let dead = names.iter().find(|name| site.node(name) == *node);
     site.kill(dead.expect("one of ours"));
     if !is_long {
-        until("the node to be taken out", || {
-            let answer = site.mete(&["node", "rm", node, "--yes"]);
-            holds(answer.code == 0, || answer.to_string())
-        });
+        site.until_done(&["node", "rm", node, "--yes"]);
     }
     stepped(site, ranks, &[0, 1, 0, 1]);
     let second = places(site, &job);

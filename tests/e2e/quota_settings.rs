@@ -122,7 +122,7 @@ fn work_held_back_by_a_limit_counts_as_waiting() {
     quota(&site, "set team").done();
     quota(&site, "set team/a --limit cpu=4").done();
     let submit = "submit --role team/a --array 0-9 --cpus 1 -- sleep 100000";
-    site.mete(&submit.split(' ').collect::<Vec<_>>()).done();
+    site.cli(submit).done();
     for role in ["a", "team", "root"] {
         until("4 CPUs to be used and 6 to wait", || {
             let cells = cells(&site, role);

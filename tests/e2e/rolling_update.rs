@@ -4,17 +4,12 @@
 //!
 //! `METE_UPDATE_ROUNDS` sets the number of rounds and `METE_SEED` selects them.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::support::ask::Envelope;
 use crate::support::trio::Trio;
-use crate::support::{holds, kube, until, within};
+use crate::support::{Rng, holds, kube, within};
 use mete_test_support::containers::{Containerd, IMAGE, Release};
 use mete_test_support::control_plane::ControlPlane;
 use serde_json::{Value, json};
@@ -44,14 +39,6 @@ const VICTIMS: [Victim; 4] = [
     Victim::Leader,
 ];
 
-/// A number below `most` that belongs to a seed and a place (`SplitMix64`).
-fn dice(seed: u64, place: u64, most: u64) -> u64 {
-    let mut mixed = seed.wrapping_add(place).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    (mixed ^ (mixed >> 31)) % most
-}
-
 /// Everything that there is.
 struct Scene {
     trio: Trio,
@@ -70,10 +57,7 @@ impl Scene {
         }
         trio.wait_for_leader();
         let site = &mut trio.site;
-        until("the role to be made", || {
-            let made = site.mete(&["quota", "set", "kubernetes"]);
-            holds(made.code == 0, || made.to_string())
-        });
+        site.until_done(&["quota", "set", "kubernetes"]);
         let socket = containerd.socket().display().to_string();
         let part = ["--cpus", "0-1", "--memory", "1GiB", "--containers", &socket];
         site.start_agent("n1", &part);
@@ -199,11 +183,11 @@ fn updates_are_completed_whoever_is_killed() {
     std::fs::create_dir(scene.trio.site.path("begun")).expect("a directory");
     let rounds = mete_test_support::env_number("METE_UPDATE_ROUNDS").unwrap_or(SHORT);
     let seed = mete_test_support::seed();
+    let mut rng = Rng::new(seed);
     scene.update(0);
     within(BOUND, "the first pods to run", || scene.is_tidy(0));
     for round in 1..=rounds {
-        let mut draws = (0..).map(|place| dice(seed, round * 8 + place, 1_500));
-        let mut pause = || Duration::from_millis(draws.next().expect("endless"));
+        let mut pause = || Duration::from_millis(rng.below(1_500));
         let at = usize::try_from(round).expect("a few rounds");
         let mut victims = vec![VICTIMS[at % 4]];
         if at % 5 == 0 {

@@ -1,10 +1,9 @@
 //! How running jobs end: signals, out-of-memory kills and changed time limits, for processes,
 //! reused executors and containers.
 
-use mete_test_support::containers::{Containerd, IMAGE, Release};
+use mete_test_support::containers::{IMAGE, Release};
 
-use crate::scripts::wait_for_file;
-use crate::support::{Site, holds, until};
+use crate::support::{Site, holds, until, wait_for_file};
 
 /// The flags of each way to run a job.
 type Modes = Vec<Vec<String>>;
@@ -17,13 +16,9 @@ fn modes(flags: &[&str]) -> Modes {
 /// Runs a test with containers that see the directory `work` where processes do.
 fn with_containers(test: fn(&Site, Modes)) {
     let mut site = Site::new();
-    let Some(containerd) = Containerd::start(Release::Packaged, &site.path("containerd")) else {
+    let Some(_containerd) = site.start_with_containers(Release::Packaged) else {
         return;
     };
-    site.start_master();
-    let socket = containerd.socket().display().to_string();
-    site.start_agent("n1", &["--share=1,1GiB", "--containers", &socket]);
-    site.start_batch();
     let work = site.arg("work");
     let flags = format!("--image={IMAGE} --mount={work} --chdir={work}");
     test(&site, modes(&[&flags]));
@@ -192,20 +187,12 @@ fn a_new_time_limit_reaches_running_containers() {
 
 #[test]
 fn the_masters_plan_with_a_new_time_limit() {
-    let mut site = Site::new();
-    site.start_master();
-    site.start_agent("n1", &["--share=100m,512MiB"]);
-    site.start_batch();
+    let site = Site::with_agents(&["n1"], &["--share=100m,512MiB"]);
     let job = submit(&site, &[], "--time=10m", "touch ready; exec sleep 1000");
     wait_for_file(&site.path("work/ready"));
     site.mete(&["batch", "set", &job, "--time=50m"]).done();
     let next = submit(&site, &[], "--time=10m", "true");
-    until("the forecast to follow the new limit", || {
-        let why = site.mete(&["why", "job", &next]);
-        holds(why.stdout.contains("expected start in 49m"), || {
-            why.to_string()
-        })
-    });
+    site.wait_for_reason(&next, "expected start in 49m");
 }
 
 #[test]

@@ -4,17 +4,12 @@
 //! The master, the agent and the batch framework are separate processes. An array of 1,000 real
 //! processes survives a crash of each, and long-running tasks keep their processes.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crate::support::framework::{Raw, run, runtime};
 use crate::support::reap::alive_since;
-use crate::support::{Site, holds, until};
+use crate::support::{Site, holds, until, wait_for_file};
 use mete_sdk::{Claim, TaskPhase, TaskSpec};
 use serde_json::Value;
 
@@ -24,11 +19,8 @@ const ELEMENTS: usize = 1_000;
 fn submit_array(site: &Site) -> String {
     let script = "echo \"$METE_INDEX $METE_ATTEMPT $$\" >> lines; sleep 0.1";
     let last = format!("0-{}", ELEMENTS - 1);
-    let flags = [
-        "submit", "--name", "many", "--array", &last, "--cpus", "0.02",
-    ];
-    let rest = ["--memory", "16MiB", "--", "sh", "-c", script];
-    site.mete(&[&flags[..], &rest[..]].concat()).done()
+    let submit = format!("submit --name many --array {last} --cpus 0.02 --memory 16MiB");
+    site.sh(&submit, script).done()
 }
 
 fn lines(site: &Site) -> Vec<String> {
@@ -40,11 +32,7 @@ fn lines(site: &Site) -> Vec<String> {
 fn wait_for_the_middle(site: &Site) {
     let done = until("some elements to be over", || {
         let done = lines(site).len();
-        if done >= ELEMENTS / 5 {
-            Ok(done)
-        } else {
-            Err(format!("{done} lines"))
-        }
+        holds(done >= ELEMENTS / 5, || format!("{done} lines")).map(|()| done)
     });
     assert!(
         done < ELEMENTS * 4 / 5,
@@ -52,19 +40,11 @@ fn wait_for_the_middle(site: &Site) {
     );
 }
 
-/// The row of a job.
-fn job(site: &Site, name: &str) -> Value {
-    let list = site.json(&["batch", "list", "-A"]);
-    list.find("job", name)
-        .unwrap_or_else(|why| panic!("{why}"))
-        .clone()
-}
-
 /// Every element ran once, has one result, and nothing is left on the node.
 fn check_results(site: &Site, array: &str) {
     let waited = site.mete(&["batch", "wait", array, "--timeout", "90s"]);
     assert_eq!(waited.code, 0, "{waited}");
-    let row = job(site, array);
+    let row = site.job(array);
     assert_eq!(row["state"], "COMPLETED", "{row}");
     for (field, count) in [
         ("elements", ELEMENTS),
@@ -151,14 +131,10 @@ fn who_runs_a_command_gets_its_exit_code_though_the_batch_framework_is_killed_me
     let mut site = Site::cluster();
     let script = format!("cd {}; touch begun; sleep 3; exit 9", site.arg("work"));
     site.spawn("run", &["run", "--cpus", "0.1", "--", "sh", "-c", &script]);
-    until("the command to run", || {
-        holds(site.path("work/begun").exists(), || "not yet".to_owned())
-    });
+    wait_for_file(&site.path("work/begun"));
     site.kill("batch");
     site.restart("batch");
-    let status = site.daemon("run").wait();
-    let said = site.daemon("run").said();
-    assert_eq!(status.code(), Some(9), "{said}");
+    let said = site.daemon("run").exits(9);
     assert!(!said.contains("error["), "{said}");
 }
 
@@ -177,25 +153,6 @@ fn what_a_job_wrote_is_read_after_its_agent_has_come_back_at_another_address() {
     site.wait_for_agent("n1");
     assert_ne!(address(&site), before, "it takes any free port");
     assert_eq!(site.mete(&["logs", &job]).done(), "kept");
-}
-
-/// The process ids that tasks wrote into files of their own, each with its start.
-fn processes(site: &Site, count: u32) -> Vec<(u32, u64)> {
-    until("every task to say its process id", || {
-        (0..count)
-            .map(|index| {
-                let path = site.path(&format!("work/pid.{index}"));
-                let text = std::fs::read_to_string(path).unwrap_or_default();
-                let pid: u32 = text
-                    .trim()
-                    .parse()
-                    .map_err(|_| format!("{index}: '{text}'"))?;
-                alive_since(pid)
-                    .map(|at| (pid, at))
-                    .ok_or(format!("{index}: {pid} is gone"))
-            })
-            .collect()
-    })
 }
 
 fn element(site: &Site, name: &str) -> Value {
@@ -231,15 +188,12 @@ fn tasks_outlive_their_agent(meanwhile: impl FnOnce(&Site)) {
         "submit", "--name", "long", "--array", "0-4", "--cpus", "0.1", "--", "sh", "-c",
     ];
     let long = site.mete(&[&flags[..], &[script]].concat()).done();
-    let before = processes(&site, 5);
-    until("all to run", || {
-        let row = job(&site, &long);
-        holds(row["running"] == 5, || row.to_string())
-    });
+    let before = site.processes(5);
+    site.wait_for_job(&long, "running", 5);
 
     site.kill("n1");
     assert_eq!(
-        processes(&site, 5),
+        site.processes(5),
         before,
         "the agent's death touches no task"
     );
@@ -290,8 +244,7 @@ fn tasks_outlive_their_agent(meanwhile: impl FnOnce(&Site)) {
 
 #[test]
 fn a_task_launched_again_under_its_name_survives_a_restart_of_the_agent() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_agent("n1", &[]);
     runtime().block_on(async {
         let mut raw = Raw::open(&site, "again", "dev").await;
@@ -303,10 +256,7 @@ fn a_task_launched_again_under_its_name_survives_a_restart_of_the_agent() {
         let spec = TaskSpec::command("t", ["true"]);
         let verdict = raw.launch_one(&offer, &first, &spec).await;
         assert!(verdict.outcome.is_ok(), "{verdict:?}");
-        raw.update(&first, "finished", |update| {
-            update.phase == TaskPhase::Finished
-        })
-        .await;
+        raw.reaches(&first, TaskPhase::Finished).await;
 
         let second = run("t", 2);
         let offer = raw.offer("one").await;
@@ -315,18 +265,15 @@ fn a_task_launched_again_under_its_name_survives_a_restart_of_the_agent() {
         let spec = spec.working_directory(&site.arg("work"));
         let verdict = raw.launch_one(&offer, &second, &spec).await;
         assert!(verdict.outcome.is_ok(), "{verdict:?}");
-        raw.update(&second, "running", |update| {
-            update.phase == TaskPhase::Running
-        })
-        .await;
-        let before = processes(&site, 1);
+        raw.reaches(&second, TaskPhase::Running).await;
+        let before = site.processes(1);
 
         site.kill("n1");
         site.restart("n1");
         site.wait_for_agent("n1");
         raw.listen(Duration::from_secs(1)).await;
         assert_eq!(
-            processes(&site, 1),
+            site.processes(1),
             before,
             "the second run is the same process"
         );
@@ -347,31 +294,20 @@ fn a_task_launched_again_under_its_name_survives_a_restart_of_the_agent() {
             .kill(std::slice::from_ref(&second), None, "over")
             .await;
         assert_eq!(killed.expect("answered").len(), 1);
-        raw.update(&second, "killed", |update| {
-            update.phase == TaskPhase::Killed
-        })
-        .await;
+        raw.reaches(&second, TaskPhase::Killed).await;
         raw.session.teardown().await.expect("torn down");
     });
 }
 
 /// The names of the running tasks of a framework.
 fn running(site: &Site, framework: &str) -> BTreeSet<String> {
-    let tasks = site.json(&[
-        "task",
-        "list",
-        "--framework",
-        framework,
-        "--state",
-        "running",
-    ]);
+    let tasks = site.json(&["task", "list", "--framework", framework, "--state=running"]);
     tasks.texts("task").into_iter().map(str::to_owned).collect()
 }
 
 #[test]
 fn a_service_keeps_its_number_over_the_death_of_a_task_and_its_own() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_agent("n1", &[]);
     let flags = [
         "service", "start", "--name", "web", "--count", "3", "--cpus", "0.1", "--",
@@ -382,11 +318,7 @@ fn a_service_keeps_its_number_over_the_death_of_a_task_and_its_own() {
     let three = |site: &Site| {
         until("three tasks to run", || {
             let names = running(site, "web");
-            if names.len() == 3 {
-                Ok(names)
-            } else {
-                Err(format!("{names:?}"))
-            }
+            holds(names.len() == 3, || format!("{names:?}")).map(|()| names)
         })
     };
     let first = three(&site);
@@ -429,54 +361,37 @@ fn a_service_keeps_its_number_over_the_death_of_a_task_and_its_own() {
 fn a_second_agent_on_the_host_touches_no_task_of_the_first() {
     let mut site = Site::cluster();
     let script = "echo $$ > pid.0; exec sleep 1000";
-    let flags = [
-        "submit", "--name", "calm", "--cpus", "0.1", "--", "sh", "-c", script,
-    ];
-    let calm = site.mete(&flags).done();
-    let before = processes(&site, 1);
+    let calm = site.sh("submit --name calm --cpus 0.1", script).done();
+    let before = site.processes(1);
     let (state, run, node) = (site.arg("n2"), site.arg("run"), site.node("n2"));
-    let flags = [
-        "agent",
-        "start",
-        "--state-dir",
-        &state,
-        "--run-dir",
-        &run,
-        "--name",
-        &node,
-    ];
-    let flags = [&flags[..], &["--listen", "127.0.0.1:0"]].concat();
-    let second = site.mete(&flags);
+    let start = format!("agent start --state-dir {state} --run-dir {run} --name {node}");
+    let start = format!("{start} --listen 127.0.0.1:0");
+    let second = site.cli(&start);
     second.refused(1, "PART_TAKEN").says(&site.node("n1"));
     // Its tasks have the machine also while it is down.
     site.kill("n1");
-    let second = site.mete(&flags);
+    let second = site.cli(&start);
     second.refused(1, "PART_TAKEN").says("or its tasks");
     site.restart("n1");
     site.wait_for_agent("n1");
-    assert_eq!(processes(&site, 1), before);
-    let row = job(&site, &calm);
+    assert_eq!(site.processes(1), before);
+    let row = site.job(&calm);
     assert_eq!(row["running"], 1, "{row}");
     site.mete(&["batch", "cancel", &calm, "--yes"]).done();
 }
 
 #[test]
 fn a_node_that_was_started_anew_keeps_its_id_and_ends_what_ran() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     if !site.may_mount() {
         return mete_test_support::skip("another boot id needs root and a mount namespace");
     }
     site.start_agent("n1", &[]);
     site.start_batch();
-    let flags = [
-        "submit", "--name", "old", "--cpus", "0.1", "--", "sleep", "1000",
-    ];
-    let old = site.mete(&flags).done();
-    until("it to run", || {
-        let row = job(&site, &old);
-        holds(row["running"] == 1, || row.to_string())
-    });
+    let old = site
+        .cli("submit --name old --cpus 0.1 -- sleep 1000")
+        .done();
+    site.wait_for_job(&old, "running", 1);
     let id = |site: &Site| {
         let nodes = site.json(&["node", "list"]);
         let node = nodes
@@ -503,8 +418,7 @@ fn a_node_that_was_started_anew_keeps_its_id_and_ends_what_ran() {
 /// `METE_EARLIER` may name the program of an earlier release; else it is this one in another file.
 #[test]
 fn an_agent_is_upgraded_under_its_tasks_with_other_settings_and_no_core_is_lost() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.install_earlier(&["n1"]);
     site.start_agent("n1", &[]);
     site.start_batch();
@@ -512,7 +426,7 @@ fn an_agent_is_upgraded_under_its_tasks_with_other_settings_and_no_core_is_lost(
     let pinned = site
         .mete(&["submit", "--cores=1", "--", "sh", "-c", script])
         .done();
-    let before = processes(&site, 1);
+    let before = site.processes(1);
     let says = |site: &Site, script| {
         site.mete(&["run", "--cpus=0.1", "--", "sh", "-c", script])
             .done()
@@ -528,7 +442,7 @@ fn an_agent_is_upgraded_under_its_tasks_with_other_settings_and_no_core_is_lost(
     // With a share of the machine it has no cores by name: case A3.
     site.start_agent("n1", &["--share=1.5,1GiB", "--ulimit=nofile=200:300"]);
     assert_eq!(says(&site, "echo $(ulimit -Sn; ulimit -Hn)"), "200 300");
-    assert_eq!(processes(&site, 1), before);
+    assert_eq!(site.processes(1), before);
     std::fs::write(site.path("work/end"), "").expect("a file");
     assert_eq!(
         site.mete(&["batch", "wait", &pinned, "--timeout=60s"]).code,

@@ -1,15 +1,10 @@
 //! Hardware topologies through the command line, both from captured files and on live nodes whose
 //! hardware changes.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::support::{Site, holds, until};
+use crate::support::{Site, holds, until, wait_for_file};
 use mete_agent::config::Config;
 use mete_agent::discover::Roots;
 use mete_agent::driver::AgentState;
@@ -117,8 +112,7 @@ fn what_is_wrong_about_a_machine_is_said_before_anything_is_drawn() {
 
 #[test]
 fn what_comes_and_goes_on_a_machine_is_known_to_the_masters_in_seconds() {
-    let mut site = Site::new();
-    site.start_master();
+    let site = Site::with_master();
     let at = site.path("tree");
     tree::write("sockets 2\ncores 4x1\npages 2MiB 8 on 0", &at);
     let mut config = Config::new(
@@ -182,13 +176,10 @@ fn what_comes_and_goes_on_a_machine_is_known_to_the_masters_in_seconds() {
 
 #[test]
 fn an_agent_that_was_registered_starts_though_what_it_reserves_is_gone() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     std::fs::write(site.path("agent.toml"), "").expect("a file");
     site.start_agent("n1", &["--config", &site.arg("agent.toml")]);
-    until("it to know that", || {
-        holds(site.path("n1/registered").exists(), String::new)
-    });
+    wait_for_file(&site.path("n1/registered"));
     let gone = "[node]\nreserved_cpus = \"4000\"\nreserved_memory = \"900TiB\"\n";
     std::fs::write(site.path("agent.toml"), gone).expect("a file");
     site.restart("n1");

@@ -1,16 +1,11 @@
 //! Invalid input gives a clear error with a next step, and never a panic or data loss.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::support::{Site, ask, holds, until, within};
+use crate::support::{Site, holds, until, within};
 use mete_sdk::Code;
 use mete_test_support::SmallDisk;
 
@@ -200,69 +195,33 @@ fn a_state_directory_that_is_missing_or_foreign_is_refused() {
     assert_eq!(kept.expect("still there"), "years of work");
     let file = site.arg("foreign/thesis.tex");
     start(&file).refused(1, "STATE_DIRECTORY");
-    let agent = site.mete(&[
-        "agent",
-        "start",
-        "--state-dir",
-        &file,
-        "--listen",
-        "127.0.0.1:0",
-    ]);
+    let agent = site.cli(&format!(
+        "agent start --state-dir {file} --listen 127.0.0.1:0"
+    ));
     agent.refused(1, "STATE_DIRECTORY").says("thesis.tex");
 }
 
 #[test]
 fn a_state_directory_in_use_is_refused_and_its_owner_notices_nothing() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     let master = site.arg("master");
     let init = site.mete(&["master", "init", "--state-dir", &master]);
     init.refused(1, "STATE_LOCKED").says(&master);
-    let second = [
-        "master",
-        "start",
-        "--state-dir",
-        &master,
-        "--listen",
-        "127.0.0.1:0",
-    ];
-    let refused = site.mete(&second);
+    let refused = site.cli(&format!(
+        "master start --state-dir {master} --listen 127.0.0.1:0"
+    ));
     refused.refused(1, "STATE_LOCKED").says(&master);
     assert!(!refused.stderr.contains("listens on"), "{refused}");
     site.start_agent("n1", &["--share", "500m,1GiB"]);
     let (state, run) = (site.arg("n1"), site.arg("run"));
-    let second = [
-        "agent",
-        "start",
-        "--state-dir",
-        &state,
-        "--run-dir",
-        &run,
-        "--name",
-        "other",
-    ];
-    let second = site.mete(&[&second[..], &["--listen", "127.0.0.1:0"]].concat());
+    let other = format!("--run-dir {run} --name other --listen 127.0.0.1:0");
+    let second = site.cli(&format!("agent start --state-dir {state} {other}"));
     second.refused(1, "STATE_LOCKED").says(&state);
     assert!(!second.stderr.contains("serves its node API"), "{second}");
     // The first ones noticed nothing.
     site.wait_for_node("n1", "ready");
-    let agent = [
-        "agent",
-        "start",
-        "--state-dir",
-        &master,
-        "--run-dir",
-        &run,
-        "--name",
-        "other",
-    ];
-    let agent = site.mete(
-        &[
-            &agent[..],
-            &["--listen", "127.0.0.1:0", "--share", "1,1GiB"],
-        ]
-        .concat(),
-    );
+    let start = format!("agent start --state-dir {master} {other} --share 1,1GiB");
+    let agent = site.cli(&start);
     agent.refused(1, "STATE_DIRECTORY").says(&master);
     site.daemon("master").stop();
     let init = site.mete(&["master", "init", "--state-dir", &master]);
@@ -271,8 +230,7 @@ fn a_state_directory_in_use_is_refused_and_its_owner_notices_nothing() {
 
 #[test]
 fn an_agent_with_an_impossible_name_or_a_taken_one_ends_with_what_to_do() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_agent("n1", &["--share", "500m,1GiB"]);
     let taken = site.node("n1");
     let (state, run) = (site.arg("second"), site.arg("run-of-second"));
@@ -366,11 +324,7 @@ fn names_that_are_not_there_and_names_that_mean_several_things_are_told_apart() 
     if huge.code == 0 {
         let why = until("huge to be judged", || {
             let why = site.mete(&["why", "job", huge.stdout.trim()]).done();
-            if why.contains("NOT_DECIDED") {
-                Err(why)
-            } else {
-                Ok(why)
-            }
+            holds(!why.contains("NOT_DECIDED"), || why.clone()).map(|()| why)
         });
         assert!(why.contains("INFEASIBLE"), "{why}");
     } else {
@@ -412,8 +366,7 @@ fn what_cannot_be_written_is_said_and_what_was_done_all_the_same() {
 
 #[test]
 fn a_damaged_store_is_named_and_left_as_it_is() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     for number in 0..40 {
         site.mete(&["quota", "set", &format!("team{number}"), "--weight", "2"])
             .done();
@@ -437,15 +390,9 @@ fn a_damaged_store_is_named_and_left_as_it_is() {
     assert!(touched > 0, "what was set is in no file");
     let before = files(&site.path("master"));
     let (state, listen) = (site.arg("master"), site.address().to_owned());
-    let start = [
-        "master",
-        "start",
-        "--state-dir",
-        &state,
-        "--listen",
-        &listen,
-    ];
-    let answer = site.mete(&start);
+    let answer = site.cli(&format!(
+        "master start --state-dir {state} --listen {listen}"
+    ));
     answer.refused(1, "STORE_DAMAGED").says(&state);
     for (path, bytes) in files(&site.path("master")) {
         if let Some(before) = before.get(&path) {
@@ -464,8 +411,7 @@ fn a_damaged_store_is_named_and_left_as_it_is() {
 
 #[test]
 fn a_damaged_checkpoint_keeps_no_agent_from_starting() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_agent("n1", &[]);
     site.daemon("n1").stop();
     for (path, mut bytes) in files(&site.path("n1")) {
@@ -501,11 +447,7 @@ fn a_master_on_a_full_disk_refuses_changes_still_answers_and_goes_on_when_there_
     disk.take_all_but(0, "filler");
     let refused = within(Duration::from_secs(20), "a change to be refused", || {
         let answer = site.mete(&["quota", "set", "later"]);
-        if answer.code == 0 {
-            Err(answer.to_string())
-        } else {
-            Ok(answer)
-        }
+        holds(answer.code != 0, || answer.to_string()).map(|()| answer)
     });
     refused.refused(1, "DISK_FULL");
     site.daemon("master").alive().expect("it goes on");
@@ -536,10 +478,7 @@ fn a_master_on_a_full_disk_refuses_changes_still_answers_and_goes_on_when_there_
         site.restart("master");
     }
     site.wait_for_master();
-    until("changes to be taken again", || {
-        let answer = site.mete(&["quota", "set", "later"]);
-        holds(answer.code == 0, || answer.to_string())
-    });
+    site.until_done(&["quota", "set", "later"]);
 }
 
 #[test]
@@ -551,16 +490,10 @@ fn an_agent_on_a_full_disk_refuses_launches_touches_no_task_and_goes_on_when_the
     site.start_master();
     site.start_agent("n1", &[]);
     site.start_batch();
-    let flags = [
-        "submit", "--name", "old", "--cpus", "0.1", "--", "sleep", "1000",
-    ];
-    let old = site.mete(&flags).done();
-    let running = |site: &Site, job: &str, state: &str| {
-        let list = site.json(&["batch", "list", "-A"]);
-        let row = list.find("job", job)?;
-        holds(row["state"] == state, || row.to_string())
-    };
-    until("the first to run", || running(&site, &old, "RUNNING"));
+    let old = site
+        .cli("submit --name old --cpus 0.1 -- sleep 1000")
+        .done();
+    site.wait_for_job(&old, "state", "RUNNING");
     disk.take_all_but(0, "filler");
     until("a launch to be refused", || {
         let flags = ["submit", "--name", "no", "--cpus", "0.1", "--", "true"];
@@ -570,19 +503,12 @@ fn an_agent_on_a_full_disk_refuses_launches_touches_no_task_and_goes_on_when_the
         let told = format!("{events}{waits}");
         holds(told.contains(Code::DiskPressure.as_str()), || told)
     });
-    running(&site, &old, "RUNNING").expect("the running task is untouched");
+    assert_eq!(site.job(&old)["state"], "RUNNING", "it is untouched");
     site.daemon("n1").alive().expect("the agent goes on");
     disk.give_back("filler");
-    let answer = until("a launch to work again", || {
-        let answer = ask::run(&site, &["run", "--cpus", "0.1", "--", "echo", "again"], &[]);
-        if answer.code == 0 {
-            Ok(answer)
-        } else {
-            Err(answer.to_string())
-        }
-    });
+    let answer = site.until_done(&["run", "--cpus", "0.1", "--", "echo", "again"]);
     assert_eq!(answer.done(), "again");
-    running(&site, &old, "RUNNING").expect("the running task is untouched");
+    assert_eq!(site.job(&old)["state"], "RUNNING", "it is untouched");
 }
 
 #[test]
@@ -598,11 +524,7 @@ fn a_submit_on_a_full_disk_is_refused_in_time_and_neither_kept_nor_doubled() {
         site.mete(&["submit", "--name", name, "--cpus", "0.1", "--", "true"])
     };
     let first = submit(&site, "before").done();
-    until("the first to end", || {
-        let list = site.json(&["batch", "list", "-A"]);
-        let row = list.find("job", &first)?;
-        holds(row["state"] == "COMPLETED", || row.to_string())
-    });
+    site.wait_for_job(&first, "state", "COMPLETED");
     disk.take_all_but(0, "filler");
     let began = Instant::now();
     let refused = submit(&site, "full");
@@ -620,11 +542,7 @@ fn a_submit_on_a_full_disk_is_refused_in_time_and_neither_kept_nor_doubled() {
         let answer = submit(&site, "after");
         holds(answer.code == 0, || answer.to_string()).map(|()| answer.done())
     });
-    until("it to end", || {
-        let list = site.json(&["batch", "list", "-A"]);
-        let row = list.find("job", &second)?;
-        holds(row["state"] == "COMPLETED", || row.to_string())
-    });
+    site.wait_for_job(&second, "state", "COMPLETED");
     // Nor does another process find more.
     site.kill("batch");
     site.restart("batch");

@@ -11,13 +11,12 @@ use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::support::framework::{Raw, accept, placed, run, runtime};
-use crate::support::{DEADLINE, Dice, Site};
+use crate::support::{DEADLINE, Rng, Site};
 
 // Case 37.
 #[test]
 fn the_same_run_on_two_offers_and_the_same_accept_twice_start_one_process() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_agent("n1", &[]);
     let spec = |site: &Site| {
         let script = "echo \"$METE_TASK $METE_ATTEMPT\" >> runs; sleep 1000";
@@ -38,10 +37,7 @@ fn the_same_run_on_two_offers_and_the_same_accept_twice_start_one_process() {
         let second = raw.launch_one(&other, &same, &spec(&site)).await;
         let refused = second.outcome.expect_err("one run is one run");
         assert!(refused.is(Code::AlreadyExists), "{refused:?}");
-        raw.update(&same, "running", |update| {
-            update.phase == TaskPhase::Running
-        })
-        .await;
+        raw.reaches(&same, TaskPhase::Running).await;
         // The second offer's resources are free again: the claim is offered anew.
         let again = raw.offer("b").await;
         assert_ne!(again.id, other.id);
@@ -210,10 +206,9 @@ async fn repeated_accept(site: &Site) {
 // Case 67.
 #[test]
 fn a_run_whose_master_dies_just_after_the_accept_runs_once_or_ends_lost() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_agent("n1", &[]);
-    let mut dice = Dice::new();
+    let mut rng = Rng::from_env();
     runtime().block_on(async {
         let mut raw = Raw::open(&site, "unlucky", "dev").await;
         for round in 1..=8 {
@@ -232,7 +227,7 @@ fn a_run_whose_master_dies_just_after_the_accept_runs_once_or_ends_lost() {
             let accepting = raw.session.begin_accept(accept(&offer, launches)).await;
             let accepting = accepting.expect("on its way");
             // Somewhere between the accept, its reply, and what the agent hears of it.
-            tokio::time::sleep(Duration::from_micros(dice.below(30_000))).await;
+            tokio::time::sleep(Duration::from_micros(rng.below(30_000))).await;
             site.kill("master");
             site.restart("master");
             site.wait_for_master();

@@ -11,7 +11,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-use crate::support::Dice;
+use crate::support::Rng;
 
 /// The files that name the RPCs: what is added there is attacked here.
 const PROTOS: [(&str, &str); 7] = [
@@ -71,13 +71,13 @@ fn paths(package: &str) -> Vec<String> {
 /// Sends hostile calls.
 #[derive(Debug)]
 pub(crate) struct Attack {
-    dice: Dice,
+    rng: Rng,
 }
 
 impl Attack {
-    /// An attack that these dice lead.
-    pub(crate) fn new(dice: Dice) -> Self {
-        Self { dice }
+    /// Creates a fuzzer that draws its inputs from `rng`.
+    pub(crate) fn new(rng: Rng) -> Self {
+        Self { rng }
     }
 
     /// Sends so many calls to each RPC of these packages; says how many were sent. Each ends with
@@ -110,7 +110,7 @@ impl Attack {
         match number {
             0 => Vec::new(),
             number if number % 4 == 1 => {
-                let length = self.dice.below(300);
+                let length = self.rng.below(300);
                 (0..length).map(|_| self.byte()).collect()
             }
             _ => self.message(4),
@@ -118,15 +118,15 @@ impl Attack {
     }
 
     fn byte(&mut self) -> u8 {
-        u8::try_from(self.dice.below(256)).unwrap_or(0)
+        u8::try_from(self.rng.below(256)).unwrap_or(0)
     }
 
     /// Fields of any number and kind, some of them messages again.
     fn message(&mut self, depth: u32) -> Vec<u8> {
         let mut bytes = Vec::new();
-        for _ in 0..self.dice.below(12) {
-            let field = 1 + self.dice.below(12);
-            let value = match self.dice.below(8) {
+        for _ in 0..self.rng.below(12) {
+            let field = 1 + self.rng.below(12);
+            let value = match self.rng.below(8) {
                 0..=2 => {
                     varint(&mut bytes, field << 3);
                     let wild = [
@@ -141,12 +141,12 @@ impl Attack {
                         1 << 62,
                         u64::MAX >> 1,
                     ];
-                    let at = usize::try_from(self.dice.below(10)).unwrap_or(0);
+                    let at = usize::try_from(self.rng.below(10)).unwrap_or(0);
                     varint(&mut bytes, wild[at]);
                     continue;
                 }
                 3..=5 if depth > 0 => self.message(depth - 1),
-                6 => vec![b'x'; usize::try_from(self.dice.below(70_000)).unwrap_or(0)],
+                6 => vec![b'x'; usize::try_from(self.rng.below(70_000)).unwrap_or(0)],
                 _ => {
                     let words = [
                         "dev",
@@ -158,7 +158,7 @@ impl Attack {
                         "o-1-1",
                         "n1/%/'",
                     ];
-                    let at = usize::try_from(self.dice.below(8)).unwrap_or(0);
+                    let at = usize::try_from(self.rng.below(8)).unwrap_or(0);
                     words[at].as_bytes().to_vec()
                 }
             };

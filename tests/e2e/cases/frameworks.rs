@@ -57,8 +57,7 @@ fn a_framework_that_never_answers_holds_a_quarter_at_most_and_nobody_else_waits_
 // Case 51.
 #[test]
 fn each_kind_of_refusal_reaches_a_framework_as_itself() {
-    let mut site = Site::new();
-    site.start_master();
+    let site = Site::with_master();
     runtime().block_on(async {
         let config = |name: &str, role: &str| {
             let mut config = SessionConfig::new(vec![site.address().to_owned()], name, role);
@@ -120,8 +119,7 @@ fn each_kind_of_refusal_reaches_a_framework_as_itself() {
 // Case 53.
 #[test]
 fn a_framework_that_was_torn_down_starts_again_by_its_name_with_a_clean_state() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_agent("n1", &[]);
     runtime().block_on(async {
         let mut raw = Raw::open(&site, "k8s", "dev").await;
@@ -134,8 +132,7 @@ fn a_framework_that_was_torn_down_starts_again_by_its_name_with_a_clean_state() 
         let one = run("t", 1);
         let spec = TaskSpec::command("t", ["sleep", "1000"]);
         assert!(raw.launch_one(&offer, &one, &spec).await.outcome.is_ok());
-        raw.update(&one, "running", |update| update.phase == TaskPhase::Running)
-            .await;
+        raw.reaches(&one, TaskPhase::Running).await;
         raw.session.teardown().await.expect("torn down");
 
         let again = Raw::open(&site, "k8s", "dev").await;
@@ -165,8 +162,7 @@ fn a_framework_that_was_torn_down_starts_again_by_its_name_with_a_clean_state() 
 // Case 55.
 #[test]
 fn a_session_stands_again_by_itself_after_the_master_was_killed() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     runtime().block_on(async {
         let mut raw = Raw::open(&site, "steady", "dev").await;
         let before = (raw.session.framework_id(), raw.session.incarnation());

@@ -2,18 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::cases::job;
 use crate::support::{Site, holds, until};
 
 /// Two nodes of half a CPU each.
 fn two_nodes() -> Site {
-    let mut site = Site::new();
-    site.start_master();
-    for name in ["n1", "n2"] {
-        site.start_agent(name, &["--share", "500m,512MiB"]);
-    }
-    site.start_batch();
-    site
+    Site::with_agents(&["n1", "n2"], &["--share", "500m,512MiB"])
 }
 
 /// What each rank of a gang has written down: rank, size and nodes.
@@ -59,27 +52,23 @@ fn a_gang_starts_on_two_nodes_at_once_and_a_second_one_waits_and_holds_nothing()
             why.to_string()
         })
     });
-    let row = job(&site, &second);
+    let row = site.job(&second);
     assert_eq!((&row["running"], &row["pending"]), (&0.into(), &4.into()));
     assert!(!site.path("work/ran").exists(), "a part of it ran");
 
     site.mete(&["batch", "cancel", &first, "--yes"]).done();
-    until("the second gang to run", || {
-        let row = job(&site, &second);
-        holds(row["running"] == 4, || row.to_string())
-    });
+    site.wait_for_job(&second, "running", 4);
 }
 
 #[test]
 fn a_gang_fails_whole_when_one_of_it_fails() {
     let site = two_nodes();
     let script = "test $METE_RANK = 2 && exit 3; exec sleep 1000";
-    let flags = ["submit", "--name", "torn", "--gang", "4", "--cpus", "150m"];
-    let rest = ["--memory", "16MiB", "--", "sh", "-c", script];
-    let torn = site.mete(&[&flags[..], &rest[..]].concat()).done();
+    let submit = "submit --name torn --gang 4 --cpus 150m --memory 16MiB";
+    let torn = site.sh(submit, script).done();
     let waited = site.mete(&["batch", "wait", &torn, "--timeout", "60s"]);
     assert_eq!(waited.code, 3, "{waited}");
-    let row = job(&site, &torn);
+    let row = site.job(&torn);
     assert_eq!(row["state"], "FAILED", "{row}");
     assert_eq!((&row["failed"], &row["cancelled"]), (&1.into(), &3.into()));
 }

@@ -2,41 +2,26 @@
 
 use crate::cases::attack::Attack;
 use crate::support::framework::runtime;
-use crate::support::{Dice, Site};
+use crate::support::{Rng, Site};
 
 // Case 113, light.
 #[test]
 fn hostile_bytes_on_every_rpc_end_no_process() {
     let mut site = Site::cluster();
-    let dice = Dice::new();
-    let batch = {
-        let list = site.json(&["framework", "list"]);
-        let row = list
-            .find("name", "batch")
-            .expect("the batch framework")
-            .clone();
-        row["service_address"]
-            .as_str()
-            .expect("its address")
-            .to_owned()
+    let rng = Rng::from_env();
+    let address = |kind: &str, name: &str, field: &str| {
+        let list = site.json(&[kind, "list"]);
+        let row = list.find("name", name).expect("it is listed");
+        row[field].as_str().expect("its address").to_owned()
     };
-    let node = {
-        let list = site.json(&["node", "list"]);
-        let row = list
-            .find("name", &site.node("n1"))
-            .expect("the node")
-            .clone();
-        row["node_address"]
-            .as_str()
-            .expect("its address")
-            .to_owned()
-    };
+    let batch = address("framework", "batch", "service_address");
+    let node = address("node", &site.node("n1"), "node_address");
     let before: Vec<u32> = ["master", "n1", "batch"]
         .into_iter()
         .map(|name| site.daemon(name).pid())
         .collect();
     let sent = runtime().block_on(async {
-        let mut attack = Attack::new(dice);
+        let mut attack = Attack::new(rng);
         let mut sent = 0;
         for (address, packages) in [
             (

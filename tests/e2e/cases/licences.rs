@@ -1,16 +1,10 @@
 //! Jobs on different nodes share cluster-wide licences and wait when none is free.
 
-use crate::cases::job;
 use crate::support::{Site, holds, until};
 
 #[test]
 fn a_job_waits_for_its_licences_though_nodes_are_idle_and_is_told_so() {
-    let mut site = Site::new();
-    site.start_master();
-    for name in ["n1", "n2"] {
-        site.start_agent(name, &["--share", "500m,512MiB"]);
-    }
-    site.start_batch();
+    let site = Site::with_agents(&["n1", "n2"], &["--share", "500m,512MiB"]);
     site.mete(&["quota", "set", "/", "--count", "matlab=3"])
         .done();
     let submit = |name: &str, more: &[&str]| {
@@ -21,10 +15,7 @@ fn a_job_waits_for_its_licences_though_nodes_are_idle_and_is_told_so() {
         site.mete(&[&flags[..], more, &command].concat()).done()
     };
     let first = submit("first", &["--array", "0-1", "--licence", "matlab"]);
-    until("the first job to run", || {
-        let row = job(&site, &first);
-        holds(row["running"] == 2, || row.to_string())
-    });
+    site.wait_for_job(&first, "running", 2);
 
     let path = site.path("second.toml");
     let file = "[task]\nlicences = { matlab = 2 }\n";
@@ -48,10 +39,7 @@ fn a_job_waits_for_its_licences_though_nodes_are_idle_and_is_told_so() {
     }
 
     site.mete(&["batch", "cancel", &first, "--yes"]).done();
-    until("the second job to run", || {
-        let row = job(&site, &second);
-        holds(row["running"] == 1, || row.to_string())
-    });
+    site.wait_for_job(&second, "running", 1);
     // More than there are is said at once.
     let never = submit("never", &["--licence", "matlab=4"]);
     until("the third job to know that it never runs", || {

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use mete_sdk::{Claim, Code, RunId, TaskPhase, TaskSpec};
 use rustix::process::Signal;
 
-use crate::cases::job;
 use crate::support::framework::{Raw, run, runtime};
 use crate::support::reap::alive_since;
 use crate::support::{Site, holds, until};
@@ -17,11 +16,8 @@ use crate::support::{Site, holds, until};
 fn the_exit_code_of_a_command_that_ends_at_once_is_never_missed() {
     const COUNT: usize = 300;
     let site = Site::cluster();
-    let flags = [
-        "submit", "--name", "seven", "--array", "0-299", "--cpus", "0.02",
-    ];
-    let rest = ["--memory", "8MiB", "--", "sh", "-c", "exit 7"];
-    let seven = site.mete(&[&flags[..], &rest[..]].concat()).done();
+    let submit = "submit --name seven --array 0-299 --cpus 0.02 --memory 8MiB";
+    let seven = site.sh(submit, "exit 7").done();
     let waited = site.mete(&["batch", "wait", &seven, "--timeout", "90s"]);
     assert_eq!(waited.code, 7, "{waited}");
     let shown = site.json(&["batch", "show", &seven]);
@@ -39,37 +35,18 @@ fn a_batch_framework_started_anew_adopts_all_running_elements() {
     const COUNT: u32 = 200;
     let mut site = Site::cluster();
     let script = "echo $$ > pid.$METE_INDEX; exec sleep 1000";
-    let flags = [
-        "submit", "--name", "wide", "--array", "0-199", "--cpus", "0.01",
-    ];
-    let rest = ["--memory", "8MiB", "--", "sh", "-c", script];
-    let wide = site.mete(&[&flags[..], &rest[..]].concat()).done();
+    let submit = "submit --name wide --array 0-199 --cpus 0.01 --memory 8MiB";
+    let wide = site.sh(submit, script).done();
     let all_run = |site: &Site| {
         until("all elements to run", || {
-            let row = job(site, &wide);
+            let row = site.job(&wide);
             holds(row["running"] == COUNT && row["pending"] == 0, || {
                 row.to_string()
             })
         });
     };
     all_run(&site);
-    let processes = |site: &Site| -> BTreeMap<u32, u64> {
-        until("all to say their process id", || {
-            (0..COUNT)
-                .map(|index| {
-                    let path = site.path(&format!("work/pid.{index}"));
-                    let text = std::fs::read_to_string(path).unwrap_or_default();
-                    let pid = text
-                        .trim()
-                        .parse()
-                        .map_err(|_| format!("{index}: '{text}'"))?;
-                    alive_since(pid)
-                        .map(|at| (pid, at))
-                        .ok_or(format!("{index}: {pid} is gone"))
-                })
-                .collect()
-        })
-    };
+    let processes = |site: &Site| BTreeMap::from_iter(site.processes(COUNT));
     let before = processes(&site);
     site.kill("batch");
     site.restart("batch");
@@ -136,10 +113,7 @@ async fn three(raw: &mut Raw) -> Three {
     assert!(verdict.outcome.is_ok(), "{verdict:?}");
     raw.update(&gone, "over", |update| update.is_terminal())
         .await;
-    raw.update(&live, "running", |update| {
-        update.phase == TaskPhase::Running
-    })
-    .await;
+    raw.reaches(&live, TaskPhase::Running).await;
     Three { gone, live, never }
 }
 
@@ -185,8 +159,7 @@ async fn kill_while_frozen(site: &Site, raw: &mut Raw, three: &Three) {
 // Cases 73, 85 and the second half of 57.
 #[test]
 fn a_frozen_agent_is_unreachable_and_kills_and_names_are_still_answered() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_agent("n1", &["--share", "1,1GiB"]);
     runtime().block_on(async {
         let mut raw = Raw::open(&site, "killer", "dev").await;
@@ -203,10 +176,7 @@ fn a_frozen_agent_is_unreachable_and_kills_and_names_are_still_answered() {
         kill_while_frozen(&site, &mut raw, &three).await;
         site.daemon("n1").signal(Signal::CONT);
         site.wait_for_node("n1", "ready");
-        raw.update(&three.live, "killed", |update| {
-            update.phase == TaskPhase::Killed
-        })
-        .await;
+        raw.reaches(&three.live, TaskPhase::Killed).await;
         let again = raw
             .session
             .kill(&[three.live], None, "again")
@@ -230,11 +200,8 @@ fn a_task_is_born_with_three_descriptors_and_its_agent_keeps_none_of_it() {
     let mut after = Vec::new();
     for round in 0..2 {
         let script = format!("(ls /proc/$$/fd > fds.{round}.$METE_INDEX); true");
-        let flags = [
-            "submit", "--name", "fds", "--array", "0-199", "--cpus", "0.01",
-        ];
-        let rest = ["--memory", "8MiB", "--", "sh", "-c", &script];
-        let fds = site.mete(&[&flags[..], &rest[..]].concat()).done();
+        let submit = "submit --name fds --array 0-199 --cpus 0.01 --memory 8MiB";
+        let fds = site.sh(submit, &script).done();
         let waited = site.mete(&["batch", "wait", &fds, "--timeout", "90s"]);
         assert_eq!(waited.code, 0, "{waited}");
         for index in 0..200 {

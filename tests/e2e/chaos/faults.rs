@@ -11,7 +11,7 @@ use rustix::process::Signal;
 
 use super::cluster::{AGENTS, Cluster, FRAMEWORKS, Link};
 use crate::support::trio::MASTERS;
-use crate::support::{DESK, Dice};
+use crate::support::{DESK, Rng};
 
 /// Kinds of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,7 +111,7 @@ pub(crate) struct Planned {
 
 /// The faults of all rounds.
 pub(crate) fn schedule(seed: u64, rounds: u64) -> Vec<Vec<Planned>> {
-    let mut dice = Dice::of(seed);
+    let mut rng = Rng::new(seed);
     let mut deck: Vec<Kind> = Vec::new();
     let mut round = |number: u64| {
         // Now and then so long that a node is given up for a while.
@@ -119,25 +119,25 @@ pub(crate) fn schedule(seed: u64, rounds: u64) -> Vec<Vec<Planned>> {
         let mut planned: Vec<Planned> = Vec::new();
         while planned.len() < FAULTS {
             if deck.is_empty() {
-                deck = shuffled(&mut dice);
+                deck = shuffled(&mut rng);
             }
             let is_lost = is_long && planned.is_empty();
             let kind = match is_lost {
-                true => lost(dice.next()),
+                true => lost(rng.next_u64()),
                 false => deck.pop().expect("just filled"),
             };
-            let begins = Duration::from_millis(dice.below(1_500));
+            let begins = Duration::from_millis(rng.below(1_500));
             let lasts = if is_lost {
-                18_000 + dice.below(4_000)
+                18_000 + rng.below(4_000)
             } else {
-                700 + dice.below(3_300)
+                700 + rng.below(3_300)
             };
             planned.push(Planned {
                 kind,
-                pick: dice.next(),
+                pick: rng.next_u64(),
                 begins,
                 ends: begins + Duration::from_millis(lasts),
-                amount: u32::try_from(10 + dice.below(21)).expect("a small number"),
+                amount: u32::try_from(10 + rng.below(21)).expect("a small number"),
             });
         }
         planned
@@ -151,11 +151,11 @@ fn lost(pick: u64) -> Kind {
     kinds[usize::try_from(pick >> 8).expect("64 bits") % kinds.len()]
 }
 
-fn shuffled(dice: &mut Dice) -> Vec<Kind> {
+fn shuffled(rng: &mut Rng) -> Vec<Kind> {
     let mut rest = KINDS.to_vec();
     let mut deck = Vec::new();
     while !rest.is_empty() {
-        let at = usize::try_from(dice.below(rest.len() as u64)).expect("a small number");
+        let at = usize::try_from(rng.below(rest.len() as u64)).expect("a small number");
         deck.push(rest.swap_remove(at));
     }
     deck

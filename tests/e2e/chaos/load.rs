@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,7 @@ use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::batch::v1 as batch;
 use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
 use mete_proto::types::v1::Shape;
+use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
@@ -115,10 +116,6 @@ pub(crate) struct Shared {
     counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Shared {
     /// Whether to go on.
     pub(crate) fn goes_on(&self) -> bool {
@@ -127,17 +124,17 @@ impl Shared {
 
     /// Something must not be as it is; the first such thing is kept.
     pub(crate) fn wrong(&self, what: String) {
-        locked(&self.wrong).get_or_insert(what);
+        self.wrong.lock().get_or_insert(what);
     }
 
     /// One more of these.
     pub(crate) fn count(&self, what: &'static str) {
-        *locked(&self.counts).entry(what).or_default() += 1;
+        *self.counts.lock().entry(what).or_default() += 1;
     }
 
     /// Fails once something was wrong.
     pub(crate) fn check(&self) {
-        let wrong = locked(&self.wrong).clone();
+        let wrong = self.wrong.lock().clone();
         assert!(
             wrong.is_none(),
             "seen from outside: {}",
@@ -219,16 +216,16 @@ impl Load {
                 is_endless,
             };
             let key = name;
-            locked(&self.shared.wishes).push_back(Wish { spec, key, job });
+            self.shared.wishes.lock().push_back(Wish { spec, key, job });
         }
     }
 
     /// Everything that was wanted has been acknowledged, and what was to be cancelled is.
     pub(crate) fn is_served(&self) -> Result<(), String> {
         self.shared.check();
-        let waiting = locked(&self.shared.wishes).len();
-        let jobs = locked(&self.shared.jobs);
-        let cancelled = locked(&self.shared.cancelled);
+        let waiting = self.shared.wishes.lock().len();
+        let jobs = self.shared.jobs.lock();
+        let cancelled = self.shared.cancelled.lock();
         let left = jobs
             .iter()
             .filter(|job| job.is_endless && !cancelled.contains(&job.id));
@@ -240,18 +237,18 @@ impl Load {
 
     /// Jobs that were acknowledged so far.
     pub(crate) fn jobs(&self) -> Vec<Job> {
-        locked(&self.shared.jobs).clone()
+        self.shared.jobs.lock().clone()
     }
 
     /// Roles that were acknowledged so far.
     pub(crate) fn roles(&self) -> BTreeSet<String> {
-        locked(&self.shared.roles).clone()
+        self.shared.roles.lock().clone()
     }
 
     /// Nothing may have been wrong, and everything must have been done at least once.
     pub(crate) fn judge(&self) {
         self.shared.check();
-        let counts = locked(&self.shared.counts).clone();
+        let counts = self.shared.counts.lock().clone();
         eprintln!("seen and done: {counts:?}");
         let kinds = [
             "submitted",
@@ -313,7 +310,7 @@ fn submit(shared: &Shared, asking: &Runtime) {
             at = batch_address(asking, &shared.masters).unwrap_or_default();
             continue;
         }
-        let wish = locked(&shared.wishes).front().cloned();
+        let wish = shared.wishes.lock().front().cloned();
         if let Some(wish) = wish {
             match submit_once(asking, &at, &wish) {
                 Ok(id) => submitted(shared, asking, &at, &wish, id, &mut endless),
@@ -343,7 +340,7 @@ fn submit(shared: &Shared, asking: &Runtime) {
                     .all(|code| ["OK", "ALREADY_TERMINAL"].contains(code))
                 {
                     shared.count("cancelled");
-                    locked(&shared.cancelled).insert(job);
+                    shared.cancelled.lock().insert(job);
                     endless.pop_front();
                 } else {
                     shared.wrong(format!("to cancel {job} was answered with {codes:?}"));
@@ -390,8 +387,8 @@ fn submitted(
         id,
         ..wish.job.clone()
     };
-    locked(&shared.jobs).push(job);
-    locked(&shared.wishes).pop_front();
+    shared.jobs.lock().push(job);
+    shared.wishes.lock().pop_front();
 }
 
 /// A refusal that no fault explains is wrong; else batch may be somewhere else now.
@@ -420,10 +417,10 @@ fn operate(shared: &Shared, asking: &Runtime) {
         });
         if set.is_ok() {
             shared.count("role set");
-            locked(&shared.roles).insert(role);
+            shared.roles.lock().insert(role);
         }
         number += 1;
-        let acknowledged = locked(&shared.roles).clone();
+        let acknowledged = shared.roles.lock().clone();
         let reader = &shared.masters[(number / 2) % shared.masters.len()];
         if let Ok(there) = roles_there(asking, reader) {
             shared.count("roles read");

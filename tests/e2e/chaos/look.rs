@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 use tonic::transport::Endpoint;
 
 use super::checks::elements::{self, Element, May};
-use super::checks::grants::{self, Held, Whole, named};
+use super::checks::grants::{self, Held, Whole};
 use super::checks::phases::{Phases, is_end};
 use super::checks::processes::{self, Named, Seen};
 use super::checks::promises;
@@ -24,8 +24,8 @@ use super::checks::twice::{self, Placed};
 use super::cluster::{Cluster, MOVING};
 use super::load::{self, Job, Load, Shared, ask, list};
 use crate::support::ask::Envelope;
-use crate::support::holds;
 use crate::support::trio::MASTERS;
+use crate::support::{cpus, holds};
 
 /// Between two looks.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -154,7 +154,7 @@ fn held(task: &admin::Task) -> Held {
         agent: task.agent_id.clone(),
         cpu_milli: resources.cpu_milli,
         memory: resources.memory_bytes,
-        cores: named(&resources.cores),
+        cores: cpus(&resources.cores),
     }
 }
 
@@ -172,7 +172,7 @@ fn whole(nodes: Vec<admin::Object>) -> BTreeMap<String, Whole> {
             let whole = Whole {
                 cpu_milli: total.cpu_milli,
                 memory: total.memory_bytes,
-                cores: named(&total.cores),
+                cores: cpus(&total.cores),
             };
             (node.agent_id, whole)
         })

@@ -15,8 +15,8 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::runtime::Runtime;
@@ -309,7 +309,7 @@ impl Machines {
 
     /// Drops so many of a hundred packets of these links; 100 cuts them.
     pub(crate) fn drop_some(&self, links: &[Link], of_hundred: u32) -> Result<(), String> {
-        let mut drops = self.drops.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut drops = self.drops.lock();
         for link in links {
             let before = drops.get(link).copied().unwrap_or(0);
             drops.insert(link.clone(), before.max(of_hundred));
@@ -319,7 +319,7 @@ impl Machines {
 
     /// Nothing is dropped on purpose any more.
     pub(crate) fn heal(&self) -> Result<(), String> {
-        let mut drops = self.drops.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut drops = self.drops.lock();
         let touched = std::mem::take(&mut *drops);
         let none = touched.into_keys().map(|link| (link, 0)).collect();
         self.apply(&none)

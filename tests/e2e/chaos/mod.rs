@@ -7,11 +7,6 @@
 //! fixed schedule and the one of `METE_SEED` run. Machines are network namespaces, which need root;
 //! without them the test runs on loopback behind a relay and counts as skipped.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 mod checks;
 mod cluster;
 mod faults;

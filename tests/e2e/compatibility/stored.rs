@@ -136,7 +136,7 @@ fn backup_restores_whole() {
     for release in releases() {
         let mut site = unpack(&release);
         let restore = "admin snapshot restore backup --state-dir restored --force";
-        site.mete(&restore.split(' ').collect::<Vec<_>>()).done();
+        site.cli(restore).done();
         start_master(&mut site, "restored");
         // A restore fences the old framework processes and restarts their failover timeouts.
         let reset = [

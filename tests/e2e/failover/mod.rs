@@ -3,11 +3,6 @@
 //!
 //! `METE_CHAOS_ROUNDS` sets the number of rounds of the randomized tests (default 2).
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 mod five;
 mod seats;
 
@@ -17,7 +12,7 @@ use std::time::{Duration, Instant};
 use crate::support::framework::Raw;
 use crate::support::reap::alive_since;
 use crate::support::trio::{Checker, MASTERS, Trio};
-use crate::support::{Dice, holds, until};
+use crate::support::{Rng, holds, until};
 use mete_sdk::SessionConfig;
 use rustix::process::Signal;
 
@@ -28,8 +23,7 @@ const ELEMENTS: usize = 200;
 const SHARE: &[&str] = &["--share", "1,512MiB"];
 
 fn rounds() -> u64 {
-    let said = std::env::var("METE_CHAOS_ROUNDS").ok();
-    said.map_or(2, |said| said.parse().expect("a number of rounds"))
+    mete_test_support::env_number("METE_CHAOS_ROUNDS").unwrap_or(2)
 }
 
 /// Agents, the batch framework, and a service of two tasks that write their pids.
@@ -156,20 +150,13 @@ impl Promises {
     }
 }
 
-/// A command of a user that runs beside everything else and must end well.
-fn user(trio: &mut Trio, name: &str, args: &[&str]) {
-    trio.site.spawn(name, args);
-}
-
 fn user_is_served(trio: &mut Trio, name: &str, code: i32) {
-    let status = trio.site.daemon(name).wait();
-    let said = trio.site.daemon(name).said();
-    assert_eq!(status.code(), Some(code), "{name}: {said}");
+    let said = trio.site.daemon(name).exits(code);
     assert!(!said.contains("error["), "{name}: {said}");
 }
 
 /// The leader first, then the leader and another one, then any one or two.
-fn victims(round: u64, leader: u64, dice: &mut Dice) -> Vec<u64> {
+fn victims(round: u64, leader: u64, rng: &mut Rng) -> Vec<u64> {
     match round {
         0 => vec![leader],
         1 => vec![
@@ -177,8 +164,8 @@ fn victims(round: u64, leader: u64, dice: &mut Dice) -> Vec<u64> {
             MASTERS.into_iter().find(|m| *m != leader).expect("one"),
         ],
         _ => {
-            let spared = 1 + dice.below(3);
-            let both = dice.below(2) == 0;
+            let spared = 1 + rng.below(3);
+            let both = rng.below(2) == 0;
             let others = MASTERS.into_iter().filter(|master| *master != spared);
             others.take(if both { 2 } else { 1 }).collect()
         }
@@ -187,7 +174,7 @@ fn victims(round: u64, leader: u64, dice: &mut Dice) -> Vec<u64> {
 
 #[test]
 fn any_masters_are_killed_under_a_running_array_and_nothing_is_lost_or_done_twice() {
-    let mut dice = Dice::new();
+    let mut rng = Rng::from_env();
     let mut trio = Trio::start(false);
     furnish(&mut trio);
     let before = calm(&trio);
@@ -197,17 +184,14 @@ fn any_masters_are_killed_under_a_running_array_and_nothing_is_lost_or_done_twic
         let name = format!("a{round}");
         let job = submit_array(&trio, &name);
         let (waits, runs) = (format!("wait{round}"), format!("run{round}"));
-        user(&mut trio, &waits, &["batch", "wait", &job]);
+        trio.site.spawn(&waits, &["batch", "wait", &job]);
         let script = "echo out; sleep 4; exit 7";
-        user(
-            &mut trio,
-            &runs,
-            &["run", "--cpus", "0.05", "--", "sh", "-c", script],
-        );
+        trio.site
+            .spawn(&runs, &["run", "--cpus", "0.05", "--", "sh", "-c", script]);
         wait_for_the_middle(&trio, &name);
 
         let leader = trio.wait_for_leader();
-        let victims = victims(round, leader, &mut dice);
+        let victims = victims(round, leader, &mut rng);
         eprintln!("round {round}: m{leader} leads, killed are {victims:?}");
         for victim in &victims {
             trio.kill(*victim);
@@ -333,7 +317,6 @@ fn a_framework_whose_leader_stands_still_is_with_the_next_one_within_15_seconds(
     });
 }
 
-/// The number in a row of the members.
 #[test]
 fn agents_and_frameworks_that_know_one_master_learn_of_the_others() {
     let mut trio = Trio::start(false);
@@ -349,11 +332,7 @@ fn agents_and_frameworks_that_know_one_master_learn_of_the_others() {
     for name in ["n1", "n2"] {
         trio.site.wait_for_node(name, "ready");
     }
-    let script = "exit 5";
-    let ran = trio
-        .site
-        .mete(&["run", "--cpus", "0.05", "--", "sh", "-c", script]);
-    assert_eq!(ran.code, 5, "{ran}");
+    runs(&trio, 5);
     assert_eq!(calm(&trio), before);
 }
 
@@ -425,7 +404,7 @@ fn ask_who_is_cut_off(trio: &Trio, promises: &mut Promises, old: u64) {
 #[test]
 fn who_asks_a_follower_while_nobody_leads_is_answered_as_soon_as_somebody_does() {
     let mut trio = Trio::start(false);
-    user(&mut trio, "watches", &["events", "-f"]);
+    trio.site.spawn("watches", &["events", "-f"]);
     for round in 0..4 {
         let (dead, answers) = trio.ask_during_an_election(|trio, follower, _| {
             trio.set_role(follower, &format!("asked-{round}-{follower}"))

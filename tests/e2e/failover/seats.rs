@@ -94,9 +94,7 @@ fn a_founder_that_lost_its_directory_is_not_taken_for_the_one_it_was() {
         let init = [&init[..], &["--cluster", &cluster], how].concat();
         trio.site.mete(&init).done();
         trio.restart(lost);
-        let status = trio.site.daemon(&name).wait();
-        let said = trio.site.daemon(&name).said();
-        assert_eq!(status.code(), Some(1), "{said}");
+        let said = trio.site.daemon(&name).exits(1);
         assert!(said.contains("error[MASTER_REMOVED]"), "{said}");
         let next = format!("--replaces {name}");
         assert!(said.contains(&next), "it says how to come back: {said}");
@@ -160,9 +158,7 @@ fn a_master_whose_store_is_damaged_refuses_to_start_and_says_how_to_come_back() 
     std::fs::write(&file, &bytes).expect("the file");
     trio.restart(victim);
     let name = format!("m{victim}");
-    let status = trio.site.daemon(&name).wait();
-    let said = trio.site.daemon(&name).said();
-    assert_eq!(status.code(), Some(1), "{said}");
+    let said = trio.site.daemon(&name).exits(1);
     assert!(said.contains("error[STORE_DAMAGED]"), "{said}");
     assert!(
         said.contains("--replaces"),
@@ -185,41 +181,16 @@ fn directories_and_addresses_that_cannot_serve_are_refused_and_named() {
     let found = |at: &str| trio.site.mete(&[&found[..], &["--state-dir", at]].concat());
     found(&m1).refused(1, "STATE_DIRECTORY");
     found(&junk).refused(1, "STATE_DIRECTORY").says("file");
-    let foreign = [
-        "master",
-        "start",
-        "--state-dir",
-        &junk,
-        "--listen",
-        "127.0.0.1:0",
-    ];
+    let line = format!("master start --state-dir {junk} --listen 127.0.0.1:0");
     trio.site
-        .mete(&foreign)
+        .cli(&line)
         .refused(1, "STATE_DIRECTORY")
         .says("file");
     let twice = format!("{},{}", trio.dialled[&1], trio.dialled[&1]);
-    let flags = [
-        "master",
-        "init",
-        "--state-dir",
-        "x",
-        "--masters",
-        &twice,
-        "--node",
-        "1",
-    ];
-    trio.site.mete(&flags).refused(2, "USAGE");
-    let flags = [
-        "master",
-        "init",
-        "--state-dir",
-        "x",
-        "--masters",
-        &all,
-        "--node",
-        "4",
-    ];
-    trio.site.mete(&flags).refused(2, "USAGE");
+    let line = format!("master init --state-dir x --masters {twice} --node 1");
+    trio.site.cli(&line).refused(2, "USAGE");
+    let line = format!("master init --state-dir x --masters {all} --node 4");
+    trio.site.cli(&line).refused(2, "USAGE");
 }
 
 #[test]
@@ -231,18 +202,8 @@ fn a_master_of_another_cluster_is_told_so_and_one_directory_serves_one_process()
     // One that was founded for another cluster is told so, by the others and in its own log.
     std::fs::remove_dir_all(trio.site.path("m3")).expect("its directory");
     let other = "00000000-0000-4000-8000-000000000001";
-    let flags = [
-        "master",
-        "init",
-        "--state-dir",
-        &m3,
-        "--masters",
-        &all,
-        "--node",
-        "3",
-    ];
-    let flags = |id| [&flags[..], &["--cluster", id]].concat();
-    trio.site.mete(&flags(other)).done();
+    let init = format!("master init --state-dir {m3} --masters {all} --node 3 --cluster");
+    trio.site.cli(&format!("{init} {other}")).done();
     for master in MASTERS {
         trio.start_master(master);
     }
@@ -253,26 +214,13 @@ fn a_master_of_another_cluster_is_told_so_and_one_directory_serves_one_process()
     });
     trio.kill(3);
     std::fs::remove_dir_all(trio.site.path("m3")).expect("its directory");
-    trio.site.mete(&flags(&cluster)).done();
+    trio.site.cli(&format!("{init} {cluster}")).done();
 
-    let flags = [
-        "master",
-        "start",
-        "--state-dir",
-        &m3,
-        "--listen",
-        &trio.listens[&1],
-    ];
-    trio.site.mete(&flags).refused(1, "ADDRESS_IN_USE");
-    let flags = [
-        "master",
-        "start",
-        "--state-dir",
-        &m1,
-        "--listen",
-        "127.0.0.1:0",
-    ];
-    trio.site.mete(&flags).refused(1, "STATE_LOCKED");
+    let taken = &trio.listens[&1];
+    let line = format!("master start --state-dir {m3} --listen {taken}");
+    trio.site.cli(&line).refused(1, "ADDRESS_IN_USE");
+    let line = format!("master start --state-dir {m1} --listen 127.0.0.1:0");
+    trio.site.cli(&line).refused(1, "STATE_LOCKED");
 }
 
 #[test]

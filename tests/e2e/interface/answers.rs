@@ -28,16 +28,9 @@ fn a_job_held_by_its_throttle_says_so_and_what_is_not_there_is_not_found() {
     let why = site.mete(&["why", "job", &format!("{job}/7")]);
     assert!(why.stdout.contains("at most 2 run at a time"), "{why}");
 
-    let kill = [
-        "task",
-        "kill",
-        "--label",
-        "a=b",
-        "--framework",
-        "nope",
-        "--yes",
-    ];
-    site.mete(&kill).refused(3, "NOT_FOUND").says("nope");
+    site.cli("task kill --label a=b --framework nope --yes")
+        .refused(3, "NOT_FOUND")
+        .says("nope");
     let history = ["offer", "history", "--framework", "nope"];
     site.mete(&history).refused(3, "NOT_FOUND").says("nope");
 }

@@ -44,10 +44,9 @@ fn a_submit_that_is_only_tried_says_when_it_would_start_or_that_it_never_can() {
     let told = site.mete(&["submit", "--dry-run", &file]);
     assert_eq!(told.code, 8, "a job file too: {told}");
 
-    let flags = [
-        "submit", "--name", "full", "--cpus", &whole, "--", "sleep", "1000",
-    ];
-    let full = site.mete(&flags).done();
+    let full = site
+        .cli(&format!("submit --name full --cpus {whole} -- sleep 1000"))
+        .done();
     until("the node to be full", || {
         let (told, item) = tried(&site, &["--cpus", &half]);
         assert_eq!(told.code, 0, "{told}");
@@ -56,10 +55,9 @@ fn a_submit_that_is_only_tried_says_when_it_would_start_or_that_it_never_can() {
     let jobs = site.json(&["ps"]);
     assert_eq!(jobs.texts("job"), [full.as_str()], "a trial leaves no job");
 
-    let flags = [
-        "submit", "--name", "next", "--cpus", &half, "--", "sleep", "1000",
-    ];
-    let next = site.mete(&flags).done();
+    let next = site
+        .cli(&format!("submit --name next --cpus {half} -- sleep 1000"))
+        .done();
     until("the list to say why the next one waits", || {
         let jobs = site.json(&["ps"]);
         let waits = jobs.find("job", &next)?["waits"].to_string();

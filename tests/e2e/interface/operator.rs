@@ -132,14 +132,8 @@ fn a_debug_bundle_tells_all_but_what_tasks_are_started_with() {
     let again = site.mete(&["admin", "debug", "bundle", &file]);
     again.refused(1, "ALREADY_EXISTS");
     site.kill("master");
-    let none = site.mete(&[
-        "admin",
-        "debug",
-        "bundle",
-        &site.arg("none"),
-        "--timeout",
-        "2s",
-    ]);
+    let file = site.arg("none");
+    let none = site.cli(&format!("admin debug bundle {file} --timeout 2s"));
     assert_eq!(none.code, 4, "{none}");
     assert!(!site.path("none").exists(), "whole or not at all");
 }

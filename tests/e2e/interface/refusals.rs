@@ -35,8 +35,7 @@ fn what_is_kept_back_of_a_machine_leaves_something_to_offer() {
 
 #[test]
 fn what_a_start_of_an_agent_refuses_a_check_says_before() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_agent("n1", &["--share", "500m,1GiB"]);
     let (name, run) = (site.node("n1"), site.arg("run"));
     let (own, other) = (site.arg("n1"), site.arg("second"));

@@ -13,7 +13,7 @@ use mete_test_support::containers::{Containerd, IMAGE, Release};
 use mete_test_support::control_plane::ControlPlane;
 use serde_json::{Value, json};
 
-use crate::kubernetes::{done, get};
+use crate::kubernetes::{done, get, kubectl};
 use crate::support::{Site, holds, kube, until};
 
 /// One node with a control plane.
@@ -90,7 +90,7 @@ impl Story {
 
     /// The words of `line` are kubectl's arguments.
     fn kubectl(&self, line: &str) -> String {
-        done(&self.plane, &line.split(' ').collect::<Vec<_>>())
+        kubectl(&self.plane, line)
     }
 
     /// Waits until kubectl says a text.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::kubernetes::stage::{Stage, condition, container, cores, pod};
-use crate::kubernetes::{done, name_of, pods};
+use crate::kubernetes::{name_of, pods};
 use crate::support::{holds, until};
 
 /// Two NUMA nodes of four cores, with huge pages of one size; there until it is dropped.
@@ -85,10 +85,7 @@ pub(crate) fn a_pod_waits_alone_for_one_numa_node(stage: &Stage) {
         .apply(&pinned("apart", 2, "mete/spread").to_string());
     stage.until("pod/apart", "to be spread", |pod| cores(pod) == "0,4");
     let mut close = pinned("close", 4, "mete/align");
-    done(
-        &stage.plane,
-        &["create", "priorityclass", "cheap", "--value=-1"],
-    );
+    stage.kubectl("create priorityclass cheap --value=-1");
     close["spec"]["priorityClassName"] = "cheap".into();
     let set = json!({
         "apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": { "name": "close" },
@@ -120,10 +117,7 @@ pub(crate) fn a_pod_waits_alone_for_one_numa_node(stage: &Stage) {
         ["0-3", "4-7"].contains(&&*cores(pod))
     });
     assert_eq!(pods(&stage.plane, "close").expect("pods").len(), 1);
-    done(
-        &stage.plane,
-        &["delete", "replicaset/close", "--cascade=foreground"],
-    );
+    stage.kubectl("delete replicaset/close --cascade=foreground");
 }
 
 /// Case D3.

@@ -1,11 +1,6 @@
 //! Runs pods from a real Kubernetes control plane on a real mete cluster, connected by `mete kube
 //! start`.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
-)]
-
 mod claims;
 
 mod machines;
@@ -56,6 +51,11 @@ fn done(plane: &ControlPlane, arguments: &[&str]) -> String {
     let said = plane.kubectl(arguments);
     assert!(said.status.success(), "{arguments:?}: {said:?}");
     String::from_utf8_lossy(&said.stdout).into_owned()
+}
+
+/// Like [`done`], for a line of arguments that are separated by spaces.
+fn kubectl(plane: &ControlPlane, line: &str) -> String {
+    done(plane, &line.split(' ').collect::<Vec<_>>())
 }
 
 /// A Deployment whose pods tell whoever calls what their settings say.
@@ -168,16 +168,8 @@ fn at_a_pod(site: &Site, plane: &ControlPlane, pod: &str) {
 
 /// What tools ask a node for by way of the API server: what its pods use.
 fn what_a_node_uses(plane: &ControlPlane, node: &str, pod: &str) {
-    let ask = |path: &str| {
-        done(
-            plane,
-            &[
-                "get",
-                "--raw",
-                &format!("/api/v1/nodes/{node}/proxy/{path}"),
-            ],
-        )
-    };
+    let proxy = format!("/api/v1/nodes/{node}/proxy");
+    let ask = |path: &str| kubectl(plane, &format!("get --raw {proxy}/{path}"));
     let summary: Value = serde_json::from_str(&ask("stats/summary")).expect("JSON");
     let mut pods = summary["pods"].as_array().expect("pods").iter();
     let ours = pods
@@ -204,15 +196,7 @@ fn late_pods(plane: &ControlPlane, node: &str) {
         let pod = PLACED.replace("IMAGE", IMAGE).replace("NODE", node);
         plane.apply(&pod.replace("NAME", name).replace("CPU", cpu));
     }
-    done(
-        plane,
-        &[
-            "wait",
-            "--for=condition=ready",
-            "--timeout=60s",
-            "pod/small",
-        ],
-    );
+    kubectl(plane, "wait --for=condition=ready --timeout=60s pod/small");
     until("the large one to be refused", || {
         let pod = get(plane, &["pod", "large"])?;
         let status = &pod["status"];
@@ -240,25 +224,15 @@ fn late_pods(plane: &ControlPlane, node: &str) {
 
 /// Batch owns most of the node: a pod leaves by way of the Eviction API, and the job runs.
 fn the_owner_returns(site: &Site, plane: &ControlPlane) {
-    let owned = [
-        "quota",
-        "set",
-        "batch",
-        "--guarantee",
-        "cpu=1.6",
-        "--grace",
-        "10s",
-    ];
-    site.mete(&owned).done();
+    site.cli("quota set batch --guarantee cpu=1.6 --grace 10s")
+        .done();
     let before: Vec<String> = pods(plane, "web")
         .expect("pods")
         .iter()
         .map(name_of)
         .collect();
-    let job = [
-        "run", "--cpus", "1.5", "--memory", "16MiB", "--", "echo", "mine",
-    ];
-    assert_eq!(site.mete(&job).done(), "mine");
+    let job = "run --cpus 1.5 --memory 16MiB -- echo mine";
+    assert_eq!(site.cli(job).done(), "mine");
     let after = pods(plane, "web").expect("pods");
     assert!(
         after.iter().any(|pod| !before.contains(&name_of(pod))),
@@ -279,14 +253,8 @@ fn sets_and_a_drain(plane: &ControlPlane, node: &str) {
         done(plane, &["rollout", "status", &set, "--timeout", "60s"]);
     }
     done(plane, &["get", "pod", "set-0"]);
-    let drain = [
-        "drain",
-        node,
-        "--ignore-daemonsets",
-        "--delete-emptydir-data",
-        "--force",
-    ];
-    done(plane, &[&drain[..], &["--timeout", "60s"]].concat());
+    let drain = "--ignore-daemonsets --delete-emptydir-data --force --timeout 60s";
+    kubectl(plane, &format!("drain {node} {drain}"));
     let left = pods(plane, "set").expect("pods");
     let there = left.iter().filter(|pod| pod["spec"]["nodeName"] == node);
     assert_eq!(there.count(), 1, "{left:?}");
@@ -361,29 +329,14 @@ fn a_job(plane: &ControlPlane, node: &str) {
         let wanted = format!("from a step\ns3cret on {node}\n7\n");
         holds(text == wanted, || format!("{said:?}"))
     });
-    done(
-        plane,
-        &[
-            "wait",
-            "--for=condition=complete",
-            "--timeout=60s",
-            "job/once",
-        ],
-    );
+    let wait = "wait --for=condition=complete --timeout=60s job/once";
+    kubectl(plane, wait);
 }
 
 /// A Guaranteed pod has a core by name; who is attached to it ends it with a word.
 fn a_pinned_pod(plane: &ControlPlane) {
     plane.apply(&PINNED.replace("IMAGE", IMAGE));
-    done(
-        plane,
-        &[
-            "wait",
-            "--for=condition=ready",
-            "--timeout=60s",
-            "pod/pinned",
-        ],
-    );
+    kubectl(plane, "wait --for=condition=ready --timeout=60s pod/pinned");
     let pod = get(plane, &["pod", "pinned"]).expect("the pod");
     let granted = pod["metadata"]["annotations"]["mete/granted"].as_str();
     let granted: Value = serde_json::from_str(granted.expect("a note")).expect("JSON");
@@ -496,10 +449,8 @@ fn pods_are_bound_with_a_grant_or_not_at_all() {
 
     // A batch array has its part of the same agent meanwhile.
     site.start_batch();
-    let array = [
-        "submit", "--cpus", "0.05", "--memory", "16MiB", "--array", "0-1",
-    ];
-    let array = site.mete(&[&array[..], &["--", "true"]].concat()).done();
+    let array = "submit --cpus 0.05 --memory 16MiB --array 0-1 -- true";
+    let array = site.cli(array).done();
     let pod = name_of(&running[0]);
     at_a_pod(&site, &plane, &pod);
     what_a_node_uses(&plane, &node, &pod);

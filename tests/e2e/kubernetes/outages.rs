@@ -9,11 +9,11 @@ use mete_test_support::containers::{Containerd, Release};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::kubernetes::stage::{PATIENCE, Stage, condition, container, first, pod};
+use crate::kubernetes::stage::{Stage, condition, container, first, pod};
 use crate::kubernetes::{done, get, is_running, tasks};
 use crate::scripted::{Plugin, device};
 use crate::support::relay::Relay;
-use crate::support::{free_port, holds, until, within};
+use crate::support::{free_port, holds, until};
 
 fn plain(name: &str, script: &str) -> Value {
     pod(name, &[container("main", script, json!({}))])
@@ -51,13 +51,6 @@ pub(crate) fn plugin(stage: &Stage) -> Plugin {
         .block_on(plugin.register("a.com/gpu"))
         .expect("it is taken in");
     plugin
-}
-
-fn until_it_says(stage: &mut Stage, daemon: &str, words: &str) {
-    within(PATIENCE, words, || {
-        let said = stage.site.daemon(daemon).alive()?;
-        holds(said.contains(words), || said)
-    });
 }
 
 /// Cases F7, F11 and F13. Leaves the pod `stays`, which has a device.
@@ -154,14 +147,8 @@ fn a_later_deletion_shortens_the_grace_whoever_reads_nothing(stage: &Stage) {
         .read_exact(&mut [0])
         .expect("it has begun");
     let watch = Watch::of(stage, "pod/deaf", "..state.terminated.exitCode");
-    done(
-        &stage.plane,
-        &["delete", "pod/deaf", "--grace-period=300", "--wait=false"],
-    );
-    done(
-        &stage.plane,
-        &["delete", "pod/deaf", "--grace-period=2", "--timeout=60s"],
-    );
+    stage.kubectl("delete pod/deaf --grace-period=300 --wait=false");
+    stage.kubectl("delete pod/deaf --grace-period=2 --timeout=60s");
     assert!(
         watch.seen().contains("137"),
         "its end is told before it goes"
@@ -180,12 +167,8 @@ fn an_agent_is_away_and_comes_back(stage: &mut Stage) {
         pod["spec"]["restartPolicy"] = "Never".into();
         stage.plane.apply(&pod.to_string());
     }
-    stage.until("pod/over", "to end", |pod| {
-        pod["status"]["phase"] == "Succeeded"
-    });
-    stage.until("pod/unready", "to run", |pod| {
-        pod["status"]["phase"] == "Running"
-    });
+    stage.until_phase("pod/over", "Succeeded");
+    stage.until_phase("pod/unready", "Running");
     // With it the node is full.
     let rest = json!({ "requests": { "cpu": "1997m" } });
     stage.run(&pod("fills", &[container("main", "", rest)]));
@@ -209,7 +192,7 @@ fn an_agent_is_away_and_comes_back(stage: &mut Stage) {
             0
         );
     }
-    let containerd = stage.containerd.as_ref().expect("it runs");
+    let containerd = stage.containerd();
     until("what has no pod any more to be ended", || {
         // Three sandboxes, their containers, and a step.
         let left = containerd.containers();
@@ -225,9 +208,9 @@ fn an_agent_is_away_and_comes_back(stage: &mut Stage) {
 fn nothing_is_ended_while_the_api_server_hangs(stage: &mut Stage) {
     stage.plane.freeze(true);
     stage.site.restart("kube");
-    until_it_says(stage, "kube", "the API server does not answer");
+    stage.wait_for_log("kube", "the API server does not answer");
     stage.plane.freeze(false);
-    until_it_says(stage, "kube", "kube serves");
+    stage.wait_for_log("kube", "kube serves");
     assert_eq!(tasks(&stage.site), 1);
 }
 
@@ -268,7 +251,7 @@ fn start_standby(stage: &mut Stage) {
     args.extend(["--standby", "--band=other=spill"].map(str::to_owned));
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     stage.site.spawn("standby", &args);
-    until_it_says(stage, "standby", "stands by");
+    stage.wait_for_log("standby", "stands by");
 }
 
 fn a_standby_takes_over(stage: &mut Stage) {
@@ -278,10 +261,10 @@ fn a_standby_takes_over(stage: &mut Stage) {
         "not from one that works"
     );
     stage.site.signal("kube", Signal::STOP);
-    until_it_says(stage, "standby", "manages nodes and pods");
+    stage.wait_for_log("standby", "manages nodes and pods");
     // It finds that it is superseded, and ends.
     stage.site.signal("kube", Signal::CONT);
-    until_it_says(stage, "standby", "kube serves");
+    stage.wait_for_log("standby", "kube serves");
     stage.run(&plain("later", ""));
     assert_eq!(
         first(&stage.until("pod/stays", "to be ready", is_running))["restartCount"],
@@ -327,7 +310,7 @@ fn a_teardown_leaves_no_task_and_no_node(stage: &Stage) {
         .site
         .mete(&["framework", "rm", "kubernetes", "--yes"])
         .done();
-    let containerd = stage.containerd.as_ref().expect("it runs");
+    let containerd = stage.containerd();
     until("all to be gone", || {
         let left = get(&stage.plane, &["nodes,leases", "-n=kube-node-lease"])?;
         holds(

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::get;
 use crate::kubernetes::stage::{PATIENCE, Stage, first};
-use crate::support::{Dice, holds, within};
+use crate::support::{Rng, holds, within};
 
 /// Jobs by name, with their exit codes.
 type Jobs = Vec<(String, u64)>;
@@ -117,10 +117,7 @@ fn pods_that_end_while_the_framework_is_down_keep_their_outcome() {
     let jobs = finish_unseen(&mut stage, "frozen");
     stage.plane.freeze(true);
     stage.site.restart("kube");
-    within(PATIENCE, "the framework to miss the API server", || {
-        let said = stage.site.daemon("kube").alive()?;
-        holds(said.contains("the API server does not answer"), || said)
-    });
+    stage.wait_for_log("kube", "the API server does not answer");
     stage.plane.freeze(false);
     check(&stage, &jobs, true);
 
@@ -136,7 +133,7 @@ fn jobs_run_once_with_their_exit_code_through_fifty_kills_of_the_framework() {
     let Some(mut stage) = Stage::new() else {
         return;
     };
-    let mut rng = Dice::new();
+    let mut rng = Rng::from_env();
     let mut jobs = create(&stage, "round0", &[0, 0, 1]);
     for round in 0..25 {
         await_start(&stage, &jobs);

@@ -35,11 +35,11 @@ fn in_own_pool(name: &str) -> Value {
 fn two_nodes() -> Option<(Stage, [String; 2])> {
     let share = "--share=1,512MiB";
     let mut stage = Stage::on(&[share])?;
-    let socket = stage.containerd.as_ref().expect("it runs").socket();
+    let socket = stage.containerd().socket();
     let containers = format!("--containers={}", socket.display());
     stage.site.start_agent("n2", &[share, &containers]);
-    let owns = Vec::from_iter("quota set kubernetes --guarantee=cpu=1 --grace=2s".split(' '));
-    stage.site.mete(&owns).done();
+    let owns = "quota set kubernetes --guarantee=cpu=1 --grace=2s";
+    stage.site.cli(owns).done();
     let nodes = ["n1", "n2"].map(|name| stage.site.node(name));
     for node in &nodes {
         stage.until(&format!("node/{node}"), "to be there", Value::is_object);
@@ -80,10 +80,7 @@ fn tasks_are_preempted_only_where_the_scheduler_would_put_the_pod() {
     for (name, node, other) in [("first", n1, n2), ("second", n2, n1)] {
         let untouched = elements(&stage, other);
         done(&stage.plane, &["cordon", node]);
-        done(
-            &stage.plane,
-            &["label", "node", node, &format!("pool={name}")],
-        );
+        stage.kubectl(&format!("label node {node} pool={name}"));
         apply_without_claim(&stage, &in_own_pool(name));
         assert!(before.contains(&elements(&stage, node)));
         done(&stage.plane, &["uncordon", node]);

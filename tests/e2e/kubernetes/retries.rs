@@ -8,7 +8,7 @@ use mete_kubernetes::pod::Gatherer;
 use serde_json::{Value, json};
 
 use crate::kubernetes::stage::{PATIENCE, Stage, container, first, pod};
-use crate::kubernetes::{SETTINGS, done, get, is_running};
+use crate::kubernetes::{SETTINGS, get, is_running};
 use crate::support::{holds, within};
 
 #[test]
@@ -16,21 +16,15 @@ fn a_pod_waits_with_a_warning_while_the_network_plugin_fails() {
     let Some(mut stage) = Stage::new() else {
         return;
     };
-    let break_network = |stage: &Stage, is_broken| {
-        let containerd = stage.containerd.as_ref().expect("it runs");
-        containerd.break_network(is_broken);
-    };
-    break_network(&stage, true);
+
+    stage.containerd().break_network(true);
     let mut once = pod("once", &[container("main", "exit", json!({}))]);
     once["spec"]["restartPolicy"] = "Never".into();
     stage.plane.apply(&once.to_string());
     within(PATIENCE, "five attempts and a warning", || {
         let pod = get(&stage.plane, &["pod/once"])?;
         assert_eq!(pod["status"]["phase"], "Pending", "{pod}");
-        let events = done(
-            &stage.plane,
-            &["events", "--for=pod/once", "--types=Warning"],
-        );
+        let events = stage.kubectl("events --for=pod/once --types=Warning");
         let is_shown = events.contains("FailedCreatePodSandBox") && events.contains("network");
         let attempts = stage
             .site
@@ -40,10 +34,8 @@ fn a_pod_waits_with_a_warning_while_the_network_plugin_fails() {
             .count();
         holds(is_shown && attempts >= 5, || events)
     });
-    break_network(&stage, false);
-    stage.until("pod/once", "to succeed", |pod| {
-        pod["status"]["phase"] == "Succeeded"
-    });
+    stage.containerd().break_network(false);
+    stage.until_phase("pod/once", "Succeeded");
 }
 
 /// A pod that ignores SIGTERM, with a variable from the Secret `keys`, the ConfigMap `settings` in
@@ -76,7 +68,7 @@ fn each_source_of_a_running_pod_is_refreshed_by_itself() {
     let Some(mut stage) = Stage::new() else {
         return;
     };
-    let kubectl = |stage: &Stage, line: &str| done(&stage.plane, &Vec::from_iter(line.split(' ')));
+
     let read = |stage: &Stage, script: &str, is_it: &dyn Fn(&str) -> bool| {
         within(PATIENCE, script, || {
             let said = stage
@@ -91,16 +83,16 @@ fn each_source_of_a_running_pod_is_refreshed_by_itself() {
     };
     let all = "cat /mixed/step /mixed/deep/old /settings/color; echo $door";
     stage.plane.apply(SETTINGS);
-    kubectl(&stage, "create configmap gone --from-literal=old=-kept-");
+    stage.kubectl("create configmap gone --from-literal=old=-kept-");
     stage.run(&pod_with_sources());
     let token = read(&stage, "cat /mixed/token", &|it| !it.is_empty());
 
-    kubectl(&stage, "delete configmap/gone secret/keys");
+    stage.kubectl("delete configmap/gone secret/keys");
     stage
         .plane
         .apply(&SETTINGS.replace("blue", "red-").replace("keys", "other"));
     // A change of the pod spares the wait for the periodic refresh.
-    kubectl(&stage, "label pod/user step=1");
+    stage.kubectl("label pod/user step=1");
     read(&stage, all, &|it| it == "1-kept-red-s3cret");
 
     // A new process has nothing cached, and renews all tokens.
@@ -113,11 +105,11 @@ fn each_source_of_a_running_pod_is_refreshed_by_itself() {
     });
     read(&stage, all, &|it| it == "1-kept-red-s3cret");
 
-    kubectl(&stage, "delete pod/user --wait=false");
-    kubectl(&stage, "label pod/user step=2 --overwrite");
+    stage.kubectl("delete pod/user --wait=false");
+    stage.kubectl("label pod/user step=2 --overwrite");
     read(&stage, all, &|it| it == "2-kept-red-s3cret");
     a_shortened_token_is_renewed_by_its_granted_lifetime(&stage);
-    kubectl(&stage, "delete pod/user --grace-period=1");
+    stage.kubectl("delete pod/user --grace-period=1");
 }
 
 /// The pod asks for a day, and the API server grants two hours.

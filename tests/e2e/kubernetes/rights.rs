@@ -24,15 +24,13 @@ fn a_check_names_the_rights_that_the_manifests_give(stage: &Stage) -> String {
     let mut config = settings(stage);
     config["users"][0]["user"] = json!({ "token": token });
     std::fs::write(site.path("own.json"), config.to_string()).expect("a file");
-    let check = || site.mete(&["kube", "check", "--kubeconfig", &site.arg("own.json")]);
-    let refused = check();
+    let own = site.arg("own.json");
+    let check = ["kube", "check", "--kubeconfig", &own];
+    let refused = site.mete(&check);
     assert_ne!(refused.code, 0, "{refused}");
     assert!(refused.to_string().contains("pods/binding"), "{refused}");
     plane.apply(&site.mete(&["kube", "manifests"]).done());
-    until("the rights to be there", || {
-        let checked = check();
-        holds(checked.code == 0, || checked.to_string())
-    });
+    site.until_done(&check);
     token
 }
 
@@ -60,18 +58,11 @@ fn the_framework_begins_anew_as_in_a_pod(stage: &mut Stage, token: &str) {
     let args = &mut stage.site.daemon("kube").args;
     args.retain(|it| !it.ends_with("kubeconfig"));
     stage.site.restart_under("kube", &shell);
-    until("the framework to be ready", || {
-        let said = stage.site.daemon("kube").alive()?;
-        holds(said.contains("kube serves"), || said)
-    });
+    stage.site.wait_for_log("kube", "kube serves");
 }
 
 fn a_private_image_is_pulled_with_the_secret_of_its_pod(stage: &Stage) {
-    let image = stage
-        .containerd
-        .as_ref()
-        .expect("there")
-        .serve_image("private");
+    let image = stage.containerd().serve_image("private");
     let mut main = container("main", "", json!({}));
     (main["image"], main["imagePullPolicy"]) = (json!(image), json!("Always"));
     let main = [main];
@@ -84,18 +75,9 @@ fn a_private_image_is_pulled_with_the_secret_of_its_pod(stage: &Stage) {
         "--docker-server={}",
         image.split('/').next().expect("a host")
     );
-    done(
-        &stage.plane,
-        &[
-            "create",
-            "secret",
-            "docker-registry",
-            "own",
-            &server,
-            "--docker-username=ada",
-            "--docker-password=secret",
-        ],
-    );
+    let secret = "create secret docker-registry own";
+    let login = "--docker-username=ada --docker-password=secret";
+    stage.kubectl(&format!("{secret} {server} {login}"));
     let mut with = pod("with", &main);
     with["spec"]["imagePullSecrets"] = json!([{ "name": "own" }]);
     stage.run(&with);
@@ -110,17 +92,10 @@ fn a_private_image_is_pulled_with_the_secret_of_its_pod(stage: &Stage) {
 
 /// One that runs, and one that could not have its own.
 fn pods_take_another_image(stage: &Stage) {
-    let image = stage
-        .containerd
-        .as_ref()
-        .expect("there")
-        .serve_image("other");
+    let image = stage.containerd().serve_image("other");
     for (name, restarts) in [("without", 0), ("with", 1)] {
         let pod = format!("pod/{name}");
-        done(
-            &stage.plane,
-            &["set", "image", &pod, &format!("main={image}")],
-        );
+        stage.kubectl(&format!("set image {pod} main={image}"));
         stage.until(&pod, "to run in it", |pod| {
             is_running(pod) && first(pod)["restartCount"] == restarts
         });
@@ -129,7 +104,7 @@ fn pods_take_another_image(stage: &Stage) {
 }
 
 fn a_pod_whose_sandbox_has_ended_fails(stage: &Stage) {
-    let containerd = stage.containerd.as_ref().expect("there");
+    let containerd = stage.containerd();
     let pod = stage.until("pod/with", "to run", is_running);
     let own = first(&pod)["containerID"].as_str().expect("an id");
     let mut all = until("only this pod to be there", || {
@@ -140,9 +115,7 @@ fn a_pod_whose_sandbox_has_ended_fails(stage: &Stage) {
     for id in all {
         containerd.ctr(&["tasks", "kill", "--signal", "KILL", &id]);
     }
-    stage.until("pod/with", "to fail", |pod| {
-        pod["status"]["phase"] == "Failed"
-    });
+    stage.until_phase("pod/with", "Failed");
 }
 
 fn a_volume_is_made_of_the_huge_pages_of_its_pod(stage: &Stage) {

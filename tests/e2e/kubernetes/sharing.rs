@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::outages::plugin;
 use crate::kubernetes::stage::{Stage, condition, container, pod};
-use crate::kubernetes::{done, get, is_running, pods, tasks};
+use crate::kubernetes::{get, is_running, pods, tasks};
 use crate::scripted::device;
 use crate::support::{holds, until};
 
@@ -73,10 +73,7 @@ fn a_node_that_takes_nothing_says_so(stage: &Stage, name: &str) {
 }
 
 fn a_node_that_is_deleted_is_soon_there_again(stage: &Stage, name: &str) {
-    done(
-        &stage.plane,
-        &["delete", &format!("node/{name}"), "--wait=false"],
-    );
+    stage.kubectl(&format!("delete node/{name} --wait=false"));
     stage.until(&format!("node/{name}"), "to be back", |node| {
         condition(node, "Ready")["status"] == "True"
     });
@@ -132,13 +129,7 @@ fn elements_leave_for_a_pod_whose_role_owns_their_place(stage: &Stage) {
     let array = ["submit", "--array=0-3", "--cpus=0.5", "--memory=16MiB"];
     let array = site.mete(&[&array[..], &["--", "sleep", "1000"]].concat());
     let array = array.done();
-    let until_running = |count: u32| {
-        until(&format!("{count} elements to run"), || {
-            let jobs = site.json(&["batch", "list", "-A"]);
-            let row = jobs.find("job", &array)?;
-            holds(row["running"] == count, || row.to_string())
-        });
-    };
+    let until_running = |count: u32| site.wait_for_job(&array, "running", count);
     until_running(4);
     let one = json!({ "requests": { "cpu": "1" } });
     stage.run(&pod("owner", &[container("main", "", one)]));
@@ -205,16 +196,7 @@ fn as_many_leave_as_are_needed_and_a_budget_holds_until_the_deadline(stage: &Sta
             json!(left).to_string()
         })
     });
-    done(
-        &stage.plane,
-        &[
-            "create",
-            "pdb",
-            "all",
-            "--selector=app=lent",
-            "--min-available=2",
-        ],
-    );
+    stage.kubectl("create pdb all --selector=app=lent --min-available=2");
     let (took, left) = take_back(stage, "1.5");
     assert!(took >= GRACE, "{took:?}: {left:?}");
     until("one to be known as evicted", || {

@@ -6,7 +6,7 @@ use mete_test_support::containers::{Containerd, IMAGE, Release};
 use mete_test_support::control_plane::ControlPlane;
 use serde_json::{Value, json};
 
-use crate::kubernetes::{done, get, is_running};
+use crate::kubernetes::{done, get, is_running, kubectl};
 use crate::support::{Site, holds, kube, within};
 
 /// Kubernetes itself takes half a minute to believe that a node is away.
@@ -100,6 +100,28 @@ impl Stage {
             let found = get(&self.plane, &[object])?;
             holds(is_so(&found), || found.to_string()).map(|()| found)
         })
+    }
+
+    /// Waits until a pod, `pod/NAME`, is in this phase.
+    pub(crate) fn until_phase(&self, pod: &str, phase: &str) {
+        self.until(pod, phase, |found| found["status"]["phase"] == phase);
+    }
+
+    /// Runs kubectl with the words of `line`, which must succeed.
+    pub(crate) fn kubectl(&self, line: &str) -> String {
+        kubectl(&self.plane, line)
+    }
+
+    pub(crate) fn containerd(&self) -> &Containerd {
+        self.containerd.as_ref().expect("it runs")
+    }
+
+    /// Waits until a daemon has logged this text.
+    pub(crate) fn wait_for_log(&mut self, daemon: &str, text: &str) {
+        within(PATIENCE, text, || {
+            let said = self.site.daemon(daemon).alive()?;
+            holds(said.contains(text), || said)
+        });
     }
 
     /// Makes a pod and waits until it is ready.

@@ -42,7 +42,7 @@ fn fifty_pods_notice_no_upgrade_of_agent_and_framework() {
     stage.plane.apply(SETTINGS);
     stage.plane.apply(&web.to_string());
     let before = lives(&stage, PODS);
-    let containers = |stage: &Stage| stage.containerd.as_ref().expect("it runs").containers();
+    let containers = |stage: &Stage| stage.containerd().containers();
     let running = containers(&stage);
 
     stage.site.install(METE);

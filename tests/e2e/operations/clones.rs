@@ -38,9 +38,7 @@ fn copy_state(site: &Site) {
 fn assert_clone_is_refused(site: &mut Site) {
     let name = site.node("clone");
     start_second_host(site, &name);
-    let status = site.daemon("second").wait();
-    let said = site.daemon("second").said();
-    assert_eq!(status.code(), Some(6), "{said}");
+    let said = site.daemon("second").exits(6);
     assert!(said.contains("error[DUPLICATE_AGENT]"), "{said}");
 }
 

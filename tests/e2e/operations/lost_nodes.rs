@@ -60,8 +60,7 @@ fn by_default_a_job_outlasts_the_absence_of_its_agent() {
 
 /// A cluster of one agent, whose batch framework gives up lost nodes with this action.
 fn cluster(action: &str) -> Site {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_agent("n1", SHARE);
     let policy = ["--lost-node-timeout", "15s", "--lost-node-action", action];
     site.spawn("batch", &[&["batch", "start"][..], &policy].concat());

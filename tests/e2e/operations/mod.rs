@@ -1,10 +1,5 @@
 //! Operator mistakes and host failures must not lose, repeat or misreport work.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "a missing field must fail the test"
-)]
-
 mod clones;
 mod logging;
 mod lost_nodes;

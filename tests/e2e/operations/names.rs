@@ -10,8 +10,7 @@ use crate::support::{Site, ask, holds, until};
 
 #[test]
 fn removing_a_framework_twice_spares_those_with_longer_names() {
-    let mut site = Site::new();
-    site.start_master();
+    let site = Site::with_master();
     let runtime = runtime();
     let _sessions = ["spark", "sparkling", "etl-prod"]
         .map(|name| runtime.block_on(Raw::open(&site, name, "batch")));
@@ -62,8 +61,7 @@ fn a_whole_word_of_a_name_changes_no_node_or_task() {
 
 #[test]
 fn removing_a_node_by_its_old_id_spares_its_successor() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_agent("n1", &[]);
     let name = site.node("n1");
     let node = || site.json(&["node", "show", &name]).one().clone();
@@ -82,8 +80,7 @@ fn removing_a_node_by_its_old_id_spares_its_successor() {
 
 #[test]
 fn a_job_of_a_second_batch_framework_cancels_jobs_only_there() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_batch();
     let job = site.mete(&["submit", "--hold", "--", "true"]).done();
     let second = ["batch", "start", "--name=other", "--listen=127.0.0.1:0"];
@@ -100,8 +97,7 @@ fn a_job_of_a_second_batch_framework_cancels_jobs_only_there() {
 
 #[test]
 fn cancel_ends_the_job_whose_id_was_printed() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_batch();
     let submit = |flags: &[&str]| {
         let args = [&["submit", "--hold"], flags, &["--", "true"]].concat();

@@ -4,19 +4,15 @@ use std::path::PathBuf;
 
 use rustix::process::Signal;
 
+use crate::support::Site;
 use crate::support::reap::entries;
-use crate::support::{Site, holds, until};
 
 #[test]
 fn run_and_logs_fail_when_the_agent_cannot_be_reached() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_batch();
     site.spawn("client", &["run", "--cpus=0.1", "--", "echo", "hello"]);
-    until("the client to follow its job", || {
-        let said = site.daemon("client").alive()?;
-        holds(said.contains("waits"), || said)
-    });
+    site.wait_for_log("client", "waits");
     // The client sees the end only when the agent's port is closed.
     site.signal("client", Signal::STOP);
     site.start_agent("n1", &[]);
@@ -24,9 +20,7 @@ fn run_and_logs_fail_when_the_agent_cannot_be_reached() {
     site.kill("n1");
     site.signal("client", Signal::CONT);
 
-    let status = site.daemon("client").wait();
-    let said = site.daemon("client").said();
-    assert_eq!(status.code(), Some(125), "{said}");
+    let said = site.daemon("client").exits(125);
     assert!(
         said.contains("is missing") && said.contains("is COMPLETED"),
         "{said}"

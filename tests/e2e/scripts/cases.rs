@@ -2,8 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::support::{holds, until};
-
 pub(super) struct Case {
     pub(super) name: &'static str,
     /// Files in the job's directory. The one called `job` is submitted.
@@ -37,12 +35,6 @@ impl Case {
             assert_eq!(text.as_deref(), Some(*expected), "{}", path.display());
         }
     }
-}
-
-pub(crate) fn wait_for_file(path: &Path) {
-    until(&path.display().to_string(), || {
-        holds(path.exists(), String::new)
-    });
 }
 
 pub(super) const ALL: [&Case; 7] = [

@@ -4,9 +4,8 @@ mod cases;
 mod slurm;
 mod upgrade;
 
-pub(crate) use self::cases::wait_for_file;
 use self::cases::{Case, ENVIRONMENT};
-use crate::support::{METE, Site, ask, holds, until};
+use crate::support::{METE, Site, ask, holds, until, wait_for_file};
 
 const MODES: [&[&str]; 3] = [&[], &["--reuse=1"], &["--gang=2", "--launcher"]];
 
@@ -73,8 +72,7 @@ fn a_python_script_runs_as_a_file() {
 
 #[test]
 fn a_job_with_gpus_does_not_inherit_the_choice_of_devices() {
-    let mut site = Site::new();
-    site.start_master();
+    let mut site = Site::with_master();
     site.start_batch();
     for (directive, flags, is_inherited) in [
         ("--gpus=1", &[][..], false),
@@ -94,17 +92,9 @@ fn a_job_with_gpus_does_not_inherit_the_choice_of_devices() {
 fn ranks_share_an_output_file_that_exec_leaves_alone() {
     let site = Site::cluster();
     let script = "echo rank $METE_RANK; touch ready$METE_RANK; exec sleep 1000";
-    let flags = [
-        "submit",
-        "--cpus=0.1",
-        "--gang=3",
-        "--out=out",
-        "--",
-        "sh",
-        "-c",
-        script,
-    ];
-    let job = site.mete(&flags).done();
+    let job = site
+        .sh("submit --cpus=0.1 --gang=3 --out=out", script)
+        .done();
     (0..3).for_each(|rank| wait_for_file(&site.path(&format!("work/ready{rank}"))));
     until("a command to run beside rank 0", || {
         let said = site.mete(&["batch", "exec", &format!("{job}/0"), "--", "echo", "beside"]);

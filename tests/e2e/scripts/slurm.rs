@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use super::cases::{ALL, ENVIRONMENT, wait_for_file};
-use crate::support::{free_port, holds, until};
+use super::cases::{ALL, ENVIRONMENT};
+use crate::support::{free_port, holds, until, wait_for_file};
 
 struct Slurm {
     daemons: Vec<Child>,

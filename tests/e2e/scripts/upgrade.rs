@@ -1,7 +1,6 @@
 //! This batch framework with daemons of the last release, which `METE_EARLIER` names.
 
-use super::wait_for_file;
-use crate::support::{METE, Site, holds, until};
+use crate::support::{METE, Site, wait_for_file};
 
 const SCRIPT: &str = "#!/bin/bash\n#BATCH --cpus 0.1 --out out\nhead -n 1 \"${BASH_SOURCE[0]}\"\n";
 
@@ -22,15 +21,7 @@ fn cluster(earlier: &[&str]) -> Option<Site> {
 
 fn running_job(site: &Site) -> String {
     let script = "touch ready; until [ -e go ]; do sleep 0.05; done";
-    let job = site.mete(&[
-        "submit",
-        "--cpus=0.1",
-        "--time=1h",
-        "--",
-        "sh",
-        "-c",
-        script,
-    ]);
+    let job = site.sh("submit --cpus=0.1 --time=1h", script);
     wait_for_file(&site.path("work/ready"));
     job.done()
 }
@@ -75,10 +66,7 @@ fn a_script_waits_for_an_upgraded_agent() {
     site.restart("batch");
     site.wait_for_batch();
     let waiting = site.mete(&["submit", "job.sh"]).done();
-    until("the job to say what it waits for", || {
-        let why = site.mete(&["why", "job", &waiting]);
-        holds(why.stdout.contains("exec-protocol"), || why.to_string())
-    });
+    site.wait_for_reason(&waiting, "exec-protocol");
     refuses_a_new_limit(&site, &running);
 
     site.restart("n1");

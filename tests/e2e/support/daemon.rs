@@ -117,6 +117,14 @@ impl Daemon {
         })
     }
 
+    /// Waits for its end, asserts the exit code and returns its log.
+    pub(crate) fn exits(&mut self, code: i32) -> String {
+        let status = self.wait();
+        let said = self.said();
+        assert_eq!(status.code(), Some(code), "{:?}: {said}", self.args);
+        said
+    }
+
     /// SIGKILL, and no more of it when this returns.
     pub(crate) fn kill(&mut self) {
         if self.status().is_none() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mete_sdk::{
     Accept, Event, Events, Launch, LaunchVerdict, Mode, Offer, Place, Placed, RunId, Session,
-    SessionConfig, TaskSpec, TaskUpdate,
+    SessionConfig, TaskPhase, TaskSpec, TaskUpdate,
 };
 
 use super::{DEADLINE, Site};
@@ -129,6 +129,13 @@ impl Raw {
                 .cloned()
         })
         .await
+    }
+
+    /// Waits until a run has been reported in this phase.
+    pub(crate) async fn reaches(&mut self, run: &RunId, phase: TaskPhase) {
+        let what = format!("{phase:?}");
+        self.update(run, &what, |update| update.phase == phase)
+            .await;
     }
 
     /// Launches one run on one slot of the offer; what else it carries is given back.

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
 use mete_test_support::control_plane::ControlPlane;
 
-use super::{Site, free_port, holds, until};
+use super::{Site, free_port};
 
 /// An address of this machine that others can reach: the API server passes nobody on to loopback.
 pub(crate) fn own_address() -> IpAddr {
@@ -23,10 +23,7 @@ pub(crate) fn start(site: &mut Site, plane: &mut ControlPlane, flags: &[&str]) {
     let start = ["kube", "start", "--listen", &listen];
     let own = ["--kubeconfig", &kubeconfig];
     site.spawn("kube", &[&start[..], &own, flags].concat());
-    until("the framework to be ready", || {
-        let said = site.daemon("kube").alive()?;
-        holds(said.contains("kube serves"), || said)
-    });
+    site.wait_for_log("kube", "kube serves");
     let extender = format!("http://{listen}");
     let manifests = ["kube", "manifests", "scheduler", "--extender", &extender];
     let own = ["--scheduler-kubeconfig", &kubeconfig];

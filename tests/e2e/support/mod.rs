@@ -14,19 +14,23 @@ pub(crate) mod reap;
 pub(crate) mod relay;
 pub(crate) mod schema;
 pub(crate) mod trio;
+mod wait;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
+pub(crate) use mete_test_support::Rng;
+use mete_test_support::containers::{Containerd, Release};
 pub(crate) use mete_test_support::reserve::port as free_port;
 pub(crate) use mete_test_support::wait::{DEADLINE, holds, until, within};
 use serde_json::Value;
 
 use self::ask::Answer;
 use self::daemon::{Daemon, program_of};
+pub(crate) use self::wait::wait_for_file;
 
 /// The program under test.
 pub(crate) const METE: &str = env!("CARGO_BIN_EXE_mete");
@@ -84,13 +88,36 @@ impl Site {
         }
     }
 
-    /// A master, one agent on this whole machine, the batch framework: each a process.
-    pub(crate) fn cluster() -> Self {
+    /// Starts a master and nothing else.
+    pub(crate) fn with_master() -> Self {
         let mut site = Self::new();
         site.start_master();
-        site.start_agent("n1", &[]);
+        site
+    }
+
+    /// Starts a master, agents of these names with the same flags, and the batch framework.
+    pub(crate) fn with_agents(names: &[&str], flags: &[&str]) -> Self {
+        let mut site = Self::with_master();
+        for name in names {
+            site.start_agent(name, flags);
+        }
         site.start_batch();
         site
+    }
+
+    /// Like [`Self::with_agents`], with the one agent `n1` on the whole machine.
+    pub(crate) fn cluster() -> Self {
+        Self::with_agents(&["n1"], &[])
+    }
+
+    /// Starts containerd and a cluster whose agent `n1` uses it. `None` if the test is skipped.
+    pub(crate) fn start_with_containers(&mut self, release: Release) -> Option<Containerd> {
+        let containerd = Containerd::start(release, &self.path("containerd"))?;
+        self.start_master();
+        let socket = containerd.socket().display().to_string();
+        self.start_agent("n1", &["--share", "1,1GiB", "--containers", &socket]);
+        self.start_batch();
+        Some(containerd)
     }
 
     /// `mete dev` with these flags.
@@ -213,10 +240,7 @@ impl Site {
         self.start_founded_master();
         for role in ["batch", "service", "dev"] {
             // Roles are for masters of this release: that all are is known a moment later.
-            until("the role to be made", || {
-                let answer = self.mete(&["quota", "set", role]);
-                holds(answer.code == 0, || answer.to_string())
-            });
+            self.until_done(&["quota", "set", role]);
         }
     }
 
@@ -267,10 +291,7 @@ impl Site {
 
     /// Waits until the present process of this agent is registered and its node ready.
     pub(crate) fn wait_for_agent(&mut self, name: &str) {
-        until(&format!("agent {name} to be registered"), || {
-            let said = self.daemon(name).alive()?;
-            holds(said.contains("is registered"), || said)
-        });
+        self.wait_for_log(name, "is registered");
         self.wait_for_node(name, "ready");
     }
 
@@ -387,6 +408,17 @@ impl Site {
         ask::run(self, args, &[])
     }
 
+    /// Like [`Self::mete`], for a line of arguments that are separated by spaces.
+    pub(crate) fn cli(&self, line: &str) -> Answer {
+        self.mete(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    /// Like [`Self::cli`], followed by `-- sh -c SCRIPT`.
+    pub(crate) fn sh(&self, line: &str, script: &str) -> Answer {
+        let args: Vec<&str> = line.split(' ').chain(["--", "sh", "-c", script]).collect();
+        self.mete(&args)
+    }
+
     /// Runs `mete … -o json`, which must work, and reads its envelope.
     pub(crate) fn json(&self, args: &[&str]) -> ask::Envelope {
         self.json_on(DESK, args)
@@ -414,31 +446,14 @@ impl Drop for Site {
     }
 }
 
-/// Small, seeded, good enough to vary times and bytes; the seed is printed when a story fails.
-#[derive(Debug)]
-pub(crate) struct Dice(u64);
-
-impl Dice {
-    /// From the test seed.
-    pub(crate) fn new() -> Self {
-        Self::of(mete_test_support::seed())
-    }
-
-    /// From this seed.
-    pub(crate) fn of(seed: u64) -> Self {
-        Self(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
-    }
-
-    /// The next number.
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0
-    }
-
-    /// A number below.
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
+/// Parses a CPU list such as `0-3,8`, independently of the product's parser.
+pub(crate) fn cpus(list: &str) -> BTreeSet<u32> {
+    let number = |text: &str| text.parse::<u32>().expect("a core's number");
+    let parts = list.split(',').filter(|part| !part.is_empty());
+    parts
+        .flat_map(|part| match part.split_once('-') {
+            Some((first, last)) => number(first)..=number(last),
+            None => number(part)..=number(part),
+        })
+        .collect()
 }

@@ -13,7 +13,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::framework::runtime;
 use super::relay::Relay;
-use super::{Site, free_port, holds, until};
+use super::{Site, cpus, free_port, holds, until};
 
 /// The masters that found the cluster.
 pub(crate) const MASTERS: [u64; 3] = [1, 2, 3];
@@ -452,7 +452,7 @@ fn look_at_ledger(asking: &Runtime, address: &str, looked: &mut Looked) -> Resul
         };
         let name = format!("{:?}", task.run);
         *held.entry(task.agent_id.clone()).or_default() += resources.cpu_milli;
-        for core in named(&resources.cores) {
+        for core in cpus(&resources.cores) {
             let place = (task.agent_id.clone(), core);
             if let Some(other) = cores.insert(place.clone(), name.clone()) {
                 return Err(format!("{place:?} is held by {other} and by {name}"));
@@ -466,16 +466,4 @@ fn look_at_ledger(asking: &Runtime, address: &str, looked: &mut Looked) -> Resul
         }
     }
     Ok(())
-}
-
-/// The logical CPUs of a text such as `0-3,8`.
-fn named(cores: &str) -> Vec<u32> {
-    let number = |text: &str| text.parse::<u32>().expect("a core's number");
-    let parts = cores.split(',').filter(|part| !part.is_empty());
-    parts
-        .flat_map(|part| match part.split_once('-') {
-            Some((first, last)) => number(first)..=number(last),
-            None => number(part)..=number(part),
-        })
-        .collect()
 }

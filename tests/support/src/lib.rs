@@ -6,6 +6,7 @@ pub mod control_plane;
 mod disks;
 pub mod island;
 pub mod pages;
+mod random;
 pub mod reserve;
 pub mod suite;
 pub mod tree;
@@ -16,6 +17,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 pub use disks::{QuotaDisk, SmallDisk};
+pub use random::Rng;
 
 /// Reports that the calling test, or a part of it, cannot run on this host. `cargo xtask` then
 /// counts the test as skipped instead of passed.
@@ -35,6 +37,12 @@ pub fn env_number(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok()?;
     let number = value.parse();
     Some(number.unwrap_or_else(|_| panic!("{name} is not a number: {value}")))
+}
+
+/// Whether `METE_LONG` asks for the long variant of a test.
+#[must_use]
+pub fn is_long() -> bool {
+    std::env::var("METE_LONG").is_ok_and(|value| value != "0")
 }
 
 /// The seed for randomized tests: `METE_SEED`, or 1. It is printed, so a failure shows it.

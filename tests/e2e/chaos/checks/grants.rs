@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::support::cpus;
+
 /// What a node has.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Whole {
@@ -26,18 +28,6 @@ pub(crate) struct Held {
     pub(crate) memory: u64,
     /// Logical CPUs that are this task's alone.
     pub(crate) cores: BTreeSet<u32>,
-}
-
-/// The logical CPUs of a text such as `0-3,8`.
-pub(crate) fn named(cores: &str) -> BTreeSet<u32> {
-    let number = |text: &str| text.parse::<u32>().expect("a core's number");
-    let parts = cores.split(',').filter(|part| !part.is_empty());
-    parts
-        .flat_map(|part| match part.split_once('-') {
-            Some((first, last)) => number(first)..=number(last),
-            None => number(part)..=number(part),
-        })
-        .collect()
 }
 
 /// Judges the tasks and the nodes of one moment.
@@ -86,7 +76,7 @@ fn task(run: &str, cpu_milli: u64, memory: u64, cores: &str) -> Held {
         agent: "a".to_owned(),
         cpu_milli,
         memory,
-        cores: named(cores),
+        cores: cpus(cores),
     }
 }
 

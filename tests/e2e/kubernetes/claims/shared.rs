@@ -135,10 +135,7 @@ pub(super) fn a_device_that_batch_took_first_is_chosen_anew(story: &Story) {
 /// No slice lists a free device, so the scheduler never asks us: the claim alone is the demand.
 pub(super) fn a_claim_takes_back_what_batch_has_borrowed(story: &Story) {
     let owned = "quota set kubernetes --guarantee resource=2 --grace 2s";
-    story
-        .site
-        .mete(&owned.split(' ').collect::<Vec<_>>())
-        .done();
+    story.site.cli(owned).done();
     story.apply(&[claim("owner", &[CLASS]), pod_with("owner", "owner")]);
     has(story, "owner", FIRST);
     let tasks = story.site.json(&["task", "list", "--state", "running"]);
