@@ -12,8 +12,8 @@ use mete_model::{Code, Exit};
 use mete_proto::convert::write_exit;
 use mete_proto::node::v1::{
     AttachRequest, ExecBegin, ExecRequest, ForwardOutput, ForwardRequest, SessionBegun, SessionEnd,
-    SessionInput, SessionOutput, SetTimeLimitRequest, WindowSize, attach_request, exec_request,
-    forward_output, forward_request, session_input, session_output,
+    SessionOutput, SetTimeLimitRequest, WindowSize, attach_request, exec_request, forward_output,
+    forward_request, session_input, session_output,
 };
 use prost::bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};

@@ -11,7 +11,7 @@ use mete_model::{Code, ContainerGroup, Exit};
 use mete_test_support::{has_kernel, skip};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::containers::node::{Node, PATIENCE, both, container, is_running, single, wait_for};
+use crate::containers::node::{Node, PATIENCE, both, is_running, single, wait_for};
 use crate::node::shell;
 
 /// Everything until the end: standard output, standard error, how.
