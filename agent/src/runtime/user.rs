@@ -3,16 +3,22 @@
 //! A lookup may block on the network and load shared libraries. Call it on a blocking thread of the
 //! agent, never in a shim or after a fork.
 
+use std::ffi::{CString, OsStr};
+use std::os::unix::ffi::OsStrExt;
+
 use uzers::os::unix::UserExt;
 
 use super::TaskUser;
+
+/// The kernel's limit on a process's supplementary groups.
+const MAX_GROUPS: u16 = u16::MAX;
 
 /// Why a user cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UserError {
     #[error("this node has no user {0:?}; choose one that `getent passwd` finds, or omit the user")]
     Unknown(String),
-    #[error("cannot list the groups of user {0:?}; it may be in more than 1024")]
+    #[error("cannot list the groups of user {0:?}")]
     Groups(String),
     #[error("the agent runs as user {own} and cannot start a task as {user:?}; run it as root")]
     NotRoot { user: String, own: u32 },
@@ -39,16 +45,24 @@ fn find(user: &str) -> Result<TaskUser, UserError> {
         .or_else(|| uzers::get_user_by_uid(user.parse().ok()?))
         .ok_or_else(|| UserError::Unknown(user.to_owned()))?;
     let gid = found.primary_group_id();
-    let groups = found
-        .groups()
-        .ok_or_else(|| UserError::Groups(user.to_owned()))?;
-    let groups = groups.iter().map(uzers::Group::gid);
+    let mut groups =
+        group_ids(found.name(), gid).ok_or_else(|| UserError::Groups(user.to_owned()))?;
+    groups.retain(|group| *group != gid);
     Ok(TaskUser {
         uid: found.uid(),
         gid,
-        groups: groups.filter(|group| *group != gid).collect(),
+        groups,
         home: found.home_dir().to_owned(),
     })
+}
+
+#[expect(unsafe_code, reason = "uzers drops groups that have no name")]
+fn group_ids(user: &OsStr, gid: u32) -> Option<Vec<u32>> {
+    let user = CString::new(user.as_bytes()).ok()?;
+    let (mut groups, mut count) = (vec![0; MAX_GROUPS.into()], MAX_GROUPS.into());
+    // SAFETY: `user` is a C string, and `groups` has room for `count` ids.
+    let found = unsafe { libc::getgrouplist(user.as_ptr(), gid, groups.as_mut_ptr(), &mut count) };
+    Some(groups.get(..usize::try_from(found).ok()?)?.to_vec())
 }
 
 #[cfg(test)]
@@ -59,16 +73,24 @@ mod tests {
 
     #[test]
     fn a_user_is_found_by_name_and_by_number_with_all_its_groups() {
-        let id = std::process::Command::new("id")
-            .args(["-G", "root"])
-            .output();
-        let id = String::from_utf8(id.expect("id runs").stdout).expect("text");
-        let expected: BTreeSet<u32> = id.split_whitespace().flat_map(str::parse).collect();
-        for user in ["root", "0"] {
-            let found = find(user).expect("root exists");
-            assert_eq!((found.uid, found.gid), (0, 0));
+        let run = |program: &str, arguments: &[&str]| {
+            let output = std::process::Command::new(program).args(arguments).output();
+            String::from_utf8(output.expect("it runs").stdout).expect("text")
+        };
+        let accounts = run("getent", &["passwd"]);
+        assert!(accounts.contains("root:"), "{accounts}");
+        for account in accounts.lines() {
+            let fields: Vec<&str> = account.split(':').collect();
+            let found = find(fields[0]).expect("it exists");
+            assert_eq!(
+                format!("{}:{}", found.uid, found.gid),
+                fields[2..4].join(":")
+            );
+            assert_eq!(find(fields[2]).expect("it exists").uid, found.uid);
+            let id = run("id", &["-G", fields[0]]);
+            let expected: BTreeSet<u32> = id.split_whitespace().flat_map(str::parse).collect();
             let groups: BTreeSet<u32> = found.groups.into_iter().chain([found.gid]).collect();
-            assert_eq!(groups, expected);
+            assert_eq!(groups, expected, "{account}");
         }
     }
 
