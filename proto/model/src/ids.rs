@@ -109,6 +109,8 @@ macro_rules! text_ids {
     )*};
 }
 
+pub(crate) use text_ids;
+
 text_ids! {
     /// A role's place in the tree, for example `ml/vision`.
     RolePath "role path" is_role_path,
