@@ -4,9 +4,7 @@
 use std::collections::BTreeMap;
 
 use mete_model::quota::{Kind, RolePatch, RootPatch};
-use mete_model::{
-    Claim, ClaimId, ClaimTerms, Inventory, MilliCpu, Resources, RolePath, Shape, Span,
-};
+use mete_model::{ClaimId, ClaimTerms, MilliCpu, Resources, RolePath, Span};
 
 use super::Broken;
 use crate::random::Rng;
@@ -142,13 +140,7 @@ fn join((name, cpus): (&String, &u64)) -> ScenarioAction {
         cpu: MilliCpu(cpus.saturating_mul(1000)),
         ..Resources::default()
     };
-    ScenarioAction::Join {
-        node: name.clone(),
-        inventory: Box::new(Inventory {
-            total,
-            ..Inventory::default()
-        }),
-    }
+    ScenarioAction::join(name.clone(), total)
 }
 
 /// What was said so far.
@@ -203,30 +195,17 @@ impl Script {
         };
         let id = ClaimId::new(&format!("c{}", self.claims.len())).ok()?;
         self.claims.push((id.clone(), min == 1));
-        let claim = Claim {
-            id,
-            role: role.clone(),
-            shape: Shape {
-                cpu: MilliCpu(cpus.saturating_mul(1000)),
-                ..Shape::default()
-            },
-            count: u32::try_from(count).unwrap_or(1),
-            priority: 0,
-            labels: BTreeMap::new(),
-            expected_runtime: None,
-            terms: ClaimTerms {
-                min: u32::try_from(min).unwrap_or(1),
-                ..ClaimTerms::default()
-            }
-            .into(),
+        let terms = ClaimTerms {
+            min: u32::try_from(min).unwrap_or(1),
+            ..ClaimTerms::default()
         };
+        let cpu = MilliCpu(cpus.saturating_mul(1000));
+        let count = u32::try_from(count).unwrap_or(1);
         let hands_back = rng.chance(400).then(|| Span(rng.between(0, 20_000)));
         Some(ScenarioAction::Claim(Box::new(Work {
-            claim,
-            runs: Span::ZERO,
-            time_limit: None,
             stops: Span(rng.pick(&[0, 0, 1_500, 60_000]).unwrap_or(0)),
             hands_back,
+            ..Work::new(id, role, cpu, count, terms)
         })))
     }
 

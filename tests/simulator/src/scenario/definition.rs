@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use mete_model::quota::{ExtrasChange, RolePatch, RootPatch};
-use mete_model::{Claim, ClaimId, Inventory, RolePath, Span};
+use mete_model::{
+    Claim, ClaimId, ClaimTerms, Inventory, MilliCpu, Resources, RolePath, Shape, Span,
+};
 
 /// A cluster and its history.
 #[derive(Clone, Debug, Default)]
@@ -66,6 +68,18 @@ pub enum ScenarioAction {
     Finish(ClaimId, u32),
 }
 
+impl ScenarioAction {
+    /// A node joins that has these resources and no labels.
+    #[must_use]
+    pub fn join(node: String, total: Resources) -> Self {
+        let inventory = Box::new(Inventory {
+            total,
+            ..Inventory::default()
+        });
+        Self::Join { node, inventory }
+    }
+}
+
 /// A claim, and how its tasks behave.
 #[derive(Clone, Debug)]
 pub struct Work {
@@ -80,4 +94,31 @@ pub struct Work {
     /// How long after a preemption notice the framework stops the tasks; `None` lets them run until
     /// they are evicted.
     pub hands_back: Option<Span>,
+}
+
+impl Work {
+    /// A claim for `count` tasks that need only CPU, run until they are ended, and stop at once.
+    #[must_use]
+    pub fn new(id: ClaimId, role: RolePath, cpu: MilliCpu, count: u32, terms: ClaimTerms) -> Self {
+        let claim = Claim {
+            id,
+            role,
+            shape: Shape {
+                cpu,
+                ..Shape::default()
+            },
+            count,
+            priority: 0,
+            labels: BTreeMap::new(),
+            expected_runtime: None,
+            terms: terms.into(),
+        };
+        Self {
+            claim,
+            runs: Span::ZERO,
+            time_limit: None,
+            stops: Span::ZERO,
+            hands_back: None,
+        }
+    }
 }

@@ -1,11 +1,7 @@
 //! Tests of small scenarios built in code. Scenario files are tested through `mete quota simulate`.
 
-use std::collections::BTreeMap;
-
 use mete_model::quota::{Kind, RootPatch};
-use mete_model::{
-    Bytes, Claim, ClaimId, Inventory, MilliCpu, Resources, RolePath, Shape, Span, Terms,
-};
+use mete_model::{Bytes, ClaimId, ClaimTerms, MilliCpu, Resources, RolePath, Span};
 
 use super::{Moment, Scenario, ScenarioAction, Step, Work, play};
 
@@ -15,13 +11,7 @@ fn node(name: &str, cpus: u64) -> ScenarioAction {
         memory: Bytes(cpus << 30),
         ..Resources::default()
     };
-    ScenarioAction::Join {
-        node: name.to_owned(),
-        inventory: Box::new(Inventory {
-            total,
-            ..Inventory::default()
-        }),
-    }
+    ScenarioAction::join(name.to_owned(), total)
 }
 
 fn role(name: &str) -> RolePath {
@@ -41,25 +31,9 @@ fn roles(names: &[&str]) -> ScenarioAction {
 }
 
 fn work(name: &str, of: &str, count: u32, runs: Span) -> ScenarioAction {
-    ScenarioAction::Claim(Box::new(Work {
-        claim: Claim {
-            id: claim(name),
-            role: role(of),
-            shape: Shape {
-                cpu: MilliCpu(1000),
-                ..Shape::default()
-            },
-            count,
-            priority: 0,
-            labels: BTreeMap::new(),
-            expected_runtime: None,
-            terms: Terms::default(),
-        },
-        runs,
-        time_limit: None,
-        stops: Span::ZERO,
-        hands_back: None,
-    }))
+    let terms = ClaimTerms::default();
+    let work = Work::new(claim(name), role(of), MilliCpu(1000), count, terms);
+    ScenarioAction::Claim(Box::new(Work { runs, ..work }))
 }
 
 fn played(moments: Vec<(u64, Vec<ScenarioAction>)>, until: u64) -> Vec<Step> {

@@ -11,10 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::quota::{Kind, RolePatch, RootPatch, TicketId};
-use mete_model::{
-    Bytes, Claim, ClaimId, ClaimTerms, Inventory, MilliCpu, Resources, RolePath, RunId, Shape,
-    Span, Terms,
-};
+use mete_model::{Bytes, ClaimId, ClaimTerms, MilliCpu, Resources, RolePath, RunId, Span};
 use mete_simulator::scenario::{Moment, Scenario, ScenarioAction, Step, Work, play};
 
 /// When the last claim has come, all of them wait for so long at the most.
@@ -52,13 +49,7 @@ fn node(number: u64, cpus: u64) -> ScenarioAction {
         memory: Bytes(cpus << 30),
         ..Resources::default()
     };
-    ScenarioAction::Join {
-        node: format!("n{number}"),
-        inventory: Box::new(Inventory {
-            total,
-            ..Inventory::default()
-        }),
-    }
+    ScenarioAction::join(format!("n{number}"), total)
 }
 
 fn role(number: u64) -> RolePath {
@@ -71,25 +62,8 @@ fn work(id: ClaimId, of: RolePath, (cpus, count, min): (u64, u64, u64)) -> Scena
         min: number(min),
         ..ClaimTerms::default()
     };
-    ScenarioAction::Claim(Box::new(Work {
-        claim: Claim {
-            id,
-            role: of,
-            shape: Shape {
-                cpu: MilliCpu(cpus * 1000),
-                ..Shape::default()
-            },
-            count: number(count),
-            priority: 0,
-            labels: BTreeMap::new(),
-            expected_runtime: None,
-            terms: Terms::from(terms),
-        },
-        runs: Span::ZERO,
-        time_limit: None,
-        stops: Span::ZERO,
-        hands_back: None,
-    }))
+    let work = Work::new(id, of, MilliCpu(cpus * 1000), number(count), terms);
+    ScenarioAction::Claim(Box::new(work))
 }
 
 /// Up to three nodes, two to four roles of which some own something, and claims that come one after
@@ -217,8 +191,7 @@ impl Closed {
 
 #[test]
 fn i8_i13_i15_and_i26_hold_in_closed_clusters() {
-    let is_long = std::env::var("METE_LONG").is_ok_and(|value| value != "0");
-    let seeds = if is_long { 500 } else { 6 };
+    let seeds = if mete_test_support::is_long() { 500 } else { 6 };
     let mut fair = 0;
     for seed in 1..=seeds {
         let closed = closed(seed);

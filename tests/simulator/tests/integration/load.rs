@@ -7,9 +7,7 @@
 use std::collections::BTreeMap;
 
 use mete_model::quota::{Kind, RolePatch, RootPatch};
-use mete_model::{
-    Claim, ClaimId, ClaimTerms, Inventory, MilliCpu, Resources, RolePath, Shape, Span, Terms,
-};
+use mete_model::{ClaimId, ClaimTerms, MilliCpu, Resources, RolePath, Span};
 use mete_simulator::scenario::{Moment, Scenario, ScenarioAction, Work, play};
 
 /// One size of tasks; times in milliseconds.
@@ -62,13 +60,7 @@ fn cluster(capacity: u64) -> Vec<ScenarioAction> {
         cpu: MilliCpu(capacity),
         ..Resources::default()
     };
-    let join = ScenarioAction::Join {
-        node: "n".to_owned(),
-        inventory: Box::new(Inventory {
-            total,
-            ..Inventory::default()
-        }),
-    };
+    let join = ScenarioAction::join("n".to_owned(), total);
     let owns = |cpu: u64| {
         Some(Box::new(RolePatch {
             guarantee: BTreeMap::from([(Kind::Cpu, Some(cpu))]),
@@ -89,27 +81,13 @@ fn work(size: &Size, role: u64, number: u64) -> Work {
         reserve_after: (size.name == "large").then_some(Span::ZERO),
         ..ClaimTerms::default()
     };
-    let shape = Shape {
-        cpu: MilliCpu(size.cpu_milli),
-        ..Shape::default()
-    };
-    let id = format!("{}-{role}-{number}", size.name);
-    Work {
-        claim: Claim {
-            id: ClaimId::new(&id).expect("an id"),
-            role: path(role),
-            shape,
-            count: 1,
-            priority: size.priority,
-            labels: BTreeMap::new(),
-            expected_runtime: Some(Span(size.runs)),
-            terms: Terms::from(terms),
-        },
-        runs: Span(size.runs + 3 + number * 7 % 11),
-        time_limit: None,
-        stops: Span::ZERO,
-        hands_back: None,
-    }
+
+    let id = ClaimId::new(&format!("{}-{role}-{number}", size.name)).expect("an id");
+    let mut work = Work::new(id, path(role), MilliCpu(size.cpu_milli), 1, terms);
+    work.claim.priority = size.priority;
+    work.claim.expected_runtime = Some(Span(size.runs));
+    work.runs = Span(size.runs + 3 + number * 7 % 11);
+    work
 }
 
 /// No owner's first task starves beside small ones, of its own role or of others, and nothing idles
