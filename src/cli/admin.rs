@@ -7,10 +7,10 @@ use clap::ValueHint::FilePath;
 use clap::{Args, Subcommand};
 use mete_model::{Bytes, Code, Span};
 use mete_proto::admin::v1::{
-    AddMasterRequest, GetRaftRequest, GetRaftResponse, GetStatusRequest, GetStatusResponse, Master,
-    PromoteMasterRequest, RemoveMasterRequest, TransferLeadershipRequest,
+    AddMasterRequest, AddMasterResponse, GetRaftRequest, GetRaftResponse, GetStatusRequest,
+    GetStatusResponse, Master, PromoteMasterRequest, RemoveMasterRequest,
+    TransferLeadershipRequest,
 };
-use serde_json::json;
 
 use super::support::client::Client;
 use super::support::confirm::confirm;
@@ -18,7 +18,7 @@ use super::{bundle, snapshot, upgrade};
 use crate::client::{Cluster, admin};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
-use crate::output::{Listing, Row, display, note, print_one};
+use crate::output::{Listing, Table, View, note, view};
 use crate::values;
 
 /// Timeout for asking the leader after a follower has answered.
@@ -143,152 +143,110 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
 /// No master answers.
 pub async fn raft(client: &Client) -> Outcome<GetRaftResponse> {
     let call = |channel| async move { admin(channel).get_raft(GetRaftRequest {}).await };
-    let said = client.cluster.read(call).await?;
-    if said.leader == said.answered_by {
-        return Ok(said);
+    let answer = client.cluster.read(call).await?;
+    if answer.leader == answer.answered_by {
+        return Ok(answer);
     }
-    let mut masters = said.masters.iter();
-    let leader = masters.find(|master| master.id == said.leader);
+    let mut masters = answer.masters.iter();
+    let leader = masters.find(|master| master.id == answer.leader);
     let Some(leader) = leader.filter(|leader| !leader.address.is_empty()) else {
-        return Ok(said);
+        return Ok(answer);
     };
     let cluster = Cluster::new(vec![leader.address.clone()], LEADER_TIMEOUT);
-    Ok(cluster.read(call).await.unwrap_or(said))
+    Ok(cluster.read(call).await.unwrap_or(answer))
+}
+
+view! {
+    struct MasterNamedView(id: u64, dry_run: bool)
+    as "LeadershipTransferred" | "MasterPromoted" | "MasterRemoved"
+    {
+        name: String = name(id),
+        id: u64 = id,
+        dry_run: bool = dry_run,
+    }
+    struct MasterAddedView(request: &AddMasterRequest, answer: &AddMasterResponse)
+    as "MasterAdded"
+    {
+        name: String = if answer.id == 0 { String::new() } else { name(answer.id) },
+        id: u64 = answer.id,
+        address: String,
+        cluster_id: String = answer.cluster_id.clone(),
+        dry_run: bool,
+    }
 }
 
 async fn transfer(client: &Client, to: Option<u64>) -> Outcome {
-    let request = TransferLeadershipRequest {
-        to: to.unwrap_or(0),
-        dry_run: client.globals.dry_run,
-    };
+    let (to, dry_run) = (to.unwrap_or(0), client.globals.dry_run);
+    let request = TransferLeadershipRequest { to, dry_run };
     let call = |channel| async move { admin(channel).transfer_leadership(request).await };
-    let answer = client.cluster.call(call).await?;
-    let word = if client.globals.dry_run {
-        "would be transferred"
-    } else {
-        "is being transferred"
-    };
-    let text = format!("leadership {word} to {}", name(answer.to));
-    let item = json!({
-        "name": name(answer.to),
-        "id": answer.to,
-        "dry_run": client.globals.dry_run,
-    });
-    print_one(&client.style, "LeadershipTransferred", None, item, &text)
+    let to = client.cluster.call(call).await?.to;
+    let word = client.word("is being", "would be");
+    let text = format!("leadership {word} transferred to {}", name(to));
+    MasterNamedView::new(to, dry_run).print(&client.style, None, &text)
 }
 
 async fn add_member(client: &Client, add: MemberAdd) -> Outcome {
     let request = AddMasterRequest {
-        address: add.address.clone(),
+        address: add.address,
         learner: add.learner,
         replaces: add.replaces.unwrap_or(0),
         dry_run: client.globals.dry_run,
     };
-    let call = |channel| {
-        let request = request.clone();
-        async move { admin(channel).add_master(request).await }
-    };
+    let call = |channel| async { admin(channel).add_master(request.clone()).await };
     let answer = client.cluster.call(call).await?;
-    let (id, address, cluster) = (answer.id, &add.address, &answer.cluster_id);
-    let item = json!({
-        "name": if id == 0 { String::new() } else { name(id) },
-        "id": id,
-        "address": address,
-        "cluster_id": cluster,
-        "dry_run": client.globals.dry_run,
-    });
-    let text = if client.globals.dry_run {
-        format!("{address} would be added")
-    } else {
-        format!("added {} at {address}", name(id))
-    };
-    print_one(
-        &client.style,
-        "MasterAdded",
-        Some(answer.revision),
-        item,
-        &text,
-    )?;
-    if !client.globals.dry_run {
-        note(&format!(
-            "next, on its machine: mete master init --state-dir DIR --cluster {cluster} --node \
-             {id}"
-        ));
-        note(&format!(
-            "                      mete master start --state-dir DIR --listen {address}"
-        ));
-        if !add.learner {
-            note("it becomes a voter when it has caught up; see mete admin raft status");
-        }
+    let (id, address, cluster) = (answer.id, &request.address, &answer.cluster_id);
+    let view = MasterAddedView::new(&request, &answer);
+    if request.dry_run {
+        let text = format!("{address} would be added");
+        return view.print(&client.style, answer.revision, &text);
+    }
+    let text = format!("added {} at {address}", name(id));
+    view.print(&client.style, answer.revision, &text)?;
+    note(&format!(
+        "next, on its machine: mete master init --state-dir DIR --cluster {cluster} --node {id}"
+    ));
+    note(&format!(
+        "                      mete master start --state-dir DIR --listen {address}"
+    ));
+    if !request.learner {
+        note("it becomes a voter when it has caught up; see mete admin raft status");
     }
     Ok(())
 }
 
-async fn promote(client: &Client, master: u64) -> Outcome {
-    let request = PromoteMasterRequest {
-        id: master,
-        dry_run: client.globals.dry_run,
-    };
+async fn promote(client: &Client, id: u64) -> Outcome {
+    let dry_run = client.globals.dry_run;
+    let request = PromoteMasterRequest { id, dry_run };
     let call = |channel| async move { admin(channel).promote_master(request).await };
-    let answer = client.cluster.call(call).await?;
-    let text = format!("{} becomes a voter when it has caught up", name(master));
-    let item = json!({
-        "name": name(master),
-        "id": master,
-        "dry_run": client.globals.dry_run,
-    });
-    print_one(
-        &client.style,
-        "MasterPromoted",
-        Some(answer.revision),
-        item,
-        &text,
-    )
+    let revision = client.cluster.call(call).await?.revision;
+    let text = format!("{} becomes a voter when it has caught up", name(id));
+    MasterNamedView::new(id, dry_run).print_as("MasterPromoted", &client.style, revision, &text)
 }
 
-async fn remove(client: &Client, master: u64) -> Outcome {
-    let raft = raft(client).await?;
-    let known = raft.masters.iter().find(|known| known.id == master);
-    let Some(known) = known else {
-        let detail = format!("master {} is not a member of this cluster", name(master));
-        return Err(CliError::new(Code::NotFound, detail)
-            .next("mete admin member list".to_owned(), "list the masters"));
+async fn remove(client: &Client, id: u64) -> Outcome {
+    let (raft, name) = (raft(client).await?, name(id));
+    let Some(master) = raft.masters.iter().find(|master| master.id == id) else {
+        let detail = format!("master {name} is not a member of this cluster");
+        let error = CliError::new(Code::NotFound, detail);
+        return Err(error.next("mete admin member list", "list the masters"));
     };
-    let request = |dry_run| RemoveMasterRequest {
-        id: master,
-        dry_run,
-    };
-    let ask = |request| {
+    let ask = |dry_run| {
+        let request = RemoveMasterRequest { id, dry_run };
         let call = move |channel| async move { admin(channel).remove_master(request).await };
         client.cluster.call(call)
     };
     // Do a dry run first, so that the user is not asked to confirm a call that would fail.
-    ask(request(true)).await?;
+    ask(true).await?;
     let what = format!(
-        "master {} at {} will be removed permanently; its number is never reused",
-        name(master),
-        known.address,
+        "master {name} at {} will be removed permanently; its number is never reused",
+        master.address,
     );
     confirm(client, &[what])?;
-    let answer = ask(request(client.globals.dry_run)).await?;
-    let word = if client.globals.dry_run {
-        "would be removed"
-    } else {
-        "is being removed"
-    };
-    let text = format!("master {} {word} from the cluster", name(master));
-    let item = json!({
-        "name": name(master),
-        "id": master,
-        "dry_run": client.globals.dry_run,
-    });
-    print_one(
-        &client.style,
-        "MasterRemoved",
-        Some(answer.revision),
-        item,
-        &text,
-    )
+    let dry_run = client.globals.dry_run;
+    let revision = ask(dry_run).await?.revision;
+    let word = client.word("is being", "would be");
+    let text = format!("master {name} {word} removed from the cluster");
+    MasterNamedView::new(id, dry_run).print_as("MasterRemoved", &client.style, revision, &text)
 }
 
 /// Timeout per master in [`local_statuses`].
@@ -306,16 +264,15 @@ pub async fn local_statuses(raft: &GetRaftResponse) -> Vec<(Master, Outcome<GetS
             let cluster = Cluster::new(vec![master.address.clone()], MASTER_TIMEOUT);
             let request = GetStatusRequest { local: true };
             let call = |channel| async move { admin(channel).get_status(request).await };
-            let said = cluster.read(call).await;
-            (master, said)
+            (master, cluster.read(call).await)
         }));
     }
-    let mut said = Vec::new();
+    let mut statuses = Vec::new();
     for asking in asked {
         // A panic has already been reported by the hook.
-        said.extend(asking.await.ok());
+        statuses.extend(asking.await.ok());
     }
-    said
+    statuses
 }
 
 /// A master's display name, such as `m2`.
@@ -340,15 +297,80 @@ pub fn can_lose(raft: &GetRaftResponse) -> u32 {
     answering.saturating_sub(raft.needed)
 }
 
+view! {
+    struct MasterView(master: &Master, raft: &GetRaftResponse) as "MasterList" {
+        id: u64,
+        address: Option<String>,
+        role: String,
+        term: u64,
+        applied: u64,
+        lag: u64,
+        version: Option<String>,
+        voter: bool,
+        wish: Option<String>,
+        replaces: u64,
+        last_contact_ms: Option<u64>,
+        receives_snapshot: bool,
+        flush_us: Option<u32>,
+        disk_slow: bool,
+        takes_no_entries: bool,
+        first_index: u64 = raft.first_index,
+        last_index: u64 = raft.last_index,
+        snapshot_index: u64 = raft.snapshot_index,
+        store_bytes: u64 = raft.store_bytes,
+        flushes: u64 = raft.flushes,
+        name: String = name(master.id),
+    }
+}
+
 /// The masters as a listing.
 pub fn listing(raft: &GetRaftResponse) -> Listing {
+    // Only the leader knows the other masters' progress.
+    let progress = |master: &Master, entries: u64| {
+        let is_known = raft.leader == raft.answered_by || master.id == raft.answered_by;
+        if is_known {
+            entries.to_string()
+        } else {
+            String::new()
+        }
+    };
+    let mut listing = Table::new("MasterList", &raft.masters, |it| MasterView::new(it, raft))
+        .column("MASTER", |master| name(master.id))
+        .column("ROLE", |master| &master.role)
+        .column("VOTE", |master| match (master.voter, master.replaces) {
+            (true, _) => "yes".to_owned(),
+            (false, 0) if master.wish == "voter" => "when caught up".to_owned(),
+            (false, 0) => "no".to_owned(),
+            (false, replaced) => format!("for {}", name(replaced)),
+        })
+        .column("TERM", |master| master.term)
+        .column("APPLIED", |master| progress(master, master.applied))
+        .column("LAG", |master| match master.lag {
+            _ if master.id == raft.leader => String::new(),
+            lag => progress(master, lag),
+        })
+        .column("CONTACT", |master| match master.last_contact_ms {
+            _ if master.id == raft.answered_by => String::new(),
+            None => "never".to_owned(),
+            Some(ago) => format!("{} ago", Span(ago)),
+        })
+        .column("FLUSH", |master| {
+            let tenths = master.flush_us.map(|median| median.div_ceil(100));
+            tenths.map_or_else(String::new, |it| format!("{}.{} ms", it / 10, it % 10))
+        })
+        .column("VERSION", |master| &master.version)
+        .column("ADDRESS", |master| &master.address)
+        .footer(footer(raft))
+        .finish(None);
+    listing.warnings = warnings(raft);
+    listing
+}
+
+fn footer(raft: &GetRaftResponse) -> String {
     let (voters, needed) = (raft.voters, raft.needed);
     let quorum = if raft.leader == raft.answered_by && raft.leader != 0 {
-        format!(
-            "{} of {voters} voters answer, {needed} are needed, can lose {}",
-            raft.answering,
-            can_lose(raft)
-        )
+        let (answering, spare) = (raft.answering, can_lose(raft));
+        format!("{answering} of {voters} voters answer, {needed} are needed, can lose {spare}")
     } else {
         format!(
             "{voters} voters, {needed} are needed; {} is not the leader, so it cannot tell which \
@@ -356,6 +378,18 @@ pub fn listing(raft: &GetRaftResponse) -> Listing {
             name(raft.answered_by)
         )
     };
+    format!(
+        "{quorum}\nlog {}..{}   snapshot at {}   store {}   {} flushes   level {}",
+        raft.first_index,
+        raft.last_index,
+        raft.snapshot_index,
+        Bytes(raft.store_bytes),
+        raft.flushes,
+        raft.level,
+    )
+}
+
+fn warnings(raft: &GetRaftResponse) -> Vec<String> {
     let mut warnings = Vec::new();
     if raft.changing {
         warnings.push("a membership change is in progress".to_owned());
@@ -370,100 +404,11 @@ pub fn listing(raft: &GetRaftResponse) -> Listing {
     }));
     let slow = raft.masters.iter().filter(|master| master.disk_slow);
     warnings.extend(slow.map(|master| {
-        let (name, median) = (
-            name(master.id),
-            master.flush_us.unwrap_or(0).div_ceil(1_000),
-        );
+        let name = name(master.id);
+        let median = master.flush_us.unwrap_or(0).div_ceil(1_000);
         format!("the disk of {name} is slow: half of its recent flushes took {median} ms or more")
     }));
-    Listing {
-        kind: "MasterList",
-        revision: None,
-        columns: vec![
-            "MASTER", "ROLE", "VOTE", "TERM", "APPLIED", "LAG", "CONTACT", "FLUSH", "VERSION",
-            "ADDRESS",
-        ],
-        narrow: 10,
-        rows: raft
-            .masters
-            .iter()
-            .map(|master| row(master, raft))
-            .collect(),
-        footer: format!(
-            "{quorum}\nlog {}..{}   snapshot at {}   store {}   {} flushes   level {}",
-            raft.first_index,
-            raft.last_index,
-            raft.snapshot_index,
-            Bytes(raft.store_bytes),
-            raft.flushes,
-            raft.level,
-        ),
-        warnings,
-        fields: None,
-    }
-}
-
-fn row(master: &Master, raft: &GetRaftResponse) -> Row {
-    let known = raft.leader == raft.answered_by || master.id == raft.answered_by;
-    let only = |text: String| if known { text } else { String::new() };
-    let lag = if master.id == raft.leader {
-        String::new()
-    } else {
-        only(master.lag.to_string())
-    };
-    let vote = match (master.voter, master.replaces) {
-        (true, _) => "yes".to_owned(),
-        (false, 0) if master.wish == "voter" => "when caught up".to_owned(),
-        (false, 0) => "no".to_owned(),
-        (false, replaced) => format!("for {}", name(replaced)),
-    };
-    let contact = match master.last_contact_ms {
-        _ if master.id == raft.answered_by => String::new(),
-        None => "never".to_owned(),
-        Some(ago) => format!("{} ago", Span(ago)),
-    };
-    // Microseconds with one decimal of a millisecond.
-    let flush = master.flush_us.map_or_else(String::new, |median| {
-        let tenths = median.div_ceil(100);
-        format!("{}.{} ms", tenths / 10, tenths % 10)
-    });
-    Row::new(
-        name(master.id),
-        vec![
-            name(master.id),
-            master.role.clone(),
-            vote,
-            master.term.to_string(),
-            only(master.applied.to_string()),
-            lag,
-            contact,
-            flush,
-            master.version.clone(),
-            master.address.clone(),
-        ],
-        json!({
-            "id": master.id,
-            "address": display::known(&master.address),
-            "role": master.role,
-            "term": master.term,
-            "applied": master.applied,
-            "lag": master.lag,
-            "version": display::known(&master.version),
-            "voter": master.voter,
-            "wish": display::known(&master.wish),
-            "replaces": master.replaces,
-            "last_contact_ms": master.last_contact_ms,
-            "receives_snapshot": master.receives_snapshot,
-            "flush_us": master.flush_us,
-            "disk_slow": master.disk_slow,
-            "takes_no_entries": master.takes_no_entries,
-            "first_index": raft.first_index,
-            "last_index": raft.last_index,
-            "snapshot_index": raft.snapshot_index,
-            "store_bytes": raft.store_bytes,
-            "flushes": raft.flushes,
-        }),
-    )
+    warnings
 }
 
 #[cfg(test)]

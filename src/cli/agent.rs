@@ -1,20 +1,20 @@
 //! `mete agent show`: reads an agent's grants and runs directly from its node API.
 
+use std::collections::BTreeMap;
+
 use clap::{Args, Subcommand};
-use mete_model::Code;
-use mete_proto::admin::v1::Kind;
-use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::node::v1::{LedgerRequest, LedgerResponse, LedgerRun};
-use mete_proto::types::v1::TaskPhase;
-use serde_json::{Value, json};
+use mete_proto::types::v1::Run;
 
 use super::support::client::Client;
 use crate::client::{completions, node};
 use crate::config::agent::Agent;
 use crate::config::flags::Flags;
-use crate::error::{CliError, Outcome};
+use crate::error::Outcome;
 use crate::globals::Globals;
-use crate::output::{Listing, Row, Style, display, print_checked};
+use crate::output::shared::ResourcesView;
+use crate::output::view::{FromField, non_empty, non_zero};
+use crate::output::{Style, Table, View, display, view};
 use crate::values;
 
 /// `agent …`.
@@ -54,125 +54,89 @@ pub struct AgentShow {
 /// `UNREACHABLE`, or the agent's refusal.
 pub async fn show(globals: &Globals, flags: AgentShow) -> Outcome {
     let address = match &flags.node {
-        Some(name) => address_of(&Client::new(globals)?, name).await?,
+        Some(name) => {
+            super::node::get(&Client::new(globals)?, name)
+                .await?
+                .1
+                .node_address
+        }
         None => flags.address,
     };
     let style = globals.style();
-    let ledger = node(&address)
-        .await?
-        .ledger(LedgerRequest {})
-        .await?
-        .into_inner();
-    let text = text(&ledger, &style)?;
-    let odd = ledger.runs.iter().find(|run| !run.quarantined.is_empty());
-    let problem = odd.map_or_else(String::new, |run| {
+    let mut agent = node(&address).await?;
+    let ledger = agent.ledger(LedgerRequest {}).await?.into_inner();
+    let quarantined = ledger.runs.iter().find(|run| !run.quarantined.is_empty());
+    let problem = quarantined.map_or_else(String::new, |run| {
         format!("has a run in quarantine: {}", run.quarantined)
     });
-    print_checked(&style, "Ledger", None, facts(&ledger), &text, &problem)
+    LedgerView::new(&ledger).print_checked(&style, None, &text(&ledger, &style)?, &problem)
 }
 
-async fn address_of(client: &Client, name: &str) -> Outcome<String> {
-    let (_, object) = client.cluster.get(Kind::Node, name).await?;
-    match object.object {
-        Some(Content::Node(node)) => Ok(node.node_address),
-        _ => Err(CliError::new(Code::NotFound, format!("no node '{name}'"))),
+view! {
+    struct LedgerView(ledger: &LedgerResponse) as "Ledger"
+    where inventory = ledger.inventory.clone().unwrap_or_default();
+    {
+        name: String = ledger.node.clone(),
+        agent_id: String,
+        total: ResourcesView = FromField::from_field(&inventory.total),
+        free: ResourcesView,
+        labels: BTreeMap<String, String> = inventory.labels,
+        topology_epoch: u64 = inventory.topology_epoch,
+        boot_id: Option<String> = non_empty(&inventory.boot_id),
+        version: Option<String> = non_empty(&inventory.version),
+        runs: Vec<LedgerRunView> = ledger.runs.iter().map(LedgerRunView::new).collect(),
     }
+    struct LedgerRunView(run: &LedgerRun) as "LedgerRunList" {
+        task: String = run_id(run).task,
+        attempt: u32 = run_id(run).attempt,
+        framework_id: String = framework_id(run),
+        phase: String = display::bare(run.phase().as_str_name(), "TASK_PHASE_"),
+        pid: Option<u64> = non_zero(u64::from(run.pid)),
+        resources: ResourcesView,
+        unconfirmed_statuses: u32,
+        quarantined: Option<String>,
+        name: String = display::run(&run_id(run)),
+    }
+}
+
+fn run_id(run: &LedgerRun) -> Run {
+    run.run.clone().and_then(|it| it.run).unwrap_or_default()
+}
+
+fn framework_id(run: &LedgerRun) -> String {
+    run.run.clone().unwrap_or_default().framework_id
 }
 
 fn text(ledger: &LedgerResponse, style: &Style) -> Outcome<String> {
     let inventory = ledger.inventory.clone().unwrap_or_default();
-    let total = inventory.total.clone().unwrap_or_default();
+    let total = inventory.total.unwrap_or_default();
     let free = ledger.free.clone().unwrap_or_default();
-    let used = total.cpu_milli.saturating_sub(free.cpu_milli);
+    let cpu = total.cpu_milli.saturating_sub(free.cpu_milli);
+    let cpu = display::cpu_of(cpu, total.cpu_milli);
     let memory = total.memory_bytes.saturating_sub(free.memory_bytes);
+    let memory = display::memory_of(memory, total.memory_bytes);
+    let agent = format!("{} {}", ledger.agent_id, inventory.version);
     let sheet = display::sheet(&[
         ("node", ledger.node.clone()),
-        (
-            "agent",
-            format!("{} {}", ledger.agent_id, inventory.version),
-        ),
-        (
-            "cpu",
-            format!("{} held", display::cpu_of(used, total.cpu_milli)),
-        ),
-        (
-            "memory",
-            format!("{} held", display::memory_of(memory, total.memory_bytes)),
-        ),
+        ("agent", agent),
+        ("cpu", format!("{cpu} held")),
+        ("memory", format!("{memory} held")),
         ("free", display::amounts(&ledger.free)),
         ("labels", display::labels(&inventory.labels)),
         ("epoch", inventory.topology_epoch.to_string()),
     ]);
-    let runs = Listing {
-        kind: "LedgerRunList",
-        revision: None,
-        columns: vec![
-            "RUN",
-            "PHASE",
-            "PID",
-            "HOLDS",
-            "UNCONFIRMED",
-            "QUARANTINED",
-            "FRAMEWORK",
-        ],
-        narrow: 6,
-        rows: ledger.runs.iter().map(row).collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
-    };
+    let runs = Table::plain(&ledger.runs)
+        .column("RUN", |run| display::run(&run_id(run)))
+        .column("PHASE", |run| display::phase(run.phase()))
+        .column("PID", |run| match run.pid {
+            0 => String::new(),
+            pid => pid.to_string(),
+        })
+        .column("HOLDS", |run| display::amounts(&run.resources))
+        .column("UNCONFIRMED", |run| run.unconfirmed_statuses)
+        .column("QUARANTINED", |run| &run.quarantined)
+        .wide()
+        .column("FRAMEWORK", framework_id)
+        .finish(None);
     Ok(format!("{sheet}\n{}", runs.text(&style.as_table())?))
-}
-
-fn row(run: &LedgerRun) -> Row {
-    let reference = run.run.clone().unwrap_or_default();
-    let named = reference.run.unwrap_or_default();
-    let name = format!("{}#{}", named.task, named.attempt);
-    let phase = TaskPhase::try_from(run.phase).unwrap_or_default();
-    Row::new(
-        name.clone(),
-        vec![
-            name,
-            display::phase(phase),
-            if run.pid == 0 {
-                String::new()
-            } else {
-                run.pid.to_string()
-            },
-            display::amounts(&run.resources),
-            run.unconfirmed_statuses.to_string(),
-            run.quarantined.clone(),
-            reference.framework_id.clone(),
-        ],
-        json!({
-            "task": named.task,
-            "attempt": named.attempt,
-            "framework_id": reference.framework_id,
-            "phase": display::bare(phase.as_str_name(), "TASK_PHASE_"),
-            "pid": display::known_number(u64::from(run.pid)),
-            "resources": display::resources(&run.resources),
-            "unconfirmed_statuses": run.unconfirmed_statuses,
-            "quarantined": display::known(&run.quarantined),
-        }),
-    )
-}
-
-fn facts(ledger: &LedgerResponse) -> Value {
-    let inventory = ledger.inventory.clone().unwrap_or_default();
-    let runs: Vec<Value> = ledger
-        .runs
-        .iter()
-        .map(|run| Value::Object(row(run).facts))
-        .collect();
-    json!({
-        "name": ledger.node,
-        "agent_id": ledger.agent_id,
-        "total": display::resources(&inventory.total),
-        "free": display::resources(&ledger.free),
-        "labels": inventory.labels,
-        "topology_epoch": inventory.topology_epoch,
-        "boot_id": display::known(&inventory.boot_id),
-        "version": display::known(&inventory.version),
-        "runs": runs,
-    })
 }

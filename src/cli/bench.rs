@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::daemon::stop_signal;
 use crate::error::Outcome;
-use crate::output::{Format, Listing, Row, Style, print_one};
+use crate::output::{Format, Listing, Style, Table, print_checked};
 
 /// Runs the benchmark.
 ///
@@ -36,32 +36,21 @@ pub(super) fn print_figures(figures: Figures, kind: &'static str, style: &Style)
         },
         ..style.clone()
     };
-    print_one(&style, kind, None, Value::Object(figures), &text)
+    print_checked(&style, kind, None, Value::Object(figures), &text, "")
 }
 
 fn policies(comparison: Comparison) -> Listing {
-    let columns = [
-        "policy",
-        "wait_mean_s",
-        "wait_p95_s",
-        "bounded_slowdown",
-        "utilisation",
-        "never_ran",
-    ];
-    let rows = comparison.rows.into_iter().map(|facts| {
-        let cells = columns.map(|column| shown(&facts[column]));
-        Row::new(shown(&facts["name"]), cells.to_vec(), facts)
-    });
-    Listing {
-        kind: "BenchSwf",
-        revision: None,
-        columns: columns.to_vec(),
-        narrow: 5,
-        rows: rows.collect(),
-        footer: comparison.footer,
-        warnings: Vec::new(),
-        fields: None,
-    }
+    let cell = |key: &'static str| move |row: &Value| shown(&row[key]);
+    Table::untyped("BenchSwf", &comparison.rows, Value::clone)
+        .column("policy", cell("policy"))
+        .column("wait_mean_s", cell("wait_mean_s"))
+        .column("wait_p95_s", cell("wait_p95_s"))
+        .column("bounded_slowdown", cell("bounded_slowdown"))
+        .column("utilisation", cell("utilisation"))
+        .wide()
+        .column("never_ran", cell("never_ran"))
+        .footer(comparison.footer)
+        .finish(None)
 }
 
 fn shown(value: &Value) -> String {

@@ -8,16 +8,19 @@
 use std::path::Path;
 
 use mete_model::Code;
-use mete_proto::admin::v1::object::Object as Content;
-use mete_proto::admin::v1::{Filter, Kind, Object};
+use mete_proto::admin::v1::{Filter, GetStatusResponse, Kind, Object};
+use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::quota::views::RoleView;
+use super::status::StatusView;
 use super::support::atomic_file::{Output, Target};
 use super::support::client::Client;
-use super::{admin, events, framework, node, offer, quota, status, task, ticket};
-use crate::error::{CliError, Outcome, exit};
+use super::{admin, events, framework, node, offer, quota, snapshot, status, task, ticket};
+use crate::error::{CliError, Outcome};
 use crate::output::progress::Progress;
-use crate::output::{Listing, display, note, print_one};
+use crate::output::view::{Time, to_json};
+use crate::output::{View, display, note, view};
 
 /// The bundle's format identifier.
 const SCHEMA: &str = "mete.bundle/v1";
@@ -36,6 +39,16 @@ const LEFT_OUT: [&str; 4] = [
     "logs of tasks and of mete's own processes (journalctl -u 'mete-*' on their machines)",
 ];
 
+view! {
+    struct BundleView as "DebugBundle" {
+        name: String,
+        lines: u64,
+        bytes: u64,
+        missing: Vec<String>,
+        left_out: Vec<&'static str>,
+    }
+}
+
 /// Writes the bundle atomically.
 ///
 /// # Errors
@@ -53,45 +66,34 @@ pub async fn write(client: &Client, file: &Path, force: bool) -> Outcome {
     let written = tokio::select! {
         written = gather(client, &status, &mut lines, &mut progress) => written,
         () = crate::daemon::stop_signal(), if !target.is_stdout() => {
-            let sentence = format!("interrupted; {} was not written", target.name());
-            Err(CliError::new(Code::TimedOut, sentence).exit(exit::SIGNAL_BASE.saturating_add(2)))
+            Err(snapshot::interrupted(&target))
         }
     };
     progress.clear();
     written?;
-    let Lines {
-        out,
-        count,
-        bytes,
-        missing,
-    } = lines;
-    out.finish()?;
-    let mut text = format!(
-        "wrote {} ({count} lines, {}); review it before sharing it",
+    lines.out.finish()?;
+    let view = BundleView::new(
         target.name(),
-        mete_model::Bytes(bytes)
+        lines.count,
+        lines.bytes,
+        lines.missing,
+        LEFT_OUT,
     );
-    for what in &missing {
-        text += &format!("\n  missing: {what}");
-    }
+    let (name, size) = (&view.name, mete_model::Bytes(view.bytes));
+    let mut text = format!(
+        "wrote {name} ({} lines, {size}); review it before sharing it",
+        view.lines
+    );
+    text.extend(
+        view.missing
+            .iter()
+            .map(|what| format!("\n  missing: {what}")),
+    );
     if target.is_stdout() {
         note(&text);
         return Ok(());
     }
-    let item = json!({
-        "name": target.name(),
-        "lines": count,
-        "bytes": bytes,
-        "missing": missing,
-        "left_out": LEFT_OUT,
-    });
-    print_one(
-        &client.style,
-        "DebugBundle",
-        Some(status.revision),
-        item,
-        &text,
-    )
+    view.print(&client.style, status.revision, &text)
 }
 
 /// The file, line by line.
@@ -103,7 +105,7 @@ struct Lines<'a> {
 }
 
 impl Lines<'_> {
-    fn put(&mut self, part: &str, facts: Value) -> Outcome {
+    fn put(&mut self, part: &str, facts: impl Serialize) -> Outcome {
         let mut line = json!({ "part": part, "facts": facts }).to_string();
         line.push('\n');
         self.count += 1;
@@ -112,7 +114,7 @@ impl Lines<'_> {
     }
 
     /// Writes all items of a part, or a `missing` line with the error.
-    fn put_all(&mut self, part: &str, all: Outcome<Vec<Value>>) -> Outcome {
+    fn put_all(&mut self, part: &str, all: Outcome<Vec<impl Serialize>>) -> Outcome {
         match all {
             Ok(all) => all.into_iter().try_for_each(|facts| self.put(part, facts)),
             Err(error) => {
@@ -126,27 +128,30 @@ impl Lines<'_> {
 
 async fn gather(
     client: &Client,
-    status: &mete_proto::admin::v1::GetStatusResponse,
+    status: &GetStatusResponse,
     lines: &mut Lines<'_>,
     progress: &mut Progress,
 ) -> Outcome {
     let head = json!({
         "schema": SCHEMA,
-        "taken": display::time(display::now().0),
+        "taken": Time(display::now().0),
         "client_version": env!("CARGO_PKG_VERSION"),
         "revision": status.revision,
         "left_out": LEFT_OUT,
     });
     lines.put("bundle", head)?;
-    lines.put("status", status::facts(status))?;
+    lines.put("status", StatusView::new(status))?;
     let raft = admin::raft(client).await;
     if let Ok(raft) = &raft {
-        for (master, said) in admin::local_statuses(raft).await {
-            let own = said.map(|said| vec![status::facts(&said)]);
+        for (master, own) in admin::local_statuses(raft).await {
+            let own = own.map(|own| vec![StatusView::new(&own)]);
             lines.put_all(&format!("status of {}", admin::name(master.id)), own)?;
         }
     }
-    lines.put_all("master", raft.map(|raft| facts(admin::listing(&raft))))?;
+    lines.put_all(
+        "master",
+        raft.map(|raft| admin::listing(&raft).into_items()),
+    )?;
     // Without a leader, read from any master.
     let without_leader = status.leader_address.is_empty();
     let cluster = client.cluster.clone().local(without_leader);
@@ -174,30 +179,20 @@ async fn gather(
     lines.put("end", json!({ "lines_before": count }))
 }
 
-fn facts(listing: Listing) -> Vec<Value> {
-    let rows = listing.rows.into_iter();
-    rows.map(|row| Value::Object(row.facts)).collect()
-}
-
 fn rows(kind: Kind, revision: u64, objects: Vec<Object>) -> Vec<Value> {
     match kind {
-        Kind::Node => facts(node::listing(revision, objects)),
-        Kind::Framework => facts(framework::listing(revision, objects)),
-        Kind::Claim => facts(framework::claims(revision, objects)),
-        Kind::Ticket => facts(ticket::listing(revision, objects)),
-        Kind::Offer => facts(offer::listing(revision, objects)),
-        Kind::EndedOffer => facts(offer::over(revision, objects)),
+        Kind::Node => node::listing(revision, objects).into_items(),
+        Kind::Framework => framework::listing(revision, objects).into_items(),
+        Kind::Claim => framework::claims(revision, objects).into_items(),
+        Kind::Ticket => ticket::listing(revision, objects).into_items(),
+        Kind::Offer => offer::listing(revision, objects).into_items(),
+        Kind::EndedOffer => offer::over(revision, objects).into_items(),
         Kind::Role => {
-            let roles = objects.into_iter().filter_map(|object| {
-                let Content::Role(role) = object.object? else {
-                    return None;
-                };
-                Some(Value::Object(quota::tree::named(&role)))
-            });
-            roles.collect()
+            let roles = objects.into_iter().filter_map(quota::role_of);
+            roles.map(|role| to_json(&RoleView::new(&role))).collect()
         }
         Kind::Task | Kind::Unspecified => {
-            let mut tasks = facts(task::listing(revision, objects));
+            let mut tasks = task::listing(revision, objects).into_items();
             tasks.iter_mut().for_each(redact);
             tasks
         }

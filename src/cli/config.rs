@@ -6,14 +6,13 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use clap::ValueHint::FilePath;
 use mete_model::Code;
-use serde_json::json;
 use toml::de::{DeTable, DeValue};
 
 use crate::client::context::{self, ClientConfig, config_path, flag_or_variable};
 use crate::config::{DAEMONS, Known, Shown};
 use crate::error::{CliError, Outcome, exit};
 use crate::globals::Globals;
-use crate::output::{Listing, Row, Style, out, print_one};
+use crate::output::{Style, Table, View, display, out, view};
 use crate::text_file::{self, Mistakes, refusal};
 
 /// `config …`.
@@ -72,7 +71,7 @@ pub fn run(globals: &Globals, command: Command) -> Outcome {
                 Some(daemon) => (daemon.show)(config, globals)?,
                 None => own(globals)?,
             };
-            listing(values, origin).print(&globals.style())
+            show(&values, origin, &globals.style())
         }
         Command::Validate { file, daemon } => {
             let path = file.unwrap_or_else(config_path);
@@ -158,21 +157,23 @@ fn own(globals: &Globals) -> Outcome<Shown> {
         .collect())
 }
 
-fn listing(values: Shown, origin: bool) -> Listing {
-    let rows = values.into_iter().map(|[name, value, origin]| {
-        let facts = json!({ "name": name, "value": value, "origin": origin });
-        Row::new(name.clone(), vec![name, value, origin], facts)
-    });
-    Listing {
-        kind: "ConfigList",
-        revision: None,
-        columns: vec!["NAME", "VALUE", "ORIGIN"],
-        narrow: if origin { 3 } else { 2 },
-        rows: rows.collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
+view! {
+    struct ValueView as "ConfigList" { name: String, value: String, origin: String }
+    struct ValidView as "ConfigValid" {
+        name: String,
+        daemon: Option<&'static str>,
+        contexts: Option<usize>,
     }
+}
+
+fn show(values: &[[String; 3]], with_origin: bool, style: &Style) -> Outcome {
+    let view = |[name, value, origin]: &[String; 3]| ValueView::new(name, value, origin);
+    let table = Table::new("ConfigList", values, view)
+        .column("NAME", |[name, _, _]| name)
+        .column("VALUE", |[_, value, _]| value);
+    let table = if with_origin { table } else { table.wide() };
+    let table = table.column("ORIGIN", |[_, _, origin]| origin);
+    table.finish(None).print(style)
 }
 
 /// Reads the file. If it is missing, the error suggests `mete config default`.
@@ -185,15 +186,19 @@ fn text_of(path: &Path) -> Outcome<String> {
     text_file::read(path, "configuration file")
 }
 
-fn validate_settings(path: &Path, daemon: &Known, style: &Style) -> Outcome {
-    let wrong = (daemon.mistakes)(&text_of(path)?);
+/// Returns the path for display if there are no errors, and otherwise all errors as one.
+fn require_valid(path: &Path, errors: Vec<String>) -> Outcome<String> {
     let shown = path.display().to_string();
-    if !wrong.is_empty() {
-        return Err(refusal(&shown, &format!("{shown}, "), wrong));
+    if errors.is_empty() {
+        return Ok(shown);
     }
-    let item = json!({ "name": shown, "daemon": daemon.name, "contexts": null });
+    Err(refusal(&shown, &format!("{shown}, "), errors))
+}
+
+fn validate_settings(path: &Path, daemon: &Known, style: &Style) -> Outcome {
+    let shown = require_valid(path, (daemon.mistakes)(&text_of(path)?))?;
     let text = format!("{shown} is a valid file for mete {} start", daemon.name);
-    print_one(style, "ConfigValid", None, item, &text)
+    ValidView::new(shown, daemon.name, None).print(style, None, &text)
 }
 
 fn validate(path: &Path, style: &Style) -> Outcome {
@@ -204,16 +209,10 @@ fn validate(path: &Path, style: &Style) -> Outcome {
     };
     let document = reader.mistakes.document();
     reader.file(&document);
-    let (wrong, contexts) = (reader.mistakes.all(), reader.contexts);
-    let shown = path.display().to_string();
-    if !wrong.is_empty() {
-        return Err(refusal(&shown, &format!("{shown}, "), wrong));
-    }
-    let count = contexts.len();
-    let noun = if count == 1 { "context" } else { "contexts" };
-    let item = json!({ "name": shown, "daemon": null, "contexts": count });
-    let text = format!("{shown} is valid, {count} {noun}");
-    print_one(style, "ConfigValid", None, item, &text)
+    let shown = require_valid(path, reader.mistakes.all())?;
+    let count = reader.contexts.len();
+    let text = format!("{shown} is valid, {}", display::count(count, "context"));
+    ValidView::new(shown, None, count).print(style, None, &text)
 }
 
 /// Validates a client configuration, collecting every error.

@@ -2,13 +2,12 @@
 
 use clap::Subcommand;
 use mete_model::Code;
-use serde_json::{Value, json};
 
 use crate::client::completions;
 use crate::client::context::{ClientConfig, Context, config_path, flag_or_variable};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
-use crate::output::{Listing, Row, nearest, print_one};
+use crate::output::{Listing, Table, View, nearest, view};
 
 /// `context …`.
 #[derive(Clone, Debug, Subcommand)]
@@ -55,7 +54,7 @@ pub fn run(globals: &Globals, command: Command) -> Outcome {
     let path = config_path();
     let mut config = ClientConfig::load(&path)?;
     let style = globals.style();
-    let (name, said) = match command {
+    let (name, message) = match command {
         Command::List => return listing(&config, None).print(&style),
         Command::Show { name } => {
             let name = name.or_else(|| config.current.clone());
@@ -66,12 +65,12 @@ pub fn run(globals: &Globals, command: Command) -> Outcome {
         Command::Use { name } => {
             find(&config, &name)?;
             config.current = Some(name.clone());
-            let said = format!("'{name}' is the current context");
-            (name, said)
+            let message = format!("'{name}' is the current context");
+            (name, message)
         }
         Command::Set { name, protected } => {
-            let said = set(&mut config, globals, name.clone(), protected)?;
-            (name, said)
+            let message = set(&mut config, globals, name.clone(), protected)?;
+            (name, message)
         }
         Command::Rm { name } => {
             find(&config, &name)?;
@@ -79,21 +78,32 @@ pub fn run(globals: &Globals, command: Command) -> Outcome {
             if config.current.as_ref() == Some(&name) {
                 config.current = None;
             }
-            let said = format!("removed context '{name}'");
-            (name, said)
+            let message = format!("removed context '{name}'");
+            (name, message)
         }
     };
     let text = if globals.dry_run {
-        format!("dry run, nothing was written: {said}")
+        format!("dry run, nothing was written: {message}")
     } else {
         config.save(&path)?;
-        said
+        message
     };
-    let Some(row) = listing(&config, Some(&name)).rows.pop() else {
-        let item = json!({ "name": name, "dry_run": globals.dry_run });
-        return print_one(&style, "ContextRemoved", None, item, &text);
-    };
-    print_one(&style, "Context", None, Value::Object(row.facts), &text)
+    match config.contexts.get(&name) {
+        Some(context) => ContextView::new(context, &name, &config).print(&style, None, &text),
+        None => ContextRemovedView::new(name, globals.dry_run).print(&style, None, &text),
+    }
+}
+
+view! {
+    struct ContextView(context: &Context, name: &str, config: &ClientConfig)
+    as "Context" | "ContextList"
+    {
+        name: String = name.to_owned(),
+        current: bool = config.current.as_deref() == Some(name),
+        masters: Vec<String>,
+        protected: bool,
+    }
+    struct ContextRemovedView as "ContextRemoved" { name: String, dry_run: bool }
 }
 
 fn set(
@@ -106,8 +116,8 @@ fn set(
     context.protected = protected.unwrap_or(context.protected);
     // When only --protected changes, METE_MASTER must not overwrite the context's masters.
     let is_kept = protected.is_some() && !context.masters.is_empty();
-    let is_said = !(is_kept && is_variable(&globals.masters));
-    if is_said && !globals.masters.is_empty() {
+    let is_given = !(is_kept && is_variable(&globals.masters));
+    if is_given && !globals.masters.is_empty() {
         context.masters.clone_from(&globals.masters);
     }
     if context.masters.is_empty() || (globals.masters.is_empty() && protected.is_none()) {
@@ -119,13 +129,13 @@ fn set(
         );
     }
     let word = if context.protected { ", protected" } else { "" };
-    let said = format!("context '{name}' uses {}{word}", context.masters.join(", "));
+    let message = format!("context '{name}' uses {}{word}", context.masters.join(", "));
     config.contexts.insert(name.clone(), context);
     if config.current.is_none() {
         config.current = Some(name);
-        return Ok(format!("{said}; it is now the current context"));
+        return Ok(format!("{message}; it is now the current context"));
     }
-    Ok(said)
+    Ok(message)
 }
 
 fn is_variable(masters: &[String]) -> bool {
@@ -155,39 +165,17 @@ fn missing(config: &ClientConfig, name: &str) -> CliError {
 }
 
 fn listing(config: &ClientConfig, only: Option<&str>) -> Listing {
-    let rows = config
-        .contexts
-        .iter()
-        .filter(|(name, _)| only.is_none_or(|only| only == *name));
-    let rows = rows.map(|(name, context)| {
-        let current = config.current.as_ref() == Some(name);
-        let mark = if current { "*" } else { "" };
-        Row::new(
-            name.clone(),
-            vec![
-                name.clone(),
-                mark.to_owned(),
-                context.masters.join(","),
-                if context.protected { "yes" } else { "" }.to_owned(),
-            ],
-            json!({
-                "name": name,
-                "current": current,
-                "masters": context.masters,
-                "protected": context.protected,
-            }),
-        )
-    });
-    Listing {
-        kind: "ContextList",
-        revision: None,
-        columns: vec!["NAME", "CURRENT", "MASTERS", "PROTECTED"],
-        narrow: 4,
-        rows: rows.collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
-    }
+    let contexts = config.contexts.iter();
+    let contexts: Vec<ContextView> = contexts
+        .filter(|(name, _)| only.is_none_or(|only| only == *name))
+        .map(|(name, context)| ContextView::new(context, name, config))
+        .collect();
+    Table::new("ContextList", &contexts, ContextView::clone)
+        .column("NAME", |it| &it.name)
+        .column("CURRENT", |it| if it.current { "*" } else { "" })
+        .column("MASTERS", |it| it.masters.join(","))
+        .column("PROTECTED", |it| if it.protected { "yes" } else { "" })
+        .finish(None)
 }
 
 #[cfg(test)]

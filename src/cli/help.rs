@@ -2,12 +2,11 @@
 
 use clap::Args;
 use mete_model::Code;
-use serde_json::json;
 
 use super::Cli;
 use crate::client::completions;
 use crate::error::{CliError, Outcome};
-use crate::output::{Listing, Row, Style, nearest, out};
+use crate::output::{Listing, Style, Table, nearest, out, view};
 
 macro_rules! pages {
     ($($code:ident)*) => {
@@ -60,24 +59,22 @@ pub fn help(topic: &[String], style: &Style) -> Outcome {
     }
 }
 
+view! {
+    struct CodeView as "CodeList" { name: String, about: String }
+}
+
 /// One line for each code.
 fn codes() -> Listing {
-    let rows = PAGES.iter().map(|(code, page)| {
-        let about = page.lines().skip(1).find(|line| !line.is_empty());
-        let about = about.unwrap_or_default().to_owned();
-        let facts = json!({ "name": code, "about": about });
-        Row::new(*code, vec![(*code).to_owned(), about], facts)
-    });
-    Listing {
-        kind: "CodeList",
-        revision: None,
-        columns: vec!["CODE", "ABOUT"],
-        narrow: 2,
-        rows: rows.collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
-    }
+    let about = |page: &'static str| {
+        let mut lines = page.lines().skip(1);
+        lines.find(|line| !line.is_empty()).unwrap_or_default()
+    };
+    Table::new("CodeList", PAGES, |&(code, page)| {
+        CodeView::new(code, about(page))
+    })
+    .column("CODE", |&(code, _)| code)
+    .column("ABOUT", |&(_, page)| about(page))
+    .finish(None)
 }
 
 fn page(word: &str) -> Outcome {

@@ -24,8 +24,8 @@ use crate::daemon::{self, demo, dev, kube, master, service};
 use crate::error::{CliError, Outcome, exit};
 use crate::globals::Globals;
 use crate::output::{
-    Color, Format, Style, close_frame, note, open_frame, print_one, reader_is_gone, show_error,
-    stderr,
+    Color, Format, Style, View, close_frame, note, open_frame, reader_is_gone, show_error, stderr,
+    view,
 };
 
 pub mod admin;
@@ -428,12 +428,14 @@ fn jobs(
     Box::pin(batch::run(globals, command))
 }
 
+view! {
+    struct VersionView as "Version" { name: String, version: String, protocols: Vec<&'static str> }
+}
+
 fn version(style: &Style) -> Outcome {
     let version = env!("CARGO_PKG_VERSION");
-    let item = serde_json::json!({
-        "name": "mete", "version": version, "protocols": mete_proto::PROTOCOLS,
-    });
-    print_one(style, "Version", None, item, &format!("mete {version}"))
+    let view = VersionView::new("mete", version, mete_proto::PROTOCOLS);
+    view.print(style, None, &format!("mete {version}"))
 }
 
 /// Installs a hook that prints a panic as an `INTERNAL` error and asks for a bug report.

@@ -2,9 +2,9 @@
 //! and `fit`.
 
 pub mod capture;
-mod fit;
+pub(crate) mod fit;
 mod machine;
-mod topo;
+pub(crate) mod topo;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,11 +14,11 @@ use clap::{Args, Subcommand};
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{
-    DeactivateNodeRequest, DrainNodeRequest, Filter, Kind, Node, Object, ReactivateNodeRequest,
-    RemoveNodeRequest,
+    DeactivateNodeRequest, Deactivation, DrainNodeRequest, Filter, Kind, Node, Object,
+    ReactivateNodeRequest, RemoveNodeRequest,
 };
 use mete_proto::types::v1 as types;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
 use self::fit::NodeFit;
 use self::machine::MachineSource;
@@ -29,7 +29,9 @@ use super::task;
 use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
-use crate::output::{Listing, Row, display, print_checked, print_one};
+use crate::output::shared::ResourcesView;
+use crate::output::view::Time;
+use crate::output::{Listing, Table, View, display, view};
 use crate::values::{self, once};
 
 /// `node …`.
@@ -115,30 +117,17 @@ pub struct NodeList {
 /// # Errors
 /// A call fails or is refused.
 pub async fn run(globals: &Globals, command: Command) -> Outcome {
+    let client = || Client::new(globals);
     match command {
-        Command::Capture { file, force } => capture::capture(&file, force, globals),
-        Command::Topo(look) => topo::run(globals, &look).await,
+        Command::List(flags) => list(&client()?, flags).await,
+        Command::Show { node } => show(&client()?, &node).await,
+        Command::Topo(source) => topo::run(globals, &source).await,
         Command::Fit(flags) => fit::run(globals, &flags).await,
-        Command::List(_)
-        | Command::Show { .. }
-        | Command::Deactivate { .. }
-        | Command::Reactivate { .. }
-        | Command::Drain(_)
-        | Command::Rm { .. } => of_cluster(&Client::new(globals)?, command).await,
-    }
-}
-
-async fn of_cluster(client: &Client, command: Command) -> Outcome {
-    match command {
-        Command::List(flags) => list(client, flags).await,
-        Command::Show { node } => show(client, &node).await,
-        Command::Deactivate { node, reason } => {
-            deactivate(client, node, reason.unwrap_or_default()).await
-        }
-        Command::Reactivate { node } => reactivate(client, node).await,
-        Command::Drain(flags) => drain(client, flags).await,
-        Command::Rm { node } => remove(client, &node).await,
-        Command::Topo(_) | Command::Fit(_) | Command::Capture { .. } => Ok(()),
+        Command::Capture { file, force } => capture::capture(&file, force, globals),
+        Command::Deactivate { node, reason } => deactivate(&client()?, node, reason).await,
+        Command::Reactivate { node } => reactivate(&client()?, node).await,
+        Command::Drain(flags) => drain(&client()?, flags).await,
+        Command::Rm { node } => remove(&client()?, &node).await,
     }
 }
 
@@ -156,26 +145,7 @@ pub fn labels(given: Vec<(String, String)>) -> Outcome<BTreeMap<String, String>>
     once(given).map_err(|fault| CliError::flag("--label", fault))
 }
 
-/// Nodes as a listing.
-pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
-    let mut nodes: Vec<Node> = objects.into_iter().filter_map(of).collect();
-    nodes.sort_by_cached_key(|node| display::natural(&node.name));
-    Listing {
-        kind: "NodeList",
-        revision: Some(revision),
-        columns: vec![
-            "NAME", "STATE", "CPU", "PINNED", "MEMORY", "DEVICES", "TASKS", "AGE", "OFFERED",
-            "LABELS", "VERSION", "ADDRESS",
-        ],
-        narrow: 8,
-        footer: footer(&nodes),
-        rows: nodes.iter().map(row).collect(),
-        warnings: Vec::new(),
-        fields: None,
-    }
-}
-
-/// The node in an answer.
+/// Returns the node in an object of the admin API.
 pub fn of(object: Object) -> Option<Node> {
     let Content::Node(node) = object.object? else {
         return None;
@@ -183,220 +153,211 @@ pub fn of(object: Object) -> Option<Node> {
     Some(node)
 }
 
+/// Fetches a node by name or unique prefix, with the revision that it was read at.
+pub(super) async fn get(client: &Client, name: &str) -> Outcome<(u64, Node)> {
+    let (revision, object) = client.cluster.get(Kind::Node, name).await?;
+    Ok((revision, of(object).ok_or_else(|| not_found(name))?))
+}
+
+fn not_found(name: &str) -> CliError {
+    CliError::new(Code::NotFound, format!("no node '{name}'"))
+}
+
+view! {
+    struct NodeView(node: &Node) as "NodeList" {
+        name: String,
+        agent_id: String,
+        state: String,
+        state_since: Time = Time(node.state_since_ms),
+        total: ResourcesView,
+        granted: ResourcesView,
+        offered: ResourcesView,
+        tasks: u32,
+        labels: BTreeMap<String, String>,
+        topology_epoch: u64,
+        boot_id: Option<String>,
+        version: Option<String>,
+        node_address: Option<String>,
+        fake: bool,
+        admitted: Time = Time(node.admitted_ms),
+        enforcement: BTreeMap<String, String> = enforcement(node).collect(),
+        devices: Vec<DeviceView> = node.devices.iter().map(DeviceView::new).collect(),
+        overcommitted: ResourcesView,
+        deactivation: Option<DeactivationView> =
+            node.deactivation.as_ref().map(DeactivationView::new),
+    }
+    struct DeviceView(device: &types::Device) {
+        id: String,
+        class: String,
+        healthy: bool,
+        attributes: BTreeMap<String, String>,
+    }
+    struct DeactivationView(deactivation: &Deactivation) {
+        since: Time = Time(deactivation.since_ms),
+        until: Time = Time(deactivation.until_ms.unwrap_or(0)),
+        actor: String,
+        reason: String,
+    }
+    struct NodeInFullView(node: &Node, tasks: Listing) as "Node" {
+        #[serde(flatten)]
+        node: NodeView = NodeView::new(node),
+        #[schemars(with = "Vec<task::TaskView>")]
+        runs: Vec<Value> = tasks.into_items(),
+    }
+}
+
+/// Each resource kind with its enforcement level, such as `AFFINITY_ONLY`.
+fn enforcement(node: &Node) -> impl Iterator<Item = (String, String)> {
+    node.enforcement.iter().map(|(kind, level)| {
+        let level = types::Enforcement::try_from(*level).unwrap_or_default();
+        (
+            kind.clone(),
+            display::bare(level.as_str_name(), "ENFORCEMENT_"),
+        )
+    })
+}
+
+/// Nodes as a listing.
+pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
+    let mut nodes: Vec<Node> = objects.into_iter().filter_map(of).collect();
+    nodes.sort_by_cached_key(|node| display::natural(&node.name));
+    Table::new("NodeList", &nodes, NodeView::new)
+        .column("NAME", |node| &node.name)
+        .column("STATE", |node| match display::ago(node.state_since_ms) {
+            ago if node.state == "ready" || ago.is_empty() => node.state.clone(),
+            ago => format!("{} {ago}", node.state),
+        })
+        .column("CPU", cpu)
+        .column("PINNED", |node| match display::core_count(pinned(node)) {
+            0 => String::new(),
+            count => count.to_string(),
+        })
+        .column("MEMORY", memory)
+        .column("DEVICES", devices)
+        .column("TASKS", |node| node.tasks)
+        .column("AGE", |node| display::ago(node.admitted_ms))
+        .wide()
+        .column("OFFERED", |node| display::amounts(&node.offered))
+        .column("LABELS", |node| display::labels(&node.labels))
+        .column("VERSION", |node| &node.version)
+        .column("ADDRESS", |node| &node.node_address)
+        .problem(|node| match node.state.as_str() {
+            // A node that an operator removed passes the check.
+            "gone" => String::new(),
+            _ => problem(node),
+        })
+        .footer(footer(&nodes))
+        .finish(revision)
+}
+
 fn footer(nodes: &[Node]) -> String {
     let mut states: BTreeMap<&str, usize> = BTreeMap::new();
     for node in nodes {
         *states.entry(&node.state).or_default() += 1;
     }
-    let noun = if nodes.len() == 1 { "node" } else { "nodes" };
-    let counts: Vec<String> = states
-        .iter()
-        .map(|(state, count)| format!("   {count} {state}"))
-        .collect();
-    format!("{} {noun}{}", nodes.len(), counts.concat())
+    let mut footer = display::count(nodes.len(), "node");
+    footer.extend(
+        states
+            .iter()
+            .map(|(state, count)| format!("   {count} {state}")),
+    );
+    footer
 }
 
-/// One node as a row.
-pub fn row(node: &Node) -> Row {
-    let total = node.total.clone().unwrap_or_default();
-    let granted = node.granted.clone().unwrap_or_default();
-    let pinned = display::core_count(&granted.cores);
-    let state = match node.state.as_str() {
-        "ready" => node.state.clone(),
-        state => format!("{state} {}", display::ago(node.state_since_ms)),
-    };
-    Row::new(
-        node.name.clone(),
-        vec![
-            node.name.clone(),
-            state.trim_end().to_owned(),
-            display::cpu_of(granted.cpu_milli, total.cpu_milli),
-            if pinned == 0 {
-                String::new()
-            } else {
-                pinned.to_string()
-            },
-            display::memory_of(granted.memory_bytes, total.memory_bytes),
-            display::devices_of(&node.granted, &node.total),
-            node.tasks.to_string(),
-            display::ago(node.admitted_ms),
-            display::amounts(&node.offered),
-            display::labels(&node.labels),
-            node.version.clone(),
-            node.node_address.clone(),
-        ],
-        facts(node),
-    )
-    .problem(match node.state.as_str() {
-        // A node that an operator removed passes the check.
-        "ready" | "gone" => String::new(),
+/// Why the node fails `--check`; empty if it is ready.
+fn problem(node: &Node) -> String {
+    match node.state.as_str() {
+        "ready" => String::new(),
         state => format!("is {state} for {}", display::ago(node.state_since_ms)),
-    })
+    }
 }
 
-fn facts(node: &Node) -> Value {
-    let enforcement: Map<String, Value> = node
-        .enforcement
-        .iter()
-        .map(|(kind, level)| {
-            let level = types::Enforcement::try_from(*level).unwrap_or_default();
-            (
-                kind.clone(),
-                json!(display::bare(level.as_str_name(), "ENFORCEMENT_")),
-            )
-        })
-        .collect();
-    let devices: Vec<Value> = node
-        .devices
-        .iter()
-        .map(|device| {
-            json!({
-                "id": device.id,
-                "class": device.class,
-                "healthy": device.healthy,
-                "attributes": device.attributes,
-            })
-        })
-        .collect();
-    json!({
-        "name": node.name,
-        "agent_id": node.agent_id,
-        "state": node.state,
-        "state_since": display::time(node.state_since_ms),
-        "total": display::resources(&node.total),
-        "granted": display::resources(&node.granted),
-        "offered": display::resources(&node.offered),
-        "tasks": node.tasks,
-        "labels": node.labels,
-        "topology_epoch": node.topology_epoch,
-        "boot_id": display::known(&node.boot_id),
-        "version": display::known(&node.version),
-        "node_address": display::known(&node.node_address),
-        "fake": node.fake,
-        "admitted": display::time(node.admitted_ms),
-        "enforcement": enforcement,
-        "devices": devices,
-        "overcommitted": display::resources(&node.overcommitted),
-        "deactivation": node.deactivation.as_ref().map(|why| json!({
-            "since": display::time(why.since_ms),
-            "until": display::time(why.until_ms.unwrap_or(0)),
-            "actor": why.actor,
-            "reason": why.reason,
-        })),
-    })
+/// Formats one resource as `granted/total`.
+fn usage(
+    node: &Node,
+    amount: fn(&types::Resources) -> u64,
+    text: fn(u64, u64) -> String,
+) -> String {
+    let granted = node.granted.as_ref().map_or(0, amount);
+    text(granted, node.total.as_ref().map_or(0, amount))
+}
+
+fn cpu(node: &Node) -> String {
+    usage(node, |it| it.cpu_milli, display::cpu_of)
+}
+
+fn memory(node: &Node) -> String {
+    usage(node, |it| it.memory_bytes, display::memory_of)
+}
+
+fn devices(node: &Node) -> String {
+    display::devices_of(&node.granted, &node.total)
+}
+
+fn pinned(node: &Node) -> &str {
+    node.granted.as_ref().map_or("", |granted| &granted.cores)
 }
 
 async fn show(client: &Client, name: &str) -> Outcome {
-    let (revision, object) = client.cluster.get(Kind::Node, name).await?;
-    let missing = || CliError::new(Code::NotFound, format!("no node '{name}'"));
-    let node = of(object).ok_or_else(missing)?;
+    let (revision, node) = get(client, name).await?;
     let filter = Filter {
         node: node.name.clone(),
         ..Filter::default()
     };
     let (_, tasks) = client.cluster.list(Kind::Task, filter).await?;
     let tasks = task::listing(revision, tasks);
-    let mut item = facts(&node);
-    item["runs"] = tasks
-        .rows
-        .iter()
-        .map(|row| Value::Object(row.facts.clone()))
-        .collect();
     let mut text = sheet(&node);
+    if !node.devices.is_empty() {
+        text = format!("{text}\n{}", device_sheet(&node));
+    }
     if !tasks.rows.is_empty() {
         text = format!("{text}\n{}", tasks.text(&client.style.as_table())?);
     }
-    let problem = match node.state.as_str() {
-        "ready" => String::new(),
-        state => format!("is {state} for {}", display::ago(node.state_since_ms)),
-    };
-    print_checked(&client.style, "Node", Some(revision), item, &text, &problem)
+    let view = NodeInFullView::new(&node, tasks);
+    view.print_checked(&client.style, revision, &text, &problem(&node))
 }
 
 fn sheet(node: &Node) -> String {
-    let total = node.total.clone().unwrap_or_default();
-    let granted = node.granted.clone().unwrap_or_default();
-    let enforcement: Vec<String> = node
-        .enforcement
-        .iter()
-        .map(|(kind, level)| {
-            let level = types::Enforcement::try_from(*level).unwrap_or_default();
-            let level = display::bare(level.as_str_name(), "ENFORCEMENT_").to_lowercase();
-            format!("{kind} {}", level.replace('_', " "))
-        })
+    let state = format!("{} for {}", node.state, display::ago(node.state_since_ms));
+    let kind = node.fake.then_some("simulated (starts no processes)");
+    let disk = usage(node, |it| it.disk_bytes, display::memory_of);
+    let enforced: Vec<String> = enforcement(node)
+        .map(|(kind, level)| format!("{kind} {}", level.to_lowercase().replace('_', " ")))
         .collect();
-    let kind = if node.fake {
-        "simulated (starts no processes)"
-    } else {
-        ""
-    };
+    let agent = format!(
+        "{} {} at {}",
+        node.agent_id, node.version, node.node_address
+    );
+    let admitted = format!("{} ago", display::ago(node.admitted_ms));
     display::sheet(&[
         ("node", node.name.clone()),
-        (
-            "state",
-            format!("{} for {}", node.state, display::ago(node.state_since_ms)),
-        ),
+        ("state", state),
         ("no new work", no_new_work(node)),
-        ("kind", kind.to_owned()),
-        (
-            "cpu",
-            format!(
-                "{} granted",
-                display::cpu_of(granted.cpu_milli, total.cpu_milli)
-            ),
-        ),
-        ("pinned", granted.cores.clone()),
-        (
-            "memory",
-            format!(
-                "{} granted",
-                display::memory_of(granted.memory_bytes, total.memory_bytes)
-            ),
-        ),
-        (
-            "disk",
-            format!(
-                "{} granted",
-                display::memory_of(granted.disk_bytes, total.disk_bytes)
-            ),
-        ),
-        ("devices", display::devices_of(&node.granted, &node.total)),
+        ("kind", kind.unwrap_or_default().to_owned()),
+        ("cpu", format!("{} granted", cpu(node))),
+        ("pinned", pinned(node).to_owned()),
+        ("memory", format!("{} granted", memory(node))),
+        ("disk", format!("{disk} granted")),
+        ("devices", devices(node)),
         ("counters", display::counters(&node.granted, &node.total)),
         ("offered", display::amounts(&node.offered)),
         ("overcommitted", overcommitted(node)),
-        ("enforced", enforcement.join(", ")),
+        ("enforced", enforced.join(", ")),
         ("labels", display::labels(&node.labels)),
-        (
-            "agent",
-            format!(
-                "{} {} at {}",
-                node.agent_id, node.version, node.node_address
-            ),
-        ),
-        (
-            "admitted",
-            format!("{} ago", display::ago(node.admitted_ms)),
-        ),
+        ("agent", agent),
+        ("admitted", admitted),
         ("epoch", node.topology_epoch.to_string()),
-    ]) + &device_lines(node)
+    ])
 }
 
-fn device_lines(node: &Node) -> String {
+fn device_sheet(node: &Node) -> String {
     let lines = node.devices.iter().map(|it| {
         let health = if it.healthy { "healthy" } else { "UNHEALTHY" };
-        let line = format!(
-            "{}  {health}  {}",
-            it.class,
-            display::labels(&it.attributes)
-        );
+        let attributes = display::labels(&it.attributes);
+        let line = format!("{}  {health}  {attributes}", it.class);
         (it.id.as_str(), line.trim_end().to_owned())
     });
-    let sheet = display::sheet(&lines.collect::<Vec<_>>());
-    if sheet.is_empty() {
-        sheet
-    } else {
-        format!("\n{sheet}")
-    }
+    display::sheet(&lines.collect::<Vec<_>>())
 }
 
 fn overcommitted(node: &Node) -> String {
@@ -425,54 +386,48 @@ fn no_new_work(node: &Node) -> String {
     }
 }
 
-async fn deactivate(client: &Client, node: String, reason: String) -> Outcome {
+view! {
+    struct NodeActivityView as "NodeDeactivated" | "NodeReactivated" {
+        name: String,
+        deactivated: bool,
+        dry_run: bool,
+    }
+    struct NodeDrainedView(request: &DrainNodeRequest, tasks: u32) as "NodeDrained" {
+        name: String = request.node.clone(),
+        drains: bool = !request.cancel,
+        tasks: u32 = tasks,
+        within_ms: u64,
+        dry_run: bool,
+    }
+    struct NodeRemovedView as "NodeRemoved" { name: String, runs_lost: u32, dry_run: bool }
+}
+
+async fn deactivate(client: &Client, node: String, reason: Option<String>) -> Outcome {
+    let dry_run = client.globals.dry_run;
     let request = DeactivateNodeRequest {
-        node,
-        reason,
-        dry_run: client.globals.dry_run,
+        node: node.clone(),
+        reason: reason.unwrap_or_default(),
+        dry_run,
     };
-    let answer = client
-        .cluster
-        .call(|channel| {
-            let request = request.clone();
-            async move { admin(channel).deactivate_node(request).await }
-        })
-        .await?;
-    print_activity(client, &request.node, false, answer.revision)
+    let call = |channel| async { admin(channel).deactivate_node(request.clone()).await };
+    let revision = client.cluster.call(call).await?.revision;
+    let text = if dry_run {
+        format!("node {node} would be deactivated; running tasks would continue")
+    } else {
+        format!("node {node} deactivated: no new tasks start, running tasks continue")
+    };
+    NodeActivityView::new(node, true, dry_run).print(&client.style, revision, &text)
 }
 
 async fn reactivate(client: &Client, node: String) -> Outcome {
-    let request = ReactivateNodeRequest {
-        node,
-        dry_run: client.globals.dry_run,
-    };
-    let answer = client
-        .cluster
-        .call(|channel| {
-            let request = request.clone();
-            async move { admin(channel).reactivate_node(request).await }
-        })
-        .await?;
-    print_activity(client, &request.node, true, answer.revision)
-}
-
-fn print_activity(client: &Client, node: &str, is_active: bool, revision: u64) -> Outcome {
     let dry_run = client.globals.dry_run;
-    let text = match (is_active, dry_run) {
-        (true, false) => format!("node {node} reactivated"),
-        (true, true) => format!("node {node} would be reactivated"),
-        (false, false) => {
-            format!("node {node} deactivated: no new tasks start, running tasks continue")
-        }
-        (false, true) => format!("node {node} would be deactivated; running tasks would continue"),
-    };
-    let item = json!({ "name": node, "deactivated": !is_active, "dry_run": dry_run });
-    let kind = if is_active {
-        "NodeReactivated"
-    } else {
-        "NodeDeactivated"
-    };
-    print_one(&client.style, kind, Some(revision), item, &text)
+    let request = ReactivateNodeRequest { node, dry_run };
+    let call = |channel| async { admin(channel).reactivate_node(request.clone()).await };
+    let revision = client.cluster.call(call).await?.revision;
+    let would = client.word("", "would be ");
+    let text = format!("node {} {would}reactivated", request.node);
+    let view = NodeActivityView::new(&request.node, false, dry_run);
+    view.print_as("NodeReactivated", &client.style, revision, &text)
 }
 
 async fn drain(client: &Client, flags: NodeDrain) -> Outcome {
@@ -483,14 +438,9 @@ async fn drain(client: &Client, flags: NodeDrain) -> Outcome {
         cancel: flags.cancel,
         dry_run: client.globals.dry_run,
     };
-    let answer = client
-        .cluster
-        .call(|channel| {
-            let request = request.clone();
-            async move { admin(channel).drain_node(request).await }
-        })
-        .await?;
-    let would = if request.dry_run { "would be " } else { "" };
+    let call = |channel| async { admin(channel).drain_node(request.clone()).await };
+    let answer = client.cluster.call(call).await?;
+    let would = client.word("", "would be ");
     let text = if request.cancel {
         format!("drain of node {} {would}cancelled", request.node)
     } else {
@@ -501,64 +451,29 @@ async fn drain(client: &Client, flags: NodeDrain) -> Outcome {
             display::span(request.within_ms)
         )
     };
-    let item = json!({
-        "name": request.node,
-        "drains": !request.cancel,
-        "tasks": answer.runs,
-        "within_ms": request.within_ms,
-        "dry_run": request.dry_run,
-    });
-    print_one(
-        &client.style,
-        "NodeDrained",
-        Some(answer.revision),
-        item,
-        &text,
-    )
+    NodeDrainedView::new(&request, answer.runs).print(&client.style, answer.revision, &text)
 }
 
 async fn remove(client: &Client, name: &str) -> Outcome {
     let object = client.cluster.target(Kind::Node, name).await?;
-    let missing = || CliError::new(Code::NotFound, format!("no node '{name}'"));
-    let node = of(object).ok_or_else(missing)?;
+    let node = of(object).ok_or_else(|| not_found(name))?;
     let what = format!(
         "node {} ({}) will be removed permanently: its {} tasks will be marked as lost",
         node.name, node.state, node.tasks
     );
     confirm(client, &[what])?;
+    let dry_run = client.globals.dry_run;
     let request = RemoveNodeRequest {
         // Another node may have this name by now.
         node: node.agent_id.clone(),
-        dry_run: client.globals.dry_run,
+        dry_run,
     };
-    let answer = client
-        .cluster
-        .call(|channel| {
-            let request = request.clone();
-            async move { admin(channel).remove_node(request).await }
-        })
-        .await?;
-    let word = if client.globals.dry_run {
-        "would be"
-    } else {
-        "is"
-    };
-    let text = format!(
-        "node {} {word} removed, {} runs lost",
-        node.name, answer.runs_lost
-    );
-    let item = json!({
-        "name": node.name,
-        "runs_lost": answer.runs_lost,
-        "dry_run": client.globals.dry_run,
-    });
-    print_one(
-        &client.style,
-        "NodeRemoved",
-        Some(answer.revision),
-        item,
-        &text,
-    )
+    let call = |channel| async { admin(channel).remove_node(request.clone()).await };
+    let answer = client.cluster.call(call).await?;
+    let (name, lost) = (node.name, answer.runs_lost);
+    let word = client.word("is", "would be");
+    let text = format!("node {name} {word} removed, {lost} runs lost");
+    NodeRemovedView::new(name, lost, dry_run).print(&client.style, answer.revision, &text)
 }
 
 #[cfg(test)]
@@ -604,7 +519,7 @@ mod tests {
 
     #[test]
     fn facts_have_whole_numbers_and_null_for_what_is_not_known() {
-        let row = row(&of(node("n07", "ready")).expect("a node"));
+        let row = listing(9, vec![node("n07", "ready")]).rows.remove(0);
         assert_eq!(row.facts["total"]["memory_bytes"], 248_u64 << 30);
         assert_eq!(row.facts["admitted"], Value::Null);
         assert_eq!(row.facts["node_address"], Value::Null);

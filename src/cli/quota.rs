@@ -4,12 +4,13 @@
 pub mod bar;
 pub mod change;
 mod edits;
-mod export;
-mod history;
-mod plan;
+pub(crate) mod export;
+pub(crate) mod history;
+pub(crate) mod plan;
 pub mod scenario;
-mod show;
+pub(crate) mod show;
 pub mod tree;
+pub(crate) mod views;
 pub mod warnings;
 
 use std::collections::BTreeMap;
@@ -22,7 +23,6 @@ use mete_model::{Code, MilliCpu, RolePath};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{ChangeRolesRequest, Filter, Kind, Object, RemoveRoleRequest, Role};
 use mete_proto::types::v1 as types;
-use serde_json::{Value, json};
 
 use self::change::{Change, RoleFlags};
 use self::history::QuotaHistory;
@@ -32,7 +32,7 @@ use super::support::confirm::confirm_protected;
 use super::support::watch;
 use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome};
-use crate::output::print_one;
+use crate::output::{View, view};
 use crate::values;
 
 /// `quota …`.
@@ -137,7 +137,8 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
     }
 }
 
-fn role_of(object: Object) -> Option<Role> {
+/// Returns the role in an object of the admin API.
+pub(super) fn role_of(object: Object) -> Option<Role> {
     let Content::Role(role) = object.object? else {
         return None;
     };
@@ -167,50 +168,6 @@ fn insist_of(insist: types::Insist) -> Option<bool> {
     }
 }
 
-fn amounts_of(amounts: &[types::Amount]) -> Value {
-    let set = amounts
-        .iter()
-        .filter_map(|amount| Some((amount.kind.clone(), json!(amount.amount?))));
-    Value::Object(set.collect())
-}
-
-/// A role's settings as JSON.
-fn facts_of(quota: &types::RoleQuota) -> Value {
-    let band = match quota.max_band() {
-        types::Band::Unspecified => None,
-        types::Band::Spill => Some("spill"),
-        types::Band::Batch => Some("batch"),
-        types::Band::Production => Some("production"),
-        types::Band::System => Some("system"),
-    };
-    let reclaim = match quota.reclaim() {
-        types::ReclaimPolicy::Unspecified => None,
-        types::ReclaimPolicy::Never => Some("never"),
-        types::ReclaimPolicy::Guarantee => Some("guarantee"),
-        types::ReclaimPolicy::Fair => Some("fair"),
-    };
-    json!({
-        "guarantee": amounts_of(&quota.guarantee),
-        "reserve": amounts_of(&quota.reserve),
-        "limit": amounts_of(&quota.limit),
-        "weight_milli": quota.weight_milli,
-        "tier": quota.tier,
-        "grace_ms": quota.grace_ms,
-        "min_runtime_ms": quota.min_runtime_ms,
-        "reclaim": reclaim,
-        "max_band": band,
-        "strict_owner": quota.strict_owner,
-        "movable": quota.movable,
-        "limit_delay_ms": quota.limit_delay_ms,
-        "starve_after_ms": quota.starve_after_ms,
-        "reserve_depth": quota.reserve_depth,
-        "insist": insist_of(quota.insist()),
-        "guarantee_percent_milli": amounts_of(&quota.guarantee_percent),
-        "reserve_percent_milli": amounts_of(&quota.reserve_percent),
-        "limit_percent_milli": amounts_of(&quota.limit_percent),
-    })
-}
-
 /// `8 cpu`, or `25% (8 cpu)` if it is set as a percentage.
 fn with_percent(amount: String, percent: Option<u64>) -> String {
     match percent {
@@ -233,82 +190,51 @@ fn promised((amounts, percent): (&[types::Amount], &[types::Amount])) -> String 
     }
 }
 
+view! {
+    struct RoleSetView as "RoleSet" {
+        name: String,
+        path: String,
+        created: bool,
+        weight_milli: Option<u32>,
+        dry_run: bool,
+    }
+    struct RoleRemovedView as "RoleRemoved" { name: String, path: String, dry_run: bool }
+}
+
 async fn set(client: &Client, change: QuotaSet) -> Outcome {
     let QuotaSet { role: path, flags } = change;
+    let mut text = "the root".to_owned();
     if path != tree::ROOT {
         RolePath::new(&path).map_err(|bad| CliError::new(Code::Invalid, bad.to_string()))?;
+        text = format!("role {path}");
     }
     let mut change = Change::default();
     change::add_flags(&mut change, &path, &flags)?;
     let (roles, root) = change::request(change, client).await?;
-    let weight = flags.weight;
     let request = ChangeRolesRequest {
         roles,
         root,
         basis: None,
         dry_run: client.globals.dry_run,
     };
-    let answer = client
-        .cluster
-        .call(|channel| {
-            let request = request.clone();
-            async move { admin(channel).change_roles(request).await }
-        })
-        .await?;
-    let verb = match (answer.created, client.globals.dry_run) {
-        (true, false) => "created",
-        (false, false) => "set",
-        (true, true) => "would be created",
-        (false, true) => "would be set",
-    };
-    let weight = weight.map_or_else(String::new, |weight| {
-        format!(", weight {}", MilliCpu(u64::from(weight)))
-    });
-    let what = if path == "/" {
-        "the root".to_owned()
-    } else {
-        format!("role {path}")
-    };
-    let text = format!("{what} {verb}{weight}");
-    let item = json!({
-        "name": path,
-        "path": path,
-        "created": answer.created,
-        "weight_milli": flags.weight,
-        "dry_run": request.dry_run,
-    });
-    print_one(&client.style, "RoleSet", Some(answer.revision), item, &text)
+    let call = |channel| async { admin(channel).change_roles(request.clone()).await };
+    let answer = client.cluster.call(call).await?;
+    text += client.word(" ", " would be ");
+    text += if answer.created { "created" } else { "set" };
+    if let Some(weight) = flags.weight {
+        text += &format!(", weight {}", MilliCpu(u64::from(weight)));
+    }
+    let view = RoleSetView::new(&path, &path, answer.created, flags.weight, request.dry_run);
+    view.print(&client.style, answer.revision, &text)
 }
 
 async fn remove(client: &Client, path: String) -> Outcome {
     confirm_protected(client, &[format!("role {path} will be removed")])?;
-    let request = RemoveRoleRequest {
-        path,
-        dry_run: client.globals.dry_run,
-    };
-    let answer = client
-        .cluster
-        .call(|channel| {
-            let request = request.clone();
-            async move { admin(channel).remove_role(request).await }
-        })
-        .await?;
-    let word = if client.globals.dry_run {
-        "would be removed"
-    } else {
-        "removed"
-    };
-    let item = json!({
-        "name": request.path,
-        "path": request.path,
-        "dry_run": request.dry_run,
-    });
-    let text = format!("role {} {word}", request.path);
-    print_one(
-        &client.style,
-        "RoleRemoved",
-        Some(answer.revision),
-        item,
-        &text,
-    )
+    let dry_run = client.globals.dry_run;
+    let request = RemoveRoleRequest { path, dry_run };
+    let call = |channel| async { admin(channel).remove_role(request.clone()).await };
+    let revision = client.cluster.call(call).await?.revision;
+    let path = &request.path;
+    let text = format!("role {path} {}", client.word("removed", "would be removed"));
+    RoleRemovedView::new(path, path, dry_run).print(&client.style, revision, &text)
 }

@@ -11,7 +11,6 @@ use mete_model::{Bytes, Code};
 use mete_proto::admin::v1::save_snapshot_response::Message;
 use mete_proto::admin::v1::{SaveSnapshotRequest, SaveSnapshotResponse, SnapshotEnd, SnapshotHead};
 use mete_proto::freshness::leader_heard;
-use serde_json::json;
 use tonic::Streaming;
 
 use super::support::atomic_file::{Output, Target};
@@ -22,7 +21,8 @@ use crate::daemon::stop_signal;
 use crate::error::{CliError, Outcome, exit};
 use crate::globals::Globals;
 use crate::output::progress::Progress;
-use crate::output::{display, note, print_one};
+use crate::output::view::Time;
+use crate::output::{View, note, view};
 
 /// The command line to use in suggestions.
 const SAVE: &str = "mete admin snapshot save";
@@ -84,34 +84,21 @@ async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
     let received = tokio::select! {
         received = receive(stream, client.cluster.timeout(), &mut out, &mut progress) => received,
         // With stdout there is no file to clean up, so the signal keeps its default action.
-        () = stop_signal(), if !target.is_stdout() => Err(left(&target)),
+        () = stop_signal(), if !target.is_stdout() => {
+            Err(interrupted(&target).next("mete admin snapshot save FILE", "try again"))
+        }
     };
     progress.clear();
     let (head, end) = received?;
     out.finish()?;
-    let index = head.index;
-    let item = json!({
-        "name": target.name(),
-        "cluster_id": head.cluster_id,
-        "index": index,
-        "term": head.term,
-        "level": head.level,
-        "version": head.version,
-        "taken": display::time(head.taken_ms),
-        "master": head.master,
-        "leads": head.leads,
-        "behind": head.behind,
-        "leader_heard_ms": head.leader_heard_ms,
-        "bytes": end.bytes,
-        "checksum": checksum(end.checksum),
-        "digest": digest(end.digest),
-    });
+    let view = SnapshotSavedView::new(&head, &end, target.name());
     let text = format!(
-        "{} holds index {index} of cluster {}: {}, checksum {}{}",
-        target.name(),
+        "{} holds index {} of cluster {}: {}, checksum {}{}",
+        view.name,
+        head.index,
         head.cluster_id,
         Bytes(end.bytes),
-        checksum(end.checksum),
+        view.checksum,
         lag(&head),
     );
     if target.is_stdout() {
@@ -119,15 +106,34 @@ async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
         note(&text);
         return Ok(());
     }
-    print_one(&client.style, "SnapshotSaved", Some(index), item, &text)
+    view.print(&client.style, head.index, &text)
 }
 
-/// The error for an interrupted download.
-fn left(target: &Target) -> CliError {
+view! {
+    struct SnapshotSavedView(head: &SnapshotHead, end: &SnapshotEnd, name: String)
+    as "SnapshotSaved"
+    {
+        name: String = name,
+        cluster_id: String,
+        index: u64,
+        term: u64,
+        level: u32,
+        version: String,
+        taken: Time = Time(head.taken_ms),
+        master: u64,
+        leads: bool,
+        behind: u64,
+        leader_heard_ms: Option<u64>,
+        bytes: u64 = end.bytes,
+        checksum: String = checksum(end.checksum),
+        digest: String = digest(end.digest),
+    }
+}
+
+/// The error for a file whose download was interrupted by a signal.
+pub(super) fn interrupted(target: &Target) -> CliError {
     let sentence = format!("interrupted; {} was not written", target.name());
-    CliError::new(Code::TimedOut, sentence)
-        .next("mete admin snapshot save FILE", "try again")
-        .exit(exit::SIGNAL_BASE.saturating_add(2))
+    CliError::new(Code::TimedOut, sentence).exit(exit::SIGNAL_BASE.saturating_add(2))
 }
 
 fn lag(head: &SnapshotHead) -> String {
@@ -145,7 +151,7 @@ fn lag(head: &SnapshotHead) -> String {
 /// Receives the backup and verifies its length and checksum.
 async fn receive(
     mut stream: Streaming<SaveSnapshotResponse>,
-    patience: Duration,
+    timeout: Duration,
     out: &mut Output<'_>,
     progress: &mut Progress,
 ) -> Outcome<(SnapshotHead, SnapshotEnd)> {
@@ -157,9 +163,9 @@ async fn receive(
     let mut head = None;
     let (mut bytes, mut sum) = (0_u64, 0_u32);
     loop {
-        let next = tokio::time::timeout(patience, stream.message()).await;
+        let next = tokio::time::timeout(timeout, stream.message()).await;
         let next = next.map_err(|_late| {
-            let sentence = format!("no backup data arrived for {patience:?}");
+            let sentence = format!("no backup data arrived for {timeout:?}");
             CliError::new(Code::TimedOut, sentence)
         })??;
         match next.map(|next| next.message) {

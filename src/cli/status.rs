@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mete_model::Code;
-use mete_proto::admin::v1::object::Object as Content;
+use mete_model::{Bytes, Code, MilliCpu};
 use mete_proto::admin::v1::{Filter, GetStatusRequest, GetStatusResponse, Kind};
-use mete_proto::types::v1 as types;
-use serde_json::{Value, json};
 
 use super::support::client::Client;
 use crate::client::{Cluster, admin};
 use crate::error::Outcome;
-use crate::output::{display, print_checked};
+use crate::output::shared::ResourcesView;
+use crate::output::view::Time;
+use crate::output::{View, display, view};
 
 /// How long to wait for the leader before falling back to any master's local state.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,35 +26,42 @@ const MAX_NAMED_NODES: usize = 5;
 pub async fn run(client: &Client) -> Outcome {
     let status = fetch(client).await?;
     let mut away = Vec::new();
-    let nodes = &status.nodes;
-    if !status.leader_address.is_empty()
-        && nodes
-            .iter()
-            .any(|(state, count)| state != "ready" && *count > 0)
-    {
+    let is_away = |(state, count): (&String, &u32)| state != "ready" && *count > 0;
+    if !status.leader_address.is_empty() && status.nodes.iter().any(is_away) {
         let states = ["unreachable", "recovering", "deactivated"];
-        let states = states.map(str::to_owned).to_vec();
         let filter = Filter {
-            states,
+            states: states.map(str::to_owned).into(),
             ..Filter::default()
         };
         let (_, objects) = client.cluster.list(Kind::Node, filter).await?;
-        away.extend(objects.into_iter().filter_map(|object| {
-            let Content::Node(node) = object.object? else {
-                return None;
-            };
-            Some((node.name, node.state, node.state_since_ms))
-        }));
+        let nodes = objects.into_iter().filter_map(super::node::of);
+        away.extend(nodes.map(|node| (node.name, node.state, node.state_since_ms)));
     }
-    let text = text(&status, &away);
-    print_checked(
-        &client.style,
-        "Status",
-        Some(status.revision),
-        facts(&status),
-        &text,
-        &problem(&status),
-    )
+    let (text, problem) = (text(&status, &away), problem(&status));
+    StatusView::new(&status).print_checked(&client.style, status.revision, &text, &problem)
+}
+
+view! {
+    struct StatusView(status: &GetStatusResponse) as "Status" {
+        name: String = status.cluster_id.clone(),
+        cluster_id: String,
+        version: String,
+        masters: u32,
+        leader_address: Option<String>,
+        term: u64,
+        leader_since: Time = Time(status.leader_since_ms),
+        nodes: BTreeMap<String, u32>,
+        total: ResourcesView,
+        granted: ResourcesView,
+        offered: ResourcesView,
+        tasks: BTreeMap<String, u64>,
+        claims_waiting: u64,
+        frameworks_connected: u32,
+        frameworks: u32,
+        offers_open: u32,
+        counters: BTreeMap<String, u64>,
+        warnings: Vec<String>,
+    }
 }
 
 /// The leader's status or, without a leader, any master's local status with a warning.
@@ -98,109 +104,96 @@ fn problem(status: &GetStatusResponse) -> String {
     }
 }
 
+/// `away` holds the name, state and time of the last state change of each unavailable node.
 fn text(status: &GetStatusResponse, away: &[(String, String, u64)]) -> String {
-    let mut lines = cluster(status);
-    lines.extend(resources(status));
-    lines.extend(activity(status));
-    for (index, (name, state, since)) in away.iter().take(MAX_NAMED_NODES).enumerate() {
-        let head = if index == 0 { "look at" } else { " " };
-        let text = format!(
-            "node {name} is {state} for {}   mete why node {name}",
-            display::ago(*since)
-        );
-        lines.push((head.to_owned(), text));
-    }
-    let warnings = status.warnings.iter();
-    lines.extend(warnings.map(|warning| ("warning".to_owned(), warning.clone())));
-    let lines: Vec<(&str, String)> = lines
-        .iter()
-        .map(|(head, text)| (head.as_str(), text.clone()))
-        .collect();
-    display::sheet(&lines)
-}
-
-/// A label and its value.
-type Line = (String, String);
-
-fn cluster(status: &GetStatusResponse) -> Vec<Line> {
     let cluster = format!(
         "{}   mete {}   revision {}",
         status.cluster_id, status.version, status.revision
     );
-    let masters = if status.leader_address.is_empty() {
-        format!("{}   no leader (term {})", status.masters, status.term)
-    } else if status.leader_since_ms == 0 {
-        // A follower answered.
-        format!(
-            "{}   leader {} (term {})",
-            status.masters, status.leader_address, status.term
-        )
-    } else {
-        format!(
-            "{}   leader {} (term {}, {})",
-            status.masters,
-            status.leader_address,
-            status.term,
-            display::ago(status.leader_since_ms)
-        )
-    };
-    let nodes = status.nodes.iter();
-    let nodes = counts(nodes.map(|(state, count)| (state, u64::from(*count))));
-    vec![
-        ("cluster".to_owned(), cluster),
-        ("masters".to_owned(), masters),
-        ("nodes".to_owned(), nodes),
-    ]
-}
-
-/// The granted and offered amounts of each kind.
-fn resources(status: &GetStatusResponse) -> Vec<Line> {
-    let total = status.total.clone().unwrap_or_default();
-    let granted = status.granted.clone().unwrap_or_default();
-    let offered = status.offered.clone().unwrap_or_default();
-    let line = |used: u64, all: u64, shown: String, offered: String| {
-        format!(
-            "{}  {shown} granted   {offered} offered",
-            display::bar(used, all)
-        )
-    };
-    let cpu = line(
-        granted.cpu_milli,
-        total.cpu_milli,
-        display::cpu_of(granted.cpu_milli, total.cpu_milli),
-        mete_model::MilliCpu(offered.cpu_milli).to_string(),
+    let mut lines = vec![
+        ("cluster", cluster),
+        (
+            "masters",
+            format!("{}   {}", status.masters, leader(status)),
+        ),
+        ("nodes", counts(&status.nodes)),
+    ];
+    let resources = resources(status);
+    lines.extend(
+        resources
+            .iter()
+            .map(|(kind, line)| (kind.as_str(), line.clone())),
     );
-    let memory = line(
-        granted.memory_bytes,
-        total.memory_bytes,
-        display::memory_of(granted.memory_bytes, total.memory_bytes),
-        mete_model::Bytes(offered.memory_bytes).to_string(),
-    );
-    let mut lines = vec![("cpu".to_owned(), cpu), ("memory".to_owned(), memory)];
-    lines.extend(devices(&total, &granted, &offered));
-    lines
-}
-
-fn activity(status: &GetStatusResponse) -> Vec<Line> {
-    let tasks = counts(status.tasks.iter().map(|(phase, count)| (phase, *count)));
     let waiting = match status.claims_waiting {
         0 => "nothing".to_owned(),
-        1 => "1 claim   mete framework list".to_owned(),
-        count => format!("{count} claims   mete framework list"),
+        claims => format!("{}   mete framework list", display::count(claims, "claim")),
     };
     let frameworks = format!(
         "{}/{} connected   {} open offers",
         status.frameworks_connected, status.frameworks, status.offers_open
     );
-    vec![
-        ("tasks".to_owned(), tasks),
-        ("waiting".to_owned(), waiting),
-        ("frameworks".to_owned(), frameworks),
-    ]
+    lines.push(("tasks", counts(&status.tasks)));
+    lines.extend([("waiting", waiting), ("frameworks", frameworks)]);
+    for (index, (name, state, since)) in away.iter().take(MAX_NAMED_NODES).enumerate() {
+        let ago = display::ago(*since);
+        let text = format!("node {name} is {state} for {ago}   mete why node {name}");
+        lines.push((if index == 0 { "look at" } else { " " }, text));
+    }
+    lines.extend(status.warnings.iter().map(|it| ("warning", it.clone())));
+    display::sheet(&lines)
 }
 
-fn counts<'a>(counts: impl Iterator<Item = (&'a String, u64)>) -> String {
+fn leader(status: &GetStatusResponse) -> String {
+    let (address, term) = (&status.leader_address, status.term);
+    match status.leader_since_ms {
+        _ if address.is_empty() => format!("no leader (term {term})"),
+        // A follower answered.
+        0 => format!("leader {address} (term {term})"),
+        since => format!("leader {address} (term {term}, {})", display::ago(since)),
+    }
+}
+
+/// Each resource kind with a line of its granted and offered amounts.
+fn resources(status: &GetStatusResponse) -> Vec<(String, String)> {
+    let all = [&status.granted, &status.total, &status.offered];
+    let all = all.map(|resources| resources.clone().unwrap_or_default());
+    let line = |kind: &str, [granted, total, offered]: [u64; 3], is_bytes: bool| {
+        let (used, offered) = if is_bytes {
+            (
+                display::memory_of(granted, total),
+                Bytes(offered).to_string(),
+            )
+        } else {
+            (
+                display::cpu_of(granted, total),
+                MilliCpu(offered).to_string(),
+            )
+        };
+        let bar = display::bar(granted, total);
+        (
+            kind.to_owned(),
+            format!("{bar}  {used} granted   {offered} offered"),
+        )
+    };
+    let mut lines = vec![
+        line("cpu", all.each_ref().map(|it| it.cpu_milli), false),
+        line("memory", all.each_ref().map(|it| it.memory_bytes), true),
+    ];
+    let devices = all.each_ref().map(display::by_class);
+    let [_, total, _] = &devices;
+    for class in total.keys() {
+        let amounts = devices
+            .each_ref()
+            .map(|it| it.get(class).copied().unwrap_or(0));
+        lines.push(line(class, amounts, false));
+    }
+    lines
+}
+
+fn counts<N: Copy + Into<u64>>(counts: &BTreeMap<String, N>) -> String {
     let words: Vec<String> = counts
+        .iter()
+        .map(|(word, count)| (word, Into::<u64>::into(*count)))
         .filter(|(_, count)| *count > 0)
         .map(|(word, count)| format!("{count} {word}"))
         .collect();
@@ -211,54 +204,11 @@ fn counts<'a>(counts: impl Iterator<Item = (&'a String, u64)>) -> String {
     }
 }
 
-fn devices(
-    total: &types::Resources,
-    granted: &types::Resources,
-    offered: &types::Resources,
-) -> BTreeMap<String, String> {
-    let (granted, offered) = (display::by_class(granted), display::by_class(offered));
-    let line = |class: &str, all: u64| {
-        let used = granted.get(class).copied().unwrap_or(0);
-        let offered = offered.get(class).copied().unwrap_or(0);
-        let shown = display::cpu_of(used, all);
-        let offered = mete_model::MilliCpu(offered);
-        format!(
-            "{}  {shown} granted   {offered} offered",
-            display::bar(used, all)
-        )
-    };
-    let classes = display::by_class(total).into_iter();
-    classes
-        .map(|(class, all)| (class.clone(), line(&class, all)))
-        .collect()
-}
-
-/// The status as JSON.
-pub fn facts(status: &GetStatusResponse) -> Value {
-    json!({
-        "name": status.cluster_id,
-        "cluster_id": status.cluster_id,
-        "version": status.version,
-        "masters": status.masters,
-        "leader_address": display::known(&status.leader_address),
-        "term": status.term,
-        "leader_since": display::time(status.leader_since_ms),
-        "nodes": status.nodes,
-        "total": display::resources(&status.total),
-        "granted": display::resources(&status.granted),
-        "offered": display::resources(&status.offered),
-        "tasks": status.tasks,
-        "claims_waiting": status.claims_waiting,
-        "frameworks_connected": status.frameworks_connected,
-        "frameworks": status.frameworks,
-        "offers_open": status.offers_open,
-        "counters": status.counters,
-        "warnings": status.warnings,
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use mete_proto::types::v1 as types;
+    use serde_json::Value;
+
     use super::*;
 
     #[test]
@@ -291,6 +241,7 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("mete why node n31"), "{text}");
-        assert_eq!(facts(&status)["leader_since"], Value::Null);
+        let json = view::to_json(&StatusView::new(&status));
+        assert_eq!(json["leader_since"], Value::Null);
     }
 }

@@ -10,13 +10,14 @@ use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{
     ClaimRow, Filter, GetStatusRequest, GetStatusResponse, Kind, ListRequest, Node, Role,
 };
-use serde_json::{Value, json};
 
+use super::quota::views::RoleView;
+use super::status::StatusView;
 use super::support::client::Client;
-use super::{quota, status};
+use super::{node, quota};
 use crate::client::admin;
 use crate::error::Outcome;
-use crate::output::{Format, out, print_one};
+use crate::output::{Format, View, out, view};
 
 mod draw;
 mod screen;
@@ -44,7 +45,7 @@ pub struct Top {
 
 /// The data of one refresh.
 #[derive(Clone, Debug, Default)]
-struct Frame {
+pub(crate) struct Frame {
     status: GetStatusResponse,
     roles: Vec<Role>,
     nodes: Vec<Node>,
@@ -57,7 +58,7 @@ struct Frame {
 
 /// Claims that wait for the same reason.
 #[derive(Clone, Debug, Default)]
-struct Waiting {
+pub(crate) struct Waiting {
     reason: String,
     claims: u32,
     tasks: u64,
@@ -94,26 +95,14 @@ async fn fetch(client: &Client) -> Outcome<Frame> {
         |channel| async move { admin(channel).get_status(GetStatusRequest::default()).await };
     let status = client.cluster.read(call).await?;
     let (_, roles) = client.cluster.list(Kind::Role, Filter::default()).await?;
-    let roles = roles.into_iter().filter_map(|object| {
-        let Content::Role(role) = object.object? else {
-            return None;
-        };
-        Some(role)
-    });
     let mut frame = Frame {
-        roles: roles.collect(),
+        roles: roles.into_iter().filter_map(quota::role_of).collect(),
         ..Frame::default()
     };
     let nodes: u32 = status.nodes.values().sum();
     if nodes <= MAX_NODES {
         let (_, nodes) = client.cluster.list(Kind::Node, Filter::default()).await?;
-        let nodes = nodes.into_iter().filter_map(|object| {
-            let Content::Node(node) = object.object? else {
-                return None;
-            };
-            Some(node)
-        });
-        frame.nodes.extend(nodes);
+        frame.nodes.extend(nodes.into_iter().filter_map(node::of));
         frame.nodes.sort_by(|one, other| one.name.cmp(&other.name));
     } else {
         frame.nodes_not_listed = nodes;
@@ -131,13 +120,8 @@ async fn waiting(client: &Client, frame: &mut Frame) -> Outcome {
         page_size: MAX_CLAIMS,
         ..ListRequest::default()
     };
-    let page = client
-        .cluster
-        .read(|channel| {
-            let request = request.clone();
-            async move { admin(channel).list(request).await }
-        })
-        .await?;
+    let call = |channel| async { admin(channel).list(request.clone()).await };
+    let page = client.cluster.read(call).await?;
     frame.claims_not_read = !page.next_page_token.is_empty();
     let claims = page.objects.into_iter().filter_map(|object| {
         let Content::Claim(claim) = object.object? else {
@@ -172,46 +156,34 @@ fn by_reason(claims: impl Iterator<Item = ClaimRow>) -> Vec<Waiting> {
 
 fn print(client: &Client, frame: &Frame) -> Outcome {
     if client.style.format.is_machine() || !client.style.fields.is_empty() {
-        let revision = Some(frame.status.revision);
-        return print_one(&client.style, "Top", revision, facts(frame), "");
+        return TopView::new(frame).print(&client.style, frame.status.revision, "");
     }
     let text = draw::plain(frame, client.style.format == Format::Wide);
     out(&text)
 }
 
-fn facts(frame: &Frame) -> Value {
-    let mut item = status::facts(&frame.status);
-    let roles = frame.roles.iter();
-    item["roles"] = roles
-        .map(|role| Value::Object(quota::tree::named(role)))
-        .collect();
-    item["node_list"] = frame
-        .nodes
-        .iter()
-        .map(|node| {
-            json!({
-                "name": node.name,
-                "state": node.state,
-                "granted_percent": draw::granted_percent(node),
-            })
-        })
-        .collect();
-    item["nodes_not_listed"] = json!(frame.nodes_not_listed);
-    item["waiting"] = frame
-        .waiting
-        .iter()
-        .map(|group| {
-            json!({
-                "reason": group.reason,
-                "claims": group.claims,
-                "tasks": group.tasks,
-                "example": group.example,
-                "detail": crate::output::display::known(&group.detail),
-            })
-        })
-        .collect();
-    item["claims_not_read"] = json!(frame.claims_not_read);
-    item
+view! {
+    struct TopView(frame: &Frame) as "Top" {
+        #[serde(flatten)]
+        status: StatusView = StatusView::new(&frame.status),
+        roles: Vec<RoleView> = frame.roles.iter().map(RoleView::new).collect(),
+        node_list: Vec<TopNodeView> = frame.nodes.iter().map(TopNodeView::new).collect(),
+        nodes_not_listed: u32,
+        waiting: Vec<WaitingView> = frame.waiting.iter().map(WaitingView::new).collect(),
+        claims_not_read: bool,
+    }
+    struct TopNodeView(node: &Node) {
+        name: String,
+        state: String,
+        granted_percent: u64 = draw::granted_percent(node),
+    }
+    struct WaitingView(waiting: &Waiting) {
+        reason: String,
+        claims: u32,
+        tasks: u64,
+        example: String,
+        detail: Option<String>,
+    }
 }
 
 #[cfg(test)]

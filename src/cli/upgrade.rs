@@ -4,13 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, GetRaftResponse, Kind, Master};
 
 use super::admin::{can_lose, local_statuses, name, raft};
 use super::support::client::Client;
-use crate::error::Outcome;
-use crate::output::Listing;
+use crate::error::{CliError, Outcome};
 use crate::output::checks::{self, Check, Found};
 
 /// Maximum replication lag in entries; some lag is normal under load.
@@ -33,29 +31,29 @@ struct ClusterHealth {
 /// No master answers, or there is no leader.
 pub async fn check(client: &Client) -> Outcome {
     let raft = raft(client).await?;
-    let mut facts = ClusterHealth::default();
-    for (master, said) in local_statuses(&raft).await {
-        if let Err(error) = said {
-            let silent = format!(
-                "{} at {}: {}",
-                name(master.id),
-                master.address,
-                error.message
-            );
-            facts.silent.push(silent);
+    let mut health = ClusterHealth::default();
+    for (master, status) in local_statuses(&raft).await {
+        if let Err(CliError { message, .. }) = status {
+            let silent = format!("{} at {}: {message}", name(master.id), master.address);
+            health.silent.push(silent);
         }
     }
-    facts.raft = raft;
+    health.raft = raft;
     let (revision, nodes) = client.cluster.list(Kind::Node, Filter::default()).await?;
-    for object in nodes {
-        if let Some(Content::Node(node)) = object.object
-            && node.state != "gone"
-        {
-            *facts.releases.entry(node.version).or_default() += 1;
-            *facts.states.entry(node.state).or_default() += 1;
-        }
+    let nodes = nodes.into_iter().filter_map(super::node::of);
+    for node in nodes.filter(|node| node.state != "gone") {
+        *health.releases.entry(node.version).or_default() += 1;
+        *health.states.entry(node.state).or_default() += 1;
     }
-    listing(revision, &judge(&facts)).print(&client.style)
+    let checks = judge(&health);
+    let mut listing = checks::listing("UpgradeCheck", &checks);
+    listing.revision = Some(revision);
+    listing.footer += if checks::any_fails(&checks) {
+        "not safe now"
+    } else {
+        "safe: stop one master, start its new release, and check again before the next"
+    };
+    listing.print(&client.style)
 }
 
 fn judge(facts: &ClusterHealth) -> Vec<Check> {
@@ -71,9 +69,13 @@ fn judge(facts: &ClusterHealth) -> Vec<Check> {
     ]
 }
 
-fn found(name: &'static str, fault: Option<Found>, fact: String, fix: &'static str) -> Check {
-    let (found, fix) = fault.map_or((Found::Ok, ""), |fault| (fault, fix));
-    Check::new(name, found, fact, fix)
+/// A check with the result `severity` and its fix if `is_bad`; otherwise one that passed.
+fn result(name: &str, is_bad: bool, severity: Found, fact: String, fix: &str) -> Check {
+    if is_bad {
+        Check::new(name, severity, fact, fix)
+    } else {
+        Check::new(name, Found::Ok, fact, "")
+    }
 }
 
 fn leader(raft: &GetRaftResponse) -> Check {
@@ -84,22 +86,20 @@ fn leader(raft: &GetRaftResponse) -> Check {
         "no leader answers".to_owned()
     };
     let fix = "wait for an election, then see: mete admin raft status";
-    found("leader", (!leads).then_some(Found::Fail), fact, fix)
+    result("leader", !leads, Found::Fail, fact, fix)
 }
 
 fn masters(facts: &ClusterHealth) -> Check {
-    let all = facts.raft.masters.len();
-    let fact = if facts.silent.is_empty() {
-        format!("all {all} answer")
-    } else {
-        let silent = facts.silent.len();
-        format!(
+    let (silent, all) = (facts.silent.len(), facts.raft.masters.len());
+    let fact = match silent {
+        0 => format!("all {all} answer"),
+        _ => format!(
             "{silent} of {all} do not answer: {}",
             facts.silent.join("; ")
-        )
+        ),
     };
-    let fault = (!facts.silent.is_empty()).then_some(Found::Fail);
-    found("masters", fault, fact, "restart or replace them first")
+    let fix = "restart or replace them first";
+    result("masters", silent > 0, Found::Fail, fact, fix)
 }
 
 /// Checks that a majority remains when one master stops.
@@ -124,7 +124,7 @@ fn quorum(raft: &GetRaftResponse) -> Check {
     } else {
         "add masters until there are three: mete master init --join HOST:PORT"
     };
-    found("quorum", (spare == 0).then_some(Found::Fail), fact, fix)
+    result("quorum", spare == 0, Found::Fail, fact, fix)
 }
 
 /// Checks for full disks. Such a master answers, but cannot help to commit.
@@ -134,11 +134,10 @@ fn disks(raft: &GetRaftResponse) -> Check {
     let fact = if full.is_empty() {
         "every master has room for the log".to_owned()
     } else {
-        let full = full.join(", ");
-        format!("disk full, accepting no log entries: {full}")
+        format!("disk full, accepting no log entries: {}", full.join(", "))
     };
-    let fault = (!full.is_empty()).then_some(Found::Fail);
-    found("disks", fault, fact, "free space on those masters first")
+    let fix = "free space on those masters first";
+    result("disks", !full.is_empty(), Found::Fail, fact, fix)
 }
 
 fn members(raft: &GetRaftResponse) -> Check {
@@ -156,13 +155,8 @@ fn members(raft: &GetRaftResponse) -> Check {
     } else {
         format!("membership change in progress: {}", moving.join(", "))
     };
-    let fault = (!moving.is_empty()).then_some(Found::Fail);
-    found(
-        "members",
-        fault,
-        fact,
-        "wait until it finishes: mete admin raft status",
-    )
+    let fix = "wait until it finishes: mete admin raft status";
+    result("members", !moving.is_empty(), Found::Fail, fact, fix)
 }
 
 fn lag(raft: &GetRaftResponse) -> Check {
@@ -174,7 +168,7 @@ fn lag(raft: &GetRaftResponse) -> Check {
         lag => format!("{who} is {lag} entries behind"),
     };
     let fix = "wait until it has caught up";
-    found("lag", (lag > MAX_LAG).then_some(Found::Fail), fact, fix)
+    result("lag", lag > MAX_LAG, Found::Fail, fact, fix)
 }
 
 /// Parses the major and minor numbers of a version such as `0.4.1`.
@@ -196,10 +190,9 @@ fn releases(facts: &ClusterHealth) -> Check {
     let agents: Vec<String> = agents
         .map(|(version, count)| format!("{version} ({count})"))
         .collect();
-    let join = |list: Vec<&str>| list.join(", ");
     let fact = format!(
         "masters {}; agents {}; level {}",
-        join(of_masters.iter().copied().collect()),
+        Vec::from_iter(of_masters.iter().copied()).join(", "),
         if agents.is_empty() {
             "none".to_owned()
         } else {
@@ -217,19 +210,14 @@ fn releases(facts: &ClusterHealth) -> Check {
     });
     if of_masters.len() > 2 {
         let fix = "upgrade all masters to the same release first";
-        return found("releases", Some(Found::Fail), fact, fix);
+        return Check::new("releases", Found::Fail, fact, fix);
     }
     if is_behind {
         let fix = "upgrade the oldest agents first: they may be at most one minor release behind";
-        return found("releases", Some(Found::Fail), fact, fix);
+        return Check::new("releases", Found::Fail, fact, fix);
     }
-    let fault = is_ahead.then_some(Found::Warn);
-    found(
-        "releases",
-        fault,
-        fact,
-        "upgrade the masters before the agents",
-    )
+    let fix = "upgrade the masters before the agents";
+    result("releases", is_ahead, Found::Warn, fact, fix)
 }
 
 /// Warns of nodes that are not ready, which could be mistaken for nodes lost in the upgrade.
@@ -244,21 +232,8 @@ fn nodes(facts: &ClusterHealth) -> Check {
     } else {
         format!("{all} nodes, of which {}", away.join(", "))
     };
-    let fault = (!away.is_empty()).then_some(Found::Warn);
-    found("nodes", fault, fact, "see which: mete node list")
-}
-
-fn listing(revision: u64, checks: &[Check]) -> Listing {
-    let footer = if checks::any_fails(checks) {
-        "not safe now"
-    } else {
-        "safe: stop one master, start its new release, and check again before the next"
-    };
-    Listing {
-        revision: Some(revision),
-        footer: footer.to_owned(),
-        ..checks::listing("UpgradeCheck", checks)
-    }
+    let fix = "see which: mete node list";
+    result("nodes", !away.is_empty(), Found::Warn, fact, fix)
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use std::sync::{Mutex, PoisonError};
 use anstream::{AutoStream, ColorChoice};
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table as Grid, presets};
-pub use mete_common::suggest::{is_near, nearest};
+pub use mete_common::suggest::nearest;
 use serde_json::{Map, Value, json};
 
 pub use self::table::Table;
@@ -186,6 +186,13 @@ impl Listing {
         }
         out(&text)?;
         self.check(style)
+    }
+
+    /// Returns the rows' JSON objects, for embedding in another item.
+    #[must_use]
+    pub fn into_items(self) -> Vec<Value> {
+        let rows = self.rows.into_iter();
+        rows.map(|row| Value::Object(row.facts)).collect()
     }
 
     /// With `--check`, fails if any row is unhealthy.

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use clap::ValueEnum;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mete_model::Span;
-use serde_json::json;
 
-use super::{note, schema};
+use super::shared::ProgressLine;
+use super::{note, view};
 
 /// How often the spinner advances.
 const SPINNER_INTERVAL: Duration = Duration::from_millis(150);
@@ -103,14 +103,7 @@ impl Progress {
     }
 
     fn json(&self) -> String {
-        json!({
-            "schema": schema::NAME,
-            "kind": "Progress",
-            "waits_for": self.what,
-            "state": self.state,
-            "elapsed_ms": self.elapsed(),
-        })
-        .to_string()
+        view::to_json(&ProgressLine::new(&self.what, &self.state, self.elapsed())).to_string()
     }
 
     fn draw(&mut self) {

@@ -11,18 +11,21 @@ use mete_agent::discover::pci::{PciDevice, PciKind};
 use mete_agent::discover::{Roots, look_at};
 use mete_agent::host::offered;
 use mete_model::{ClassPath, Code, CpuSet, Device, DeviceId, Inventory};
-use serde_json::json;
 
 use crate::cli::support::atomic_file::Target;
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
-use crate::output::{note, print_one};
+use crate::output::{View, note, view};
 
 /// Size limit per file. The kernel's hardware files are only a few bytes long.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Limit on files per archive. The largest machines have tens of thousands.
 const MAX_FILES: usize = 1_000_000;
+
+view! {
+    struct NodeCapturedView as "NodeCaptured" { name: String, files: usize, bytes: usize }
+}
 
 /// Writes what an agent reads of this machine's hardware.
 ///
@@ -37,18 +40,14 @@ pub fn capture(file: &Path, force: bool, globals: &Globals) -> Outcome {
     let mut out = target.begin()?;
     out.write(&bytes)?;
     out.finish()?;
-    let text = format!(
-        "{} holds {} files of /sys and /proc",
-        target.name(),
-        files.len()
-    );
+    let name = target.name();
+    let text = format!("{name} holds {} files of /sys and /proc", files.len());
     if target.is_stdout() {
         note(&text);
         return Ok(());
     }
-    let text = format!("{text}   mete node topo --sysroot {}", target.name());
-    let item = json!({ "name": target.name(), "files": files.len(), "bytes": bytes.len() });
-    print_one(&globals.style(), "NodeCaptured", None, item, &text)
+    let text = format!("{text}   mete node topo --sysroot {name}");
+    NodeCapturedView::new(name, files.len(), bytes.len()).print(&globals.style(), None, &text)
 }
 
 fn archive(files: &Captured) -> io::Result<Vec<u8>> {

@@ -1,17 +1,16 @@
 //! `mete node fit`: runs the placement algorithm for one task shape on one machine.
 
 use clap::Args;
-use mete_model::device::WHOLE;
 use mete_model::{
-    Align, Bytes, ClassPath, DeviceShare, DeviceWant, Layout, Level, MilliCpu, Miss, NodeMemory,
-    Resources, Shape, fit_on,
+    Align, Bytes, ClassPath, DeviceShare, DeviceWant, Layout, Level, MilliCpu, Miss, Resources,
+    Shape, fit_on,
 };
-use serde_json::{Value, json};
 
 use super::machine::{Machine, MachineSource};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
-use crate::output::{display, print_checked};
+use crate::output::shared::ShareView;
+use crate::output::{View, display, view};
 use crate::values::{self, DeviceCount};
 
 /// `node fit`.
@@ -19,7 +18,7 @@ use crate::values::{self, DeviceCount};
 pub struct NodeFit {
     /// The machine.
     #[command(flatten)]
-    pub look: MachineSource,
+    pub source: MachineSource,
     /// CPUs, such as 2, 0.5 or 500m; a whole number with --pinned
     #[arg(long, value_name = "CPUS", value_parser = values::some_cpus)]
     pub cpus: Option<MilliCpu>,
@@ -63,7 +62,7 @@ fn level(text: &str) -> Result<Level, String> {
 /// There is no such node or machine; `CHECK_FAILED` with `--check` if it does not fit.
 pub(super) async fn run(globals: &Globals, flags: &NodeFit) -> Outcome {
     let shape = shape(flags)?;
-    let machine = Machine::at(globals, &flags.look).await?;
+    let machine = Machine::load(globals, &flags.source).await?;
     let found = fit_on(&shape, &machine.free, Some(&machine.topology));
     let when_empty = fit_on(&shape, &machine.total, Some(&machine.topology)).is_ok();
     let (text, problem) = match &found {
@@ -80,9 +79,8 @@ pub(super) async fn run(globals: &Globals, flags: &NodeFit) -> Outcome {
             (text, format!("cannot fit the task: {miss}"))
         }
     };
-    let item = facts(&machine, &found, when_empty);
-    let style = globals.style();
-    print_checked(&style, "NodeFit", machine.revision, item, &text, &problem)
+    let view = NodeFitView::new(&machine, &found, when_empty);
+    view.print_checked(&globals.style(), machine.revision, &text, &problem)
 }
 
 fn shape(flags: &NodeFit) -> Outcome<Shape> {
@@ -117,16 +115,11 @@ fn shape(flags: &NodeFit) -> Outcome<Shape> {
 fn want(device: &DeviceCount) -> Outcome<DeviceWant> {
     let class = ClassPath::new(&device.class);
     let class = class.map_err(|bad| CliError::flag("--device", bad))?;
-    let whole = u64::from(WHOLE);
-    let (count, milli) = if device.milli >= whole {
-        (device.milli / whole, whole)
-    } else {
-        (1, device.milli)
-    };
+    let (count, milli) = device.count_and_milli();
     Ok(DeviceWant {
         class,
-        count: u32::try_from(count).unwrap_or(u32::MAX),
-        milli: u32::try_from(milli).unwrap_or(WHOLE),
+        count,
+        milli,
     })
 }
 
@@ -176,44 +169,43 @@ fn sheet(machine: &Machine, task: &Resources) -> String {
     format!("on {}\n{lines}", machine.name)
 }
 
-fn facts(machine: &Machine, found: &Result<Resources, Miss>, when_empty: bool) -> Value {
-    let task = found.as_ref().ok().cloned().unwrap_or_default();
-    let pages = |(of, count): (&NodeMemory, u64)| {
-        let size = of.page?.0;
-        Some(json!({ "numa": of.node, "size_bytes": size, "count": count }))
-    };
-    let memory = |(of, bytes): (&NodeMemory, u64)| {
-        let is_ordinary = of.page.is_none();
-        is_ordinary.then(|| json!({ "numa": of.node, "bytes": bytes }))
-    };
-    let device = |device: &DeviceShare| {
-        json!({
-            "id": device.id,
-            "class": device.class,
-            "milli": device.milli,
-        })
-    };
-    let reason = |miss: &Miss| {
-        let (kind, want, have) = miss.amounts();
-        json!({
-            "code": miss.code().as_str(),
-            "detail": miss.to_string(),
-            "kind": kind,
-            "want": want,
-            "have": have,
-        })
-    };
-    json!({
-        "name": machine.name,
-        "fits": found.is_ok(),
-        "fits_when_empty": when_empty,
-        "cpu_milli": task.cpu.0,
-        "cores": task.cores.to_string(),
-        "numa": nodes(machine, &task),
-        "memory_bytes": task.memory.0,
-        "memory": task.local.iter().filter_map(memory).collect::<Vec<_>>(),
-        "hugepages": task.local.iter().filter_map(pages).collect::<Vec<_>>(),
-        "devices": task.devices.iter().map(device).collect::<Vec<_>>(),
-        "reason": found.as_ref().err().map(reason),
-    })
+view! {
+    struct NodeFitView(machine: &Machine, found: &Result<Resources, Miss>, when_empty: bool)
+    as "NodeFit"
+    where task = found.as_ref().cloned().unwrap_or_default();
+    {
+        name: String,
+        fits: bool = found.is_ok(),
+        fits_when_empty: bool = when_empty,
+        cpu_milli: u64 = task.cpu.0,
+        cores: String = task.cores.to_string(),
+        numa: Vec<u32> = nodes(machine, &task),
+        memory_bytes: u64 = task.memory.0,
+        memory: Vec<NumaMemoryView> = task.local.iter()
+            .filter(|(of, _)| of.page.is_none())
+            .map(|(of, bytes)| NumaMemoryView::new(of.node, bytes))
+            .collect(),
+        hugepages: Vec<NumaPagesView> = task.local.iter()
+            .filter_map(|(of, count)| Some(NumaPagesView::new(of.node, of.page?.0, count)))
+            .collect(),
+        devices: Vec<ShareView> = task.devices.iter().map(share).collect(),
+        reason: Option<ShortageView> = found.as_ref().err().map(ShortageView::new),
+    }
+    struct NumaMemoryView { numa: u32, bytes: u64 }
+    struct NumaPagesView { numa: u32, size_bytes: u64, count: u64 }
+    struct ShortageView(miss: &Miss) where amounts = miss.amounts(); {
+        code: String = miss.code().as_str().to_owned(),
+        detail: String = miss.to_string(),
+        kind: String = amounts.0,
+        want: u64 = amounts.1,
+        have: u64 = amounts.2,
+    }
+}
+
+fn share(device: &DeviceShare) -> ShareView {
+    ShareView {
+        id: device.id.to_string(),
+        class: device.class.to_string(),
+        milli: device.milli,
+    }
 }

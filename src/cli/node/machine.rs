@@ -6,9 +6,7 @@ use clap::Args;
 use clap::ValueHint::AnyPath;
 use mete_model::device::WHOLE;
 use mete_model::topology::Core;
-use mete_model::{
-    Bytes, Code, CpuSet, DeviceId, DeviceShare, MilliCpu, NodeMemory, Resources, Topology,
-};
+use mete_model::{Bytes, CpuSet, DeviceId, DeviceShare, MilliCpu, NodeMemory, Resources, Topology};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object};
 use mete_proto::convert::{At, Faults, read_resources, read_topology};
@@ -18,6 +16,7 @@ use crate::cli::task::LIVE;
 use crate::client::completions;
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
+use crate::output::display;
 use crate::values;
 
 /// Selects the machine to inspect.
@@ -86,7 +85,7 @@ fn granted(text: &str) -> Result<Granted, String> {
 
 /// A machine's topology and resources.
 #[derive(Debug)]
-pub(super) struct Machine {
+pub(crate) struct Machine {
     pub(super) name: String,
     /// The revision at which it was read, for a cluster node.
     pub(super) revision: Option<u64>,
@@ -102,13 +101,13 @@ impl Machine {
     ///
     /// # Errors
     /// The node or machine does not exist; `USAGE` if a `--granted` resource is not available.
-    pub(super) async fn at(globals: &Globals, look: &MachineSource) -> Outcome<Self> {
-        let mut machine = match &look.node {
+    pub(super) async fn load(globals: &Globals, source: &MachineSource) -> Outcome<Self> {
+        let mut machine = match &source.node {
             Some(name) => Self::node(&Client::new(globals)?, name).await?,
-            None => Self::files(look)?,
+            None => Self::files(source)?,
         };
-        for granted in &look.granted {
-            let taken = machine.named(granted)?;
+        for granted in &source.granted {
+            let taken = machine.resources(granted)?;
             machine.free.subtract(&taken).map_err(|short| {
                 let fault = format!("not enough is free on {}: {short}", machine.name);
                 CliError::flag("--granted", fault)
@@ -117,11 +116,11 @@ impl Machine {
         Ok(machine)
     }
 
-    fn files(look: &MachineSource) -> Outcome<Self> {
-        let inventory = super::capture::read(&look.sysroot, look.reserved.as_ref())?;
+    fn files(source: &MachineSource) -> Outcome<Self> {
+        let inventory = super::capture::read(&source.sysroot, source.reserved.as_ref())?;
         let topology = inventory.topology.as_deref().cloned();
         Ok(Self {
-            name: look.sysroot.display().to_string(),
+            name: source.sysroot.display().to_string(),
             revision: None,
             free: inventory.total.clone(),
             topology: topology.unwrap_or_default(),
@@ -131,9 +130,7 @@ impl Machine {
     }
 
     async fn node(client: &Client, name: &str) -> Outcome<Self> {
-        let (revision, object) = client.cluster.get(Kind::Node, name).await?;
-        let missing = || CliError::new(Code::NotFound, format!("no node '{name}'"));
-        let node = super::of(object).ok_or_else(missing)?;
+        let (revision, node) = super::get(client, name).await?;
         let filter = Filter {
             node: node.name.clone(),
             states: LIVE.map(str::to_owned).into(),
@@ -149,7 +146,8 @@ impl Machine {
         let mut free = total.clone();
         free.saturating_subtract(&resources(node.granted, "granted"));
         let topology = read_topology(node.topology, At::root("topology"), &mut faults).flatten();
-        let topology = topology.map_or_else(|| flat_topology(&total.cores), |told| (*told).clone());
+        let topology =
+            topology.map_or_else(|| flat_topology(&total.cores), |known| (*known).clone());
         Ok(Self {
             name: node.name,
             revision: Some(revision),
@@ -160,7 +158,7 @@ impl Machine {
         })
     }
 
-    fn named(&self, granted: &Granted) -> Outcome<Resources> {
+    fn resources(&self, granted: &Granted) -> Outcome<Resources> {
         let mut taken = Resources::default();
         match granted {
             Granted::Cpus(cpus) => {
@@ -217,6 +215,6 @@ fn owner(object: Object) -> Option<(String, CpuSet)> {
         return None;
     };
     let cores: CpuSet = task.resources?.cores.parse().ok()?;
-    let run = task.run?;
-    (!cores.is_empty()).then(|| (format!("{}#{}", run.task, run.attempt), cores))
+    let run = display::run(&task.run?);
+    (!cores.is_empty()).then_some((run, cores))
 }

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use mete_model::topology::{BlockDevice, Core, CoreKind, Node};
 use mete_model::{Bytes, CpuSet, DeviceShare, NodeMemory};
-use serde_json::{Value, json};
 
 use super::machine::{Machine, MachineSource};
 use crate::error::Outcome;
 use crate::globals::Globals;
-use crate::output::{Format, print_one};
+use crate::output::display::count;
+use crate::output::{Format, View, view};
 
 /// Columns that the cores of one NUMA node may take.
 const WIDTH: usize = 84;
@@ -18,20 +18,19 @@ const WIDTH: usize = 84;
 ///
 /// # Errors
 /// There is no such node or machine.
-pub(super) async fn run(globals: &Globals, look: &MachineSource) -> Outcome {
-    let machine = Machine::at(globals, look).await?;
+pub(super) async fn run(globals: &Globals, source: &MachineSource) -> Outcome {
+    let machine = Machine::load(globals, source).await?;
     let style = globals.style();
     let states = States::of(&machine);
-    let mut text = drawn(&machine, &states);
+    let mut text = diagram(&machine, &states);
     if style.format == Format::Wide {
-        text += &core_by_core(&machine);
+        text += &core_table(&machine);
     }
-    let item = facts(&machine, &states);
-    print_one(&style, "NodeTopology", machine.revision, item, &text)
+    NodeTopologyView::new(&machine, &states).print(&style, machine.revision, &text)
 }
 
 /// A partition of a machine's CPUs by state.
-struct States {
+pub(crate) struct States {
     /// Granted exclusively to tasks.
     granted: CpuSet,
     /// The shared pool, from which exclusive CPUs are also taken.
@@ -77,12 +76,7 @@ impl States {
     }
 }
 
-fn count(number: usize, noun: &str) -> String {
-    let plural = if number == 1 { "" } else { "s" };
-    format!("{number} {noun}{plural}")
-}
-
-fn drawn(machine: &Machine, states: &States) -> String {
+fn diagram(machine: &Machine, states: &States) -> String {
     let topology = &machine.topology;
     let mut sockets: BTreeMap<u32, BTreeMap<Option<u32>, Vec<&Core>>> = BTreeMap::new();
     for core in &topology.cores {
@@ -96,7 +90,7 @@ fn drawn(machine: &Machine, states: &States) -> String {
         count(sockets.len(), "socket"),
         count(topology.nodes.len().max(1), "NUMA node"),
         count(topology.cores.len(), "core"),
-        count(usize::try_from(threads).unwrap_or(usize::MAX), "CPU"),
+        count(threads, "CPU"),
     );
     for (socket, nodes) in &sockets {
         text += &format!("socket {socket}\n");
@@ -105,7 +99,7 @@ fn drawn(machine: &Machine, states: &States) -> String {
             let mut lines = signs(cores, states).into_iter();
             text += &format!("{head:<11}{}\n", lines.next().unwrap_or_default());
             text.extend(lines.map(|line| format!("{:11}{line}\n", "")));
-            text += &below(machine, node.unwrap_or(0));
+            text += &node_details(machine, node.unwrap_or(0));
         }
     }
     text += &without_cpus(machine);
@@ -154,7 +148,7 @@ fn signs(cores: &[&Core], states: &States) -> Vec<String> {
 }
 
 /// Memory, pages and devices of one NUMA node.
-fn below(machine: &Machine, node: u32) -> String {
+fn node_details(machine: &Machine, node: u32) -> String {
     let is_only = machine.topology.nodes.len() < 2;
     let of = |of: &NodeMemory| (machine.free.local.get(of), machine.total.local.get(of));
     let (free, total) = if is_only {
@@ -176,36 +170,26 @@ fn below(machine: &Machine, node: u32) -> String {
     for device in &machine.total.devices {
         let nodes = machine.topology.devices.get(&device.id);
         if nodes.map_or(is_only, |nodes| nodes.contains(&node)) {
-            words.push(format!(
-                "{} {} {}",
-                device.class,
-                device.id,
-                state(machine, device)
-            ));
+            words.push(device_line(machine, device));
         }
     }
     let lines = words.iter().map(|word| format!("{:11}{word}\n", ""));
     lines.collect()
 }
 
+fn device_line(machine: &Machine, device: &DeviceShare) -> String {
+    format!("{} {} {}", device.class, device.id, state(machine, device))
+}
+
 fn state(machine: &Machine, device: &DeviceShare) -> &'static str {
-    let mut free = machine
-        .free
-        .devices
-        .iter()
-        .filter(|free| free.id == device.id);
-    match free.next() {
+    let aside = machine.free.counters.aside();
+    match machine.free.devices.iter().find(|it| it.id == device.id) {
         Some(free) if free.milli == device.milli => "free",
         Some(_) => "shared",
         // A partition of it is granted, or the device that it is a partition of.
-        None if is_aside(machine, device) => "excluded",
+        None if aside.iter().any(|it| it.id == device.id) => "excluded",
         None => "granted",
     }
-}
-
-fn is_aside(machine: &Machine, device: &DeviceShare) -> bool {
-    let aside = machine.free.counters.aside();
-    aside.iter().any(|one| one.id == device.id)
 }
 
 /// Describes NUMA nodes without CPUs, such as GPU memory, and devices with no known NUMA node.
@@ -220,15 +204,9 @@ fn without_cpus(machine: &Machine) -> String {
         let memory = Bytes(memory.fold(0, u64::saturating_add));
         text += &format!("NUMA {ids} without CPUs online, {memory} in total\n");
     }
-    let is_lost = |device: &&DeviceShare| !topology.devices.contains_key(&device.id);
-    for device in machine.total.devices.iter().filter(is_lost) {
-        if topology.nodes.len() > 1 {
-            text += &format!(
-                "{} {} {}\n",
-                device.class,
-                device.id,
-                state(machine, device)
-            );
+    for device in &machine.total.devices {
+        if topology.nodes.len() > 1 && !topology.devices.contains_key(&device.id) {
+            text += &format!("{}\n", device_line(machine, device));
         }
     }
     text
@@ -263,7 +241,7 @@ fn most_free(machine: &Machine) -> Option<(u32, u32)> {
     most.filter(|_| machine.topology.nodes.len() > 1)
 }
 
-fn core_by_core(machine: &Machine) -> String {
+fn core_table(machine: &Machine) -> String {
     let mut text = "\nCPUS          SOCKET  DIE  CORE  CACHE  NUMA  KIND\n".to_owned();
     for core in &machine.topology.cores {
         let node = core.node.map_or("-".to_owned(), |node| node.to_string());
@@ -288,64 +266,66 @@ fn kind(core: &Core) -> &'static str {
     }
 }
 
-fn facts(machine: &Machine, states: &States) -> Value {
-    let topology = &machine.topology;
-    let core = |core: &Core| {
-        json!({
-            "cpus": core.threads.to_string(),
-            "socket": core.socket,
-            "die": core.die,
-            "core": core.core,
-            "cache": core.cache,
-            "numa": core.node,
-            "kind": kind(core),
-            "isolated": core.isolated,
-        })
-    };
-    let pool = |(of, total): (&NodeMemory, u64)| {
-        let (size, free) = (of.page?.0, machine.free.local.get(of));
-        Some(json!({ "numa": of.node, "size_bytes": size, "total": total, "free": free }))
-    };
-    let device = |device: &DeviceShare| {
-        json!({
-            "id": device.id,
-            "class": device.class,
-            "numa": topology.devices.get(&device.id).cloned().unwrap_or_default(),
-            "state": state(machine, device).to_uppercase(),
-        })
-    };
-    let node = |node: &Node| {
-        let ordinary = NodeMemory::ordinary(node.id);
-        json!({
-            "numa": node.id,
-            "memory_bytes": node.memory.0,
-            "offered_bytes": machine.total.local.get(&ordinary),
-            "free_bytes": machine.free.local.get(&ordinary),
-            "distances": node.distances,
-        })
-    };
-    let disk = |disk: &BlockDevice| {
-        json!({
-            "name": disk.name,
-            "size_bytes": disk.size.0,
-            "rotational": disk.rotational,
-            "numa": disk.node,
-        })
-    };
-    let owner = |(task, cpus): &(String, CpuSet)| json!({ "task": task, "cpus": cpus.to_string() });
-    let mut facts = json!({
-        "name": machine.name,
-        "memory_bytes": machine.total.memory.0,
-        "free_memory_bytes": machine.free.memory.0,
-        "cores": topology.cores.iter().map(core).collect::<Vec<_>>(),
-        "nodes": topology.nodes.iter().map(node).collect::<Vec<_>>(),
-        "hugepages": machine.total.local.iter().filter_map(pool).collect::<Vec<_>>(),
-        "devices": machine.total.devices.iter().map(device).collect::<Vec<_>>(),
-        "disks": topology.disks.iter().map(disk).collect::<Vec<_>>(),
-        "owners": machine.owners.iter().map(owner).collect::<Vec<_>>(),
-    });
-    for (_, name, cpus) in states.all() {
-        facts[name] = json!(cpus.to_string());
+view! {
+    struct NodeTopologyView(machine: &Machine, states: &States) as "NodeTopology"
+    where topology = &machine.topology;
+    {
+        name: String,
+        memory_bytes: u64 = machine.total.memory.0,
+        free_memory_bytes: u64 = machine.free.memory.0,
+        cores: Vec<CoreView> = topology.cores.iter().map(CoreView::new).collect(),
+        nodes: Vec<NumaNodeView> =
+            topology.nodes.iter().map(|node| NumaNodeView::new(node, machine)).collect(),
+        hugepages: Vec<PagePoolView> = page_pools(machine),
+        devices: Vec<PlacedDeviceView> =
+            machine.total.devices.iter().map(|it| PlacedDeviceView::new(it, machine)).collect(),
+        disks: Vec<BlockDeviceView> = topology.disks.iter().map(BlockDeviceView::new).collect(),
+        owners: Vec<CpuOwnerView> = machine.owners.iter()
+            .map(|(task, cpus)| CpuOwnerView::new(task, cpus.to_string()))
+            .collect(),
+        granted: String = states.granted.to_string(),
+        shared: String = states.shared.to_string(),
+        isolated: String = states.isolated.to_string(),
+        reserved: String = states.reserved.to_string(),
+        offline: String = states.offline.to_string(),
     }
-    facts
+    struct CoreView(core: &Core) {
+        cpus: String = core.threads.to_string(),
+        socket: u32,
+        die: u32,
+        core: u32,
+        cache: u32,
+        numa: Option<u32> = core.node,
+        kind: &'static str = kind(core),
+        isolated: bool,
+    }
+    struct NumaNodeView(node: &Node, machine: &Machine) {
+        numa: u32 = node.id,
+        memory_bytes: u64 = node.memory.0,
+        offered_bytes: u64 = machine.total.local.get(&NodeMemory::ordinary(node.id)),
+        free_bytes: u64 = machine.free.local.get(&NodeMemory::ordinary(node.id)),
+        distances: Vec<u32>,
+    }
+    struct PagePoolView { numa: u32, size_bytes: u64, total: u64, free: u64 }
+    struct PlacedDeviceView(device: &DeviceShare, machine: &Machine) {
+        id: String = device.id.to_string(),
+        class: String = device.class.to_string(),
+        numa: Vec<u32> = machine.topology.devices.get(&device.id).cloned().unwrap_or_default(),
+        state: String = state(machine, device).to_uppercase(),
+    }
+    struct BlockDeviceView(disk: &BlockDevice) {
+        name: String,
+        size_bytes: u64 = disk.size.0,
+        rotational: bool,
+        numa: Option<u32> = disk.node,
+    }
+    struct CpuOwnerView { task: String, cpus: String }
+}
+
+fn page_pools(machine: &Machine) -> Vec<PagePoolView> {
+    let pools = machine.total.local.iter().filter_map(|(of, total)| {
+        let free = machine.free.local.get(of);
+        Some(PagePoolView::new(of.node, of.page?.0, total, free))
+    });
+    pools.collect()
 }

@@ -1,29 +1,17 @@
-//! Describes the difference between a role's old and new settings, as text and JSON.
+//! Describes the difference between a role's old and new settings.
+
+use std::collections::BTreeSet;
 
 use mete_model::MilliCpu;
 use mete_model::quota::Kind as Counted;
 use mete_proto::admin::v1::RoleEdit;
 use mete_proto::types::v1 as types;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::change::{Setting, amount_of};
-use super::{facts_of, insist_of, with_percent};
+use super::views::settings;
+use super::{insist_of, with_percent};
 use crate::output::display;
-
-/// A role edit as JSON.
-#[must_use]
-pub(super) fn facts(edit: &RoleEdit) -> Value {
-    let quota = |quota: &Option<types::RoleQuota>| facts_of(&quota.clone().unwrap_or_default());
-    let is_role = edit.root_after.is_none();
-    json!({
-        "role": edit.path,
-        "made": is_role && edit.before.is_none(),
-        "removed": is_role && edit.after.is_none(),
-        "changes": changes(edit),
-        "before": quota(&edit.before),
-        "after": quota(&edit.after),
-    })
-}
 
 /// One entry per changed setting: `guarantee 16 gpu -> 24 gpu`.
 #[must_use]
@@ -44,11 +32,8 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
         &usual
     });
     for setting in Setting::ALL {
-        changes.extend(amounts(
-            setting.name(),
-            setting.of(before),
-            setting.of(after),
-        ));
+        let (before, after) = (setting.of(before), setting.of(after));
+        changes.extend(amounts(setting.name(), before, after));
     }
     let weight = |quota: &types::RoleQuota| {
         let weight = quota.weight_milli.map(u64::from);
@@ -64,8 +49,8 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
 
 /// Changes of the scalar settings. The caller omits them for a new role.
 fn others(before: &types::RoleQuota, after: &types::RoleQuota) -> Vec<String> {
-    let (before, after) = (facts_of(before), facts_of(after));
-    let told = |name: &str, value: &Value| {
+    let (before, after) = (settings(before), settings(after));
+    let shown = |name: &str, value: &Value| {
         if let Some(ms) = value.as_u64().filter(|_| name.ends_with("_ms")) {
             display::span(ms)
         } else if let Some(text) = value.as_str() {
@@ -90,7 +75,7 @@ fn others(before: &types::RoleQuota, after: &types::RoleQuota) -> Vec<String> {
     ];
     let changes = names.into_iter().filter_map(|name| {
         let word = name.trim_end_matches("_ms").replace('_', " ");
-        arrow(&word, told(name, &before[name]), told(name, &after[name]))
+        arrow(&word, shown(name, &before[name]), shown(name, &after[name]))
     });
     changes.collect()
 }
@@ -127,14 +112,8 @@ type Amounts<'a> = (&'a [types::Amount], &'a [types::Amount]);
 
 /// One entry for each kind whose amount changed.
 fn amounts(what: &str, before: Amounts<'_>, after: Amounts<'_>) -> Vec<String> {
-    let mut kinds: Vec<&str> = before
-        .0
-        .iter()
-        .chain(after.0)
-        .map(|amount| amount.kind.as_str())
-        .collect();
-    kinds.sort_unstable();
-    kinds.dedup();
+    let all = before.0.iter().chain(after.0);
+    let kinds: BTreeSet<&str> = all.map(|amount| amount.kind.as_str()).collect();
     let changes = kinds.into_iter().filter_map(|kind| {
         let shown = |(amounts, percent): Amounts<'_>| {
             let amount = match (amount_of(amounts, kind), kind.parse::<Counted>()) {
@@ -152,6 +131,7 @@ fn amounts(what: &str, before: Amounts<'_>, after: Amounts<'_>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::quota::views::RoleEditView;
 
     fn quota(kind: &str, amount: u64, weight: u32) -> types::RoleQuota {
         types::RoleQuota {
@@ -191,6 +171,6 @@ mod tests {
         );
         let gone = edit(Some(quota("cpu", 1, 1)), None);
         assert_eq!(changes(&gone), ["removed"]);
-        assert_eq!(facts(&gone)["removed"], true);
+        assert!(RoleEditView::new(&gone).removed);
     }
 }

@@ -6,13 +6,14 @@ use mete_model::MilliCpu;
 use mete_model::quota::{Kind, RoleQuota};
 use mete_proto::convert::write_role_quota;
 use mete_proto::types::v1 as types;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::change::{Setting, amount_of};
-use super::{facts_of, insist_of, list_roles, root_row, warnings};
+use super::views::settings;
+use super::{insist_of, list_roles, root_row, warnings};
 use crate::cli::support::client::Client;
 use crate::error::Outcome;
-use crate::output::print_one;
+use crate::output::{View, view};
 use crate::values::quota_kind;
 
 const SIZE_UNITS: [(&str, u64); 5] = [
@@ -25,6 +26,10 @@ const SIZE_UNITS: [(&str, u64); 5] = [
 
 const TIME_UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
+view! {
+    struct QuotaExportView as "QuotaExport" { name: String, toml: String }
+}
+
 /// Prints the file.
 ///
 /// # Errors
@@ -34,13 +39,12 @@ pub(super) async fn export(client: &Client) -> Outcome {
     let root = root_row(client).await?;
     let known = warnings::kinds(&root);
     let mut text = root_table(&root.root.unwrap_or_default());
-    let defaults = facts_of(&write_role_quota(&RoleQuota::default()));
+    let defaults = settings(&write_role_quota(&RoleQuota::default()));
     for (path, quota) in &roles {
         warnings::print(warnings::of_role(path, quota, Some(&known)));
         text += &role_table(path, quota, &defaults);
     }
-    let item = json!({ "name": "roles", "toml": text });
-    print_one(&client.style, "QuotaExport", Some(revision), item, &text)
+    QuotaExportView::new("roles", &text).print(&client.style, revision, &text)
 }
 
 /// `overcommit` is always written, so that the file of a cluster without roles is not empty.
@@ -73,8 +77,7 @@ fn role_table(path: &str, quota: &types::RoleQuota, defaults: &Value) -> String 
         });
         text += &inline_table(setting.name(), entries.collect());
     }
-    let facts = facts_of(quota);
-    for (name, value) in facts.as_object().into_iter().flatten() {
+    for (name, value) in settings(quota).as_object().into_iter().flatten() {
         if value.is_object() || value.is_null() || *value == defaults[name] {
             continue;
         }
@@ -119,6 +122,6 @@ fn key(name: &str) -> String {
     if name.chars().all(is_bare) {
         name.to_owned()
     } else {
-        json!(name).to_string()
+        Value::from(name).to_string()
     }
 }

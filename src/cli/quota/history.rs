@@ -1,14 +1,15 @@
 //! `mete quota history`: who changed what, and when.
 
 use clap::Args;
-use mete_proto::admin::v1::{GetRoleHistoryRequest, RoleChanged};
-use serde_json::json;
+use mete_proto::admin::v1::{GetRoleHistoryRequest, GetRoleHistoryResponse, RoleChanged, RoleEdit};
 
 use super::edits;
+use super::views::RoleEditView;
 use crate::cli::support::client::Client;
 use crate::client::{admin, completions};
 use crate::error::Outcome;
-use crate::output::{Listing, Row, display};
+use crate::output::view::Time;
+use crate::output::{Table, display, view};
 
 /// `quota history`.
 #[derive(Clone, Debug, Args)]
@@ -22,50 +23,63 @@ pub struct QuotaHistory {
     pub limit: u32,
 }
 
+view! {
+    struct RoleChangedView(changed: &RoleChanged, edit: &RoleEdit) as "QuotaHistory" {
+        #[serde(flatten)]
+        edit: RoleEditView = RoleEditView::new(edit),
+        revision: u64,
+        at: Time = Time(changed.at_ms),
+        actor: Option<String>,
+        name: String = changed.revision.to_string(),
+    }
+}
+
 /// Shows the last changes, the newest first.
 ///
 /// # Errors
 /// A call fails or is refused.
 pub(super) async fn history(client: &Client, flags: QuotaHistory) -> Outcome {
-    let request = GetRoleHistoryRequest {
-        role: flags.role.unwrap_or_default(),
-        limit: flags.limit,
-    };
-    let answer = client.cluster.read(|channel| {
-        let request = request.clone();
-        async move { admin(channel).get_role_history(request).await }
-    });
-    let answer = answer.await?;
-    let footer = if answer.more {
-        "older changes exist; use --limit 1000 to see them".to_owned()
-    } else {
-        String::new()
-    };
-    let listing = Listing {
-        kind: "QuotaHistory",
-        revision: Some(answer.revision),
-        columns: vec!["REVISION", "AGO", "BY", "ROLE", "CHANGE"],
-        narrow: 5,
-        rows: answer.changes.iter().filter_map(row).collect(),
-        footer,
-        warnings: Vec::new(),
-        fields: None,
-    };
-    listing.print(&client.style)
+    let answer = fetch(client, flags.role.unwrap_or_default(), flags.limit).await?;
+    let changes = answer.changes.iter();
+    let changes: Vec<_> = changes
+        .filter_map(|it| Some((it, it.edit.as_ref()?)))
+        .collect();
+    let footer = answer
+        .more
+        .then_some("older changes exist; use --limit 1000 to see them");
+    Table::new("QuotaHistory", &changes, |(it, edit)| {
+        RoleChangedView::new(it, edit)
+    })
+    .column("REVISION", |(changed, _)| changed.revision)
+    .column("AGO", |(changed, _)| display::ago(changed.at_ms))
+    .column("BY", |(changed, _)| &changed.actor)
+    .column("ROLE", |(_, edit)| &edit.path)
+    .column("CHANGE", |(_, edit)| edits::changes(edit).join(", "))
+    .footer(footer.unwrap_or_default())
+    .finish(answer.revision)
+    .print(&client.style)
 }
 
-fn row(changed: &RoleChanged) -> Option<Row> {
-    let edit = changed.edit.as_ref()?;
-    let mut facts = edits::facts(edit);
-    facts["revision"] = json!(changed.revision);
-    facts["at"] = display::time(changed.at_ms);
-    facts["actor"] = display::known(&changed.actor);
-    let cells = vec![
-        changed.revision.to_string(),
-        display::ago(changed.at_ms),
-        changed.actor.clone(),
-        edit.path.clone(),
-        edits::changes(edit).join(", "),
-    ];
-    Some(Row::new(changed.revision.to_string(), cells, facts))
+async fn fetch(client: &Client, role: String, limit: u32) -> Outcome<GetRoleHistoryResponse> {
+    let request = GetRoleHistoryRequest { role, limit };
+    let call = |channel| async { admin(channel).get_role_history(request.clone()).await };
+    client.cluster.read(call).await
+}
+
+/// `changed 2h ago by ops (revision 71402): limit unset -> 8 gpu`.
+pub(super) async fn last_change(client: &Client, role: &str) -> Option<String> {
+    // Only the leader serves the history.
+    if client.globals.local {
+        return None;
+    }
+    let changes = fetch(client, role.to_owned(), 0).await.ok()?.changes;
+    changes.into_iter().find_map(|changed| {
+        let edit = changed.edit.filter(|edit| edit.path == role)?;
+        let what = edits::changes(&edit).join(", ");
+        let (ago, actor) = (display::ago(changed.at_ms), changed.actor);
+        let revision = changed.revision;
+        Some(format!(
+            "changed {ago} ago by {actor} (revision {revision}): {what}\n"
+        ))
+    })
 }

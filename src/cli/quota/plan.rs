@@ -14,16 +14,18 @@ use mete_proto::admin::v1::{
     RolePlan,
 };
 use mete_proto::types::v1 as types;
-use serde_json::{Value, json};
 
 use super::change::RoleFlags;
 use super::edits;
-use super::tree::numbers_of;
+use super::views::{RoleEditView, RoleNumbersView};
 use crate::cli::support::client::Client;
 use crate::cli::support::confirm::confirm_protected;
 use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome, exit};
-use crate::output::{display, print_one};
+use crate::output::display::count;
+use crate::output::shared::ResourcesView;
+use crate::output::view::Time;
+use crate::output::{View, display, view};
 
 /// Maximum lines per section in text output; JSON output has all.
 const MAX_SECTION_LINES: usize = 20;
@@ -82,11 +84,8 @@ pub(super) async fn plan(client: &Client, wanted: QuotaPlan) -> Outcome {
 }
 
 async fn ask(client: &Client, request: PlanRolesRequest) -> Outcome<RolePlan> {
-    let answer = client.cluster.read(|channel| {
-        let request = request.clone();
-        async move { admin(channel).plan_roles(request).await }
-    });
-    Ok(answer.await?.plan.unwrap_or_default())
+    let call = |channel| async { admin(channel).plan_roles(request.clone()).await };
+    Ok(client.cluster.read(call).await?.plan.unwrap_or_default())
 }
 
 /// Plans a roles file and applies that plan.
@@ -113,37 +112,21 @@ pub(super) async fn apply(client: &Client, plan: &str) -> Outcome {
         plan: plan.to_owned(),
         dry_run: client.globals.dry_run,
     };
-    let answer = client.cluster.call(|channel| {
-        let request = request.clone();
-        async move { admin(channel).apply_plan(request).await }
-    });
-    let answer = match answer.await {
-        Err(error) if error.is(Code::Conflict) => return Err(anew(client, plan, error).await),
+    let call = |channel| async { admin(channel).apply_plan(request.clone()).await };
+    let answer = match client.cluster.call(call).await {
+        Err(error) if error.is(Code::Conflict) => return Err(replan(client, plan, error).await),
         answer => answer?,
     };
-    let said = if client.globals.dry_run {
-        "would be applied"
-    } else {
-        "applied"
-    };
-    let lines = changed(&answer.edits);
-    let text = format!("plan {plan} {said}\n{}", part("changes", lines));
-    let item = json!({
-        "name": plan,
-        "edits": answer.edits.iter().map(edits::facts).collect::<Vec<Value>>(),
-        "dry_run": client.globals.dry_run,
-    });
-    print_one(
-        &client.style,
-        "QuotaApplied",
-        Some(answer.revision),
-        item,
-        &text,
-    )
+    let word = client.word("applied", "would be applied");
+    let text = format!(
+        "plan {plan} {word}\n{}",
+        part("changes", changed(&answer.edits))
+    );
+    QuotaAppliedView::new(&request, &answer.edits).print(&client.style, answer.revision, &text)
 }
 
 /// Prints a fresh plan for the same changes, and adds its apply command to the error.
-async fn anew(client: &Client, stale: &str, error: CliError) -> CliError {
+async fn replan(client: &Client, stale: &str, error: CliError) -> CliError {
     let request = PlanRolesRequest {
         again: stale.to_owned(),
         ..PlanRolesRequest::default()
@@ -159,73 +142,58 @@ async fn anew(client: &Client, stale: &str, error: CliError) -> CliError {
 }
 
 fn print(client: &Client, plan: &RolePlan) -> Outcome {
-    let revision = Some(plan.revision);
-    print_one(
-        &client.style,
-        "QuotaPlan",
-        revision,
-        facts(plan),
-        &text(plan),
-    )
+    QuotaPlanView::new(plan).print(&client.style, plan.revision, &text(plan))
 }
 
-fn facts(plan: &RolePlan) -> Value {
-    json!({
-        "name": plan.id,
-        "edits": plan.edits.iter().map(edits::facts).collect::<Vec<Value>>(),
-        "roles": plan.roles.iter().map(role_facts).collect::<Vec<Value>>(),
-        "reclaims": plan.reclaims.iter().map(reclaim_facts).collect::<Vec<Value>>(),
-        "reclaims_total": plan.reclaims_total,
-        "starts": plan.starts.iter().map(tasks_facts).collect::<Vec<Value>>(),
-        "starts_total": plan.starts_total,
-        "waits": plan.waits.iter().map(tasks_facts).collect::<Vec<Value>>(),
-        "waits_total": plan.waits_total,
-        "partial": plan.partial,
-    })
-}
-
-fn role_facts(role: &RoleOutlook) -> Value {
-    json!({
-        "role": role.path,
-        "before": role.before.iter().map(numbers_of).collect::<Vec<Value>>(),
-        "after": role.after.iter().map(numbers_of).collect::<Vec<Value>>(),
-    })
-}
-
-fn task_of(run: &Option<types::Run>) -> String {
-    run.as_ref()
-        .map_or_else(String::new, |run| format!("{}#{}", run.task, run.attempt))
-}
-
-fn reclaim_facts(reclaim: &PlannedReclaim) -> Value {
-    json!({
-        "task": task_of(&reclaim.run),
-        "framework": reclaim.framework,
-        "framework_id": reclaim.framework_id,
-        "job": display::known(&reclaim.job),
-        "role": reclaim.role,
-        "claim": display::known(&reclaim.claim),
-        "node": reclaim.node,
-        "resources": display::resources(&reclaim.resources),
-        "cause": reclaim.cause,
-        "makes_room_for": display::known(&reclaim.makes_room_for),
-        "grace_ms": reclaim.grace_ms,
-        "running": display::time(reclaim.running_since_ms),
-    })
-}
-
-fn tasks_facts(tasks: &PlannedTasks) -> Value {
-    json!({
-        "claim": tasks.claim,
-        "framework": tasks.framework,
-        "framework_id": tasks.framework_id,
-        "job": display::known(&tasks.job),
-        "role": tasks.role,
-        "tasks": tasks.tasks,
-        "nodes": tasks.nodes,
-        "reason": display::known(&tasks.reason),
-        "reason_detail": display::known(&tasks.reason_detail),
-    })
+view! {
+    struct QuotaAppliedView(request: &ApplyPlanRequest, edits: &[RoleEdit]) as "QuotaApplied" {
+        name: String = request.plan.clone(),
+        edits: Vec<RoleEditView> = edits.iter().map(RoleEditView::new).collect(),
+        dry_run: bool,
+    }
+    struct QuotaPlanView(plan: &RolePlan) as "QuotaPlan" {
+        name: String = plan.id.clone(),
+        edits: Vec<RoleEditView> = plan.edits.iter().map(RoleEditView::new).collect(),
+        roles: Vec<RoleOutlookView> = plan.roles.iter().map(RoleOutlookView::new).collect(),
+        reclaims: Vec<PlannedReclaimView> =
+            plan.reclaims.iter().map(PlannedReclaimView::new).collect(),
+        reclaims_total: u32,
+        starts: Vec<PlannedTasksView> = plan.starts.iter().map(PlannedTasksView::new).collect(),
+        starts_total: u32,
+        waits: Vec<PlannedTasksView> = plan.waits.iter().map(PlannedTasksView::new).collect(),
+        waits_total: u32,
+        partial: bool,
+    }
+    struct RoleOutlookView(role: &RoleOutlook) {
+        role: String = role.path.clone(),
+        before: Vec<RoleNumbersView> = role.before.iter().map(RoleNumbersView::new).collect(),
+        after: Vec<RoleNumbersView> = role.after.iter().map(RoleNumbersView::new).collect(),
+    }
+    struct PlannedReclaimView(reclaim: &PlannedReclaim) {
+        task: String = reclaim.run.as_ref().map(display::run).unwrap_or_default(),
+        framework: String,
+        framework_id: String,
+        job: Option<String>,
+        role: String,
+        claim: Option<String>,
+        node: String,
+        resources: ResourcesView,
+        cause: String,
+        makes_room_for: Option<String>,
+        grace_ms: u64,
+        running: Time = Time(reclaim.running_since_ms),
+    }
+    struct PlannedTasksView(tasks: &PlannedTasks) {
+        claim: String,
+        framework: String,
+        framework_id: String,
+        job: Option<String>,
+        role: String,
+        tasks: u32,
+        nodes: Vec<String>,
+        reason: Option<String>,
+        reason_detail: Option<String>,
+    }
 }
 
 /// A plan as people read it.
@@ -278,11 +246,6 @@ fn called(framework: &str, job: &str, claim: &str) -> String {
     format!("{framework}/{name}")
 }
 
-fn count(number: usize, what: &str) -> String {
-    let s = if number == 1 { "" } else { "s" };
-    format!("{number} {what}{s}")
-}
-
 /// The preempted tasks, one line per job and beneficiary.
 fn reclaims(reclaims: &[PlannedReclaim]) -> Vec<String> {
     let mut groups: BTreeMap<(String, &str, &str, u64), Vec<&PlannedReclaim>> = BTreeMap::new();
@@ -325,22 +288,20 @@ fn reclaims(reclaims: &[PlannedReclaim]) -> Vec<String> {
     lines.collect()
 }
 
+/// `batch/train-41  8 tasks of ml`.
+fn subject(tasks: &PlannedTasks) -> String {
+    let name = called(&tasks.framework, &tasks.job, &tasks.claim);
+    format!("{name}  {} of {}", count(tasks.tasks, "task"), tasks.role)
+}
+
 fn starts(tasks: &PlannedTasks) -> String {
-    format!(
-        "{}  {} of {} on {}",
-        called(&tasks.framework, &tasks.job, &tasks.claim),
-        count(usize::try_from(tasks.tasks).unwrap_or(usize::MAX), "task"),
-        tasks.role,
-        tasks.nodes.join(" ")
-    )
+    format!("{} on {}", subject(tasks), tasks.nodes.join(" "))
 }
 
 fn waits(tasks: &PlannedTasks) -> String {
     format!(
-        "{}  {} of {}   {}: {}",
-        called(&tasks.framework, &tasks.job, &tasks.claim),
-        count(usize::try_from(tasks.tasks).unwrap_or(usize::MAX), "task"),
-        tasks.role,
+        "{}   {}: {}",
+        subject(tasks),
         tasks.reason,
         tasks.reason_detail
     )

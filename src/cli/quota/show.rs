@@ -1,29 +1,34 @@
 //! `mete quota show`: a role's settings, usage per kind, claims and last change.
 
-use mete_model::quota::Kind as Counted;
 use mete_model::{Code, MilliCpu};
-use mete_proto::admin::v1::object::Object as Content;
-use mete_proto::admin::v1::{Filter, GetRoleHistoryRequest, Kind, Object, Role, RoleNumbers};
+use mete_proto::admin::v1::{Filter, Kind, Object, Role};
 use mete_proto::types::v1 as types;
 use serde_json::Value;
 
 use super::change::Setting;
-use super::tree::{ROOT, facts, row};
-use super::{edits, facts_of, insist_of, promised, role_of, root_row, warnings};
+use super::history::last_change;
+use super::tree::{ROOT, by_kind, problem};
+use super::views::{RoleQuotaView, RoleView};
+use super::{insist_of, promised, role_of, root_row, warnings};
 use crate::cli::framework;
 use crate::cli::support::client::Client;
-use crate::client::admin;
 use crate::error::{CliError, Outcome};
-use crate::output::{Listing, Row, display, note, print_checked};
+use crate::output::{Listing, Table, View, display, note, view};
+
+view! {
+    struct RoleInFullView(role: &Role, claims: Listing) as "Role" {
+        #[serde(flatten)]
+        role: RoleView = RoleView::new(role),
+        #[schemars(with = "Vec<framework::ClaimView>")]
+        claim_list: Vec<Value> = claims.into_items(),
+    }
+}
 
 /// Finds a role by its path or unique last component. Prefixes do not match, because a prefix names
 /// an ancestor.
 fn pick(objects: Vec<Object>, name: &str) -> Outcome<Role> {
     let mut below = Vec::new();
-    for object in objects {
-        let Some(Content::Role(role)) = object.object else {
-            continue;
-        };
+    for role in objects.into_iter().filter_map(role_of) {
         if role.path == name {
             return Ok(role);
         }
@@ -59,8 +64,6 @@ pub(super) async fn show(client: &Client, path: &str) -> Outcome {
         note(&format!("warning: {behind}"));
     }
     let quota = role.quota.clone().unwrap_or_default();
-    let mut item = facts(&role, &quota);
-    item["name"] = Value::String(role.path.clone());
     let mut text = if path == ROOT {
         root(&role)
     } else {
@@ -73,29 +76,22 @@ pub(super) async fn show(client: &Client, path: &str) -> Outcome {
         warnings::print(warnings::of_role(&role.path, &quota, known.as_ref()));
         sheet(&role, &quota, insist(&role.path, objects, root))
     };
-    if let Some(changed) = last_change(client, &role.path).await {
-        text += &changed;
-    }
+    text.extend(last_change(client, &role.path).await);
     text = format!("{text}\n{}", kinds(&role).text(&client.style.as_table())?);
-    let claims = if path == ROOT {
-        framework::claims(revision, Vec::new())
-    } else {
+    let mut claims = Vec::new();
+    if path != ROOT {
         let filter = Filter {
             role: role.path.clone(),
             ..Filter::default()
         };
-        let (_, objects) = client.cluster.list(Kind::Claim, filter).await?;
-        framework::claims(revision, objects)
-    };
-    let claim_facts = claims.rows.iter();
-    item["claim_list"] = claim_facts
-        .map(|row| Value::Object(row.facts.clone()))
-        .collect();
+        claims = client.cluster.list(Kind::Claim, filter).await?.1;
+    }
+    let claims = framework::claims(revision, claims);
     if !claims.rows.is_empty() {
         text = format!("{text}\n{}", claims.text(&client.style.as_table())?);
     }
-    let problem = row((&role, String::new()), &[], None).problem;
-    print_checked(&client.style, "Role", Some(revision), item, &text, &problem)
+    let view = RoleInFullView::new(&role, claims);
+    view.print_checked(&client.style, revision, &text, &problem(&role))
 }
 
 /// The effective `insist` and where it comes from; empty if nothing sets it.
@@ -115,9 +111,7 @@ fn insist(path: &str, roles: Vec<Object>, root: Option<Role>) -> String {
 
 /// What is set for a role.
 fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
-    let span = |ms: Option<u64>| display::span(ms.unwrap_or(0));
-    let facts = facts_of(quota);
-    let word = |name: &str| facts[name].as_str().unwrap_or_default().to_owned();
+    let settings = RoleQuotaView::new(quota);
     let strict = if quota.strict_owner == Some(true) {
         "yes: never preempted below its guarantee for an indivisible victim"
     } else {
@@ -131,9 +125,9 @@ fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
         ("limit", promised(Setting::Limit.of(quota))),
         ("weight", MilliCpu(u64::from(role.weight_milli)).to_string()),
         ("tier", quota.tier.unwrap_or(0).to_string()),
-        ("grace", span(quota.grace_ms)),
-        ("reclaim", word("reclaim")),
-        ("highest band", word("max_band")),
+        ("grace", display::span(quota.grace_ms.unwrap_or(0))),
+        ("reclaim", settings.reclaim.unwrap_or_default().to_owned()),
+        ("highest band", settings.max_band.unwrap_or_default()),
         ("strict owner", strict.to_owned()),
         ("insist", insist),
         ("offered", display::amounts(&role.offered)),
@@ -150,86 +144,37 @@ fn root(role: &Role) -> String {
     } else {
         "guarantees must fit the cluster's capacity"
     };
+    let insist = insist_of(root.insist()).map(|it| it.to_string());
     display::sheet(&[
         ("root", overcommit.to_owned()),
         ("counted", promised((&root.counted, &[]))),
-        (
-            "insist",
-            insist_of(root.insist())
-                .map(|it| it.to_string())
-                .unwrap_or_default(),
-        ),
+        ("insist", insist.unwrap_or_default()),
         ("offered", display::amounts(&role.offered)),
     ])
 }
 
-/// `changed  2h ago by ops (revision 71402): limit unset -> 8 gpu`.
-async fn last_change(client: &Client, role: &str) -> Option<String> {
-    let request = GetRoleHistoryRequest {
-        role: role.to_owned(),
-        limit: 0,
-    };
-    // Only the leader serves the history.
-    if client.globals.local {
-        return None;
-    }
-    let answer = client.cluster.read(|channel| {
-        let request = request.clone();
-        async move { admin(channel).get_role_history(request).await }
-    });
-    let changes = answer.await.ok()?.changes;
-    let is_own = |edit: &mete_proto::admin::v1::RoleEdit| edit.path == role;
-    let changed = changes
-        .into_iter()
-        .find(|it| it.edit.as_ref().is_some_and(is_own))?;
-    let what = edits::changes(&changed.edit?).join(", ");
-    let (ago, actor) = (display::ago(changed.at_ms), changed.actor);
-    let revision = changed.revision;
-    Some(format!(
-        "changed {ago} ago by {actor} (revision {revision}): {what}\n"
-    ))
-}
-
 /// The numbers of each kind.
 fn kinds(role: &Role) -> Listing {
-    let rows = role.numbers.iter().filter_map(|numbers: &RoleNumbers| {
-        let kind: Counted = numbers.kind.parse().ok()?;
-        let amount = |amount| kind.amount(amount);
-        let cells = vec![
-            numbers.kind.trim_start_matches("dev/").to_owned(),
-            amount(numbers.guarantee),
-            amount(numbers.used),
-            amount(numbers.borrowed),
-            amount(numbers.lent),
-            numbers.limit.map_or_else(|| "unlimited".to_owned(), amount),
-            amount(numbers.target),
-            amount(numbers.waiting),
-        ];
-        Some(Row::new(numbers.kind.clone(), cells, Value::Null))
-    });
-    Listing {
-        kind: "RoleList",
-        revision: None,
-        columns: vec![
-            "KIND",
-            "GUARANTEE",
-            "USED",
-            "BORROWED",
-            "LENT",
-            "LIMIT",
-            "TARGET",
-            "WAITING",
-        ],
-        narrow: 8,
-        rows: rows.collect(),
-        footer: String::new(),
-        warnings: Vec::new(),
-        fields: None,
-    }
+    let kinds: Vec<_> = by_kind(role, None).collect();
+    Table::plain(&kinds)
+        .column("KIND", |(_, it)| it.kind.trim_start_matches("dev/"))
+        .column("GUARANTEE", |(kind, it)| kind.amount(it.guarantee))
+        .column("USED", |(kind, it)| kind.amount(it.used))
+        .column("BORROWED", |(kind, it)| kind.amount(it.borrowed))
+        .column("LENT", |(kind, it)| kind.amount(it.lent))
+        .column("LIMIT", |(kind, it)| match it.limit {
+            Some(limit) => kind.amount(limit),
+            None => "unlimited".to_owned(),
+        })
+        .column("TARGET", |(kind, it)| kind.amount(it.target))
+        .column("WAITING", |(kind, it)| kind.amount(it.waiting))
+        .finish(None)
 }
 
 #[cfg(test)]
 mod tests {
+    use mete_proto::admin::v1::object::Object as Content;
+
     use super::*;
 
     fn role(path: &str) -> Object {

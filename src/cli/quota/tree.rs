@@ -5,12 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::MilliCpu;
 use mete_model::quota::Kind as Counted;
 use mete_proto::admin::v1::{Object, Role, RoleNumbers};
-use mete_proto::types::v1 as types;
-use serde_json::{Map, Value, json};
 
-use super::change::Setting;
-use super::{amounts_of, facts_of, insist_of, promised, role_of, warnings};
-use crate::output::{Listing, Row, display};
+use super::change::{Setting, amount_of};
+use super::views::RoleView;
+use super::{promised, role_of, warnings};
+use crate::output::{Listing, Table, display};
 
 /// What the root of the tree is called.
 pub const ROOT: &str = "/";
@@ -26,7 +25,6 @@ pub fn tree(revision: u64, objects: Vec<Object>, resource: Option<&Counted>) -> 
         let parts = role.path.split('/').map(str::to_owned);
         (role.path != ROOT, parts.collect::<Vec<String>>())
     });
-    let names = names(&roles);
     let unknown = resource.and_then(|wanted| unknown(wanted, &roles));
     let known = roles
         .first()
@@ -36,35 +34,45 @@ pub fn tree(revision: u64, objects: Vec<Object>, resource: Option<&Counted>) -> 
         .iter()
         .filter_map(|it| Some((&it.path, it.quota.as_ref()?)));
     let suspect = quotas.flat_map(|(path, quota)| warnings::of_role(path, quota, known.as_ref()));
-    let rows = roles.iter().zip(names);
-    let rows = rows.map(|(role, name)| row((role, name), &roles, resource));
-    Listing {
-        kind: "RoleList",
-        revision: Some(revision),
-        columns: vec![
-            "ROLE",
-            "GUARANTEE",
-            "USED",
-            "BORROWED",
-            "LENT",
-            "LIMIT",
-            "WAITING",
-            "",
-            "TARGET",
-            "RESERVE",
-            "WEIGHT",
-            "TIER",
-            "DEMAND",
-            "OFFERED",
-            "TICKETS",
-            "FRAMEWORKS",
-        ],
-        narrow: 8,
-        rows: rows.collect(),
-        footer: String::new(),
-        warnings: unknown.into_iter().chain(suspect).collect(),
-        fields: None,
-    }
+    let mut listing = table(revision, &roles, resource);
+    listing.warnings = unknown.into_iter().chain(suspect).collect();
+    listing
+}
+
+fn table(revision: u64, roles: &[Role], resource: Option<&Counted>) -> Listing {
+    let rows: Vec<(&Role, String)> = roles.iter().zip(names(roles)).collect();
+    let all = |number: fn(&RoleNumbers) -> Option<u64>| {
+        move |(role, _): &(&Role, String)| cell(role, resource, number)
+    };
+    let except_root = |number: fn(&RoleNumbers) -> Option<u64>| {
+        move |(role, _): &(&Role, String)| match role.path.as_str() {
+            ROOT => String::new(),
+            _ => cell(role, resource, number),
+        }
+    };
+    let quota = |role: &Role| role.quota.clone().unwrap_or_default();
+    Table::new("RoleList", &rows, |(role, _)| RoleView::new(role))
+        .column("ROLE", |(_, name)| name)
+        .column("GUARANTEE", all(|it| Some(it.guarantee)))
+        .column("USED", all(|it| Some(it.used)))
+        .column("BORROWED", except_root(|it| Some(it.borrowed)))
+        .column("LENT", except_root(|it| Some(it.lent)))
+        .column("LIMIT", all(|it| it.limit))
+        .column("WAITING", all(|it| Some(it.waiting)))
+        .column("", |(role, _)| notes(role, roles, resource))
+        .wide()
+        .column("TARGET", all(|it| Some(it.target)))
+        .column("RESERVE", |(role, _)| {
+            promised(Setting::Reserve.of(&quota(role)))
+        })
+        .column("WEIGHT", |(role, _)| MilliCpu(u64::from(role.weight_milli)))
+        .column("TIER", |(role, _)| quota(role).tier.unwrap_or(0))
+        .column("DEMAND", all(|it| Some(it.demand)))
+        .column("OFFERED", |(role, _)| display::amounts(&role.offered))
+        .column("TICKETS", |(role, _)| tickets(role))
+        .column("FRAMEWORKS", |(role, _)| role.frameworks.join(","))
+        .problem(|(role, _)| problem(role))
+        .finish(revision)
 }
 
 /// A warning for a `--resource` kind that no role has.
@@ -128,164 +136,76 @@ fn below<'a>(path: &'a str, parent: Option<&Role>) -> &'a str {
     rest.strip_prefix('/').unwrap_or(rest)
 }
 
-/// One role as a row. With `resource`, the cells hold only that kind's amounts, without its name.
-#[must_use]
-pub fn row((role, name): (&Role, String), all: &[Role], resource: Option<&Counted>) -> Row {
-    let quota = role.quota.clone().unwrap_or_default();
-    let cell = |number: fn(&RoleNumbers) -> Option<u64>| cell(role, resource, number);
-    let of_role = |number: fn(&RoleNumbers) -> Option<u64>| {
-        let is_root = role.path == ROOT;
-        if is_root {
-            "-".to_owned()
-        } else {
-            cell(number)
-        }
-    };
+/// Why a role fails `--check`; empty if it passes.
+pub(super) fn problem(role: &Role) -> String {
+    match role.waiting {
+        0 => String::new(),
+        waiting => format!("has {}", display::count(waiting, "waiting task")),
+    }
+}
+
+fn tickets(role: &Role) -> String {
     let tickets = role.tickets.iter().map(|ticket| {
         let left = ticket.deadline_ms.saturating_sub(display::now().0);
         format!("{} in {}", ticket.id, display::span(left))
     });
-    Row::new(
-        role.path.clone(),
-        vec![
-            name,
-            cell(|numbers| Some(numbers.guarantee)),
-            cell(|numbers| Some(numbers.used)),
-            of_role(|numbers| Some(numbers.borrowed)),
-            of_role(|numbers| Some(numbers.lent)),
-            cell(|numbers| numbers.limit),
-            cell(|numbers| Some(numbers.waiting)),
-            said(role, all, resource),
-            cell(|numbers| Some(numbers.target)),
-            promised(Setting::Reserve.of(&quota)),
-            MilliCpu(u64::from(role.weight_milli)).to_string(),
-            quota.tier.unwrap_or(0).to_string(),
-            cell(|numbers| Some(numbers.demand)),
-            display::amounts(&role.offered),
-            tickets.collect::<Vec<String>>().join(", "),
-            role.frameworks.join(","),
-        ],
-        facts(role, &quota),
-    )
-    .problem(match role.waiting {
-        0 => String::new(),
-        1 => "has 1 waiting task".to_owned(),
-        waiting => format!("has {waiting} waiting tasks"),
-    })
+    tickets.collect::<Vec<String>>().join(", ")
 }
 
-/// A role as JSON, including its name.
-#[must_use]
-pub fn named(role: &Role) -> Map<String, Value> {
-    row((role, String::new()), &[], None).facts
-}
-
-/// A role as JSON.
-#[must_use]
-pub fn facts(role: &Role, quota: &types::RoleQuota) -> Value {
-    let tickets = role.tickets.iter().map(|ticket| {
-        json!({
-            "id": ticket.id,
-            "deadline": display::time(ticket.deadline_ms),
-            "tasks": ticket.tasks,
-        })
-    });
-    let root = role.root.clone().unwrap_or_default();
-    json!({
-        "path": role.path,
-        "weight_milli": role.weight_milli,
-        "used": display::resources(&role.used),
-        "offered": display::resources(&role.offered),
-        "frameworks": role.frameworks,
-        "waiting": role.waiting,
-        "quota": facts_of(quota),
-        "numbers": role.numbers.iter().map(numbers_of).collect::<Vec<Value>>(),
-        "tickets": tickets.collect::<Vec<Value>>(),
-        "overcommit": root.overcommit,
-        "counted": amounts_of(&root.counted),
-        "root_insist": insist_of(root.insist()),
+/// A role's numbers for each known kind, or only for `resource`.
+pub(super) fn by_kind<'a>(
+    role: &'a Role,
+    resource: Option<&'a Counted>,
+) -> impl Iterator<Item = (Counted, &'a RoleNumbers)> {
+    role.numbers.iter().filter_map(move |numbers| {
+        let kind: Counted = numbers.kind.parse().ok()?;
+        let is_wanted = resource.is_none_or(|wanted| *wanted == kind);
+        is_wanted.then_some((kind, numbers))
     })
 }
 
 /// One of the numbers, of each kind that has one: `8 cpu, 16 GiB mem`.
-#[must_use]
-pub fn cell(
+fn cell(
     role: &Role,
     resource: Option<&Counted>,
     number: fn(&RoleNumbers) -> Option<u64>,
 ) -> String {
-    let mut parts = Vec::new();
-    for numbers in &role.numbers {
-        let Ok(kind) = numbers.kind.parse::<Counted>() else {
-            continue;
-        };
-        if resource.is_some_and(|wanted| *wanted != kind) {
-            continue;
+    let parts = by_kind(role, resource).filter_map(|(kind, numbers)| {
+        let amount = number(numbers)?;
+        let mut text = kind.amount(amount);
+        if resource.is_none() {
+            return (amount > 0 || numbers.limit == Some(amount)).then_some(text);
         }
-        let text = number(numbers).map(|amount| (amount, kind.amount(amount)));
-        match text {
-            // `--resource` already names the kind.
-            Some((_, text)) if resource.is_some() => {
-                let bare = text.rsplit_once(' ').map(|(number, _)| number.to_owned());
-                parts.push(bare.unwrap_or(text));
-            }
-            Some((amount, text)) if amount > 0 || numbers.limit == Some(amount) => parts.push(text),
-            Some(_) | None => {}
-        }
-    }
-    if parts.is_empty() {
-        "-".to_owned()
-    } else {
-        parts.join(", ")
-    }
-}
-
-/// A role's figures for one kind, as JSON.
-#[must_use]
-pub fn numbers_of(numbers: &RoleNumbers) -> Value {
-    json!({
-        "kind": numbers.kind,
-        "guarantee": numbers.guarantee,
-        "used": numbers.used,
-        "borrowed": numbers.borrowed,
-        "lent": numbers.lent,
-        "limit": numbers.limit,
-        "target": numbers.target,
-        "demand": numbers.demand,
-        "waiting": numbers.waiting,
-    })
+        // `--resource` already names the kind.
+        text.truncate(text.rfind(' ').unwrap_or(text.len()));
+        Some(text)
+    });
+    parts.collect::<Vec<String>>().join(", ")
 }
 
 /// The notes column: lenders and idle reserve.
-fn said(role: &Role, all: &[Role], resource: Option<&Counted>) -> String {
+fn notes(role: &Role, all: &[Role], resource: Option<&Counted>) -> String {
     let quota = role.quota.clone().unwrap_or_default();
-    let mut said = Vec::new();
-    for numbers in &role.numbers {
-        let Ok(kind) = numbers.kind.parse::<Counted>() else {
-            continue;
-        };
-        if resource.is_some_and(|wanted| *wanted != kind) {
-            continue;
-        }
-        let reserve = quota.reserve.iter().find(|it| it.kind == numbers.kind);
-        let reserve = reserve.and_then(|it| it.amount).unwrap_or(0);
+    let mut notes = Vec::new();
+    for (kind, numbers) in by_kind(role, resource) {
+        let reserve = amount_of(&quota.reserve, &numbers.kind).unwrap_or(0);
         let idle = reserve.min(numbers.guarantee).saturating_sub(numbers.used);
         if idle > 0 {
-            said.push(format!("reserve keeps {} free", kind.amount(idle)));
+            notes.push(format!("reserve keeps {} free", kind.amount(idle)));
         }
         if numbers.borrowed > 0 {
             let lenders = lenders(role, all, &numbers.kind);
             if !lenders.is_empty() {
-                said.push(format!("borrows from {}", lenders.join(", ")));
+                notes.push(format!("borrows from {}", lenders.join(", ")));
             }
         }
     }
-    said.dedup();
+    notes.dedup();
     // An empty cell would be shown as a dash.
-    if said.is_empty() {
+    if notes.is_empty() {
         " ".to_owned()
     } else {
-        said.join("; ")
+        notes.join("; ")
     }
 }
 
@@ -305,6 +225,7 @@ fn lenders<'a>(role: &Role, all: &'a [Role], kind: &str) -> Vec<&'a str> {
 #[cfg(test)]
 mod tests {
     use mete_proto::admin::v1::object::Object as Content;
+    use mete_proto::types::v1 as types;
 
     use super::*;
     use crate::output::Style;

@@ -87,7 +87,7 @@ fn tasks_of_one_job_that_make_room_are_one_line_with_their_sum() {
     let line = "batch/bert-7  2 tasks of ml/nlp, 8 cpu   grace 30s   for batch/train-41";
     assert!(text.contains(line), "{text}");
     assert!(text.contains("mete quota apply --plan p-3-1"), "{text}");
-    assert_eq!(facts(&plan)["reclaims"][1]["task"], "b#1");
+    assert_eq!(QuotaPlanView::new(&plan).reclaims[1].task, "b#1");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! `mete quota simulate`: runs a quota scenario on a simulated cluster, prints each step and checks
 //! the file's expectations.
 
-mod render;
+pub(crate) mod render;
 
 use std::path::Path;
 

@@ -6,94 +6,93 @@ use mete_broker::leader::numbers::Numbers;
 use mete_model::quota::Kind;
 use mete_model::{RolePath, Span};
 use mete_simulator::scenario::expectation::when;
-use mete_simulator::scenario::{Earmark, Notice, Reclaimed, Step, Tasks, Waiting};
-use serde_json::{Map, Value, json};
+use mete_simulator::scenario::{Earmark, Notice, Reclaimed, Refused, Step, Tasks, Waiting};
+use serde_json::Value;
 
 use crate::error::Outcome;
-use crate::output::{Format, Listing, Row, Style};
+use crate::output::view::{Counts, Ordered};
+use crate::output::{Format, Listing, Style, Table, view};
 
 /// Prints all steps: in a table one line per role and step, otherwise one item per step.
 pub(super) fn print(steps: &[Step], warnings: Vec<String>, style: &Style) -> Outcome {
     let is_table = matches!(style.format, Format::Table | Format::Wide) && style.fields.is_empty();
     if !is_table {
-        return listing(steps.iter().map(item).collect(), warnings).print(style);
+        let mut items = Table::new("QuotaSteps", steps, QuotaStepView::new).finish(None);
+        items.warnings = warnings;
+        return items.print(style);
     }
-    // A step's facts cover all roles, so a copy in each line would take quadratic memory. Filter
-    // and sort the steps first, and give the lines no facts.
-    let mut chosen: Vec<&Step> = steps.iter().collect();
-    if !style.filter.is_empty() || style.sort.is_some() {
-        let items = steps.iter().enumerate().map(|(index, step)| Row {
-            cells: vec![index.to_string()],
-            ..item(step)
-        });
-        let mut items = listing(items.collect(), Vec::new());
-        items.choose(style)?;
-        let step = |row: &Row| steps.get(row.cells.first()?.parse::<usize>().ok()?);
-        chosen = items.rows.iter().filter_map(step).collect();
-    }
-    let rows = chosen.into_iter().flat_map(lines).collect();
-    listing(rows, warnings).print(&style.as_table())
+    // A step's item covers all roles, so a copy in each line would take quadratic memory. Filter
+    // and sort the steps first, and give the lines no items.
+    let lines: Vec<Line<'_>> = choose(steps, style)?.into_iter().flat_map(lines).collect();
+    let mut table = table(&lines);
+    table.warnings = warnings;
+    table.print(&style.as_table())
 }
 
-fn listing(rows: Vec<Row>, warnings: Vec<String>) -> Listing {
-    Listing {
-        kind: "QuotaSteps",
-        revision: None,
-        columns: vec![
-            "AT",
-            "ROLE",
-            "TARGET",
-            "USED",
-            "BORROWED",
-            "LENT",
-            "WHAT HAPPENS",
-            "GUARANTEE",
-            "LIMIT",
-            "DEMAND",
-        ],
-        narrow: 7,
-        rows,
-        footer: String::new(),
-        warnings,
-        fields: None,
+/// Applies `--filter` and `--sort`.
+fn choose<'a>(steps: &'a [Step], style: &Style) -> Outcome<Vec<&'a Step>> {
+    if style.filter.is_empty() && style.sort.is_none() {
+        return Ok(steps.iter().collect());
     }
+    let steps: Vec<(usize, &Step)> = steps.iter().enumerate().collect();
+    let mut items = Table::new("QuotaSteps", &steps, |(_, step)| QuotaStepView::new(step))
+        .column("INDEX", |(index, _)| index)
+        .finish(None);
+    items.choose(style)?;
+    let indexes = items
+        .rows
+        .iter()
+        .filter_map(|row| row.cells.first()?.parse::<usize>().ok());
+    Ok(indexes
+        .filter_map(|index| Some(steps.get(index)?.1))
+        .collect())
 }
 
-/// A line for each role, and one for each refusal.
-fn lines(step: &Step) -> Vec<Row> {
-    let mut rows: Vec<Row> = Vec::new();
-    let mut line = |role: &str, cells: Vec<String>| {
-        // Show the time only in a step's first line.
-        let at = if rows.is_empty() {
-            when(step.at)
-        } else {
-            " ".to_owned()
-        };
-        let cells = [at, role.to_owned()].into_iter().chain(cells).collect();
-        rows.push(Row::new(when(step.at), cells, Value::Null));
+/// A line of the table: a role in a step, or a refusal.
+struct Line<'a> {
+    /// The time, in a step's first line only.
+    at: String,
+    role: &'a str,
+    /// `None` for a refusal.
+    kinds: Option<&'a BTreeMap<Kind, Numbers>>,
+    what: String,
+}
+
+fn lines(step: &Step) -> impl Iterator<Item = Line<'_>> {
+    let roles = step.roles.iter();
+    let roles = roles.map(|(role, kinds)| (role.as_str(), Some(kinds), happens(step, role)));
+    let refusals = step.refused.iter();
+    let refusals = refusals.map(|it| ("-", None, format!("refused: {}", it.detail)));
+    let mut at = Some(when(step.at));
+    roles.chain(refusals).map(move |(role, kinds, what)| Line {
+        at: at.take().unwrap_or_else(|| " ".to_owned()),
+        role,
+        kinds,
+        what,
+    })
+}
+
+fn table(lines: &[Line<'_>]) -> Listing {
+    // A refusal has dashes before its text and blanks after it.
+    let number = |refusal: &'static str, number: fn(&Numbers) -> Option<u64>| {
+        move |line: &Line<'_>| {
+            line.kinds
+                .map_or_else(|| refusal.to_owned(), |it| cell(it, number))
+        }
     };
-    for (role, kinds) in &step.roles {
-        let cell = |number: fn(&Numbers) -> Option<u64>| cell(kinds, number);
-        line(
-            role.as_str(),
-            vec![
-                cell(|numbers| Some(numbers.target)),
-                cell(|numbers| Some(numbers.used)),
-                cell(|numbers| Some(numbers.borrowed)),
-                cell(|numbers| Some(numbers.lent)),
-                happens(step, role),
-                cell(|numbers| Some(numbers.guarantee)),
-                cell(|numbers| numbers.limit),
-                cell(|numbers| Some(numbers.demand)),
-            ],
-        );
-    }
-    for refused in &step.refused {
-        let said = format!("refused: {}", refused.detail);
-        let blank = || String::new();
-        line("-", vec![blank(), blank(), blank(), blank(), said]);
-    }
-    rows
+    Table::plain(lines)
+        .column("AT", |line| &line.at)
+        .column("ROLE", |line| line.role)
+        .column("TARGET", number("-", |it| Some(it.target)))
+        .column("USED", number("-", |it| Some(it.used)))
+        .column("BORROWED", number("-", |it| Some(it.borrowed)))
+        .column("LENT", number("-", |it| Some(it.lent)))
+        .column("WHAT HAPPENS", |line| &line.what)
+        .wide()
+        .column("GUARANTEE", number(" ", |it| Some(it.guarantee)))
+        .column("LIMIT", number(" ", |it| it.limit))
+        .column("DEMAND", number(" ", |it| Some(it.demand)))
+        .finish(None)
 }
 
 /// One of the numbers, of each kind that has one: `8 cpu, 4 gpu`.
@@ -108,13 +107,8 @@ fn cell(kinds: &BTreeMap<Kind, Numbers>, number: fn(&Numbers) -> Option<u64>) ->
 /// What a role's tasks do: `150 of first start; 30 of back wait (ORDER)`.
 fn happens(step: &Step, role: &RolePath) -> String {
     let of = |tasks: &Tasks, verb: &str| {
-        let is_one = tasks.tasks == 1;
-        let verb = if is_one {
-            format!("{verb}s")
-        } else {
-            verb.to_owned()
-        };
-        format!("{} of {} {verb}", tasks.tasks, tasks.claim)
+        let s = if tasks.tasks == 1 { "s" } else { "" };
+        format!("{} of {} {verb}{s}", tasks.tasks, tasks.claim)
     };
     let started = step.started.iter().filter(|tasks| tasks.role == *role);
     let ended = step.ended.iter().filter(|tasks| tasks.role == *role);
@@ -140,124 +134,88 @@ fn happens(step: &Step, role: &RolePath) -> String {
 }
 
 /// Counts the preempted tasks by outcome: `30 evicted`.
-fn taken(step: &Step, role: &RolePath) -> Vec<String> {
-    let count = |is_handed_back: bool| {
-        let reclaimed = step.reclaimed.iter();
-        let of = |it: &&Reclaimed| it.role == *role && it.is_handed_back == is_handed_back;
-        reclaimed.filter(of).count()
-    };
-    let said = |count: usize, what: &str| (count > 0).then(|| format!("{count} {what}"));
-    let all = [
-        said(count(true), "handed back"),
-        said(count(false), "evicted"),
-    ];
-    all.into_iter().flatten().collect()
-}
-
-fn item(step: &Step) -> Row {
-    Row::new(when(step.at), Vec::new(), item_of(step))
-}
-
-fn item_of(step: &Step) -> Value {
-    let by_role = |number: fn(&Numbers) -> u64| by_role(&step.roles, number);
-    let tasks = |all: &[Tasks]| all.iter().map(tasks_of).collect::<Vec<Value>>();
-    let waiting = step.waiting.iter().map(|waits| {
-        let mut waiting = tasks_of(&waits.tasks);
-        waiting["reason"] = json!(waits.reason.as_str());
-        waiting
-    });
-    let refused = step.refused.iter();
-    let refused =
-        refused.map(|refused| json!({ "code": refused.code.as_str(), "detail": refused.detail }));
-    let running = step.running.iter();
-    let running: Map<String, Value> = running
-        .map(|(claim, tasks)| (claim.to_string(), json!(tasks)))
-        .collect();
-    json!({
-        "name": when(step.at),
-        "t": seconds(step.at),
-        "targets": by_role(|numbers| numbers.target),
-        "used": by_role(|numbers| numbers.used),
-        "borrowed": by_role(|numbers| numbers.borrowed),
-        "lent": by_role(|numbers| numbers.lent),
-        "running": running,
-        "started": tasks(&step.started),
-        "ended": tasks(&step.ended),
-        "notices": step.notices.iter().map(notice_of).collect::<Vec<Value>>(),
-        "reclaimed": step.reclaimed.iter().map(reclaimed_of).collect::<Vec<Value>>(),
-        "earmarks": step.earmarks.iter().map(earmark_of).collect::<Vec<Value>>(),
-        "waiting": waiting.collect::<Vec<Value>>(),
-        "refused": refused.collect::<Vec<Value>>(),
+fn taken(step: &Step, role: &RolePath) -> impl Iterator<Item = String> {
+    let outcomes = [(true, "handed back"), (false, "evicted")].into_iter();
+    outcomes.filter_map(move |(is_handed_back, what)| {
+        let matches = |it: &&Reclaimed| it.role == *role && it.is_handed_back == is_handed_back;
+        let count = step.reclaimed.iter().filter(matches).count();
+        (count > 0).then(|| format!("{count} {what}"))
     })
 }
 
-fn tasks_of(tasks: &Tasks) -> Value {
-    json!({
-        "claim": tasks.claim.as_str(),
-        "role": tasks.role.as_str(),
-        "tasks": tasks.tasks,
-    })
-}
-
-fn notice_of(notice: &Notice) -> Value {
-    let mut value = tasks_of(&notice.tasks);
-    value["rule"] = json!(notice.cause.as_str());
-    value["ticket"] = json!(notice.ticket.to_string());
-    value["deadline_t"] = seconds(notice.deadline);
-    value
-}
-
-fn reclaimed_of(reclaimed: &Reclaimed) -> Value {
-    json!({
-        "task": reclaimed.task.to_string(),
-        "claim": reclaimed.claim.as_str(),
-        "role": reclaimed.role.as_str(),
-        "rule": reclaimed.cause.as_str(),
-        "ticket": reclaimed.ticket.to_string(),
-        "how": how(reclaimed.is_handed_back),
-    })
-}
-
-fn how(is_handed_back: bool) -> &'static str {
-    if is_handed_back {
-        "handed_back"
-    } else {
-        "evicted"
+view! {
+    struct QuotaStepView(step: &Step) as "QuotaSteps" {
+        name: String = when(step.at),
+        #[schemars(with = "f64")]
+        t: Value = seconds(step.at),
+        targets: Ordered<Counts> = by_role(step, |numbers| numbers.target),
+        used: Ordered<Counts> = by_role(step, |numbers| numbers.used),
+        borrowed: Ordered<Counts> = by_role(step, |numbers| numbers.borrowed),
+        lent: Ordered<Counts> = by_role(step, |numbers| numbers.lent),
+        running: Counts =
+            step.running.iter().map(|(claim, n)| (claim.to_string(), u64::from(*n))).collect(),
+        started: Vec<ClaimTasksView> = step.started.iter().map(ClaimTasksView::new).collect(),
+        ended: Vec<ClaimTasksView> = step.ended.iter().map(ClaimTasksView::new).collect(),
+        notices: Vec<NoticeView> = step.notices.iter().map(NoticeView::new).collect(),
+        reclaimed: Vec<ReclaimedView> = step.reclaimed.iter().map(ReclaimedView::new).collect(),
+        earmarks: Vec<EarmarkView> = step.earmarks.iter().map(EarmarkView::new).collect(),
+        waiting: Vec<ClaimWaitingView> = step.waiting.iter().map(ClaimWaitingView::new).collect(),
+        refused: Vec<RefusedView> = step.refused.iter().map(RefusedView::new).collect(),
+    }
+    struct ClaimTasksView(tasks: &Tasks) {
+        claim: String = tasks.claim.as_str().to_owned(),
+        role: String = tasks.role.as_str().to_owned(),
+        tasks: u32,
+    }
+    struct NoticeView(notice: &Notice) {
+        #[serde(flatten)]
+        tasks: ClaimTasksView = ClaimTasksView::new(&notice.tasks),
+        rule: String = notice.cause.as_str().to_owned(),
+        ticket: String = notice.ticket.to_string(),
+        #[schemars(with = "f64")]
+        deadline_t: Value = seconds(notice.deadline),
+    }
+    struct ReclaimedView(reclaimed: &Reclaimed) {
+        task: String = reclaimed.task.to_string(),
+        claim: String = reclaimed.claim.as_str().to_owned(),
+        role: String = reclaimed.role.as_str().to_owned(),
+        rule: String = reclaimed.cause.as_str().to_owned(),
+        ticket: String = reclaimed.ticket.to_string(),
+        how: &'static str = if reclaimed.is_handed_back { "handed_back" } else { "evicted" },
+    }
+    struct EarmarkView(earmark: &Earmark) {
+        claim: String = earmark.claim.as_str().to_owned(),
+        ticket: String = earmark.ticket.to_string(),
+        node: String,
+        amounts: Counts = earmark.amounts.iter().map(|(kind, n)| (kind.to_string(), n)).collect(),
+    }
+    struct ClaimWaitingView(waiting: &Waiting) {
+        #[serde(flatten)]
+        tasks: ClaimTasksView = ClaimTasksView::new(&waiting.tasks),
+        reason: String = waiting.reason.as_str().to_owned(),
+    }
+    struct RefusedView(refused: &Refused) {
+        code: String = refused.code.as_str().to_owned(),
+        detail: String,
     }
 }
 
-fn earmark_of(earmark: &Earmark) -> Value {
-    let amounts = earmark.amounts.iter();
-    let amounts = amounts.map(|(kind, amount)| (kind.to_string(), json!(amount)));
-    json!({
-        "claim": earmark.claim.as_str(),
-        "ticket": earmark.ticket.to_string(),
-        "node": earmark.node,
-        "amounts": amounts.collect::<Map<String, Value>>(),
-    })
-}
-
 /// By role and kind, in the units of the API: thousandths of CPUs and devices, bytes.
-fn by_role(
-    roles: &BTreeMap<RolePath, BTreeMap<Kind, Numbers>>,
-    number: fn(&Numbers) -> u64,
-) -> Map<String, Value> {
-    let of = |kinds: &BTreeMap<Kind, Numbers>| {
-        let kinds = kinds.iter();
-        let kinds = kinds.map(|(kind, numbers)| (kind.to_string(), json!(number(numbers))));
-        Value::Object(kinds.collect())
-    };
-    let roles = roles.iter();
-    roles
-        .map(|(role, kinds)| (role.to_string(), of(kinds)))
-        .collect()
+fn by_role(step: &Step, number: fn(&Numbers) -> u64) -> Ordered<Counts> {
+    let roles = step.roles.iter().map(|(role, kinds)| {
+        let kinds = kinds
+            .iter()
+            .map(|(kind, it)| (kind.to_string(), number(it)));
+        (role.to_string(), kinds.collect::<Counts>())
+    });
+    roles.collect()
 }
 
 /// Seconds as a JSON number, an integer where possible.
 fn seconds(at: Span) -> Value {
     if at.0.is_multiple_of(1000) {
-        return json!(at.0 / 1000);
+        return Value::from(at.0 / 1000);
     }
     // A week of milliseconds, the longest scenario, is far below.
-    json!(f64::from(u32::try_from(at.0).unwrap_or(u32::MAX)) / 1000.0)
+    Value::from(f64::from(u32::try_from(at.0).unwrap_or(u32::MAX)) / 1000.0)
 }
