@@ -181,7 +181,7 @@ async fn gather(
 
 fn rows(kind: Kind, revision: u64, objects: Vec<Object>) -> Vec<Value> {
     match kind {
-        Kind::Node => node::listing(revision, objects).into_items(),
+        Kind::Node => node::show::listing(revision, objects).into_items(),
         Kind::Framework => framework::listing(revision, objects).into_items(),
         Kind::Claim => framework::claims(revision, objects).into_items(),
         Kind::Ticket => ticket::listing(revision, objects).into_items(),
