@@ -1,10 +1,9 @@
-//! Formats amounts, times and states for text and JSON output.
+//! Formats amounts, times and states as text.
 
 use mete_model::quota::{Band, Kind};
 use mete_model::{Bytes, MilliCpu, Span, Timestamp};
 use mete_proto::convert::write_band;
 use mete_proto::types::v1 as types;
-use serde_json::{Value, json};
 
 /// The clock of this process.
 #[must_use]
@@ -41,18 +40,6 @@ pub fn ago(at_ms: u64) -> String {
     }
 }
 
-/// RFC 3339 in UTC, or null.
-#[must_use]
-pub fn time(at_ms: u64) -> Value {
-    if at_ms == 0 {
-        return Value::Null;
-    }
-    let stamp = i64::try_from(at_ms)
-        .ok()
-        .and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    stamp.map_or(Value::Null, |stamp| json!(format!("{stamp:.3}")))
-}
-
 /// The time from `from_ms` to `to_ms`, or to now if that is zero; empty if `from_ms` is zero.
 #[must_use]
 pub fn elapsed(from_ms: u64, to_ms: u64) -> String {
@@ -74,26 +61,6 @@ pub fn span(ms: u64) -> String {
     Span(ms).rough()
 }
 
-/// Resources as JSON.
-#[must_use]
-pub fn resources(resources: &Option<types::Resources>) -> Value {
-    let resources = resources.clone().unwrap_or_default();
-    let devices: Vec<Value> = resources
-        .devices
-        .iter()
-        .map(|share| json!({ "id": share.id, "class": share.class, "milli": share.milli }))
-        .collect();
-    json!({
-        "cpu_milli": resources.cpu_milli,
-        "memory_bytes": resources.memory_bytes,
-        "disk_bytes": resources.disk_bytes,
-        "cores": resources.cores,
-        "devices": devices,
-        "counted": counts(&resources.counted),
-        "local": local(&resources.local),
-    })
-}
-
 /// `2 cpu 512 MiB gpu/t4 1`.
 #[must_use]
 pub fn amounts(resources: &Option<types::Resources>) -> String {
@@ -110,40 +77,6 @@ pub fn amounts(resources: &Option<types::Resources>) -> String {
     }
     words.extend(counted(&resources.counted));
     words.join(", ")
-}
-
-/// Memory and huge pages of NUMA nodes, for programs.
-fn local(local: &[types::LocalAmount]) -> Vec<Value> {
-    let amount = |of: &types::LocalAmount| {
-        let page = (of.page_bytes > 0).then_some(of.page_bytes);
-        json!({ "node": of.node, "page_bytes": page, "amount": of.amount })
-    };
-    local.iter().map(amount).collect()
-}
-
-fn device_want(want: &types::DeviceWant) -> Value {
-    json!({ "class": want.class, "count": want.count, "milli": want.milli })
-}
-
-/// What one task needs, for programs.
-#[must_use]
-pub fn shape(shape: &types::Shape) -> Value {
-    let pages = |of: &types::Pages| json!({ "size_bytes": of.size_bytes, "count": of.count });
-    let layout = shape.layout.clone().unwrap_or_default();
-    json!({
-        "cpu_milli": shape.cpu_milli,
-        "memory_bytes": shape.memory_bytes,
-        "disk_bytes": shape.disk_bytes,
-        "cores": shape.cores,
-        "devices": shape.devices.iter().map(device_want).collect::<Vec<_>>(),
-        "counted": counts(&shape.counted),
-        "pages": shape.pages.iter().map(pages).collect::<Vec<_>>(),
-        "layout": {
-            "whole_cores": layout.whole_cores,
-            "align": known(&layout.align),
-            "spread": known(&layout.spread),
-        },
-    })
 }
 
 /// Huge pages and layout requirements: `512 pages of 2 MiB`, `whole cores`, `in one numa`.
@@ -164,16 +97,6 @@ pub fn layout(shape: &types::Shape) -> Vec<String> {
         words.push(format!("spread over each {}", layout.spread));
     }
     words
-}
-
-/// Cluster-wide counted resources as JSON.
-#[must_use]
-pub fn counts(amounts: &[types::Amount]) -> Value {
-    let amounts = amounts.iter();
-    amounts
-        .map(|it| (it.kind.clone(), json!(it.amount.unwrap_or(0))))
-        .collect::<serde_json::Map<_, _>>()
-        .into()
 }
 
 /// Cluster-wide counted resources as text: `2 matlab`.
@@ -245,37 +168,6 @@ pub fn core_count(cores: &str) -> u32 {
         .map_or(0, |set| set.len())
 }
 
-/// A text, or null when it is empty.
-#[must_use]
-pub fn known(text: &str) -> Value {
-    if text.is_empty() {
-        Value::Null
-    } else {
-        json!(text)
-    }
-}
-
-/// A number, or null if it is zero.
-#[must_use]
-pub fn known_number(number: u64) -> Value {
-    if number == 0 {
-        Value::Null
-    } else {
-        json!(number)
-    }
-}
-
-/// What a run used; null where it is not known.
-#[must_use]
-pub fn usage(usage: &Option<types::Usage>) -> Value {
-    let usage = usage.unwrap_or_default();
-    json!({
-        "cpu_ms": known_number(usage.cpu_ms),
-        "memory_peak_bytes": known_number(usage.memory_peak_bytes),
-        "wall_ms": known_number(usage.wall_ms),
-    })
-}
-
 /// `1 task` or `2 tasks`.
 #[must_use]
 pub fn count(number: impl std::fmt::Display, noun: &str) -> String {
@@ -316,16 +208,6 @@ pub fn exit(exit: &Option<types::Exit>) -> String {
         Some(types::exit::How::Code(code)) => code.to_string(),
         Some(types::exit::How::Signal(signal)) => format!("signal {signal}"),
         None => String::new(),
-    }
-}
-
-/// The exit code and signal as JSON, each null if absent.
-#[must_use]
-pub fn exit_facts(exit: &Option<types::Exit>) -> (Value, Value) {
-    match exit.as_ref().and_then(|exit| exit.how.as_ref()) {
-        Some(types::exit::How::Code(code)) => (json!(code), Value::Null),
-        Some(types::exit::How::Signal(signal)) => (Value::Null, json!(signal)),
-        None => (Value::Null, Value::Null),
     }
 }
 

@@ -4,7 +4,6 @@
 pub mod checks;
 pub mod display;
 pub mod progress;
-pub mod schema;
 pub mod shared;
 pub mod stderr;
 mod table;
@@ -126,31 +125,6 @@ pub struct Row {
 }
 
 impl Row {
-    /// Creates a row from its name, table cells and JSON object.
-    #[must_use]
-    pub fn new(name: impl Into<String>, cells: Vec<String>, facts: Value) -> Self {
-        let name = name.into();
-        let mut facts = if let Value::Object(facts) = facts {
-            facts
-        } else {
-            Map::from_iter([("value".to_owned(), facts)])
-        };
-        facts.entry("name").or_insert_with(|| json!(name));
-        Self {
-            name,
-            cells,
-            facts,
-            problem: String::new(),
-        }
-    }
-
-    /// Sets why the row fails `--check`; an empty string means that it passes.
-    #[must_use]
-    pub fn problem(mut self, problem: impl Into<String>) -> Self {
-        self.problem = problem.into();
-        self
-    }
-
     fn fact(&self, field: &str) -> String {
         match find(&self.facts, field) {
             Some(Value::String(text)) => text.clone(),
@@ -381,24 +355,10 @@ fn yaml(value: &Value) -> Outcome<String> {
 }
 
 /// Prints a single object: `text` in table formats, otherwise `item` in an envelope. `-q` prints
-/// the item's `name`.
+/// the item's `name`. `problem` is why the item fails `--check`; empty if it passes.
 ///
 /// # Errors
-/// `USAGE` for a field that it does not have; stdout is closed.
-pub fn print_one(
-    style: &Style,
-    kind: &'static str,
-    revision: Option<u64>,
-    item: Value,
-    text: &str,
-) -> Outcome {
-    print_checked(style, kind, revision, item, text, "")
-}
-
-/// Like [`print_one`], with the reason why the object fails `--check`, if it does.
-///
-/// # Errors
-/// As [`print_one`]; `CHECK_FAILED`.
+/// `USAGE` for a field that it does not have; stdout is closed; `CHECK_FAILED`.
 pub fn print_checked(
     style: &Style,
     kind: &'static str,
@@ -407,11 +367,23 @@ pub fn print_checked(
     text: &str,
     problem: &str,
 ) -> Outcome {
-    let name = item.get("name").and_then(Value::as_str).unwrap_or(kind);
+    let mut facts = if let Value::Object(facts) = item {
+        facts
+    } else {
+        Map::new()
+    };
+    // Benchmark figures may have no name.
+    let name = facts.entry("name").or_insert_with(|| kind.into());
+    let row = Row {
+        name: name.as_str().unwrap_or(kind).to_owned(),
+        cells: Vec::new(),
+        facts,
+        problem: problem.to_owned(),
+    };
     let mut listing = Listing {
         kind,
         revision,
-        rows: vec![Row::new(name.to_owned(), Vec::new(), item).problem(problem)],
+        rows: vec![row],
         ..Listing::default()
     };
     listing.choose(style)?;
@@ -537,18 +509,11 @@ mod tests {
     use super::*;
 
     fn listing() -> Listing {
-        Listing {
-            kind: "NodeList",
-            revision: Some(7),
-            columns: vec!["NAME", "STATE"],
-            narrow: 2,
-            rows: vec![Row::new(
-                "n1",
-                vec!["n1".to_owned(), "ready".to_owned()],
-                json!({ "name": "n1", "state": "ready", "memory_bytes": u64::MAX }),
-            )],
-            ..Listing::default()
-        }
+        let node = json!({ "name": "n1", "state": "ready", "memory_bytes": u64::MAX });
+        Table::untyped("NodeList", &[node], Value::clone)
+            .column("NAME", |_| "n1")
+            .column("STATE", |_| "ready")
+            .finish(7_u64)
     }
 
     #[test]
