@@ -5,12 +5,13 @@
 //! shared state directly, and long reads use a copy ([`Handle::copy`]).
 
 use std::any::Any;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLockReadGuard};
 use std::time::Duration;
 
 use mete_model::{Code, FrameworkId, Span};
 use mete_state::State;
+use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 
 use crate::event::{Event, LinkId, Look, StreamId, SubscribeRequest};
@@ -173,10 +174,7 @@ impl Handle {
 
     /// Locks the applied state, which blocks the event loop. Use [`Handle::copy`] for long reads.
     pub fn state(&self) -> RwLockReadGuard<'_, State> {
-        self.inside
-            .state
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.inside.state.read()
     }
 
     /// A shared copy of the state at `revision` or later. With 0 it may be up to a second old.
@@ -219,14 +217,12 @@ impl Handle {
     /// What clients are told to dial.
     #[must_use]
     pub fn advertised(&self) -> String {
-        let advertised = self.inside.advertised.lock();
-        advertised.unwrap_or_else(PoisonError::into_inner).clone()
+        self.inside.advertised.lock().clone()
     }
 
     /// Sets what clients are told to dial, once it is known.
     pub fn set_advertised(&self, address: &str) {
-        let advertised = self.inside.advertised.lock();
-        address.clone_into(&mut advertised.unwrap_or_else(PoisonError::into_inner));
+        address.clone_into(&mut self.inside.advertised.lock());
     }
 
     /// Allocates an id for an agent's stream, and the listener for its outbox.
@@ -464,8 +460,7 @@ impl Inbox {
     /// applies, and an agent resends unconfirmed statuses and inventories on its next stream. A
     /// drain notice only triggers a resend, so it may come at any time or twice.
     pub fn take_notes(&mut self, into: &mut Vec<Event>) {
-        let notes = self.handle.inside.notes.lock();
-        into.append(&mut notes.unwrap_or_else(PoisonError::into_inner));
+        into.append(&mut self.handle.inside.notes.lock());
     }
 
     /// The sending end.
@@ -481,24 +476,17 @@ struct StreamListener<D, C> {
     closed: C,
 }
 
-impl<D, C> StreamListener<D, C> {
-    fn note(&self, event: Event) {
-        let notes = self.inside.notes.lock();
-        notes.unwrap_or_else(PoisonError::into_inner).push(event);
-    }
-}
-
 impl<D, C> Listener for StreamListener<D, C>
 where
     D: Fn() -> Event + Send + Sync,
     C: Fn() -> Event + Send + Sync,
 {
     fn drained(&self) {
-        self.note((self.drained)());
+        self.inside.notes.lock().push((self.drained)());
     }
 
     fn closed(&self) {
-        self.note((self.closed)());
+        self.inside.notes.lock().push((self.closed)());
     }
 }
 

@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use mete_model::Timestamp;
 use mete_state::{Command, LEVEL, Outcome, Part, Rejection, State};
+use parking_lot::RwLock;
 
 use crate::format;
 use crate::replica::{Encoding, Image, Machine, RestoreError};
@@ -120,7 +121,7 @@ impl Machine for StateMachine {
         if let Command::RaiseLevel { level } = stamped.command {
             known(level, self.knows)?;
         }
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.write();
         let before = state.clock();
         let result = state.apply(index, &stamped);
         let at = state.clock();
@@ -138,19 +139,19 @@ impl Machine for StateMachine {
     }
 
     fn image(&self) -> StateImage {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.read();
         StateImage(state.clone())
     }
 
     fn restore(&mut self, source: &mut dyn Read) -> Result<(), RestoreError> {
         let restored = restore(source, self.knows)?;
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.write();
         *state = restored;
         Ok(())
     }
 
     fn digest(&self) -> u64 {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.read();
         format::digest(state.to_parts())
     }
 

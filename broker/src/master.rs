@@ -11,7 +11,7 @@ mod leader_transfer;
 mod peers;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use mete_model::{Code, Span, Timestamp};
 use mete_state::Stamped;
@@ -303,7 +303,7 @@ impl Master {
             }
             return;
         };
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.read();
         for event in rest {
             leader.take(event, &state, now);
         }
@@ -311,7 +311,7 @@ impl Master {
 
     fn on_time(&mut self, now: Now) {
         if let Some(leader) = &mut self.leader {
-            let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+            let state = self.state.read();
             leader.on_time(&state, now);
             return;
         }
@@ -447,7 +447,7 @@ impl Master {
             tracing::debug!(%refused, "refused a frame from a peer");
         }
         if let Some(revision) = progress.restored {
-            let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+            let state = self.state.read();
             for observer in &mut self.observers {
                 observer.restored(&state, revision);
             }
@@ -492,7 +492,7 @@ impl Master {
         let Some(leader) = &mut self.leader else {
             return;
         };
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.read();
         if !done.is_empty() {
             leader.applied(done, &state, now);
         }
@@ -508,7 +508,7 @@ impl Master {
         let Some((_, last)) = done.last() else {
             return;
         };
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.read();
         for observer in &mut self.observers {
             for (_, done) in done {
                 observer.applied(&state, done);
@@ -564,7 +564,7 @@ impl Master {
         }
         tracing::info!(term = standing.term, "became leader");
         let mut leader = {
-            let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+            let state = self.state.read();
             let (mint, advertised) = (self.mint.fork(), self.advertised.clone());
             LeaderTerm::begin(standing.term, self.timing, mint, advertised, &state, now)
         };
@@ -585,13 +585,13 @@ impl Master {
         let Some(leader) = &mut self.leader else {
             return false;
         };
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.read();
         leader.round(&state, now)
     }
 
     /// Reads the applied state.
     pub fn read_state<T>(&self, look: impl FnOnce(&mete_state::State) -> T) -> T {
-        look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+        look(&self.state.read())
     }
 
     /// The applied state, shared with readers.

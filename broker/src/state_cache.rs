@@ -4,10 +4,11 @@
 //! Copying is cheap, but while a copy lives, every change duplicates the parts that it touches. All
 //! readers therefore share one copy, new copies are rate-limited, and an old one is dropped.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_state::State;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::request::Refusal;
@@ -21,18 +22,9 @@ const LIFETIME: Duration = Duration::from_secs(1);
 /// The copy that readers share.
 #[derive(Debug, Default)]
 pub(crate) struct StateCache {
-    newest: Arc<Newest>,
+    newest: Arc<Mutex<Option<Arc<State>>>>,
     /// When the last copy was requested. Locked by the reader that requests the next one.
     making: tokio::sync::Mutex<Option<Instant>>,
-}
-
-#[derive(Debug, Default)]
-struct Newest(Mutex<Option<Arc<State>>>);
-
-impl Newest {
-    fn lock(&self) -> MutexGuard<'_, Option<Arc<State>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl StateCache {

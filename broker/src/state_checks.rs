@@ -8,11 +8,12 @@
 //! which are still check points of the other masters. Only one check runs at a time.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mete_model::Timestamp;
 use mete_state::{State, Violation, invariants};
+use parking_lot::Mutex;
 
 use crate::background;
 use crate::format;
@@ -59,25 +60,21 @@ struct Inside {
 }
 
 impl StateChecks {
-    fn lock(&self) -> MutexGuard<'_, Inside> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Enables the checks.
     pub fn begin(&self) {
-        self.lock().began = true;
+        self.0.lock().began = true;
     }
 
     /// The result of the last check.
     #[must_use]
     pub fn newest(&self) -> Option<StateDigest> {
-        self.lock().done.back().copied()
+        self.0.lock().done.back().copied()
     }
 
     /// The digest at `index`, if a recent check ran there.
     #[must_use]
     pub fn digest_at(&self, index: u64) -> Option<u64> {
-        let inside = self.lock();
+        let inside = self.0.lock();
         let mut done = inside.done.iter();
         let found = done.find(|checked| checked.index == index);
         found.map(|checked| checked.digest)
@@ -86,7 +83,7 @@ impl StateChecks {
     /// The violations that the last check found.
     #[must_use]
     pub fn wrong(&self) -> Option<String> {
-        self.lock().wrong.clone()
+        self.0.lock().wrong.clone()
     }
 
     /// Whether a check is due after the state's clock moved from `before` to `after`.
@@ -94,14 +91,14 @@ impl StateChecks {
         if before.0 / INTERVAL_MS == after.0 / INTERVAL_MS {
             return false;
         }
-        let inside = self.lock();
+        let inside = self.0.lock();
         let every = INTERVAL_MS.saturating_mul(inside.minutes.max(1));
         inside.began && !inside.looking && before.0 / every != after.0 / every
     }
 
     /// Checks a copy of the state at `index`.
     pub(crate) fn look(&self, index: u64, state: State, encoding: Encoding) {
-        self.lock().looking = true;
+        self.0.lock().looking = true;
         let looking = RunningCheck(self.clone());
         let work = move || {
             // Inline mode must be deterministic, so it does not read the clock.
@@ -122,7 +119,7 @@ impl StateChecks {
     }
 
     fn note(&self, index: u64, looked: Result<(u64, Vec<Violation>), String>, took: Duration) {
-        let mut inside = self.lock();
+        let mut inside = self.0.lock();
         inside.minutes = minutes_after(took);
         let (digest, found) = match looked {
             Ok(looked) => looked,
@@ -155,7 +152,7 @@ struct RunningCheck(StateChecks);
 
 impl Drop for RunningCheck {
     fn drop(&mut self) {
-        self.0.lock().looking = false;
+        self.0.0.lock().looking = false;
     }
 }
 
@@ -188,7 +185,7 @@ mod tests {
         assert!(!due([1, 2]), "not before it has begun");
         checks.begin();
         assert!(due([1, 2]) && !due([2, 2]) && due([2, 3]));
-        checks.lock().minutes = 4;
+        checks.0.lock().minutes = 4;
         assert!(!due([1, 2]) && !due([2, 3]) && due([3, 4]) && due([5, 9]));
     }
 }

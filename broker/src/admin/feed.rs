@@ -6,10 +6,11 @@
 //! regardless of age.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mete_model::{AgentId, Span, Timestamp};
 use mete_state::{Change, Command, State};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::config::Changes;
@@ -170,7 +171,7 @@ impl Feed {
 
     /// Compacts everything up to `revision`, after a snapshot restore or at startup.
     fn restart(&self, state: &State, revision: u64) {
-        let mut inside = self.inside();
+        let mut inside = self.inside.lock();
         // The log index may be ahead of the last command. Nothing changed in between, and lists
         // report the state's revision.
         let floor = state.revision().min(revision);
@@ -195,7 +196,7 @@ impl Feed {
             return;
         };
         let (revision, at) = (done.revision, done.at);
-        let inside = &mut *self.inside();
+        let inside = &mut *self.inside.lock();
         inside.clock = at;
         for change in &outcome.changes {
             inside.changes.push(revision, at, change.clone());
@@ -218,14 +219,14 @@ impl Feed {
     }
 
     fn complete(&self, revision: u64) {
-        self.inside().revision = revision;
+        self.inside.lock().revision = revision;
         self.latest.send_replace(revision);
     }
 
     /// The revision up to which everything is here.
     #[must_use]
     pub fn revision(&self) -> u64 {
-        self.inside().revision
+        self.inside.lock().revision
     }
 
     /// The last applied revision; changes with each one.
@@ -236,13 +237,13 @@ impl Feed {
 
     /// Where changes after `revision` begin.
     pub fn place_after(&self, revision: u64) -> Result<Cursor, Compacted> {
-        self.inside().changes.place_after(revision)
+        self.inside.lock().changes.place_after(revision)
     }
 
     /// Up to `most` changes from `place` on, without those that a later change of the same object
     /// supersedes. For runs, the reader has to check that by the run's revision.
     pub fn changes(&self, place: Cursor, most: usize) -> Result<Batch<Change>, Compacted> {
-        let inside = self.inside();
+        let inside = self.inside.lock();
         let mut batch = inside.changes.take(place, most, inside.revision)?;
         batch.entries.retain(|(revision, change)| {
             inside.last.get(change).is_none_or(|last| last <= revision)
@@ -252,13 +253,13 @@ impl Feed {
 
     /// Where events after `revision` begin.
     pub fn events_after(&self, revision: u64) -> Result<Cursor, Compacted> {
-        self.inside().events.place_after(revision)
+        self.inside.lock().events.place_after(revision)
     }
 
     /// Where events not older than `span` begin; as far back as they are held.
     #[must_use]
     pub fn events_since(&self, span: Span, now: Timestamp) -> Cursor {
-        let inside = self.inside();
+        let inside = self.inside.lock();
         let ring = &inside.events;
         let index = ring
             .entries
@@ -268,24 +269,20 @@ impl Feed {
 
     /// Events from `place` on, at most `most` of them.
     pub fn events(&self, place: Cursor, most: usize) -> Result<Batch<ClusterEvent>, Compacted> {
-        let inside = self.inside();
+        let inside = self.inside.lock();
         inside.events.take(place, most, inside.revision)
     }
 
     /// The revision of an object's last change, as far as it is held; else 0.
     #[must_use]
     pub fn last_change(&self, change: &Change) -> u64 {
-        self.inside().last.get(change).copied().unwrap_or(0)
+        self.inside.lock().last.get(change).copied().unwrap_or(0)
     }
 
     /// The name of an agent, also of one that is forgotten.
     #[must_use]
     pub fn node_name(&self, agent: AgentId) -> Option<Arc<str>> {
-        self.inside().names.get(&agent).cloned()
-    }
-
-    fn inside(&self) -> MutexGuard<'_, Inside> {
-        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inside.lock().names.get(&agent).cloned()
     }
 }
 

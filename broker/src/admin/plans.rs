@@ -8,13 +8,14 @@ mod render;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::quota::Charge;
 use mete_model::{Code, RolePath, Span};
 use mete_proto::admin::v1 as wire;
 use mete_state::{ChangeRoles, Rejection};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{ReadError, list};
@@ -88,10 +89,6 @@ impl Plans {
         }
     }
 
-    fn kept(&self) -> MutexGuard<'_, StoredPlans> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Computes the effect of a change and stores it as a plan. Changes nothing.
     ///
     /// # Errors
@@ -99,7 +96,7 @@ impl Plans {
     pub async fn plan(&self, change: ChangeRoles) -> Result<wire::RolePlan, ReadError> {
         let (term, outlook) = self.work_out(change.clone()).await?;
         let mut told = render::plan(&self.handle.state(), &outlook);
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         kept.last = kept.last.saturating_add(1);
         let plan = Plan {
             id: Id {
@@ -151,7 +148,7 @@ impl Plans {
     }
 
     fn find(&self, id: &str) -> Result<Plan, ReadError> {
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         kept.plans.retain(|plan| plan.made.elapsed() < LIFETIME);
         let mut plans = kept.plans.iter();
         let found = plans.find(|plan| plan.id.to_string() == id);

@@ -5,7 +5,6 @@
 //! actual one; [`crate::reconfiguration`] computes the next step from the facts gathered here.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::PoisonError;
 
 use mete_model::Code;
 use mete_state::{Command, DesiredMembership, State, Verdict};
@@ -353,12 +352,12 @@ impl Master {
         let own = self.replica.identity().node;
         let advertised = self.advertised.clone();
         let state = self.shared_state();
-        let state = state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = state.read();
         self.peers.update_addresses(&state, own, &advertised);
         drop(state);
         self.check_health(now);
         let state = self.shared_state();
-        let state = state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = state.read();
         if self.leader.is_none() {
             self.peers.mark = LogMark::default();
             self.peers.acknowledged.clear();
@@ -404,7 +403,7 @@ impl Master {
             None => None,
         };
         let state = self.shared_state();
-        let state = state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = state.read();
         if let Some(leader) = &mut self.leader {
             for command in commands.into_iter().chain(forget) {
                 leader.log_own(command, &state, now);
@@ -564,7 +563,7 @@ impl Master {
                     self.peers.health.remove(&facts.node);
                 }
                 self.peers.heard(facts.node, now.monotonic);
-                let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+                let state = self.state.read();
                 self.peers.tell(facts, &state);
             }
             PeerEvent::Frames { from, mut frames } => {

@@ -4,9 +4,10 @@
 //! the reader. Dropping the reader closes the outbox and notifies the loop.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use parking_lot::Mutex;
 use tokio_stream::Stream;
 
 /// Steps towards an item before other tasks of the thread have their turn.
@@ -73,7 +74,7 @@ impl<Q: Queue> Outbox<Q> {
 
     /// Puts something in (or looks at the queue) and wakes the reader.
     pub fn put<T>(&self, put: impl FnOnce(&mut Q) -> T) -> T {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         let given = put(&mut inside.queue);
         let reader = inside.reader.take();
         drop(inside);
@@ -86,7 +87,7 @@ impl<Q: Queue> Outbox<Q> {
     /// True when the reader has gone.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.lock().closed
+        self.inside.lock().closed
     }
 
     /// The reader's side. At most one per outbox.
@@ -96,11 +97,6 @@ impl<Q: Queue> Outbox<Q> {
             outbox: Arc::clone(self),
             listener,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inside<Q>> {
-        // A queue's operations leave it usable at every step.
-        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -121,7 +117,7 @@ impl<Q: Queue> Stream for Reader<Q> {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         for _ in 0..MAX_STEPS_PER_POLL {
-            let mut inside = self.outbox.lock();
+            let mut inside = self.outbox.inside.lock();
             let popped = inside.queue.pop();
             let drained = inside.queue.take_drained();
             if matches!(popped, Popped::Empty) {
@@ -146,7 +142,7 @@ impl<Q: Queue> Stream for Reader<Q> {
 
 impl<Q: Queue> Drop for Reader<Q> {
     fn drop(&mut self) {
-        self.outbox.lock().closed = true;
+        self.outbox.inside.lock().closed = true;
         self.listener.closed();
     }
 }

@@ -7,8 +7,10 @@
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Write};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::store::chunk::{ENTRY_PREFIX, Key};
 use crate::store::layout;
@@ -89,8 +91,7 @@ impl MemoryDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, Disk> {
-        // The disk is plain data: a panicked test thread leaves it as readable as before.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Sets what shall go wrong from now on.

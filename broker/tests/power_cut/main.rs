@@ -14,21 +14,18 @@ mod workload;
 
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use image::{Dice, Durable};
 use mete_broker::store::{Entry, EntryKind, HardState, LogStore as _, Settings, SledStore};
+use parking_lot::Mutex;
 use recorder::Event;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use workload::{Known, Pace, check_image, settings};
 
 /// One recording at a time: the recorder sees the whole process.
 static ALONE: Mutex<()> = Mutex::new(());
-
-fn alone() -> MutexGuard<'static, ()> {
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 struct Recording {
     events: Vec<Event>,
@@ -97,7 +94,7 @@ fn with_deadline(work: impl FnOnce() -> Result<(), String> + Send + 'static) -> 
 
 #[test]
 fn every_image_after_a_power_cut_holds_all_that_was_promised() {
-    let _alone = alone();
+    let _alone = ALONE.lock();
     let long = std::env::var("METE_LONG").is_ok_and(|value| value != "0");
     let (recordings, images) = if long { (10, 100) } else { (2, 100) };
     let mut wrong = Vec::new();
@@ -142,7 +139,7 @@ fn without_the_own_sync_the_same_check_fails() {
     if let Ok(first) = std::env::var(FIRST_IMAGE) {
         return judge_unsynced(first.parse().expect("a number"));
     }
-    let _alone = alone();
+    let _alone = ALONE.lock();
     let (mut next, mut wrong, mut said) = (0, 0, String::new());
     for _ in 0..MAX_CHILDREN {
         let leftovers = tempfile::tempdir().expect("a temporary directory");
@@ -200,7 +197,7 @@ fn judge_unsynced(first: u64) {
 /// Counts what reaches the disk, per kind of turn.
 #[test]
 fn a_turn_that_adds_to_the_log_costs_one_sync() {
-    let _alone = alone();
+    let _alone = ALONE.lock();
     let root = tempfile::tempdir().expect("a temporary directory");
     recorder::start(root.path());
     // As shipped: the end of a round costs syncs of its own.
@@ -273,7 +270,7 @@ fn a_turn_that_adds_to_the_log_costs_one_sync() {
 /// The check itself: it must refuse an image from which one promised file is gone.
 #[test]
 fn the_check_refuses_an_image_without_its_log() {
-    let _alone = alone();
+    let _alone = ALONE.lock();
     let recorded = record(5, Pace::Restless);
     let target = tempfile::tempdir().expect("a temporary directory");
     let mut dice = Dice::new(5);

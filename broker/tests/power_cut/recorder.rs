@@ -13,8 +13,8 @@ use std::collections::HashMap;
 use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
 use std::os::fd::{BorrowedFd, IntoRawFd as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 
 /// One thing done to a file. Files have numbers; names come and go.
@@ -66,10 +66,6 @@ impl Recorder {
 
 static RECORDER: Mutex<Option<Recorder>> = Mutex::new(None);
 
-fn lock() -> MutexGuard<'static, Option<Recorder>> {
-    RECORDER.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Begins to record everything below `root` (which must have no symbolic links in it).
 pub(crate) fn start(root: &Path) {
     let mut recorder = Recorder {
@@ -80,12 +76,13 @@ pub(crate) fn start(root: &Path) {
         .map(|stat| stat.st_ino)
         .expect("the root is there");
     recorder.create(root.to_owned(), inode, true);
-    *lock() = Some(recorder);
+    *RECORDER.lock() = Some(recorder);
 }
 
 /// Ends the recording.
 pub(crate) fn stop() -> Vec<Event> {
-    lock()
+    RECORDER
+        .lock()
         .take()
         .map(|recorder| recorder.events)
         .unwrap_or_default()
@@ -97,7 +94,7 @@ pub(crate) fn mark(number: usize) {
 }
 
 fn with<T>(work: impl FnOnce(&mut Recorder) -> T) -> Option<T> {
-    lock().as_mut().map(work)
+    RECORDER.lock().as_mut().map(work)
 }
 
 fn inside(recorder: &Recorder, path: &Path) -> bool {
@@ -185,7 +182,7 @@ extern "C" fn write(descriptor: c_int, buffer: *const c_void, count: usize) -> i
     // SAFETY: the caller lends `count` readable bytes.
     let bytes = unsafe { std::slice::from_raw_parts(buffer.cast::<u8>(), count) };
     // Held over the call, so that the order of events is the order of writes.
-    let mut guard = lock();
+    let mut guard = RECORDER.lock();
     let file = guard
         .as_ref()
         .and_then(|recorder| recorder.open.get(&descriptor).copied());
@@ -216,7 +213,7 @@ extern "C" fn pwrite64(
 ) -> isize {
     // SAFETY: the caller lends `count` readable bytes.
     let bytes = unsafe { std::slice::from_raw_parts(buffer.cast::<u8>(), count) };
-    let mut guard = lock();
+    let mut guard = RECORDER.lock();
     let at = u64::try_from(offset).unwrap_or(0);
     match rustix::io::pwrite(borrowed(descriptor), bytes, at) {
         Ok(written) => {
@@ -262,7 +259,7 @@ extern "C" fn fdatasync(descriptor: c_int) -> c_int {
 /// Stands in for the C library's function.
 #[unsafe(no_mangle)]
 extern "C" fn ftruncate64(descriptor: c_int, length: i64) -> c_int {
-    let mut guard = lock();
+    let mut guard = RECORDER.lock();
     let length = u64::try_from(length).unwrap_or(0);
     let result = rustix::fs::ftruncate(borrowed(descriptor), length);
     if result.is_ok()
@@ -278,7 +275,7 @@ extern "C" fn ftruncate64(descriptor: c_int, length: i64) -> c_int {
 #[unsafe(no_mangle)]
 extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
     let (from, to) = (path_of(from), path_of(to));
-    let mut guard = lock();
+    let mut guard = RECORDER.lock();
     let result = rustix::fs::rename(&from, &to);
     if result.is_ok()
         && let Some(recorder) = guard.as_mut().filter(|recorder| inside(recorder, &to))
@@ -294,7 +291,7 @@ fn remove_at(dir: BorrowedFd<'_>, path: PathBuf, flags: AtFlags) -> c_int {
         Ok(base) if path.is_relative() => Path::new(&*base.to_string_lossy()).join(&path),
         Ok(_) | Err(_) => path.clone(),
     };
-    let mut guard = lock();
+    let mut guard = RECORDER.lock();
     let result = rustix::fs::unlinkat(dir, &path, flags);
     if result.is_ok()
         && let Some(recorder) = guard.as_mut().filter(|recorder| inside(recorder, &full))
@@ -330,7 +327,7 @@ extern "C" fn unlinkat(dir: c_int, path: *const c_char, flags: c_int) -> c_int {
 #[unsafe(no_mangle)]
 extern "C" fn mkdir(path: *const c_char, mode: c_uint) -> c_int {
     let path = path_of(path);
-    let mut guard = lock();
+    let mut guard = RECORDER.lock();
     let result = rustix::fs::mkdir(&path, Mode::from_raw_mode(mode));
     if result.is_ok()
         && let Some(recorder) = guard.as_mut().filter(|recorder| inside(recorder, &path))

@@ -2,9 +2,10 @@
 //! did. Snapshots and resends read this outside the event loop, so it is shared behind a lock.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
 use mete_model::AgentId;
+use parking_lot::RwLock;
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -28,7 +29,7 @@ impl RecoveringAgents {
 
     /// Records that an awaited agent reconnected at this revision.
     pub fn back(&self, agent: AgentId, revision: u64) {
-        let mut inside = self.write();
+        let mut inside = self.0.write();
         if inside.awaited.remove(&agent) {
             inside.returned.insert(agent, revision);
         }
@@ -36,7 +37,7 @@ impl RecoveringAgents {
 
     /// Forgets an agent that is unreachable or removed.
     pub fn lost(&self, agent: AgentId) {
-        let mut inside = self.write();
+        let mut inside = self.0.write();
         inside.awaited.remove(&agent);
         inside.returned.remove(&agent);
     }
@@ -44,20 +45,12 @@ impl RecoveringAgents {
     /// Whether the agent has yet to connect to this leader.
     #[must_use]
     pub fn is_awaited(&self, agent: AgentId) -> bool {
-        self.read().awaited.contains(&agent)
+        self.0.read().awaited.contains(&agent)
     }
 
     /// The state's revision when an awaited agent came back.
     #[must_use]
     pub fn returned(&self, agent: AgentId) -> Option<u64> {
-        self.read().returned.get(&agent).copied()
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, Inner> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, Inner> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.read().returned.get(&agent).copied()
     }
 }

@@ -1,11 +1,12 @@
 //! A three-master test cluster. Each message arrives in the recipient's next iteration.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::{Code, Timestamp};
 use mete_state::{Command, Part, Stamped, State};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::world::{role, set_role};
@@ -37,20 +38,14 @@ struct Way(Arc<Mutex<Sent>>);
 impl Outlet for Way {
     fn send(&mut self, outgoing: Outgoing) {
         if let Outgoing::Message { to, bytes } = outgoing {
-            self.0
-                .lock()
-                .unwrap()
-                .frames
-                .entry(to)
-                .or_default()
-                .push(bytes);
+            self.0.lock().frames.entry(to).or_default().push(bytes);
         }
     }
 
     fn directory(&mut self, _addresses: &BTreeMap<u64, String>) {}
 
     fn health(&mut self, health: PeerHealth) {
-        self.0.lock().unwrap().health = Some(health);
+        self.0.lock().health = Some(health);
     }
 }
 
@@ -202,7 +197,7 @@ impl Trio {
                 }
             }
             let from = *node;
-            let sent = std::mem::take(&mut *one.sent.lock().unwrap());
+            let sent = std::mem::take(&mut *one.sent.lock());
             for (to, mut frames) in sent.frames {
                 let (at, kind) = STAND_NOW;
                 frames.retain(|frame| !self.refuses_transfers || !frame[at..].starts_with(&kind));

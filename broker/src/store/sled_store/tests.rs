@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use mete_test_support::SmallDisk;
 use proptest::prelude::*;
+use rand::SeedableRng as _;
 
 use super::*;
 use crate::guard::run_guarded;
@@ -609,13 +610,8 @@ fn a_flipped_bit_is_harmless_or_refused_but_never_silent() {
     let expected = filled(original.path());
     let files = copy_of(original.path());
     let (mut harmless, mut refused) = (0, 0);
-    let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut random = move |below: usize| {
-        seed = seed
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        usize::try_from(seed >> 33).expect("31 bits") % below
-    };
+    let mut rng = rand_pcg::Pcg32::seed_from_u64(1);
+    let mut random = move |below: usize| rand::RngExt::random_range(&mut rng, 0..below);
     let paths: Vec<&PathBuf> = files
         .keys()
         .filter(|path| !files[*path].is_empty())

@@ -1,12 +1,13 @@
 //! Tests of snapshot transfer through a proxy that cuts, corrupts and misplaces the data.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use mete_proto::framework::v1 as framework;
 use mete_proto::framework::v1::framework_service_client::FrameworkServiceClient;
 use mete_proto::internal::v1 as wire;
 use mete_proto::internal::v1::peer_service_client::PeerServiceClient;
 use mete_proto::internal::v1::peer_service_server::{PeerService, PeerServiceServer};
+use parking_lot::Mutex;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
@@ -54,7 +55,7 @@ impl Between {
     }
 
     fn seen(&self) -> Vec<Sending> {
-        self.seen.lock().unwrap().clone()
+        self.seen.lock().clone()
     }
 
     /// Passes a sending on, as far as it shall come; gives the bytes that went by.
@@ -124,11 +125,11 @@ impl PeerService for Between {
             return Err(Status::internal("a sending begins with its offer"));
         };
         let wrong = {
-            let mut wrong = self.wrong.lock().unwrap();
+            let mut wrong = self.wrong.lock();
             (!wrong.is_empty()).then(|| wrong.remove(0))
         };
         let (passed, result) = self.pass(offer.clone(), pieces, wrong).await;
-        self.seen.lock().unwrap().push(Sending {
+        self.seen.lock().push(Sending {
             announcement: offer.announcement.to_vec(),
             offset: offer.offset,
             bytes: offer.bytes,
@@ -275,7 +276,7 @@ async fn a_snapshot_goes_on_where_it_was_though_its_receiver_was_started_again()
     .await;
     world.stop(2).await.unwrap();
     world.start(2).await;
-    between.wrong.lock().unwrap().clear();
+    between.wrong.lock().clear();
     world
         .see(1, "it has its vote", |raft| voters(raft) == [1, 2])
         .await;
@@ -312,7 +313,7 @@ async fn what_came_of_an_older_snapshot_is_not_mixed_with_a_newer_one() {
             between.seen().len()
         );
     }
-    between.wrong.lock().unwrap().clear();
+    between.wrong.lock().clear();
     world
         .see(1, "it has its vote", |raft| voters(raft) == [1, 2])
         .await;
