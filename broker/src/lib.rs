@@ -12,7 +12,7 @@
 //!
 //! No call is answered as done before it is durable and applied.
 //!
-//! `mete master`, `mete dev` and tests call [`run`]. [`server::open`] and [`server::spawn_task`]
+//! `mete master`, `mete dev` and tests call [`run`]. [`server::open`] and [`server::drive`]
 //! run the same loop on virtual time.
 
 pub mod admin;

@@ -3,9 +3,9 @@
 use mete_model::quota::TicketId;
 use mete_model::{AgentId, FrameworkId, RunId, Span, Status, Timestamp};
 use mete_proto::convert::{
-    At, Faults, read_claim, read_extras_change, read_inventory, read_role, read_role_change,
-    read_root_patch, read_run, read_size, write_claim, write_inventory, write_phase, write_run,
-    write_size, write_tree_change,
+    At, Faults, read_claim, read_extras_change, read_inventory, read_phase, read_role,
+    read_role_change, read_root_patch, read_run, read_size, write_claim, write_inventory,
+    write_phase, write_run, write_size, write_tree_change,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::stored_command::Command as Stored;
@@ -20,7 +20,7 @@ use prost::bytes::Bytes;
 use super::launch::{put_launch, put_together, read_launch, read_together};
 use super::read::{
     Positions, agent, at_position, caller, claims, condition, each, framework, given, node_key,
-    phase, put_caller, put_condition, put_roles, put_seat, put_span, put_uuid, roles, seat, span,
+    put_caller, put_condition, put_roles, put_seat, put_span, put_uuid, roles, seat, span,
 };
 use super::settings::{put_settings, read_settings};
 use super::status::{put_status, read_status};
@@ -558,15 +558,11 @@ fn read_change_roles(
     faults: &mut Faults,
 ) -> Option<ChangeRoles> {
     let extras = read_extras_change(&change.roles, change.root.as_ref(), faults)?;
-    let roles = each(
-        change.roles,
-        At::root("roles"),
-        faults,
-        |role, at, faults| {
-            let role = read_role_change(role, at, faults)?;
-            Some((role.path, role.patch))
-        },
-    )?;
+    let list = At::root("roles");
+    let roles = each(change.roles, list, faults, |role, at, faults| {
+        let role = read_role_change(role, at, faults)?;
+        Some((role.path, role.patch))
+    })?;
     let root = change.root.unwrap_or_default();
     Some(ChangeRoles {
         roles: roles.into_iter().collect(),
@@ -607,7 +603,7 @@ fn read_admit(admit: stored::StoredAdmitAgent, faults: &mut Faults) -> Option<Ad
         Some(HeldRun {
             framework: framework(&held.framework, at.field("framework"), faults)?,
             run: read_run(held.run, at.field("run"), faults)?,
-            phase: phase(held.phase, at.field("phase"), faults)?,
+            phase: read_phase(held.phase, at.field("phase"), faults)?,
             last_sequence: held.last_sequence,
         })
     })?;
@@ -653,12 +649,10 @@ fn read_statuses(record: stored::StoredRecordStatuses, faults: &mut Faults) -> O
 }
 
 fn read_acknowledge(message: stored::StoredAcknowledge, faults: &mut Faults) -> Option<Command> {
-    let items = each(
-        message.items,
-        At::root("items"),
-        faults,
-        |item, at, faults| Some((read_run(item.run, at.field("run"), faults)?, item.sequence)),
-    )?;
+    let list = At::root("items");
+    let items = each(message.items, list, faults, |item, at, faults| {
+        Some((read_run(item.run, at.field("run"), faults)?, item.sequence))
+    })?;
     Some(Command::Acknowledge {
         caller: caller(message.caller, faults)?,
         items,

@@ -2,8 +2,8 @@
 
 use std::hash::Hash;
 
-use mete_model::{AgentId, ClaimId, Code, FrameworkId, NodeKey, RolePath, RunId, Span, TaskPhase};
-use mete_proto::convert::{At, Faults, read_claim_id, read_phase, read_role, read_run};
+use mete_model::{AgentId, ClaimId, Code, FrameworkId, NodeKey, RolePath, RunId, Span};
+use mete_proto::convert::{At, Faults, read_claim_id, read_role, read_run};
 use mete_proto::internal::v1 as stored;
 use mete_proto::types::v1 as wire;
 use mete_state::{AgentCondition, Caller, DesiredMembership};
@@ -85,10 +85,6 @@ pub(super) fn claims(list: Vec<String>, at: At<'_>, faults: &mut Faults) -> Opti
     each(list, at, faults, |claim, at, faults| {
         read_claim_id(&claim, at, faults)
     })
-}
-
-pub(super) fn phase(phase: i32, at: At<'_>, faults: &mut Faults) -> Option<TaskPhase> {
-    read_phase(phase, at, faults)
 }
 
 /// A reason code that must be known: stored by us, so an unknown one is damage or a newer release.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mete_model::quota::{RoleQuota, RootQuota, TicketId};
 use mete_model::{GrantId, RunId, TaskId, TaskSpec, Timestamp};
 use mete_proto::convert::{
-    At, Faults, read_claim, read_claim_id, read_inventory, read_resources, read_role,
+    At, Faults, read_claim, read_claim_id, read_inventory, read_phase, read_resources, read_role,
     read_role_extras, read_role_patch, read_root_extras, read_root_patch, read_run, read_size,
     read_spec, read_terms,
 };
@@ -20,8 +20,7 @@ use mete_state::{
 
 use super::edit::read_edit;
 use super::read::{
-    agent, at_position, code, condition, each, framework, given, maybe_run, node_key, phase, seat,
-    span,
+    agent, at_position, code, condition, each, framework, given, maybe_run, node_key, seat, span,
 };
 use super::settings::read_settings;
 use super::status::read_status;
@@ -34,18 +33,14 @@ pub(super) fn read_piece(
     known: &mut HashSet<Arc<TaskSpec>>,
     faults: &mut Faults,
 ) -> Option<Vec<Part>> {
-    let specs = each(
-        piece.specs,
-        At::root("specs"),
-        faults,
-        |spec, at, faults| Some(shared(read_spec(spec, at, faults)?, known)),
-    )?;
-    each(
-        piece.parts,
-        At::root("parts"),
-        faults,
-        |part, at, faults| read_part(part, &specs, at, faults),
-    )
+    let list = At::root("specs");
+    let specs = each(piece.specs, list, faults, |spec, at, faults| {
+        Some(shared(read_spec(spec, at, faults)?, known))
+    })?;
+    let list = At::root("parts");
+    each(piece.parts, list, faults, |part, at, faults| {
+        read_part(part, &specs, at, faults)
+    })
 }
 
 fn shared(spec: TaskSpec, known: &mut HashSet<Arc<TaskSpec>>) -> Arc<TaskSpec> {
@@ -269,7 +264,7 @@ fn read_one_run(
         spec: Arc::clone(at_position(specs, record.spec, at.field("spec"), faults)?),
         environment: Texts::from(&record.environment),
         labels: Texts::from(&record.labels),
-        phase: phase(record.phase, at.field("phase"), faults)?,
+        phase: read_phase(record.phase, at.field("phase"), faults)?,
         launched: Timestamp(record.launched_ms),
         launched_at: record.launched_at,
         started: record.started_ms.map(Timestamp),
@@ -321,7 +316,7 @@ fn read_ended(record: stored::SnapshotEnded, at: At<'_>, faults: &mut Faults) ->
         run: read_run(record.run, at.field("run"), faults)?,
         agent: agent(&record.agent, at.field("agent"), faults)?,
         grant: GrantId(record.grant),
-        phase: phase(record.phase, at.field("phase"), faults)?,
+        phase: read_phase(record.phase, at.field("phase"), faults)?,
         ended: Timestamp(record.ended_ms),
     })
 }

@@ -2,12 +2,13 @@
 
 use mete_model::{RunId, Status, StatusSource, Timestamp};
 use mete_proto::convert::{
-    At, Faults, read_exit, read_run, read_usage, write_exit, write_phase, write_run, write_usage,
+    At, Faults, read_exit, read_phase, read_run, read_usage, write_exit, write_phase, write_run,
+    write_usage,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::types::v1 as wire;
 
-use super::read::{code, phase};
+use super::read::code;
 
 /// Stores a status; `framework` is a position in the list beside it.
 pub(super) fn put_status(status: &Status, framework: u32, with_run: bool) -> stored::StoredStatus {
@@ -49,7 +50,7 @@ pub(super) fn read_status(
     Some(Status {
         run,
         sequence: status.sequence,
-        phase: phase(status.phase, at.field("phase"), faults)?,
+        phase: read_phase(status.phase, at.field("phase"), faults)?,
         reason,
         message: status.message,
         source: read_source(status.source, at.field("source"), faults)?,

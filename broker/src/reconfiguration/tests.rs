@@ -1,6 +1,7 @@
 use std::collections::BTreeSet;
 
 use mete_model::Timestamp;
+use mete_state::DesiredMembership::{Learner, Leaving, Voter};
 use proptest::prelude::*;
 
 use super::*;
@@ -18,9 +19,7 @@ fn master(node: u64, seat: DesiredMembership, replaces: u64) -> Master {
 }
 
 fn voters(nodes: &[u64]) -> Vec<Master> {
-    let named = nodes
-        .iter()
-        .map(|node| master(*node, DesiredMembership::Voter, 0));
+    let named = nodes.iter().map(|node| master(*node, Voter, 0));
     named.collect()
 }
 
@@ -46,24 +45,26 @@ fn ready(node: u64) -> Peer {
 
 fn silent(node: u64) -> Peer {
     Peer {
-        node,
         answers: false,
         caught_up: false,
         matched: 0,
-        health: PeerHealth::default(),
-        doubtful: false,
-        sounder: false,
+        ..ready(node)
     }
 }
 
-fn step(masters: &[Master], members: &Members, peers: &[Peer]) -> Option<Step> {
-    next_step(&MembershipView {
+/// The view of master 1.
+fn view<'a>(masters: &'a [Master], members: &'a Members, peers: &'a [Peer]) -> MembershipView<'a> {
+    MembershipView {
         own: 1,
         masters,
         members,
         peers,
         stuck: false,
-    })
+    }
+}
+
+fn step(masters: &[Master], members: &Members, peers: &[Peer]) -> Option<Step> {
+    next_step(&view(masters, members, peers))
 }
 
 #[test]
@@ -87,19 +88,16 @@ fn a_new_master_becomes_a_learner_and_gets_its_vote_when_it_has_caught_up() {
     let promoted = step(&masters, &members(&[1], &[2]), &[ready(2)]);
     assert_eq!(promoted, Some(Step::Change(Change::Promote(2))));
     // One that shall stay a learner does.
-    let learner = [
-        master(1, DesiredMembership::Voter, 0),
-        master(2, DesiredMembership::Learner, 0),
-    ];
+    let learner = [master(1, Voter, 0), master(2, Learner, 0)];
     assert_eq!(step(&learner, &members(&[1], &[2]), &[ready(2)]), None);
 }
 
 #[test]
 fn a_leader_that_is_to_leave_hands_over_first_and_its_record_goes_last() {
     let masters = [
-        master(1, DesiredMembership::Leaving, 0),
-        master(2, DesiredMembership::Voter, 0),
-        master(3, DesiredMembership::Voter, 0),
+        master(1, Leaving, 0),
+        master(2, Voter, 0),
+        master(3, Voter, 0),
     ];
     let all = members(&[1, 2, 3], &[]);
     let handed = step(&masters, &all, &[silent(2), ready(3)]);
@@ -132,13 +130,7 @@ fn one_whose_state_is_in_doubt_leads_only_when_there_is_nobody_else() {
         // A nearly full disk is the lesser evil.
         peers[1].health.space_low = true;
         peers[0].health.flush_us = 1;
-        let facts = MembershipView {
-            own: 1,
-            masters: &masters,
-            members: &members,
-            peers: &peers,
-            stuck: false,
-        };
+        let facts = view(&masters, &members, &peers);
         let better = [
             facts.sound_transferee(),
             facts.roomy_transferee(),
@@ -154,10 +146,10 @@ fn one_whose_state_is_in_doubt_leads_only_when_there_is_nobody_else() {
 #[test]
 fn a_replacement_enters_and_the_old_one_leaves_in_one_step() {
     let masters = [
-        master(1, DesiredMembership::Voter, 0),
-        master(2, DesiredMembership::Voter, 0),
-        master(3, DesiredMembership::Voter, 0),
-        master(4, DesiredMembership::Voter, 2),
+        master(1, Voter, 0),
+        master(2, Voter, 0),
+        master(3, Voter, 0),
+        master(4, Voter, 2),
     ];
     let peers = [silent(2), ready(3), ready(4)];
     let replaced = step(&masters, &members(&[1, 2, 3], &[4]), &peers);
@@ -174,9 +166,9 @@ fn a_replacement_enters_and_the_old_one_leaves_in_one_step() {
 #[test]
 fn a_voter_goes_only_when_those_who_stay_have_acknowledged_the_wish() {
     let mut masters = [
-        master(1, DesiredMembership::Voter, 0),
-        master(2, DesiredMembership::Leaving, 0),
-        master(3, DesiredMembership::Voter, 0),
+        master(1, Voter, 0),
+        master(2, Leaving, 0),
+        master(3, Voter, 0),
     ];
     masters[1].revision = 200;
     let all = members(&[1, 2, 3], &[]);
@@ -200,18 +192,10 @@ fn an_address_is_answered_again_only_for_one_that_never_held_the_log() {
     let all = members(&[1, 2], &[]);
     let fresh = Peer {
         matched: 0,
-        health: PeerHealth::default(),
-        doubtful: false,
-        sounder: false,
         ..ready(3)
     };
-    let facts = MembershipView {
-        own: 1,
-        masters: &masters,
-        members: &all,
-        peers: &[ready(2), fresh],
-        stuck: false,
-    };
+    let present = [ready(2), fresh];
+    let facts = view(&masters, &all, &present);
     assert_eq!(repeated_join(&facts, "m9:7443", 0), Ok(None));
     assert_eq!(repeated_join(&facts, "m3:7443", 0), Ok(Some(3)));
     // A voter may come back with an empty disk: it gets another number, or nothing.
@@ -230,13 +214,7 @@ fn an_address_is_corrected_alone_and_the_level_is_what_all_members_know() {
     let mut masters = voters(&[2, 3]);
     masters[0].seat = DesiredMembership::Leaving;
     let all = members(&[1, 2], &[3]);
-    let facts = MembershipView {
-        own: 1,
-        masters: &masters,
-        members: &all,
-        peers: &[],
-        stuck: false,
-    };
+    let facts = view(&masters, &all, &[]);
     let say = |node, address, level| MemberReport {
         node,
         address,
@@ -344,13 +322,8 @@ fn a_change_left_open_is_settled_when_nobody_else_does() {
 fn a_refusal_to_let_a_master_go_shows_the_arithmetic() {
     let masters = voters(&[1, 2, 3]);
     let three = members(&[1, 2, 3], &[9]);
-    let facts = MembershipView {
-        own: 1,
-        masters: &masters,
-        members: &three,
-        peers: &[ready(2), silent(3), silent(9)],
-        stuck: false,
-    };
+    let present = [ready(2), silent(3), silent(9)];
+    let facts = view(&masters, &three, &present);
     assert_eq!(may_leave(&facts, 3), Ok(()));
     assert_eq!(may_leave(&facts, 9), Ok(()));
     assert_eq!(
@@ -369,9 +342,9 @@ fn a_refusal_to_let_a_master_go_shows_the_arithmetic() {
     assert!(why.contains("1 can commit (disk full: 3)"), "{why}");
     // Who is on the way out already does not count as staying.
     let leaving = [
-        master(1, DesiredMembership::Leaving, 0),
-        master(2, DesiredMembership::Voter, 0),
-        master(3, DesiredMembership::Leaving, 0),
+        master(1, Leaving, 0),
+        master(2, Voter, 0),
+        master(3, Leaving, 0),
     ];
     let peers = [ready(2), ready(3)];
     let last = may_leave(
@@ -563,13 +536,7 @@ fn whoever_has_room_on_its_disk_is_the_transferee_before_one_that_has_not() {
             },
             ..ready(node)
         });
-        let facts = MembershipView {
-            own: 1,
-            masters: &masters,
-            members: &members,
-            peers: &peers,
-            stuck: false,
-        };
+        let facts = view(&masters, &members, &peers);
         (facts.transferee(), facts.roomy_transferee())
     };
 
@@ -587,13 +554,7 @@ fn a_leader_on_a_slow_disk_hands_over_only_to_one_that_is_much_faster_and_well()
         let peers: Vec<Peer> = peers
             .map(|(peer, health)| Peer { health, ..peer })
             .collect();
-        let facts = MembershipView {
-            own: 1,
-            masters: &masters,
-            members: &members,
-            peers: &peers,
-            stuck: false,
-        };
+        let facts = view(&masters, &members, &peers);
         (facts.quicker_transferee(80_000), facts.transferee())
     };
     let takes = |flush_us| PeerHealth {

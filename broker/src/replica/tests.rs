@@ -57,8 +57,7 @@ fn a_restart_without_warning_brings_back_every_answered_command() {
     let before = net.machine(7).clone();
     let life = net.replicas[&7].identity().incarnation;
 
-    net.crash(7, 0);
-    net.restart(7);
+    net.reboot(7);
 
     assert_eq!(*net.machine(7), before);
     assert!(
@@ -79,8 +78,7 @@ fn flushes_that_lie_lose_answered_commands_and_this_test_sees_it() {
     net.propose(7, &["precious"]);
     assert!(net.machine(7).holds(b"precious"));
 
-    net.crash(7, 0);
-    net.restart(7);
+    net.reboot(7);
 
     assert!(
         !net.machine(7).holds(b"precious"),
@@ -110,9 +108,7 @@ fn three_replicas_elect_one_leader_and_hold_the_same() {
 
 #[test]
 fn a_follower_refuses_a_proposal_and_names_the_leader() {
-    let mut net = Net::new(&[1, 2, 3]);
-    let leader = net.elect();
-    net.settle();
+    let (mut net, leader) = Net::settled();
     let follower = if leader == 1 { 2 } else { 1 };
 
     let tokens = net.propose(follower, &["not here"]);
@@ -131,9 +127,7 @@ fn a_follower_refuses_a_proposal_and_names_the_leader() {
 
 #[test]
 fn a_leader_cut_off_says_unknown_and_the_others_go_on() {
-    let mut net = Net::new(&[1, 2, 3]);
-    let old = net.elect();
-    net.settle();
+    let (mut net, old) = Net::settled();
     net.isolated.insert(old);
     let lost = net.propose(old, &["nobody heard this"]);
     net.run_until("another leader", |net| {
@@ -147,11 +141,7 @@ fn a_leader_cut_off_says_unknown_and_the_others_go_on() {
     let new = net.leader().expect("just seen");
     net.propose(new, &["all hear this"]);
     net.isolated.clear();
-    net.run_until("all agree", |net| {
-        net.replicas
-            .values()
-            .all(|replica| replica.machine().holds(b"all hear this"))
-    });
+    net.run_until("all agree", |net| net.all_hold(b"all hear this"));
 
     assert!(
         net.replicas
@@ -163,9 +153,7 @@ fn a_leader_cut_off_says_unknown_and_the_others_go_on() {
 
 #[test]
 fn a_follower_behind_the_log_catches_up_by_a_snapshot() {
-    let mut net = Net::new(&[1, 2, 3]);
-    let leader = net.elect();
-    net.settle();
+    let (mut net, leader) = Net::settled();
     let away = if leader == 1 { 2 } else { 1 };
     net.crash(away, 0);
     for round in 0..30 {
@@ -186,8 +174,7 @@ fn a_follower_behind_the_log_catches_up_by_a_snapshot() {
     );
     assert_eq!(net.digests().len(), 1);
     // What it received must also carry its next start.
-    net.crash(away, 0);
-    net.restart(away);
+    net.reboot(away);
     net.run_until("it has everything again", |net| {
         net.machine(away).lines.len() == net.machine(leader).lines.len()
     });
@@ -201,21 +188,9 @@ fn a_read_is_answered_by_a_leader_and_dropped_by_a_follower() {
     net.settle();
     let follower = if leader == 1 { 2 } else { 1 };
 
-    net.step(
-        leader,
-        Input {
-            reads: vec![501, 502],
-            ..Input::default()
-        },
-    );
+    net.read(leader, &[501, 502]);
     net.settle();
-    net.step(
-        follower,
-        Input {
-            reads: vec![503],
-            ..Input::default()
-        },
-    );
+    net.read(follower, &[503]);
 
     let applied = net.replicas[&leader].applied_index();
     assert_eq!(net.told.reads, [(501, applied), (502, applied)]);
@@ -224,18 +199,10 @@ fn a_read_is_answered_by_a_leader_and_dropped_by_a_follower() {
 
 #[test]
 fn a_read_at_a_leader_cut_off_is_dropped_not_answered() {
-    let mut net = Net::new(&[1, 2, 3]);
-    let leader = net.elect();
-    net.settle();
+    let (mut net, leader) = Net::settled();
     net.isolated.insert(leader);
 
-    net.step(
-        leader,
-        Input {
-            reads: vec![501],
-            ..Input::default()
-        },
-    );
+    net.read(leader, &[501]);
     net.run_until("the read is answered one way", |net| {
         !net.told.reads_dropped.is_empty()
     });
@@ -252,23 +219,11 @@ fn a_cluster_of_one_grows_through_a_learner_and_shrinks_again() {
     net.propose(1, &as_strs(&lines("early", 120)));
     net.start_new(2, &[]);
 
-    net.step(
-        1,
-        Input {
-            change: Some((900, Change::AddLearner(2))),
-            ..Input::default()
-        },
-    );
+    net.change(1, 900, Change::AddLearner(2));
     net.run_until("the learner has it all", |net| {
         net.machine(2).lines.len() == 120
     });
-    net.step(
-        1,
-        Input {
-            change: Some((901, Change::Promote(2))),
-            ..Input::default()
-        },
-    );
+    net.change(1, 901, Change::Promote(2));
     net.run_until("two voters", |net| {
         net.replicas
             .values()
@@ -278,17 +233,10 @@ fn a_cluster_of_one_grows_through_a_learner_and_shrinks_again() {
     net.run_until("both hold it", |net| net.machine(2).holds(b"by both"));
 
     // A member that was away over a change comes back with the membership of its own log.
-    net.crash(2, 0);
-    net.restart(2);
+    net.reboot(2);
     assert_eq!(net.replicas[&2].members().voters, [1, 2]);
     net.run_until("a leader again", |net| net.leader() == Some(1));
-    net.step(
-        1,
-        Input {
-            change: Some((902, Change::Remove(2))),
-            ..Input::default()
-        },
-    );
+    net.change(1, 902, Change::Remove(2));
     net.run_until("one voter", |net| net.replicas[&1].members().voters == [1]);
     net.propose(1, &["alone again"]);
 
@@ -306,20 +254,11 @@ fn after_a_replacement_no_two_voters_wait_equally_long_before_they_stand() {
     let leader = net.elect();
     let leaves = if leader == 1 { 2 } else { 1 };
     net.start_new(4, &[]);
-    let change = |net: &mut Net, token, change| {
-        net.step(
-            leader,
-            Input {
-                change: Some((token, change)),
-                ..Input::default()
-            },
-        );
-    };
-    change(&mut net, 900, Change::AddLearner(4));
+    net.change(leader, 900, Change::AddLearner(4));
     net.run_until("the learner is there", |net| {
         net.replicas[&4].members().learners == [4]
     });
-    change(&mut net, 901, Change::Replace { enters: 4, leaves });
+    net.change(leader, 901, Change::Replace { enters: 4, leaves });
     net.run_until("the replacement is done", |net| {
         let voters = |node: &u64| net.replicas[node].members().voters.clone();
         net.replicas[&leader].members().voters.contains(&4)
@@ -343,13 +282,7 @@ fn a_leader_that_applies_its_own_removal_steps_down_and_the_others_go_on() {
     net.propose(leader, &["before"]);
     net.settle();
 
-    net.step(
-        leader,
-        Input {
-            change: Some((900, Change::Remove(leader))),
-            ..Input::default()
-        },
-    );
+    net.change(leader, 900, Change::Remove(leader));
     // More is on its way when the removal applies.
     net.propose(leader, &["beside"]);
     net.settle();
@@ -369,24 +302,12 @@ fn a_voter_is_replaced_in_one_step_that_needs_both_majorities() {
     let leader = net.elect();
     let leaves = if leader == 2 { 3 } else { 2 };
     net.start_new(4, &[]);
-    net.step(
-        leader,
-        Input {
-            change: Some((900, Change::AddLearner(4))),
-            ..Input::default()
-        },
-    );
+    net.change(leader, 900, Change::AddLearner(4));
     net.propose(leader, &["early"]);
     net.run_until("the learner has it", |net| net.machine(4).holds(b"early"));
 
     let enters = 4;
-    net.step(
-        leader,
-        Input {
-            change: Some((901, Change::Replace { enters, leaves })),
-            ..Input::default()
-        },
-    );
+    net.change(leader, 901, Change::Replace { enters, leaves });
     net.run_until("the step is over", |net| {
         let members = net.replicas[&leader].members();
         !members.changing && members.has(4) && !members.has(leaves)
@@ -420,24 +341,10 @@ fn a_heartbeat_that_knows_more_than_was_received_is_refused_and_kills_nobody() {
 
 #[test]
 fn a_second_change_while_one_is_pending_is_refused() {
-    let mut net = Net::new(&[1, 2, 3]);
-    let leader = net.elect();
-    net.settle();
+    let (mut net, leader) = Net::settled();
 
-    net.step(
-        leader,
-        Input {
-            change: Some((900, Change::AddLearner(8))),
-            ..Input::default()
-        },
-    );
-    net.step(
-        leader,
-        Input {
-            change: Some((901, Change::AddLearner(9))),
-            ..Input::default()
-        },
-    );
+    net.change(leader, 900, Change::AddLearner(8));
+    net.change(leader, 901, Change::AddLearner(9));
     net.settle();
 
     assert_eq!(net.told.refused, [(901, NotLogged::ChangePending)]);
@@ -469,13 +376,11 @@ fn a_command_above_the_limit_is_refused_and_its_neighbours_are_not() {
         .map(|(token, command)| Proposal { token, command })
         .collect();
 
-    net.step(
-        7,
-        Input {
-            proposals,
-            ..Input::default()
-        },
-    );
+    let input = Input {
+        proposals,
+        ..Input::default()
+    };
+    net.step(7, input);
 
     let refusal = NotLogged::TooLarge {
         bytes: limit + 1,
@@ -483,8 +388,7 @@ fn a_command_above_the_limit_is_refused_and_its_neighbours_are_not() {
     };
     assert_eq!(net.told.refused, [(2, refusal)]);
     assert_eq!(net.told.done().into_iter().collect::<Vec<_>>(), [1, 3]);
-    net.crash(7, 0);
-    net.restart(7);
+    net.reboot(7);
     assert_eq!(net.machine(7).lines.len(), 2);
 }
 
@@ -544,13 +448,11 @@ fn frames_that_are_damaged_or_foreign_are_refused_and_change_nothing() {
     let frames = [Vec::new(), vec![0; 40], vec![1; 9_000_000]];
 
     for frame in frames {
-        net.step(
-            1,
-            Input {
-                messages: vec![frame],
-                ..Input::default()
-            },
-        );
+        let input = Input {
+            messages: vec![frame],
+            ..Input::default()
+        };
+        net.step(1, input);
     }
 
     assert_eq!(net.told.frames_refused.len(), 3);
@@ -613,9 +515,7 @@ proptest! {
         net.isolated.clear();
         let leader = net.elect();
         net.propose(leader, &["the end"]);
-        net.run_until("all hold the end", |net| {
-            net.replicas.values().all(|replica| replica.machine().holds(b"the end"))
-        });
+        net.run_until("all hold the end", |net| net.all_hold(b"the end"));
 
         prop_assert_eq!(net.digests().len(), 1);
         let machine = net.machine(1);

@@ -361,10 +361,8 @@ impl LeaderTerm {
             }
             Command::Teardown { caller } => self.framework_removed(caller.framework, now),
             Command::RemoveFramework { framework, .. } => self.framework_removed(*framework, now),
-            Command::ExpireFramework { framework, .. } => {
-                if state.framework(*framework).is_none() {
-                    self.framework_removed(*framework, now);
-                }
+            Command::ExpireFramework { framework, .. } if state.framework(*framework).is_none() => {
+                self.framework_removed(*framework, now);
             }
             _ => {}
         }

@@ -290,5 +290,5 @@ fn a_gang_with_devices_is_placed_after_many_attempts_that_came_to_nothing() {
         let granted = verdicts.iter().filter(|it| it.code == Code::Ok).count();
         assert_eq!(granted, if attempt == 30 { 16 } else { 0 }, "{verdicts:?}");
     }
-    assert!(world.master.leader().unwrap().book().is_empty());
+    assert!(world.leader().book().is_empty());
 }

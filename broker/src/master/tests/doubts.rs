@@ -50,9 +50,7 @@ async fn a_state_that_breaks_its_rules_is_said_and_stops_new_offers_until_it_is_
     pass_minutes(&mut world, &mut agent);
     assert_eq!(said(&world.master), "");
 
-    let grant = world
-        .master
-        .read_state(|state| state.all_runs().next().map(|run| run.grant));
+    let grant = world.read(|state| state.all_runs().next().map(|run| run.grant));
     change_runs(&world, |run| run.grant = GrantId(u64::MAX));
     pass_minutes(&mut world, &mut agent);
     let warning = said(&world.master);

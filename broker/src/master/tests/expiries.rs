@@ -3,14 +3,11 @@
 use mete_model::{FrameworkId, Span};
 
 use super::world::*;
-use crate::event::Event;
 
 const TIMEOUT: Span = Span::minutes(1);
 
 fn is_present(world: &World, framework: FrameworkId) -> bool {
-    world
-        .master
-        .read_state(|state| state.framework(framework).is_some())
+    world.read(|state| state.framework(framework).is_some())
 }
 
 /// A framework with a short timeout whose stream has just closed.
@@ -18,9 +15,7 @@ fn away() -> (World, Framework) {
     let mut world = World::new();
     world.failover_timeout = TIMEOUT;
     let framework = world.framework("f", &["a"]);
-    world.step(vec![Event::StreamClosed {
-        stream: framework.stream,
-    }]);
+    world.close_stream(framework.stream);
     (world, framework)
 }
 

@@ -6,11 +6,10 @@ use mete_state::deactivation::FLAPPING;
 use mete_state::{Command, Deactivation, Verdict};
 
 use super::world::*;
-use crate::event::Event;
 use crate::request::Reply;
 
 fn deactivation(world: &World, agent: &Agent) -> Option<Deactivation> {
-    world.master.read_state(|state| {
+    world.read(|state| {
         let agent = state.agent_of_key(agent.key).unwrap();
         agent.deactivation().cloned()
     })
@@ -41,7 +40,7 @@ fn reactivate(world: &mut World, agent: AgentId) {
 
 /// The stream breaks, and the agent is back at once.
 fn flap(world: &mut World, agent: Agent) -> Agent {
-    world.step(vec![Event::AgentClosed { link: agent.link }]);
+    world.close_link(agent.link);
     world.agent_back(agent, 4000, Vec::new())
 }
 
@@ -87,10 +86,7 @@ fn a_framework_is_told_that_nothing_new_starts_where_its_task_runs() {
 
 #[test]
 fn an_agent_that_is_lost_every_20_s_for_10_minutes_is_left_out_for_ever_longer() {
-    let mut world = World::new();
-    let mut agent = world.agent("n1", 4000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
+    let (mut world, mut agent, framework) = World::with_claim(4000, 1);
     let (mut offers, mut times) = (framework.offers().len(), Vec::new());
     for flaps in 1..=30 {
         agent = flap(&mut world, agent);

@@ -33,7 +33,7 @@ fn come_and_go(world: &mut World, agent: &Agent, cycle: usize) {
         .call(&mut framework, FrameworkAction::Teardown)
         .unwrap();
     if launches {
-        world.status(agent, framework.id, status("t", 1, TaskPhase::Killed));
+        world.report(agent, framework.id, "t", TaskPhase::Killed);
     }
     for path in ["x/y", "x"] {
         let remove = Command::RemoveRole {
@@ -54,7 +54,7 @@ fn frameworks_and_roles_that_come_and_go_leave_nothing_behind() {
     let mut agent = world.agent("n1", 4000);
     let mut stays = world.framework("stays", &["a"]);
     world.demand(&mut stays, vec![claim("large", "a", 9000, 1)]);
-    let sizes = |world: &World| world.master.leader().unwrap().sizes();
+    let sizes = |world: &World| world.leader().sizes();
     world.pass(1000);
     let before = sizes(&world);
     let (view, _) = audits(&world);

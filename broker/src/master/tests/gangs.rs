@@ -18,11 +18,8 @@ fn wanting(min: u32, count: u32) -> (World, [Agent; 2], Framework) {
 }
 
 fn want(world: &mut World, framework: &mut Framework, min: u32, count: u32) {
-    let mut claim = claim("c", "a", 1000, count);
-    claim.terms = Terms::from(ClaimTerms {
-        min,
-        ..ClaimTerms::default()
-    });
+    let mut claim = gang_claim("c", "a", min);
+    claim.count = count;
     world.demand(framework, vec![claim]);
 }
 
@@ -39,10 +36,6 @@ fn launches(offers: &[(OfferId, wire::Offer)]) -> Vec<AcceptLaunch> {
             ..launch(&format!("t{number}"), "c", 1000)
         })
         .collect()
-}
-
-fn codes(verdicts: &[mete_state::LaunchVerdict]) -> Vec<Code> {
-    verdicts.iter().map(|verdict| verdict.code).collect()
 }
 
 #[test]
@@ -81,7 +74,7 @@ fn a_bundle_is_taken_back_whole_when_one_of_its_agents_is_lost() {
         "{rescinded:?} of {}",
         first.name
     );
-    assert!(world.master.leader().unwrap().book().is_empty());
+    assert!(world.leader().book().is_empty());
 }
 
 #[test]
@@ -108,8 +101,7 @@ fn what_a_gang_has_lost_is_offered_again_and_what_it_has_above_its_minimum_alone
     // Two of three are lost, and two more are wanted: one of them makes the gang whole again.
     let at = agents.iter().find(|agent| agent.starts().len() == 2);
     for name in ["t0", "t1"] {
-        let lost = status(name, 1, TaskPhase::Failed);
-        world.status(at.unwrap(), framework.id, lost);
+        world.report(at.unwrap(), framework.id, name, TaskPhase::Failed);
     }
     want(&mut world, &mut framework, 2, 5);
     world.pass(1000);
@@ -140,8 +132,7 @@ fn a_gang_that_has_lost_a_task_gets_it_back_before_others_of_its_role() {
     assert!(framework.offers().is_empty(), "all is taken");
 
     let at = agents.iter().find(|agent| agent.starts()[0] == "t0");
-    let lost = status("t0", 1, TaskPhase::Failed);
-    world.status(at.unwrap(), framework.id, lost);
+    world.report(at.unwrap(), framework.id, "t0", TaskPhase::Failed);
     world.pass(1000);
     let offers = framework.offers();
     assert_eq!(offers.len(), 1, "{offers:?}");
@@ -192,10 +183,8 @@ fn tasks_that_begin_at_once_wait_for_each_other_and_need_neither_framework_nor_l
     let [first, _] = agents;
     let mut world = world.restart();
     let held = tasks[0].iter().map(|name| mete_state::command::HeldRun {
-        framework: framework.id,
-        run: run(name),
         phase: TaskPhase::Starting,
-        last_sequence: 1,
+        ..held_run(&framework, name)
     });
     let first = world.agent_back(first, 2000, held.collect());
     assert_eq!(opened(&first), tasks[0]);
@@ -206,12 +195,7 @@ fn tasks_that_begin_at_once_wait_for_each_other_and_need_neither_framework_nor_l
 fn of_two_gangs_that_each_need_more_than_half_one_runs_and_the_other_holds_nothing() {
     let (mut world, agents, mut first) = wanting(3, 3);
     let mut second = world.framework("g", &["b"]);
-    let mut large = claim("c", "b", 1000, 3);
-    large.terms = Terms::from(ClaimTerms {
-        min: 3,
-        ..ClaimTerms::default()
-    });
-    world.demand(&mut second, vec![large]);
+    world.demand(&mut second, vec![gang_claim("c", "b", 3)]);
     world.pass(1000);
     let offers = first.offers();
     assert!(second.offers().is_empty());
@@ -219,11 +203,11 @@ fn of_two_gangs_that_each_need_more_than_half_one_runs_and_the_other_holds_nothi
     assert_eq!(codes(&verdicts), [Code::Ok; 3]);
     world.pass(2000);
     assert!(second.offers().is_empty());
-    assert!(world.master.leader().unwrap().book().is_empty());
+    assert!(world.leader().book().is_empty());
 
     for agent in &agents {
         for name in agent.starts() {
-            world.status(agent, first.id, status(&name, 1, TaskPhase::Finished));
+            world.report(agent, first.id, &name, TaskPhase::Finished);
         }
     }
     world.pass(1000);
@@ -240,7 +224,7 @@ fn a_gang_that_does_not_fit_holds_nothing() {
     let (mut world, _agents, framework) = wanting(5, 5);
     world.pass(2000);
     assert!(framework.offers().is_empty());
-    let leader = world.master.leader().unwrap();
+    let leader = world.leader();
     assert!(leader.book().is_empty());
     let known = leader.reasons().get(framework.id, &"c".parse().unwrap());
     assert_eq!(known.unwrap().reason, Code::Infeasible);

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use mete_model::quota::{Kind, RolePatch};
 use mete_model::{AgentId, Claim, ClaimTerms, Code, Span, TaskPhase};
 use mete_proto::agent::v1::master_message::Message;
-use mete_state::LaunchVerdict;
 use tokio::sync::oneshot;
 
 use super::world::*;
@@ -23,11 +22,8 @@ fn asked() -> PageRequest {
 }
 
 fn view(world: &World, asked: PageRequest) -> Page {
-    let leader = world.master.leader().unwrap();
-    world
-        .master
-        .read_state(|state| leader.free_page(state, asked))
-        .unwrap()
+    let leader = world.leader();
+    world.read(|state| leader.free_page(state, asked)).unwrap()
 }
 
 /// The agents of a view with their free CPU.
@@ -68,10 +64,6 @@ fn task(name: &str, milli: u64) -> AcceptLaunch {
         claim: None,
         ..launch(name, "none", milli)
     }
-}
-
-fn codes(verdicts: &[LaunchVerdict]) -> Vec<Code> {
-    verdicts.iter().map(|verdict| verdict.code).collect()
 }
 
 #[test]
@@ -115,7 +107,7 @@ fn who_comes_second_is_refused_and_the_conflict_is_counted_for_him() {
     assert_eq!(free(&world), [(at, 1000)]);
     let again = grant("b", at, vec![task("t2", 1000)]);
     assert_eq!(codes(&launched(world.call(&mut second, again))), [Code::Ok]);
-    let leader = world.master.leader().unwrap();
+    let leader = world.leader();
     let counted = |granted, conflicts| LaunchCounts {
         granted,
         conflicts,
@@ -148,7 +140,7 @@ fn what_is_on_offer_to_another_is_not_free_and_own_offers_make_room() {
     let all = grant("a", at, vec![task("t", 4000)]);
     assert_eq!(codes(&launched(world.call(&mut offered, all))), [Code::Ok]);
     assert_eq!(rescinds_in(&offered.hears()), [(1, "GRANTED".to_owned())]);
-    assert!(world.master.leader().unwrap().book().is_empty());
+    assert!(world.leader().book().is_empty());
 }
 
 #[test]
@@ -294,9 +286,7 @@ fn a_view_is_brought_up_to_date_by_what_has_changed() {
     assert_eq!(seen, [(at, 600)]);
 
     // One is lost: nothing can be started there any more.
-    world.step(vec![Event::AgentClosed {
-        link: agents[0].link,
-    }]);
+    world.close_link(agents[0].link);
     let changed = view(&world, since(changed.basis));
     let lost = changed.agents.iter().filter(|(_, free)| free.is_none());
     assert_eq!(lost.count(), 1);
@@ -331,7 +321,7 @@ fn a_run_grows_into_nothing_that_is_on_offer_to_another_and_its_agent_is_told() 
         codes(&launched(world.call(&mut ours, grant("a", at, vec![pod])))),
         [Code::Ok]
     );
-    world.status(&agent, ours.id, status("pod", 1, TaskPhase::Running));
+    world.report(&agent, ours.id, "pod", TaskPhase::Running);
     world.demand(&mut other, vec![claim("c", "b", 2000, 1)]);
     world.pass(100);
     assert_eq!(other.offers().len(), 1);
@@ -385,6 +375,6 @@ fn a_grant_on_an_agent_that_is_cut_off_is_unconfirmed_and_goes_with_its_owner() 
         heard.iter().any(|it| matches!(it, Message::KillTasks(_))),
         "{heard:?}"
     );
-    world.status(&agent, owner.id, status("early", 1, TaskPhase::Killed));
+    world.report(&agent, owner.id, "early", TaskPhase::Killed);
     assert_eq!(free(&world), [(at, 4000)]);
 }

@@ -14,8 +14,7 @@ fn a_kill_is_answered_for_runs_that_are_awaited_over_or_unknown() {
     world.demand(&mut framework, vec![claim("d", "a", 1000, 1)]);
     let offer = framework.offers()[0].0;
     world.accept(&mut framework, &[offer], vec![launch("over", "d", 1000)]);
-    let end = status("over", 1, TaskPhase::Finished);
-    world.status(&agent, framework.id, end);
+    world.report(&agent, framework.id, "over", TaskPhase::Finished);
 
     let mut world = world.restart();
     let mut framework = world.framework("f", &["a"]);

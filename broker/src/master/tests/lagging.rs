@@ -2,7 +2,6 @@
 
 use mete_model::TaskPhase;
 use mete_proto::framework::v1::{self as wire, event};
-use mete_state::command::HeldRun;
 
 use super::world::*;
 use crate::event::Event;
@@ -37,12 +36,7 @@ fn goes_and_comes_back(world: &mut World, agent: Agent, framework: &Framework) -
     };
     assert!(framework.outbox.put(put));
     world.pass(16_000);
-    let held = HeldRun {
-        framework: framework.id,
-        run: run("t"),
-        phase: TaskPhase::Running,
-        last_sequence: 1,
-    };
+    let held = held_run(&framework, "t");
     world.agent_back(agent, 8000, vec![held])
 }
 
@@ -57,7 +51,7 @@ fn drained(world: &mut World, framework: &Framework) -> Vec<wire::Event> {
 fn an_agent_that_is_ready_again_is_told_when_the_reader_has_caught_up() {
     let mut world = World::new();
     let (agent, mut framework) = world.running();
-    let before = world.master.read_state(mete_state::State::revision);
+    let before = world.read(mete_state::State::revision);
     let _agent = goes_and_comes_back(&mut world, agent, &framework);
     assert_eq!(conditions(&framework.hears()), [], "there was no room");
     world.demand(&mut framework, vec![claim("d", "a", 99_000, 1)]);
@@ -67,7 +61,7 @@ fn an_agent_that_is_ready_again_is_told_when_the_reader_has_caught_up() {
     let [(revision, wire::AgentCondition::Ready)] = told[..] else {
         panic!("the agent is ready: {told:?}");
     };
-    let now = world.master.read_state(mete_state::State::revision);
+    let now = world.read(mete_state::State::revision);
     assert!(
         before < revision && revision < now,
         "{before} {revision} {now}"

@@ -27,7 +27,7 @@ fn refusal(world: World) -> RunError {
 }
 
 fn level(world: &World) -> u32 {
-    world.master.read_state(mete_state::State::level)
+    world.read(mete_state::State::level)
 }
 
 fn assert_says_what_to_do(refused: &RunError) {

@@ -122,8 +122,7 @@ fn licences_are_offered_once_wherever_there_is_room_and_again_when_a_task_ends()
     assert_eq!(world.reason(&other, "d"), Some(Code::NoCapacity));
 
     // A licence comes free on the small node, and is offered on the other one in the same moment.
-    let end = status(&running[0], 1, TaskPhase::Finished);
-    world.status(&small, one.id, end);
+    world.report(&small, one.id, &running[0], TaskPhase::Finished);
     assert_eq!(world.take_licensed(&mut other, "d").len(), 1);
     assert_eq!((world.licences("a"), world.licences("b")), (1, 2));
 }
@@ -176,22 +175,22 @@ fn an_owner_gets_licences_back_that_are_used_on_another_node() {
         open.map(|ticket| (ticket.live().count(), ticket.slots()))
             .collect::<Vec<_>>()
     };
-    assert_eq!(world.master.read_state(victims), [(1, 1)]);
+    assert_eq!(world.read(victims), [(1, 1)]);
     assert_eq!(world.reason(&owner, "back"), Some(Code::Reclaiming));
     world.pass_alive(31_000, &mut [&mut busy, &mut idle]);
-    let killed = world.master.read_state(|state| {
+    let killed = world.read(|state| {
         let killed = state.runs(borrower.id).filter(|run| run.kill.is_some());
         killed
             .map(|run| run.id.task.to_string())
             .collect::<Vec<_>>()
     });
     assert_eq!(killed.len(), 1, "{killed:?}");
-    world.status(&busy, borrower.id, status(&killed[0], 1, TaskPhase::Killed));
+    world.report(&busy, borrower.id, &killed[0], TaskPhase::Killed);
     world.pass_alive(1000, &mut [&mut busy, &mut idle]);
     assert_eq!(world.take_licensed(&mut owner, "back").len(), 1);
     world.pass_alive(60_000, &mut [&mut busy, &mut idle]);
     assert_eq!((world.licences("a"), world.licences("b")), (1, 1));
-    let phases = world.master.read_state(|state| {
+    let phases = world.read(|state| {
         let tickets = state.closed_tickets().chain(state.open_tickets());
         tickets.map(|ticket| ticket.phase).collect::<Vec<_>>()
     });

@@ -88,10 +88,7 @@ fn a_leader_to_whom_a_tenth_of_the_agents_came_back_keeps_limits_and_offers_what
 
 #[test]
 fn what_a_role_has_above_a_lowered_limit_ends_after_delay_and_grace_though_nothing_waits() {
-    let mut world = World::new();
-    let mut agent = world.agent("n1", 8000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 4)]);
+    let (mut world, mut agent, mut framework) = World::with_claim(8000, 4);
     while world.take(&mut framework, "c") > 0 {
         world.pass(1000);
     }
@@ -101,10 +98,7 @@ fn what_a_role_has_above_a_lowered_limit_ends_after_delay_and_grace_though_nothi
         let is_ending = |run: &&mete_state::Run| run.kill.is_some();
         let of_all = |state: &mete_state::State| state.runs(framework.id).filter(is_ending).count();
         let tickets = |state: &mete_state::State| state.open_tickets().count();
-        (
-            world.master.read_state(tickets),
-            world.master.read_state(of_all),
-        )
+        (world.read(tickets), world.read(of_all))
     };
     world.pass_alive(58_000, &mut [&mut agent]);
     assert_eq!(ending(&world), (0, 0));

@@ -15,13 +15,10 @@ use crate::session::outbox::Listener;
 
 #[test]
 fn offers_of_a_lost_agent_are_taken_back_at_once_and_a_racing_accept_hears_why() {
-    let mut world = World::new();
-    let agent = world.agent("n1", 4000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
+    let (mut world, agent, mut framework) = World::with_claim(4000, 1);
     let offers = framework.offers();
 
-    world.step(vec![Event::AgentClosed { link: agent.link }]);
+    world.close_link(agent.link);
 
     assert_eq!(rescinds_in(&framework.hears()), [(1, "AGENT".to_owned())]);
     let verdicts = world.accept(&mut framework, &[offers[0].0], vec![launch("t", "c", 1000)]);
@@ -33,13 +30,8 @@ fn a_frozen_work_loop_is_unreachable_though_its_network_thread_still_beats() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 4000);
     let key = agent.key;
-    let condition = |world: &World| {
-        world
-            .master
-            .read_state(|state| state.agent_of_key(key).unwrap().condition)
-    };
     world.pass_alive(20_000, &mut [&mut agent]);
-    assert_eq!(condition(&world), AgentCondition::Ready);
+    assert_eq!(world.condition(key), AgentCondition::Ready);
 
     // Beacons go on, but their progress stands still.
     for _ in 0..16 {
@@ -49,7 +41,7 @@ fn a_frozen_work_loop_is_unreachable_though_its_network_thread_still_beats() {
             progress: 20,
         }]);
     }
-    assert_eq!(condition(&world), AgentCondition::Unreachable);
+    assert_eq!(world.condition(key), AgentCondition::Unreachable);
     let last = agent.hears().pop();
     assert!(
         matches!(last, Some(Message::Redirect(_))),
@@ -57,7 +49,7 @@ fn a_frozen_work_loop_is_unreachable_though_its_network_thread_still_beats() {
     );
 
     let _back = world.agent_back(agent, 4000, Vec::new());
-    assert_eq!(condition(&world), AgentCondition::Ready);
+    assert_eq!(world.condition(key), AgentCondition::Ready);
 }
 
 #[test]
@@ -65,16 +57,10 @@ fn an_agent_of_the_leader_before_is_awaited_and_then_unreachable() {
     let mut world = World::new();
     let agent = world.agent("n1", 4000);
     let mut world = world.restart();
-    let id = world
-        .master
-        .read_state(|state| state.agent_of_key(agent.key).unwrap().id);
+    let id = world.id_of(&agent);
     world.pass(14_900);
-    assert!(world.master.leader().unwrap().agent_is_recovering(id));
-    let condition = |world: &World| {
-        world
-            .master
-            .read_state(|state| state.agent(id).unwrap().condition)
-    };
+    assert!(world.leader().agent_is_recovering(id));
+    let condition = |world: &World| world.read(|state| state.agent(id).unwrap().condition);
     assert_eq!(condition(&world), AgentCondition::Ready);
     world.pass(600);
     assert_eq!(condition(&world), AgentCondition::Unreachable);
@@ -108,22 +94,13 @@ fn a_new_process_fences_the_old_one_and_its_offers_are_gone() {
 
 #[test]
 fn the_last_stream_closed_is_a_committed_disconnect_and_a_resume_keeps_everything() {
-    let mut world = World::new();
-    let _agent = world.agent("n1", 4000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
+    let (mut world, _agent, framework) = World::with_claim(4000, 1);
     let id = framework.id;
-    world.step(vec![Event::StreamClosed {
-        stream: framework.stream,
-    }]);
-    let away = |world: &World| {
-        world
-            .master
-            .read_state(|state| state.framework(id).unwrap().away.is_some())
-    };
+    world.close_stream(framework.stream);
+    let away = |world: &World| world.read(|state| state.framework(id).unwrap().away.is_some());
     assert!(away(&world));
     assert!(
-        world.master.leader().unwrap().book().is_empty(),
+        world.leader().book().is_empty(),
         "its offers are taken back"
     );
 
@@ -145,13 +122,10 @@ impl Listener for Deaf {
 
 #[test]
 fn a_framework_is_here_though_the_end_of_its_older_stream_comes_after_its_newer_subscription() {
-    let mut world = World::new();
-    let _agent = world.agent("n1", 4000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
+    let (mut world, _agent, framework) = World::with_claim(4000, 1);
     let is_here = |world: &World, framework: &Framework| {
         let away = |state: &mete_state::State| state.framework(framework.id).unwrap().away;
-        world.master.read_state(away).is_none()
+        world.read(away).is_none()
     };
 
     // The old connection is seen to break last.
@@ -193,14 +167,8 @@ fn a_framework_without_a_stream_is_ended_after_its_failover_timeout_once() {
     let mut world = World::new();
     let framework = world.framework("f", &["a"]);
     let id = framework.id;
-    world.step(vec![Event::StreamClosed {
-        stream: framework.stream,
-    }]);
-    let present = |world: &World| {
-        world
-            .master
-            .read_state(|state| state.framework(id).is_some())
-    };
+    world.close_stream(framework.stream);
+    let present = |world: &World| world.read(|state| state.framework(id).is_some());
     world.pass(10_000);
     assert!(present(&world));
     // 7 days later, in steps: time passes, nothing else.
@@ -208,11 +176,7 @@ fn a_framework_without_a_stream_is_ended_after_its_failover_timeout_once() {
         world.jump(3_600_000);
     }
     assert!(!present(&world));
-    assert!(
-        world
-            .master
-            .read_state(|state| state.tombstone(id).is_some())
-    );
+    assert!(world.read(|state| state.tombstone(id).is_some()));
 }
 
 #[test]
@@ -322,16 +286,16 @@ fn a_process_that_comes_back_is_told_only_what_it_may_not_know() {
     let launches = ["still", "moves", "open"].map(|name| launch(name, "c", 500));
     world.accept(&mut framework, &[offers[0].0], launches.into());
     for name in ["still", "open"] {
-        world.status(&agent, framework.id, status(name, 1, TaskPhase::Running));
+        world.report(&agent, framework.id, name, TaskPhase::Running);
     }
     let items = vec![(run("still"), 1)];
     world
         .call(&mut framework, FrameworkAction::Acknowledge { items })
         .unwrap();
     world.suppress(&mut framework, &["a"], true);
-    let seen = world.master.read_state(mete_state::State::revision);
+    let seen = world.read(mete_state::State::revision);
     // What the process does not see: its stream is gone.
-    world.status(&agent, framework.id, status("moves", 1, TaskPhase::Running));
+    world.report(&agent, framework.id, "moves", TaskPhase::Running);
 
     let incarnation = framework.incarnation;
     let mut resume = |incarnation, revision| {
@@ -363,7 +327,7 @@ fn an_agent_that_is_awaited_and_comes_back_is_told_to_the_frameworks_on_it() {
     let mut world = world.restart();
     let (incarnation, seen) = (
         framework.incarnation,
-        world.master.read_state(mete_state::State::revision),
+        world.read(mete_state::State::revision),
     );
     let early = world.try_resume("f", &["a"], incarnation, seen).unwrap();
     assert_eq!(
@@ -371,12 +335,7 @@ fn an_agent_that_is_awaited_and_comes_back_is_told_to_the_frameworks_on_it() {
         (vec!["t".to_owned()], true),
         "it is awaited now"
     );
-    let held = vec![mete_state::command::HeldRun {
-        framework: framework.id,
-        run: run("t"),
-        phase: TaskPhase::Running,
-        last_sequence: 1,
-    }];
+    let held = vec![held_run(&framework, "t")];
     let _agent = world.agent_back(agent, 8000, held);
     let ready = early.hears().into_iter().any(|heard| {
         matches!(heard.event, Some(event::Event::AgentChanged(changed))

@@ -9,30 +9,22 @@ use tokio::sync::oneshot;
 use super::world::*;
 use crate::event::Event;
 
-fn condition(world: &World, key: NodeKey) -> AgentCondition {
-    world
-        .master
-        .read_state(|state| state.agent_of_key(key).unwrap().condition)
-}
-
 fn is_away(world: &World, framework: FrameworkId) -> bool {
-    world
-        .master
-        .read_state(|state| state.framework(framework).unwrap().away.is_some())
+    world.read(|state| state.framework(framework).unwrap().away.is_some())
 }
 
 #[test]
 fn an_agent_that_is_lost_while_the_disk_is_full_is_unreachable_when_there_is_room_again() {
     let mut world = World::new();
     let agent = world.agent("n1", 4000);
-    world.step(vec![Event::AgentClosed { link: agent.link }]);
+    world.close_link(agent.link);
     world.fill_disk(true);
     world.pass(20_000);
-    assert_eq!(condition(&world, agent.key), AgentCondition::Ready);
+    assert_eq!(world.condition(agent.key), AgentCondition::Ready);
 
     world.fill_disk(false);
     world.pass(2000);
-    assert_eq!(condition(&world, agent.key), AgentCondition::Unreachable);
+    assert_eq!(world.condition(agent.key), AgentCondition::Unreachable);
 }
 
 #[test]
@@ -40,16 +32,16 @@ fn an_agent_that_is_back_before_its_loss_could_be_logged_was_never_lost() {
     let mut world = World::new();
     let agent = world.agent("n1", 4000);
     let key = agent.key;
-    world.step(vec![Event::AgentClosed { link: agent.link }]);
+    world.close_link(agent.link);
     world.fill_disk(true);
     world.pass(20_000);
     let mut back = world.agent_back(agent, 4000, Vec::new());
-    let revision = world.master.read_state(mete_state::State::revision);
+    let revision = world.read(mete_state::State::revision);
 
     world.fill_disk(false);
     world.pass_alive(5000, &mut [&mut back]);
-    assert_eq!(condition(&world, key), AgentCondition::Ready);
-    let now = world.master.read_state(mete_state::State::revision);
+    assert_eq!(world.condition(key), AgentCondition::Ready);
+    let now = world.read(mete_state::State::revision);
     assert_eq!(now, revision, "nothing was logged");
 }
 
@@ -60,9 +52,9 @@ fn an_agent_whose_stream_closed_before_its_admission_applied_is_missed() {
     let hello = world.hello(key, "n1", 4000, Vec::new());
     let link = hello.link;
     world.step(vec![hello.event, Event::AgentClosed { link }]);
-    assert_eq!(condition(&world, key), AgentCondition::Ready);
+    assert_eq!(world.condition(key), AgentCondition::Ready);
     world.pass(17_000);
-    assert_eq!(condition(&world, key), AgentCondition::Unreachable);
+    assert_eq!(world.condition(key), AgentCondition::Unreachable);
 }
 
 #[test]
@@ -72,9 +64,7 @@ fn a_framework_whose_stream_closed_while_the_disk_was_full_is_away_when_there_is
     // Beyond the time in which frameworks are awaited.
     world.pass(16_000);
     world.fill_disk(true);
-    world.step(vec![Event::StreamClosed {
-        stream: framework.stream,
-    }]);
+    world.close_stream(framework.stream);
     world.pass(3000);
     assert!(!is_away(&world, framework.id));
 
@@ -107,12 +97,12 @@ fn an_agent_that_is_unreachable_is_so_since_the_same_moment_for_the_next_leader(
     let mut world = World::new();
     let (agent, framework) = world.running();
     let known = |world: &World| {
-        world.master.read_state(|state| {
+        world.read(|state| {
             let agent = state.agent_of_key(agent.key).unwrap();
             (agent.condition, agent.since)
         })
     };
-    world.step(vec![Event::AgentClosed { link: agent.link }]);
+    world.close_link(agent.link);
     world.pass(20_000);
     let (condition, since) = known(&world);
     assert_eq!(condition, AgentCondition::Unreachable);
@@ -124,7 +114,7 @@ fn an_agent_that_is_unreachable_is_so_since_the_same_moment_for_the_next_leader(
 
         assert_eq!(known(&world), (AgentCondition::Unreachable, since));
     }
-    let run = world.master.read_state(|state| {
+    let run = world.read(|state| {
         let run = state.run(framework.id, &run("t")).unwrap();
         run.phase
     });

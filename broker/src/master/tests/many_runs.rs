@@ -79,8 +79,8 @@ fn a_stream_shows_the_state_of_its_beginning_however_late_it_is_read() {
     let again = world
         .try_subscribe("f", &["a"], framework.incarnation)
         .unwrap();
-    let begun = world.master.read_state(State::revision);
-    world.status(&agent, framework.id, status("t7", 1, TaskPhase::Running));
+    let begun = world.read(State::revision);
+    world.report(&agent, framework.id, "t7", TaskPhase::Running);
 
     let heard = again.hears();
 
@@ -118,7 +118,7 @@ fn what_is_told_again_is_all_that_is_owed_and_none_of_it_waits_in_the_outbox() {
         world.status(&agent, framework.id, status);
     }
     // The agent is lost as well.
-    world.step(vec![Event::AgentClosed { link: agent.link }]);
+    world.close_link(agent.link);
     world.pass(16_000);
     framework.hears();
     world.step(vec![Event::StreamDrained {
@@ -130,7 +130,7 @@ fn what_is_told_again_is_all_that_is_owed_and_none_of_it_waits_in_the_outbox() {
         0
     );
     let told: BTreeSet<String> = framework.hears().iter().map(said).collect();
-    let owed = world.master.read_state(|state| {
+    let owed = world.read(|state| {
         let owed: Vec<Effect> = state.owed_to_framework(framework.id);
         let mut dispatched = Dispatched::default();
         for effect in &owed {

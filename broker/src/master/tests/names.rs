@@ -3,7 +3,6 @@
 use mete_model::{Code, NodeKey, TaskPhase};
 use mete_proto::agent::v1::master_message::Message;
 use mete_state::AgentCondition;
-use mete_state::command::HeldRun;
 
 use super::world::*;
 use crate::event::Event;
@@ -24,19 +23,10 @@ fn refused(heard: &[Message]) -> Option<(String, u64)> {
 }
 
 fn phase(world: &World, framework: &Framework) -> TaskPhase {
-    world.master.read_state(|state| {
+    world.read(|state| {
         let run = state.run(framework.id, &run("t"));
         run.unwrap().phase
     })
-}
-
-fn held(framework: &Framework) -> Vec<HeldRun> {
-    vec![HeldRun {
-        framework: framework.id,
-        run: run("t"),
-        phase: TaskPhase::Running,
-        last_sequence: 1,
-    }]
 }
 
 #[test]
@@ -50,7 +40,7 @@ fn while_an_agent_is_awaited_nobody_takes_its_place_and_it_comes_back_to_its_run
     assert_eq!(code, Code::Busy.as_str());
     assert!((500..=5000).contains(&again), "{again}");
 
-    let agent = world.agent_back(agent, 8000, held(&framework));
+    let agent = world.agent_back(agent, 8000, vec![held_run(&framework, "t")]);
     assert!(matches!(agent.hears()[0], Message::Welcome(_)));
     assert_eq!(phase(&world, &framework), TaskPhase::Running);
 }
@@ -62,16 +52,14 @@ fn an_unreachable_node_with_runs_keeps_its_name() {
     let told = refused(&second(&mut world, "n1")).expect("the first one is connected");
     assert_eq!(told.0, Code::InUse.as_str());
 
-    world.step(vec![Event::AgentClosed { link: agent.link }]);
+    world.close_link(agent.link);
     world.pass(10_000);
     let (code, again) = refused(&second(&mut world, "n1")).expect("it may come back");
     assert_eq!(code, Code::Busy.as_str());
     assert_eq!(phase(&world, &framework), TaskPhase::Running);
 
     world.pass(again + 500);
-    let condition = world
-        .master
-        .read_state(|state| state.agent_of_key(agent.key).unwrap().condition);
+    let condition = world.condition(agent.key);
     assert_eq!(condition, AgentCondition::Unreachable);
     let (code, _) = refused(&second(&mut world, "n1")).expect("its task may still run");
     assert_eq!(code, Code::InUse.as_str());
@@ -82,7 +70,7 @@ fn an_unreachable_node_with_runs_keeps_its_name() {
 fn an_unreachable_node_without_runs_is_replaced() {
     let mut world = World::new();
     let agent = world.agent("n1", 8000);
-    world.step(vec![Event::AgentClosed { link: agent.link }]);
+    world.close_link(agent.link);
     world.pass(16_000);
     assert!(matches!(second(&mut world, "n1")[0], Message::Welcome(_)));
 }
@@ -107,7 +95,7 @@ fn a_wiped_host_returns_only_if_its_address_identifies_it() {
     ] {
         let mut world = World::new();
         let (agent, framework) = world.running();
-        let mut hello = world.hello(agent.key, "n1", 8000, held(&framework));
+        let mut hello = world.hello(agent.key, "n1", 8000, vec![held_run(&framework, "t")]);
         if let Event::AgentHello { hello, .. } = &mut hello.event {
             first.clone_into(&mut hello.inventory.node_address);
         }
@@ -141,7 +129,7 @@ fn a_clone_cannot_win_the_race_to_a_new_leader() {
     let mut world = world.restart();
     world.pass(1000);
     assert!(refused(&register(&mut world, agent.key, "other", "")).is_some());
-    let agent = world.agent_back(agent, 8000, held(&framework));
+    let agent = world.agent_back(agent, 8000, vec![held_run(&framework, "t")]);
     assert!(matches!(agent.hears()[0], Message::Welcome(_)));
     assert_eq!(phase(&world, &framework), TaskPhase::Running);
 }
@@ -164,13 +152,13 @@ fn a_rebooted_node_is_admitted_when_its_old_stream_has_timed_out() {
 fn as_long_as_the_loss_cannot_be_logged_nobody_takes_the_place() {
     let mut world = World::new();
     let (agent, framework) = world.running();
-    world.step(vec![Event::AgentClosed { link: agent.link }]);
+    world.close_link(agent.link);
     world.fill_disk(true);
     world.pass(20_000);
     let (code, _) = refused(&second(&mut world, "n1")).expect("it may come back");
     assert_eq!(code, Code::Busy.as_str());
     world.fill_disk(false);
-    let agent = world.agent_back(agent, 8000, held(&framework));
+    let agent = world.agent_back(agent, 8000, vec![held_run(&framework, "t")]);
     assert!(matches!(agent.hears()[0], Message::Welcome(_)));
     assert_eq!(phase(&world, &framework), TaskPhase::Running);
 }

@@ -126,9 +126,9 @@ fn operator_request() -> impl Strategy<Value = Request> {
 }
 
 fn assert_sound_and_working(world: &mut World) {
-    let broken = world.master.read_state(mete_state::invariants::check);
+    let broken = world.read(mete_state::invariants::check);
     assert!(broken.is_empty(), "{broken:?}");
-    assert_eq!(world.master.leader().unwrap().counters().quarantined, 0);
+    assert_eq!(world.leader().counters().quarantined, 0);
     world.set_role("after");
     let after = world
         .try_subscribe("after", &["after"], 0)
@@ -234,7 +234,7 @@ fn all_answered(world: &mut World, pending: &mut Vec<Answer>) {
         .filter_map(|answer| answer.try_recv().err());
     assert_eq!(silent.count(), 0, "calls without an answer");
     pending.clear();
-    let broken = world.master.read_state(mete_state::invariants::check);
+    let broken = world.read(mete_state::invariants::check);
     assert!(broken.is_empty(), "{broken:?}");
 }
 
@@ -246,10 +246,7 @@ fn runner(seed: u64) -> TestRunner {
 }
 
 fn flood(seed: u64, most: u64) {
-    let mut world = World::new();
-    let agent = world.agent("n1", 4000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 2)]);
+    let (mut world, agent, mut framework) = World::with_claim(4000, 2);
     let offers = framework.offers();
     let tasks = vec![launch("t1", "c", 1000)];
     world.accept(&mut framework, &[offers[0].0], tasks);

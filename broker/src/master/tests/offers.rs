@@ -48,28 +48,21 @@ fn an_offer_that_nobody_answers_expires_and_goes_to_another() {
     }
 
     assert!(served, "an offer that expired is made to the other");
-    let counts = world.master.leader().unwrap().book().counts();
+    let counts = world.leader().book().counts();
     assert!(counts.expired >= 1, "{counts:?}");
     assert!(rescinds_in(&silent.hears()).contains(&(1, "EXPIRED".to_owned())));
 }
 
 #[test]
 fn a_late_accept_is_told_that_the_offer_expired_and_leaves_no_task() {
-    let mut world = World::new();
-    let mut agent = world.agent("n1", 1000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
+    let (mut world, mut agent, mut framework) = World::with_claim(1000, 1);
     let offers = framework.offers();
     world.pass_alive(11_000, &mut [&mut agent]);
 
     let verdicts = world.accept(&mut framework, &[offers[0].0], vec![launch("t", "c", 1000)]);
 
     assert_eq!(verdicts[0].code, Code::OfferExpired);
-    assert!(
-        world
-            .master
-            .read_state(|state| state.run(framework.id, &run("t")).is_none())
-    );
+    assert!(world.read(|state| state.run(framework.id, &run("t")).is_none()));
 }
 
 #[test]
@@ -111,10 +104,7 @@ fn suppressing_is_by_role_and_takes_offers_back() {
 
 #[test]
 fn a_refusal_hides_no_more_than_was_refused_until_demand_changes() {
-    let mut world = World::new();
-    let mut agent = world.agent("n1", 1000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
+    let (mut world, mut agent, mut framework) = World::with_claim(1000, 1);
     let offers = framework.offers();
     assert_eq!(world.decline(&mut framework, &[offers[0].0]), [Code::Ok]);
     assert_eq!(
@@ -160,10 +150,7 @@ fn decline_for(id: mete_model::OfferId, refuse: Refuse) -> FrameworkAction {
 /// Case 39.
 #[test]
 fn declines_new_demand_and_revivals_work_in_the_order_in_which_they_were_sent() {
-    let mut world = World::new();
-    let mut agent = world.agent("n1", 1000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
+    let (mut world, mut agent, mut framework) = World::with_claim(1000, 1);
     let offer = framework.offers()[0].0;
     let demand = FrameworkAction::UpdateDemand {
         version: 2,
@@ -311,10 +298,7 @@ fn what_an_accept_does_not_use_is_free_at_once_or_refused_as_it_says() {
 
 #[test]
 fn an_operator_takes_offers_back() {
-    let mut world = World::new();
-    let _agent = world.agent("n1", 1000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
+    let (mut world, _agent, mut framework) = World::with_claim(1000, 1);
     let offers = framework.offers();
     let request = Request::RescindOffers {
         offers: vec![offers[0].0],
@@ -401,7 +385,7 @@ proptest! {
                 }
                 Move::Finish(f) => {
                     let id = frameworks[f].id;
-                    let live = world.master.read_state(|state| {
+                    let live = world.read(|state| {
                         state.runs(id).map(|run| (run.id.clone(), run.sequence)).next()
                     });
                     if let Some((run, sequence)) = live {
@@ -418,7 +402,7 @@ proptest! {
             world.pass(20);
             let (patched, rebuilt) = audits(&world);
             prop_assert_eq!(patched, rebuilt);
-            let broken = world.master.read_state(mete_state::invariants::check);
+            let broken = world.read(mete_state::invariants::check);
             prop_assert!(broken.is_empty(), "{:?}", broken);
         }
     }
@@ -426,8 +410,8 @@ proptest! {
 
 /// The view that was patched all along, and the one that would be built now.
 pub(super) fn audits(world: &World) -> (String, String) {
-    let leader = world.master.leader().unwrap();
-    world.master.read_state(|state| {
+    let leader = world.leader();
+    world.read(|state| {
         let facts = ViewSources {
             state,
             book: leader.book(),
@@ -446,10 +430,7 @@ pub(super) fn audits(world: &World) -> (String, String) {
 
 #[test]
 fn an_accept_that_the_commit_refuses_counts_each_launch_once() {
-    let mut world = World::new();
-    let _agent = world.agent("n1", 4000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
+    let (mut world, _agent, mut framework) = World::with_claim(4000, 1);
     let offers = framework.offers();
     // Both pass the check; the teardown is ahead in the log.
     let teardown = framework.next_caller();
@@ -470,6 +451,6 @@ fn an_accept_that_the_commit_refuses_counts_each_launch_once() {
     world.step(events);
     let refused = answers[1].try_recv().unwrap().unwrap_err();
     assert_eq!(refused.code(), Code::TornDown);
-    let counters = world.master.leader().unwrap().counters();
+    let counters = world.leader().counters();
     assert_eq!((counters.launches, counters.launches_refused), (0, 1));
 }

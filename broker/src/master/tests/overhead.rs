@@ -33,7 +33,7 @@ fn cluster() -> (World, Agent, Framework) {
 }
 
 fn victims(world: &World) -> Vec<String> {
-    world.master.read_state(|state| {
+    world.read(|state| {
         let runs = state.agents().flat_map(|agent| state.runs_on(agent.id));
         let asked = runs.filter(|run| state.ticket_of_run(run.framework, &run.id).is_some());
         asked.map(|run| run.id.task.to_string()).collect()
@@ -102,7 +102,7 @@ async fn a_claim_for_the_whole_node_is_infeasible_while_overhead_runs() {
     assert_eq!(patched, rebuilt);
 
     for name in ["plain", "daemon"] {
-        world.status(&agent, framework.id, status(name, 1, TaskPhase::Finished));
+        world.report(&agent, framework.id, name, TaskPhase::Finished);
     }
     world.pass_alive(2000, &mut [&mut agent]);
     assert_eq!(other.offers().len(), 1);

@@ -96,7 +96,7 @@ impl Cluster {
 
     /// What was told to stop has stopped, and is wanted again.
     fn end(&mut self) {
-        let killed = self.world.master.read_state(|state| {
+        let killed = self.world.read(|state| {
             let live = state.all_runs().filter(|run| !run.phase.is_terminal());
             let killed = live.filter(|run| run.kill.is_some());
             let killed = killed.map(|run| (run.framework, run.agent, run.id.clone()));
@@ -106,12 +106,15 @@ impl Cluster {
             let here = self.agents.iter().find(|known| {
                 let name = self
                     .world
-                    .master
-                    .read_state(|state| state.agent(agent).map(|agent| agent.node_name.clone()));
+                    .read(|state| state.agent(agent).map(|agent| agent.node_name.clone()));
                 name.as_deref() == Some(known.name.as_str())
             });
-            let end = status(run.task.as_str(), 1, TaskPhase::Killed);
-            self.world.status(here.unwrap(), framework, end);
+            self.world.report(
+                here.unwrap(),
+                framework,
+                run.task.as_str(),
+                TaskPhase::Killed,
+            );
             self.ended.insert((framework, run));
             let own = self
                 .frameworks
@@ -124,11 +127,8 @@ impl Cluster {
     }
 
     fn plan(&self, roles: &Change) -> QuotaForecast {
-        let leader = self.world.master.leader().unwrap();
-        let cast = self
-            .world
-            .master
-            .read_state(|state| leader.dry_run_input(state));
+        let leader = self.world.leader();
+        let cast = self.world.read(|state| leader.dry_run_input(state));
         let change = ChangeRoles {
             roles: roles.clone(),
             ..ChangeRoles::default()
@@ -186,11 +186,7 @@ fn a_plan_names_who_starts_who_leaves_and_who_waits_then() {
     );
     assert_eq!(used(&outlook.after, "b"), 3000);
     let used = |state: &mete_state::State| state.used_by_role(&role("a")).get(&Kind::Cpu);
-    assert_eq!(
-        cluster.world.master.read_state(used),
-        8000,
-        "nothing has changed"
-    );
+    assert_eq!(cluster.world.read(used), 8000, "nothing has changed");
 }
 
 #[test]
@@ -202,11 +198,8 @@ fn a_plan_without_a_change_says_so_and_a_wrong_one_is_refused_as_the_change_woul
         "{nothing:?}"
     );
 
-    let leader = cluster.world.master.leader().unwrap();
-    let cast = cluster
-        .world
-        .master
-        .read_state(|state| leader.dry_run_input(state));
+    let leader = cluster.world.leader();
+    let cast = cluster.world.read(|state| leader.dry_run_input(state));
     let change = ChangeRoles {
         roles: guarantees("b", 9000),
         ..ChangeRoles::default()
@@ -300,7 +293,7 @@ fn whoever_a_plan_names_has_to_leave_and_nobody_else() {
     for seed in 1..=40 {
         let mut numbers = Numbers::of(seed);
         let (mut cluster, change) = made_up(&mut numbers);
-        let before: BTreeSet<_> = cluster.world.master.read_state(|state| {
+        let before: BTreeSet<_> = cluster.world.read(|state| {
             let runs = state.all_runs().filter(|run| !run.phase.is_terminal());
             runs.map(|run| (run.framework, run.id.clone())).collect()
         });

@@ -35,9 +35,9 @@ fn a_claim_that_no_eviction_can_serve_stops_nobody_and_writes_nothing() {
     place(&mut world, "second", "n2");
     world.demand(&mut owner, vec![claim("whole", "a", 4000, 1)]);
     for (name, node) in [("third", "n1"), ("fourth", "n2")] {
-        let before = world.master.read_state(State::revision);
+        let before = world.read(State::revision);
         world.pass_alive(15_000, &mut [&mut one, &mut two]);
-        assert_eq!(world.master.read_state(State::revision), before);
+        assert_eq!(world.read(State::revision), before);
         place(&mut world, name, node);
     }
     assert!(owner.offers().is_empty());
@@ -73,10 +73,6 @@ fn claims_that_pass_over_most_kinds_of_nodes_are_all_served_in_turn() {
         );
         assert_eq!(verdicts[0].code, Code::Ok, "{verdicts:?}");
         assert_eq!(agents[1].starts(), [name]);
-        world.status(
-            &agents[1],
-            framework.id,
-            status(name, 1, TaskPhase::Finished),
-        );
+        world.report(&agents[1], framework.id, name, TaskPhase::Finished);
     }
 }

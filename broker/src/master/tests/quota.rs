@@ -62,7 +62,7 @@ fn what_waits_is_as_urgent_as_its_role_may_be_now() {
         };
         world.change_role("a", patch);
         world.pass(20);
-        let leader = world.master.leader().unwrap();
+        let leader = world.leader();
         let mut claims = leader.view().claims();
         let counts = claims.next().map(|(_, _, claim)| claim.terms.band);
         assert_eq!(counts, Some(band.min(Band::Batch)));

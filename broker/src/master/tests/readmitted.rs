@@ -1,8 +1,7 @@
 //! An agent that comes back while it is being declared unreachable.
 
-use mete_model::TaskPhase;
 use mete_proto::agent::v1::master_message::Message;
-use mete_state::command::{AgentCondition, HeldRun};
+use mete_state::command::AgentCondition;
 use mete_state::{Command, State};
 
 use super::pair::{Pair, Stream, at};
@@ -56,7 +55,7 @@ fn one_that_was_removed_while_it_lived_comes_as_a_new_one_and_ends_what_it_still
     let the_only = |world: &World| {
         let ready = |agent: &&mete_state::Agent| agent.condition == AgentCondition::Ready;
         let find = |state: &State| state.agents().find(ready).map(|agent| agent.id);
-        world.master.read_state(find).expect("one is ready")
+        world.read(find).expect("one is ready")
     };
     let before = the_only(&world);
     let remove = Command::RemoveAgent {
@@ -65,12 +64,7 @@ fn one_that_was_removed_while_it_lived_comes_as_a_new_one_and_ends_what_it_still
     };
     world.operate(remove).unwrap();
 
-    let held = vec![HeldRun {
-        framework: framework.id,
-        run: run("t"),
-        phase: TaskPhase::Running,
-        last_sequence: 1,
-    }];
+    let held = vec![held_run(&framework, "t")];
     let again = world.agent_back(agent, 8000, held);
 
     let heard = again.hears();

@@ -42,10 +42,7 @@ fn lent() -> Shared {
     let many = vec![claim("many", "a", 1000, 15)];
     shared.world.demand(&mut shared.borrower, many);
     for _ in 0..10 {
-        let Shared {
-            world, borrower, ..
-        } = &mut shared;
-        world.take(borrower, "many");
+        shared.world.take(&mut shared.borrower, "many");
         shared.pass(1000);
     }
     assert_eq!(shared.running("a"), 15);
@@ -57,6 +54,12 @@ impl Shared {
         self.world.pass_alive(milliseconds, &mut [&mut self.agent]);
     }
 
+    /// The owner claims `count` one-core tasks.
+    fn claim(&mut self, id: &str, count: u32) {
+        let claims = vec![claim(id, "b", 1000, count)];
+        self.world.demand(&mut self.owner, claims);
+    }
+
     fn running(&self, in_role: &str) -> u64 {
         self.world.used(in_role)
     }
@@ -66,12 +69,12 @@ impl Shared {
             let over = state.closed_tickets().chain(state.open_tickets());
             over.cloned().collect()
         };
-        self.world.master.read_state(all)
+        self.world.read(all)
     }
 
     /// The agent ends what it was told to end; gives how many.
     fn end_what_is_killed(&mut self) -> usize {
-        let killed = self.world.master.read_state(|state| {
+        let killed = self.world.read(|state| {
             let runs = state.runs(self.borrower.id);
             let killed = runs.filter(|run| run.kill.is_some() && !run.phase.is_terminal());
             killed
@@ -79,8 +82,8 @@ impl Shared {
                 .collect::<Vec<_>>()
         });
         for name in &killed {
-            let end = status(name, 1, TaskPhase::Killed);
-            self.world.status(&self.agent, self.borrower.id, end);
+            self.world
+                .report(&self.agent, self.borrower.id, name, TaskPhase::Killed);
         }
         killed.len()
     }
@@ -90,9 +93,7 @@ impl Shared {
 #[test]
 fn an_owner_gets_what_is_idle_at_once_and_the_rest_in_his_grace() {
     let mut shared = lent();
-    shared
-        .world
-        .demand(&mut shared.owner, vec![claim("back", "b", 1000, 8)]);
+    shared.claim("back", 8);
     let mut at_once = 0;
     for _ in 0..3 {
         at_once += shared.world.take(&mut shared.owner, "back");
@@ -121,9 +122,7 @@ fn an_owner_gets_what_is_idle_at_once_and_the_rest_in_his_grace() {
 #[test]
 fn a_claim_that_leaves_within_the_grace_ends_nothing() {
     let mut shared = lent();
-    shared
-        .world
-        .demand(&mut shared.owner, vec![claim("back", "b", 1000, 8)]);
+    shared.claim("back", 8);
     shared.world.take(&mut shared.owner, "back");
     shared.pass(5000);
     assert_eq!(shared.tickets().len(), 1);
@@ -148,9 +147,7 @@ fn a_claim_that_leaves_within_the_grace_ends_nothing() {
 #[test]
 fn what_an_owner_does_not_take_goes_back() {
     let mut shared = lent();
-    shared
-        .world
-        .demand(&mut shared.owner, vec![claim("back", "b", 1000, 8)]);
+    shared.claim("back", 8);
     for _ in 0..3 {
         shared.world.take(&mut shared.owner, "back");
         shared.pass(1000);
@@ -169,9 +166,7 @@ fn what_an_owner_does_not_take_goes_back() {
 #[test]
 fn a_new_leader_keeps_the_deadline() {
     let mut shared = lent();
-    shared
-        .world
-        .demand(&mut shared.owner, vec![claim("back", "b", 1000, 8)]);
+    shared.claim("back", 8);
     shared.world.take(&mut shared.owner, "back");
     shared.pass(3000);
     let before = shared.tickets();
@@ -231,7 +226,7 @@ fn what_leaves_below_a_role_is_not_what_it_has_found_elsewhere() {
         runs.collect()
     };
     let kill = FrameworkAction::Kill {
-        runs: world.master.read_state(runs),
+        runs: world.read(runs),
         grace: None,
         reason: String::new(),
     };
@@ -251,7 +246,7 @@ fn what_leaves_below_a_role_is_not_what_it_has_found_elsewhere() {
         let runs = state.runs(borrower.id);
         runs.filter(|run| run.kill.is_some()).count()
     };
-    assert_eq!(world.master.read_state(killed), 2);
+    assert_eq!(world.read(killed), 2);
 }
 
 #[test]
@@ -281,7 +276,7 @@ fn who_has_all_that_he_owns_is_told_that_and_not_what_was_in_the_way_before() {
     }
     assert_eq!((shared.running("a"), shared.running("b")), (4, 6));
 
-    let leader = shared.world.master.leader().unwrap();
+    let leader = shared.world.leader();
     let back = mete_model::ClaimId::new("back").unwrap();
     let reason = leader.reasons().get(shared.owner.id, &back);
     assert_eq!(reason.unwrap().reason, Code::FairWait);
@@ -318,7 +313,7 @@ fn who_is_offered_more_does_not_have_to_give_what_he_owns() {
     world.demand(&mut owner, vec![claim("back", "a", 7000, 1)]);
     world.pass_alive(2000, &mut [&mut agent]);
 
-    let tickets: Vec<Ticket> = (world.master).read_state(|it| it.open_tickets().cloned().collect());
+    let tickets: Vec<Ticket> = world.read(|it| it.open_tickets().cloned().collect());
     assert_eq!(tickets, []);
 }
 
@@ -331,9 +326,7 @@ fn an_urgent_claim_on_a_full_agent_has_room_made_once() {
         ..RolePatch::default()
     };
     shared.world.change_role("a", patch);
-    shared
-        .world
-        .demand(&mut shared.owner, vec![claim("rest", "b", 1000, 5)]);
+    shared.claim("rest", 5);
     for _ in 0..3 {
         shared.world.take(&mut shared.owner, "rest");
         shared.pass(1000);

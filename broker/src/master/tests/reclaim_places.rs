@@ -40,13 +40,13 @@ pub(super) fn borrow(world: &mut World, framework: &mut Framework, tasks: u32) {
 
 pub(super) fn tickets(world: &World) -> Vec<Ticket> {
     let open = |state: &State| state.open_tickets().cloned().collect();
-    world.master.read_state(open)
+    world.read(open)
 }
 
 /// Nodes on which runs are to make room.
 fn asked(world: &World) -> BTreeSet<String> {
     let tickets = tickets(world);
-    world.master.read_state(|state| {
+    world.read(|state| {
         let places = tickets.iter().flat_map(|ticket| &ticket.places);
         let asked = places.filter(|place| !place.victims.is_empty());
         let agents = asked.filter_map(|place| state.agent(place.agent));
@@ -104,10 +104,7 @@ fn a_large_gang_that_owns_a_little_does_not_keep_what_it_has_borrowed() {
     };
     world.change_role("a", little);
     let mut hog = world.framework("hog", &["a"]);
-    let mut gang = claim("gang", "a", 1000, 16);
-    let mut terms = (*gang.terms).clone();
-    terms.min = 16;
-    gang.terms = terms.into();
+    let gang = gang_claim("gang", "a", 16);
     world.demand(&mut hog, vec![gang]);
     assert_eq!(world.take(&mut hog, "gang"), 16);
     own_half(&mut world, 12_000);
@@ -126,10 +123,7 @@ fn a_gang_that_starts_anew_gets_room_for_all_its_members_or_none() {
     let mut agent = world.agent("n1", 8000);
     own_half(&mut world, 4000);
     let mut owner = world.framework("owner", &["b"]);
-    let mut gang = claim("gang", "b", 1000, 4);
-    let mut terms = (*gang.terms).clone();
-    terms.min = 4;
-    gang.terms = terms.into();
+    let mut gang = gang_claim("gang", "b", 4);
     world.demand(&mut owner, vec![gang.clone()]);
     let offers = owner.offers();
     let launches = (0..4).map(|rank| launch(&format!("rank{rank}"), "gang", 1000));
@@ -138,8 +132,7 @@ fn a_gang_that_starts_anew_gets_room_for_all_its_members_or_none() {
 
     // All its members end, and what it had is lent.
     for rank in 0..4 {
-        let end = status(&format!("rank{rank}"), 1, TaskPhase::Failed);
-        world.status(&agent, owner.id, end);
+        world.report(&agent, owner.id, &format!("rank{rank}"), TaskPhase::Failed);
     }
     let mut borrower = world.framework("borrower", &["a"]);
     borrow(&mut world, &mut borrower, 7);
@@ -164,7 +157,7 @@ fn what_is_ending_anyway_is_kept_for_a_gang_of_its_owner() {
         let runs = state.runs(of).take(4);
         runs.map(|run| run.id.clone()).collect()
     };
-    let ending = world.master.read_state(live);
+    let ending = world.read(live);
     let kill = FrameworkAction::Kill {
         runs: ending.clone(),
         grace: None,
@@ -172,10 +165,7 @@ fn what_is_ending_anyway_is_kept_for_a_gang_of_its_owner() {
     };
     world.call(&mut borrower, kill).expect("a verdict");
     let mut owner = world.framework("owner", &["b"]);
-    let mut gang = claim("gang", "b", 1000, 4);
-    let mut terms = (*gang.terms).clone();
-    terms.min = 4;
-    gang.terms = terms.into();
+    let gang = gang_claim("gang", "b", 4);
     world.demand(&mut owner, vec![gang]);
     world.pass_alive(3000, &mut [&mut agent]);
     let tickets = tickets(&world);

@@ -2,14 +2,12 @@
 
 use std::sync::Arc;
 
-use mete_model::{Code, Partition, Span, TaskPhase};
+use mete_model::{Code, Partition, Span};
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::framework::v1::{self as wire, event};
-use mete_state::command::HeldRun;
 
 use super::world::*;
-use crate::event::Event;
-use crate::request::{AcceptLaunch, FrameworkAction};
+use crate::request::AcceptLaunch;
 
 /// One that may be replaced when its agent has been unreachable for a minute.
 fn patient(name: &str) -> AcceptLaunch {
@@ -30,22 +28,7 @@ fn with_policy(name: &str, partition: Partition) -> AcceptLaunch {
 
 /// A run "t" on "n1", running and acknowledged, that may be replaced.
 fn running(world: &mut World) -> (Agent, Framework) {
-    running_as(world, patient("t"))
-}
-
-fn running_as(world: &mut World, task: AcceptLaunch) -> (Agent, Framework) {
-    let agent = world.agent("n1", 8000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
-    let offers = framework.offers();
-    world.accept(&mut framework, &[offers[0].0], vec![task]);
-    world.status(&agent, framework.id, status("t", 1, TaskPhase::Running));
-    let items = vec![(run("t"), 1)];
-    world
-        .call(&mut framework, FrameworkAction::Acknowledge { items })
-        .unwrap();
-    framework.hears();
-    (agent, framework)
+    world.running_as(patient("t"))
 }
 
 /// Tasks that are told to be replaceable.
@@ -80,15 +63,6 @@ fn kills(messages: &[Message]) -> Vec<(String, String)> {
     kills
 }
 
-fn held(framework: &Framework, name: &str) -> HeldRun {
-    HeldRun {
-        framework: framework.id,
-        run: run(name),
-        phase: TaskPhase::Running,
-        last_sequence: 1,
-    }
-}
-
 #[test]
 fn a_run_is_marked_in_its_time_told_replaced_and_ended_when_its_agent_is_back() {
     let mut world = World::new();
@@ -107,7 +81,7 @@ fn a_run_is_marked_in_its_time_told_replaced_and_ended_when_its_agent_is_back() 
     let verdicts = world.accept(&mut framework, &[offers[0].0], vec![launch]);
     assert_eq!(verdicts[0].code, Code::Ok, "{verdicts:?}");
 
-    let back = world.agent_back(first, 8000, vec![held(&framework, "t")]);
+    let back = world.agent_back(first, 8000, vec![held_run(&framework, "t")]);
     let kills = kills(&back.hears());
     assert!(!kills.is_empty());
     for kill in kills {
@@ -153,9 +127,7 @@ fn a_new_leader_waits_for_returning_agents_and_shows_what_was_marked() {
     assert_eq!(told(&framework.hears()), ["t"]);
 
     // What is marked is owed to every new stream, also by the next leader.
-    world.step(vec![Event::StreamClosed {
-        stream: framework.stream,
-    }]);
+    world.close_stream(framework.stream);
     let again = world.try_subscribe("f", &["a"], incarnation).unwrap();
     assert_eq!(shown(&again.hears()), ["t"]);
     let mut world = world.restart();
@@ -171,7 +143,7 @@ fn running_alone(world: &mut World) -> (Agent, Framework) {
         stop_if_silent: minute,
         ..Partition::default()
     };
-    running_as(world, with_policy("t", policy))
+    world.running_as(with_policy("t", policy))
 }
 
 #[test]

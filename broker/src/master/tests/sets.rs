@@ -72,9 +72,7 @@ fn of_two_pairs_that_come_interleaved_one_runs_and_the_other_holds_nothing() {
         assert!(framework.offers().is_empty());
     }
     let known = world
-        .master
         .leader()
-        .unwrap()
         .reasons()
         .get(framework.id, &"a".parse().unwrap());
     let short = known.unwrap().short.clone().unwrap();
@@ -88,10 +86,10 @@ fn of_two_pairs_that_come_interleaved_one_runs_and_the_other_holds_nothing() {
     world.pass(1000);
     assert_eq!(take(&mut world, &mut framework, "abcd").unwrap(), "abb");
     world.pass(2000);
-    assert!(world.master.leader().unwrap().book().is_empty());
+    assert!(world.leader().book().is_empty());
     for agent in &agents {
         for name in agent.starts() {
-            world.status(agent, framework.id, status(&name, 1, TaskPhase::Finished));
+            world.report(agent, framework.id, &name, TaskPhase::Finished);
         }
     }
     world.pass(1000);
@@ -118,10 +116,8 @@ fn sets_that_fit_only_one_by_one_keep_no_room() {
     let mut world = World::new();
     let _agent = world.agent("n1", 4000);
     let mut framework = world.framework("f", &["b"]);
-    world.demand(
-        &mut framework,
-        vec![set("a", ("ab", 2), 1, 3), set("b", ("ab", 2), 2, 1)],
-    );
+    let sets = vec![set("a", ("ab", 2), 1, 3), set("b", ("ab", 2), 2, 1)];
+    world.demand(&mut framework, sets);
     world.pass(2000);
     world.demand(&mut framework, vec![claim("c", "b", 4000, 1)]);
     world.pass(1000);
@@ -135,15 +131,13 @@ fn room_is_kept_for_all_sets_while_small_tasks_wait() {
     let mut other = world.framework("other", &["a"]);
     borrow(&mut world, &mut other, 4);
     let mut framework = world.framework("f", &["b"]);
-    world.demand(
-        &mut framework,
-        vec![set("a", ("ab", 2), 1, 2), set("b", ("ab", 2), 2, 1)],
-    );
+    let sets = vec![set("a", ("ab", 2), 1, 2), set("b", ("ab", 2), 2, 1)];
+    world.demand(&mut framework, sets);
     world.pass(1500);
     world.demand(&mut framework, vec![claim("c", "b", 1000, 9)]);
     for name in agent.starts() {
         assert!(framework.offers().is_empty());
-        world.status(&agent, other.id, status(&name, 1, TaskPhase::Finished));
+        world.report(&agent, other.id, &name, TaskPhase::Finished);
         world.pass(500);
     }
     assert_eq!(take(&mut world, &mut framework, "abc").unwrap(), "abb");
@@ -172,10 +166,11 @@ fn an_owner_gets_room_for_all_sets_whether_idle_or_lent_and_for_no_part_of_them(
         let mut owner = world.framework("owner", &["b"]);
         for (_, victim) in open.iter().flat_map(|ticket| ticket.live()) {
             assert!(owner.offers().is_empty());
-            world.status(
+            world.report(
                 &agent,
                 borrower.id,
-                status(victim.run.task.as_str(), 1, TaskPhase::Finished),
+                victim.run.task.as_str(),
+                TaskPhase::Finished,
             );
             world.pass_alive(1000, &mut [&mut agent]);
         }
@@ -203,18 +198,14 @@ fn what_a_set_wants_above_its_minimum_waits_for_the_bundle_to_be_accepted() {
 fn sets_that_pass_their_limit_together_keep_no_room() {
     let mut world = World::new();
     let _agent = world.agent("n1", 8000);
-    world.change_role(
-        "b",
-        RolePatch {
-            limit: cores(4000),
-            ..RolePatch::default()
-        },
-    );
+    let limit = RolePatch {
+        limit: cores(4000),
+        ..RolePatch::default()
+    };
+    world.change_role("b", limit);
     let mut framework = world.framework("f", &["b"]);
-    world.demand(
-        &mut framework,
-        vec![set("a", ("ab", 2), 1, 3), set("b", ("ab", 2), 3, 1)],
-    );
+    let sets = vec![set("a", ("ab", 2), 1, 3), set("b", ("ab", 2), 3, 1)];
+    world.demand(&mut framework, sets);
     world.pass(3000);
     world.demand(&mut framework, vec![claim("c", "b", 4000, 1)]);
     world.pass(1000);
@@ -229,10 +220,8 @@ fn nobody_leaves_for_a_set_whose_partner_is_gone() {
     borrow(&mut world, &mut borrower, 8);
     own_half(&mut world, 4000);
     let mut owner = world.framework("owner", &["b"]);
-    world.demand(
-        &mut owner,
-        vec![set("a", ("ab", 2), 1, 2), set("b", ("ab", 2), 2, 1)],
-    );
+    let sets = vec![set("a", ("ab", 2), 1, 2), set("b", ("ab", 2), 2, 1)];
+    world.demand(&mut owner, sets);
     world.pass_alive(3000, &mut [&mut agent]);
     assert_eq!(tickets(&world).len(), 2);
     world.demand(&mut owner, vec![set("a", ("ac", 2), 1, 2)]);

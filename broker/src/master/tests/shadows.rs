@@ -41,8 +41,7 @@ fn offered(reserve_after: Option<Span>) -> BTreeMap<String, u32> {
     world.demand(&mut framework, vec![large]);
     let mut offered: BTreeMap<String, u32> = BTreeMap::new();
     for name in running.iter().take(6) {
-        let end = status(name, 1, TaskPhase::Finished);
-        world.status(&agent, framework.id, end);
+        world.report(&agent, framework.id, name, TaskPhase::Finished);
         world.pass_alive(1000, &mut [&mut agent]);
         for (_, offer) in framework.offers() {
             *offered.entry(offer.claim).or_default() += offer.slots;

@@ -45,7 +45,7 @@ fn offers_of_more_than_an_agent_still_has_are_taken_back_and_no_more_is_offered(
     world.demand(&mut framework, vec![claim("e", "a", 100, 1)]);
     world.pass(2000);
     assert!(framework.offers().is_empty());
-    let broken = world.master.read_state(mete_state::invariants::check);
+    let broken = world.read(mete_state::invariants::check);
     assert!(broken.is_empty(), "{broken:?}");
     shrink(&mut world, &agent, 9_000);
     world.pass(2000);

@@ -10,10 +10,7 @@ use crate::request::{FrameworkAction, Reply, Request};
 
 #[test]
 fn an_offer_becomes_a_running_task_whose_status_is_acknowledged() {
-    let mut world = World::new();
-    let agent = world.agent("n1", 8000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 2)]);
+    let (mut world, agent, mut framework) = World::with_claim(8000, 2);
 
     let heard = framework.hears();
     assert!(matches!(heard[0].event, Some(event::Event::Subscribed(_))));
@@ -39,7 +36,7 @@ fn an_offer_becomes_a_running_task_whose_status_is_acknowledged() {
         "one spec for both"
     );
 
-    world.status(&agent, framework.id, status("t1", 1, TaskPhase::Running));
+    world.report(&agent, framework.id, "t1", TaskPhase::Running);
     assert_eq!(phases_in(&framework.hears()), [("t1".to_owned(), 1)]);
     assert!(matches!(
         agent.hears().last(),
@@ -52,19 +49,14 @@ fn an_offer_becomes_a_running_task_whose_status_is_acknowledged() {
         matches!(acknowledged, Ok(Reply::Applied { .. })),
         "{acknowledged:?}"
     );
-    let sequence = world
-        .master
-        .read_state(|state| state.run(framework.id, &run("t1")).unwrap().acknowledged);
+    let sequence = world.read(|state| state.run(framework.id, &run("t1")).unwrap().acknowledged);
     assert_eq!(sequence, 1);
-    assert_eq!(world.master.leader().unwrap().counters().launches, 2);
+    assert_eq!(world.leader().counters().launches, 2);
 }
 
 #[test]
 fn the_same_accept_twice_is_answered_the_same_and_starts_one_run() {
-    let mut world = World::new();
-    let agent = world.agent("n1", 8000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
+    let (mut world, agent, mut framework) = World::with_claim(8000, 1);
     let offers = framework.offers();
     let caller = framework.next_caller();
     let accept = accept_of(&[offers[0].0], vec![launch("t", "c", 1000)]);
@@ -103,24 +95,16 @@ fn a_claim_that_has_what_it_wants_gives_its_other_offers_back() {
 
 #[test]
 fn a_restart_starts_what_was_never_seen_and_tells_what_was_not_acknowledged() {
-    let mut world = World::new();
-    let agent = world.agent("n1", 8000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 2)]);
+    let (mut world, agent, mut framework) = World::with_claim(8000, 2);
     let offers = framework.offers();
     let launches = vec![launch("seen", "c", 1000), launch("unseen", "c", 1000)];
     world.accept(&mut framework, &[offers[0].0], launches);
-    world.status(&agent, framework.id, status("seen", 1, TaskPhase::Running));
+    world.report(&agent, framework.id, "seen", TaskPhase::Running);
 
     let mut world = world.restart();
 
     let old = framework.offers();
-    let held = vec![mete_state::command::HeldRun {
-        framework: framework.id,
-        run: run("seen"),
-        phase: TaskPhase::Running,
-        last_sequence: 1,
-    }];
+    let held = vec![held_run(&framework, "seen")];
     let commits = world.master.counters().commits;
     let agent = world.agent_back(agent, 8000, held);
     assert_eq!(agent.starts(), ["unseen"], "owed to the agent");
@@ -150,10 +134,7 @@ fn a_restart_starts_what_was_never_seen_and_tells_what_was_not_acknowledged() {
 
 #[test]
 fn an_accept_of_the_leader_before_is_told_that_its_offers_are_gone() {
-    let mut world = World::new();
-    let agent = world.agent("n1", 8000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
+    let (world, agent, framework) = World::with_claim(8000, 1);
     let old = framework.offers();
 
     let mut world = world.restart();
@@ -175,14 +156,11 @@ fn an_accept_of_the_leader_before_is_told_that_its_offers_are_gone() {
 
 #[test]
 fn every_kill_gets_an_answer() {
-    let mut world = World::new();
-    let agent = world.agent("n1", 8000);
-    let mut framework = world.framework("f", &["a"]);
-    world.demand(&mut framework, vec![claim("c", "a", 1000, 2)]);
+    let (mut world, agent, mut framework) = World::with_claim(8000, 2);
     let offers = framework.offers();
     let launches = vec![launch("lives", "c", 1000), launch("over", "c", 1000)];
     world.accept(&mut framework, &[offers[0].0], launches);
-    world.status(&agent, framework.id, status("over", 1, TaskPhase::Finished));
+    world.report(&agent, framework.id, "over", TaskPhase::Finished);
     agent.hears();
 
     let runs = vec![run("lives"), run("over"), run("never")];

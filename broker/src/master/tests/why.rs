@@ -191,7 +191,7 @@ fn codes_of(
 }
 
 async fn everything_is_explained(cluster: &mut Cluster, seen: &mut BTreeSet<Code>) {
-    let records: Vec<ClaimRecord> = cluster.world.master.read_state(|state| {
+    let records: Vec<ClaimRecord> = cluster.world.read(|state| {
         let frameworks = state.frameworks();
         frameworks
             .flat_map(|it| state.claims(it.id))
@@ -200,17 +200,14 @@ async fn everything_is_explained(cluster: &mut Cluster, seen: &mut BTreeSet<Code
     });
     let mut claims = Vec::new();
     for record in records {
-        let name = cluster.world.master.read_state(|state| {
+        let name = cluster.world.read(|state| {
             let framework = state.framework(record.framework).unwrap();
             format!("{}/{}", framework.id, record.claim.id)
         });
         let answer = ask(&mut cluster.world, wire::Subject::Claim, &name).await;
         let code = code_of(&answer);
-        let leader = cluster.world.master.leader().unwrap();
-        let facts = cluster
-            .world
-            .master
-            .read_state(|state| facts(state, leader, &record));
+        let leader = cluster.world.leader();
+        let facts = cluster.world.read(|state| facts(state, leader, &record));
         assert!(
             is_true(code, &facts),
             "{name} {code}: {facts:?} {answer:#?}"
@@ -223,7 +220,7 @@ async fn everything_is_explained(cluster: &mut Cluster, seen: &mut BTreeSet<Code
         seen.insert(code);
         claims.push((record.framework, record, code));
     }
-    for (subject, name) in cluster.world.master.read_state(objects) {
+    for (subject, name) in cluster.world.read(objects) {
         let answer = ask(&mut cluster.world, subject, &name).await;
         let code = code_of(&answer);
         let own = match subject {
@@ -231,8 +228,7 @@ async fn everything_is_explained(cluster: &mut Cluster, seen: &mut BTreeSet<Code
             wire::Subject::Framework => {
                 let id = cluster
                     .world
-                    .master
-                    .read_state(|state| state.framework_of_name("local", &name).map(|it| it.id));
+                    .read(|state| state.framework_of_name("local", &name).map(|it| it.id));
                 codes_of(&claims, &|record| Some(record.framework) == id)
             }
             wire::Subject::Task => [Code::Ok, Code::Evicted].into(),
@@ -251,7 +247,7 @@ async fn everything_is_explained(cluster: &mut Cluster, seen: &mut BTreeSet<Code
             let mut runs = state.all_runs();
             runs.any(|run| run.role.as_str() == name && is_under_notice(state, run))
         };
-        let idle = if subject == wire::Subject::Role && cluster.world.master.read_state(is_victim) {
+        let idle = if subject == wire::Subject::Role && cluster.world.read(is_victim) {
             Code::Reclaiming
         } else {
             Code::NothingWaits

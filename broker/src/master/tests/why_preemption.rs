@@ -136,7 +136,7 @@ async fn both_sides_of_a_preemption_name_the_ticket_and_the_rule() {
         "{reason}"
     );
     assert_eq!(commands[0], "mete ticket show t-1");
-    let task = cluster.world.master.read_state(|state| {
+    let task = cluster.world.read(|state| {
         let ticket = state.open_tickets().next().unwrap();
         ticket.live().next().unwrap().1.run.task.to_string()
     });

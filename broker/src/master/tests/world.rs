@@ -5,20 +5,21 @@ use std::sync::Arc;
 
 use mete_model::quota::{RolePatch, RootPatch};
 use mete_model::{
-    AgentId, Bytes, Claim, ClaimId, Code, FrameworkId, Inventory, MilliCpu, NodeKey, OfferId,
-    Resources, RolePath, RunId, Shape, Span, Status, StatusSource, TaskId, TaskPhase, TaskSpec,
-    Timestamp,
+    AgentId, Bytes, Claim, ClaimId, ClaimTerms, Code, FrameworkId, Inventory, MilliCpu, NodeKey,
+    OfferId, Resources, RolePath, RunId, Shape, Span, Status, StatusSource, TaskId, TaskPhase,
+    TaskSpec, Timestamp,
 };
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::framework::v1::{self as wire, event};
 use mete_state::command::{AdmitAgent, FrameworkSettings, HeldRun};
-use mete_state::{Caller, ChangeRoles, Command, LaunchVerdict, State, Verdict};
+use mete_state::{AgentCondition, Caller, ChangeRoles, Command, LaunchVerdict, State, Verdict};
 use tokio::sync::oneshot;
 
 use crate::config::{Config, Storage};
 use crate::error::RunError;
 use crate::event::{Event, LinkId, Monotonic, StreamId, SubscribeRequest, SubscribeTo, Turn};
 use crate::ids::SeededIds;
+use crate::leader::LeaderTerm;
 use crate::master::Master;
 use crate::output::Output;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Refusal, Refuse, Reply, Request};
@@ -217,20 +218,54 @@ impl World {
         self.milliseconds += milliseconds;
     }
 
+    /// A world with agent "n1" and framework "f", which claims `count` one-core tasks as "c".
+    pub(super) fn with_claim(agent_milli: u64, count: u32) -> (Self, Agent, Framework) {
+        let mut world = Self::new();
+        let agent = world.agent("n1", agent_milli);
+        let mut framework = world.framework("f", &["a"]);
+        world.demand(&mut framework, vec![claim("c", "a", 1000, count)]);
+        (world, agent, framework)
+    }
+
     /// A run "t" on node "n1" that is acknowledged, so that nothing but its agent's condition is
     /// ever owed.
     pub(super) fn running(&mut self) -> (Agent, Framework) {
+        self.running_as(launch("t", "c", 1000))
+    }
+
+    /// Like [`Self::running`], with `task` as the launch of "t".
+    pub(super) fn running_as(&mut self, task: AcceptLaunch) -> (Agent, Framework) {
         let agent = self.agent("n1", 8000);
         let mut framework = self.framework("f", &["a"]);
         self.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
         let offers = framework.offers();
-        self.accept(&mut framework, &[offers[0].0], vec![launch("t", "c", 1000)]);
+        self.accept(&mut framework, &[offers[0].0], vec![task]);
         self.status(&agent, framework.id, status("t", 1, TaskPhase::Running));
         let items = vec![(run("t"), 1)];
         self.call(&mut framework, FrameworkAction::Acknowledge { items })
             .unwrap();
         framework.hears();
         (agent, framework)
+    }
+
+    pub(super) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        self.master.read_state(read)
+    }
+
+    pub(super) fn leader(&self) -> &LeaderTerm {
+        self.master.leader().unwrap()
+    }
+
+    pub(super) fn condition(&self, key: NodeKey) -> AgentCondition {
+        self.read(|state| state.agent_of_key(key).unwrap().condition)
+    }
+
+    pub(super) fn close_link(&mut self, link: LinkId) {
+        self.step(vec![Event::AgentClosed { link }]);
+    }
+
+    pub(super) fn close_stream(&mut self, stream: StreamId) {
+        self.step(vec![Event::StreamClosed { stream }]);
     }
 
     /// Lets time pass in ticks.
@@ -298,8 +333,7 @@ impl World {
     }
 
     pub(super) fn id_of(&self, agent: &Agent) -> AgentId {
-        let id = |state: &State| state.agent_of_key(agent.key).unwrap().id;
-        self.master.read_state(id)
+        self.read(|state| state.agent_of_key(agent.key).unwrap().id)
     }
 
     fn next_stream(&mut self) -> u64 {
@@ -453,10 +487,7 @@ impl World {
             mut answer,
         } = subscribing;
         let id = answer.try_recv().expect("a subscription is answered")?;
-        let record = self
-            .master
-            .read_state(|state| state.framework(id).cloned())
-            .unwrap();
+        let record = self.read(|state| state.framework(id).cloned()).unwrap();
         Ok(Framework {
             id,
             incarnation: record.incarnation,
@@ -504,6 +535,11 @@ impl World {
         }]);
     }
 
+    /// The agent reports the first status of a task.
+    pub(super) fn report(&mut self, agent: &Agent, of: FrameworkId, name: &str, phase: TaskPhase) {
+        self.status(agent, of, status(name, 1, phase));
+    }
+
     pub(super) fn suppress(&mut self, framework: &mut Framework, roles: &[&str], suppressed: bool) {
         let action = FrameworkAction::Suppress {
             roles: roles.iter().map(|name| role(name)).collect(),
@@ -546,6 +582,10 @@ pub(super) fn launched(answer: Result<Reply, Refusal>) -> Vec<LaunchVerdict> {
     verdicts
 }
 
+pub(super) fn codes(verdicts: &[LaunchVerdict]) -> Vec<Code> {
+    verdicts.iter().map(|verdict| verdict.code).collect()
+}
+
 pub(super) fn launch(name: &str, of_claim: &str, milli: u64) -> AcceptLaunch {
     AcceptLaunch {
         run: run(name),
@@ -559,6 +599,28 @@ pub(super) fn launch(name: &str, of_claim: &str, milli: u64) -> AcceptLaunch {
         environment: BTreeMap::new(),
         labels: BTreeMap::new(),
         replaces: None,
+    }
+}
+
+/// What an agent reports for a running task that has sent one status.
+pub(super) fn held_run(framework: &Framework, name: &str) -> HeldRun {
+    HeldRun {
+        framework: framework.id,
+        run: run(name),
+        phase: TaskPhase::Running,
+        last_sequence: 1,
+    }
+}
+
+/// A claim of one-core tasks that start all together or not at all.
+pub(super) fn gang_claim(id: &str, in_role: &str, count: u32) -> Claim {
+    let terms = ClaimTerms {
+        min: count,
+        ..ClaimTerms::default()
+    };
+    Claim {
+        terms: terms.into(),
+        ..claim(id, in_role, 1000, count)
     }
 }
 

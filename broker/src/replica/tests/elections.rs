@@ -7,9 +7,7 @@ use crate::replica::{Input, Replica, Role};
 
 #[test]
 fn handing_over_the_leadership_needs_no_election_timeout() {
-    let mut net = Net::new(&[1, 2, 3]);
-    let old = net.elect();
-    net.settle();
+    let (mut net, old) = Net::settled();
     let transferee = if old == 1 { 2 } else { 1 };
 
     net.step(
@@ -66,9 +64,7 @@ fn when_the_leaders_process_has_ended_the_next_one_stands_at_once() {
 
 #[test]
 fn whoever_takes_a_living_leader_for_gone_ends_nothing() {
-    let mut net = Net::new(&[1, 2, 3]);
-    let leader = net.elect();
-    net.settle();
+    let (mut net, leader) = Net::settled();
     let term = net.replicas[&leader].standing().term;
     let other = if leader == 1 { 2 } else { 1 };
 

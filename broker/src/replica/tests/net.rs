@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
 
+use crate::replica::membership::Change;
 use crate::replica::{
     Applied, Config, Encoding, Image, Input, Machine, NotLogged, Outgoing, Progress, Proposal,
     Received, Replica, RestoreError, Role, Token, Transfer,
@@ -138,6 +139,14 @@ pub(super) struct Net {
 }
 
 impl Net {
+    /// Three replicas after an election, with no message in flight, and their leader.
+    pub(super) fn settled() -> (Self, u64) {
+        let mut net = Self::new(&[1, 2, 3]);
+        let leader = net.elect();
+        net.settle();
+        (net, leader)
+    }
+
     pub(super) fn new(founders: &[u64]) -> Self {
         let mut net = Self {
             disks: BTreeMap::new(),
@@ -387,14 +396,38 @@ impl Net {
                 command,
             });
         }
-        self.step(
-            node,
-            Input {
-                proposals,
-                ..Input::default()
-            },
-        );
+        let input = Input {
+            proposals,
+            ..Input::default()
+        };
+        self.step(node, input);
         tokens
+    }
+
+    pub(super) fn change(&mut self, node: u64, token: Token, change: Change) {
+        let input = Input {
+            change: Some((token, change)),
+            ..Input::default()
+        };
+        self.step(node, input);
+    }
+
+    pub(super) fn read(&mut self, node: u64, tokens: &[Token]) {
+        let input = Input {
+            reads: tokens.to_vec(),
+            ..Input::default()
+        };
+        self.step(node, input);
+    }
+
+    /// Crashes a replica with nothing unflushed kept, and starts it again.
+    pub(super) fn reboot(&mut self, node: u64) {
+        self.crash(node, 0);
+        self.restart(node);
+    }
+
+    pub(super) fn all_hold(&self, line: &[u8]) -> bool {
+        self.replicas.values().all(|it| it.machine().holds(line))
     }
 
     pub(super) fn digests(&self) -> BTreeSet<u64> {

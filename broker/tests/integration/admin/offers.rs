@@ -6,10 +6,9 @@ use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::agent::v1 as agent;
 use mete_proto::explain::v1 as explain;
 use mete_proto::framework::v1 as framework;
-use mete_proto::framework::v1::framework_service_client::FrameworkServiceClient;
 use mete_proto::types::v1 as types;
 
-use crate::admin::world::{Master, claim, eventually, join, offered, subscribe};
+use crate::admin::world::{accept, claim, cluster, eventually, offered};
 
 fn ids(page: &admin::ListResponse) -> Vec<(String, String, String)> {
     let rows = page.objects.iter().map(|object| match &object.object {
@@ -21,12 +20,9 @@ fn ids(page: &admin::ListResponse) -> Vec<(String, String, String)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn offers_that_are_over_are_listed_and_counted_by_framework() {
-    let master = Master::start().await;
-    master.set_role("ml").await;
-    let _agent = join(&master, "n07", 4000).await;
-    let header = subscribe(&master, "batch", "ml").await;
+    let (master, _agent, header) = cluster(4000).await;
     claim(&master, &header, "fits", 3000).await;
-    let mut client = FrameworkServiceClient::new(master.channel.clone());
+    let mut client = master.frameworks();
     let mut declined = Vec::new();
     for number in 1..=3 {
         let offer: OfferId = offered(&master).await.id.parse().unwrap();
@@ -75,9 +71,7 @@ async fn offers_that_are_over_are_listed_and_counted_by_framework() {
     );
     assert!(row.ended_ms > 0);
 
-    let rows = master
-        .list(admin::Kind::Framework, admin::Filter::default())
-        .await;
+    let rows = master.all(admin::Kind::Framework).await;
     let Some(Row::Framework(row)) = &rows[0].object else {
         panic!("not a framework: {rows:?}");
     };
@@ -89,35 +83,10 @@ async fn offers_that_are_over_are_listed_and_counted_by_framework() {
 /// Case 27.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_less_than_its_tasks_hold_says_so() {
-    let master = Master::start().await;
-    master.set_role("ml").await;
-    let agent = join(&master, "n07", 16_000).await;
-    let header = subscribe(&master, "batch", "ml").await;
+    let (master, agent, header) = cluster(16_000).await;
     claim(&master, &header, "fits", 16_000).await;
-    let offer: OfferId = offered(&master).await.id.parse().unwrap();
-    let accept = framework::AcceptRequest {
-        header: Some(header.clone()),
-        offers: vec![mete_proto::convert::write_offer_id(offer)],
-        launches: vec![framework::Launch {
-            run: Some(types::Run {
-                task: "t".to_owned(),
-                attempt: 1,
-            }),
-            claim: "fits".to_owned(),
-            resources: Some(types::Resources {
-                cpu_milli: 16_000,
-                ..types::Resources::default()
-            }),
-            ..framework::Launch::default()
-        }],
-        specs: vec![types::TaskSpec {
-            command: vec!["true".to_owned()],
-            ..types::TaskSpec::default()
-        }],
-        ..framework::AcceptRequest::default()
-    };
-    let mut client = FrameworkServiceClient::new(master.channel.clone());
-    let accepted = client.accept(accept).await.unwrap().into_inner();
+    let offer = offered(&master).await;
+    let accepted = accept(&master, &header, &offer, 16_000, &[("t", 1)]).await;
     assert_eq!(accepted.launches[0].verdict.as_ref().unwrap().code, "OK");
     let inventory = types::Inventory {
         total: Some(types::Resources {
@@ -134,9 +103,7 @@ async fn a_node_that_has_less_than_its_tasks_hold_says_so() {
     agent.send(shrunk).await.unwrap();
 
     let beyond = eventually("the node to be overcommitted", || async {
-        let rows = master
-            .list(admin::Kind::Node, admin::Filter::default())
-            .await;
+        let rows = master.all(admin::Kind::Node).await;
         let Row::Node(node) = rows.into_iter().next()?.object? else {
             return None;
         };

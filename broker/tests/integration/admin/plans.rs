@@ -34,9 +34,7 @@ async fn apply(master: &Master, plan: &str) -> Result<admin::ApplyPlanResponse, 
 }
 
 async fn weight(master: &Master, path: &str) -> u32 {
-    let roles = master
-        .list(admin::Kind::Role, admin::Filter::default())
-        .await;
+    let roles = master.all(admin::Kind::Role).await;
     let roles = roles.into_iter().filter_map(|object| match object.object {
         Some(admin::object::Object::Role(role)) => Some(role),
         _ => None,

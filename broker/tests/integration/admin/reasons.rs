@@ -1,23 +1,16 @@
 //! Tests of claim and task rows and of their waiting reasons.
 
-use std::collections::BTreeMap;
-
 use mete_proto::admin::v1 as admin;
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::explain::v1 as explain;
 use mete_proto::explain::v1::explain_service_client::ExplainServiceClient;
-use mete_proto::framework::v1 as framework;
-use mete_proto::framework::v1::framework_service_client::FrameworkServiceClient;
 use mete_proto::types::v1 as types;
 
-use crate::admin::world::{Master, claim, eventually, fields, join, offered, reason, subscribe};
+use crate::admin::world::{accept, claim, cluster, eventually, fields, offered, reason};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn why_is_never_empty_and_carries_the_failing_number() {
-    let master = Master::start().await;
-    master.set_role("ml").await;
-    let _agent = join(&master, "n07", 4000).await;
-    let header = subscribe(&master, "batch", "ml").await;
+    let (master, _agent, header) = cluster(4000).await;
     claim(&master, &header, "big", 9000).await;
 
     let why = eventually("INFEASIBLE", || async {
@@ -70,9 +63,7 @@ async fn why_is_never_empty_and_carries_the_failing_number() {
         .unwrap_err();
     assert_eq!(reason(&status), "NOT_FOUND");
 
-    let rows = master
-        .list(admin::Kind::Claim, admin::Filter::default())
-        .await;
+    let rows = master.all(admin::Kind::Claim).await;
     let Some(Row::Claim(row)) = &rows[0].object else {
         panic!("not a claim: {rows:?}");
     };
@@ -82,50 +73,12 @@ async fn why_is_never_empty_and_carries_the_failing_number() {
     );
 }
 
-/// Launches runs, each a task's name and its attempt, of one CPU on an offer.
-async fn accept(
-    master: &Master,
-    header: &framework::CallHeader,
-    offer: &admin::OfferRow,
-    runs: &[(&str, u32)],
-) -> framework::AcceptResponse {
-    let id: mete_model::OfferId = offer.id.parse().unwrap();
-    let launches = runs.iter().map(|(task, attempt)| framework::Launch {
-        run: Some(types::Run {
-            task: (*task).to_owned(),
-            attempt: *attempt,
-        }),
-        claim: offer.claim.clone(),
-        resources: Some(types::Resources {
-            cpu_milli: 1000,
-            ..types::Resources::default()
-        }),
-        ..framework::Launch::default()
-    });
-    let request = framework::AcceptRequest {
-        header: Some(header.clone()),
-        offers: vec![mete_proto::convert::write_offer_id(id)],
-        launches: launches.collect(),
-        specs: vec![types::TaskSpec {
-            command: vec!["true".to_owned()],
-            labels: BTreeMap::from([("job".to_owned(), "train-41".to_owned())]),
-            ..types::TaskSpec::default()
-        }],
-        ..framework::AcceptRequest::default()
-    };
-    let mut client = FrameworkServiceClient::new(master.channel.clone());
-    client.accept(request).await.unwrap().into_inner()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_with_repeated_tasks_says_how_many_and_not_a_sum_of_launches() {
-    let master = Master::start().await;
-    master.set_role("ml").await;
-    let _agent = join(&master, "n07", 8000).await;
-    let header = subscribe(&master, "batch", "ml").await;
+    let (master, _agent, header) = cluster(8000).await;
     claim(&master, &header, "some", 1000).await;
     let offer = offered(&master).await;
-    let accepted = accept(&master, &header, &offer, &[("a", 1), ("b", 2)]).await;
+    let accepted = accept(&master, &header, &offer, 1000, &[("a", 1), ("b", 2)]).await;
     let codes = accepted.launches.iter().map(|launch| {
         let verdict = launch.verdict.as_ref().unwrap();
         verdict.code.as_str()
@@ -139,16 +92,13 @@ async fn a_job_with_repeated_tasks_says_how_many_and_not_a_sum_of_launches() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_launched_task_is_listed_watched_explained_and_killed_by_an_operator() {
-    let master = Master::start().await;
-    master.set_role("ml").await;
-    let _agent = join(&master, "n07", 4000).await;
-    let header = subscribe(&master, "batch", "ml").await;
+    let (master, _agent, header) = cluster(4000).await;
     claim(&master, &header, "fits", 1000).await;
     let offer = offered(&master).await;
     assert_eq!((offer.node.as_str(), offer.claim.as_str()), ("n07", "fits"));
 
     let before = master.set_role("marker").await;
-    let accepted = accept(&master, &header, &offer, &[("t", 1)]).await;
+    let accepted = accept(&master, &header, &offer, 1000, &[("t", 1)]).await;
     assert_eq!(accepted.launches[0].verdict.as_ref().unwrap().code, "OK");
 
     let filter = admin::Filter {
@@ -233,10 +183,7 @@ async fn a_launched_task_is_listed_watched_explained_and_killed_by_an_operator()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_preview_says_what_claims_would_get_and_changes_nothing() {
-    let master = Master::start().await;
-    master.set_role("ml").await;
-    let _agent = join(&master, "n07", 4000).await;
-    let header = subscribe(&master, "batch", "ml").await;
+    let (master, _agent, header) = cluster(4000).await;
     let claim = |id: &str, role: &str, cpu_milli, count| types::Claim {
         id: id.to_owned(),
         role: role.to_owned(),
@@ -255,10 +202,7 @@ async fn a_preview_says_what_claims_would_get_and_changes_nothing() {
         let channel = master.channel.clone();
         async move {
             let mut client = ExplainServiceClient::new(channel);
-            client
-                .preview(request)
-                .await
-                .map(tonic::Response::into_inner)
+            client.preview(request).await.map(|it| it.into_inner())
         }
     };
 
@@ -280,9 +224,7 @@ async fn a_preview_says_what_claims_would_get_and_changes_nothing() {
     assert_eq!(outlooks, [Never, Starts, Starts]);
     assert_eq!(told.claims[1].nodes[0].node, "n07");
     assert!(told.claims[2].reason.is_none(), "nothing of it waits");
-    let none = master
-        .list(admin::Kind::Claim, admin::Filter::default())
-        .await;
+    let none = master.all(admin::Kind::Claim).await;
     assert!(none.is_empty(), "nothing was declared: {none:?}");
 
     let by_id = preview(&header.framework_id, claims()).await.unwrap();

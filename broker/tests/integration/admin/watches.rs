@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_proto::admin::v1 as admin;
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::framework::v1 as framework;
-use mete_proto::framework::v1::framework_service_client::FrameworkServiceClient;
 use tokio_stream::StreamExt;
 
 use crate::admin::world::{DEADLINE, Master, role_of};
@@ -140,9 +139,7 @@ async fn a_mirror_kept_by_a_watch_equals_the_list_after_many_concurrent_changes(
             () = &mut deadline => panic!("revision {last} has not come, {revision} has"),
         }
     }
-    let list = master
-        .list(admin::Kind::Role, admin::Filter::default())
-        .await;
+    let list = master.all(admin::Kind::Role).await;
     let list: BTreeMap<String, admin::Object> = list
         .into_iter()
         .map(|row| (role_of(&row), without_offered(row)))
@@ -169,7 +166,7 @@ async fn a_row_that_no_longer_matches_a_watch_is_sent_as_removed() {
         roles: vec!["ml".to_owned()],
         ..framework::SubscribeRequest::default()
     };
-    let mut client = FrameworkServiceClient::new(master.channel.clone());
+    let mut client = master.frameworks();
     let stream = client.subscribe(subscribe).await.unwrap().into_inner();
     let put = tokio::time::timeout(DEADLINE, watch.next())
         .await

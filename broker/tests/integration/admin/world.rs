@@ -54,17 +54,17 @@ impl Master {
         AdminServiceClient::new(self.channel.clone())
     }
 
+    pub(crate) fn frameworks(&self) -> FrameworkServiceClient<Channel> {
+        FrameworkServiceClient::new(self.channel.clone())
+    }
+
     pub(crate) async fn set_role(&self, path: &str) -> u64 {
         let request = admin::SetRoleRequest {
             path: path.to_owned(),
             ..admin::SetRoleRequest::default()
         };
-        self.admin()
-            .set_role(request)
-            .await
-            .unwrap()
-            .into_inner()
-            .revision
+        let answer = self.admin().set_role(request).await.unwrap();
+        answer.into_inner().revision
     }
 
     pub(crate) async fn list(
@@ -77,12 +77,12 @@ impl Master {
             filter: Some(filter),
             ..admin::ListRequest::default()
         };
-        self.admin()
-            .list(request)
-            .await
-            .unwrap()
-            .into_inner()
-            .objects
+        let answer = self.admin().list(request).await.unwrap();
+        answer.into_inner().objects
+    }
+
+    pub(crate) async fn all(&self, kind: admin::Kind) -> Vec<admin::Object> {
+        self.list(kind, admin::Filter::default()).await
     }
 
     pub(crate) async fn why(
@@ -97,10 +97,7 @@ impl Master {
             nodes,
         };
         let mut client = ExplainServiceClient::new(self.channel.clone());
-        client
-            .explain(request)
-            .await
-            .map(tonic::Response::into_inner)
+        Ok(client.explain(request).await?.into_inner())
     }
 
     pub(crate) async fn events(&self, from: u64) -> Vec<events::Event> {
@@ -145,12 +142,23 @@ pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(
     mete_test_support::wait::eventually(DEADLINE, what, ask).await
 }
 
-/// An agent that starts nothing: it says hello and keeps its stream open.
-pub(crate) async fn join(
-    master: &Master,
-    name: &str,
+/// A master with role "ml", node "n07" and framework "batch". The sender keeps the node connected.
+pub(crate) async fn cluster(
     cpu_milli: u64,
-) -> mpsc::Sender<agent::AgentMessage> {
+) -> (
+    Master,
+    mpsc::Sender<agent::AgentMessage>,
+    framework::CallHeader,
+) {
+    let master = Master::start().await;
+    master.set_role("ml").await;
+    let agent = join(&master, "n07", cpu_milli).await;
+    let header = subscribe(&master, "batch", "ml").await;
+    (master, agent, header)
+}
+
+/// An agent that starts nothing: it says hello and keeps its stream open.
+async fn join(master: &Master, name: &str, cpu_milli: u64) -> mpsc::Sender<agent::AgentMessage> {
     let (sender, receiver) = mpsc::channel(8);
     let hello = agent::Hello {
         node_key: uuid::Uuid::new_v4().to_string(),
@@ -181,13 +189,13 @@ pub(crate) async fn join(
 }
 
 /// A framework that only listens; gives its id and incarnation.
-pub(crate) async fn subscribe(master: &Master, name: &str, role: &str) -> framework::CallHeader {
+async fn subscribe(master: &Master, name: &str, role: &str) -> framework::CallHeader {
     let request = framework::SubscribeRequest {
         name: name.to_owned(),
         roles: vec![role.to_owned()],
         ..framework::SubscribeRequest::default()
     };
-    let mut client = FrameworkServiceClient::new(master.channel.clone());
+    let mut client = master.frameworks();
     let mut stream = client.subscribe(request).await.unwrap().into_inner();
     let first = tokio::time::timeout(DEADLINE, stream.next())
         .await
@@ -243,6 +251,42 @@ pub(crate) async fn claim(
         }],
         ..framework::UpdateDemandRequest::default()
     };
-    let mut client = FrameworkServiceClient::new(master.channel.clone());
+    let mut client = master.frameworks();
     client.update_demand(request).await.unwrap();
+}
+
+/// Launches runs, given by task name and attempt, on an offer.
+pub(crate) async fn accept(
+    master: &Master,
+    header: &framework::CallHeader,
+    offer: &admin::OfferRow,
+    cpu_milli: u64,
+    runs: &[(&str, u32)],
+) -> framework::AcceptResponse {
+    let id: mete_model::OfferId = offer.id.parse().unwrap();
+    let launches = runs.iter().map(|(task, attempt)| framework::Launch {
+        run: Some(types::Run {
+            task: (*task).to_owned(),
+            attempt: *attempt,
+        }),
+        claim: offer.claim.clone(),
+        resources: Some(types::Resources {
+            cpu_milli,
+            ..types::Resources::default()
+        }),
+        ..framework::Launch::default()
+    });
+    let request = framework::AcceptRequest {
+        header: Some(header.clone()),
+        offers: vec![mete_proto::convert::write_offer_id(id)],
+        launches: launches.collect(),
+        specs: vec![types::TaskSpec {
+            command: vec!["true".to_owned()],
+            labels: BTreeMap::from([("job".to_owned(), "train-41".to_owned())]),
+            ..types::TaskSpec::default()
+        }],
+        ..framework::AcceptRequest::default()
+    };
+    let mut client = master.frameworks();
+    client.accept(request).await.unwrap().into_inner()
 }
