@@ -118,10 +118,10 @@ mod tests {
     #[tokio::test]
     async fn a_served_request_carries_its_caller() {
         for is_master in [false, true] {
-            let (sender, mut callers) = mpsc::unbounded_channel();
+            let (sender, mut callers) = mpsc::channel(1);
             let record = move |request: Request<()>| {
                 let caller = request.extensions().get::<Caller>().cloned();
-                sender.send(caller).expect("the test is running");
+                sender.try_send(caller).expect("only one request");
                 Ok::<_, Status>(request)
             };
             let (_reporter, health) = tonic_health::server::health_reporter();
