@@ -32,9 +32,7 @@ impl RunError {
             source: None,
         }
     }
-}
 
-impl RunError {
     /// Takes the message from `error`, and keeps `error` as the source only if it has a cause.
     fn with_cause_below(code: Code, error: impl std::error::Error + Send + Sync + 'static) -> Self {
         let (detail, next) = split(&error.to_string());

@@ -5,6 +5,7 @@ mod dice;
 
 mod admin;
 mod format;
+mod running;
 mod store_killed;
 mod three_masters;
 mod whole_master;

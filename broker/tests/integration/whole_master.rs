@@ -5,36 +5,25 @@ use std::path::Path;
 use std::time::Duration;
 
 use mete_broker::config::{Config, Storage};
-use mete_broker::error::RunError;
 use mete_broker::server::{Listeners, run};
 use mete_model::Code;
-use mete_proto::admin::v1 as admin;
-use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::agent::v1 as agent;
 use mete_proto::agent::v1::agent_message::Message as Says;
 use mete_proto::agent::v1::agent_service_client::AgentServiceClient;
 use mete_proto::agent::v1::master_message::Message as Hears;
 use mete_proto::framework::v1 as wire;
 use mete_proto::framework::v1::event::Event as What;
-use mete_proto::framework::v1::framework_service_client::FrameworkServiceClient;
 use mete_proto::types::v1 as types;
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinHandle;
+use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Status, Streaming};
-use tonic_types::StatusExt;
+
+use crate::running::{Master, fields, reason};
 
 /// Longest time that anything here may take.
 const DEADLINE: Duration = Duration::from_secs(30);
-
-struct Running {
-    channel: Channel,
-    end: oneshot::Sender<()>,
-    ended: JoinHandle<Result<(), RunError>>,
-}
 
 fn config(path: &Path) -> Config {
     Config::single(Storage::Directory {
@@ -43,45 +32,14 @@ fn config(path: &Path) -> Config {
     })
 }
 
-async fn start(path: &Path) -> Running {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let (end, stop) = oneshot::channel::<()>();
-    let listeners = Listeners {
-        grpc: vec![listener],
-    };
-    let ended = tokio::spawn(run(config(path), listeners, async {
-        let _ = stop.await;
-    }));
-    let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
-    let channel = endpoint.unwrap().connect().await.unwrap();
-    Running {
-        channel,
-        end,
-        ended,
-    }
+async fn start(path: &Path) -> Master {
+    Master::with(config(path)).await
 }
 
-impl Running {
+impl Master {
     async fn stop(self) {
-        self.end.send(()).unwrap();
-        let ended = tokio::time::timeout(DEADLINE, self.ended).await;
-        ended.unwrap().unwrap().unwrap();
-    }
-
-    fn frameworks(&self) -> FrameworkServiceClient<Channel> {
-        FrameworkServiceClient::new(self.channel.clone())
-    }
-
-    async fn set_role(&self, path: &str) {
-        let request = admin::SetRoleRequest {
-            path: path.to_owned(),
-            ..admin::SetRoleRequest::default()
-        };
-        AdminServiceClient::new(self.channel.clone())
-            .set_role(request)
-            .await
-            .unwrap();
+        assert!(!self.ended.is_finished());
+        self.stop_within(DEADLINE).await.unwrap();
     }
 
     async fn join(
@@ -195,10 +153,6 @@ fn demand(header: Option<wire::CallHeader>, version: u64) -> wire::UpdateDemandR
     }
 }
 
-fn reason(status: &Status) -> String {
-    status.get_details_error_info().unwrap().reason
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_task_runs_and_a_restart_on_the_same_directory_forgets_nothing() {
     let folder = tempfile::tempdir().unwrap();
@@ -240,12 +194,8 @@ async fn a_task_runs_and_a_restart_on_the_same_directory_forgets_nothing() {
         }],
         ..wire::AcceptRequest::default()
     };
-    let first = master
-        .frameworks()
-        .accept(accept.clone())
-        .await
-        .unwrap()
-        .into_inner();
+    let first = master.frameworks().accept(accept.clone()).await;
+    let first = first.unwrap().into_inner();
     assert_eq!(first.launches[0].verdict.as_ref().unwrap().code, "OK");
     until(&mut hears, "the start", |message| match message.message {
         Some(Hears::StartTasks(start)) => Some(start),
@@ -256,12 +206,8 @@ async fn a_task_runs_and_a_restart_on_the_same_directory_forgets_nothing() {
     master.stop().await;
     let master = start(folder.path()).await;
 
-    let again = master
-        .frameworks()
-        .accept(accept)
-        .await
-        .unwrap()
-        .into_inner();
+    let again = master.frameworks().accept(accept).await;
+    let again = again.unwrap().into_inner();
     assert_eq!(
         again, first,
         "the same call is answered the same by another life"
@@ -311,12 +257,8 @@ async fn a_task_runs_and_a_restart_on_the_same_directory_forgets_nothing() {
             sequence: 1,
         }],
     };
-    let answer = master
-        .frameworks()
-        .acknowledge(acknowledge)
-        .await
-        .unwrap()
-        .into_inner();
+    let answer = master.frameworks().acknowledge(acknowledge).await;
+    let answer = answer.unwrap().into_inner();
     assert_eq!(answer.items[0].code, "OK");
     master.stop().await;
 }
@@ -332,8 +274,7 @@ async fn bad_calls_name_code_and_field_and_the_master_goes_on() {
         (refused.code(), reason(&refused).as_str()),
         (tonic::Code::InvalidArgument, "INVALID")
     );
-    let fields = refused.get_details_bad_request().unwrap().field_violations;
-    assert_eq!(fields[0].field, "header");
+    assert_eq!(fields(&refused)[0], "header");
 
     let unknown = uuid::Uuid::new_v4().to_string();
     let refused = client
@@ -355,8 +296,7 @@ async fn bad_calls_name_code_and_field_and_the_master_goes_on() {
         ..wire::SubscribeRequest::default()
     };
     let refused = client.subscribe(zero).await.unwrap_err();
-    let fields = refused.get_details_bad_request().unwrap().field_violations;
-    assert_eq!(fields[0].field, "failover_timeout_ms");
+    assert_eq!(fields(&refused)[0], "failover_timeout_ms");
 
     let large = wire::StoreWriteRequest {
         header: header(&unknown, 1, 1),

@@ -103,18 +103,9 @@ impl Cluster {
             killed.collect::<Vec<_>>()
         });
         for (framework, agent, run) in killed {
-            let here = self.agents.iter().find(|known| {
-                let name = self
-                    .world
-                    .read(|state| state.agent(agent).map(|agent| agent.node_name.clone()));
-                name.as_deref() == Some(known.name.as_str())
-            });
-            self.world.report(
-                here.unwrap(),
-                framework,
-                run.task.as_str(),
-                TaskPhase::Killed,
-            );
+            let here = self.agents.iter().find(|it| self.world.id_of(it) == agent);
+            let (here, task) = (here.unwrap(), run.task.as_str());
+            self.world.report(here, framework, task, TaskPhase::Killed);
             self.ended.insert((framework, run));
             let own = self
                 .frameworks

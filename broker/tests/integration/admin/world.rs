@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mete_broker::config::{Config, Storage};
-use mete_broker::server::{Listeners, run};
 use mete_proto::admin::v1 as admin;
-use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::agent::v1 as agent;
 use mete_proto::agent::v1::agent_service_client::AgentServiceClient;
@@ -15,56 +13,21 @@ use mete_proto::events::v1::event_service_client::EventServiceClient;
 use mete_proto::explain::v1 as explain;
 use mete_proto::explain::v1::explain_service_client::ExplainServiceClient;
 use mete_proto::framework::v1 as framework;
-use mete_proto::framework::v1::framework_service_client::FrameworkServiceClient;
 use mete_proto::types::v1 as types;
-use tokio::net::TcpListener;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use tonic::transport::Channel;
-use tonic_types::StatusExt;
+
+pub(crate) use crate::running::{Master, fields, reason};
 
 /// Longest time that anything here may take.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(20);
 
-/// A master in this process, in memory; ends with the test.
-pub(crate) struct Master {
-    pub(crate) channel: Channel,
-    _end: oneshot::Sender<()>,
-}
-
 impl Master {
+    /// Starts a master that keeps its state in memory.
     pub(crate) async fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let (end, ended) = oneshot::channel::<()>();
-        let listeners = Listeners {
-            grpc: vec![listener],
-        };
-        tokio::spawn(run(Config::single(Storage::Memory), listeners, async {
-            let _ = ended.await;
-        }));
-        let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
-        let channel = endpoint.unwrap().connect().await.unwrap();
-        Self { channel, _end: end }
-    }
-
-    pub(crate) fn admin(&self) -> AdminServiceClient<Channel> {
-        AdminServiceClient::new(self.channel.clone())
-    }
-
-    pub(crate) fn frameworks(&self) -> FrameworkServiceClient<Channel> {
-        FrameworkServiceClient::new(self.channel.clone())
-    }
-
-    pub(crate) async fn set_role(&self, path: &str) -> u64 {
-        let request = admin::SetRoleRequest {
-            path: path.to_owned(),
-            ..admin::SetRoleRequest::default()
-        };
-        let answer = self.admin().set_role(request).await.unwrap();
-        answer.into_inner().revision
+        Self::with(Config::single(Storage::Memory)).await
     }
 
     pub(crate) async fn list(
@@ -112,19 +75,6 @@ impl Master {
             .unwrap();
         taken.into_iter().map(Result::unwrap).collect()
     }
-}
-
-pub(crate) fn reason(status: &Status) -> String {
-    status.get_details_error_info().unwrap().reason
-}
-
-pub(crate) fn fields(status: &Status) -> Vec<String> {
-    let details = status.get_details_bad_request().unwrap();
-    details
-        .field_violations
-        .into_iter()
-        .map(|violation| violation.field)
-        .collect()
 }
 
 pub(crate) fn role_of(object: &admin::Object) -> String {

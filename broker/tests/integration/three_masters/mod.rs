@@ -10,34 +10,26 @@ use std::time::Duration;
 
 use mete_broker::config::{Config, Storage};
 use mete_broker::error::RunError;
-use mete_broker::server::{self, Listeners, run};
+use mete_broker::server;
 use mete_model::Code;
 use mete_proto::admin::v1 as admin;
 use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_test_support::SmallDisk;
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 use tonic_types::StatusExt;
 use uuid::Uuid;
+
+use crate::running::Master;
 
 /// Longest time that anything here may take.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 type Admin = AdminServiceClient<Channel>;
 
-/// A master's process, as far as it can be had inside one.
-struct Running {
-    address: String,
-    admin: Admin,
-    end: oneshot::Sender<()>,
-    ended: JoinHandle<Result<(), RunError>>,
-}
-
 struct World {
     dir: tempfile::TempDir,
-    running: BTreeMap<u64, Running>,
+    running: BTreeMap<u64, Master>,
     addresses: BTreeMap<u64, String>,
     /// Where some say that they are, instead of where they listen.
     advertised: BTreeMap<u64, String>,
@@ -98,26 +90,11 @@ impl World {
     }
 
     async fn start_on(&mut self, node: u64, listener: TcpListener) {
-        let address = listener.local_addr().unwrap().to_string();
-        let (end, stop) = oneshot::channel::<()>();
-        let listeners = Listeners {
-            grpc: vec![listener],
-        };
         let mut config = config(self.path(node));
         config.advertise = self.advertised.get(&node).cloned().unwrap_or_default();
-        let ended = tokio::spawn(run(config, listeners, async {
-            let _ = stop.await;
-        }));
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-        let admin = Admin::new(endpoint.connect_lazy());
-        self.addresses.insert(node, address.clone());
-        let running = Running {
-            address,
-            admin,
-            end,
-            ended,
-        };
-        self.running.insert(node, running);
+        let master = Master::on(listener, config);
+        self.addresses.insert(node, master.address.clone());
+        self.running.insert(node, master);
     }
 
     /// Starts a master again where it was.
@@ -131,13 +108,11 @@ impl World {
 
     async fn stop(&mut self, node: u64) -> Result<(), RunError> {
         let running = self.running.remove(&node).unwrap();
-        let _ = running.end.send(());
-        let ended = tokio::time::timeout(DEADLINE, running.ended).await;
-        ended.unwrap().unwrap()
+        running.stop_within(DEADLINE).await
     }
 
     async fn raft(&self, node: u64) -> Option<admin::GetRaftResponse> {
-        let mut admin = self.running.get(&node)?.admin.clone();
+        let mut admin = self.running.get(&node)?.admin();
         let answer = admin.get_raft(admin::GetRaftRequest {}).await.ok()?;
         Some(answer.into_inner())
     }
@@ -161,7 +136,7 @@ impl World {
         until("it leads", || async {
             let leader = self.leader().await;
             if leader != to {
-                let mut admin = self.running[&leader].admin.clone();
+                let mut admin = self.running[&leader].admin();
                 admin.transfer_leadership(request).await.ok()?;
             }
             (leader == to).then_some(())
@@ -177,7 +152,7 @@ impl World {
                 path: path.to_owned(),
                 ..admin::SetRoleRequest::default()
             };
-            let mut admin = self.running[&leader].admin.clone();
+            let mut admin = self.running[&leader].admin();
             admin.set_role(request).await.ok()
         })
         .await;
@@ -202,7 +177,7 @@ impl World {
     }
 
     async fn roles(&self, node: u64) -> Vec<String> {
-        let mut admin = self.running[&node].admin.clone();
+        let mut admin = self.running[&node].admin();
         let request = admin::ListRequest {
             kind: admin::Kind::Role.into(),
             local: true,
@@ -248,7 +223,7 @@ async fn see_freshness(world: &World, follower: u64, leader: u64) {
         local: true,
         ..admin::ListRequest::default()
     };
-    let of = |node: u64| world.running[&node].admin.clone();
+    let of = |node: u64| world.running[&node].admin();
     let (mut own, mut leads) = (of(follower), of(leader));
     let listed = own.list(request.clone()).await.unwrap().into_inner();
     let freshness = listed.freshness.unwrap();
@@ -277,7 +252,7 @@ async fn three_masters_elect_replicate_redirect_and_hand_over_when_one_ends() {
     let follower = *world.running.keys().find(|node| **node != first).unwrap();
 
     // A follower names the leader, and has what was written.
-    let mut admin = world.running[&follower].admin.clone();
+    let mut admin = world.running[&follower].admin();
     let request = admin::SetRoleRequest {
         path: "eng/never".to_owned(),
         ..admin::SetRoleRequest::default()
@@ -310,7 +285,7 @@ async fn three_masters_elect_replicate_redirect_and_hand_over_when_one_ends() {
         roles.contains(&"eng/two".to_owned()).then_some(())
     })
     .await;
-    let mut admin = world.running[&second].admin.clone();
+    let mut admin = world.running[&second].admin();
     let moved = admin::TransferLeadershipRequest {
         to: first,
         dry_run: false,
@@ -326,7 +301,7 @@ async fn three_masters_elect_replicate_redirect_and_hand_over_when_one_ends() {
         to: 77,
         dry_run: false,
     };
-    admin = world.running[&first].admin.clone();
+    admin = world.running[&first].admin();
     let refused = until("a leader refuses", || async {
         let refused = admin.clone().transfer_leadership(unknown).await.err()?;
         let reason = refused.get_details_error_info()?.reason;
@@ -348,7 +323,7 @@ async fn a_cluster_grows_from_one_to_three_by_snapshots_and_lets_its_first_maste
             address: address.clone(),
             ..admin::AddMasterRequest::default()
         };
-        let mut admin = world.running[&1].admin.clone();
+        let mut admin = world.running[&1].admin();
         let added = admin
             .add_master(request.clone())
             .await
@@ -372,7 +347,7 @@ async fn a_cluster_grows_from_one_to_three_by_snapshots_and_lets_its_first_maste
         id: 1,
         dry_run: false,
     };
-    let mut admin = world.running[&1].admin.clone();
+    let mut admin = world.running[&1].admin();
     admin.remove_master(request).await.unwrap();
     let gone = world.running.remove(&1).unwrap();
     let ended = tokio::time::timeout(DEADLINE, gone.ended).await.unwrap();
@@ -401,7 +376,7 @@ async fn a_master_whose_disk_is_lost_is_replaced_in_one_step_under_a_new_id() {
 
     // With one of three silent neither of the others may go.
     let leader = world.leader().await;
-    let admin = world.running[&leader].admin.clone();
+    let admin = world.running[&leader].admin();
     let request = admin::RemoveMasterRequest {
         id: leader,
         dry_run: true,
@@ -424,7 +399,7 @@ async fn a_master_whose_disk_is_lost_is_replaced_in_one_step_under_a_new_id() {
         replaces: lost,
         ..admin::AddMasterRequest::default()
     };
-    let mut admin = world.running[&leader].admin.clone();
+    let mut admin = world.running[&leader].admin();
     let added = admin.add_master(request).await.unwrap().into_inner();
     join(&world, added.id);
     world.start_on(added.id, bound).await;
@@ -498,7 +473,7 @@ async fn a_leader_whose_disk_is_full_gives_the_leadership_away_and_is_back_when_
     })
     .await;
     let leader = world.leader().await;
-    let admin = world.running[&leader].admin.clone();
+    let admin = world.running[&leader].admin();
     let warned = |admin: &Admin, what: &'static str| {
         let mut admin = admin.clone();
         async move {

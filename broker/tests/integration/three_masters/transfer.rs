@@ -192,7 +192,7 @@ async fn add_behind(world: &mut World, wrong: Vec<Wrong>) -> Between {
         address: address.clone(),
         ..admin::AddMasterRequest::default()
     };
-    let mut admin = world.running[&1].admin.clone();
+    let mut admin = world.running[&1].admin();
     let added = admin.add_master(request).await.unwrap().into_inner();
     let between = Between {
         to: Endpoint::from_shared(format!("http://{own}"))
