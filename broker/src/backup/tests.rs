@@ -268,7 +268,7 @@ fn a_cluster_of_one_new_master_begins_with_it_and_goes_on_above_all_that_was() {
     assert!(replica.applied_index() >= founded.index);
     assert_eq!(replica.members().voters, [4]);
     let state = opened.handle().shared_state();
-    let state = state.read().expect("nobody panicked");
+    let state = state.read();
     assert_eq!(state.roles().count(), 3);
     assert_eq!(
         state.restored().map(|restored| restored.cluster),

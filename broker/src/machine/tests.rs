@@ -12,7 +12,7 @@ fn raise(level: u32) -> Vec<u8> {
 }
 
 fn level(machine: &StateMachine) -> u32 {
-    machine.shared().read().expect("no writer failed").level()
+    machine.shared().read().level()
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn pass_minutes(world: &mut World, agent: &mut Agent) {
 /// The state with all its runs changed, as a defect would do it.
 fn change_runs(world: &World, change: impl Fn(&mut mete_state::Run)) {
     let state = world.master.shared_state();
-    let mut state = state.write().unwrap();
+    let mut state = state.write();
     let parts = state.to_parts().map(|mut part| {
         if let Part::Run(run) = &mut part {
             change(run);

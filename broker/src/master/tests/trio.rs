@@ -155,7 +155,7 @@ impl Trio {
     /// A command is applied on this one alone, as a defect would do it.
     pub(super) fn meddle(&mut self, node: u64) {
         let state = self.master(node).shared_state();
-        let mut state = state.write().unwrap();
+        let mut state = state.write();
         let (revision, at) = (state.revision(), state.clock());
         let command = Command::SetRole {
             path: role("nowhere-else"),
@@ -168,7 +168,7 @@ impl Trio {
     /// A record of this one alone breaks a rule, as a defect of its memory would do it.
     pub(super) fn break_rules(&mut self, node: u64) {
         let state = self.master(node).shared_state();
-        let mut state = state.write().unwrap();
+        let mut state = state.write();
         let parts = state.to_parts().map(|mut part| {
             if let Part::Master(master) = &mut part {
                 master.replaces = 99;
