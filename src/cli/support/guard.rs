@@ -148,8 +148,8 @@ pub fn guard(cli: &Cli) -> Outcome {
     let globals = &cli.globals;
     let lacks = |flags| !has_any(&cli.path, flags);
     // A cluster node can change; a captured machine cannot.
-    let is_static = matches!(&cli.command, Command::Node(Node::Topo(look)) if look.node.is_none())
-        || matches!(&cli.command, Command::Node(Node::Fit(fit)) if fit.look.node.is_none());
+    let is_static = matches!(&cli.command, Command::Node(Node::Topo(it)) if it.node.is_none())
+        || matches!(&cli.command, Command::Node(Node::Fit(fit)) if fit.source.node.is_none());
     let (flag, why) = if globals.check && lacks(CHECK) {
         ("--check", "this command has no state to check")
     } else if globals.watch.is_some() && (is_static || lacks(WATCH)) {
