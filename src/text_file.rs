@@ -8,7 +8,7 @@ pub use mete_common::text_file::{Mistakes, line_of, plain};
 use mete_model::Code;
 
 use crate::error::{CliError, Outcome, exit, exit_of};
-use crate::output::note;
+use crate::output::{note, printable};
 
 /// Maximum number of errors in text output; JSON output has all.
 const MAX_ERRORS_SHOWN: usize = 20;
@@ -47,17 +47,37 @@ pub fn refusal(subject: &str, before: &str, wrong: Vec<String>) -> CliError {
     if wrong.len() > MAX_ERRORS_SHOWN {
         sentence = format!("{sentence}; showing the first {MAX_ERRORS_SHOWN}");
     }
-    // JSON output includes the whole list.
-    for one in wrong.iter().take(MAX_ERRORS_SHOWN) {
-        note(&format!("{before}{one}"));
+    for line in shown_lines(before, &wrong) {
+        note(&line);
     }
     let mut error = CliError::new(Code::Usage, sentence);
     (error.facts, error.facts_printed) = (wrong, true);
     error
 }
 
+/// The first errors as they are printed. JSON output includes the whole list.
+fn shown_lines(before: &str, errors: &[String]) -> impl Iterator<Item = String> {
+    let shown = errors.iter().take(MAX_ERRORS_SHOWN);
+    shown.map(move |error| printable(&format!("{before}{error}")))
+}
+
 /// Converts a TOML error, adding the file, the line and a hint.
 #[must_use]
 pub fn bad_toml(path: &Path, text: &str, error: &toml::de::Error) -> CliError {
     CliError::new(Code::Usage, text_file::toml_error(path, text, error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listed_errors_have_no_control_characters() {
+        let errors = ["key '\u{1b}[2J'", "key '\r'"].map(str::to_owned);
+        let lines: Vec<String> = shown_lines("a\u{7}, ", &errors).collect();
+        assert_eq!(
+            lines,
+            ["a\u{fffd}, key '\u{fffd}[2J'", "a\u{fffd}, key '\u{fffd}'"]
+        );
+    }
 }

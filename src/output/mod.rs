@@ -412,6 +412,14 @@ pub fn reader_is_gone() -> bool {
     READER_GONE.load(Ordering::Relaxed)
 }
 
+/// Replaces control characters other than newlines and tabs. Errors quote names and file contents,
+/// which must not be able to send commands to the terminal.
+#[must_use]
+pub fn printable(text: &str) -> String {
+    let is_unsafe = |letter: char| letter.is_control() && !matches!(letter, '\n' | '\t');
+    text.replace(is_unsafe, "\u{fffd}")
+}
+
 /// Prints an error on stderr, as text or JSON.
 pub fn show_error(error: &CliError, format: Format, color: Color, verbose: u8) {
     if format.is_machine() && format != Format::Name {
@@ -422,10 +430,7 @@ pub fn show_error(error: &CliError, format: Format, color: Color, verbose: u8) {
         Color::Never => false,
         Color::Auto => AutoStream::choice(&std::io::stderr()) != ColorChoice::Never,
     };
-    // Replace control characters: the message may quote names and file contents.
-    let is_plain = |letter: char| !letter.is_control() || matches!(letter, '\n' | '\t');
-    let text = error.to_string();
-    let mut text = text.replace(|letter| !is_plain(letter), "\u{fffd}");
+    let mut text = printable(&error.to_string());
     if colored && let Some((label, rest)) = text.split_once(": ") {
         let red = anstyle::AnsiColor::Red.on_default().bold();
         text = format!("{red}{label}{red:#}: {rest}");
