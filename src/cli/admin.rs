@@ -219,8 +219,13 @@ async fn promote(client: &Client, id: u64) -> Outcome {
     let request = PromoteMasterRequest { id, dry_run };
     let call = |channel| async move { admin(channel).promote_master(request).await };
     let revision = client.cluster.call(call).await?.revision;
-    let text = format!("{} becomes a voter when it has caught up", name(id));
+    let text = promotion_text(id, dry_run);
     MasterNamedView::new(id, dry_run).print_as("MasterPromoted", &client.style, revision, &text)
+}
+
+fn promotion_text(id: u64, dry_run: bool) -> String {
+    let verb = if dry_run { "would become" } else { "becomes" };
+    format!("{} {verb} a voter when it has caught up", name(id))
 }
 
 async fn remove(client: &Client, id: u64) -> Outcome {
@@ -415,6 +420,12 @@ fn warnings(raft: &GetRaftResponse) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::output::Style;
+
+    #[test]
+    fn a_dry_run_of_a_promotion_says_what_would_happen() {
+        assert!(promotion_text(4, false).starts_with("m4 becomes a voter"));
+        assert!(promotion_text(4, true).starts_with("m4 would become a voter"));
+    }
 
     #[test]
     fn the_footer_says_how_many_masters_may_be_lost_and_counts_on_no_full_disk() {
