@@ -1,7 +1,7 @@
 //! Keeps a session's event stream open: finds the leader, subscribes, reads and reconnects.
 //!
 //! Each session runs one driver task. It tries all masters, follows redirects immediately,
-//! otherwise backs off with full jitter, and treats a heartbeat timeout as a dead stream. It stops
+//! otherwise backs off with jitter, and treats a heartbeat timeout as a dead stream. It stops
 //! only on a fatal error: a newer process, a teardown, a restore or an invalid request.
 
 use std::sync::atomic::Ordering;
