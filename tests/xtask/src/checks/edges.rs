@@ -45,14 +45,24 @@ const WIRE: &[&str] = &[
 ];
 const CORE_ONLY: &[&str] = &["raft", "sled", "slog"];
 const DOWN_TO_MODEL: &[&str] = &["mete-model"];
-const CLIENT_SIDE: &[&str] = &["mete-model", "mete-proto"];
-const FRAMEWORK: &[&str] = &["mete-sdk", "mete-proto"];
-const BROKER: &[&str] = &["mete-model", "mete-proto", "mete-state", "mete-allocator"];
+const CLIENT: &[&str] = &["mete-model", "mete-proto", "mete-common"];
+const CLIENT_SIDE: &[&str] = &["mete-model", "mete-proto", "mete-common", "mete-client"];
+const FRAMEWORK: &[&str] = &["mete-sdk", "mete-proto", "mete-common", "mete-client"];
+const BROKER: &[&str] = &[
+    "mete-model",
+    "mete-proto",
+    "mete-common",
+    "mete-client",
+    "mete-state",
+    "mete-allocator",
+];
 const TESTING: &[&str] = &["mete-testing"];
 const TEST_SUPPORT: &[&str] = &["mete-test-support"];
 const TEST_BROKER: &[&str] = &[
     "mete-model",
     "mete-proto",
+    "mete-common",
+    "mete-client",
     "mete-broker",
     "mete-sdk",
     "mete-agent",
@@ -60,6 +70,8 @@ const TEST_BROKER: &[&str] = &[
 const SIMULATED: &[&str] = &[
     "mete-model",
     "mete-proto",
+    "mete-common",
+    "mete-client",
     "mete-state",
     "mete-allocator",
     "mete-broker",
@@ -68,6 +80,8 @@ const SIMULATED: &[&str] = &[
 const BENCH: &[&str] = &[
     "mete-model",
     "mete-proto",
+    "mete-common",
+    "mete-client",
     "mete-state",
     "mete-allocator",
     "mete-broker",
@@ -80,6 +94,8 @@ const BENCH: &[&str] = &[
 const BINARY: &[&str] = &[
     "mete-model",
     "mete-proto",
+    "mete-common",
+    "mete-client",
     "mete-state",
     "mete-broker",
     "mete-agent",
@@ -104,6 +120,8 @@ const RULES: &[Rule] = &[
             tools: WIRE_BUILD,
         },
     },
+    rule("mete-common", DOWN_TO_MODEL, &[], CORE_ONLY),
+    rule("mete-client", CLIENT, &[], CORE_ONLY),
     rule("mete-broker", BROKER, TEST_SUPPORT, &["kube", "clap"]),
     rule("mete-agent", CLIENT_SIDE, TEST_SUPPORT, CORE_ONLY),
     rule("mete-sdk", CLIENT_SIDE, &[], CORE_ONLY),
@@ -119,7 +137,7 @@ const RULES: &[Rule] = &[
         ours: &[],
         for_tests: &[],
         external: External::Only {
-            product: &["rcgen", "rustix", "tokio"],
+            product: &["rand_pcg", "rcgen", "rustix", "tokio"],
             tools: &[],
         },
     },
