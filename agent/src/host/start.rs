@@ -13,13 +13,10 @@ use mete_model::text::BadText;
 use mete_model::{Code, NodeKey};
 use mete_proto::internal::v1::CheckpointRun;
 use prost::Message;
-use rustix::net::sockopt;
 use rustix::process::{Resource, getrlimit, setrlimit};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
-use tokio_stream::StreamExt;
-use tokio_stream::wrappers::TcpListenerStream;
 use uuid::Uuid;
 
 use super::binding::{self, Copied};
@@ -158,18 +155,6 @@ async fn list(
     Ok(listed.map_err(|error| state("list runs in", home)(std::io::Error::other(error)))??)
 }
 
-/// Sets `TCP_NODELAY` for interactive sessions, and keepalives, which detect a vanished machine
-/// without dropping a suspended client.
-fn make_ready(stream: &TcpStream) {
-    const IDLE: Duration = Duration::from_secs(60);
-    const INTERVAL: Duration = Duration::from_secs(20);
-    let _as_before = stream
-        .set_nodelay(true)
-        .and_then(|()| Ok(sockopt::set_tcp_keepidle(stream, IDLE)?))
-        .and_then(|()| Ok(sockopt::set_tcp_keepintvl(stream, INTERVAL)?))
-        .and_then(|()| Ok(sockopt::set_socket_keepalive(stream, true)?));
-}
-
 /// Raises the soft limit on open files, because each session needs several. Tasks get their own
 /// limits.
 fn allow_descriptors() {
@@ -187,8 +172,10 @@ async fn serve(
 ) -> Result<(), tonic::transport::Error> {
     match listener {
         Some(listener) => {
-            let incoming = TcpListenerStream::new(listener);
-            let incoming = incoming.map(|accepted| accepted.inspect(make_ready));
+            // TCP keepalives detect a vanished machine without dropping a suspended client.
+            let incoming = mete_client::incoming(listener)
+                .with_keepalive(Some(Duration::from_secs(60)))
+                .with_keepalive_interval(Some(Duration::from_secs(20)));
             Server::new(routes(api, containers)).serve(incoming).await
         }
         None => {

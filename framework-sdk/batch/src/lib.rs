@@ -44,7 +44,6 @@ use mete_sdk::{Error, Session, SessionConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio_stream::Stream;
-use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::server::Connected;
 
 use crate::event_loop::EventLoop;
@@ -119,7 +118,7 @@ async fn run_until(
         let address = listener.local_addr().map_err(Error::handler)?;
         config.session.service_address = address.to_string();
     }
-    let (session, running) = open(config, TcpListenerStream::new(listener))?;
+    let (session, running) = open(config, mete_client::incoming(listener))?;
     tokio::select! {
         result = running => result,
         () = shutdown => {

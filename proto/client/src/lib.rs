@@ -15,4 +15,4 @@ mod server;
 
 pub use connector::{Connector, Failure, RetryHint, RetryPolicy};
 pub use dial::{Dialer, connect, dialer, root_cause};
-pub use server::{Caller, Identity, Server};
+pub use server::{Caller, Identity, Server, incoming};

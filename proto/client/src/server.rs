@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
 use tokio_stream::Stream;
 use tonic::service::{InterceptorLayer, Routes};
-use tonic::transport::server::Connected;
+use tonic::transport::server::{Connected, TcpIncoming};
 use tonic::{Request, Status, transport};
 
 /// The sender of a request. Handlers find it in the request's extensions.
@@ -24,6 +25,13 @@ pub struct Caller {
 pub enum Identity {
     /// The connection carries no credentials.
     Unauthenticated,
+}
+
+/// Accepts connections for a [`Server`] and sets `TCP_NODELAY` on them, so that a small response
+/// does not wait for an acknowledgement. A master gets the same from [`crate::peer::sort`].
+#[must_use]
+pub fn incoming(listener: TcpListener) -> TcpIncoming {
+    TcpIncoming::from(listener).with_nodelay(Some(true))
 }
 
 /// A gRPC server.
@@ -106,9 +114,7 @@ fn attach_caller(mut request: Request<()>) -> Result<Request<()>, Status> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
     use tokio::sync::mpsc;
-    use tokio_stream::wrappers::TcpListenerStream;
     use tonic::service::interceptor::InterceptedService;
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_client::HealthClient;
@@ -128,7 +134,7 @@ mod tests {
             let routes = Routes::new(InterceptedService::new(health, record));
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
             let own = listener.local_addr().expect("bound");
-            let incoming = TcpListenerStream::new(listener);
+            let incoming = incoming(listener);
             if is_master {
                 let never = std::future::pending::<()>();
                 tokio::spawn(Server::for_master(routes).serve_until(incoming, never));
