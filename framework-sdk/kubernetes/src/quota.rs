@@ -47,7 +47,7 @@ async fn follow(shared: &Shared) -> Result<(), String> {
     let Connection::Connected { address } = shared.session.connection().borrow().clone() else {
         return Ok(());
     };
-    let channel = mete_client::connect(&address).await;
+    let channel = shared.config.session.dial.dial(&address).await;
     let mut masters = AdminServiceClient::new(channel.map_err(|error| error.to_string())?);
     let stream = masters.watch_roles(WatchRolesRequest::default()).await;
     let mut stream = stream.map_err(|status| status.to_string())?.into_inner();
