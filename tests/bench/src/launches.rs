@@ -138,7 +138,7 @@ impl Site {
     }
 
     fn client(&self) -> Cluster {
-        Cluster::new(self.masters.addresses.clone(), CALL_TIMEOUT)
+        Cluster::new(self.masters.addresses.clone(), CALL_TIMEOUT).without_probes()
     }
 }
 

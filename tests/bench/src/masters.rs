@@ -216,7 +216,7 @@ impl Masters {
 
     /// A client of all masters.
     pub(super) fn client(&self) -> Cluster {
-        Cluster::new(self.addresses.clone(), TIMEOUT)
+        Cluster::new(self.addresses.clone(), TIMEOUT).without_probes()
     }
 }
 

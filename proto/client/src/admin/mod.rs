@@ -47,6 +47,8 @@ pub struct Cluster {
     timeout: Duration,
     /// Read lists from any master, not only the leader.
     local: bool,
+    /// Guard against a master that accepts connections but does not answer.
+    probes: bool,
     shared: Arc<Mutex<Shared>>,
 }
 
@@ -77,6 +79,7 @@ impl Cluster {
             behind: None,
         };
         Self {
+            probes: masters.len() > 1,
             masters,
             timeout,
             local: false,
@@ -88,6 +91,14 @@ impl Cluster {
     #[must_use]
     pub fn local(self, local: bool) -> Self {
         Self { local, ..self }
+    }
+
+    /// Turns off the liveness probe before each attempt and the timeout of each read attempt, which
+    /// would distort a measurement. A stopped master then holds a call until the request timeout.
+    #[must_use]
+    pub fn without_probes(mut self) -> Self {
+        self.probes = false;
+        self
     }
 
     /// Describes how stale the last list may be; `None` if the leader served it.

@@ -168,13 +168,13 @@ impl<'a> Retry<'a> {
             Ok(channel) => channel,
             Err(attempt) => return attempt,
         };
-        let several = self.cluster.masters.len() > 1;
-        if several && let Err(why) = probe(channel.clone(), self.probe_timeout).await {
+        let probes = self.cluster.probes;
+        if probes && let Err(why) = probe(channel.clone(), self.probe_timeout).await {
             self.probe_timeout = self.probe_timeout.saturating_mul(2);
             self.unresponsive.push(self.address.clone());
             return Attempt::Transient(why);
         }
-        let answer = if several && self.call_kind == CallKind::Read {
+        let answer = if probes && self.call_kind == CallKind::Read {
             let within = self.read_timeout;
             self.read_timeout = within.saturating_mul(2);
             match tokio::time::timeout(within, call(channel.clone())).await {
@@ -205,7 +205,7 @@ impl<'a> Retry<'a> {
             return Attempt::Failed(error);
         }
         self.is_lost = true;
-        if is_broken && !several {
+        if is_broken && self.cluster.masters.len() < 2 {
             return Attempt::Failed(error);
         }
         Attempt::Transient(error)
