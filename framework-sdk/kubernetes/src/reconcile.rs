@@ -27,7 +27,6 @@ use crate::shared::Shared;
 use crate::status_writer::{StatusWriter, write};
 use crate::supply::Supplier;
 use crate::util::{delete_params, ignore_stale};
-use crate::work_queue::Backlog;
 
 /// Interval between scans for orphaned runs and for supplies that need a refresh.
 const SCAN_INTERVAL: Duration = Duration::from_secs(15);
@@ -51,7 +50,7 @@ struct Reconciler {
 }
 
 /// Runs the controller.
-pub(crate) async fn run(shared: &Arc<Shared>, backlog: Backlog) {
+pub(crate) async fn run(shared: &Arc<Shared>) {
     let reconciler = Arc::new(Reconciler {
         shared: Arc::clone(shared),
         status: StatusWriter::default(),
@@ -61,7 +60,7 @@ pub(crate) async fn run(shared: &Arc<Shared>, backlog: Backlog) {
         refused: Mutex::default(),
     });
     // Until runs, pods and nodes are all known, a pod's run or node would seem to be missing.
-    let queue = shared.queue.run(backlog, shared.until_begun(), |uid| {
+    let queue = shared.queue.run(shared.until_begun(), |uid| {
         let reconciler = Arc::clone(&reconciler);
         async move { reconciler.reconcile(&uid).await }
     });

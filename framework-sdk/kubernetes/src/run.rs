@@ -16,7 +16,6 @@ use crate::config::{API_TIMEOUT, Config};
 use crate::error::Error;
 use crate::shared::Shared;
 use crate::util::rest;
-use crate::work_queue::WorkQueue;
 use crate::{demand, dra, evict, extender, nodes, quota, reconcile, standby, why};
 
 /// Minimum and maximum interval between refreshes of the free view, which are incremental.
@@ -69,8 +68,7 @@ async fn run_until(
             .insert(label.to_owned(), value.to_owned());
     }
     let (session, events) = Session::open(config.session.clone())?;
-    let (queue, backlog) = WorkQueue::new();
-    let shared = Arc::new(Shared::new(config, reached, session.clone(), queue));
+    let shared = Arc::new(Shared::new(config, reached, session.clone()));
     let begun = async {
         shared.until_begun().await;
         ready();
@@ -94,7 +92,7 @@ async fn run_until(
         Some(ended) = beside.join_next() => ended.unwrap_or(Err(mete_sdk::Error::Closed.into())),
         () = Box::pin(quota::run(&shared)) => Ok(()),
         () = Box::pin(nodes::run(&shared)) => Ok(()),
-        () = Box::pin(reconcile::run(&shared, backlog)) => Ok(()),
+        () = Box::pin(reconcile::run(&shared)) => Ok(()),
         ended = begun => ended,
     };
     beside.shutdown().await;

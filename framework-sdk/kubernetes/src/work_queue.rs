@@ -5,17 +5,17 @@
 //! kube's `Controller` does not fit: it keys objects by name and skips deleted ones, whereas a run
 //! belongs to a UID and must be killed when its pod is gone.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, stream};
 use kube::runtime::scheduler::{ScheduleRequest, scheduler};
 use mete_common::Backoff;
-use tokio::sync::mpsc;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tokio_stream::wrappers::UnboundedReceiverStream;
 
 const MAX_CONCURRENT: usize = 256;
 
@@ -24,19 +24,16 @@ const RECONCILE_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The requests that [`WorkQueue::run`] consumes.
-pub(crate) type Backlog = mpsc::UnboundedReceiver<ScheduleRequest<String>>;
-
-/// Queues pods by UID. Requests for the same pod merge into the earliest one.
-#[derive(Debug)]
-pub(crate) struct WorkQueue(mpsc::UnboundedSender<ScheduleRequest<String>>);
+/// Queues pods by UID. Requests for the same pod merge into the earliest one, both here and in the
+/// scheduler, so the number of pods bounds the queue.
+#[derive(Debug, Default)]
+pub(crate) struct WorkQueue {
+    /// When each pod is due, until the scheduler takes the request.
+    backlog: Mutex<BTreeMap<String, Instant>>,
+    added: Notify,
+}
 
 impl WorkQueue {
-    pub(crate) fn new() -> (Self, Backlog) {
-        let (sender, backlog) = mpsc::unbounded_channel();
-        (Self(sender), backlog)
-    }
-
     pub(crate) fn add(&self, uid: String) {
         self.add_at(uid, Instant::now());
     }
@@ -46,20 +43,33 @@ impl WorkQueue {
         self.add_at(uid.to_owned(), Instant::now() + delay);
     }
 
-    fn add_at(&self, message: String, run_at: Instant) {
-        let _stopped = self.0.send(ScheduleRequest { message, run_at });
+    fn add_at(&self, uid: String, run_at: Instant) {
+        let mut backlog = self.backlog.lock();
+        let earliest = backlog.entry(uid).or_insert(run_at);
+        *earliest = run_at.min(*earliest);
+        self.added.notify_one();
+    }
+
+    async fn next_request(&self) -> ScheduleRequest<String> {
+        loop {
+            let first = self.backlog.lock().pop_first();
+            if let Some((message, run_at)) = first {
+                return ScheduleRequest { message, run_at };
+            }
+            self.added.notified().await;
+        }
     }
 
     /// Collects requests until `ready` completes, then reconciles pods forever.
     pub(crate) async fn run<F>(
         &self,
-        backlog: Backlog,
         ready: impl Future<Output = ()>,
         reconcile: impl Fn(String) -> F,
     ) where
         F: Future<Output = Result<(), String>> + Send + 'static,
     {
-        let mut due = pin!(scheduler(UnboundedReceiverStream::new(backlog)));
+        let take = move |()| async move { Some((self.next_request().await, ())) };
+        let mut due = pin!(scheduler(stream::unfold((), take).boxed()));
         tokio::select! {
             () = ready => {}
             _ = async { due.as_mut().hold().next().await } => {}
@@ -119,13 +129,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn reconciles_a_pod_serially_and_retries_with_backoff() {
-        let (queue, backlog) = WorkQueue::new();
+        let queue = WorkQueue::default();
         let (begun, starts) = (Instant::now(), RefCell::new(Vec::new()));
         let seconds = Duration::from_secs;
         queue.add("a".to_owned());
-        queue.add("a".to_owned());
+        queue.add_after("a", seconds(20));
+        assert_eq!(
+            *queue.backlog.lock(),
+            BTreeMap::from([("a".to_owned(), begun)])
+        );
 
-        let run = queue.run(backlog, sleep(seconds(5)), |uid| {
+        let run = queue.run(sleep(seconds(5)), |uid| {
             starts.borrow_mut().push(begun.elapsed().as_secs());
             if starts.borrow().len() == 1 {
                 queue.add(uid);

@@ -66,12 +66,7 @@ pub(crate) struct Shared {
 
 impl Shared {
     /// `reached` is the API server's client and its `host:port`.
-    pub(crate) fn new(
-        config: Config,
-        reached: (Client, String),
-        session: Session,
-        queue: WorkQueue,
-    ) -> Self {
+    pub(crate) fn new(config: Config, reached: (Client, String), session: Session) -> Self {
         let (client, api_server) = reached;
         let reporter = Reporter {
             controller: "mete".to_owned(),
@@ -79,7 +74,7 @@ impl Shared {
         };
         Self {
             pods: PodStore::default(),
-            queue,
+            queue: WorkQueue::default(),
             runs: Runs::new(session.clone()),
             nodes: OwnNodes::default(),
             leases: Leases::default(),
