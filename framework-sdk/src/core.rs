@@ -313,9 +313,9 @@ impl Core {
     }
 }
 
-/// The backoff of every retry loop in the SDK.
+/// The backoff for retrying calls and handlers. With jitter, its mean grows from 24 ms to 2.4 s.
 pub(crate) fn backoff() -> Backoff {
-    Backoff::new(Duration::from_millis(50), Duration::from_secs(5)).with_jitter()
+    Backoff::new(Duration::from_millis(32), Duration::from_millis(3_200)).with_jitter()
 }
 
 #[cfg(test)]
