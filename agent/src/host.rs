@@ -77,6 +77,8 @@ struct NodeHost {
     /// Events that did not come from the runtime.
     own_events: VecDeque<Event>,
     keys: BTreeMap<RunName, RunKey>,
+    /// The latest resize of each run that still waits for its user or devices.
+    early_resizes: BTreeMap<RunKey, Resize>,
     state_directory: PathBuf,
     disk_checks: Interval,
     pressed: bool,
@@ -108,6 +110,7 @@ impl NodeHost {
             events,
             own_events: VecDeque::new(),
             keys: BTreeMap::new(),
+            early_resizes: BTreeMap::new(),
             state_directory,
             disk_checks,
             pressed: false,
@@ -175,12 +178,15 @@ impl NodeHost {
         }
     }
 
-    fn launch(&self, start: &StartTask, user: Option<TaskUser>, edits: Edits) {
+    fn launch(&mut self, start: &StartTask, user: Option<TaskUser>, edits: Edits) {
         let launch = launch::launch(&self.state_directory, start, &self.defaults, user, edits);
         // Remove the end file of an earlier run with this name.
         let end = task_directory(&self.state_directory, &launch.run).join(END_FILE);
         let _none = std::fs::remove_file(end);
         self.runtime.prepare(launch);
+        if let Some(resize) = self.early_resizes.remove(&start.key) {
+            self.runtime.containers.resize(resize);
+        }
     }
 
     fn handle_device_event(&mut self, update: DeviceEvent) {
@@ -298,6 +304,8 @@ impl Host for NodeHost {
 
     fn prepare(&mut self, start: StartTask) {
         self.know(&start.key);
+        // An earlier run of this name may have left one.
+        self.early_resizes.remove(&start.key);
         if let Some(start) = self.run_devices.allocate(start) {
             self.launch(&start, None, Edits::default());
         }
@@ -328,11 +336,16 @@ impl Host for NodeHost {
     fn resize(&mut self, resize: ResizeTask, start: &StartTask) {
         // A resize uses neither the user nor the device edits.
         let (home, edits) = (&self.state_directory, Edits::default());
-        self.runtime.containers.resize(Resize {
+        let resize = Resize {
             number: resize.number,
             restart: resize.size.restart,
             launch: launch::launch(home, start, &self.defaults, None, edits),
-        });
+        };
+        if self.run_devices.is_allocating(&start.key) {
+            self.early_resizes.insert(start.key.clone(), resize);
+        } else {
+            self.runtime.containers.resize(resize);
+        }
     }
 
     fn adopt(&mut self, key: &RunKey) {
@@ -342,6 +355,7 @@ impl Host for NodeHost {
 
     fn release(&mut self, key: &RunKey) {
         self.run_devices.forget(key);
+        self.early_resizes.remove(key);
         let run = run_name(key);
         self.keys.remove(&run);
         self.runtime.forget(&run);

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use mete_model::task::LAUNCH_TIMEOUT;
-use mete_model::{Code, DeviceId, DeviceShare};
+use mete_model::{Code, DeviceId, DeviceShare, GrantId};
 use mete_proto::internal::v1::CheckpointDevices;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, spawn_blocking};
@@ -51,8 +51,8 @@ pub(super) struct RunDevices {
     fragile: BTreeSet<RunKey>,
     /// The failed devices that were reported to the core.
     failed: BTreeMap<RunKey, Vec<DeviceId>>,
-    /// Runs whose allocation is in progress.
-    under_way: BTreeMap<RunKey, AbortHandle>,
+    /// Runs whose allocation is in progress. The grant tells a run from an earlier one of its name.
+    under_way: BTreeMap<RunKey, (GrantId, AbortHandle)>,
     /// Devices whose clean-up is in progress. No run starts with them until it is done.
     cleaned: watch::Sender<BTreeSet<DeviceId>>,
     /// Events that [`RunDevices::next`] returns before anything else.
@@ -140,7 +140,7 @@ impl RunDevices {
         let failures = self.failed();
         self.pending.extend(failures);
         let (devices, store) = (self.devices.clone(), self.store.clone());
-        let (key, to_loop) = (start.key.clone(), self.to_loop.clone());
+        let (key, grant, to_loop) = (start.key.clone(), start.grant, self.to_loop.clone());
         let cleaned = self.cleaned.subscribe();
         let task = tokio::spawn(async move {
             let limit = start.spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT);
@@ -156,13 +156,17 @@ impl RunDevices {
             // The loop is over, and with it the agent.
             let _gone = to_loop.send(update).await;
         });
-        self.under_way.insert(key, task.abort_handle());
+        self.under_way.insert(key, (grant, task.abort_handle()));
         None
+    }
+
+    pub(super) fn is_allocating(&self, key: &RunKey) -> bool {
+        self.under_way.contains_key(key)
     }
 
     /// Cancels a run's allocation. Returns `false` if none is in progress.
     pub(super) fn give_up(&mut self, key: &RunKey) -> bool {
-        let Some(task) = self.under_way.remove(key) else {
+        let Some((_, task)) = self.under_way.remove(key) else {
             return false;
         };
         task.abort();
@@ -181,10 +185,12 @@ impl RunDevices {
                 return std::future::pending().await;
             };
             // Ignore the result of a cancelled allocation.
-            if let DeviceEvent::Allocated(start, _) = &update
-                && self.under_way.remove(&start.key).is_none()
-            {
-                continue;
+            if let DeviceEvent::Allocated(start, _) = &update {
+                let awaited = self.under_way.get(&start.key);
+                if awaited.is_none_or(|(grant, _)| *grant != start.grant) {
+                    continue;
+                }
+                self.under_way.remove(&start.key);
             }
             return update;
         }
@@ -511,7 +517,11 @@ mod tests {
         run_devices.allocate(late);
         // Its word is on its way, or will never be.
         let some = Duration::from_millis(50);
-        while !run_devices.under_way.values().all(AbortHandle::is_finished) {
+        while !run_devices
+            .under_way
+            .values()
+            .all(|(_, task)| task.is_finished())
+        {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         assert!(run_devices.give_up(&key), "it was not launched");
