@@ -36,7 +36,7 @@ fn goes_and_comes_back(world: &mut World, agent: Agent, framework: &Framework) -
     };
     assert!(framework.outbox.put(put));
     world.pass(16_000);
-    let held = held_run(&framework, "t");
+    let held = held_run(framework, "t");
     world.agent_back(agent, 8000, vec![held])
 }
 
