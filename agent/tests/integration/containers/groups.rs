@@ -179,7 +179,7 @@ fn what_no_node_and_what_this_node_cannot_run_is_told_apart() {
                 with(|it| "nobody-here".clone_into(&mut it.user)),
                 "nobody-here",
             ),
-            ("cores", with(|it| it.cores = 2), "granted 0"),
+            ("cores", with(|it| it.cores = 2), "the grant has 0"),
         ] {
             let ended = node.run(task, group).await;
             let Ending::ExecFailed { text, .. } = &ended.ending else {

@@ -252,12 +252,12 @@ pub fn user() -> String {
     let named = ["USER", "LOGNAME"]
         .into_iter()
         .find_map(|name| std::env::var(name).ok());
-    named.filter(|name| !name.is_empty()).unwrap_or_else(|| {
-        match uzers::get_current_username() {
+    named
+        .filter(|name| !name.is_empty())
+        .unwrap_or_else(|| match uzers::get_current_username() {
             Some(name) => name.to_string_lossy().into_owned(),
             None => uzers::get_current_uid().to_string(),
-        }
-    })
+        })
 }
 
 /// Names a job after a program or a file. A name that does not fit the id is kept whole beside it.
