@@ -16,9 +16,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::counts::Counts;
+use crate::counts::{CountedName, Counts};
 use crate::device::{ClassPath, DeviceId, DeviceShare, WHOLE};
-use crate::quota::CountedName;
 
 /// Counters and what each device draws on them. The common empty value takes one word and does not
 /// affect hashes.

@@ -7,7 +7,46 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::quota::CountedName;
+use crate::text::{BadText, is_word};
+
+/// Name of a kind that is only counted, for example `matlab`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(transparent)]
+pub struct CountedName(Arc<str>);
+
+impl CountedName {
+    /// Checks the text and makes the name.
+    ///
+    /// # Errors
+    /// [`BadText`] unless it is one word of 1 to 63 characters.
+    pub fn new(text: &str) -> Result<Self, BadText> {
+        if is_word(text, 63) {
+            Ok(Self(Arc::from(text)))
+        } else {
+            let rule = "1 to 63 of letters, digits, '-', '_' and '.'";
+            Err(BadText::new("counted kind", text, rule))
+        }
+    }
+
+    /// The text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl std::fmt::Debug for CountedName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Debug::fmt(&self.0, f)
+    }
+}
+
+impl<'de> Deserialize<'de> for CountedName {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        Self::new(&text).map_err(serde::de::Error::custom)
+    }
+}
 
 /// An immutable, shared map of amounts. The empty value takes one word and does not affect hashes,
 /// so records without amounts keep their digests.

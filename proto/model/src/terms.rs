@@ -11,8 +11,40 @@ use serde::{Deserialize, Serialize};
 
 use crate::constraints::Constraints;
 use crate::ids::ClaimId;
-use crate::quota::Band;
 use crate::time::Span;
+
+/// A cluster-wide priority class. A role's `max_band` caps the bands that its claims may use.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum Band {
+    /// Runs on what nobody else wants.
+    Spill,
+    /// Ordinary work.
+    #[default]
+    Batch,
+    /// Goes before batch work wherever they meet.
+    Production,
+    /// What the cluster itself needs.
+    System,
+}
+
+impl Band {
+    /// All of them, lowest first.
+    pub const ALL: [Self; 4] = [Self::Spill, Self::Batch, Self::Production, Self::System];
+
+    /// As it is written on the command line and in JSON.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Spill => "spill",
+            Self::Batch => "batch",
+            Self::Production => "production",
+            Self::System => "system",
+        }
+    }
+}
 
 /// The terms of a claim.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -10,25 +10,14 @@
 //! The same seed gives the same history, so `mete simulate --seed N --trace` replays a failure. The
 //! crate uses no async runtime, wall clock or unseeded randomness.
 
-mod agents;
-mod checker;
-mod clients;
 mod disk;
 mod event_queue;
-mod faults;
-mod masters;
 mod network;
-mod operator;
-mod peers;
 mod plan;
 pub mod quota;
 mod random;
-mod reader;
 pub mod scenario;
-mod settings;
-mod streams;
 mod variant;
-mod workload;
 mod world;
 
 use std::fmt;

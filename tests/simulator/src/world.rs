@@ -3,6 +3,18 @@
 //! A single thread dispatches each [`SimEvent`] to the module that owns it (`masters`, `agents`,
 //! `clients`, `operator`, `faults`), which may schedule further events. The checkers only observe.
 
+mod agents;
+mod checker;
+mod clients;
+mod faults;
+mod masters;
+mod operator;
+mod peers;
+mod reader;
+mod settings;
+mod streams;
+mod workload;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -12,20 +24,20 @@ use mete_broker::request::{Refusal, Reply, Request};
 use mete_model::{FrameworkId, Span, Timestamp};
 use parking_lot::Mutex;
 
-use crate::agents::{AgentInput, AgentProcess, HostStep};
-use crate::checker::Checkers;
-use crate::clients::Client;
 use crate::event_queue::{EventQueue, MILLISECOND, SECOND, Time};
-use crate::faults::Fault;
-use crate::masters::MasterProcess;
 use crate::network::{Endpoint, Network, Stream};
-use crate::operator::Operator;
-use crate::peers::Sending;
 use crate::plan::Plan;
 use crate::random::{Digest, Rng};
-use crate::reader::Reader;
-use crate::streams::{Down, Up};
 use crate::variant::Variant;
+use crate::world::agents::{AgentInput, AgentProcess, HostStep};
+use crate::world::checker::Checkers;
+use crate::world::clients::Client;
+use crate::world::faults::Fault;
+use crate::world::masters::MasterProcess;
+use crate::world::operator::Operator;
+use crate::world::peers::Sending;
+use crate::world::reader::Reader;
+use crate::world::streams::{Down, Up};
 use crate::{Options, Stats, Violation};
 
 /// What the wall clock shows when a world begins: 2026-01-01.
@@ -69,7 +81,7 @@ pub(crate) enum SimEvent {
     /// A frame arrives.
     Frame { from: u64, to: u64, bytes: Vec<u8> },
     /// The content of a snapshot has arrived, or the connection broke.
-    TransferEnds(Box<crate::peers::TransferOnTheWay>),
+    TransferEnds(Box<crate::world::peers::TransferOnTheWay>),
     /// The sender learns how the transfer ended.
     TransferReported { sending: Sending, finished: bool },
     /// A master says who it is to the others.
@@ -129,7 +141,7 @@ pub(crate) enum SimEvent {
 #[derive(Clone, Debug)]
 pub(crate) struct Answer {
     pub(crate) reply: Reply,
-    /// For a read: what the store's keys hold, in the order of [`crate::clients::KEYS`].
+    /// For a read: what the store's keys hold, in the order of [`crate::world::clients::KEYS`].
     pub(crate) values: Vec<Option<(u64, u64)>>,
 }
 

@@ -15,8 +15,10 @@ use rcgen::{
     KeyPair, KeyUsagePurpose,
 };
 
-use crate::island::NAMES;
 use crate::{reserve, tool};
+
+/// The address of the cluster's DNS service.
+pub const CLUSTER_DNS: &str = "10.96.0.10";
 
 /// For the API server to be ready; two cores may be busy with other tests.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -103,7 +105,7 @@ impl ControlPlane {
  "x509":{{"clientCAFile":"{}"}}}},"authorization":{{"mode":"AlwaysAllow"}},
  "evictionHard":{{"nodefs.available":"1Gi"}},
 "cgroupDriver":"cgroupfs","failCgroupV1":false,"failSwapOn":false,"podLogsDir":"{}",
-"clusterDNS":["{NAMES}"],"clusterDomain":"cluster.local","imageGCHighThresholdPercent":100,
+"clusterDNS":["{CLUSTER_DNS}"],"clusterDomain":"cluster.local","imageGCHighThresholdPercent":100,
 "imagePullCredentialsVerificationPolicy":"NeverVerify",
 "containerRuntimeEndpoint":"unix://{}"}}"#,
             authority.display(),

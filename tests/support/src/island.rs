@@ -8,13 +8,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::process::Command;
 
-use crate::control_plane::ControlPlane;
+use crate::control_plane::{CLUSTER_DNS, ControlPlane};
 
 /// Where control plane and node are reached.
 pub const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1));
-
-/// The address of the service that knows names.
-pub const NAMES: &str = "10.96.0.10";
 
 /// Gives the network of this process [`ADDRESS`], and a default route that leads nowhere.
 ///
@@ -64,14 +61,14 @@ pub fn serve(plane: &mut ControlPlane, kube_proxy: &Path, node: &str, names: &Pa
     plane.begin_other("dnsmasq", Path::new("/usr/sbin/dnsmasq"), &flags);
 }
 
-/// The objects that lead [`NAMES`] to that server. Nodes look for them when they begin.
+/// The objects that lead [`CLUSTER_DNS`] to that server. Nodes look for them when they begin.
 #[must_use]
 pub fn name_service() -> String {
     format!(
         "apiVersion: v1
 kind: Service
 metadata: {{name: kube-dns, namespace: kube-system}}
-spec: {{clusterIP: {NAMES}, ports: [{{name: dns, port: 53, protocol: UDP}}]}}
+spec: {{clusterIP: {CLUSTER_DNS}, ports: [{{name: dns, port: 53, protocol: UDP}}]}}
 ---
 apiVersion: discovery.k8s.io/v1
 kind: EndpointSlice

@@ -7,17 +7,17 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::counts::CountedName;
 use crate::counts::Counts;
 use crate::demand::Shape;
 use crate::device::ClassPath;
 use crate::fraction::Fraction;
 use crate::quantity::{Bytes, DeviceMilli, MilliCpu};
 use crate::resources::Resources;
-use crate::text::{BadText, is_word};
+use crate::text::BadText;
 
 /// A kind of resource that is counted.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -35,45 +35,6 @@ pub enum Kind {
     /// A cluster-wide counted resource, such as a floating licence. The root of the role tree holds
     /// the total.
     Counted(CountedName),
-}
-
-/// Name of a kind that is only counted, for example `matlab`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-#[serde(transparent)]
-pub struct CountedName(Arc<str>);
-
-impl CountedName {
-    /// Checks the text and makes the name.
-    ///
-    /// # Errors
-    /// [`BadText`] unless it is one word of 1 to 63 characters.
-    pub fn new(text: &str) -> Result<Self, BadText> {
-        if is_word(text, 63) {
-            Ok(Self(Arc::from(text)))
-        } else {
-            let rule = "1 to 63 of letters, digits, '-', '_' and '.'";
-            Err(BadText::new("counted kind", text, rule))
-        }
-    }
-
-    /// The text.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for CountedName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.0, f)
-    }
-}
-
-impl<'de> Deserialize<'de> for CountedName {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        Self::new(&text).map_err(serde::de::Error::custom)
-    }
 }
 
 impl FromStr for Kind {

@@ -16,11 +16,11 @@ use mete_proto::agent::v1::master_message::Message;
 use mete_state::command::{AdmitAgent, HeldRun};
 
 use crate::event_queue::{MILLISECOND, SECOND, Time};
-use crate::masters::node_of;
 use crate::network::Endpoint;
 use crate::random::Rng;
-use crate::streams::{Down, Up};
 use crate::variant::Variant;
+use crate::world::masters::node_of;
+use crate::world::streams::{Down, Up};
 use crate::world::{SimEvent, World};
 
 /// Interval between an idle agent's loop iterations.

@@ -16,11 +16,11 @@ use mete_proto::convert::{At, read_phase, read_resources, read_shape, read_statu
 use mete_proto::framework::v1::{self as wire, event};
 use mete_state::LaunchVerdict;
 
-use crate::clients::{Seen, role};
 use crate::event_queue::MILLISECOND;
-use crate::masters::node_of;
-use crate::streams::Down;
 use crate::world::World;
+use crate::world::clients::{Seen, role};
+use crate::world::masters::node_of;
+use crate::world::streams::Down;
 
 impl World {
     /// One step of the script.

@@ -23,14 +23,14 @@ use mete_state::State;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::checker::{expiry, tickets};
-use crate::clients::Client;
 use crate::disk;
 use crate::event_queue::{MILLISECOND, Time};
 use crate::network::{Endpoint, Stream};
-use crate::peers::Sending;
-use crate::settings::settings;
 use crate::variant::{self, Variant};
+use crate::world::checker::{expiry, tickets};
+use crate::world::clients::Client;
+use crate::world::peers::Sending;
+use crate::world::settings::settings;
 use crate::world::{Answer, CLUSTER, START, SimEvent, World};
 
 /// Between two ticks of a process.

@@ -13,12 +13,12 @@ use mete_model::{ClaimId, Code, FrameworkId, RolePath, RunId, Shape, TaskPhase};
 use mete_state::command::{FrameworkSettings, StoreDelete, StorePut};
 use mete_state::{Caller, StoreVerdict, Verdict};
 
-use crate::checker::linearizability::{Kind, Outcome};
 use crate::event_queue::{MILLISECOND, SECOND, Time};
 use crate::network::Endpoint;
 use crate::random::Rng;
-use crate::streams::Up;
 use crate::variant::Variant;
+use crate::world::checker::linearizability::{Kind, Outcome};
+use crate::world::streams::Up;
 use crate::world::{Answer, SimEvent, World};
 
 /// The keys that frameworks write and read.
@@ -407,7 +407,7 @@ impl World {
             Err(refusal) => {
                 let code = refusal.code();
                 if let Some(leader) = &refusal.leader {
-                    process.target = crate::masters::node_of(&leader.address);
+                    process.target = crate::world::masters::node_of(&leader.address);
                 }
                 if code.is_retryable() {
                     let wait = process.rng.between(10, 400) * MILLISECOND;

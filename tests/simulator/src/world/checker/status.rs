@@ -12,7 +12,7 @@ use mete_state::State;
 
 use crate::event_queue::Time;
 use crate::random::Digest;
-use crate::workload::named;
+use crate::world::workload::named;
 
 #[derive(Debug, Default)]
 struct RunRecord {

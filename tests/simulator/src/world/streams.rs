@@ -15,10 +15,10 @@ use mete_proto::framework::v1 as wire;
 use mete_state::command::AdmitAgent;
 use tokio::sync::oneshot;
 
-use crate::clients::KEYS;
 use crate::event_queue::MILLISECOND;
 use crate::network::{Endpoint, Outbox, Stream};
 use crate::variant::Variant;
+use crate::world::clients::KEYS;
 use crate::world::{Answer, SimEvent, World};
 
 /// From a client's end to a master.

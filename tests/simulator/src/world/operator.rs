@@ -10,12 +10,12 @@ use mete_state::DesiredMembership::{Learner, Leaving, Voter};
 use mete_state::command::{AddMaster, SetMaster};
 use mete_state::{ChangeRoles, Command};
 
-use crate::clients::role;
 use crate::event_queue::{MILLISECOND, Time};
-use crate::masters::address;
 use crate::network::Endpoint;
 use crate::random::Rng;
-use crate::workload::licences;
+use crate::world::clients::role;
+use crate::world::masters::address;
+use crate::world::workload::licences;
 use crate::world::{Answer, SimEvent, World};
 
 /// An operation that the operator is to perform.

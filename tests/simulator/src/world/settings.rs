@@ -3,7 +3,7 @@
 use mete_broker::config::{Config, Storage};
 use mete_broker::replica::{self, Encoding, Timers};
 
-use crate::masters::{MasterProcess, address};
+use crate::world::masters::{MasterProcess, address};
 use crate::world::timing;
 
 /// The configuration for master `node`. `later` and `step` set its election timeout.

@@ -3,13 +3,13 @@
 
 use mete_broker::store::FaultPlan;
 
-use crate::agents::ProcessState;
 use crate::event_queue::{MILLISECOND, SECOND, Time};
-use crate::masters::sync;
 use crate::network::{Endpoint, LinkFaults};
-use crate::operator::OperatorGoal;
 use crate::plan::FaultKind;
 use crate::variant::Variant;
+use crate::world::agents::ProcessState;
+use crate::world::masters::sync;
+use crate::world::operator::OperatorGoal;
 use crate::world::{SimEvent, World};
 
 /// A scheduled step of a fault, usually its end.
@@ -381,7 +381,8 @@ impl World {
                 if let Some(process) = self.agents.get_mut(agent)
                     && nothing_came
                 {
-                    let began = |run: &crate::agents::Process| run.state != ProcessState::Preparing;
+                    let began =
+                        |run: &crate::world::agents::Process| run.state != ProcessState::Preparing;
                     process.processes.retain(|_, run| began(run));
                 }
             }

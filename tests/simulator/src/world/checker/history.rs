@@ -11,9 +11,9 @@ use mete_broker::machine::AppliedCommand;
 use mete_model::{Code, FrameworkId};
 use mete_state::{Command, Stamped, State, StoreVerdict, Verdict};
 
-use crate::checker::{expiry, ledger, tickets};
-use crate::masters::ReplicaReport;
 use crate::random::Digest;
+use crate::world::checker::{expiry, ledger, tickets};
+use crate::world::masters::ReplicaReport;
 
 /// Identifies a call by framework, incarnation and call number. An operator's has no framework.
 pub(crate) type CallName = (Option<FrameworkId>, u64, u64);

@@ -5,11 +5,11 @@ use mete_agent::core::AgentCore;
 use mete_model::{RunId, TaskPhase};
 use mete_state::{DesiredMembership, State};
 
-use crate::agents::ProcessState;
 use crate::event_queue::{MILLISECOND, SECOND};
-use crate::masters::address;
 use crate::network::COPY_WITHIN;
 use crate::world::World;
+use crate::world::agents::ProcessState;
+use crate::world::masters::address;
 
 /// A framework requests its final task again if it has not launched within this time.
 const RETRY_INTERVAL: u64 = 10 * SECOND;
@@ -187,7 +187,7 @@ impl World {
                 .filter(|run| run.phase.is_terminal() || run.unacknowledged().next().is_some());
             (live.count(), open.count())
         });
-        let alive = |run: &crate::agents::Process| run.state == ProcessState::Alive;
+        let alive = |run: &crate::world::agents::Process| run.state == ProcessState::Alive;
         let processes = self
             .agents
             .iter()

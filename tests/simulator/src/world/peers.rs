@@ -7,9 +7,9 @@ use mete_state::State;
 use tokio::sync::oneshot;
 
 use crate::event_queue::{MILLISECOND, SECOND};
-use crate::masters::address;
 use crate::network::Endpoint;
 use crate::variant::Variant;
+use crate::world::masters::address;
 use crate::world::{SimEvent, World};
 
 /// The sending of a snapshot, as its sender knows it.
