@@ -58,7 +58,7 @@ const PURGE_DELAY: c_int = 15;
 
 /// How long free memory is kept, in milliseconds. A busy master frees and reuses the same memory
 /// in every loop iteration; returning it sooner makes the kernel zero fresh pages each time.
-const KEPT: c_long = 60_000;
+const PURGE_DELAY_MS: c_long = 60_000;
 
 unsafe extern "C" {
     fn getenv(name: *const c_char) -> *const c_char;
@@ -69,5 +69,5 @@ unsafe extern "C" {
 
 /// Keeps free memory for a minute. To be called before any thread is started.
 pub fn keep_free_memory() {
-    mi_option_set_default(PURGE_DELAY, KEPT);
+    mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS);
 }

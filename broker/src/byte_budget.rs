@@ -83,7 +83,7 @@ impl Event {
             | Self::StreamDrained { .. }
             | Self::StreamClosed { .. }
             | Self::Peer(_)
-            | Self::Look(_)
+            | Self::Query(_)
             | Self::Stop => 0,
         };
         more.saturating_add(OVERHEAD_BYTES)

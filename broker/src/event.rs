@@ -135,7 +135,7 @@ pub enum Event {
     /// An event from the peer transport.
     Peer(PeerEvent),
     /// A read-only query of the master.
-    Look(Look),
+    Query(Query),
     /// Graceful shutdown: flush, close the streams and refuse new calls.
     Stop,
 }
@@ -247,7 +247,7 @@ impl PeerHealth {
 ///
 /// Its argument is the `Master`. The type is erased because the master and the leader import this
 /// module; `Handle::read` restores it.
-pub struct Look(pub Box<QueryFn>);
+pub struct Query(pub Box<QueryFn>);
 
 type QueryFn = dyn FnOnce(&dyn Any) + Send;
 
@@ -266,9 +266,9 @@ pub struct SubscribeRequest {
     pub settings: FrameworkSettings,
 }
 
-impl fmt::Debug for Look {
+impl fmt::Debug for Query {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Look")
+        f.write_str("Query")
     }
 }
 
@@ -292,7 +292,7 @@ impl fmt::Debug for Event {
             Self::StreamDrained { stream } => write!(f, "StreamDrained({stream:?})"),
             Self::StreamClosed { stream } => write!(f, "StreamClosed({stream:?})"),
             Self::Peer(peer) => peer.fmt(f),
-            Self::Look(_) => f.write_str("Look"),
+            Self::Query(_) => f.write_str("Query"),
             Self::Stop => f.write_str("Stop"),
         }
     }

@@ -14,7 +14,7 @@ use mete_state::State;
 use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 
-use crate::event::{Event, LinkId, Look, StreamId, SubscribeRequest};
+use crate::event::{Event, LinkId, Query, StreamId, SubscribeRequest};
 use crate::machine::SharedState;
 use crate::master::Master;
 use crate::request::{FrameworkAction, KnownLeader, Leader, Refusal, Reply, Request};
@@ -168,7 +168,7 @@ impl Handle {
             // Whoever asked may have gone away meanwhile.
             drop(sender.send(look(master)));
         };
-        self.send(Event::Look(Look(Box::new(look)))).await?;
+        self.send(Event::Query(Query(Box::new(look)))).await?;
         answer.await.map_err(|_| Refusal::unknown())
     }
 

@@ -288,7 +288,7 @@ impl Master {
         for event in events {
             #[expect(clippy::wildcard_enum_match_arm, reason = "the leader takes the rest")]
             match event {
-                Event::Look(look) => (look.0)(self),
+                Event::Query(look) => (look.0)(self),
                 Event::Stop => self.begin_to_stop(now),
                 Event::Peer(peer) => self.take_peer(peer, now),
                 Event::Call { .. } if self.leader.is_some() => {

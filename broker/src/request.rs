@@ -197,18 +197,18 @@ pub struct Grant {
 pub enum Refuse {
     /// Until the framework's demand in that role changes.
     UntilDemandChanges,
-    /// So long, at most [`LONGEST_REFUSAL`].
+    /// So long, at most [`MAX_DECLINE`].
     For(Span),
 }
 
 /// A longer decline lasts until the demand changes.
-pub const LONGEST_REFUSAL: Span = Span::days(7);
+pub const MAX_DECLINE: Span = Span::days(7);
 
 impl Refuse {
     /// From the wire's milliseconds: 0 and anything too long mean until demand changes.
     #[must_use]
     pub fn from_milliseconds(milliseconds: u64) -> Self {
-        if milliseconds == 0 || milliseconds > LONGEST_REFUSAL.0 {
+        if milliseconds == 0 || milliseconds > MAX_DECLINE.0 {
             Self::UntilDemandChanges
         } else {
             Self::For(Span(milliseconds))

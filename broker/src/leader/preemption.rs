@@ -16,7 +16,7 @@ mod super_gangs;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use mete_allocator::reclaim::{self, MOST_TASKS, NoPlan, Rules};
+use mete_allocator::reclaim::{self, MAX_TASKS, NoPlan, Rules};
 use mete_allocator::{Short, Targets, Waiting as StillWaiting};
 use mete_model::quota::{Band, Charge, Kind, ReclaimPolicy, RoleQuota};
 use mete_model::{Code, FrameworkId, RolePath, Span, Timestamp};
@@ -405,9 +405,8 @@ fn plan_all<'a>(
                     .map(|place| place.slots.len())
                     .sum::<usize>();
                 let tasks = (whole.tasks).saturating_sub(u32::try_from(slots).unwrap_or(u32::MAX));
-                let goes_on = tasks > 0
-                    && slots < MOST_TASKS as usize
-                    && planning.owned_tasks(&candidate) > 0;
+                let goes_on =
+                    tasks > 0 && slots < MAX_TASKS as usize && planning.owned_tasks(&candidate) > 0;
                 if goes_on && !open.cause.is_fair() && !candidate.record.claim.terms.mind_others() {
                     queue.insert(end, (Candidate { tasks, ..whole }, false));
                 }

@@ -138,7 +138,7 @@ impl LeaderTerm {
             }
             Event::StreamClosed { stream } => self.stream_closed(stream, state, now),
             // The event loop handles these.
-            Event::Peer(_) | Event::Look(_) | Event::Stop => {}
+            Event::Peer(_) | Event::Query(_) | Event::Stop => {}
         }
     }
 
@@ -419,7 +419,7 @@ pub(crate) fn refuse_event(event: Event, why: &Refusal) -> Option<Output> {
         | Event::StreamDrained { .. }
         | Event::StreamClosed { .. }
         | Event::Peer(_)
-        | Event::Look(_)
+        | Event::Query(_)
         | Event::Stop => None,
     }
 }

@@ -4,9 +4,9 @@
 use mete_model::Span;
 
 /// Bytes of a framework's name, and of a node's.
-pub const LONGEST_NAME: usize = 253;
+pub const MAX_NAME_LEN: usize = 253;
 /// Characters of a framework's name.
-pub const LONGEST_FRAMEWORK_NAME: usize = 128;
+pub const MAX_FRAMEWORK_NAME_LEN: usize = 128;
 /// Roles of one framework.
 pub const ROLES_OF_A_FRAMEWORK: usize = 1_000;
 /// Frameworks in all.
@@ -16,7 +16,7 @@ pub const ROLES: usize = 100_000;
 /// Masters in all, those on their way in or out included.
 pub const MASTERS: usize = 15;
 /// Bytes of a master's address.
-pub const LONGEST_ADDRESS: usize = 300;
+pub const MAX_ADDRESS_LEN: usize = 300;
 /// Agents in all, gone ones included.
 pub const AGENTS: usize = 200_000;
 /// Devices of one agent.
@@ -42,7 +42,7 @@ pub const LARGEST_TIER: u32 = 1_000;
 /// Claims of one role that may have capacity kept for them.
 pub const LARGEST_RESERVE_DEPTH: u32 = 1_000;
 /// The longest span of a role: grace, minimum run time and the like.
-pub const LONGEST_QUOTA_SPAN: Span = Span::minutes(30 * 24 * 60);
+pub const MAX_QUOTA_SPAN: Span = Span::minutes(30 * 24 * 60);
 
 /// Claims of one framework.
 pub const CLAIMS_OF_A_FRAMEWORK: usize = 10_000;

@@ -10,8 +10,8 @@ pub(crate) const MANAGER: &str = "mete";
 /// Pauses after a pass over all pods or nodes that lasted `took`: at least `least`, and in a large
 /// cluster long enough that such passes use 2% of a core.
 pub(crate) async fn rest(took: Duration, least: Duration) {
-    const MOST: Duration = Duration::from_secs(2);
-    tokio::time::sleep(took.saturating_mul(50).min(MOST).max(least)).await;
+    const MAX_PAUSE: Duration = Duration::from_secs(2);
+    tokio::time::sleep(took.saturating_mul(50).min(MAX_PAUSE).max(least)).await;
 }
 
 /// FNV-1a: the same in every release.

@@ -179,10 +179,10 @@ pub(crate) fn inherited_connection() -> Option<std::os::unix::net::UnixStream> {
 /// Descriptor 4, which the agent passed to this process to keep open.
 #[expect(unsafe_code, reason = "an inherited descriptor is only a number")]
 pub(crate) fn kept() -> Option<std::os::fd::BorrowedFd<'static>> {
-    const KEPT: libc::c_int = 4;
+    const INHERITED: libc::c_int = 4;
     // SAFETY: a number that is not open is refused, and nothing in this process closes that one.
     unsafe {
-        let is_open = libc::fcntl(KEPT, libc::F_GETFD) >= 0;
-        is_open.then(|| std::os::fd::BorrowedFd::borrow_raw(KEPT))
+        let is_open = libc::fcntl(INHERITED, libc::F_GETFD) >= 0;
+        is_open.then(|| std::os::fd::BorrowedFd::borrow_raw(INHERITED))
     }
 }

@@ -122,7 +122,7 @@ impl<'a> AgentSearch<'a> {
         let (claim, rule) = (self.judge.claim, self.trial.contest.rule);
         let most = if is_by_right(rule) {
             // What a gang owns beyond its minimum comes in the same grace.
-            claim.count.min(super::MOST_TASKS).max(claim.most())
+            claim.count.min(super::MAX_TASKS).max(claim.most())
         } else if rule == Cause::R2L {
             // A large claim that exceeds the target gets only its minimum.
             claim.least()

@@ -123,7 +123,7 @@ impl<'a> Judge<'a> {
         if claim.shape.is_zero() || claim.most() == 0 {
             return Err(NoPlan::Invalid("the claim asks for nothing"));
         }
-        if claim.min > super::MOST_TASKS {
+        if claim.min > super::MAX_TASKS {
             return Err(NoPlan::Invalid("the gang is too large for one plan"));
         }
         let wanted = Charge::of_shape(&claim.shape);

@@ -48,7 +48,7 @@ use judge::{Judge, Refusal};
 use trial::Trial;
 
 /// Most tasks that one plan places; what remains of a larger claim is planned next time.
-pub const MOST_TASKS: u32 = 1024;
+pub const MAX_TASKS: u32 = 1024;
 
 /// One claim on one cluster.
 #[derive(Clone, Copy, Debug)]

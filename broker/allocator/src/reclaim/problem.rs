@@ -186,6 +186,6 @@ impl Claimant {
     /// More tasks than this are not planned.
     pub(super) fn most(&self) -> u32 {
         let most = if self.min > 1 { self.min } else { self.count };
-        most.min(super::MOST_TASKS)
+        most.min(super::MAX_TASKS)
     }
 }

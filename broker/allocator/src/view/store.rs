@@ -59,7 +59,7 @@ pub struct View {
     pub(crate) free: Sums,
     pub(crate) free_cores: u128,
     /// What is in use on schedulable agents with devices.
-    pub(crate) beside_devices: BesideDevices,
+    pub(crate) beside_devices: CpuPerDevice,
     pub(crate) schedulable: usize,
     /// The role tree.
     pub(crate) role_entries: Numbered<RolePath, RoleEntry>,
@@ -77,12 +77,12 @@ pub struct View {
 
 /// What tasks take of devices, in thousandths, and of the CPU beside them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BesideDevices {
+pub(crate) struct CpuPerDevice {
     devices: u128,
     cpu_milli: u128,
 }
 
-impl BesideDevices {
+impl CpuPerDevice {
     /// Counts an agent in or out.
     pub(super) fn count(&mut self, total: &Free, free: &Free, comes: bool) {
         if total.devices == 0 {

@@ -12,7 +12,7 @@ use super::{ApplyContext, Plan, calls, preview_of};
 use crate::command::{FrameworkSettings, Subscribe};
 use crate::effect::{Change, Effect, Verdict};
 use crate::limits::{
-    FRAMEWORKS, LONGEST_FRAMEWORK_NAME, LONGEST_NAME, NEVER, ROLES_OF_A_FRAMEWORK,
+    FRAMEWORKS, MAX_FRAMEWORK_NAME_LEN, MAX_NAME_LEN, NEVER, ROLES_OF_A_FRAMEWORK,
 };
 use crate::record::{ClaimRecord, Framework};
 use crate::rejection::Rejection;
@@ -36,8 +36,8 @@ pub(crate) fn subscribe<'a>(
 ) -> Result<Subscription<'a>, Rejection> {
     let mut faults = Faults::default();
     name(&mut faults, &subscribe.name);
-    if subscribe.principal.is_empty() || subscribe.principal.len() > LONGEST_NAME {
-        faults.add("principal", format!("1 to {LONGEST_NAME} bytes"));
+    if subscribe.principal.is_empty() || subscribe.principal.len() > MAX_NAME_LEN {
+        faults.add("principal", format!("1 to {MAX_NAME_LEN} bytes"));
     }
     let settings = settings(state, faults, &subscribe.settings)?;
     let key = (subscribe.principal.clone(), subscribe.name.clone());
@@ -327,10 +327,10 @@ impl Plan for Leave {
 
 fn name(faults: &mut Faults, name: &str) {
     let length = name.chars().count();
-    if length == 0 || length > LONGEST_FRAMEWORK_NAME || name.chars().any(char::is_control) {
+    if length == 0 || length > MAX_FRAMEWORK_NAME_LEN || name.chars().any(char::is_control) {
         faults.add(
             "name",
-            format!("1 to {LONGEST_FRAMEWORK_NAME} characters, no control characters"),
+            format!("1 to {MAX_FRAMEWORK_NAME_LEN} characters, no control characters"),
         );
     }
 }

@@ -9,7 +9,7 @@ use super::validate::Faults;
 use super::{ApplyContext, Plan, preview_of};
 use crate::command::{AddMaster, DesiredMembership, SetMaster};
 use crate::effect::{Change, Verdict};
-use crate::limits::{LONGEST_ADDRESS, MASTERS};
+use crate::limits::{MASTERS, MAX_ADDRESS_LEN};
 use crate::record::Master;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
@@ -166,11 +166,11 @@ fn address(address: &str, faults: &mut Faults) {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let printable = address.chars().all(|each| each.is_ascii_graphic());
     let port: Option<u16> = port.parse().ok().filter(|port| *port > 0);
-    if address.len() > LONGEST_ADDRESS || host.is_empty() || !printable || port.is_none() {
+    if address.len() > MAX_ADDRESS_LEN || host.is_empty() || !printable || port.is_none() {
         faults.add(
             "address",
             format!(
-                "is not host:port with a port from 1 to 65535, at most {LONGEST_ADDRESS} bytes \
+                "is not host:port with a port from 1 to 65535, at most {MAX_ADDRESS_LEN} bytes \
                  together"
             ),
         );

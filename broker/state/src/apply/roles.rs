@@ -16,7 +16,7 @@ use crate::command::ChangeRoles;
 use crate::edits::{Edited, RoleEdit};
 use crate::effect::{Change, Verdict};
 use crate::limits::{
-    KINDS_OF_A_ROLE, LARGEST_RESERVE_DEPTH, LARGEST_TIER, LARGEST_WEIGHT_MILLI, LONGEST_QUOTA_SPAN,
+    KINDS_OF_A_ROLE, LARGEST_RESERVE_DEPTH, LARGEST_TIER, LARGEST_WEIGHT_MILLI, MAX_QUOTA_SPAN,
     ROLES, ROLES_OF_A_CHANGE,
 };
 use crate::record::Role;
@@ -222,8 +222,8 @@ fn numbers(role: &str, patch: &RolePatch, faults: &mut Faults) {
         ("starve_after_ms", patch.starve_after),
     ] {
         let Span(span) = span.unwrap_or_default();
-        if span > LONGEST_QUOTA_SPAN.0 {
-            let most = LONGEST_QUOTA_SPAN.0;
+        if span > MAX_QUOTA_SPAN.0 {
+            let most = MAX_QUOTA_SPAN.0;
             faults.add(
                 field(name),
                 format!("is {span}, at most {most} is permitted"),
