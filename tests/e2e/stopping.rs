@@ -168,10 +168,7 @@ fn the_limit_changes(site: &Site, modes: Modes) {
     for job in &jobs {
         let (state, shown) = end_of(site, job);
         assert_eq!(state, "TIMEOUT", "{shown}");
-        assert!(
-            shown.contains("limit of 2s") || shown.contains("than 2s"),
-            "{shown}"
-        );
+        assert!(shown.contains("limit of 2s"), "{shown}");
     }
 }
 
