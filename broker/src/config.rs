@@ -19,7 +19,7 @@ pub mod permitted {
     /// [`super::Timing::heartbeat`]. A framework closes its stream after 10 s without one.
     pub const HEARTBEAT: RangeInclusive<Span> = Span(100)..=Span::seconds(9);
     /// [`super::Timing::beacon`]. An agent closes its stream after 10 s without one.
-    pub const HEARTBEAT: RangeInclusive<Span> = Span(100)..=Span::seconds(9);
+    pub const LEADER_HEARTBEAT: RangeInclusive<Span> = Span(100)..=Span::seconds(9);
     /// [`super::Timing::silence`].
     pub const SILENCE: RangeInclusive<Span> = Span(500)..=Span::minutes(60);
     /// [`super::Timing::admissions_per_second`].
@@ -220,7 +220,7 @@ impl Config {
                 permitted::OFFER_LIFETIME,
             ),
             ("heartbeat", timing.heartbeat, permitted::HEARTBEAT),
-            ("beacon", timing.beacon, permitted::HEARTBEAT),
+            ("beacon", timing.beacon, permitted::LEADER_HEARTBEAT),
             ("silence", timing.silence, permitted::SILENCE),
             ("flap_window", timing.flaps.within, permitted::FLAP_TIME),
             ("flap_pause", timing.flaps.pause, permitted::FLAP_TIME),

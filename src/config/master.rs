@@ -150,7 +150,7 @@ fn liveness() -> Vec<Setting> {
             "liveness.beacon",
             "Interval between heartbeats to an agent",
             TIME,
-            permitted::HEARTBEAT,
+            permitted::LEADER_HEARTBEAT,
             |master| &mut master.broker.timing.beacon,
         ),
         Setting::within(
