@@ -257,11 +257,12 @@ impl V1 {
             return Ok(());
         }
         let directory = name.below(top, cpuset && !limits.cores.is_empty());
-        if let Some(group) = group_above(&directory)
-            && files::make(&*self.files, group)?
-            && cpuset
-        {
-            self.fill_cpuset(group)?;
+        if let Some(group) = group_above(&directory) {
+            files::make(&*self.files, group)?;
+            // Also one that exists: an agent may have died between creating and filling it.
+            if cpuset {
+                self.fill_cpuset(group)?;
+            }
         }
         // Recorded before it is filled: what fails half way must still be removed.
         for controller in &controllers {
@@ -299,7 +300,8 @@ impl V1 {
             }
             let mut above = pod::directories(mount, inside);
             for at in &above {
-                if files::make(&*self.files, at)? && controllers.contains(&Controller::Cpuset) {
+                files::make(&*self.files, at)?;
+                if controllers.contains(&Controller::Cpuset) {
                     self.fill_cpuset(at)?;
                 }
             }

@@ -114,7 +114,10 @@ impl V2 {
         let directory = self.home.mount.join(inside);
         cgroup.v2 = Some(directory.clone());
         for at in pod::directories(&self.home.mount, inside) {
-            if files::make(&*self.files, &at)? && !self.controllers.is_empty() {
+            let is_new = files::make(&*self.files, &at)?;
+            // The pod's cgroup and its group may be left over from an agent that died here.
+            let is_own = directory.ancestors().take(2).any(|own| own == at);
+            if (is_new || is_own) && !self.controllers.is_empty() {
                 self.enable(&at)?;
             }
         }
@@ -277,11 +280,12 @@ impl Cgroups for V2 {
         let above = self.shared().filter(|_| limits.cores.is_empty());
         let is_pinned_cpuset = self.has_shared() && !limits.cores.is_empty();
         let directory = name.below(&above.unwrap_or_else(|| self.top()), is_pinned_cpuset);
-        if let Some(group) = group_above(&directory)
-            && files::make(&*self.files, group)?
-            && !self.controllers.is_empty()
-        {
-            self.enable(group)?;
+        if let Some(group) = group_above(&directory) {
+            files::make(&*self.files, group)?;
+            // Also one that exists: an agent may have died between creating and enabling it.
+            if !self.controllers.is_empty() {
+                self.enable(group)?;
+            }
         }
         // Recorded before it is filled: what fails half way must still be removed.
         cgroup.v2 = Some(directory.clone());

@@ -59,6 +59,31 @@ fn the_shared_set_follows_every_grant_and_every_end_on_both_versions() {
     }
 }
 
+// The kernel refuses CPUs that a v1 cpuset's parent lacks.
+#[test]
+fn a_parent_that_a_killed_agent_left_empty_gets_cpus_before_its_child() {
+    let (fake, isolation, top) = with_cpusets(1);
+    let parent = Path::new(&top).join(NAME.group);
+    fake.make_directory(&parent).expect("room");
+
+    isolation.create(NAME, &pinned(&[1])).expect("free");
+
+    let mut lists = fake.written().into_iter();
+    let first = lists.find(|file| file.starts_with(&parent) && file.ends_with("cpuset.cpus"));
+    assert_eq!(first, Some(parent.join("cpuset.cpus")));
+}
+
+#[test]
+fn a_v2_parent_that_a_killed_agent_left_without_controllers_gets_them() {
+    let (fake, isolation, top) = with_cpusets(2);
+    let parent = Path::new(&top).join(NAME.group);
+    fake.make_directory(&parent).expect("room");
+
+    isolation.create(NAME, &pinned(&[1])).expect("free");
+
+    assert_eq!(fake.content(&format!("{top}/g/r/cpuset.cpus")), "1");
+}
+
 #[test]
 fn what_somebody_else_writes_is_written_back_and_strangers_are_named_and_left() {
     for version in [1, 2] {
