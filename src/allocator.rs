@@ -1,4 +1,5 @@
-//! The global memory allocator: mimalloc with a long purge delay, or the system allocator in shims.
+//! The global memory allocator: mimalloc with a long purge delay, or the system allocator in shims
+//! and executors.
 
 #![expect(
     unsafe_code,
@@ -14,7 +15,7 @@ use mimalloc::MiMalloc;
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// The environment variable that an agent sets for its shims.
+/// The environment variable that an agent sets for its shims and for batch executors.
 const SMALL_HEAP: &CStr = c"METE_SMALL_HEAP";
 
 /// Evaluated on the first allocation, so it must not allocate.
@@ -24,7 +25,8 @@ static IS_SMALL: LazyLock<bool> =
 
 /// Masters and agents allocate on many threads and free on others, which mimalloc does cheaply. But
 /// mimalloc keeps separate pages for each size class, which every forked shim would fault in again,
-/// so shims use the system allocator.
+/// so shims use the system allocator. So do executors, where its huge pages would take 10 MiB of
+/// the task's memory.
 struct Allocator;
 
 macro_rules! by_either {

@@ -21,6 +21,10 @@ pub const ERROR: &str = "METE_ERROR";
 /// kills. It is set with [`Exec::mete`].
 pub const OOM_COUNTER: &str = "METE_OOM_COUNTER";
 
+/// The variable that makes `mete` use the system allocator, which takes no huge pages out of the
+/// task's memory. It is set with [`Exec::mete`].
+pub const SMALL_HEAP: &str = "METE_SMALL_HEAP";
+
 const PROGRAM: &str = "mete:exec";
 
 /// A file that the agent writes for the task.

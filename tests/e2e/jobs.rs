@@ -123,6 +123,25 @@ fn programs_that_stay_take_many_tasks_and_lose_none() {
 }
 
 #[test]
+fn an_executor_takes_little_of_its_programs_memory() {
+    let site = Site::dev(&[]);
+    let path = site.arg("work/executor");
+    let reports = format!(
+        "awk '/^RssAnon/ {{ print $2 }}' /proc/$PPID/status >{path}.new; mv {path}.new {path}; \
+         exec sleep 1000"
+    );
+    let session = [
+        ["batch", "session", "start", "small"],
+        ["--min=1", "--max=1", "--cpus=0.1", "--memory=64MiB"],
+        ["--", "sh", "-c", &reports],
+    ];
+    site.mete(&session.concat()).done();
+    wait_for_file(&site.path("work/executor"));
+    let kib: u64 = written(&site, "executor").trim().parse().expect("a size");
+    assert!(kib < 8 * 1024, "{kib} KiB");
+}
+
+#[test]
 fn a_session_that_is_drained_waits_for_no_program_that_still_loads() {
     let site = Site::dev(&[]);
     let loads = format!("echo >{}; exec sleep 1000", site.arg("work/loads"));

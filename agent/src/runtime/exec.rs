@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, fchown};
 use std::path::Path;
 
-use mete_proto::exec::{Exec, OOM_COUNTER, TaskFile};
+use mete_proto::exec::{Exec, OOM_COUNTER, SMALL_HEAP, TaskFile};
 
 use super::Launch;
 use crate::cgroup::{Controller, TaskCgroup};
@@ -27,7 +27,10 @@ pub(super) fn prepare(launch: &Launch, exec: Exec, cgroup: &TaskCgroup) -> io::R
         command.push(program.map_or("mete", String::as_str).to_owned());
         command.extend(exec.mete);
         let counter = oom_counter(cgroup).map(|path| (OOM_COUNTER.to_owned(), path));
-        prepared.environment.extend(counter);
+        let heap = (SMALL_HEAP.to_owned(), "1".to_owned());
+        prepared
+            .environment
+            .extend(counter.into_iter().chain([heap]));
     }
     if let Some(script) = &exec.script {
         let directory = launch.log_directory.with_file_name("script");

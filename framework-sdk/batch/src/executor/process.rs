@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use mete_proto::batch::v1::RunTask;
-use mete_proto::exec::Exec;
+use mete_proto::exec::{Exec, SMALL_HEAP};
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper, wait,
@@ -114,6 +114,7 @@ pub(super) async fn run(command: &[String], task: &RunTask) -> Answer {
         let work = task.work.clone().unwrap_or_default();
         let mut child = Command::new(program)
             .args(arguments)
+            .env_remove(SMALL_HEAP)
             .envs(variables)
             .env("METE_TASK", work.task)
             .env("METE_ATTEMPT", work.attempt.to_string())

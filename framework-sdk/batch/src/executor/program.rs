@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use mete_proto::batch::v1::RunTask;
+use mete_proto::exec::SMALL_HEAP;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Deserialize;
 use serde_json::Value;
@@ -70,6 +71,7 @@ impl Program {
         let (name, arguments) = command.split_first().ok_or("no command given")?;
         let mut child = Command::new(name)
             .args(arguments)
+            .env_remove(SMALL_HEAP)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .process_group(0)
