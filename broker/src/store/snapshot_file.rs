@@ -331,7 +331,7 @@ impl<R: Read> SnapshotReader<R> {
             return Err(invalid("it is not a snapshot"));
         }
         if version != VERSION {
-            let what = format!("version {version} is not known to this release");
+            let what = format!("this release cannot read snapshot format version {version}");
             return Err(io::Error::new(io::ErrorKind::Unsupported, what));
         }
         let length = u32::from_le_bytes(read_array(&mut input)?);

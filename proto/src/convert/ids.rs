@@ -130,7 +130,7 @@ pub fn read_offer_id(id: wire::OfferId, at: At<'_>, faults: &mut Faults) -> Opti
     let mut good = true;
     for (name, number) in [("term", id.term), ("number", id.number)] {
         if number == 0 {
-            faults.add(at.field(name), "0 is not permitted: it counts from 1");
+            faults.add(at.field(name), "must be at least 1");
             good = false;
         }
     }

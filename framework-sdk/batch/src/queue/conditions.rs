@@ -309,7 +309,7 @@ pub(crate) fn would_block(jobs: &JobTable, job: &Job, now: Timestamp) -> Option<
         let parent = parents.find(|it| !it.is_over() && it.counts().completed == 0)?;
         (
             Code::Dependency,
-            format!("the job waits for the elements of {}", parent.name),
+            format!("each element waits for the corresponding element of {}", parent.name),
         )
     };
     Some(Blocked { code, detail })
