@@ -174,7 +174,7 @@ impl NodeHost {
         };
         let path = task_directory(&self.state_directory, run).join(END_FILE);
         if let Err(error) = std::fs::write(&path, record.encode_to_vec()) {
-            tracing::debug!(path = %path.display(), %error, "cannot write a task's end file");
+            tracing::debug!(path = %path.display(), %error, "cannot write the file that records how a task ended");
         }
     }
 

@@ -60,7 +60,7 @@ macro_rules! calls {
                 {
                     let request = call::Request::$stream(self);
                     let answer::Response::$stream(answer) = calls.ask(request).await? else {
-                        return Err(tonic::Status::internal("the answer's type does not match the call"));
+                        return Err(tonic::Status::internal("the master's response type does not match the request type"));
                     };
                     return Ok(answer);
                 })?
@@ -243,7 +243,7 @@ async fn until_answered<C: Call>(
                 continue;
             }
             () = tokio::time::sleep(ANSWER_TIMEOUT) => {
-                tonic::Status::deadline_exceeded("no answer in time")
+                tonic::Status::deadline_exceeded("the master did not answer in time")
             }
         };
         match advise(&status) {

@@ -368,7 +368,7 @@ impl Claim {
                 return Err(Error::field(
                     format!("devices[{class}]"),
                     format!(
-                        "{count} × {milli} thousandths; permitted: 1 or more whole devices, or 1 \
+                        "{count} × {milli} thousandths of a device is not permitted; request 1 or more whole devices, or 1 \
                          to 999 thousandths of one"
                     ),
                 ));

@@ -137,7 +137,7 @@ impl Driver {
         let request = self.subscribe_request();
         let mut stream = tokio::time::timeout(silence, client.subscribe(request))
             .await
-            .map_err(|_| lost("no answer to the subscription"))?
+            .map_err(|_| lost("the master did not answer the subscribe request"))?
             .map_err(|status| End::from(advise(&status)))?
             .into_inner();
 
@@ -452,7 +452,7 @@ impl std::fmt::Display for End {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Elsewhere(Some(leader)) => write!(f, "the leader is at {leader}"),
-            Self::Elsewhere(None) => f.write_str("the master no longer leads"),
+            Self::Elsewhere(None) => f.write_str("the master is no longer the leader"),
             Self::Lost { why, .. } => f.write_str(why),
             Self::Over(error) => error.fmt(f),
         }
@@ -469,6 +469,6 @@ async fn open_call_stream(core: Arc<Core>, link: Arc<Link>) {
     match opened {
         // It is opened once.
         Ok(calls) => drop(link.calls.set(calls)),
-        Err(status) => tracing::debug!(%status, "no call stream; using unary calls"),
+        Err(status) => tracing::debug!(%status, "cannot open the call stream; using unary calls"),
     }
 }

@@ -138,7 +138,7 @@ pub enum Error {
     #[error("refused: {0}")]
     Refused(Reason),
     /// A newer process of this framework has taken over. This process must stop.
-    #[error("a newer process of this framework has taken over; this one stops")]
+    #[error("a newer process of this framework has taken over; this process must stop")]
     Superseded,
     /// The cluster was restored from a backup, so this process's state may be ahead of it. Discard
     /// all state and start again as a new process.

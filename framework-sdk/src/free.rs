@@ -126,7 +126,7 @@ impl FreeView {
     fn add(&mut self, page: fw::ViewResponse, seen: &mut BTreeSet<AgentId>) -> Result<()> {
         for agent in page.agents {
             let id = wire::agent_from(&agent.agent_id).ok_or_else(|| {
-                Error::Protocol("an entry of the free resources has no agent id".to_owned())
+                Error::Protocol("an entry in the list of free resources has no agent id".to_owned())
             })?;
             seen.insert(id);
             let free = FreeAgent {

@@ -379,7 +379,7 @@ impl Offers {
             let excess = open.launches.split_off(room.min(open.launches.len()));
             accept.launches.append(&mut open.launches);
             unsent.extend(excess.into_iter().map(|placed| {
-                let why = "an accept can launch at most 10000 tasks";
+                let why = "one Accept call can launch at most 10000 tasks";
                 not_sent(placed.launch.run, Code::Busy, why)
             }));
         }

@@ -146,7 +146,7 @@ impl Store {
             let answer = ask(&self.core, request).await?;
             if answer.items.len() != part.len() {
                 return Err(Error::Protocol(format!(
-                    "{} keys were read and {} answered",
+                    "the store read requested {} keys but returned {} items",
                     part.len(),
                     answer.items.len()
                 )));

@@ -303,7 +303,7 @@ impl Framework for TaskPool {
         } else {
             crate::Refuse::UntilDemandChanges
         };
-        offers.decline("no task of the pool is due", refuse);
+        offers.decline("the task pool has no task ready to launch", refuse);
         Ok(())
     }
 

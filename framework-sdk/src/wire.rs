@@ -206,7 +206,7 @@ pub(crate) fn verdict_from(wire: Option<pb::Verdict>) -> Result<(), Reason> {
     let Some(wire) = wire else {
         return Err(Reason::new(
             mete_model::Code::Internal,
-            "the answer lacks a verdict",
+            "the master's response has no verdict field",
         ));
     };
     if wire.code == mete_model::Code::Ok.as_str() {

@@ -24,6 +24,6 @@ impl Freshness {
 pub fn leader_heard(milliseconds: Option<u64>) -> String {
     milliseconds.map_or_else(
         || "it knows no leader".to_owned(),
-        |heard| format!("it heard the leader {} ago", Span(heard)),
+        |heard| format!("it last heard from the leader {} ago", Span(heard)),
     )
 }

@@ -197,7 +197,7 @@ fn problem(framework: &Framework) -> String {
     }
 }
 
-/// `120 granted, 3 lost to others (2.4 %), 1 refused`; nothing if there were none.
+/// `120 granted, 3 lost to conflicts (2.4 %), 1 refused`; nothing if there were none.
 fn launches(counts: Option<LaunchCounts>) -> String {
     let counts = counts.unwrap_or_default();
     let (granted, conflicts, refused) = (counts.granted, counts.conflicts, counts.refused);
@@ -209,7 +209,7 @@ fn launches(counts: Option<LaunchCounts>) -> String {
     if conflicts > 0 {
         let milli = conflicts.saturating_mul(1000).checked_div(all).unwrap_or(0);
         let (whole, tenths) = (milli / 10, milli % 10);
-        text = format!("{text}, {conflicts} lost to others ({whole}.{tenths} %)");
+        text = format!("{text}, {conflicts} lost to conflicts ({whole}.{tenths} %)");
     }
     if refused > 0 {
         text = format!("{text}, {refused} refused");

@@ -34,8 +34,11 @@ pub fn completion(shell: &str) -> Outcome {
     let shells = Shells::builtins();
     let completer = shells.completer(shell).ok_or_else(|| {
         let known: Vec<&str> = shells.names().collect();
-        CliError::new(Code::Usage, format!("no completion for '{shell}'"))
-            .fact(format!("supported shells: {}", known.join(", ")))
+        CliError::new(
+            Code::Usage,
+            format!("no completion script for shell '{shell}'"),
+        )
+        .fact(format!("supported shells: {}", known.join(", ")))
     })?;
     // The script calls this binary, which fetches current names from the cluster.
     let program = std::env::current_exe().ok();

@@ -268,7 +268,7 @@ fn policy(task: &Task) -> String {
     let mut parts = vec![match task.replace_after_ms {
         0 => "waits for its node".to_owned(),
         after => format!(
-            "replaced after {}, keeps the {}",
+            "replaced after {}, keeps the {} run if the node returns",
             display::span(after),
             task.keep
         ),

@@ -169,14 +169,16 @@ impl Agent {
             match there.get(counter) {
                 None => return Err(bad(format!("'{name}' is not listed in devices.counters"))),
                 Some(has) if has < amount => {
-                    let fault = format!("'{id}' draws {amount} of '{name}', which has only {has}");
+                    let fault = format!(
+                        "device '{id}' consumes {amount} of counter '{name}', which has only {has}"
+                    );
                     return Err(bad(fault));
                 }
                 Some(_) => {}
             }
             let draw = draws.entry(id.clone()).or_default();
             if draw.insert(counter.clone(), *amount).is_some() {
-                let fault = format!("the draw of '{id}' on '{name}' is listed twice");
+                let fault = format!("counter '{name}' of device '{id}' is listed twice");
                 return Err(bad(fault));
             }
         }
@@ -269,7 +271,7 @@ fn process() -> Vec<Setting> {
         .flag("state-dir", "DIR"),
         Setting::maybe(
             "run_dir",
-            "Directory for run records, which must not survive a reboot; by default one in memory",
+            "Directory for run records, which must not survive a reboot; by default a directory on tmpfs",
             DIRECTORY,
             "/run/mete",
             |agent| &mut agent.agent.run_directory,

@@ -236,7 +236,7 @@ pub const DEVICE_PART: Kind<(DeviceId, Part)> = Kind {
     read: |text| {
         let (id, part) = text
             .split_once('=')
-            .ok_or("expected ID=PART, such as GPU-7f3a=/dev/nvidia0")?;
+            .ok_or("expected ID=PATH or ID=CDI_NAME, such as GPU-7f3a=/dev/nvidia0")?;
         let id = DeviceId::new(id).map_err(|bad| bad.to_string())?;
         Ok((id, part.parse::<Part>().map_err(|bad| bad.to_string())?))
     },

@@ -614,7 +614,7 @@ fn remember(address: &str) -> Outcome<(String, String)> {
         (Some(_), _) => "'dev' is current".to_owned(),
         (None, true) => {
             config.current = Some("dev".to_owned());
-            "'dev' added; current, because no other context exists".to_owned()
+            "'dev' added and made current, because no other context exists".to_owned()
         }
         (None, false) => "'dev' written; pass --context dev".to_owned(),
     };

@@ -149,7 +149,7 @@ fn advised(error: &mete_kubernetes::Error, role: &str) -> CliError {
     if matches!(error, mete_kubernetes::Error::Credentials(_)) {
         said.next(
             "--kubeconfig FILE",
-            "name the file with the credentials for the API server",
+            "specify a kubeconfig with credentials for the API server",
         )
     } else {
         with_role_hint(said, role)

@@ -39,7 +39,7 @@ pub fn divide(home: &Path, nodes: u32) -> Outcome<Vec<Part>> {
     let milli = u64::try_from(cpus.len()).unwrap_or(0).saturating_mul(1000) / u64::from(nodes);
     if milli < 10 || memory < 64 << 20 {
         let sentence = format!(
-            "{nodes} agents would have {} cpu and {} each; the smallest part is 0.01 and 64 MiB",
+            "{nodes} agents would have {} cpu and {} each; each needs at least 0.01 cpu and 64 MiB",
             MilliCpu(milli),
             Bytes(memory)
         );

@@ -396,7 +396,7 @@ impl Follower {
                 let size = logs::size(&self.api.logs_of(&self.run));
                 if size < end.log_bytes {
                     end.incomplete = format!(
-                        "its node has only {size} of {} bytes left, perhaps after a power cut",
+                        "its node has only {size} of the {} bytes written, perhaps after a power cut",
                         end.log_bytes
                     );
                 }
@@ -408,7 +408,7 @@ impl Follower {
                     ..LogEnd::default()
                 };
                 if task_directory(&self.api.state_directory, &self.run).exists() {
-                    "its node has no record of the end, so it may have lost output in a crash"
+                    "its node did not record how the run ended, and may have lost output in a crash"
                         .clone_into(&mut end.incomplete);
                 }
                 end

@@ -135,7 +135,7 @@ impl Isolation {
             (
                 EnforcementLevel::AccountedOnly,
                 "a task's processes are tracked by ancestry, session and environment",
-                "run the agent as root: a process that evades all three outlives its task",
+                "run the agent as root: without cgroups, an untracked process can outlive its task",
             )
         };
         Enforcement {

@@ -345,7 +345,9 @@ pub enum IsolateError {
     #[error(transparent)]
     NoPodCgroups(#[from] NoPodCgroups),
     /// Cores that another task cgroup has.
-    #[error("cores {cores} are another task's, which has not ended or could not be cleaned up")]
+    #[error(
+        "cores {cores} are in another task's cgroup; that task has not ended or could not be cleaned up"
+    )]
     CoresTaken {
         /// The cores.
         cores: String,

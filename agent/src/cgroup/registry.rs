@@ -301,7 +301,7 @@ mod tests {
             "{last}"
         );
         let taken = enter("three", &[0]).expect("taken");
-        assert!(taken.contains("cores 0 are another"), "{taken}");
+        assert!(taken.contains("cores 0 are in another"), "{taken}");
         registry.leave("shared");
         assert!(registry.enter("two", &pinned(&[1]), Some(&all)).is_ok());
         let nothing = registry.enter("shared", &pinned(&[]), Some(&all));

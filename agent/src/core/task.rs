@@ -273,7 +273,7 @@ impl AgentCore {
             run = %key,
             sequence,
             at = now.0,
-            "renumbering a status above the master's acknowledgement"
+            "resending a status with a sequence number above the one the master acknowledged"
         );
         actions.push(Action::Record(Record::Update {
             framework: key.framework,

@@ -98,7 +98,8 @@ impl CriRuntime {
                 Ok(None) | Err(_) => kept,
             };
             written.map_err(|error| {
-                let detail = format!("cannot store the supplies of run {name}: {error}");
+                let detail =
+                    format!("cannot store the secrets and projected files of run {name}: {error}");
                 SessionError::new(Code::PrepareFailed, detail)
             })?;
             // An invalid ephemeral container must not block new tokens and files.

@@ -103,7 +103,7 @@ impl Shared {
         let inside = Arc::clone(self);
         let set = move || inside.presence.start_watchdog();
         if let Some(Err(error)) = self.blocking(set).await {
-            tracing::warn!(%error, "cannot start the watchdog: stops need a running agent");
+            tracing::warn!(%error, "cannot start the watchdog: a pending stop will not complete while the agent is down");
         }
     }
 

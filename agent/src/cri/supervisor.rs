@@ -59,7 +59,7 @@ pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Mailbox>, run: RunNam
             if let (FoundState::Alive, Ok(asked)) = (&state, &asked)
                 && let Err(error) = inside.guard_deadlines(asked)
             {
-                tracing::warn!(%error, "no watchdog: time limits need a running agent");
+                tracing::warn!(%error, "cannot start the watchdog: time limits are not enforced while the agent is down");
             }
             if let (FoundState::Alive, Ok(asked), Ok(progress)) = (&state, &asked, &progress) {
                 let nest = nest(asked).0;

@@ -21,7 +21,10 @@ pub(super) async fn set(
     let (record, inside) = (shared.record(&run), Arc::clone(&shared));
     let written = shared.blocking(move || {
         let failed = |error: io::Error| {
-            SessionError::new(Code::Internal, format!("record the time limit: {error}"))
+            SessionError::new(
+                Code::Internal,
+                format!("cannot record the time limit: {error}"),
+            )
         };
         let progress = record.progress().map_err(failed)?;
         if progress.stop_ms != 0 {

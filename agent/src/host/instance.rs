@@ -58,7 +58,7 @@ impl Instance {
         match inventory::check_reserved(config, &machine) {
             // The machine may have shrunk under its tasks, which need their agent.
             Err(error) if state_dir::was_registered(&home) => {
-                tracing::warn!(%error, "the reservations do not fit; what is left is offered")
+                tracing::warn!(%error, "the reserved CPUs or memory do not fit this machine; what is left is offered")
             }
             checked => checked?,
         }

@@ -237,7 +237,7 @@ impl Nodes {
             && let Some(why) = agent.outdated()
         {
             self.outdated.push(format!(
-                "node {name} registered under older rules and would be rejected today: {why}"
+                "node {name} registered under older validation rules and would be rejected today: {why}"
             ));
         }
     }

@@ -47,16 +47,16 @@ fn about_places(code: Code, short: &Short) -> Option<String> {
     let never = code == Code::Infeasible;
     match short.kind.as_str() {
         "sets" => Some(format!(
-            "{want} sets of its super-gang start together, but only {have} are declared and fit"
+            "{want} sets of its super-gang must start together, but only {have} are declared and fit"
         )),
         "tasks" if never => Some(format!(
-            "{want} tasks start together, but only {have} would fit on an idle cluster"
+            "{want} tasks must start together, but only {have} would fit on an idle cluster"
         )),
         "tasks" if want < 2 => {
             Some("its constraints allow no node that has room for another task".to_owned())
         }
         "tasks" => Some(format!(
-            "{want} tasks start together, but only {have} fit in the free capacity"
+            "{want} tasks must start together, but only {have} fit in the free capacity"
         )),
         "nodes" if never => {
             Some("its constraints exclude every node that is large enough".to_owned())

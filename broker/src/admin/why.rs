@@ -215,7 +215,7 @@ fn helps_of_quota(
         } else {
             help(
                 "wait",
-                "running tasks release theirs when they end",
+                "running tasks release the resource when they end",
                 holders,
             )
         }]);

@@ -112,7 +112,7 @@ impl Tail {
         };
         assert!(
             first >= self.first() && first <= self.last() + 1,
-            "entries from {first} do not fit a log of {}..={}",
+            "cannot append at index {first}: the log covers indexes {}..={}",
             self.first(),
             self.last()
         );
@@ -175,7 +175,7 @@ impl Storage for Tail {
         }
         assert!(
             high <= self.last() + 1,
-            "entries up to {high} asked, the log ends at {}",
+            "Raft requested entries up to index {high}, but the log ends at {}",
             self.last()
         );
         let limit = max_size.into().unwrap_or(u64::MAX);

@@ -420,7 +420,7 @@ fn a_disk_that_fails_ends_the_turn_with_a_fault() {
         .err()
         .map(|fault| fault.to_string())
         .unwrap_or_default();
-    assert!(error.contains("planned failure of a flush"), "{error}");
+    assert!(error.contains("injected flush failure"), "{error}");
     assert!(!replica.machine().holds(b"x"), "applied though not durable");
 }
 

@@ -140,7 +140,7 @@ impl Peers {
             let Some(wire::snapshot_message::Message::Bytes(piece)) = message else {
                 return Err(status::invalid_field(
                     "message",
-                    "only snapshot pieces may follow the offer",
+                    "only snapshot pieces may follow the first message",
                 ));
             };
             let content = piece.content.to_vec();

@@ -217,7 +217,7 @@ impl Model {
         {
             assert!(
                 self.entries.contains(entry),
-                "an entry below the trim is not what it was"
+                "a log entry below the compaction index has changed"
             );
         }
     }

@@ -86,7 +86,7 @@ pub fn look(dir: &Path) -> Result<Found, OpenError> {
         Ok(listing) => listing,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Found::Nothing),
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
-            return Err(foreign(dir, "a file of that name"));
+            return Err(foreign(dir, "a file instead of a directory"));
         }
         Err(error) => return Err(OpenError::io("list", dir)(error)),
     };

@@ -273,7 +273,7 @@ impl Walk {
             }
             None if self.base.is_some_and(|base| index > base + 1) => {
                 return Err(format!(
-                    "the log begins at {index}, above the snapshot's end"
+                    "the log begins at {index}, leaving a gap after the snapshot"
                 ));
             }
             Some(_) | None => {}

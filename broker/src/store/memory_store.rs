@@ -233,7 +233,7 @@ impl KeyValueStore for MemoryDisk {
             return Err(self.fault(GONE.to_owned()));
         }
         if disk.faults.fail_flushes.contains(&disk.flushes) {
-            return Err(self.fault("planned failure of a flush".to_owned()));
+            return Err(self.fault("injected flush failure".to_owned()));
         }
         if !disk.faults.flushes_lie {
             for write in std::mem::take(&mut disk.unflushed) {
@@ -255,7 +255,7 @@ impl KeyValueStore for MemoryDisk {
 const MEMORY: &str = "(memory)";
 
 /// What nothing is done for any more.
-const GONE: &str = "the power is gone";
+const GONE: &str = "simulated power failure";
 
 impl MemoryDisk {
     fn write(&self, write: Unflushed) -> Result<(), Fault> {
@@ -265,7 +265,7 @@ impl MemoryDisk {
             return Err(self.fault(GONE.to_owned()));
         }
         if disk.faults.fail_writes.contains(&disk.writes) {
-            return Err(self.fault("planned failure of a write".to_owned()));
+            return Err(self.fault("injected write failure".to_owned()));
         }
         disk.unflushed.push(write);
         Ok(())
@@ -440,7 +440,7 @@ impl LogStore for MemoryStore {
         match found.filter(|stored| stored.at == manifest.at) {
             Some(stored) => Ok(Box::new(MemorySource(Cursor::new(stored.content)))),
             None => {
-                let what = "it is not there".to_owned();
+                let what = "the file does not exist".to_owned();
                 Err(Fault::Snapshot {
                     file: manifest.file.clone(),
                     what,
@@ -493,7 +493,7 @@ impl Write for MemoryWriter {
         if disk.faults.no_snapshots {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
-                "planned failure of a snapshot",
+                "injected snapshot failure",
             ));
         }
         drop(disk);

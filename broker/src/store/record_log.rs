@@ -129,7 +129,7 @@ impl<K: KeyValueStore> RecordLog<K> {
         let (first, last) = (first.index, last.index);
         assert!(
             first > self.base() && first <= self.last + 1,
-            "append at {first} does not fit a log of {}..={}",
+            "cannot append at index {first}: the log covers indexes {}..={}",
             self.base(),
             self.last
         );
@@ -173,7 +173,7 @@ impl<K: KeyValueStore> RecordLog<K> {
     pub(super) fn trim(&mut self, first_kept: u64) -> Result<(), Fault> {
         assert!(
             first_kept <= self.base() + 1,
-            "trim below {first_kept} would cut what the snapshot at {} does not hold",
+            "trimming below {first_kept} would drop entries after the snapshot at index {}",
             self.base()
         );
         // The last chunk stays in any case: it may hold the newest hard state.

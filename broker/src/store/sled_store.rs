@@ -286,7 +286,7 @@ impl SledStore {
         let (generation, found) = Generation::open(&path, &path, self.settings.cache_bytes)
             .map_err(|error| failed(error.to_string()))?;
         if !found.is_empty() {
-            return Err(failed("it is not empty".to_owned()));
+            return Err(failed("the new generation is not empty".to_owned()));
         }
         let copy = self.log.copy_into(generation, contents);
         let copy = copy.map_err(|fault| failed(fault.to_string()))?;

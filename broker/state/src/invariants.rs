@@ -129,7 +129,10 @@ fn replacements(state: &State, found: &mut Found) {
                 .zip(patience)
                 .is_some_and(|(agent, patience)| agent.since.after(patience) <= marked);
             found.expect(timely && !run.phase.is_terminal(), "I10", || {
-                format!("{id} is {} and replaceable since {}", run.phase, marked.0)
+                format!(
+                    "{id} is {} and was wrongly marked replaceable at {}",
+                    run.phase, marked.0
+                )
             });
         }
         let new = places.replaced_by.as_ref();
@@ -201,7 +204,7 @@ fn tickets(state: &State, found: &mut Found) {
             let untold = runs.find(|(framework, run)| !victims.contains(&(*framework, run)));
             found.expect(untold.is_none(), "I12", || {
                 format!(
-                    "agent {} is drained and {untold:?} is in no ticket",
+                    "agent {} is draining, but no ticket covers its run {untold:?}",
                     agent.id
                 )
             });
@@ -271,7 +274,9 @@ fn counters(state: &State, holdings: &Holdings, id: AgentId, found: &mut Found) 
             .iter()
             .find(|(counter, _)| drawn.get(counter) > there.get(counter));
         found.expect(short.is_none(), "I1", || {
-            format!("device {device} of agent {id} is granted beyond {short:?}")
+            format!(
+                "device {device} of agent {id} is granted although it exceeds counter {short:?}"
+            )
         });
     }
 }
@@ -324,8 +329,12 @@ fn ledger(state: &State, found: &mut Found) {
             .iter()
             .find(|(id, held)| rebuilt.holdings(*id) != Some(held));
         match differs {
-            Some((id, held)) => format!("agent {id} is booked as {held:?}"),
-            None => "sums by framework or role differ from those of the runs".to_owned(),
+            Some((id, held)) => {
+                format!("the ledger entry of agent {id} differs from its runs: {held:?}")
+            }
+            None => {
+                "the ledger's framework or role totals differ from the sums of the runs".to_owned()
+            }
         }
     });
 }
@@ -369,7 +378,7 @@ fn runs(state: &State, found: &mut Found) {
 fn one_run(run: &Run, found: &mut Found) {
     let id = &run.id;
     found.expect(run.phase.is_terminal() == run.ended.is_some(), "I3", || {
-        format!("{id} is {} and its end is {:?}", run.phase, run.ended)
+        format!("{id} is {} but its end time is {:?}", run.phase, run.ended)
     });
     let counted = run.acknowledged <= run.sequence
         && run
@@ -377,7 +386,7 @@ fn one_run(run: &Run, found: &mut Found) {
             .last()
             .is_none_or(|last| last.sequence <= run.sequence);
     found.expect(counted, "I3", || {
-        format!("{id} has statuses beyond its last")
+        format!("{id} has a status or acknowledgement above its last sequence number")
     });
     let pairs = run.statuses.windows(2);
     let forward = pairs.into_iter().all(|pair| {
@@ -410,7 +419,7 @@ fn claims(state: &State, found: &mut Found) {
             .claim(framework, id)
             .map_or(0, |record| record.launched);
         found.expect(counted >= known, "I5", || {
-            format!("claim {id} of {framework} counts {counted} launches, {known} are known")
+            format!("claim {id} of {framework} counts {counted} launches but has {known} runs")
         });
     }
     for framework in state.frameworks() {
@@ -461,20 +470,23 @@ fn indexes(state: &State, found: &mut Found) {
         let bytes = store.records.iter().map(size).fold(0, u64::saturating_add);
         found.expect(bytes == store.bytes, "I6", || {
             format!(
-                "store of {framework} has {bytes} bytes and counts {}",
+                "store of {framework} holds {bytes} bytes, but its size counter is {}",
                 store.bytes
             )
         });
         all = all.saturating_add(bytes);
     }
     found.expect(all == state.store_bytes, "I6", || {
-        format!("stores have {all} bytes and count {}", state.store_bytes)
+        format!(
+            "the stores hold {all} bytes, but the total size counter is {}",
+            state.store_bytes
+        )
     });
     for (framework, calls) in &state.calls {
         let kept = crate::apply::calls::items_of(calls);
         found.expect(kept == calls.items, "I6", || {
             format!(
-                "calls of {framework} keep {kept} items and count {}",
+                "the reply cache of {framework} holds {kept} items, but its counter is {}",
                 calls.items
             )
         });

@@ -126,7 +126,9 @@ impl FromStr for Dependency {
             return Ok(read);
         }
         if read.any && text.contains(',') {
-            return Err(BadDependency(format!("'{text}' has both ',' and '?'")));
+            return Err(BadDependency(format!(
+                "'{text}' has both ',' and '?', which cannot be combined"
+            )));
         }
         for part in text.split([',', '?']) {
             read_part(part.trim(), &mut read.conditions)?;
@@ -173,7 +175,7 @@ fn read_part(part: &str, conditions: &mut Vec<Condition>) -> Result<(), BadDepen
             return Err(bad("names no job"));
         }
         if elements.is_some() && *after == After::Corresponding {
-            return Err(bad("has an element range, which aftercorr rejects"));
+            return Err(bad("has an element range, which aftercorr does not accept"));
         }
         conditions.push(Condition::Job {
             after: *after,

@@ -247,7 +247,7 @@ impl EventLoop {
         let mut jobs = records::read(&stored).map_err(Error::handler)?;
         for (key, why) in records::read_ended(&mut jobs, &self.stored("ended/").await?) {
             let name = String::from_utf8_lossy(&key);
-            tracing::warn!(%name, why, "deleting an unusable record of element details");
+            tracing::warn!(%name, why, "deleting an unusable stored record of ended elements");
             self.unwritten.deletes.push(key);
         }
         let input = self.stored(task_records::INPUT).await?;

@@ -313,7 +313,10 @@ pub(crate) fn read_ended(
             continue;
         };
         if !restore(job, page, &record) {
-            useless.push((key.clone(), "it matches no ended element"));
+            useless.push((
+                key.clone(),
+                "it does not match any ended element of its job",
+            ));
         }
     }
     useless

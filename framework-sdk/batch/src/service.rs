@@ -504,7 +504,10 @@ fn check_jobs(jobs: &[String]) -> Result<(), Refused> {
     if (1..=10_000).contains(&jobs.len()) {
         return Ok(());
     }
-    Err(Refused::field("jobs", "give 1 to 10000 jobs or elements"))
+    Err(Refused::field(
+        "jobs",
+        "must list 1 to 10000 jobs or elements",
+    ))
 }
 
 fn verdict(answer: Result<(), Refused>) -> Verdict {

@@ -36,7 +36,8 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
         .is_some_and(|it| (1..=it.before_ms).contains(&job.spec.time_min_ms))
     {
         return Err(
-            "time_min_ms: --signal would be sent at the start; raise --time-min".to_owned(),
+            "time_min_ms: --signal would be sent as soon as the job starts; raise --time-min"
+                .to_owned(),
         );
     }
     let mut wire = write_spec(&task_spec(job));

@@ -101,7 +101,10 @@ async fn tell_agent(session: &Session, run: &RunId, limit: Option<Duration>) -> 
     let info = session.run(run).filter(|info| !info.phase.is_terminal());
     let info = info.ok_or_else(|| Reason::new(Code::AlreadyTerminal, "it has ended"))?;
     if info.node_address.is_empty() {
-        return Err(Reason::new(Code::Unsupported, "its node is simulated"));
+        return Err(Reason::new(
+            Code::Unsupported,
+            "its node is simulated and has no agent address",
+        ));
     }
     let framework = session.framework_id().unwrap_or_default();
     let call = async {

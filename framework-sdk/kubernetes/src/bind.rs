@@ -229,7 +229,12 @@ async fn begin(
 ) -> Result<(), Refusal> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let facts = shared.nodes.facts(node);
-    let facts = facts.ok_or_else(|| Refusal::new(Code::Busy, "the node is not known"))?;
+    let facts = facts.ok_or_else(|| {
+        Refusal::new(
+            Code::Busy,
+            "the framework has no agent registered for the node",
+        )
+    })?;
     let mut task = pod::task_of(pod, &facts).map_err(pod::refusal)?;
     if let Some(group) = &mut task.run.containers {
         group.handler = handler_of(shared, pod).await?;
@@ -256,7 +261,7 @@ async fn begin(
                 Some(verdict) => verdict.outcome.map(drop),
                 None => Err(Reason::new(
                     Code::Internal,
-                    "the master returned no verdict",
+                    "the master returned no result for the pod's grant request",
                 )),
             },
             Err(error) => {

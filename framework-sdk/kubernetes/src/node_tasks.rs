@@ -65,7 +65,7 @@ async fn serve(
     tasks: &mut JoinSet<()>,
 ) -> Result<SocketAddr, String> {
     let framework_id = shared.session.framework_id();
-    let framework_id = framework_id.ok_or("the framework has no id yet")?;
+    let framework_id = framework_id.ok_or("the framework has not registered with a master yet")?;
     let rules = Rules::Cluster(shared.client.clone());
     let access = Access::new(&serving.certificates, rules).map_err(|error| error.to_string())?;
     let listener = serving.open().await.map_err(|error| error.to_string())?;

@@ -61,7 +61,9 @@ impl StatusWriter {
             match last_state(shared, &run).await {
                 Ok(last) => group = last.or(group),
                 Err(why) if shared.runs.reported_for(uid) < AGENT_TIMEOUT => return Err(why),
-                Err(why) => tracing::warn!(%run, why, "recording a pod's end without its agent"),
+                Err(why) => {
+                    tracing::warn!(%run, why, "writing the pod's terminal status without the agent's final container states")
+                }
             }
         }
         // The reason for the end arrives from the masters shortly after.
@@ -140,7 +142,7 @@ async fn last_state(shared: &Shared, run: &RunId) -> Result<Option<GroupState>, 
     let framework = shared
         .session
         .framework_id()
-        .ok_or("the framework has no id yet")?;
+        .ok_or("the framework has not registered with a master yet")?;
     let mut groups = shared.session.node(&address).group(&framework, run);
     let last = async {
         loop {

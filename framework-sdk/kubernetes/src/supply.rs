@@ -154,7 +154,7 @@ impl Supplier {
             let framework = shared
                 .session
                 .framework_id()
-                .ok_or("the framework has no id yet")?;
+                .ok_or("the framework has not registered with a master yet")?;
             let agent = shared.session.node(&shared.agent_of(info));
             let sent = agent.supply(&framework, &info.run, supplies.clone()).await;
             sent.map_err(|error| error.to_string())?;

@@ -121,7 +121,9 @@ fn obstacles(pod: &Pod, framework: &str) -> Vec<Obstacle> {
     }
     if is_waiting(pod) && !is_ours(pod) {
         let other = spec.scheduler_name.as_deref().unwrap_or_default();
-        let text = format!("the pod uses scheduler {other}, which does not call {framework}");
+        let text = format!(
+            "the pod uses scheduler {other}, which does not call {framework} as its extender"
+        );
         all.push(obstacle(Code::Unsupported, text));
     }
     match shape_of(pod) {

@@ -229,7 +229,7 @@ impl NodeClient {
             .map_err(|status| refused(&status))?;
         let Some(pb::forward_output::What::Url(url)) = first.and_then(|first| first.what) else {
             return Err(Error::Protocol(
-                "the agent opened a tunnel without a URL".to_owned(),
+                "the agent did not send the streaming URL for the tunnel".to_owned(),
             ));
         };
         let (stream, ours) = duplex(MAX_CHUNK_BYTES);

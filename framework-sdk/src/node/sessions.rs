@@ -129,7 +129,7 @@ impl SessionInput {
         let input = pb::SessionInput { what: Some(what) };
         let sent = self.0.send(input).await;
         sent.map_err(|_over| {
-            Error::Unavailable(Reason::new(Code::AlreadyTerminal, "the session is over"))
+            Error::Unavailable(Reason::new(Code::AlreadyTerminal, "the session has ended"))
         })
     }
 }

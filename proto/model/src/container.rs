@@ -240,7 +240,7 @@ impl ContainerGroup {
         if self.all().count() > MOST_CONTAINERS {
             add(
                 "containers".into(),
-                "must be at most 64, including init containers",
+                "must have at most 64 entries, including init containers",
             );
         }
         let mut names = BTreeSet::new();
@@ -275,7 +275,7 @@ impl ContainerGroup {
         if self.ports.len() > 1024 || !self.ports.iter().all(HostPort::can_be) {
             add(
                 "ports".into(),
-                "must be at most 1024, each with protocol TCP, UDP or SCTP, ports 1 to 65535 and \
+                "must have at most 1024 entries, each with protocol TCP, UDP or SCTP, ports 1 to 65535 and \
                  a valid IP address",
             );
         }
@@ -289,7 +289,7 @@ impl ContainerGroup {
         let mut faults = Vec::new();
         let mut names = BTreeSet::new();
         if self.volumes.len() > MOST_MOUNTS {
-            faults.push(("volumes".to_owned(), "must be at most 1024"));
+            faults.push(("volumes".to_owned(), "must have at most 1024 entries"));
         }
         for (index, volume) in self.volumes.iter().enumerate() {
             if !is_name(&volume.name) || !names.insert(volume.name.as_str()) {
@@ -347,7 +347,7 @@ impl Container {
             faults.push(("image", "must be 1 to 1024 bytes without white space"));
         }
         if self.mounts.len() > MOST_MOUNTS {
-            faults.push(("mounts", "must be at most 1024"));
+            faults.push(("mounts", "must have at most 1024 entries"));
         }
         if self.oom_score > 1000 {
             faults.push(("oom_score", "must be at most 1000"));

@@ -29,7 +29,7 @@ pub(super) fn read_counters(
     if !left.is_empty() || !aside.is_empty() {
         faults.add(
             at,
-            "left and aside are only allowed in a total or in free resources",
+            "the fields 'left' and 'aside' may be set only if 'is_choice' is true",
         );
         return None;
     }
@@ -67,7 +67,7 @@ fn read_amounts(
         let count = amounts.len();
         faults.add(
             at,
-            format_args!("{count} are more than the {MOST_DEVICES} permitted"),
+            format_args!("has {count} entries; the maximum is {MOST_DEVICES}"),
         );
         return None;
     }

@@ -104,7 +104,7 @@ fn read_patch(quota: &wire::RoleQuota, at: At<'_>, faults: &mut Faults) -> Optio
         let amounts = read_amounts(list.to_vec(), at.field(field), faults)?.into_iter();
         let amounts: Option<Amounts> = amounts.map(|(kind, it)| Some((kind, it?))).collect();
         if amounts.is_none() {
-            faults.add(at.field(field), "a percentage has no amount");
+            faults.add(at.field(field), "every entry must set 'amount'");
         }
         amounts
     };

@@ -33,7 +33,7 @@ pub fn check_framework_name(name: &str, at: At<'_>, faults: &mut Faults) {
         let most = MAX_FRAMEWORK_NAME_LEN;
         faults.add(
             at,
-            format_args!("{characters} characters are not within 1 to {most}"),
+            format_args!("must have 1 to {most} characters, not {characters}"),
         );
     } else if name.chars().any(char::is_control) {
         faults.add(at, "control characters are not permitted");
@@ -83,10 +83,7 @@ pub fn read_run(run: Option<wire::Run>, at: At<'_>, faults: &mut Faults) -> Opti
     };
     let task = noted(TaskId::new(&run.task), at.field("task"), faults);
     if run.attempt == 0 {
-        faults.add(
-            at.field("attempt"),
-            "0 is not permitted: attempts count from 1",
-        );
+        faults.add(at.field("attempt"), "must be at least 1");
         return None;
     }
     Some(RunId::new(task?, run.attempt))

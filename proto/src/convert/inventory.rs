@@ -90,7 +90,7 @@ fn check_described(total: &Resources, devices: &[Device], at: At<'_>, faults: &m
             Some(class) => faults.add(
                 list,
                 format_args!(
-                    "{} is {} here, but described as {class}",
+                    "device {} has class {} in this list, but class {class} in its description",
                     share.id, share.class
                 ),
             ),

@@ -44,7 +44,7 @@ pub fn read_resources(
         faults.add(
             at.field("cpu_milli"),
             format_args!(
-                "{} is less than the {named} of the named cores {}",
+                "{} is less than the {named} milli-CPUs of the exclusive cores {}",
                 read.cpu.0, read.cores
             ),
         );

@@ -78,7 +78,10 @@ fn read_wants(
         match read.binary_search_by(|known| known.class.cmp(&want.class)) {
             Ok(_) => faults.add(
                 at.index(index).field("class"),
-                format_args!("{} is named twice: add the counts", want.class),
+                format_args!(
+                    "{} is named twice; use one entry with the total count",
+                    want.class
+                ),
             ),
             Err(place) => read.insert(place, want),
         }

@@ -134,10 +134,7 @@ pub fn read_status(
 ) -> Option<(FrameworkId, Status)> {
     let run = read_run_ref(status.run, at.field("run"), faults);
     if status.sequence == 0 {
-        faults.add(
-            at.field("sequence"),
-            "0 is not permitted: statuses count from 1",
-        );
+        faults.add(at.field("sequence"), "must be at least 1");
     }
     let phase = read_phase(status.phase, at.field("phase"), faults);
     let message = read_text(status.message, LONGEST_MESSAGE, at.field("message"), faults);

@@ -25,7 +25,7 @@ fn is_too_long(count: usize, most: usize, at: At<'_>, faults: &mut Faults) -> bo
     if count > most {
         faults.add(
             at,
-            format_args!("{count} are more than the {most} permitted"),
+            format_args!("has {count} entries; the maximum is {most}"),
         );
     }
     count > most
@@ -56,7 +56,10 @@ pub(super) fn read_local(
             continue;
         };
         if amount == 0 || read.insert(of, amount).is_some() {
-            faults.add(here, "must be above 0, and each node and size named once");
+            faults.add(
+                here,
+                "must have an amount above 0 and must not repeat a NUMA node and page size",
+            );
         }
     }
     (read.len() == amounts.len()).then(|| read.into_iter().collect())
@@ -84,7 +87,10 @@ pub(super) fn read_pages(pages: &[wire::Pages], at: At<'_>, faults: &mut Faults)
         if !size.0.is_power_of_two() {
             faults.add(here.field("size_bytes"), "must be a power of two");
         } else if count == 0 || read.insert(size, count).is_some() {
-            faults.add(here, "must be at least one page, and each size named once");
+            faults.add(
+                here,
+                "must have a count of at least 1 and must not repeat a page size",
+            );
         }
     }
     (read.len() == pages.len()).then(|| read.into_iter().collect())

@@ -133,7 +133,7 @@ fn time(spec: &JobSpec, usages: &[Usage]) -> Stat {
     let asked = spec.time_limit_ms;
     let (peak, mean) = peak_and_mean(usages, |usage| usage.wall_ms);
     let advice = if spec.time_min_ms == 0 && is_wasted(asked, peak) {
-        "a shorter --time may start sooner".to_owned()
+        "with a shorter --time, the job may start sooner".to_owned()
     } else {
         String::new()
     };
@@ -197,7 +197,10 @@ mod tests {
         assert_eq!((stats[0].peak, stats[0].mean), (7_900, 7_500));
         assert_eq!(stats[0].advice, "");
         assert_eq!(stats[1].advice, "try --memory 12GiB");
-        assert_eq!(stats[2].advice, "a shorter --time may start sooner");
+        assert_eq!(
+            stats[2].advice,
+            "with a shorter --time, the job may start sooner"
+        );
         let text = text(&stats, 2, 3);
         assert!(text.contains("2 of 3 are measured"), "{text}");
     }

@@ -41,7 +41,7 @@ pub fn capture(file: &Path, force: bool, globals: &Globals) -> Outcome {
     out.write(&bytes)?;
     out.finish()?;
     let name = target.name();
-    let text = format!("{name} holds {} files of /sys and /proc", files.len());
+    let text = format!("{name} holds {} files from /sys and /proc", files.len());
     if target.is_stdout() {
         note(&text);
         return Ok(());

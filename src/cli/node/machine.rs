@@ -109,7 +109,7 @@ impl Machine {
         for granted in &source.granted {
             let taken = machine.resources(granted)?;
             machine.free.subtract(&taken).map_err(|short| {
-                let fault = format!("not enough is free on {}: {short}", machine.name);
+                let fault = format!("not enough free resources on {}: {short}", machine.name);
                 CliError::flag("--granted", fault)
             })?;
         }

@@ -239,7 +239,7 @@ async fn refresh_source(cluster: &Cluster, source: &mut Source) -> Option<String
             _ => return None,
         },
         Err(error) if error.is(Code::NotFound) => {
-            return Some("the masters no longer know its task".to_owned());
+            return Some("the masters no longer have a record of its task".to_owned());
         }
         Err(_) => return None,
     };

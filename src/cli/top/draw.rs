@@ -284,7 +284,7 @@ pub(super) fn waiting(frame: &Frame) -> Vec<Line> {
     }));
     if frame.claims_not_read {
         lines.push(Line::from(
-            "only the first claims are counted; for all, see mete framework show NAME".to_owned(),
+            "the list of claims is truncated; to see all: mete framework show NAME".to_owned(),
         ));
     }
     lines

@@ -57,7 +57,9 @@ pub fn run(tasks: u32) -> Outcome<Figures> {
     let taken = began.elapsed();
     let held = filled.end_some(ENDED.1)?;
     if copy.digest() != digest {
-        return Err(defect("the copy changed with the state"));
+        return Err(defect(
+            "a write to the state also modified its snapshot copy",
+        ));
     }
     let began = Instant::now();
     let rebuilt = State::from_parts(copy.to_parts());

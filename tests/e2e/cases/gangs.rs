@@ -48,9 +48,10 @@ fn a_gang_starts_on_two_nodes_at_once_and_a_second_one_waits_and_holds_nothing()
     let second = gang("second", "echo second >> ran; exec sleep 1000");
     until("the second gang to know why it waits", || {
         let why = site.mete(&["why", "job", &second]);
-        holds(why.to_string().contains("4 tasks start together"), || {
-            why.to_string()
-        })
+        holds(
+            why.to_string().contains("4 tasks must start together"),
+            || why.to_string(),
+        )
     });
     let row = site.job(&second);
     assert_eq!((&row["running"], &row["pending"]), (&0.into(), &4.into()));

@@ -31,7 +31,8 @@ pub(crate) fn run_gate() -> Result<Tally> {
 pub(crate) fn run_long() -> Result<Tally> {
     let config: toml::Table = process::read(&root().join(".config/nextest.toml"))?.parse()?;
     let gate = config["profile"]["gate"]["default-filter"].as_str();
-    let gate = gate.context("the gate has no filter")?;
+    let gate =
+        gate.context("profile.gate.default-filter in .config/nextest.toml is not a string")?;
     let mut nextest = with_fresh_seed()?;
     nextest.arg(format!("--filterset=not ({gate})"));
     nextest.env(

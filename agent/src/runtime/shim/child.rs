@@ -79,7 +79,7 @@ pub(super) fn become_command(
     )
     .and_then(|()| report.write_all(&[READY]).map_err(at("report")))
     .and_then(|()| match ends.gate {
-        Some(gate) => wait_for_go(File::from(gate)).map_err(at("wait at the gate")),
+        Some(gate) => wait_for_go(File::from(gate)).map_err(at("wait for the start signal")),
         None => Ok(Some(ShimGo::default())),
     })
     .and_then(|go| match go {

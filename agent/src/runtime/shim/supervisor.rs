@@ -378,7 +378,7 @@ impl Supervisor {
                 // Exec commands inherit these too.
                 self.spec.environment.extend(go.environment);
             }
-            Err(error) => self.fail("open the gate", &error),
+            Err(error) => self.fail("send the start signal", &error),
         }
     }
 

@@ -57,7 +57,7 @@ fn the_first_instruction_sees_its_cores_and_nobody_else_ever_has_them() {
             .await;
         node.runtime.prepare(greedy);
         let text = prepare_failure(node.end_of(&other).await);
-        assert!(text.contains("cores 1 are another"), "{text}");
+        assert!(text.contains("cores 1 are in another"), "{text}");
         wait_for("the other group is told", || {
             cpus_of(&node.output("sharing", "main")).len() > before + 1
         })

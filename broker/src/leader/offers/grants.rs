@@ -454,7 +454,9 @@ fn quota_refusal(role: &RolePath, withheld: Withheld) -> LaunchVerdict {
         ),
         Withheld::Short(Short { kind, want, have }) => (
             Code::NotEnough,
-            format!("the launch wants {want} of {kind}, {have} are neither in use nor offered"),
+            format!(
+                "the launch wants {want} of {kind}, but only {have} are neither in use nor offered"
+            ),
         ),
         Withheld::Due => (
             Code::QuotaBorrowExhausted,

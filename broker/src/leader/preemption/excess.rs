@@ -12,7 +12,7 @@ use mete_state::{Command, Run, State, Ticket, TicketPhase};
 use crate::leader::offers::balance::Balance;
 
 /// The reason recorded in the ticket.
-const SERVED: &str = "its role has found elsewhere what it owns";
+const SERVED: &str = "its role obtained the resources elsewhere";
 
 const NO_QUOTA: &str = "a limit no longer has room for its tasks";
 

@@ -67,7 +67,7 @@ pub(super) fn cancel_incomplete(state: &State) -> impl Iterator<Item = Command> 
     alone.map(|ticket| Command::CancelTicket {
         ticket: ticket.id,
         keep: 0,
-        reason: "the other sets of its super-gang get no room".to_owned(),
+        reason: "the other sets of its super-gang do not fit".to_owned(),
         actor: String::new(),
     })
 }

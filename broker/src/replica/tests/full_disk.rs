@@ -65,7 +65,7 @@ fn a_snapshot_that_fails_ends_nothing_is_tried_less_and_less_and_comes_when_ther
     };
     assert_eq!(trouble.failures, 1, "{trouble:?}");
     assert!(
-        trouble.why.contains("planned failure of a snapshot"),
+        trouble.why.contains("injected snapshot failure"),
         "{trouble:?}"
     );
     for _ in 0..1_000 {

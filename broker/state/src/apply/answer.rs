@@ -45,7 +45,10 @@ pub(crate) fn answer(
         AnswerKind::Counter(agents) => {
             faults.list("agents", agents.len(), ITEMS_OF_A_CALL);
             if agents.is_empty() {
-                faults.add("agents", "name at least one, or decline");
+                faults.add(
+                    "agents",
+                    "must name at least one agent; otherwise decline the ticket",
+                );
             }
         }
         AnswerKind::Decline(reason) => faults.words("reason", reason),

@@ -112,7 +112,10 @@ fn fence<'a>(state: &'a State, caller: &Caller) -> Result<&'a Framework, Rejecti
         return Err(stale(state, caller.incarnation, present));
     }
     if caller.incarnation > present {
-        let fault = format!("is {}, the latest is {present}", caller.incarnation);
+        let fault = format!(
+            "is {}, but the latest incarnation is {present}",
+            caller.incarnation
+        );
         return Err(Rejection::field("header.incarnation", fault));
     }
     Ok(framework)

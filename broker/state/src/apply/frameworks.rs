@@ -53,7 +53,10 @@ pub(crate) fn subscribe<'a>(
         return Err(calls::stale(state, given, present.incarnation));
     }
     if given > present.incarnation {
-        let fault = format!("is {given}, the latest is {}", present.incarnation);
+        let fault = format!(
+            "is {given}, but the latest incarnation is {}",
+            present.incarnation
+        );
         return Err(Rejection::field("incarnation", fault));
     }
     let incarnation = if given == 0 {
@@ -330,7 +333,7 @@ fn name(faults: &mut Faults, name: &str) {
     if length == 0 || length > MAX_FRAMEWORK_NAME_LEN || name.chars().any(char::is_control) {
         faults.add(
             "name",
-            format!("1 to {MAX_FRAMEWORK_NAME_LEN} characters, no control characters"),
+            format!("must have 1 to {MAX_FRAMEWORK_NAME_LEN} characters and no control characters"),
         );
     }
 }
@@ -352,7 +355,7 @@ fn settings(
     settings.suppressed.dedup();
     for (at, role) in given.suppressed.iter().enumerate() {
         if settings.roles.binary_search(role).is_err() {
-            let fault = format!("'{role}' is not among the roles");
+            let fault = format!("'{role}' is not one of the framework's roles");
             faults.add(format!("suppressed_roles[{at}]"), fault);
         }
     }

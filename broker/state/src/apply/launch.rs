@@ -166,7 +166,9 @@ fn valid(launches: &[&Launch]) -> Result<(), Rejection> {
         }
         let labels = bytes_of(&task.labels).saturating_add(bytes_of(&task.spec.labels));
         if labels > LABEL_BYTES {
-            let fault = format!("have {labels} bytes with the spec's, {LABEL_BYTES} are permitted");
+            let fault = format!(
+                "total {labels} bytes including the spec's labels; the limit is {LABEL_BYTES}"
+            );
             faults.add(format!("{field}.labels"), fault);
         }
         if bytes_of(&task.environment) > SPEC_BYTES {

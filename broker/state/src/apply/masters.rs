@@ -87,7 +87,7 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
     }
     let present = state.masters.get(&set.node);
     if present.is_none() && set.address.is_none() {
-        faults.add("address", "must be given for a master that is not known");
+        faults.add("address", "is required for a new master");
     }
     faults.result()?;
     let node = set.node;
@@ -153,8 +153,8 @@ fn free_address(state: &State, address: &str, except: &[u64]) -> Result<(), Reje
         Some(other) => Err(Rejection::new(
             Code::InUse,
             format!(
-                "{address} is the address of master {}; remove that one first, add its successor \
-                 as one that replaces it, or give another address",
+                "{address} is the address of master {}; remove that master first, add the new master \
+                 as its replacement, or give another address",
                 other.node
             ),
         )),

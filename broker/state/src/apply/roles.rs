@@ -166,7 +166,8 @@ fn valid(change: &ChangeRoles) -> Result<(), Rejection> {
     faults.list("root.counted", change.root.counted.len(), KINDS_OF_A_ROLE);
     for kind in change.root.counted.keys() {
         if !matches!(kind, mete_model::quota::Kind::Counted(_)) {
-            let fault = format!("{kind} is counted on the agents; only count/NAME is set here");
+            let fault =
+                format!("{kind} is reported by the agents; only count/NAME can be set here");
             faults.add("root.counted", fault);
         }
     }
@@ -366,7 +367,7 @@ fn removable(state: &State, path: &RolePath) -> Result<(), Rejection> {
     if state.ledger.is_charged(path) {
         return Err(Rejection::new(
             Code::InUse,
-            format!("role '{path}' is charged for runs that have not ended; wait for them to end"),
+            format!("role '{path}' still has runs that have not ended; wait for them to end"),
         ));
     }
     Ok(())

@@ -90,7 +90,7 @@ fn valid(puts: &[StorePut], deletes: &[StoreDelete]) -> Result<(), Rejection> {
             faults.add(field(), fault);
         }
         if !keys.insert(key) {
-            faults.add(field(), "is in this write twice");
+            faults.add(field(), "appears twice in this write");
         }
         bytes = bytes.saturating_add(key.len());
     }

@@ -310,7 +310,7 @@ impl Faults {
     pub(crate) fn inventory(&mut self, inventory: &Inventory) {
         self.resources("inventory.total", &inventory.total);
         if !inventory.total.counted.is_empty() {
-            let fault = "is counted at the root of the role tree, and not on agents";
+            let fault = "must be empty: counted resources are set at the root of the role tree";
             self.add("inventory.total.counted", fault);
         }
         self.counters(&inventory.total);
@@ -341,7 +341,10 @@ impl Faults {
         let draws = |id| counters.draws().any(|(device, _)| device == id);
         let mut parts = total.devices.iter().filter(|it| it.milli < device::WHOLE);
         if let Some(part) = parts.find(|share| draws(&share.id)) {
-            let fault = format!("device {} draws on counters, so it must be whole", part.id);
+            let fault = format!(
+                "device {} consumes shared counters, so it cannot be fractional",
+                part.id
+            );
             self.add("inventory.total.devices", fault);
         }
     }

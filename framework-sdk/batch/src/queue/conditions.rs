@@ -249,7 +249,10 @@ pub(crate) fn resolve(jobs: &JobTable, job: &mut Job) -> Result<(), Refused> {
         };
         let parent = jobs.named(name)?;
         if parent.number == job.number || leads_to(jobs, parent, job.number) {
-            let detail = format!("{} would wait for itself, through {name}", job.name);
+            let detail = format!(
+                "dependency cycle: {} would wait for itself, through {name}",
+                job.name
+            );
             return Err(Refused::field(FIELD, detail));
         }
         if let Some(range) = *elements
@@ -309,7 +312,10 @@ pub(crate) fn would_block(jobs: &JobTable, job: &Job, now: Timestamp) -> Option<
         let parent = parents.find(|it| !it.is_over() && it.counts().completed == 0)?;
         (
             Code::Dependency,
-            format!("each element waits for the corresponding element of {}", parent.name),
+            format!(
+                "each element waits for the corresponding element of {}",
+                parent.name
+            ),
         )
     };
     Some(Blocked { code, detail })

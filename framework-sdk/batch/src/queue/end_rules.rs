@@ -141,7 +141,7 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
         return bad("spec.launcher", detail.to_owned());
     }
     if spec.launcher && job.is_elastic() {
-        let detail = "a launcher requires the whole gang; remove the minimum";
+        let detail = "a launcher requires the whole gang; remove --gang-min or task.min";
         return bad("spec.gang_min", detail.to_owned());
     }
     Ok(())

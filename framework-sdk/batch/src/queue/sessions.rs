@@ -174,7 +174,7 @@ impl Sessions {
             }
             return Err(Refused::field(
                 "input",
-                "only tasks of a session have input",
+                "only a job that runs in a session can have task input",
             ));
         }
         let session = jobs.named(&spec.in_session)?;

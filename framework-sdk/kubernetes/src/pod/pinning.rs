@@ -75,7 +75,7 @@ pub(super) fn layout(pod: &Pod, has_cores: bool) -> Result<Layout, Obstacle> {
         let key = if layout.whole_cores { SMT } else { SPREAD };
         return Err(wrong(
             key,
-            format!("no container has exclusive cores; see {EXCLUSIVE}"),
+            format!("no container has exclusive cores; see the annotation {EXCLUSIVE}"),
         ));
     }
     Ok(layout)

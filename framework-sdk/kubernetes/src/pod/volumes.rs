@@ -131,7 +131,10 @@ pub(super) fn mounts(at: &str, container: &Container, obstacles: &mut Obstacles)
         let path = mount.sub_path.clone().unwrap_or_default();
         if !is_inside(&path) {
             let field = format!("{at}.volumeMounts[{index}].subPath");
-            obstacles.push(Obstacle::new(field, "leads out of its volume"));
+            obstacles.push(Obstacle::new(
+                field,
+                "must be a relative path inside its volume",
+            ));
             continue;
         }
         mounts.push(Mount {

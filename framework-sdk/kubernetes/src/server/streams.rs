@@ -33,7 +33,7 @@ impl Server {
         let stderr = query.is_set("error") && !terminal;
         if !stdin && !stdout && !stderr {
             return Err(Refusal::bad(
-                "at least one of input, output and error is needed",
+                "at least one of the query parameters input, output and error must be set",
             ));
         }
         let to = if is_exec {

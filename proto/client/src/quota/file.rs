@@ -169,7 +169,7 @@ fn entries(value: &Value<'_>, setting: Setting, role: &mut RoleChange) -> Result
             && *seen.entry(entry.kind.clone()).or_insert(entry.value) != entry.value
         {
             return Err(format!(
-                "two spellings of {} have different amounts",
+                "{} is given under two names with different amounts",
                 entry.kind
             ));
         }

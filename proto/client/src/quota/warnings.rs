@@ -54,7 +54,7 @@ pub fn of_role(path: &str, quota: &types::RoleQuota, known: Option<&Kinds>) -> V
                     format!("is only {amount} bytes; give a unit, such as {kind}=16GiB")
                 }
                 Kind::Counted(counted) if is_known == Some(false) => format!(
-                    "names something that the root does not count; add it with `mete quota set / \
+                    "names a resource that the root role does not count; add it with `mete quota set / \
                      --count {}=N`",
                     counted.as_str()
                 ),

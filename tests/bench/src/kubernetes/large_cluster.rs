@@ -179,7 +179,7 @@ impl Site<'_> {
             left -= turn;
             let (done, [with, without]) = (count - left, took);
             note(&format!(
-                "{done} pods in {with:.1?}, without the extender in {without:.1?}"
+                "{done} pods took {with:.1?} with the extender and {without:.1?} without it"
             ));
         }
         Ok(took.map(|took| float(count.into()) / took.as_secs_f64().max(f64::MIN_POSITIVE)))

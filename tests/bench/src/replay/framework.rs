@@ -96,7 +96,7 @@ async fn play(session: Session, mut events: Events, lives: Lives, counts: Arc<Co
                         }
                     }
                 }
-                offers.decline("nothing of the pod waits", Refuse::UntilDemandChanges);
+                offers.decline("the pod has no pending task", Refuse::UntilDemandChanges);
                 let Ok(submitted) = offers.submit().await else {
                     return;
                 };
@@ -121,7 +121,7 @@ async fn play(session: Session, mut events: Events, lives: Lives, counts: Arc<Co
                 session.acknowledge_all(updates.iter().map(|one| (one.run(), one.sequence)));
             }
             Event::Closed(error) => {
-                tracing::error!(%error, "a framework of the replay has ended");
+                tracing::error!(%error, "the session of a replay framework was closed");
                 return;
             }
             Event::Connected(_)

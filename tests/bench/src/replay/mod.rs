@@ -151,7 +151,7 @@ impl Stage {
             .broker
             .master()
             .await
-            .ok_or_else(|| internal("the master is gone"))?;
+            .ok_or_else(|| internal("the master is not running"))?;
         let violations = mete_state::invariants::check(&master.state());
         for violation in violations.iter().take(3) {
             tracing::error!(
@@ -373,7 +373,7 @@ async fn figures(
     let accounted = placed as u64 + waiting.with + waiting.without;
     if stage.violations > 0 || waiting.without > 0 || accounted != pods.len() as u64 {
         let text = format!(
-            "{} violations, {} without a reason, {accounted} of {} pods accounted for",
+            "{} violations, {} pods waiting without a reason, {accounted} of {} pods accounted for",
             stage.violations,
             waiting.without,
             pods.len()

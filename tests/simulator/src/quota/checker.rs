@@ -289,7 +289,8 @@ impl<'a> Checker<'a> {
             let left = left.saturating_add(taken_behind(state, &loser, ticket.id));
             let owns = self.owner(&loser);
             if owns.is_some_and(|owner| left < owner.guarantee.saturating_mul(1000)) {
-                let detail = format!("{loser} is left with {left} of {owns:?} by {ticket:?}");
+                let detail =
+                    format!("{ticket:?} leaves {loser} with {left}, below its guarantee: {owns:?}");
                 self.violated("owned", detail);
             }
         }
@@ -327,7 +328,7 @@ impl<'a> Checker<'a> {
         // something idle meanwhile: without it the role would have less than it owns.
         let without = gets.saturating_sub(indivisible(state, ticket));
         if gets > owned && without >= owned {
-            let detail = format!("{role} will have {gets} of {owner:?} by {ticket:?}");
+            let detail = format!("{ticket:?} gives {role} {gets}, above its guarantee: {owner:?}");
             self.violated("owned", detail);
         }
     }
@@ -343,7 +344,10 @@ impl<'a> Checker<'a> {
             });
             let (run, min) = (runs.count(), record.claim.terms.min);
             if run > 0 && u32::try_from(run).is_ok_and(|run| run < min) {
-                self.violated("gang", format!("{run} tasks of '{id}' run, it needs {min}"));
+                self.violated(
+                    "gang",
+                    format!("gang '{id}' runs {run} tasks, below its minimum of {min}"),
+                );
             }
         }
     }
@@ -380,7 +384,8 @@ impl<'a> Checker<'a> {
             let since = wait.since().unwrap_or(at);
             if at.0.saturating_sub(since.0) > most {
                 let detail = format!(
-                    "at {at} '{}' of {role} waits since {since} for what it owns: {reason}",
+                    "at {at}, claim '{}' of {role} has waited since {since} for its guarantee: \
+                     {reason}",
                     key.1
                 );
                 self.violated("promise", detail);

@@ -172,7 +172,7 @@ impl World {
             closing: false,
             closing_from: 0,
         });
-        self.say(|| format!("client {client} of framework {framework} begins"));
+        self.say(|| format!("client {client} of framework {framework} starts"));
         self.agenda
             .after(200 * MILLISECOND, SimEvent::ClientTick { client });
         client
@@ -329,7 +329,7 @@ impl World {
         let key = process.last_key;
         self.trace.say(now, || {
             format!(
-                "client {client} asks {key}, number {number}: {:?}",
+                "client {client} queues request {key}, call number {number}: {:?}",
                 open.action
             )
         });
@@ -373,7 +373,7 @@ impl World {
         }
         for (key, to, request) in requests {
             let call = self.send_call(Endpoint::Client(client), to, request);
-            self.say(|| format!("client {client} sends {call} (its {key}) to master {to}"));
+            self.say(|| format!("client {client} sends {call} (request {key}) to master {to}"));
             if let Some(process) = self.clients.get_mut(client) {
                 process.by_call.insert(call, key);
             }
@@ -397,7 +397,7 @@ impl World {
             return;
         };
         self.trace.say(now, || {
-            format!("client {client} gets the answer to {key}: {answer:?}")
+            format!("client {client} gets the response to request {key}: {answer:?}")
         });
         match answer {
             Ok(answer) => {

@@ -326,11 +326,7 @@ impl World {
         let is_torn = process.disk.crash_torn(kept, self.rng.index(TORN));
         self.facts.torn += usize::from(is_torn);
         self.say(|| {
-            let torn = if is_torn {
-                ", and a part of the next"
-            } else {
-                ""
-            };
+            let torn = if is_torn { ", plus one torn write" } else { "" };
             format!("master {node} dies; {kept} of {waiting} unflushed writes survive{torn}")
         });
         // Whoever was sending a snapshot to it sees the connection break.
@@ -553,7 +549,7 @@ impl World {
     fn renew(&mut self, node: u64, level: u32) {
         if let Some(process) = self.masters.get_mut(&node) {
             process.level = process.level.max(level);
-            self.say(|| format!("master {node} gets a release of level {level}"));
+            self.say(|| format!("master {node} is upgraded to feature level {level}"));
         }
     }
 
@@ -618,7 +614,7 @@ impl World {
                 && let Some(client) = expiry::expired(done).and_then(|gone| self.connected(gone))
             {
                 found.push(format!(
-                    "index {} ends the framework of client {client}, which is connected",
+                    "index {} expires the framework of client {client}, which is connected",
                     done.revision
                 ));
             }

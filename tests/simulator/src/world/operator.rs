@@ -233,7 +233,7 @@ impl World {
                 self.operator.call = Some((0, again));
             }
             Err(refusal) => {
-                self.say(|| format!("the operator is refused: {refusal}"));
+                self.say(|| format!("the operator's request was rejected: {refusal}"));
                 self.operator.wishes.pop_front();
                 self.operator.action = None;
                 self.operator.call = None;

@@ -138,7 +138,7 @@ impl World {
         let whole = matches!(read, Ok(true)) && reaches && !breaks;
         self.say(|| {
             let (at, bytes) = (manifest.at.index, content.len());
-            format!("snapshot {at} from master {from} to {to}: {bytes} bytes, whole: {whole}")
+            format!("snapshot {at} from master {from} to {to}: {bytes} bytes, complete: {whole}")
         });
         let sending = Sending {
             from,

@@ -74,7 +74,9 @@ impl Reader {
         let different = |key: &&Key| self.rows.get(*key) != listed.get(*key);
         let key = keys.into_iter().find(different)?;
         let (has, is) = (self.rows.get(key), listed.get(key));
-        Some(format!("{key:?} is {is:?}, a reader has {has:?}"))
+        Some(format!(
+            "{key:?} is {is:?} in the state, but {has:?} in a watcher's copy"
+        ))
     }
 }
 

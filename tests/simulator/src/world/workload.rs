@@ -316,7 +316,10 @@ impl World {
     fn status(&mut self, client: usize, status: mete_proto::types::v1::Status) {
         let read = whole(|faults| read_status(status, At::root("status"), faults));
         let Ok((framework, status)) = read else {
-            self.violated("status", "a status that cannot be read".to_owned());
+            self.violated(
+                "status",
+                "a client received a status that it cannot decode".to_owned(),
+            );
             return;
         };
         let found = self.checkers.status.told(client, framework, &status);
@@ -353,7 +356,10 @@ impl World {
         let resources =
             whole(|faults| read_resources(offer.resources, At::root("resources"), faults));
         let Ok(mut left) = resources else {
-            self.violated("offer", "an offer that cannot be read".to_owned());
+            self.violated(
+                "offer",
+                "a client received an offer that it cannot decode".to_owned(),
+            );
             return;
         };
         let claim = ClaimId::new(&offer.claim).ok();

@@ -217,7 +217,7 @@ fn judge(rule: &Rule, needed: &Value) -> Option<String> {
     }
     match &rule.external {
         External::Except(except) if except.contains(&name) => {
-            Some(format!("{package} must not contain {name}"))
+            Some(format!("{package} must not depend on {name}"))
         }
         External::Except(_) => None,
         External::Only { product, .. } if product.contains(&name) => generator(package, needed),
@@ -225,7 +225,7 @@ fn judge(rule: &Rule, needed: &Value) -> Option<String> {
         External::Only { product, .. } => {
             let only = product.join(", ");
             Some(format!(
-                "{package} may not depend on {name}, of third-party crates only on [{only}]"
+                "{package} may not depend on {name}; allowed third-party crates: [{only}]"
             ))
         }
     }
@@ -239,7 +239,7 @@ fn lean_agent(package: &str, needed: &Value) -> Option<String> {
             .any(|feature| text(feature) == "node");
     let lean = package == "mete-testing" || package == "mete-simulator";
     (text(&needed["name"]) == "mete-agent" && lean && heavy)
-        .then(|| format!("{package} must take mete-agent without its default features"))
+        .then(|| format!("{package} must depend on mete-agent without its default features"))
 }
 
 /// `uuid` is a value in the pure crates: no feature that makes new ones.
@@ -255,7 +255,7 @@ fn generator(package: &str, needed: &Value) -> Option<String> {
     let pure = ["mete-model", "mete-state", "mete-allocator"].contains(&package);
     pure.then(|| {
         format!(
-            "{package} takes uuid with '{}': it may not mint ids",
+            "{package} enables uuid feature '{}', but must not generate ids",
             text(feature)
         )
     })
@@ -361,7 +361,7 @@ mod tests {
             test_tool.contains("may not depend on proptest"),
             "{test_tool}"
         );
-        assert!(generator.contains("may not mint ids"), "{generator}");
+        assert!(generator.contains("must not generate ids"), "{generator}");
     }
 
     #[test]

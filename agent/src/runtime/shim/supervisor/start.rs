@@ -153,7 +153,9 @@ impl Supervisor {
         let received = frame::receive(&hand, &mut bytes, &mut came);
         let terminal = came.pop_front().map(File::from);
         let own = terminal.ok_or_else(|| {
-            let nothing = || io::Error::other("the child process did not send its pseudo-terminal descriptor");
+            let nothing = || {
+                io::Error::other("the child process did not send its pseudo-terminal descriptor")
+            };
             received.err().unwrap_or_else(nothing)
         });
         let own = own.and_then(|terminal| {

@@ -59,9 +59,10 @@ impl Sessions {
         let missed = busy.filter_map(|(run, executor)| {
             let reason = match (executor.here, executor.sets_timeout) {
                 (true, true) => return None,
-                (true, false) => {
-                    Reason::new(Code::Unsupported, "an older release started this executor")
-                }
+                (true, false) => Reason::new(
+                    Code::Unsupported,
+                    "this executor runs an older release that cannot change time limits",
+                ),
                 (false, _) => Reason::new(Code::Unreachable, "this executor is not connected"),
             };
             Some((run, reason))

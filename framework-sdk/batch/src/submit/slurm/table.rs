@@ -88,13 +88,13 @@ const SYSTEM_CORES: &str = "reserve system cores in the agent's settings";
 const BOOT: &str = "mete does not boot nodes for a job";
 const NUMA: &str = "write mete submit --align numa";
 const TOGETHER: &str = "write mete submit --together LABEL";
-const COMMENT: &str = "comments are not kept";
+const COMMENT: &str = "mete does not store job comments";
 
 /// All options, in alphabetical order, one per line.
 #[rustfmt::skip]
 pub(super) const TABLE: &[SbatchOption] = &[
     known("account", 'A', Value, text!(account)),
-    known("acctg-freq", ' ', Value, Noted("usage is always measured")),
+    known("acctg-freq", ' ', Value, Noted("mete always measures resource usage")),
     known("array", 'a', Value, option!(Array)),
     known("batch", ' ', Value, Refused("write --constraint")),
     known("bb", ' ', Value, Refused(BUFFERS)),
@@ -107,7 +107,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
     known("constraint", 'C', Value, Translate(values::features)),
     known("container", ' ', Value, Refused(IMAGE)),
     known("container-id", ' ', Value, Refused(IMAGE)),
-    known("contiguous", ' ', Nothing, Noted("nodes are chosen near one another")),
+    known("contiguous", ' ', Nothing, Noted("mete does not order nodes")),
     known("core-spec", 'S', Value, Refused(SYSTEM_CORES)),
     known("cores-per-socket", ' ', Value, Refused(PLACES)),
     known("cpu-freq", ' ', Value, Refused("mete does not set CPU frequencies")),
@@ -170,7 +170,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
     known("power", ' ', Value, Refused("mete does not manage power")),
     known("prefer", ' ', Value, Noted("mete has no soft constraints; use --constraint")),
     known("priority", ' ', Value, option!(Priority)),
-    known("profile", ' ', Value, Noted("mete batch stats shows what was used")),
+    known("profile", ' ', Value, Noted("use mete batch stats to see resource usage")),
     known("propagate", ' ', OptionalValue, Noted("tasks inherit the agent's resource limits")),
     known("qos", 'q', Value, text!(quality)),
     known("quiet", 'Q', Nothing, Implied),

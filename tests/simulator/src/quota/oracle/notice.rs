@@ -9,7 +9,7 @@ use super::observe::{Notice, Seen, Task, Usage};
 pub(super) fn fault(world: &World, notice: &Notice, [earlier, seen]: [&Seen; 2]) -> Option<String> {
     let job = &world.jobs[notice.job];
     if notice.grace < world.roles[job.role].grace {
-        return Some("it gives less than the grace".to_owned());
+        return Some("the ticket's grace period is shorter than the role's".to_owned());
     }
     let victims: Vec<Task> = [notice.victims.as_slice(), &notice.gone].concat();
     let newer = seen.notices.iter().filter(|it| it.id > notice.id);
@@ -53,7 +53,7 @@ pub(super) fn fault(world: &World, notice: &Notice, [earlier, seen]: [&Seen; 2])
             .take_while(|it| !world.is_under(victim.role, *it));
         let is_owned = |kind: usize| is_by_right && outside.clone().any(|role| owns(role, kind));
         if is_by_right && !all_kinds().any(is_owned) {
-            return Some(format!("no guarantee entitles it to {victim:?}"));
+            return Some(format!("no guarantee justifies preempting {victim:?}"));
         }
         let may_lose = |kind: usize| {
             let is_strict = world.roles[victim.role].strict_owner;
@@ -77,7 +77,9 @@ pub(super) fn fault(world: &World, notice: &Notice, [earlier, seen]: [&Seen; 2])
         if !shared.clone().any(may_lose)
             || short.any(|it| !(may_lose(it) || is_owned(it) && borrows))
         {
-            return Some(format!("{victim:?} loses what it owns"));
+            return Some(format!(
+                "preempting {victim:?} violates its role's guarantee"
+            ));
         }
         if notice.cause == Cause::R0 && victim.band >= job.band {
             return Some(format!("{victim:?} is not in a lower band"));

@@ -139,7 +139,8 @@ impl<'a> Watch<'a> {
                     };
                     let detail = || {
                         format!(
-                            "at {at}, job {number} is owed {tasks:?} since {since}, by {victims:?}"
+                            "at {at}, job {number} has been entitled to {tasks:?} since {since}; \
+                             possible victims: {victims:?}"
                         )
                     };
                     (at.0 > since.0 + allowed).then(|| (checker, detail()))
@@ -213,7 +214,10 @@ impl<'a> Watch<'a> {
         for kind in all_kinds() {
             let capacity = nodes.clone().map(|node| node.has[kind]).sum();
             if remaining.committed(world, None, kind) > capacity {
-                self.violated("reserve", format!("a reserve of kind {kind} is lent"));
+                self.violated(
+                    "reserve",
+                    format!("reserved capacity of resource kind {kind} is lent to another role"),
+                );
             }
             for (number, role) in world.roles.iter().enumerate() {
                 if role.limit[kind]
@@ -221,7 +225,10 @@ impl<'a> Watch<'a> {
                 {
                     self.violated(
                         "limit",
-                        format!("{} passes its limit in kind {kind}", role.path),
+                        format!(
+                            "role {} exceeds its limit for resource kind {kind}",
+                            role.path
+                        ),
                     );
                 }
             }

@@ -133,7 +133,7 @@ fn read(reader: &mut Reader<'_>, table: &DeTable<'_>, id: ClaimId) -> Result<Wor
         Ok(true)
     });
     if !has_role {
-        return Err("has no role; set role to the one that is charged".to_owned());
+        return Err("has no role; set 'role' to the role that pays for its tasks".to_owned());
     }
     fields.work(id)
 }

@@ -118,7 +118,7 @@ impl Reader<'_> {
         for (key, value) in document {
             if key.get_ref() == "then" {
                 let Some(moments) = value.get_ref().as_array() else {
-                    self.reject(value, "then must be a list of steps: [[then]]");
+                    self.reject(value, "'then' must be a list of steps: [[then]]");
                     continue;
                 };
                 for moment in moments {

@@ -29,7 +29,7 @@ impl Fencing {
         let ((_, by), at) = newer.find(|(_, at)| **at < began)?;
         Some(format!(
             "a call of incarnation {incarnation} of framework {framework}, begun at {began}, \
-             succeeded at {now}, though incarnation {by} was answered at {at}"
+             succeeded at {now}, though incarnation {by} had subscribed at {at}"
         ))
     }
 }

@@ -53,7 +53,8 @@ impl History {
         let same = first.command == done.command && first.result == done.result;
         (!same).then(|| {
             format!(
-                "at {index} master {node} applied {:?} with {:?}, master {by} had {:?} with {:?}",
+                "at index {index}, master {node} applied {:?} with result {:?}, but master {by} \
+                 applied {:?} with result {:?}",
                 done.command, done.result, first.command, first.result
             )
         })
@@ -119,7 +120,7 @@ impl History {
         for (index, (done, _)) in &self.by_index {
             if *index > state.revision() {
                 found.push(format!(
-                    "index {index} was applied, and the cluster ends at {}",
+                    "index {index} was applied, but the cluster's final revision is {}",
                     state.revision()
                 ));
                 break;
@@ -144,7 +145,7 @@ impl History {
         }
         if found.is_empty() && founded.digest() != state.digest() {
             found.push(format!(
-                "the history up to {} does not lead to the state that the leader has at {}",
+                "replaying the log to index {} does not reproduce the leader's state at {}",
                 founded.revision(),
                 state.revision()
             ));
@@ -189,7 +190,7 @@ impl History {
             let last = last_call.entry(process).or_default();
             if caller.call < *last {
                 found.push(format!(
-                    "index {index} has call {} of {process:?}, and call {last} was before it",
+                    "index {index} applies call {} of {process:?} out of order, after call {last}",
                     caller.call
                 ));
             }
@@ -197,7 +198,7 @@ impl History {
             let name = (Some(caller.framework), caller.incarnation, caller.call);
             if let Some(first) = effects.insert(name, *index) {
                 found.push(format!(
-                    "call {name:?} had its effect at {first} and at {index}"
+                    "call {name:?} was applied twice, at indexes {first} and {index}"
                 ));
             }
         }
@@ -205,7 +206,7 @@ impl History {
             let has_number = name.2 != 0;
             if *changed && has_number && effects.get(name) != Some(revision) {
                 found.push(format!(
-                    "call {name:?} was acknowledged at {revision}, but its effect is at {:?}",
+                    "call {name:?} was acknowledged at index {revision}, but applied at {:?}",
                     effects.get(name)
                 ));
             }

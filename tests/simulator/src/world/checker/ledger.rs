@@ -63,7 +63,7 @@ impl Ledger {
         let over = sum.cpu > total.cpu || sum.memory > total.memory || sum.disk > total.disk;
         if over && inventory.topology_epoch == 1 {
             found.push(format!(
-                "machine {agent} has {total:?}, and with {key} {sum:?} are held"
+                "starting {key} overcommits machine {agent}: {sum:?} held of {total:?}"
             ));
         }
         found

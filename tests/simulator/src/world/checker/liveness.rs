@@ -109,7 +109,9 @@ impl World {
                 self.clients[client].closing && last.iter().any(is_up)
             });
             if !served {
-                unmet.push(format!("framework {framework} has not got its final task"));
+                unmet.push(format!(
+                    "framework {framework} is not running its final task"
+                ));
             }
         }
         match self.leader() {
@@ -170,7 +172,7 @@ impl World {
             let applied = process.map_or(0, |it| it.master.replica().applied_index());
             if applied != index {
                 unmet.push(format!(
-                    "master {node} is at {applied}, the leader at {index}"
+                    "master {node} has applied index {applied}, but the leader is at {index}"
                 ));
             }
         }

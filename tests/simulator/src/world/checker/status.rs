@@ -90,7 +90,7 @@ impl Statuses {
             && first != phase
         {
             found.push(format!(
-                "status {sequence} of {name} was {first} and is {phase}"
+                "status {sequence} of {name} was delivered first as {first}, then as {phase}"
             ));
         }
         let before = facts.told.range(..sequence).next_back();
@@ -101,7 +101,8 @@ impl Statuses {
         };
         if let Some((at, earlier)) = before.filter(|(_, earlier)| is_back(**earlier)) {
             found.push(format!(
-                "{name} went from {earlier} ({at}) to {phase} ({sequence})"
+                "{name} made an invalid transition from {earlier} (status {at}) to {phase} \
+                 (status {sequence})"
             ));
         }
         let explained = match phase {
@@ -143,7 +144,9 @@ impl Statuses {
             };
             let Some(phase) = end else {
                 if facts.launched {
-                    found.push(format!("{name} was launched and is not known any more"));
+                    found.push(format!(
+                        "{name} was launched, but the state has no record of it"
+                    ));
                 }
                 continue;
             };

@@ -57,8 +57,12 @@ impl Tickets {
                 before.deadline > now.deadline
                     || before.evicted.is_some() && before.evicted != now.evicted
             });
-            (is_early || is_changed)
-                .then(|| format!("{id} was {:?} and is {now:?}", before.get(id)))
+            (is_early || is_changed).then(|| {
+                format!(
+                    "ticket {id} made an invalid change from {:?} to {now:?}",
+                    before.get(id)
+                )
+            })
         })
     }
 }
