@@ -75,8 +75,7 @@ pub async fn run(client: &Client, flags: &Top) -> Outcome {
     let pause = client.globals.watch.filter(|pause| pause.0 > 0);
     let pause = pause.map_or(DEFAULT_INTERVAL, Duration::from);
     let machine = client.style.format.is_machine();
-    let terminal = std::io::stdout().is_terminal() && std::io::stdin().is_terminal();
-    if terminal && !machine && !flags.once {
+    if has_screen() && !machine && !flags.once {
         return screen::run(client, pause).await;
     }
     loop {
@@ -87,6 +86,14 @@ pub async fn run(client: &Client, flags: &Top) -> Outcome {
         }
         tokio::time::sleep(pause).await;
     }
+}
+
+/// Whether there is a terminal that has a size and can position its cursor.
+fn has_screen() -> bool {
+    let size = rustix::termios::tcgetwinsize(std::io::stdout());
+    size.is_ok_and(|size| size.ws_col > 0 && size.ws_row > 0)
+        && std::io::stdin().is_terminal()
+        && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
 
 /// Fetches a frame from the leader in at most four single-page calls.

@@ -34,6 +34,7 @@ mod scripts;
 mod settings;
 mod stopping;
 mod survives;
+mod top;
 mod topology;
 mod vm;
 mod wrong_input;

@@ -49,6 +49,41 @@ impl From<String> for Line {
     }
 }
 
+/// The cells of a line of a table.
+type Cells<const N: usize> = ([String; N], Option<Subject>);
+
+/// Aligns cells under `header`, in which `>` marks the columns of numbers. The column `optional`
+/// is left out if the table is wider than `width`.
+fn table<const N: usize>(
+    header: [&str; N],
+    rows: impl Iterator<Item = Cells<N>>,
+    optional: usize,
+    width: usize,
+) -> Vec<Line> {
+    let titles = header.map(|title| title.trim_start_matches('>').to_owned());
+    let rows: Vec<Cells<N>> = std::iter::once((titles, None)).chain(rows).collect();
+    let mut widths = [0; N];
+    for (cells, _) in &rows {
+        for (most, cell) in widths.iter_mut().zip(cells) {
+            *most = cell.chars().count().max(*most);
+        }
+    }
+    let fits = widths.iter().sum::<usize>() + 2 * (N - 1) <= width;
+    let line = |(cells, subject): Cells<N>| {
+        let columns = cells.iter().zip(widths).zip(header).enumerate();
+        let cells: Vec<String> = columns
+            .filter(|(column, _)| fits || *column != optional)
+            .map(|(_, ((cell, width), title))| match title.starts_with('>') {
+                true => format!("{cell:>width$}"),
+                false => format!("{cell:<width$}"),
+            })
+            .collect();
+        let text = cells.join("  ");
+        Line { text, subject }
+    };
+    rows.into_iter().map(line).collect()
+}
+
 /// Renders all panes, for non-interactive output.
 pub(super) fn plain(frame: &Frame, wide: bool) -> String {
     let mut text = head(&frame.status).join("\n") + "\n";
@@ -62,12 +97,13 @@ pub(super) fn plain(frame: &Frame, wide: bool) -> String {
     part(roles(
         &frame.roles,
         &frame.status.total.clone().unwrap_or_default(),
+        usize::MAX,
     ));
     part(strip(frame, STRIP));
     if wide {
-        part(nodes(&frame.nodes));
+        part(nodes(&frame.nodes, usize::MAX));
     }
-    part(waiting(frame));
+    part(waiting(frame, usize::MAX));
     text
 }
 
@@ -150,19 +186,9 @@ fn dominant<'a>(role: &'a Role, total: &types::Resources) -> Option<(&'a RoleNum
 }
 
 /// One line per role, showing its dominant resource.
-pub(super) fn roles(roles: &[Role], total: &types::Resources) -> Vec<Line> {
-    let mut lines = vec![Line::from(format!(
-        "{:<20} {:<30} {:<8} {:>10} {:>10} {:>10} {:>10} {:>10}  WAITING",
-        "ROLE",
-        bar::MARKS,
-        "KIND",
-        "GUARANTEE",
-        "USED",
-        "BORROWED",
-        "LENT",
-        "LIMIT"
-    ))];
-    lines.extend(roles.iter().map(|role| {
+pub(super) fn roles(roles: &[Role], total: &types::Resources, width: usize) -> Vec<Line> {
+    let header = ["ROLE", bar::MARKS, "KIND", ">GUARANTEE", ">USED", ">BORROWED", ">LENT", ">LIMIT", ">WAITING"];
+    let rows = roles.iter().map(|role| {
         let found = dominant(role, total);
         let (numbers, all) = found.map_or_else(Default::default, |(it, all)| (it.clone(), all));
         let kind = numbers.kind.parse::<Counted>().ok();
@@ -173,24 +199,20 @@ pub(super) fn roles(roles: &[Role], total: &types::Resources) -> Vec<Line> {
             let bare = text.rsplit_once(' ').map(|(number, _)| number.to_owned());
             bare.unwrap_or_else(|| "-".to_owned())
         };
-        let text = format!(
-            "{:<20} {:<30} {:<8} {:>10} {:>10} {:>10} {:>10} {:>10}  {}",
-            role.path,
+        let cells = [
+            role.path.clone(),
             bar::bar(&numbers, all, BAR),
-            numbers.kind.trim_start_matches("dev/"),
+            numbers.kind.trim_start_matches("dev/").to_owned(),
             number(numbers.guarantee),
             number(numbers.used),
             number(numbers.borrowed),
             number(numbers.lent),
             numbers.limit.map_or_else(|| "-".to_owned(), number),
-            role.waiting,
-        );
-        Line {
-            text,
-            subject: Some(("role", role.path.clone())),
-        }
-    }));
-    lines
+            role.waiting.to_string(),
+        ];
+        (cells, Some(("role", role.path.clone())))
+    });
+    table(header, rows, 1, width)
 }
 
 /// The larger of a node's granted CPU and memory percentages.
@@ -230,8 +252,7 @@ pub(super) fn strip(frame: &Frame, width: usize) -> Vec<Line> {
         return vec![Line::from(text)];
     }
     let mut lines = vec![Line::from(
-        "NODES  one cell each: . free to # full, r recovering, d deactivated or drained, ! \
-         unreachable"
+        "NODES  . free to # full, r recovering, d deactivated or drained, ! unreachable"
             .to_owned(),
     )];
     let cells: Vec<char> = frame.nodes.iter().map(cell).collect();
@@ -241,47 +262,42 @@ pub(super) fn strip(frame: &Frame, width: usize) -> Vec<Line> {
 }
 
 /// One line per node.
-pub(super) fn nodes(nodes: &[Node]) -> Vec<Line> {
-    let mut lines = vec![Line::from(format!(
-        "{:<24} {:<14} {:<20} {:>14} {:>16} {:>6}",
-        "NODE", "STATE", "GRANTED", "CPU", "MEMORY", "TASKS"
-    ))];
-    lines.extend(nodes.iter().map(|node| {
+pub(super) fn nodes(nodes: &[Node], width: usize) -> Vec<Line> {
+    let header = ["NODE", "STATE", "GRANTED", ">CPU", ">MEMORY", ">TASKS"];
+    let rows = nodes.iter().map(|node| {
         let total = node.total.clone().unwrap_or_default();
         let granted = node.granted.clone().unwrap_or_default();
-        let text = format!(
-            "{:<24} {:<14} {} {:>14} {:>16} {:>6}",
-            node.name,
-            node.state,
+        let cells = [
+            node.name.clone(),
+            node.state.clone(),
             display::bar(granted_percent(node), 100),
             display::cpu_of(granted.cpu_milli, total.cpu_milli),
             display::memory_of(granted.memory_bytes, total.memory_bytes),
-            node.tasks
-        );
-        Line {
-            text,
-            subject: Some(("node", node.name.clone())),
-        }
-    }));
-    lines
+            node.tasks.to_string(),
+        ];
+        (cells, Some(("node", node.name.clone())))
+    });
+    table(header, rows, 2, width)
 }
 
 /// One line per waiting reason.
-pub(super) fn waiting(frame: &Frame) -> Vec<Line> {
+pub(super) fn waiting(frame: &Frame, width: usize) -> Vec<Line> {
     if frame.waiting.is_empty() {
         return vec![Line::from("WAITING  nothing".to_owned())];
     }
-    let mut lines = vec![Line::from(format!(
-        "{:<20} {:>8} {:>10}  {:<28} EXAMPLE DETAIL",
-        "WAITING FOR", "CLAIMS", "TASKS", "EXAMPLE CLAIM"
-    ))];
-    lines.extend(frame.waiting.iter().map(|group: &Waiting| Line {
-        text: format!(
-            "{:<20} {:>8} {:>10}  {:<28} {}",
-            group.reason, group.claims, group.tasks, group.example, group.detail
-        ),
-        subject: Some(("claim", group.example.clone())),
-    }));
+    let header = ["WAITING FOR", ">CLAIMS", ">TASKS", "EXAMPLE CLAIM", "EXAMPLE DETAIL"];
+    let rows = frame.waiting.iter().map(|group: &Waiting| {
+        let cells = [
+            group.reason.clone(),
+            group.claims.to_string(),
+            group.tasks.to_string(),
+            group.example.clone(),
+            group.detail.clone(),
+        ];
+        (cells, Some(("claim", group.example.clone())))
+    });
+    // Half a detail can mislead, and `w` shows all of it.
+    let mut lines = table(header, rows, 4, width);
     if frame.claims_not_read {
         lines.push(Line::from(
             "the list of claims is truncated; to see all: mete framework show NAME".to_owned(),
@@ -317,7 +333,7 @@ mod tests {
             devices: vec![share],
             ..types::Resources::default()
         };
-        let lines = roles(&[role], &total);
+        let lines = roles(&[role], &total, usize::MAX);
         let words: Vec<&str> = lines[1].text.split_whitespace().collect();
         assert_eq!(
             words,

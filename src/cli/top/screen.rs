@@ -8,7 +8,8 @@ use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::Layout;
 use ratatui::style::Style;
 use ratatui::text::Text;
-use ratatui::widgets::{Block, Borders, List, ListState};
+use ratatui::widgets::{Block, Borders, List, ListState, Paragraph, Wrap};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::draw::{self, Line, Pane, Subject};
@@ -61,7 +62,7 @@ struct View {
     typing: bool,
     /// The help or a `why` answer, shown instead of the panes.
     overlay: Option<String>,
-    /// The last transient error.
+    /// Why the last refresh failed; empty if it succeeded.
     error: String,
 }
 
@@ -84,14 +85,14 @@ impl View {
         let mut lines = match self.pane {
             Pane::Roles => {
                 let total = frame.status.total.clone().unwrap_or_default();
-                draw::roles(&frame.roles, &total)
+                draw::roles(&frame.roles, &total, width)
             }
             Pane::Nodes => {
                 let mut lines = draw::strip(frame, width);
-                lines.extend(draw::nodes(&frame.nodes));
+                lines.extend(draw::nodes(&frame.nodes, width));
                 lines
             }
-            Pane::Waiting => draw::waiting(frame),
+            Pane::Waiting => draw::waiting(frame, width),
         };
         lines.retain(|line| line.subject.is_none() || line.text.contains(&self.filter));
         lines
@@ -118,7 +119,7 @@ impl View {
             (false, KeyCode::Char('q')) => (self.pane, self.selected) = (Pane::Roles, 0),
             (false, KeyCode::Char('j')) => (self.pane, self.selected) = (Pane::Waiting, 0),
             (false, KeyCode::Char('x')) => return Action::Exit,
-            (false, KeyCode::Char('/')) => self.typing = true,
+            (false, KeyCode::Char('/')) => (self.typing, self.filter) = (true, String::new()),
             (false, KeyCode::Char('?')) => self.overlay = Some(HELP.to_owned()),
             (false, KeyCode::Char('w')) => {
                 let subject = self.subjects(frame).into_iter().nth(self.selected);
@@ -139,9 +140,12 @@ impl View {
         let area = screen.area();
         if let Some(overlay) = &self.overlay {
             let text = format!("{}\n\npress any key to return", overlay.trim_end());
-            return screen.render_widget(Text::from(text), area);
+            return screen.render_widget(Paragraph::new(text).wrap(Wrap { trim: false }), area);
         }
-        let head = draw::head(&frame.status);
+        let mut head = draw::head(&frame.status);
+        if !self.error.is_empty() {
+            head.insert(0, format!("OUT OF DATE, retrying: {}", self.error));
+        }
         let height = u16::try_from(head.len()).unwrap_or(u16::MAX);
         let [top, middle, bottom] =
             Layout::vertical([Length(height), Fill(1), Length(1)]).areas(area);
@@ -174,9 +178,7 @@ impl View {
             "" => String::new(),
             filter => format!("   filter '{filter}'"),
         };
-        let error = match self.error.as_str() {
-            "" => String::new(),
-            error => format!("   {error}"),
+        format!("x exit  ? help  n nodes  q roles  j waiting  w why  / filter{filter}"),
         };
         format!("n nodes  q roles  j waiting  w why  / filter  ? help  x exit{filter}{error}")
     }
@@ -189,27 +191,39 @@ impl View {
 pub(super) async fn run(client: &Client, pause: Duration) -> Outcome {
     let mut frame = fetch(client).await?;
     let failed = |error: std::io::Error| CliError::file("use", Path::new("the terminal"), &error);
+    // Registered first, so that none of them ends the process with the terminal in raw mode.
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    let mut hangup = signal(SignalKind::hangup()).map_err(failed)?;
+    let mut quit = signal(SignalKind::quit()).map_err(failed)?;
     let _restore = RestoreTerminal;
     let mut terminal = ratatui::try_init().map_err(failed)?;
     let mut events = events();
     let mut view = View::default();
-    let mut ticks = tokio::time::interval(pause);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    ticks.reset();
+    // Requests run beside the keys, so that a master that hangs cannot block `x`.
+    let mut refreshing = Box::pin(refresh(client, pause));
+    let mut explaining = Box::pin(explain(client, None));
     loop {
         terminal
             .draw(|screen| view.render(&frame, screen))
             .map_err(failed)?;
         tokio::select! {
-            _ = ticks.tick() => match fetch(client).await {
-                Ok(new) => {
-                    frame = new;
-                    view.error.clear();
+            refreshed = &mut refreshing => {
+                refreshing = Box::pin(refresh(client, pause));
+                match refreshed {
+                    Ok(new) => (frame, view.error) = (new, String::new()),
+                    Err(error) if error.is_transient() => view.error = error.message,
+                    Err(error) => return Err(error),
                 }
-                Err(error) if error.is_transient() => view.error = error.message,
-                Err(error) => return Err(error),
-            },
-            _ = tokio::signal::ctrl_c() => return Ok(()),
+            }
+            text = &mut explaining => {
+                explaining = Box::pin(explain(client, None));
+                view.overlay = Some(text);
+            }
+            _ = interrupt.recv() => return Ok(()),
+            _ = terminate.recv() => return Ok(()),
+            _ = hangup.recv() => return Ok(()),
+            _ = quit.recv() => return Ok(()),
             event = events.recv() => {
                 let Some(event) = event else { return Ok(()) };
                 // A resize only needs the redraw.
@@ -218,14 +232,23 @@ pub(super) async fn run(client: &Client, pause: Duration) -> Outcome {
                 match view.press(key, &frame) {
                     Action::Draw => {}
                     Action::Exit => return Ok(()),
-                    Action::Why(subject) => view.overlay = Some(explain(client, subject).await),
+                    Action::Why(subject) => explaining = Box::pin(explain(client, Some(subject))),
                 }
             }
         }
     }
 }
 
-async fn explain(client: &Client, (kind, name): Subject) -> String {
+async fn refresh(client: &Client, pause: Duration) -> Outcome<Frame> {
+    tokio::time::sleep(pause).await;
+    fetch(client).await
+}
+
+/// The text of `mete why` for a subject. Without one it never returns.
+async fn explain(client: &Client, subject: Option<Subject>) -> String {
+    let Some((kind, name)) = subject else {
+        return std::future::pending().await;
+    };
     let kind = match kind {
         "node" => Kind::Node,
         "role" => Kind::Role,
@@ -326,10 +349,18 @@ mod tests {
         let lines: Vec<&str> = text.lines().map(|line| line.trim_matches('"')).collect();
         assert_eq!(lines.len(), 12);
         assert!(text.contains("role-150"), "{text}");
-        assert!(lines[11].starts_with("n nodes"), "{text}");
+        assert!(lines[11].starts_with("x exit"), "{text}");
         for line in lines {
             assert!(line.chars().count() <= 40, "{line}");
         }
+    }
+
+    #[test]
+    fn eighty_columns_show_every_number_and_all_of_an_explanation() {
+        let (mut view, frame) = (View::default(), frame());
+        assert!(rendered(&view, &frame, 80, 24).contains("LIMIT  WAITING"));
+        view.overlay = Some(format!("{}wants 10000", "word ".repeat(15)));
+        assert!(rendered(&view, &frame, 80, 24).contains("10000"));
     }
 
     #[test]

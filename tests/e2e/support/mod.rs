@@ -13,6 +13,7 @@ pub(crate) mod kube;
 pub(crate) mod reap;
 pub(crate) mod relay;
 pub(crate) mod schema;
+pub(crate) mod terminal;
 pub(crate) mod trio;
 mod wait;
 
