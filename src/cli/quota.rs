@@ -129,7 +129,7 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
         Command::Apply {
             file: Some(file), ..
         } => plan::apply_file(client, &file).await,
-        Command::Apply { plan, .. } => plan::apply(client, &plan.unwrap_or_default()).await,
+        Command::Apply { plan, .. } => plan::apply(client, &plan.unwrap_or_default(), &[]).await,
         Command::Export => export::export(client).await,
         Command::Rm { role } => remove(client, role).await,
         // Done without a cluster, before there is a client.

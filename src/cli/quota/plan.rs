@@ -99,14 +99,16 @@ pub(super) async fn apply_file(client: &Client, file: &Path) -> Outcome {
         root,
         ..PlanRolesRequest::default()
     };
-    apply(client, &ask(client, request).await?.id).await
+    let plan = ask(client, request).await?;
+    apply(client, &plan.id, &plan.reclaims).await
 }
 
-/// Applies a plan. If it is out of date, plans it again and prints the new plan.
+/// Applies a plan, and lists the preemptions in `unseen`, which the user has not been shown yet.
+/// If the plan is out of date, plans it again and prints the new plan.
 ///
 /// # Errors
 /// `CONFLICT` with the new plan to look at; the refusal.
-pub(super) async fn apply(client: &Client, plan: &str) -> Outcome {
+pub(super) async fn apply(client: &Client, plan: &str, unseen: &[PlannedReclaim]) -> Outcome {
     confirm_protected(client, &[format!("plan {plan} will be applied")])?;
     let request = ApplyPlanRequest {
         plan: plan.to_owned(),
@@ -118,10 +120,12 @@ pub(super) async fn apply(client: &Client, plan: &str) -> Outcome {
         answer => answer?,
     };
     let word = client.word("applied", "would be applied");
-    let text = format!(
-        "plan {plan} {word}\n{}",
-        part("changes", changed(&answer.edits))
-    );
+    let mut text = format!("plan {plan} {word}\n");
+    if answer.edits.is_empty() {
+        text += "no changes\n";
+    }
+    text += &part("changes", changed(&answer.edits));
+    text += &part("reclaims", reclaims(unseen));
     QuotaAppliedView::new(&request, &answer.edits).print(&client.style, answer.revision, &text)
 }
 
