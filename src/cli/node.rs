@@ -99,8 +99,10 @@ pub struct NodeDrain {
 /// `node list`.
 #[derive(Clone, Debug, Default, Args)]
 pub struct NodeList {
-    /// Only these states: ready, recovering, draining, drained, deactivated, unreachable, gone
-    #[arg(long = "state", value_name = "STATE", value_delimiter = ',')]
+    /// Only nodes in these states
+    #[arg(long = "state", value_name = "STATE", value_delimiter = ',', value_parser = [
+        "ready", "recovering", "draining", "drained", "deactivated", "unreachable", "gone",
+    ])]
     pub states: Vec<String>,
     /// Only nodes with this label; may be repeated
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = values::key_value)]

@@ -60,8 +60,11 @@ pub enum Command {
 /// `task list`.
 #[derive(Clone, Debug, Default, Args)]
 pub struct TaskList {
-    /// Only these phases: staging, starting, running, finishing, finished, failed, killed, lost
-    #[arg(long = "state", value_name = "PHASE", value_delimiter = ',')]
+    /// Only tasks in these phases
+    #[arg(long = "state", value_name = "PHASE", value_delimiter = ',', value_parser = [
+        "staging", "starting", "running", "finishing", "finished", "failed", "killed", "lost",
+        "refused",
+    ])]
     pub states: Vec<String>,
     /// Only tasks of this framework
     #[arg(long, value_name = "NAME", add = completions::frameworks())]

@@ -12,8 +12,10 @@ use mete_test_support::SmallDisk;
 #[test]
 fn an_unknown_word_is_refused_with_the_one_that_was_meant() {
     let site = Site::new();
-    let meant: [(&[&str], &str); 7] = [
+    let meant: [(&[&str], &str); 9] = [
         (&["node", "list", "--stat", "ready"], "--state"),
+        (&["node", "list", "--state", "redy"], "ready"),
+        (&["task", "list", "--state", "runing"], "running"),
         (&["noed", "list"], "node"),
         (&["node", "lst"], "list"),
         (&["node", "list", "-o", "jsn"], "json"),
