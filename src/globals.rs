@@ -68,6 +68,9 @@ pub struct Globals {
     /// Sort rows by this field
     #[arg(long, global = true, value_name = "FIELD")]
     pub sort: Option<String>,
+    /// The command changes something, and this is not a dry run.
+    #[arg(skip)]
+    pub is_change: bool,
 }
 
 impl Globals {
@@ -90,6 +93,7 @@ impl Globals {
             filter: self.filter.clone(),
             sort: self.sort.clone(),
             check: self.check,
+            is_change: self.is_change,
         }
     }
 }

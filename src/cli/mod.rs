@@ -115,8 +115,9 @@ impl Cli {
             .or_else(|_| Self::documented().try_get_matches_from(&words))?;
         let levels = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
         let path = levels.map(|(name, _)| name).collect::<Vec<_>>().join(" ");
-        let cli = Self::from_arg_matches_mut(&mut matches)
+        let mut cli = Self::from_arg_matches_mut(&mut matches)
             .map_err(|error| error.format(&mut Self::command()))?;
+        cli.globals.is_change = applies("dry-run", &path) && !cli.globals.dry_run;
         Ok(Self { path, ..cli })
     }
 }
@@ -385,7 +386,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Man(flags) => shell::man(&flags.directory).map(done),
         Command::Help(flags) => help::help(&flags.topic, &globals.style()).map(done),
         Command::Version => version(&globals.style()).map(done),
-        Command::Simulate(flags) => simulate::simulate(&flags, &globals.style()).map(done),
+        Command::Simulate(flags) => simulate::simulate(&flags, globals).map(done),
         Command::Agent(agent::Command::Show(flags)) => agent::show(globals, flags).await.map(done),
         Command::Dev(flags) => Box::pin(dev::run(flags)).await.map(done),
         Command::Demo(flags) => Box::pin(demo::run(flags)).await.map(done),

@@ -1,5 +1,6 @@
 //! `mete simulate`: runs the deterministic cluster simulator over a range of seeds.
 
+use std::io::IsTerminal;
 use std::time::Instant;
 
 use clap::Args;
@@ -9,7 +10,9 @@ use mete_simulator::{Options, Report, run};
 
 use crate::cli::bench::print_figures;
 use crate::error::{CliError, Outcome};
-use crate::output::{Format, Style, note, out};
+use crate::globals::Globals;
+use crate::output::progress::{Mode, Progress};
+use crate::output::{Format, note, out};
 
 /// How many further failed seeds the error lists.
 const MAX_LISTED_FAILURES: usize = 5;
@@ -45,7 +48,8 @@ pub struct Simulate {
 ///
 /// # Errors
 /// `INTERNAL` with the first violation if a seed failed.
-pub fn simulate(flags: &Simulate, style: &Style) -> Outcome {
+pub fn simulate(flags: &Simulate, globals: &Globals) -> Outcome {
+    let style = &globals.style();
     let (from, count) = match flags.seed {
         Some(seed) => (seed, 1),
         None => (flags.from, flags.seeds),
@@ -58,8 +62,17 @@ pub fn simulate(flags: &Simulate, style: &Style) -> Outcome {
     let mut sums = Sums::default();
     // In structured output the trace is a field of the result.
     let mut trace = Vec::new();
-    for seed in from..from.saturating_add(count) {
+    // A line for every seed would flood a log, so only a terminal gets progress by default.
+    let is_quiet = globals.progress == Mode::Auto && !std::io::stderr().is_terminal();
+    let mode = if is_quiet { Mode::None } else { globals.progress };
+    let mut progress = Progress::new(mode, "simulating", "Ctrl-C stops");
+    for (done, seed) in (0..).zip(from..from.saturating_add(count)) {
+        progress.set_fraction(done, count);
+        progress.say(&format!("seed {seed}, {} failed", sums.failed.len()));
         let mut report = run(seed, &options);
+        if flags.trace || !report.violations.is_empty() {
+            progress.clear();
+        }
         let lines = std::mem::take(&mut report.trace);
         if matches!(style.format, Format::Table | Format::Wide) {
             for line in lines {
@@ -74,6 +87,7 @@ pub fn simulate(flags: &Simulate, style: &Style) -> Outcome {
         }
         sums.add(report);
     }
+    progress.clear();
     let seconds = began.elapsed().as_secs_f64();
     let failed = std::mem::take(&mut sums.failed);
     let mut figures = Figures::default();

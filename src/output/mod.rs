@@ -76,6 +76,8 @@ pub struct Style {
     pub sort: Option<String>,
     /// `--check`: an unhealthy row is an error.
     pub check: bool,
+    /// The output reports a change that has been made.
+    pub is_change: bool,
 }
 
 impl Style {
@@ -256,6 +258,9 @@ impl Listing {
                 .fact(format!("fields are {}", known.join(", ")));
             if let Some(near) = nearest(field, &known) {
                 error.message = format!("{}; did you mean '{near}'?", error.message);
+            }
+            if style.is_change {
+                error = error.fact("the change has been made; only its output is missing");
             }
             return Err(error);
         }

@@ -82,8 +82,8 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (OUTPUT | ROWS, &["kube check"]),
     (OUTPUT, &[
         "master init", "kube manifests", "node capture", "admin snapshot restore", "bench",
-        "simulate",
     ]),
+    (OUTPUT | PROGRESS, &["simulate"]),
     (READ_ONLY, &["config default", "completion"]),
     (0, &["dev", "demo", "master start", "man"]),
 ];
