@@ -90,7 +90,7 @@ pub struct Dev {
     /// When the cluster is ready, print one JSON line with its masters and protocol versions
     #[arg(long)]
     pub ready_json: bool,
-    /// A role for the batch framework to serve; may be repeated, and the first is the default
+    /// Another role for the batch framework to serve besides its default, `batch`; may be repeated
     #[arg(long = "role", value_name = "NAME")]
     pub roles: Vec<String>,
 }
@@ -546,7 +546,7 @@ async fn banner(settings: &Settings, cluster: &DevCluster) -> Outcome {
     if settings.fake > 0 {
         note(&format!(
             "             simulated agents run no commands: their tasks end after {} with exit \
-             code {}",
+             code {},\n             except `sleep N`, which takes N seconds",
             DEFAULT_FAKE_TASK.run, DEFAULT_FAKE_TASK.exit_code
         ));
     }

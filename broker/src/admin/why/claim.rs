@@ -166,7 +166,8 @@ fn told(
     let role = record.claim.role.as_str();
     let name = framework_name(state, record.framework);
     if record.remaining() == 0 {
-        let text = format!("all {} tasks have been launched", record.claim.count);
+        let text =
+            "every task that the framework has asked for so far has been launched".to_owned();
         let reasons = vec![reason(Code::NothingWaits.as_str(), "placement", text)];
         return response(state.revision(), title, "running", reasons);
     }

@@ -94,7 +94,7 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
             );
         }
         if !ends.retry_on.is_empty() && spec.retries == 0 {
-            let detail = "--retry-on requires --retries";
+            let detail = "--retry-on requires --retries (in a job file, ends.retry_on requires limits.retries)";
             return bad("spec.ends.retry_on", detail.to_owned());
         }
         let is_rule = |rule: &&String| {

@@ -226,8 +226,8 @@ impl SbatchRequest {
         }
         if !charged && !unknown.is_empty() {
             notes.push(format!(
-                "no role is configured for {}; add it to slurm_roles in the client configuration, \
-                 or pass --role",
+                "no role is configured for {}; the job is charged to the default role unless you \
+                 pass --role or map the name under [slurm_roles] in ~/.config/mete/config.toml",
                 unknown.join(", ")
             ));
         }
