@@ -64,7 +64,11 @@ pub fn simulate(flags: &Simulate, globals: &Globals) -> Outcome {
     let mut trace = Vec::new();
     // A line for every seed would flood a log, so only a terminal gets progress by default.
     let is_quiet = globals.progress == Mode::Auto && !std::io::stderr().is_terminal();
-    let mode = if is_quiet { Mode::None } else { globals.progress };
+    let mode = if is_quiet {
+        Mode::None
+    } else {
+        globals.progress
+    };
     let mut progress = Progress::new(mode, "simulating", "Ctrl-C stops");
     for (done, seed) in (0..).zip(from..from.saturating_add(count)) {
         progress.set_fraction(done, count);

@@ -5,7 +5,6 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 
-use crate::support::daemon::program;
 use crate::support::schema::Schema;
 use crate::support::terminal::{Typed, size};
 use crate::support::{Site, holds, until};

@@ -187,7 +187,17 @@ fn dominant<'a>(role: &'a Role, total: &types::Resources) -> Option<(&'a RoleNum
 
 /// One line per role, showing its dominant resource.
 pub(super) fn roles(roles: &[Role], total: &types::Resources, width: usize) -> Vec<Line> {
-    let header = ["ROLE", bar::MARKS, "KIND", ">GUARANTEE", ">USED", ">BORROWED", ">LENT", ">LIMIT", ">WAITING"];
+    let header = [
+        "ROLE",
+        bar::MARKS,
+        "KIND",
+        ">GUARANTEE",
+        ">USED",
+        ">BORROWED",
+        ">LENT",
+        ">LIMIT",
+        ">WAITING",
+    ];
     let rows = roles.iter().map(|role| {
         let found = dominant(role, total);
         let (numbers, all) = found.map_or_else(Default::default, |(it, all)| (it.clone(), all));
@@ -252,8 +262,7 @@ pub(super) fn strip(frame: &Frame, width: usize) -> Vec<Line> {
         return vec![Line::from(text)];
     }
     let mut lines = vec![Line::from(
-        "NODES  . free to # full, r recovering, d deactivated or drained, ! unreachable"
-            .to_owned(),
+        "NODES  . free to # full, r recovering, d deactivated or drained, ! unreachable".to_owned(),
     )];
     let cells: Vec<char> = frame.nodes.iter().map(cell).collect();
     let rows = cells.chunks(width.max(1));
@@ -285,7 +294,13 @@ pub(super) fn waiting(frame: &Frame, width: usize) -> Vec<Line> {
     if frame.waiting.is_empty() {
         return vec![Line::from("WAITING  nothing".to_owned())];
     }
-    let header = ["WAITING FOR", ">CLAIMS", ">TASKS", "EXAMPLE CLAIM", "EXAMPLE DETAIL"];
+    let header = [
+        "WAITING FOR",
+        ">CLAIMS",
+        ">TASKS",
+        "EXAMPLE CLAIM",
+        "EXAMPLE DETAIL",
+    ];
     let rows = frame.waiting.iter().map(|group: &Waiting| {
         let cells = [
             group.reason.clone(),

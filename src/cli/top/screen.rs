@@ -178,9 +178,7 @@ impl View {
             "" => String::new(),
             filter => format!("   filter '{filter}'"),
         };
-        format!("x exit  ? help  n nodes  q roles  j waiting  w why  / filter{filter}"),
-        };
-        format!("n nodes  q roles  j waiting  w why  / filter  ? help  x exit{filter}{error}")
+        format!("x exit  ? help  n nodes  q roles  j waiting  w why  / filter{filter}")
     }
 }
 
