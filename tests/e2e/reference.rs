@@ -31,6 +31,13 @@ These are the keys of the TOML file that `mete submit -f FILE` reads. A job need
 may be repeated, its key takes a list. [Running jobs](../jobs.md#job-files) has an example.
 ";
 
+const REASON_CODES: &str = "\
+# Reason codes
+
+Errors, waiting claims and ended tasks carry one of these codes. Each links to the text that
+`mete help CODE` prints. A later release may add codes.
+";
+
 #[test]
 fn the_reference_pages_match_the_code() {
     let site = Site::new();
@@ -39,6 +46,7 @@ fn the_reference_pages_match_the_code() {
         ("commands.md", COMMANDS, commands(&site, &[])),
         ("settings.md", SETTINGS, settings(&site)),
         ("job-files.md", JOB_FILES, keys("", &job_file)),
+        ("reason-codes.md", REASON_CODES, codes(&site)),
     ];
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference");
     for (name, introduction, body) in pages {
@@ -96,6 +104,15 @@ fn settings(site: &Site) -> String {
     let daemons = ["master", "agent", "batch", "service", "kube"]
         .map(|daemon| file(&format!("{daemon}.toml"), &["config", "default", daemon]));
     daemons.concat() + &file("The command line", &["config", "default"])
+}
+
+fn codes(site: &Site) -> String {
+    let codes = site.json(&["help", "codes"]);
+    let rows = std::iter::zip(codes.texts("name"), codes.texts("about"));
+    rows.fold(
+        "\n| Code | Meaning |\n|---|---|\n".to_owned(),
+        |table, (code, about)| table + &format!("| [`{code}`](../errors/{code}.md) | {about} |\n"),
+    )
 }
 
 /// A Markdown table of a TOML table's keys, then a section for each table inside it.

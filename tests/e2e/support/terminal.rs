@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::process::{Child, Command, Stdio};
+use std::time::Instant;
 
 use rustix::pty::OpenptFlags;
 use rustix::termios::{Termios, Winsize, tcgetattr, tcsetwinsize};
@@ -53,6 +54,7 @@ impl Typed {
     /// Reads until this is shown. Gives what came before it; what comes after it is kept.
     pub(crate) fn shows(&mut self, text: &str) -> String {
         let mut bytes = [0; 4096];
+        let began = Instant::now();
         loop {
             if let Some((before, after)) = self.seen.split_once(text) {
                 let (before, after) = (before.to_owned(), after.to_owned());
@@ -65,7 +67,8 @@ impl Typed {
                 tv_nsec: 0,
             };
             let ready = rustix::event::poll(&mut [poll], Some(&most)).expect("it polls");
-            assert!(ready > 0, "{text:?} is not shown, but {:?}", self.seen);
+            let is_in_time = ready > 0 && began.elapsed().as_secs() < 60;
+            assert!(is_in_time, "{text:?} is not shown, but {:?}", self.seen);
             let read = self.screen.read(&mut bytes).expect("open");
             self.seen += &String::from_utf8_lossy(&bytes[..read]);
         }
