@@ -153,7 +153,7 @@ fn who_chooses_his_nodes_himself_gets_no_more_licences_than_there_are() {
     let (code, detail) = grant(&mut second, "b", "t2");
     assert_eq!(code, Code::NotEnough);
     assert!(
-        detail.contains("wants 1 of count/matlab, 0 are"),
+        detail.contains("wants 1 of count/matlab, but only 0 are"),
         "{detail}"
     );
 }
