@@ -77,7 +77,7 @@ mod tests {
         let lines: Vec<String> = shown_lines("a\u{7}, ", &errors).collect();
         assert_eq!(
             lines,
-            ["a\u{fffd}, key '\u{fffd}[2J'", "a\u{fffd}, key '\u{fffd}'"]
+            [r"a\u0007, key '\u001b[2J'", r"a\u0007, key '\u000d'"]
         );
     }
 }

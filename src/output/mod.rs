@@ -315,7 +315,8 @@ impl Listing {
                 if cell.is_empty() {
                     "-".to_owned()
                 } else {
-                    cell
+                    // Escaped here already, so that the column gets the right width.
+                    printable(&cell)
                 }
             };
             grid.add_row(row.into_iter().map(blank));
@@ -417,12 +418,20 @@ pub fn reader_is_gone() -> bool {
     READER_GONE.load(Ordering::Relaxed)
 }
 
-/// Replaces control characters other than newlines and tabs. Errors quote names and file contents,
-/// which must not be able to send commands to the terminal.
+/// Escapes control characters other than newlines and tabs, so that text from other users or from
+/// files cannot send commands to the terminal. The form `\u001b` also keeps the value of a JSON or
+/// TOML string.
 #[must_use]
 pub fn printable(text: &str) -> String {
-    let is_unsafe = |letter: char| letter.is_control() && !matches!(letter, '\n' | '\t');
-    text.replace(is_unsafe, "\u{fffd}")
+    let mut escaped = String::with_capacity(text.len());
+    for letter in text.chars() {
+        if letter.is_control() && !matches!(letter, '\n' | '\t') {
+            escaped += &format!("\\u{:04x}", u32::from(letter));
+        } else {
+            escaped.push(letter);
+        }
+    }
+    escaped
 }
 
 /// Prints an error on stderr, as text or JSON.
@@ -441,17 +450,17 @@ pub fn show_error(error: &CliError, format: Format, color: Color, verbose: u8) {
         text = format!("{red}{label}{red:#}: {rest}");
     }
     if verbose > 0 && !error.cause.is_empty() {
-        text = format!("{text}\n  cause:    {}", error.cause);
+        text = format!("{text}\n  cause:    {}", printable(&error.cause));
     }
-    note(&text);
+    stderr::write(format!("{text}\n").into_bytes());
 }
 
-/// Writes to stdout. A broken pipe is not an error.
+/// Writes [`printable`] text to stdout. A broken pipe is not an error.
 ///
 /// # Errors
 /// stdout cannot be written.
 pub fn out(text: &str) -> Outcome {
-    out_bytes(text.as_bytes())
+    out_bytes(printable(text).as_bytes())
 }
 
 /// Buffers the output of one `--watch` refresh.
@@ -509,9 +518,9 @@ pub fn out_bytes(bytes: &[u8]) -> Outcome {
     }
 }
 
-/// Prints a line on stderr.
+/// Prints a [`printable`] line on stderr.
 pub fn note(text: &str) {
-    stderr::write(format!("{text}\n").into_bytes());
+    stderr::write((printable(text) + "\n").into_bytes());
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mete_model::Span;
 
 use super::shared::ProgressLine;
-use super::{note, view};
+use super::{note, printable, view};
 
 /// How often the spinner advances.
 const SPINNER_INTERVAL: Duration = Duration::from_millis(150);
@@ -111,7 +111,7 @@ impl Progress {
         let bar = self.bar.get_or_insert_with(|| {
             let bar = ProgressBar::no_length().with_style(style.clone());
             let bar = bar
-                .with_prefix(self.what.clone())
+                .with_prefix(printable(&self.what))
                 .with_elapsed(self.began.elapsed());
             bar.enable_steady_tick(SPINNER_INTERVAL);
             bar
@@ -121,7 +121,7 @@ impl Progress {
             bar.set_length(total);
             bar.set_position(done);
         }
-        bar.set_message(self.state.clone());
+        bar.set_message(printable(&self.state));
     }
 
     /// A single line, because redrawing two would erase a note that was printed in between. A bar

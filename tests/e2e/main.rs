@@ -26,6 +26,7 @@ mod kubernetes;
 mod manual;
 mod mpi;
 mod operations;
+mod other_users;
 mod quota_scenarios;
 mod quota_settings;
 mod reference;

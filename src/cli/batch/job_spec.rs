@@ -12,7 +12,7 @@ use mete_proto::batch::v1::JobSpec;
 use crate::client::context::{ClientConfig, config_path};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
-use crate::output::{View, note, view};
+use crate::output::{View, note, out_bytes, view};
 use crate::text_file;
 
 const SUBMITTER: Submitter = Submitter {
@@ -68,7 +68,12 @@ pub fn convert(globals: &Globals, path: &Path) -> Outcome {
     let script = script::converted(&text, &theirs);
     let item = ConvertedView::new(path.display().to_string(), &script, notes);
     let style = globals.style();
-    item.print(&style, None, &script)?;
+    if style.format.is_machine() || !style.fields.is_empty() {
+        item.print(&style, None, &script)?;
+    } else {
+        // The script is the caller's own, and may need its control characters.
+        out_bytes(format!("{}\n", script.trim_end()).as_bytes())?;
+    }
     if !style.format.is_machine() {
         item.notes.iter().for_each(|said| note(said));
     }

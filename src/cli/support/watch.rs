@@ -16,7 +16,7 @@ use super::client::Client;
 use crate::cli::quota::tree::ROOT;
 use crate::client::admin;
 use crate::error::Outcome;
-use crate::output::{CLEAR, Format, Listing, note, out, reader_is_gone, view};
+use crate::output::{CLEAR, Format, Listing, note, out, out_bytes, reader_is_gone, view};
 
 /// Delay before reopening a broken stream.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
@@ -162,7 +162,7 @@ impl Table {
             return out(&listing.text(&client.style)?);
         }
         if std::io::stdout().is_terminal() {
-            out(CLEAR)?;
+            out_bytes(CLEAR.as_bytes())?;
         }
         listing.print(&client.style)
     }

@@ -1,0 +1,49 @@
+//! What one local user can do to another on a cluster without authentication.
+
+use std::os::unix::process::CommandExt;
+use std::process::Output;
+
+use mete_test_support::skip;
+
+use crate::support::daemon::program;
+use crate::support::{NOBODY, Site};
+
+/// Sets the title, clears the screen with the one-character CSI, and overwrites the line.
+const CONTROLS: &str = "\u{1b}]0;title\u{7}\u{9b}2J\r\u{7f}";
+
+#[test]
+fn a_jobs_text_cannot_send_commands_to_the_terminal_of_whoever_lists_it() {
+    let site = Site::dev(&[]);
+    let program = format!("/missing{CONTROLS}");
+    let job = site.mete(&["submit", "--", &program, CONTROLS]).done();
+    let waited = site.mete(&["batch", "wait", &job]);
+    let shown = site.mete(&["batch", "show", &job]).done();
+    assert!(
+        shown.contains(r"\u001b]0;title\u0007\u009b2J\u000d"),
+        "{shown}"
+    );
+
+    let mut answers = vec![waited];
+    let task = format!("batch/{job}/0");
+    let commands: [&[&str]; 7] = [
+        &["batch", "show", &job],
+        &["batch", "list", "-A"],
+        &["batch", "history"],
+        &["task", "list"],
+        &["task", "show", &task],
+        &["why", "job", &job],
+        &["events", "--since", "5m"],
+    ];
+    for command in commands {
+        for format in ["table", "wide", "json", "jsonl", "yaml", "name"] {
+            answers.push(site.mete(&[command, &["-o", format]].concat()));
+        }
+    }
+    for answer in answers {
+        let mut letters = answer.stdout.chars().chain(answer.stderr.chars());
+        let found = letters.find(|it| it.is_control() && !matches!(it, '\n' | '\t'));
+        assert_eq!(found, None, "{:?}", answer.to_string());
+    }
+    let listed = site.json(&["batch", "list", "-A"]);
+    assert_eq!(listed.one()["command"][1], CONTROLS, "JSON keeps the text");
+}
