@@ -60,6 +60,9 @@ pub struct Config {
     pub level: u32,
     /// What clients are told to dial, `host:port`; empty = the address of the first listener.
     pub advertise: String,
+    /// The addresses of a wildcard listener, best first. If there are any, the master chooses
+    /// between them and its recorded address instead of using `advertise`.
+    pub interfaces: Vec<std::net::SocketAddr>,
     /// Permits listeners that are not loopback although nothing is encrypted yet.
     pub insecure: bool,
     /// Times and rates.
@@ -182,6 +185,7 @@ impl Config {
             masters: BTreeMap::new(),
             level: mete_state::LEVEL,
             advertise: String::new(),
+            interfaces: Vec::new(),
             insecure: false,
             timing: Timing::default(),
             queue: 16_384,

@@ -70,7 +70,6 @@ struct Inside {
     readers: Semaphore,
     last_stream: AtomicU64,
     stopped: AtomicBool,
-    advertised: Mutex<String>,
     leads: watch::Sender<KnownLeader>,
     /// Limits the agent hellos that are read concurrently.
     arriving: Semaphore,
@@ -115,7 +114,6 @@ fn channel_with_budget(size: usize, most_kibibytes: u32, state: SharedState) -> 
             readers: Semaphore::new(max_readers()),
             last_stream: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
-            advertised: Mutex::new(String::new()),
             leads: watch::Sender::default(),
             arriving: Semaphore::new(MAX_CONCURRENT_HELLOS),
         }),
@@ -212,17 +210,6 @@ impl Handle {
     #[must_use]
     pub fn has_left(&self, master: u64) -> bool {
         self.state().has_left(master)
-    }
-
-    /// What clients are told to dial.
-    #[must_use]
-    pub fn advertised(&self) -> String {
-        self.inside.advertised.lock().clone()
-    }
-
-    /// Sets what clients are told to dial, once it is known.
-    pub fn set_advertised(&self, address: &str) {
-        address.clone_into(&mut self.inside.advertised.lock());
     }
 
     /// Allocates an id for an agent's stream, and the listener for its outbox.

@@ -5,6 +5,7 @@
 //! and has no clock, thread or task. Its driver supplies the time and carries out the outputs, each
 //! of which is released as soon as it is durable and before the next flush.
 
+mod address;
 mod flushes;
 mod health;
 mod leader_transfer;
@@ -82,6 +83,8 @@ pub struct Master {
     timing: Timing,
     mint: Box<dyn IdSource>,
     advertised: String,
+    /// See [`Config::interfaces`].
+    interfaces: Vec<std::net::SocketAddr>,
     peers: Peers,
     health: Health,
     /// The highest level this release knows.
@@ -150,12 +153,13 @@ impl Master {
         settings.founders.clone_from(&config.founders);
         let replica = Replica::open(settings, store, machine)?;
         checks.begin();
-        Ok(Self {
+        let mut master = Self {
             replica,
             state,
             timing: config.timing,
             mint,
             advertised,
+            interfaces: config.interfaces.clone(),
             peers: Peers::new(Box::new(Nobody), PeerTimeouts::of(config)),
             health: Health::new(checks, config.peer_heartbeat()),
             level: config.level,
@@ -167,7 +171,9 @@ impl Master {
             observers: Vec::new(),
             counters: Counters::default(),
             stopping: Stopping::No,
-        })
+        };
+        master.choose_address();
+        Ok(master)
     }
 
     /// Adds an observer of applied commands, starting from the current state.

@@ -15,6 +15,7 @@ use mete_client::peer::{Sorted, sort};
 use mete_client::{Dialer, Server};
 use mete_model::{Code, Timestamp};
 use mete_proto::gathered::Gathered;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
@@ -121,13 +122,13 @@ impl Opened {
             dial: dialer.peer().shared(),
             bulk: dialer.shared(),
             cluster: identity.cluster,
-            own: PeerIdentity {
+            own: Arc::new(Mutex::new(PeerIdentity {
                 node: identity.node,
                 address: self.master.advertised().to_owned(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 level: self.master.level(),
                 birth: identity.birth,
-            },
+            })),
             health: Arc::default(),
         };
         let links = Links::new(context, runtime, tokio::runtime::Handle::current());
@@ -160,7 +161,6 @@ pub fn open_on(
     let (feed, follower) = Feed::new(config.changes);
     master.follow_with_log(Box::new(follower));
     let (handle, inlet) = channel(config.queue, master.shared_state());
-    handle.set_advertised(&config.advertise);
     Ok(Opened {
         master,
         inlet,
@@ -250,7 +250,11 @@ async fn run_until(
     if config.advertise.is_empty()
         && let Some(first) = addresses.first()
     {
-        config.advertise = first.to_string();
+        if first.ip().is_unspecified() {
+            config.interfaces = mete_client::address::interfaces(*first);
+        } else {
+            config.advertise = first.to_string();
+        }
     }
     let opening = tokio::task::spawn_blocking(move || open(&config, Box::new(RandomIds)));
     let mut opened = opening.await.map_err(|error| {

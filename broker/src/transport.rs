@@ -47,8 +47,8 @@ pub struct PeerContext {
     pub bulk: SharedDial,
     /// The cluster.
     pub cluster: ClusterId,
-    /// This master's identity.
-    pub own: PeerIdentity,
+    /// This master's identity. A joining master may learn its address only from the log.
+    pub own: Arc<Mutex<PeerIdentity>>,
     /// This master's health, sent with each batch.
     pub health: Arc<Mutex<PeerHealth>>,
 }
@@ -69,14 +69,15 @@ impl PeerContext {
     }
 
     fn hello(&self, to: u64) -> wire::PeerHello {
+        let own = self.own.lock();
         wire::PeerHello {
             cluster: Bytes::copy_from_slice(&self.cluster),
-            from: self.own.node,
+            from: own.node,
             to,
-            address: self.own.address.clone(),
-            version: self.own.version.clone(),
-            level: self.own.level,
-            birth: self.own.birth,
+            address: own.address.clone(),
+            version: own.version.clone(),
+            level: own.level,
+            birth: own.birth,
         }
     }
 }
@@ -174,7 +175,10 @@ impl Outlet for Links {
     }
 
     fn directory(&mut self, addresses: &BTreeMap<u64, String>) {
-        let own = self.context.own.node;
+        let own = self.context.own.lock().node;
+        if let Some(address) = addresses.get(&own) {
+            self.context.own.lock().address.clone_from(address);
+        }
         self.links.retain(|node, _| addresses.contains_key(node));
         for (node, address) in addresses.iter().filter(|(node, _)| **node != own) {
             if let Some(link) = self.links.get(node) {

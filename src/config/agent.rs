@@ -24,6 +24,8 @@ type Setting = super::Setting<Agent>;
 pub struct Agent {
     /// Where its node API listens.
     pub listen: String,
+    /// The address that clients should dial, if it differs from `listen`.
+    pub advertise: Option<String>,
     /// Permits addresses that are not loopback.
     pub insecure: bool,
     /// Only this part of the machine.
@@ -56,6 +58,7 @@ impl Default for Agent {
         let directory = PathBuf::from("/var/lib/mete/agent");
         Self {
             listen: "127.0.0.1:7444".to_owned(),
+            advertise: None,
             insecure: false,
             share: None,
             cpus: None,
@@ -289,6 +292,7 @@ fn process() -> Vec<Setting> {
             "Listen address of the node API; port 0 picks a free port",
             |agent| &mut agent.listen,
         ),
+        common::advertise("n1.example:7444", |agent| &mut agent.advertise),
         common::insecure(|agent| &mut agent.insecure),
     ]
 }

@@ -28,6 +28,8 @@ pub struct Batch {
     pub masters: Vec<String>,
     /// Where it serves its own API.
     pub listen: String,
+    /// The address that clients should dial, if it differs from `listen`.
+    pub advertise: Option<String>,
     /// Permits addresses that are not loopback.
     pub insecure: bool,
     /// Its name.
@@ -45,6 +47,7 @@ impl Default for Batch {
         Self {
             masters: Vec::new(),
             listen: "127.0.0.1:0".to_owned(),
+            advertise: None,
             insecure: false,
             name: "batch".to_owned(),
             roles: vec!["batch".to_owned()],
@@ -77,6 +80,7 @@ impl Daemon for Batch {
                 "Listen address of the batch API; port 0 picks a free port",
                 |batch| &mut batch.listen,
             ),
+            common::advertise("batch.example:7445", |batch| &mut batch.advertise),
             common::insecure(|batch| &mut batch.insecure),
             common::name("Name of the framework", |batch| &mut batch.name),
             Setting::many(

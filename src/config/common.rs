@@ -32,6 +32,16 @@ pub(super) fn listen<S: 'static>(about: &'static str, at: fn(&mut S) -> &mut Str
     Setting::one("listen", about, LISTENER, at).flag("listen", "ADDR")
 }
 
+/// The `advertise` setting.
+pub(super) fn advertise<S: 'static>(
+    example: &'static str,
+    at: fn(&mut S) -> &mut Option<String>,
+) -> Setting<S> {
+    let about = "Address that others should dial, such as a name or a forwarded port; by default \
+                 the listen address, or one of this machine's if that is 0.0.0.0 or [::]";
+    Setting::maybe("advertise", about, ADDRESS, example, at).flag("advertise", "HOST:PORT")
+}
+
 /// The `framework.name` setting.
 pub(super) fn name<S: 'static>(about: &'static str, at: fn(&mut S) -> &mut String) -> Setting<S> {
     Setting::one("framework.name", about, FRAMEWORK, at).flag("name", "NAME")

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use mete_broker::config::{Config, Storage, permitted};
 use mete_state::limits;
 
-use super::kinds::{ADDRESS, COUNT, COUNT_USIZE, DIRECTORY, SIZE, SIZE_USIZE, TIME};
+use super::kinds::{COUNT, COUNT_USIZE, DIRECTORY, SIZE, SIZE_USIZE, TIME};
 use super::{Daemon, common};
 
 type Setting = super::Setting<Master>;
@@ -106,14 +106,7 @@ fn process() -> Vec<Setting> {
         common::listen("Listen address; port 0 picks a free port", |master| {
             &mut master.listen
         }),
-        Setting::maybe(
-            "advertise",
-            "Address that clients should dial, if it differs from the listen address",
-            ADDRESS,
-            "m1.example:7443",
-            |master| &mut master.advertise,
-        )
-        .flag("advertise", "HOST:PORT"),
+        common::advertise("m1.example:7443", |master| &mut master.advertise),
         common::insecure(|master| &mut master.broker.insecure),
     ]
 }

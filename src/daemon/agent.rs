@@ -6,7 +6,7 @@ use mete_agent::driver::AgentState;
 use mete_agent::host::StartError;
 use tokio::sync::watch;
 
-use super::{address_of, announced, bind, stop_signal};
+use super::{address_of, announced, bind, publish, stop_signal, with_published};
 use crate::config::agent::Agent;
 use crate::error::{CliError, Outcome};
 use crate::output::note;
@@ -19,7 +19,9 @@ pub async fn start(settings: &Agent) -> Outcome {
     let mut config = settings.config()?;
     let listener = bind(&settings.listen, settings.insecure).await?;
     let address = address_of(&listener);
-    config.node_address.clone_from(&address);
+    config.node_address = publish(&listener, settings.advertise.as_deref(), &config.masters).await;
+    let text = format!("agent serves its node API on {address}");
+    let text = with_published(text, &address, &config.node_address);
     config.variables = variables(&config.masters);
     let changes = watch::Sender::new(AgentState::default());
     let mut linked = changes.subscribe();
@@ -47,7 +49,6 @@ pub async fn start(settings: &Agent) -> Outcome {
              masters' port can start them (see Limits in the README)",
         );
     }
-    let text = format!("agent serves its node API on {address}");
     announced(&address, text, running).await
 }
 

@@ -2,7 +2,7 @@
 
 use tokio::net::TcpListener;
 
-use super::{address_of, announced, bind, stop_signal};
+use super::{address_of, announced, bind, publish, stop_signal, with_published};
 use crate::config::batch::Batch;
 use crate::error::{CliError, Outcome};
 use crate::output::note;
@@ -14,14 +14,23 @@ use crate::output::note;
 pub async fn start(settings: &Batch) -> Outcome {
     let listener = bind(&settings.listen, settings.insecure).await?;
     let address = address_of(&listener);
-    let running = Box::pin(serve(settings, listener, &address));
-    announced(&address, format!("batch listens on {address}"), running).await
+    let published = publish(&listener, settings.advertise.as_deref(), &settings.masters).await;
+    let running = Box::pin(serve(settings, listener, &address, &published));
+    let text = with_published(format!("batch listens on {address}"), &address, &published);
+    announced(&address, text, running).await
 }
 
 /// Runs the framework, and restarts it with empty memory after the cluster is restored.
-async fn serve(settings: &Batch, mut listener: TcpListener, address: &str) -> Outcome {
+async fn serve(
+    settings: &Batch,
+    mut listener: TcpListener,
+    address: &str,
+    published: &str,
+) -> Outcome {
+    let mut config = settings.config();
+    published.clone_into(&mut config.session.service_address);
     loop {
-        let ended = mete_batch::run(settings.config(), listener, stop_signal()).await;
+        let ended = mete_batch::run(config.clone(), listener, stop_signal()).await;
         if !is_restored(&ended) {
             return ended.map_err(|error| from_sdk(&error));
         }

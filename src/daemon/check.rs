@@ -1,9 +1,11 @@
 //! `mete agent check`: preflight checks of the host, the listen address, the masters, the clock and
 //! the node name.
 
+use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mete_agent::host::check as host;
+use mete_client::address::publish;
 use mete_client::{connect, root_cause};
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::object::Object as Content;
@@ -63,10 +65,10 @@ fn of_host(row: host::Row) -> Check {
 async fn listener(settings: &Agent) -> Check {
     let name = "node API";
     match bind(&settings.listen, settings.insecure).await {
-        Ok(_free) => {
-            let fact = format!("{} is free", settings.listen);
-            Check::new(name, Found::Ok, fact, "")
-        }
+        Ok(free) => match free.local_addr() {
+            Ok(bound) => address_row(name, bound, settings).await,
+            Err(error) => Check::new(name, Found::Fail, error.to_string(), ""),
+        },
         Err(error) if error.is(Code::AddressInUse) => {
             let fix = "choose another address with --listen, unless this agent is already running";
             Check::new(name, Found::Warn, error.message, fix)
@@ -76,6 +78,24 @@ async fn listener(settings: &Agent) -> Check {
             Check::new(name, Found::Fail, error.message, fix)
         }
     }
+}
+
+async fn address_row(name: &str, bound: SocketAddr, settings: &Agent) -> Check {
+    let published = publish(
+        bound,
+        settings.advertise.as_deref(),
+        &settings.agent.masters,
+    )
+    .await;
+    if let Some(master) = &published.remote_master {
+        let (fact, fix) = super::only_local(bound, master);
+        return Check::new(name, Found::Warn, fact, fix);
+    }
+    let mut fact = format!("{} is free", settings.listen);
+    if published.address != bound.to_string() {
+        fact += &format!("; the agent would advertise {}", published.address);
+    }
+    Check::new(name, Found::Ok, fact, "")
 }
 
 /// A master's answer, and how far its clock is ahead of the local one, in milliseconds.

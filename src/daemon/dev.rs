@@ -29,7 +29,7 @@ use uuid::Uuid;
 use super::fake_size::FakeSize;
 use super::leftovers::{self, TempStateDir};
 use super::teardown::tear_down;
-use super::{address_of, bind, machine, make_directory, stop_signal};
+use super::{address_of, bind, machine, make_directory, publish, stop_signal};
 use crate::client::context::{ClientConfig, Context, config_path};
 use crate::client::{Cluster, admin};
 use crate::error::{CliError, Outcome};
@@ -81,7 +81,7 @@ pub struct Dev {
     /// Address that the master listens on; port 0 picks a free port
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7443")]
     pub listen: String,
-    /// Allow non-loopback addresses, although connections are not encrypted
+    /// Allow non-loopback addresses and other users, although nothing is authenticated or encrypted
     #[arg(long)]
     pub insecure: bool,
     /// Print no banner or hints, and do not change your contexts
@@ -279,6 +279,15 @@ impl DevCluster {
         });
     }
 
+    /// Binds a free port on the master's interface, so that whoever reaches the master also reaches
+    /// the other components. Returns the listener and the address to publish.
+    async fn listen_beside_master(&self) -> Outcome<(TcpListener, String)> {
+        let (host, _port) = self.address.rsplit_once(':').unwrap_or_default();
+        let listener = bind(&format!("{host}:0"), true).await?;
+        let published = publish(&listener, None, &[]).await;
+        Ok((listener, published))
+    }
+
     async fn spawn_agents(&mut self, settings: &Settings, home: &Path) -> Outcome {
         let parts = machine::divide(home, settings.nodes)?;
         // A separate directory, so that dev clusters on one machine do not count each other's runs.
@@ -289,7 +298,7 @@ impl DevCluster {
         })?;
         for (number, part) in (1_u32..).zip(parts) {
             let name = format!("n{number}");
-            let listener = bind("127.0.0.1:0", false).await?;
+            let (listener, published) = self.listen_beside_master().await?;
             let mut config = mete_agent::config::Config::new(
                 vec![self.address.clone()],
                 mete_client::dialer(),
@@ -299,7 +308,7 @@ impl DevCluster {
             config.part = part;
             // The same with and without root.
             config.view = View::Host;
-            config.node_address = address_of(&listener);
+            config.node_address = published;
             config.containers.clone_from(&settings.containers);
             config.variables = super::agent::variables(&config.masters);
             config.run_directory = Some(run_directory.clone());
@@ -337,14 +346,15 @@ impl DevCluster {
     }
 
     async fn spawn_batch(&mut self, settings: &Settings) -> Outcome {
-        let listener = bind("127.0.0.1:0", false).await?;
+        let (listener, published) = self.listen_beside_master().await?;
         let mut roles = vec!["batch".to_owned()];
         for role in &settings.roles {
             if !roles.contains(role) {
                 roles.push(role.clone());
             }
         }
-        let config = mete_batch::Config::new(vec![self.address.clone()], roles);
+        let mut config = mete_batch::Config::new(vec![self.address.clone()], roles);
+        config.session.service_address = published;
         let stopped = self.stopped(Stop::Frameworks);
         let leaving = self.stopped(Stop::Frameworks);
         self.parts.spawn(async move {

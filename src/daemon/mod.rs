@@ -1,6 +1,7 @@
 //! Long-running commands. Each passes its settings to a library's `run`, handles signals and
 //! reports readiness; scheduling logic stays in the libraries.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -52,6 +53,37 @@ pub async fn bind(listen: &str, insecure: bool) -> Outcome<TcpListener> {
 fn address_of(listener: &TcpListener) -> String {
     let address = listener.local_addr();
     address.map(|it| it.to_string()).unwrap_or_default()
+}
+
+/// The address to register with the masters. Warns if other machines cannot reach it.
+async fn publish(listener: &TcpListener, advertise: Option<&str>, masters: &[String]) -> String {
+    let Ok(bound) = listener.local_addr() else {
+        return String::new();
+    };
+    let published = mete_client::address::publish(bound, advertise, masters).await;
+    if let Some(master) = &published.remote_master {
+        let (fact, fix) = only_local(bound, master);
+        note(&format!("warning: {fact}; {fix}"));
+    }
+    published.address
+}
+
+/// What is wrong with a loopback address in a cluster of several machines, and the remedy.
+fn only_local(bound: SocketAddr, master: &str) -> (String, String) {
+    let fact = format!(
+        "only this machine can connect to {bound}, but the master {master} is on another one"
+    );
+    let port = bound.port();
+    (fact, format!("pass --listen 0.0.0.0:{port} --insecure"))
+}
+
+/// `text`, with the published address if that is not the listener's.
+fn with_published(text: String, listening: &str, published: &str) -> String {
+    if listening == published {
+        text
+    } else {
+        format!("{text} and advertises {published}")
+    }
 }
 
 /// Runs a daemon and prints `text` once the gRPC health service at `address` reports it as serving.

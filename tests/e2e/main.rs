@@ -5,6 +5,7 @@
 mod scripted;
 mod support;
 
+mod addresses;
 mod apart;
 mod at_tasks;
 mod backup;

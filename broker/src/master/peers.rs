@@ -350,6 +350,7 @@ impl Master {
         }
         self.peers.next_check = now.monotonic.after(CHECK_INTERVAL);
         let own = self.replica.identity().node;
+        self.choose_address();
         let advertised = self.advertised.clone();
         let state = self.shared_state();
         let state = state.read();

@@ -225,13 +225,13 @@ mod tests {
             dial: dialer.peer().shared(),
             bulk: dialer.shared(),
             cluster: [1; 16],
-            own: PeerIdentity {
+            own: Arc::new(parking_lot::Mutex::new(PeerIdentity {
                 node: 1,
                 address: String::new(),
                 version: String::new(),
                 level: 1,
                 birth: 1,
-            },
+            })),
             health: Arc::default(),
         };
         for greets in [true, false] {

@@ -4,7 +4,7 @@
 //! the client CA that the API server publishes.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -87,13 +87,7 @@ async fn own_address(api_server: &str) -> Result<IpAddr, Error> {
     let to = found
         .next()
         .ok_or_else(|| Error::Credentials(format!("{api_server} has no address")))?;
-    let any: IpAddr = match to {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0)).map_err(failed)?;
-    socket.connect(to).map_err(failed)?;
-    Ok(socket.local_addr().map_err(failed)?.ip())
+    mete_client::address::route_source(to).map_err(failed)
 }
 
 async fn published(client: &Client) -> Result<Vec<u8>, Error> {

@@ -4,8 +4,10 @@
 //! - [`Connector`] finds the leading master: it picks addresses, follows redirects and backs off.
 //! - [`Server`] serves gRPC and attaches a [`Caller`] to each request.
 //! - [`peer`] separates connections between masters from those of clients on the shared port.
+//! - [`address`] chooses the address that a daemon publishes.
 //! - [`admin`] is a client of the admin API that retries across a failover.
 
+pub mod address;
 pub mod admin;
 mod connector;
 mod dial;

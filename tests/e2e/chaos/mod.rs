@@ -12,7 +12,7 @@ mod cluster;
 mod faults;
 mod load;
 mod look;
-mod machines;
+pub(crate) mod machines;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -61,7 +61,7 @@ impl Drop for Repeat {
 }
 
 /// Whether each machine can have its own network namespace.
-fn is_apart() -> bool {
+pub(crate) fn is_apart() -> bool {
     let Err(missing) = Machines::permitted() else {
         return true;
     };
