@@ -167,6 +167,14 @@ impl DevCluster {
     /// A component could not start, or `TIMED_OUT`.
     pub async fn start(settings: &Settings) -> Outcome<Self> {
         let began = Instant::now();
+        if !settings.insecure
+            && !rustix::process::geteuid().is_root()
+            && let Err(error) = mete_client::owner::restrict_servers()
+        {
+            note(&format!(
+                "warning: every local user can run commands as you through this cluster, because the kernel does not identify callers: {error}"
+            ));
+        }
         let listener = bind(&settings.listen, settings.insecure).await?;
         let address = address_of(&listener);
         let (home, temporary) = home(settings)?;

@@ -47,3 +47,43 @@ fn a_jobs_text_cannot_send_commands_to_the_terminal_of_whoever_lists_it() {
     let listed = site.json(&["batch", "list", "-A"]);
     assert_eq!(listed.one()["command"][1], CONTROLS, "JSON keeps the text");
 }
+
+#[test]
+fn an_ordinary_users_dev_cluster_refuses_other_ordinary_users() {
+    if !rustix::process::geteuid().is_root() {
+        return skip("two users: only root can act as them");
+    }
+    let site = Site::dev_as_nobody();
+    std::fs::set_permissions(
+        site.root(),
+        std::os::unix::fs::PermissionsExt::from_mode(0o755),
+    )
+    .expect("our directory");
+    let as_user = |uid: u32, args: &[&str]| -> Output {
+        let mut command = program(&site, &site.arg("mete"));
+        command.args(args).uid(uid).gid(uid);
+        command.output().expect("it starts")
+    };
+    let address = |list: &[&str], field: &str| {
+        let found = site.json(list).one()[field].as_str().map(str::to_owned);
+        found.expect("an address")
+    };
+    let agent = address(&["node", "show", "n1"], "node_address");
+    let commands: [&[&str]; 3] = [
+        &["status"],
+        &["run", "--", "true"],
+        &["agent", "show", "--address", &agent],
+    ];
+    for args in commands {
+        for uid in [NOBODY, 0] {
+            let output = as_user(uid, args);
+            assert!(output.status.success(), "{args:?}: {output:?}");
+        }
+        let output = as_user(NOBODY - 1, args);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success(), "{args:?}: {output:?}");
+        assert!(error.contains("error[DENIED]"), "{args:?}: {error}");
+        assert!(error.contains("uid 65534"), "{args:?}: {error}");
+    }
+    assert_eq!(site.json(&["batch", "list", "-A"]).items().len(), 2);
+}

@@ -5,12 +5,14 @@
 //! - [`Server`] serves gRPC and attaches a [`Caller`] to each request.
 //! - [`peer`] separates connections between masters from those of clients on the shared port.
 //! - [`address`] chooses the address that a daemon publishes.
+//! - [`owner`] can restrict a process's servers to the user who started it.
 //! - [`admin`] is a client of the admin API that retries across a failover.
 
 pub mod address;
 pub mod admin;
 mod connector;
 mod dial;
+pub mod owner;
 pub mod peer;
 pub mod quota;
 mod server;

@@ -104,6 +104,7 @@ impl Server {
 }
 
 fn attach_caller(mut request: Request<()>) -> Result<Request<()>, Status> {
+    crate::owner::admit(request.remote_addr().zip(request.local_addr()))?;
     let caller = Caller {
         address: request.remote_addr(),
         identity: Identity::Unauthenticated,
