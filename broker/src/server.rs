@@ -247,11 +247,14 @@ async fn run_until(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), RunError> {
     let addresses = check_listeners(&listeners, config.insecure)?;
-    if config.advertise.is_empty()
-        && let Some(first) = addresses.first()
+    let port = mete_client::address::wildcard_port(&config.advertise);
+    if (config.advertise.is_empty() || port.is_some())
+        && let Some(mut first) = addresses.first().copied()
     {
+        first.set_port(port.unwrap_or(first.port()));
         if first.ip().is_unspecified() {
-            config.interfaces = mete_client::address::interfaces(*first);
+            config.advertise.clear();
+            config.interfaces = mete_client::address::interfaces(first);
         } else {
             config.advertise = first.to_string();
         }

@@ -45,7 +45,12 @@ pub async fn bind(listen: &str, insecure: bool) -> Outcome<TcpListener> {
                     "show which process uses it",
                 );
         }
-        CliError::new(Code::File, format!("cannot listen on {address}: {error}"))
+        let why = if error.kind() == std::io::ErrorKind::AddrNotAvailable {
+            format!("{} is not an address of this machine", address.ip())
+        } else {
+            error.to_string()
+        };
+        CliError::new(Code::File, format!("cannot listen on {address}: {why}"))
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use mete_client::address::is_wildcard;
+use mete_client::address::wildcard_port;
 
 use super::Master;
 
@@ -18,7 +18,12 @@ impl Master {
             Some(record) if is_kept(&record.address, state.masters().count(), &self.interfaces) => {
                 Some(record.address.clone())
             }
-            Some(_) => Some(best.to_string()),
+            Some(record) => {
+                if self.advertised.is_empty() && !record.address.is_empty() {
+                    tracing::warn!(recorded = record.address, advertised = %best, "other machines cannot reach this master at its recorded address, so it advertises another; --advertise overrides the choice");
+                }
+                Some(best.to_string())
+            }
             None => self.replica.members().has(own).then(|| best.to_string()),
         });
         if let Some(address) = chosen.filter(|address| *address != self.advertised) {
@@ -35,7 +40,7 @@ impl Master {
 /// records its own, so it replaces an IP address that its machine no longer has.
 fn is_kept(recorded: &str, masters: usize, interfaces: &[SocketAddr]) -> bool {
     let is_stale = recorded.parse().is_ok_and(|it| !interfaces.contains(&it));
-    !recorded.is_empty() && !is_wildcard(recorded) && (masters > 1 || !is_stale)
+    !recorded.is_empty() && wildcard_port(recorded).is_none() && (masters > 1 || !is_stale)
 }
 
 #[cfg(test)]

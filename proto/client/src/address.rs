@@ -61,11 +61,11 @@ fn is_external(bound: SocketAddr, ip: IpAddr) -> bool {
         }
 }
 
-/// Whether `address` is `0.0.0.0` or `[::]` with a port.
+/// The port of an address whose host is `0.0.0.0` or `[::]`, which nobody else can dial.
 #[must_use]
-pub fn is_wildcard(address: &str) -> bool {
-    let parsed = address.parse::<SocketAddr>();
-    parsed.is_ok_and(|address| address.ip().is_unspecified())
+pub fn wildcard_port(address: &str) -> Option<u16> {
+    let address: SocketAddr = address.parse().ok()?;
+    address.ip().is_unspecified().then_some(address.port())
 }
 
 /// The address that an agent or a framework registers with the masters.
@@ -73,20 +73,17 @@ pub fn is_wildcard(address: &str) -> bool {
 pub struct Published {
     /// What clients dial, as `host:port`.
     pub address: String,
-    /// A master on another machine, if the address is loopback and nobody chose to publish it.
+    /// A master on another machine, if the listener is on loopback.
     pub remote_master: Option<String>,
 }
 
 /// Chooses `advertise`, else the listener's own address, else the address from which this machine
-/// reaches the masters, else the first of its [`interfaces`].
+/// reaches the masters, else the first of its [`interfaces`]. A wildcard in `advertise` gives only
+/// the port.
 pub async fn publish(bound: SocketAddr, advertise: Option<&str>, masters: &[String]) -> Published {
-    if let Some(address) = advertise {
-        return Published {
-            address: address.to_owned(),
-            remote_master: None,
-        };
-    }
     let routes = routes(masters).await;
+    let port = advertise.and_then(wildcard_port);
+    let bound = SocketAddr::new(bound.ip(), port.unwrap_or(bound.port()));
     let mut chosen = bound;
     if bound.ip().is_unspecified() {
         let sources = routes.iter().map(|route| route.source);
@@ -99,9 +96,11 @@ pub async fn publish(bound: SocketAddr, advertise: Option<&str>, masters: &[Stri
     let is_remote = |route: &Route<'_>| !route.source.is_loopback() && route.source != route.to;
     let remote = routes.into_iter().find(is_remote);
     Published {
-        address: chosen.to_string(),
+        address: advertise
+            .filter(|_| port.is_none())
+            .map_or_else(|| chosen.to_string(), str::to_owned),
         remote_master: remote
-            .filter(|_| chosen.ip().is_loopback())
+            .filter(|_| bound.ip().is_loopback())
             .map(|route| route.master.to_owned()),
     }
 }
@@ -123,4 +122,28 @@ async fn routes(masters: &[String]) -> Vec<Route<'_>> {
         }));
     }
     routes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_wildcard_is_never_published() {
+        for (bound, advertise, expected) in [
+            ("127.0.0.1:1", None, "127.0.0.1:1"),
+            ("0.0.0.0:1", Some("n1.example:2"), "n1.example:2"),
+            ("127.0.0.1:1", Some("0.0.0.0:2"), "127.0.0.1:2"),
+            ("127.0.0.1:1", Some("[::]:2"), "127.0.0.1:2"),
+        ] {
+            let published = publish(bound.parse().expect("valid"), advertise, &[]).await;
+            assert_eq!(published.address, expected);
+        }
+        let published = publish("0.0.0.0:1".parse().expect("valid"), Some("0.0.0.0:2"), &[]).await;
+        let address: SocketAddr = published.address.parse().expect("an IP address");
+        assert!(
+            !address.ip().is_unspecified() && address.port() == 2,
+            "{address}"
+        );
+    }
 }
