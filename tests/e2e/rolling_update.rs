@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::support::ask::Envelope;
+use crate::support::control_plane::ControlPlane;
 use crate::support::trio::Trio;
 use crate::support::{Rng, holds, kube, within};
 use mete_test_support::containers::{Containerd, IMAGE, Release};
-use mete_test_support::control_plane::ControlPlane;
 use serde_json::{Value, json};
 
 /// Rounds where nobody says: each is killed once, and two together.

@@ -9,8 +9,8 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
+use crate::support::control_plane::ControlPlane;
 use mete_test_support::containers::{Containerd, IMAGE, Release};
-use mete_test_support::control_plane::ControlPlane;
 use serde_json::{Value, json};
 
 use crate::kubernetes::{done, get, kubectl};

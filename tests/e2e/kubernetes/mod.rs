@@ -17,9 +17,9 @@ mod upgrade;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::TcpStream;
 
+use crate::support::control_plane::{self, ControlPlane};
 use crate::support::{Site, holds, kube, until};
 use mete_test_support::containers::{Containerd, IMAGE, Release};
-use mete_test_support::control_plane::{self, ControlPlane};
 use serde_json::{Value, json};
 
 /// What `kubectl get -o json` says.
@@ -135,7 +135,9 @@ const PINNED: &str = r#"{"apiVersion": "v1", "kind": "Pod", "metadata": {"name":
 /// At a pod that runs: its output, commands beside it, files, its port.
 fn at_a_pod(site: &Site, plane: &ControlPlane, pod: &str) {
     assert_eq!(done(plane, &["logs", pod]), "up\n");
-    let exec = |script: &str| plane.fed(&["exec", "-i", pod, "--", "sh", "-c", script], "typed");
+    let exec = |script: &str| {
+        plane.kubectl_with_input(&["exec", "-i", pod, "--", "sh", "-c", script], "typed")
+    };
     let said = exec("cat; echo; echo aside >&2; exit 3");
     assert_eq!(said.status.code(), Some(3), "{said:?}");
     assert_eq!(String::from_utf8_lossy(&said.stdout), "typed\n");
@@ -152,7 +154,7 @@ fn at_a_pod(site: &Site, plane: &ControlPlane, pod: &str) {
     let returned = std::fs::read_to_string(&back).expect("it came back");
     assert_eq!(returned, "there and back");
 
-    let mut forward = plane.begin_kubectl(&["port-forward", pod, ":8080"]);
+    let mut forward = plane.spawn_kubectl(&["port-forward", pod, ":8080"]);
     // It goes on telling: who stops listening ends it.
     let mut lines = BufReader::new(forward.stdout.take().expect("a pipe")).lines();
     let told = lines.next().expect("a line").expect("text");
@@ -351,7 +353,7 @@ fn a_pinned_pod(plane: &ControlPlane) {
         let events = done(plane, &["events", "--for", "pod/pinned"]);
         holds(events.contains(&format!("Granted cores {core}")), || events)
     });
-    let attached = plane.fed(&["attach", "-i", "pinned"], "a last word\n");
+    let attached = plane.kubectl_with_input(&["attach", "-i", "pinned"], "a last word\n");
     let said = String::from_utf8_lossy(&attached.stdout).into_owned();
     assert!(said.contains("a last word"), "{attached:?}");
     until("the pod to have succeeded", || {

@@ -25,7 +25,7 @@ struct Watch(Child);
 impl Watch {
     fn of(stage: &Stage, pod: &str, path: &str) -> Self {
         let format = format!("-o=jsonpath=>{{{path}}} ");
-        let mut watch = stage.plane.begin_kubectl(&["get", "--watch", pod, &format]);
+        let mut watch = stage.plane.spawn_kubectl(&["get", "--watch", pod, &format]);
         let pipe = watch.stdout.as_mut().expect("a pipe");
         pipe.read_exact(&mut [0]).expect("the pod as it is");
         Self(watch)
@@ -72,7 +72,7 @@ fn a_pod_knows_its_cluster(stage: &Stage) {
     let review = json!({
         "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": { "token": token },
     });
-    let said = stage.plane.fed(
+    let said = stage.plane.kubectl_with_input(
         &["create", "-f-", "-o=jsonpath={.status.user}"],
         &review.to_string(),
     );
@@ -95,7 +95,7 @@ fn a_pod_shows_that_its_device_has_failed(stage: &Stage, plugin: &Plugin) {
 
 /// Case F27.
 fn commands_take_all_their_input_and_leave_nothing_open(stage: &mut Stage) {
-    let said = stage.plane.fed(
+    let said = stage.plane.kubectl_with_input(
         &["exec", "-i", "stays", "-c=main", "--", "wc", "-c"],
         &"x".repeat(50 << 20),
     );
@@ -132,7 +132,7 @@ fn commands_take_all_their_input_and_leave_nothing_open(stage: &mut Stage) {
 /// Cases F1, F5 and F25.
 fn a_later_deletion_shortens_the_grace_whoever_reads_nothing(stage: &Stage) {
     stage.run(&plain("deaf", "exec sleep 10000"));
-    let mut unread = stage.plane.begin_kubectl(&[
+    let mut unread = stage.plane.spawn_kubectl(&[
         "exec",
         "deaf",
         "--",

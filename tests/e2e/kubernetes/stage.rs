@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::support::control_plane::ControlPlane;
 use mete_test_support::containers::{Containerd, IMAGE, Release};
-use mete_test_support::control_plane::ControlPlane;
 use serde_json::{Value, json};
 
 use crate::kubernetes::{done, get, is_running, kubectl};

@@ -1,20 +1,9 @@
 //! Starts the Kubernetes framework between a control plane and a test cluster's master.
 
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+pub(crate) use mete_bench::control_plane::own_address;
 
-use mete_test_support::control_plane::ControlPlane;
-
+use super::control_plane::ControlPlane;
 use super::{Site, free_port};
-
-/// An address of this machine that others can reach: the API server passes nobody on to loopback.
-pub(crate) fn own_address() -> IpAddr {
-    let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
-    // Nothing is sent.
-    let known = socket
-        .connect("10.255.255.255:9")
-        .and_then(|()| socket.local_addr());
-    known.map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip())
-}
 
 /// Starts it with these flags, and then the scheduler that asks it.
 pub(crate) fn start(site: &mut Site, plane: &mut ControlPlane, flags: &[&str]) {

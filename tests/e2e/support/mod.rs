@@ -7,6 +7,7 @@
 //! the cluster's status and logs are printed. No process outlives its site.
 
 pub(crate) mod ask;
+pub(crate) mod control_plane;
 pub(crate) mod daemon;
 pub(crate) mod framework;
 pub(crate) mod kube;

@@ -350,7 +350,7 @@ conf_dir = "{at}/cni"
         self.write_network("", "");
     }
 
-    /// Gives sandboxes a way to all addresses, and ports of the host. For an island.
+    /// Gives sandboxes a default route and host ports. Only for a private network namespace.
     pub fn connect(&self) {
         self.write_network(
             r#"{"dst":"0.0.0.0/0"}"#,

@@ -1,10 +1,8 @@
 //! Helpers shared by the tests of all crates: seeds, skipping, waiting, host-wide reservations,
-//! and real third-party services (containerd, a Kubernetes control plane).
+//! and a real containerd.
 
 pub mod containers;
-pub mod control_plane;
 mod disks;
-pub mod island;
 pub mod pages;
 mod random;
 pub mod reserve;

@@ -1,5 +1,5 @@
-//! Generates a throwaway CA and its certificates: one for the API server, and an administrator's
-//! that all other components use.
+//! Generates a throwaway CA and its certificates: for the API server, for its aggregation proxy,
+//! and an administrator's that all other components use.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -20,12 +20,12 @@ fn failed(error: &rcgen::Error) -> BenchError {
     )
 }
 
-/// Writes them as `NAME.crt` and `NAME.key`: `ca`, `server`, `admin`; and the keys for tokens of
-/// accounts, `accounts.key` and `accounts.pub`.
+/// Writes them as `NAME.crt` and `NAME.key`: `ca`, `server`, `admin` and `proxy`. Service account
+/// tokens use `accounts.key` and `accounts.pub`.
 ///
 /// # Errors
 /// A file cannot be written.
-pub(super) fn make(directory: &Path, addresses: &[IpAddr]) -> Outcome {
+pub(super) fn make(directory: &Path, address: IpAddr) -> Outcome {
     let put = |name: &str, text: &str| write(&directory.join(name), text);
     // The API server checks a client's certificate with each call: on a larger curve that is a
     // third of all that it does.
@@ -38,11 +38,13 @@ pub(super) fn make(directory: &Path, addresses: &[IpAddr]) -> Outcome {
     let authority = CertifiedIssuer::self_signed(params, key()?);
     let authority = authority.map_err(|error| failed(&error))?;
     put("ca.crt", &authority.pem())?;
-    let names = addresses.iter().map(ToString::to_string);
-    let server = names.chain(["localhost".to_owned()]).collect();
+    let address = address.to_string();
+    let server = [&address, "localhost", "10.96.0.1", "kubernetes.default.svc"];
+    let server = server.map(str::to_owned).into();
     let issued = [
         ("server", server, ExtendedKeyUsagePurpose::ServerAuth),
         ("admin", Vec::new(), ExtendedKeyUsagePurpose::ClientAuth),
+        ("proxy", Vec::new(), ExtendedKeyUsagePurpose::ClientAuth),
     ];
     for (name, names, usage) in issued {
         let params = CertificateParams::new(names);

@@ -1,7 +1,7 @@
-//! A Kubernetes control plane on loopback (etcd, API server, controller manager and scheduler),
-//! with helpers that run kubectl against it.
+//! A Kubernetes control plane (etcd, API server, controller manager and scheduler), with helpers
+//! that run kubectl against it.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -16,14 +16,14 @@ use super::programs::Programs;
 use super::{certificates, free_port, make, write};
 use crate::error::{BenchError, Outcome};
 
-/// For everything to be ready.
+/// How long a component may take to become ready.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
+/// The name of the API server's process.
+pub const API_SERVER: &str = "kube-apiserver";
+
 /// The API server's fixed flags.
-const SERVER: [(&str, &str); 17] = [
-    ("bind-address", "127.0.0.1"),
-    ("advertise-address", "127.0.0.1"),
-    ("endpoint-reconciler-type", "none"),
+const SERVER: [(&str, &str); 14] = [
     ("tls-cert-file", "server.crt"),
     ("tls-private-key-file", "server.key"),
     ("client-ca-file", "ca.crt"),
@@ -54,6 +54,19 @@ const CONTROLLERS: [(&str, &str); 9] = [
     ("secure-port", "0"),
 ];
 
+/// Where a control plane listens, and the flags that it adds to the fixed ones.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// The API server's address. Unless it is loopback, the Service `kubernetes` leads there.
+    pub api_server: SocketAddr,
+    /// etcd's loopback port.
+    pub etcd_port: u16,
+    /// More flags for the API server.
+    pub api_server_flags: &'static [(&'static str, &'static str)],
+    /// More flags for the controller manager.
+    pub controller_flags: &'static [(&'static str, &'static str)],
+}
+
 /// A running control plane.
 #[derive(Debug)]
 pub struct ControlPlane {
@@ -61,39 +74,74 @@ pub struct ControlPlane {
     parts: Vec<LoggedProcess>,
     programs: Programs,
     directory: PathBuf,
+    options: Options,
 }
 
 impl ControlPlane {
-    /// Starts all but the scheduler, and waits until pods can be made. Everything is kept below
-    /// `directory`.
+    /// Starts everything but the scheduler on loopback, and waits until pods can be created. All
+    /// files are below `directory`.
     ///
     /// # Errors
-    /// A part has ended, or is late.
+    /// A component exited or was not ready in time.
     pub async fn start(programs: Programs, directory: &Path) -> Outcome<Self> {
+        let options = Options {
+            api_server: (Ipv4Addr::LOCALHOST, free_port()?).into(),
+            etcd_port: free_port()?,
+            api_server_flags: &[],
+            controller_flags: &[],
+        };
+        Self::start_with(programs, directory, options).await
+    }
+
+    /// Like [`Self::start`], with these options.
+    pub async fn start_with(
+        programs: Programs,
+        directory: &Path,
+        options: Options,
+    ) -> Outcome<Self> {
         make(directory)?;
-        certificates::make(directory, &[Ipv4Addr::LOCALHOST.into()])?;
+        certificates::make(directory, options.api_server.ip())?;
         let mut plane = Self {
             parts: Vec::new(),
             programs,
             directory: directory.to_owned(),
+            options,
         };
-        let (store, server) = (free_port()?, free_port()?);
-        plane.begin_store(store)?;
-        plane.write_credentials(server)?;
-        let mut flags = vec![
-            ("etcd-servers", format!("http://127.0.0.1:{store}")),
-            ("secure-port", server.to_string()),
-        ];
-        flags.extend(SERVER.map(|(name, value)| (name, value.to_owned())));
-        plane.begin("kube-apiserver", &flags)?;
-        let ready = ["get", "--raw", "/readyz"];
-        plane.until("the API server to be ready", &ready).await?;
-        let flags = CONTROLLERS.map(|(name, value)| (name, value.to_owned()));
-        plane.begin("kube-controller-manager", &flags)?;
-        // Without it no pod is taken.
+        plane.start_etcd()?;
+        plane.write_credentials()?;
+        plane.start_api_server().await?;
+        let flags = [&CONTROLLERS, options.controller_flags].concat();
+        plane.add("kube-controller-manager", &flags)?;
+        // The API server refuses pods until this account exists.
         let account = ["get", "serviceaccount", "default"];
         plane.until("the controllers to be ready", &account).await?;
         Ok(plane)
+    }
+
+    /// Starts the API server, killing the previous one, and waits until it is ready.
+    pub async fn start_api_server(&mut self) -> Outcome {
+        self.parts.retain(|part| part.name() != API_SERVER);
+        let address = self.options.api_server;
+        let (ip, port) = (address.ip().to_string(), address.port().to_string());
+        let etcd = self.etcd_url();
+        let reconciler = if address.ip().is_loopback() {
+            "none"
+        } else {
+            "lease"
+        };
+        let own: &[(&str, &str)] = &[
+            ("etcd-servers", &etcd),
+            ("secure-port", &port),
+            ("bind-address", &ip),
+            ("advertise-address", &ip),
+            ("endpoint-reconciler-type", reconciler),
+        ];
+        self.add(
+            API_SERVER,
+            &[own, &SERVER, self.options.api_server_flags].concat(),
+        )?;
+        let ready = ["get", "--raw", "/readyz"];
+        self.until("the API server to be ready", &ready).await
     }
 
     /// Starts the scheduler, which asks the framework at `extender`, a `host:port`.
@@ -125,49 +173,52 @@ impl ControlPlane {
         let file = self.directory.join("scheduler.json");
         write(&file, &configuration.to_string())?;
         let file = file.display().to_string();
-        self.part(
-            "kube-scheduler",
-            &[("config", file), ("secure-port", "0".to_owned())],
-        )
+        self.spawn("kube-scheduler", &[("config", &file), ("secure-port", "0")])
     }
 
-    fn begin(&mut self, program: &'static str, flags: &[(&str, String)]) -> Outcome {
-        let part = self.part(program, flags)?;
+    /// Starts a process that ends with the control plane. `program` is one of [`Self::programs`] or
+    /// an absolute path.
+    pub fn add(&mut self, program: &str, flags: &[(&str, &str)]) -> Outcome {
+        let part = self.spawn(program, flags)?;
         self.parts.push(part);
         Ok(())
     }
 
-    fn part(&self, program: &'static str, flags: &[(&str, String)]) -> Outcome<LoggedProcess> {
+    fn spawn(&self, program: &str, flags: &[(&str, &str)]) -> Outcome<LoggedProcess> {
         let flags = flags
             .iter()
             .map(|(name, value)| format!("--{name}={value}"));
         let mut command = Command::new(self.programs.path(program));
         command.args(flags).current_dir(&self.directory);
-        LoggedProcess::begin(program, &self.directory, &mut command)
+        let name = program.rsplit('/').next().unwrap_or(program);
+        LoggedProcess::begin(name, &self.directory, &mut command)
     }
 
-    fn begin_store(&mut self, port: u16) -> Outcome {
-        let clients = format!("http://127.0.0.1:{port}");
-        // Nobody joins: nobody has to reach it.
-        let nobody = "http://127.0.0.1:1";
+    fn etcd_url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.options.etcd_port)
+    }
+
+    fn start_etcd(&mut self) -> Outcome {
+        let clients = self.etcd_url();
+        // It has no peers, so the advertised peer address is never used.
         let flags = [
-            ("data-dir", "etcd".to_owned()),
-            ("listen-client-urls", clients.clone()),
-            ("advertise-client-urls", clients),
-            ("listen-peer-urls", "http://127.0.0.1:0".to_owned()),
-            ("initial-advertise-peer-urls", nobody.to_owned()),
-            ("initial-cluster", format!("default={nobody}")),
-            ("unsafe-no-fsync", "true".to_owned()),
+            ("data-dir", "etcd"),
+            ("listen-client-urls", &clients),
+            ("advertise-client-urls", &clients),
+            ("listen-peer-urls", "http://127.0.0.1:0"),
+            ("initial-advertise-peer-urls", "http://127.0.0.1:1"),
+            ("initial-cluster", "default=http://127.0.0.1:1"),
+            ("unsafe-no-fsync", "true"),
         ];
-        self.begin("etcd", &flags)
+        self.add("etcd", &flags)
     }
 
-    fn write_credentials(&self, port: u16) -> Outcome {
+    fn write_credentials(&self) -> Outcome {
         let file = |name: &str| self.directory.join(name).display().to_string();
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "mete",
             "clusters": [{ "name": "mete", "cluster": {
-                "server": format!("https://{}:{port}", IpAddr::from(Ipv4Addr::LOCALHOST)),
+                "server": format!("https://{}", self.options.api_server),
                 "certificate-authority": file("ca.crt"),
             }}],
             "users": [{ "name": "admin", "user": {
@@ -188,6 +239,12 @@ impl ControlPlane {
     #[must_use]
     pub fn authority(&self) -> PathBuf {
         self.directory.join("ca.crt")
+    }
+
+    /// Its processes, in start order.
+    #[must_use]
+    pub fn processes(&self) -> &[LoggedProcess] {
+        &self.parts
     }
 
     /// Where the programs are.

@@ -1,6 +1,6 @@
-//! A throwaway Kubernetes cluster on this machine, for `mete bench kubernetes` and `mete demo
-//! --kubernetes`. It runs the real binaries as child processes, with a private CA and a private
-//! containerd, and removes everything afterwards.
+//! A throwaway Kubernetes cluster on this machine, for `mete bench kubernetes`, `mete demo
+//! --kubernetes` and the end-to-end tests. It runs the real binaries as child processes, with a
+//! private CA and a private containerd, and removes everything afterwards.
 
 mod certificates;
 pub mod containers;

@@ -26,7 +26,7 @@ pub struct LoggedProcess {
 }
 
 impl LoggedProcess {
-    /// Starts a command; what it says goes to `name.log` in the directory.
+    /// Starts a command; its output goes to `name.log` in the directory.
     ///
     /// # Errors
     /// It cannot be started.
@@ -72,7 +72,7 @@ impl LoggedProcess {
     /// Adds the end of its log to an error.
     #[must_use]
     pub fn told(&self, error: BenchError) -> BenchError {
-        let log = std::fs::read_to_string(&self.log).unwrap_or_default();
+        let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
         let last = lines.get(lines.len().saturating_sub(LOG_TAIL_LINES)..);
         let last = last.unwrap_or_default();
@@ -81,8 +81,14 @@ impl LoggedProcess {
 
     /// Its log so far.
     #[must_use]
-    pub fn said(&self) -> String {
+    pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    /// The name that it was started with.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
     }
 
     /// Its process id.

@@ -20,9 +20,9 @@ const WANTED: [&str; 5] = [
     "kubectl",
 ];
 
-/// A folder that has them all.
+/// The directory with the binaries.
 #[derive(Clone, Debug)]
-pub struct Programs(PathBuf);
+pub struct Programs(pub PathBuf);
 
 impl Programs {
     /// Finds the folder, which has to have `more` too.

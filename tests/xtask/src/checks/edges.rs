@@ -137,7 +137,7 @@ const RULES: &[Rule] = &[
         ours: &[],
         for_tests: &[],
         external: External::Only {
-            product: &["rand_pcg", "rcgen", "rustix", "tokio"],
+            product: &["rand_pcg", "rustix", "tokio"],
             tools: &[],
         },
     },

@@ -1,13 +1,15 @@
 //! Starts a one-node Kubernetes cluster and runs a given command against it. `cargo xtask
 //! conformance` uses this to run Kubernetes' own end-to-end suite.
 
+mod network;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::support::control_plane::ControlPlane;
 use crate::support::{Site, holds, kube, until};
 use mete_test_support::containers::{Containerd, Release};
-use mete_test_support::control_plane::ControlPlane;
-use mete_test_support::{island, suite};
+use mete_test_support::suite;
 
 /// A master, an agent on the whole machine, and the framework as the scheduler's extender.
 fn start_mete(site: &mut Site, plane: &mut ControlPlane, containerd: &Containerd) {
@@ -15,7 +17,7 @@ fn start_mete(site: &mut Site, plane: &mut ControlPlane, containerd: &Containerd
     site.mete(&["quota", "set", "kubernetes"]).done();
     let socket = containerd.socket().display().to_string();
     site.start_agent("n1", &["--containers", &socket]);
-    let nodes = format!("{}:0", island::ADDRESS);
+    let nodes = format!("{}:0", network::ADDRESS);
     kube::start(site, plane, &["--nodes-listen", &nodes]);
 }
 
@@ -24,7 +26,7 @@ fn start_kubelet(plane: &mut ControlPlane, containerd: &Containerd) {
     let socket = containerd.socket();
     // What it has mounted goes with the container runtime's own mounts.
     let directory = socket.with_file_name("kubelet");
-    plane.begin_kubelet(&directory, &socket, island::ADDRESS);
+    plane.start_kubelet(&directory, &socket, network::ADDRESS);
     let kubeconfig = plane.kubeconfig().display().to_string();
     let configuration = serde_json::json!({
         "apiVersion": "kubescheduler.config.k8s.io/v1",
@@ -51,9 +53,9 @@ fn a_command_meets_a_cluster_with_one_node() {
     let command = std::env::var_os("METE_CONFORMANCE").expect("a command for the shell");
     let programs = std::env::var_os("METE_CONFORMANCE_BIN").expect("a folder of programs");
     let programs = PathBuf::from(programs);
-    island::settle();
+    network::set_up();
     let mut site = Site::new();
-    let plane = ControlPlane::start_at(&site.path("plane"), island::ADDRESS);
+    let plane = ControlPlane::start_at(&site.path("plane"), network::ADDRESS);
     let mut plane = plane.expect("cargo xtask setup builds it");
     let containerd = Containerd::start(Release::Packaged, &site.path("containerd"));
     let containerd = containerd.expect("cargo xtask setup gets it");
@@ -63,7 +65,7 @@ fn a_command_meets_a_cluster_with_one_node() {
         &plane.program("etcd"),
         &site.path("images"),
     ));
-    plane.apply(&island::name_service());
+    plane.apply(&network::name_service());
     let is_kubelet = std::env::var_os("METE_CONFORMANCE_NODE").is_some_and(|it| it == "kubelet");
     let is_guest = !groups().is_empty();
     if is_kubelet {
@@ -82,8 +84,8 @@ fn a_command_meets_a_cluster_with_one_node() {
         site.node("n1")
     };
     let names = site.path("names");
-    island::serve(&mut plane, &programs.join("kube-proxy"), &node, &names);
-    island::follow_services(&plane, &names);
+    network::serve(&mut plane, &programs.join("kube-proxy"), &node, &names);
+    network::follow_services(&plane, &names);
     let ended = Command::new("sh")
         .arg("-c")
         .arg(command)

@@ -1,23 +1,19 @@
-//! A network that ends at this machine, with what a cluster of Kubernetes has beside its nodes:
-//! addresses of services by the stock kube-proxy, and their names.
+//! An isolated network for the conformance cluster, with kube-proxy for Services and dnsmasq for
+//! their names.
 //!
-//! kube-proxy writes rules for all packets, so it must not run in the machine's own network. The
-//! process is started in an empty one, by `unshare --net`.
+//! kube-proxy's rules apply to all packets, so the test runs under `unshare --net`.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::process::Command;
 
-use crate::control_plane::{CLUSTER_DNS, ControlPlane};
+use crate::support::control_plane::{CLUSTER_DNS, ControlPlane};
 
 /// Where control plane and node are reached.
-pub const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1));
+pub(super) const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1));
 
 /// Gives the network of this process [`ADDRESS`], and a default route that leads nowhere.
-///
-/// # Panics
-/// The network is not empty, or cannot be changed.
-pub fn settle() {
+pub(super) fn set_up() {
     let ip = |words: &str| {
         let done = Command::new("ip").args(words.split(' ')).output();
         let done = done.expect("cargo xtask setup gets ip");
@@ -36,20 +32,17 @@ pub fn settle() {
 }
 
 /// Starts `kube_proxy` for this node, and a name server that reads the directory `names`.
-///
-/// # Panics
-/// One cannot be started.
-pub fn serve(plane: &mut ControlPlane, kube_proxy: &Path, node: &str, names: &Path) {
+pub(super) fn serve(plane: &mut ControlPlane, kube_proxy: &Path, node: &str, names: &Path) {
     let flags = [
-        ("kubeconfig", plane.kubeconfig().display().to_string()),
-        ("hostname-override", node.to_owned()),
-        ("bind-address", ADDRESS.to_string()),
-        ("proxy-mode", "nftables".to_owned()),
-        // Both are the whole machine's.
-        ("conntrack-max-per-core", "0".to_owned()),
-        ("oom-score-adj", "0".to_owned()),
+        ("hostname-override", node),
+        ("kubeconfig", &plane.kubeconfig().display().to_string()),
+        ("bind-address", &ADDRESS.to_string()),
+        ("proxy-mode", "nftables"),
+        // These two settings would affect the whole machine.
+        ("conntrack-max-per-core", "0"),
+        ("oom-score-adj", "0"),
     ];
-    plane.begin_other("kube-proxy", kube_proxy, &flags);
+    plane.add(&kube_proxy.to_string_lossy(), &flags);
     std::fs::create_dir_all(names).expect("writable");
     let settings = names.with_extension("conf");
     let text = format!(
@@ -57,13 +50,14 @@ pub fn serve(plane: &mut ControlPlane, kube_proxy: &Path, node: &str, names: &Pa
         names.display()
     );
     std::fs::write(&settings, text).expect("writable");
-    let flags = [("conf-file", settings.display().to_string())];
-    plane.begin_other("dnsmasq", Path::new("/usr/sbin/dnsmasq"), &flags);
+    plane.add(
+        "/usr/sbin/dnsmasq",
+        &[("conf-file", &settings.to_string_lossy())],
+    );
 }
 
 /// The objects that lead [`CLUSTER_DNS`] to that server. Nodes look for them when they begin.
-#[must_use]
-pub fn name_service() -> String {
+pub(super) fn name_service() -> String {
     format!(
         "apiVersion: v1
 kind: Service
@@ -82,14 +76,11 @@ ports: [{{name: dns, port: 53, protocol: UDP}}]
 }
 
 /// Writes the name of each service into the directory `names`, until the API server ends.
-///
-/// # Panics
-/// It cannot be written.
-pub fn follow_services(plane: &ControlPlane, names: &Path) {
+pub(super) fn follow_services(plane: &ControlPlane, names: &Path) {
     use std::io::{BufRead as _, BufReader};
     let line = "-o=jsonpath={.spec.clusterIP} {.metadata.name}.{.metadata.namespace}\
         .svc.cluster.local{'\\n'}";
-    let mut watch = plane.begin_kubectl(&["get", "services", "-A", "--watch", line]);
+    let mut watch = plane.spawn_kubectl(&["get", "services", "-A", "--watch", line]);
     let (lines, names) = (watch.stdout.take().expect("a pipe"), names.to_owned());
     std::thread::spawn(move || {
         for line in BufReader::new(lines).lines().map_while(Result::ok) {
