@@ -11,12 +11,12 @@ pub mod view;
 
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use anstream::{AutoStream, ColorChoice};
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table as Grid, presets};
-pub use mete_common::suggest::nearest;
+use mete_common::suggest::nearest;
+pub use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 pub use self::table::Table;
@@ -468,7 +468,7 @@ static FRAME: Mutex<Option<Vec<u8>>> = Mutex::new(None);
 
 /// Buffers all output until [`close_frame`].
 pub fn open_frame() {
-    *FRAME.lock().unwrap_or_else(PoisonError::into_inner) = Some(Vec::new());
+    *FRAME.lock() = Some(Vec::new());
 }
 
 /// Writes the buffered output, first clearing the screen if stdout is a terminal.
@@ -476,7 +476,7 @@ pub fn open_frame() {
 /// # Errors
 /// stdout cannot be written.
 pub fn close_frame() -> Outcome {
-    let kept = FRAME.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let kept = FRAME.lock().take();
     let mut bytes = Vec::new();
     if std::io::stdout().is_terminal() {
         bytes.extend_from_slice(CLEAR.as_bytes());
@@ -493,11 +493,7 @@ pub const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
 /// # Errors
 /// stdout cannot be written.
 pub fn out_bytes(bytes: &[u8]) -> Outcome {
-    if let Some(frame) = FRAME
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .as_mut()
-    {
+    if let Some(frame) = FRAME.lock().as_mut() {
         frame.extend_from_slice(bytes);
         return Ok(());
     }

@@ -242,18 +242,9 @@ where
 mod tests {
     use std::collections::BTreeMap;
 
+    use mete_test_support::Rng;
+
     use super::*;
-
-    /// Numbers that look like chance and are the same in each run.
-    struct Dice(u64);
-
-    impl Dice {
-        fn roll(&mut self, below: u64) -> u64 {
-            self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005);
-            self.0 = self.0.wrapping_add(1_442_695_040_888_963_407);
-            (self.0 >> 33).checked_rem(below).unwrap_or(0)
-        }
-    }
 
     fn content(map: &CowMap<u64, u64>) -> Vec<(u64, u64)> {
         map.iter().map(|(key, value)| (*key, *value)).collect()
@@ -270,17 +261,17 @@ mod tests {
     #[test]
     fn it_does_what_a_sorted_map_does_and_copies_never_change() {
         for seed in 0..8 {
-            let mut dice = Dice(seed);
+            let mut rng = Rng::new(seed);
             let mut map: CowMap<u64, u64> = CowMap::default();
             let mut model: BTreeMap<u64, u64> = BTreeMap::new();
             let mut copies: Vec<(CowMap<u64, u64>, BTreeMap<u64, u64>)> = Vec::new();
             // Grows, shrinks to nothing, and is filled again.
             for (steps, removes) in [(3_000, 2), (6_000, 8), (500, 0)] {
                 for _ in 0..steps {
-                    let key = dice.roll(2_000);
-                    if dice.roll(10) < removes {
+                    let key = rng.below(2_000);
+                    if rng.below(10) < removes {
                         assert_eq!(map.remove(&key), model.remove(&key));
-                    } else if dice.roll(4) == 0 {
+                    } else if rng.below(4) == 0 {
                         let (mine, its) = (map.get_mut(&key), model.get_mut(&key));
                         assert_eq!(mine.is_some(), its.is_some());
                         if let (Some(mine), Some(its)) = (mine, its) {
@@ -290,7 +281,7 @@ mod tests {
                         assert_eq!(map.insert(key, seed), model.insert(key, seed));
                     }
                     assert_eq!(map.get(&key), model.get(&key));
-                    if dice.roll(500) == 0 {
+                    if rng.below(500) == 0 {
                         copies.push((map.clone(), model.clone()));
                     }
                 }

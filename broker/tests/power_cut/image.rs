@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use mete_test_support::Rng;
+
 use crate::recorder::{Event, FileId};
 
 const SECTOR: usize = 512;
@@ -21,45 +23,28 @@ pub(crate) enum Durable {
     OnlyFsync,
 }
 
-/// A small generator, so that an image is named by its seed.
-pub(crate) struct Dice(u64);
-
-impl Dice {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-
-    /// A number below `limit` (which must not be 0).
-    pub(crate) fn below(&mut self, limit: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        usize::try_from((self.0 >> 11) % limit as u64).expect("below a usize")
-    }
-}
-
 /// Writes the image after `events[..cut]` into `target`. Paths are moved from `root`.
 pub(crate) fn build(
     events: &[Event],
     cut: usize,
     durable: Durable,
-    dice: &mut Dice,
+    rng: &mut Rng,
     root: &Path,
     target: &Path,
 ) {
     let seen = &events[..cut];
-    let names = names_after(seen, names_kept(seen, dice), root);
+    let names = names_after(seen, names_kept(seen, rng), root);
     let mut contents: BTreeMap<FileId, Vec<u8>> = BTreeMap::new();
     let wanted: BTreeSet<FileId> = names.values().map(|(file, _)| *file).collect();
     let synced = last_syncs(seen, durable);
     // Runs of luck: a cut may lose nearly all that is unsynced, or nearly nothing.
-    let luck = [1, 5, 9][dice.below(3)];
+    let luck = [1, 5, 9][rng.index(3)];
     for (position, event) in seen.iter().enumerate() {
         let is_synced = |file: &FileId| synced.get(file).is_some_and(|last| position < *last);
         match event {
             Event::Create { file, .. } => drop(contents.insert(*file, Vec::new())),
             Event::Truncate { file, length } if wanted.contains(file) => {
-                if is_synced(file) || dice.below(10) < luck {
+                if is_synced(file) || rng.index(10) < luck {
                     let content = contents.entry(*file).or_default();
                     content.resize(usize::try_from(*length).expect("a small file"), 0);
                 }
@@ -74,7 +59,7 @@ pub(crate) fn build(
                 if is_synced(file) {
                     put(content, offset, bytes);
                 } else {
-                    tear(content, offset, bytes, luck, dice);
+                    tear(content, offset, bytes, luck, rng);
                 }
             }
             Event::Truncate { .. }
@@ -105,16 +90,16 @@ fn put(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 }
 
 /// A write that no sync covers: whole, missing, or some of its sectors.
-fn tear(content: &mut Vec<u8>, offset: usize, bytes: &[u8], luck: usize, dice: &mut Dice) {
-    let whole = dice.below(10) < luck;
+fn tear(content: &mut Vec<u8>, offset: usize, bytes: &[u8], luck: usize, rng: &mut Rng) {
+    let whole = rng.index(10) < luck;
     if whole {
         put(content, offset, bytes);
-    } else if dice.below(2) == 0 {
+    } else if rng.index(2) == 0 {
         let mut at = 0;
         while at < bytes.len() {
             // Sectors lie on the disk's grid, not on the write's.
             let next = (SECTOR - (offset + at) % SECTOR + at).min(bytes.len());
-            if dice.below(2) == 0 {
+            if rng.index(2) == 0 {
                 put(content, offset + at, &bytes[at..next]);
             }
             at = next;
@@ -144,7 +129,7 @@ fn is_about_names(event: &Event) -> bool {
 
 /// Up to which event the names survive: all before the last sync of a directory, and by chance
 /// more.
-fn names_kept(seen: &[Event], dice: &mut Dice) -> usize {
+fn names_kept(seen: &[Event], rng: &mut Rng) -> usize {
     let dirs: BTreeSet<FileId> = seen
         .iter()
         .filter_map(|event| {
@@ -166,7 +151,7 @@ fn names_kept(seen: &[Event], dice: &mut Dice) -> usize {
     let open: Vec<usize> = (safe..seen.len())
         .filter(|at| is_about_names(&seen[*at]))
         .collect();
-    match dice.below(open.len() + 1) {
+    match rng.index(open.len() + 1) {
         0 => safe,
         kept => open[kept - 1] + 1,
     }

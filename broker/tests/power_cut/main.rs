@@ -17,8 +17,9 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use image::{Dice, Durable};
+use image::Durable;
 use mete_broker::store::{Entry, EntryKind, HardState, LogStore as _, Settings, SledStore};
+use mete_test_support::Rng;
 use parking_lot::Mutex;
 use recorder::Event;
 use rustix::process::{Resource, Rlimit, setrlimit};
@@ -50,8 +51,8 @@ impl Recording {
     /// Cuts the power at a place chosen by `seed`, and says what is wrong with the image, if
     /// anything is.
     fn cut(&self, seed: u64, durable: Durable) -> Result<(), String> {
-        let mut dice = Dice::new(seed);
-        let cut = dice.below(self.events.len()) + 1;
+        let mut rng = Rng::new(seed);
+        let cut = rng.index(self.events.len()) + 1;
         let mut marks = self.events[..cut].iter().rev();
         let last = marks.find_map(|event| {
             let Event::Mark(number) = event else {
@@ -64,7 +65,7 @@ impl Recording {
             &self.events,
             cut,
             durable,
-            &mut dice,
+            &mut rng,
             self.root.path(),
             target.path(),
         );
@@ -273,14 +274,14 @@ fn the_check_refuses_an_image_without_its_log() {
     let _alone = ALONE.lock();
     let recorded = record(5, Pace::Restless);
     let target = tempfile::tempdir().expect("a temporary directory");
-    let mut dice = Dice::new(5);
+    let mut rng = Rng::new(5);
     let root = recorded.root.path();
     let whole = recorded.events.len();
     image::build(
         &recorded.events,
         whole,
         Durable::AsIs,
-        &mut dice,
+        &mut rng,
         root,
         target.path(),
     );

@@ -9,8 +9,8 @@ use mete_broker::store::{
     Settings, SledStore,
 };
 
-use crate::image::Dice;
 use crate::recorder;
+use mete_test_support::Rng;
 
 pub(crate) const CLUSTER: ClusterId = *b"a power cut test";
 
@@ -49,7 +49,7 @@ struct Life {
     store: SledStore,
     known: Known,
     history: Vec<Known>,
-    dice: Dice,
+    rng: Rng,
 }
 
 /// How a store lives.
@@ -69,14 +69,14 @@ pub(crate) fn run(root: &Path, seed: u64, pace: Pace) -> Vec<Known> {
         store: found,
         known,
         history,
-        dice: Dice::new(seed),
+        rng: Rng::new(seed),
     };
     life.done();
     for _ in 0..220 {
-        match life.dice.below(20) {
+        match life.rng.index(20) {
             0..=10 => life.append(0),
             11 | 12 => {
-                let back = life.dice.below(30) as u64 + 1;
+                let back = life.rng.below(30) + 1;
                 life.append(back);
             }
             13 => life.vote(),
@@ -120,14 +120,14 @@ impl Life {
             + 1;
         self.known.hard.term += u64::from(back > 0 || self.known.hard.term == 0);
         let term = self.known.hard.term;
-        let count = [1, 1, 3, 10, 60][self.dice.below(5)];
+        let count = [1, 1, 3, 10, 60][self.rng.index(5)];
         let mut entries = Vec::new();
         for index in first..first + count {
-            let size = match self.dice.below(40) {
-                0 => 7_000 + self.dice.below(30_000),
-                _ => self.dice.below(500),
+            let size = match self.rng.index(40) {
+                0 => 7_000 + self.rng.index(30_000),
+                _ => self.rng.index(500),
             };
-            let fill = self.dice.below(256);
+            let fill = self.rng.index(256);
             let data = (0..size)
                 .map(|at| (at * 7 + fill).to_le_bytes()[0])
                 .collect();
@@ -151,7 +151,7 @@ impl Life {
 
     fn flushed(&mut self) {
         // As at the end of most turns, but not of those that the cut ends.
-        if self.dice.below(3) > 0 {
+        if self.rng.index(3) > 0 {
             self.store.settle().expect("room on the disk");
         }
         self.known.applied.0 = self.known.applied.1;
@@ -160,7 +160,7 @@ impl Life {
 
     fn vote(&mut self) {
         self.known.hard.term += 1;
-        self.known.hard.vote = self.dice.below(3) as u64 + 1;
+        self.known.hard.vote = self.rng.below(3) + 1;
         self.store
             .append(&[], &self.known.hard)
             .expect("room on the disk");
@@ -195,7 +195,7 @@ impl Life {
             .store
             .snapshot_writer(&self.at(index), Origin::Made)
             .expect("room on the disk");
-        let bytes = [0, 3_000, 90_000, 1_200_000][self.dice.below(4)];
+        let bytes = [0, 3_000, 90_000, 1_200_000][self.rng.index(4)];
         let content: Vec<u8> = (0..bytes)
             .map(|at: usize| (at * 31).to_le_bytes()[1])
             .collect();
@@ -204,7 +204,7 @@ impl Life {
     }
 
     fn snapshot(&mut self, pace: Pace) {
-        let index = self.last().saturating_sub(self.dice.below(40) as u64);
+        let index = self.last().saturating_sub(self.rng.below(40));
         if index <= self.base() {
             return;
         }
@@ -215,7 +215,7 @@ impl Life {
         self.known.manifest = Some(manifest);
         self.known.hard.commit = self.known.hard.commit.max(index);
         self.flushed();
-        let first_kept = self.base().saturating_sub(self.dice.below(30) as u64) + 1;
+        let first_kept = self.base().saturating_sub(self.rng.below(30)) + 1;
         self.store.trim(first_kept).expect("room on the disk");
         self.known.first_kept = self.known.first_kept.max(first_kept);
         self.done();
@@ -226,7 +226,7 @@ impl Life {
     }
 
     fn install(&mut self) {
-        let index = self.last() + self.dice.below(20) as u64 + 1;
+        let index = self.last() + self.rng.below(20) + 1;
         let manifest = self.write(index);
         self.known.hard.commit = index;
         self.store
@@ -243,7 +243,7 @@ impl Life {
             mut store,
             known,
             history,
-            dice,
+            rng,
         } = self;
         store.close().expect("room on the disk");
         drop(store);
@@ -252,7 +252,7 @@ impl Life {
             store,
             known,
             history,
-            dice,
+            rng,
         };
         life.flushed();
         life

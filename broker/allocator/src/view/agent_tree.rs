@@ -424,22 +424,15 @@ impl Tree {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use mete_test_support::Rng;
     use std::collections::BTreeMap;
 
-    /// A small generator (xorshift).
-    fn below(state: &mut u64, limit: u64) -> u64 {
-        *state ^= *state << 13;
-        *state ^= *state >> 7;
-        *state ^= *state << 17;
-        (*state >> 11).checked_rem(limit).unwrap_or(0)
-    }
-
-    fn made_up(state: &mut u64) -> Free {
-        let whole = u32::try_from(below(state, 3)).expect("a small number");
+    fn random_free(rng: &mut Rng) -> Free {
+        let whole = u32::try_from(rng.below(3)).expect("a small number");
         Free {
             devices: u64::from(whole).saturating_mul(1000),
-            cpu: below(state, 40),
-            memory: below(state, 40),
+            cpu: rng.below(40),
+            memory: rng.below(40),
             disk: 7,
             cores: 0,
             whole,
@@ -464,19 +457,19 @@ mod tests {
 
     #[test]
     fn a_tree_that_is_patched_for_long_gives_what_a_search_over_all_gives() {
-        let mut state = 88_172_645_463_325_252;
+        let mut rng = Rng::new(1);
         let mut all: BTreeMap<u32, Free> = BTreeMap::new();
         let mut tree = Tree::default();
         for step in 0..30_000_u32 {
             // First it grows to a few blocks, then it changes, then it is emptied.
             let limit = if step < 20_000 { 6_000 } else { 600 };
-            let number = u32::try_from(below(&mut state, limit)).expect("a small number");
+            let number = u32::try_from(rng.below(limit)).expect("a small number");
             let agent = crate::reference::agent_id(number);
             if let Some(free) = all.remove(&number) {
                 tree.remove(agent, &free);
             }
             if step < 20_000 {
-                let (slot, free) = (0, made_up(&mut state));
+                let (slot, free) = (0, random_free(&mut rng));
                 all.insert(number, free);
                 tree.insert(Entry { agent, slot, free });
             } else if let Some((number, free)) = all.pop_last() {
@@ -484,7 +477,7 @@ mod tests {
             }
             if step.is_multiple_of(500) {
                 check(&tree);
-                compare(&tree, &all, &made_up(&mut state));
+                compare(&tree, &all, &random_free(&mut rng));
             }
         }
         assert!(all.is_empty() && tree.is_empty());

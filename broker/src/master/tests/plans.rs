@@ -5,25 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::quota::{Kind, ReclaimPolicy, RolePatch, RootPatch};
 use mete_model::{Claim, FrameworkId, MilliCpu, RunId, TaskPhase};
 use mete_state::ChangeRoles;
+use mete_test_support::Rng;
 
 use super::world::*;
 use crate::leader::dry_run::{QuotaForecast, forecast_quota_change};
-
-/// Numbers that a seed decides.
-pub(super) struct Numbers(u64);
-
-impl Numbers {
-    pub(super) fn of(seed: u64) -> Self {
-        Self(0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(seed))
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % bound
-    }
-}
 
 pub(super) type Change = BTreeMap<mete_model::RolePath, Option<RolePatch>>;
 
@@ -242,25 +227,23 @@ fn leaves(outlook: &QuotaForecast) -> BTreeSet<(FrameworkId, RunId)> {
 }
 
 /// Roles, claims and a change out of a seed; the cluster is at rest before the change.
-pub(super) fn made_up(numbers: &mut Numbers) -> (Cluster, Change) {
+pub(super) fn random_cluster(rng: &mut Rng) -> (Cluster, Change) {
     const ROLES: [&str; 4] = ["a", "b", "c", "c/x"];
-    let nodes: Vec<u64> = (0..=numbers.below(3))
-        .map(|_| 4 + numbers.below(9))
-        .collect();
+    let nodes: Vec<u64> = (0..=rng.below(3)).map(|_| 4 + rng.below(9)).collect();
     let all: u64 = nodes.iter().sum();
     let mut cluster = Cluster::new(&nodes);
-    let own = |numbers: &mut Numbers| {
+    let own = |rng: &mut Rng| {
         let mut left = all;
         let mut change = Change::new();
         for name in ["a", "b", "c/x"] {
-            let part = numbers.below(left / 2 + 1);
+            let part = rng.below(left / 2 + 1);
             left -= part;
             change.extend(guarantees(name, part * 1000));
         }
         change
     };
     cluster.set(without_fairness(&ROLES));
-    cluster.set(own(numbers));
+    cluster.set(own(rng));
     for at in 0..3 {
         // In another order each time: who is first borrows.
         let name = ["a", "b", "c/x"][usize::try_from((numbers.0 + at) % 3).unwrap()];
@@ -269,12 +252,12 @@ pub(super) fn made_up(numbers: &mut Numbers) -> (Cluster, Change) {
         if cluster.frameworks.iter().any(|(it, _)| it.name == name) {
             continue;
         }
-        let (milli, count) = (1000 * (1 + numbers.below(3)), numbers.below(all) + 1);
+        let (milli, count) = (1000 * (1 + rng.below(3)), rng.below(all) + 1);
         cluster.wants(name, milli, u32::try_from(count).unwrap());
         cluster.seconds(3);
     }
     cluster.seconds(60);
-    (cluster, own(numbers))
+    (cluster, own(rng))
 }
 
 /// A3: whoever is named has to leave, and nobody else.
@@ -282,8 +265,8 @@ pub(super) fn made_up(numbers: &mut Numbers) -> (Cluster, Change) {
 fn whoever_a_plan_names_has_to_leave_and_nobody_else() {
     let mut with_victims = 0;
     for seed in 1..=40 {
-        let mut numbers = Numbers::of(seed);
-        let (mut cluster, change) = made_up(&mut numbers);
+        let mut rng = Rng::new(seed);
+        let (mut cluster, change) = random_cluster(&mut rng);
         let before: BTreeSet<_> = cluster.world.read(|state| {
             let runs = state.all_runs().filter(|run| !run.phase.is_terminal());
             runs.map(|run| (run.framework, run.id.clone())).collect()

@@ -6,8 +6,9 @@ use mete_model::quota::{Charge, Kind, RolePatch};
 use mete_model::{Code, FrameworkId, fit};
 use mete_proto::explain::v1 as wire;
 use mete_state::{ClaimRecord, Run, State};
+use mete_test_support::Rng;
 
-use super::plans::{Cluster, Numbers, made_up};
+use super::plans::{Cluster, random_cluster};
 use super::world::*;
 use crate::admin::Feed;
 use crate::admin::what_if::WhatIf;
@@ -265,8 +266,8 @@ async fn everything_is_explained(cluster: &mut Cluster, seen: &mut BTreeSet<Code
 async fn every_object_has_one_reason_and_a_look_at_everything_finds_the_same() {
     let mut seen = BTreeSet::new();
     for seed in 1..=12 {
-        let mut numbers = Numbers::of(seed);
-        let (mut cluster, change) = made_up(&mut numbers);
+        let mut rng = Rng::new(seed);
+        let (mut cluster, change) = random_cluster(&mut rng);
         if seed % 3 == 0 {
             // One task is permitted, and three are wanted.
             let patch = RolePatch {

@@ -4,7 +4,7 @@
 //! the current task and all unacknowledged results, so delivery is at least once.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_proto::batch::v1::attach_request::What as Up;
@@ -15,6 +15,7 @@ use mete_proto::batch::v1::{
 };
 use mete_sdk::client::reason_of;
 use mete_sdk::model::Code;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -132,7 +133,7 @@ impl Connection {
 }
 
 fn change<T>(outbox: &Mutex<Outbox>, change: impl FnOnce(&mut Outbox) -> T) -> T {
-    change(&mut outbox.lock().unwrap_or_else(PoisonError::into_inner))
+    change(&mut outbox.lock())
 }
 
 /// Whether the framework has no further use for this executor.

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::quota::{Kind, RolePatch, RootPatch, TicketId};
 use mete_model::{Bytes, ClaimId, ClaimTerms, MilliCpu, Resources, RolePath, RunId, Span};
 use mete_simulator::scenario::{Moment, Scenario, ScenarioAction, Step, Work, play};
+use mete_test_support::Rng;
 
 /// When the last claim has come, all of them wait for so long at the most.
 const REST: Span = Span::minutes(20);
@@ -21,19 +22,6 @@ const REST: Span = Span::minutes(20);
 const QUIET: Span = Span::minutes(5);
 
 const MINUTE: Span = Span::minutes(1);
-
-/// Numbers out of a seed.
-struct Rng(u64);
-
-impl Rng {
-    /// From `least` to `most`.
-    fn of(&mut self, least: u64, most: u64) -> u64 {
-        // Numerical Recipes' constants; the upper half is random enough.
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005);
-        self.0 = self.0.wrapping_add(1_442_695_040_888_963_407);
-        least + (self.0 >> 33) % (most - least + 1)
-    }
-}
 
 /// A cluster and the size of each claim's tasks.
 struct Closed {
@@ -69,14 +57,14 @@ fn work(id: ClaimId, of: RolePath, (cpus, count, min): (u64, u64, u64)) -> Scena
 /// Up to three nodes, two to four roles of which some own something, and claims that come one after
 /// another: the first take what there is.
 fn closed(seed: u64) -> Closed {
-    let mut rng = Rng(seed);
-    let nodes: Vec<u64> = (0..rng.of(1, 3)).map(|_| rng.of(4, 12)).collect();
+    let mut rng = Rng::new(seed);
+    let nodes: Vec<u64> = (0..rng.between(1, 3)).map(|_| rng.between(4, 12)).collect();
     let cpus: u64 = nodes.iter().sum();
     let largest = nodes.iter().copied().max().unwrap_or(1);
-    let count = rng.of(2, 4);
+    let count = rng.between(2, 4);
     let mut rest = cpus;
     let roles = (0..count).map(|number| {
-        let owned = rng.of(0, 1) * rng.of(0, rest);
+        let owned = rng.between(0, 1) * rng.between(0, rest);
         rest -= owned;
         let patch = RolePatch {
             guarantee: BTreeMap::from([(Kind::Cpu, Some(owned * 1000))]),
@@ -98,17 +86,21 @@ fn closed(seed: u64) -> Closed {
         deeds: begin,
     }];
     let mut sizes = BTreeMap::new();
-    let claims = rng.of(3, 7);
+    let claims = rng.between(3, 7);
     for number in 0..claims {
         let id = ClaimId::new(&format!("c{number}")).expect("a claim");
-        let size = rng.of(1, largest.min(5));
+        let size = rng.between(1, largest.min(5));
         let rooms: u64 = nodes.iter().map(|cpus| cpus / size).sum();
-        let tasks = rng.of(1, rooms);
-        let min = if rng.of(0, 2) == 0 { tasks } else { 1 };
+        let tasks = rng.between(1, rooms);
+        let min = if rng.between(0, 2) == 0 { tasks } else { 1 };
         sizes.insert(id.clone(), size);
         moments.push(Moment {
             at: Span::seconds(10 * (number + 1)),
-            deeds: vec![work(id, role(rng.of(0, count - 1)), (size, tasks, min))],
+            deeds: vec![work(
+                id,
+                role(rng.between(0, count - 1)),
+                (size, tasks, min),
+            )],
         });
     }
     let last = Span::seconds(10 * claims);

@@ -152,7 +152,7 @@ const fn pure(
     Rule {
         package,
         ours,
-        for_tests: &[],
+        for_tests: TEST_SUPPORT,
         external: External::Only {
             product,
             tools: PURE_TESTS,
