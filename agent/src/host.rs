@@ -62,7 +62,7 @@ const DISK_CHECK: Duration = Duration::from_secs(2);
 
 /// The interval and number of checkpoint write retries on a full disk. Tasks keep running
 /// meanwhile, and new requests wait.
-const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
+const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const FULL_DISK_TRIES: u32 = 300;
 
 #[derive(Debug)]
@@ -296,7 +296,7 @@ impl Host for NodeHost {
                 tracing::warn!(%error, "the disk of {at} is full; retrying the checkpoint write");
             }
             waited += 1;
-            tokio::time::sleep(FULL_DISK_PAUSE).await;
+            tokio::time::sleep(FULL_DISK_RETRY_INTERVAL).await;
             written = self.store.with(Store::compact).await?;
         }
         written

@@ -1,6 +1,6 @@
 //! The inputs of the master's event loop.
 //!
-//! Time is an input too: each [`Turn`] carries both clocks, so the same loop runs on real time, on
+//! Time is an input too: each [`LoopInput`] carries both clocks, so the same loop runs on real time, on
 //! tokio's virtual time and in the simulator.
 
 use std::any::Any;
@@ -45,7 +45,7 @@ impl Monotonic {
 
 /// The input of one loop iteration.
 #[derive(Debug, Default)]
-pub struct Turn {
+pub struct LoopInput {
     /// The wall clock.
     pub now: Timestamp,
     /// The monotonic clock.

@@ -1,6 +1,6 @@
 //! The master's event loop: connects the Raft replica with the leader logic.
 //!
-//! Each iteration (a [`Turn`]) takes all waiting events, proposes the resulting commands as one
+//! Each iteration (a [`LoopInput`]) takes all waiting events, proposes the resulting commands as one
 //! batch with one flush, and passes what has applied to the [`LeaderTerm`]. The loop is synchronous
 //! and has no clock, thread or task. Its driver supplies the time and carries out the outputs, each
 //! of which is released as soon as it is durable and before the next flush.
@@ -19,7 +19,7 @@ use mete_state::Stamped;
 
 use crate::byte_budget::{Budget, BytePermit};
 use crate::config::{Config, Timing};
-use crate::event::{Event, Monotonic, Turn};
+use crate::event::{Event, LoopInput, Monotonic};
 use crate::format;
 use crate::ids::IdSource;
 use crate::leader::{self, LeaderTerm, Now, Token, Work};
@@ -200,7 +200,7 @@ impl Master {
     ///
     /// # Errors
     /// As [`Master::step_into`].
-    pub fn step(&mut self, turn: Turn) -> Result<Vec<Output>, Fault> {
+    pub fn step(&mut self, turn: LoopInput) -> Result<Vec<Output>, Fault> {
         let mut outputs = Vec::new();
         self.step_into(turn, &mut |output| outputs.push(output))?;
         Ok(outputs)
@@ -211,8 +211,8 @@ impl Master {
     ///
     /// # Errors
     /// [`Fault`] if the disk fails. This is fatal: log it and exit.
-    pub fn step_into(&mut self, turn: Turn, out: &mut dyn FnMut(Output)) -> Result<(), Fault> {
-        let Turn {
+    pub fn step_into(&mut self, turn: LoopInput, out: &mut dyn FnMut(Output)) -> Result<(), Fault> {
+        let LoopInput {
             now: wall,
             monotonic,
             mut tick,

@@ -31,7 +31,7 @@ use crate::admin::Feed;
 use crate::background::lower_priority;
 use crate::config::{Config, Storage};
 use crate::error::RunError;
-use crate::event::{Event, Monotonic, PeerIdentity, Turn};
+use crate::event::{Event, LoopInput, Monotonic, PeerIdentity};
 use crate::handle::{Handle, Inbox, channel, max_readers};
 use crate::ids::{IdSource, RandomIds};
 use crate::machine::StateMachine;
@@ -558,7 +558,7 @@ pub async fn run_loop(
         };
         inlet.take_notes(&mut events);
         let since_start = start.elapsed();
-        let turn = Turn {
+        let turn = LoopInput {
             now: clocks.now(since_start),
             monotonic: Monotonic(milliseconds(since_start)),
             tick,

@@ -15,7 +15,7 @@ use crate::framework::Framework;
 use crate::session::Session;
 
 mod handlers;
-mod held;
+mod redelivery;
 
 use handlers::Handlers;
 

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use crate::chaos::is_apart;
 use crate::chaos::machines::{Machines, Plan};
-use crate::support::{DESK, Site, ask, holds, until};
+use crate::support::{DESK, Site, command, holds, until};
 
 /// A site on machines of these names, at 10.77.0.1 and up. None has a default route. Bind both in
 /// this order, so that the site is dropped first.
@@ -127,7 +127,7 @@ fn a_loopback_address_gets_a_warning_and_advertise_gets_through_nat() {
 
     let warning = "only this machine can connect to 127.0.0.1:7444";
     let check = ["agent", "check", "--state-dir", &site.arg("n1")];
-    let checked = ask::run_on(&site, "n1", &check).done();
+    let checked = command::run_on(&site, "n1", &check).done();
     assert!(checked.contains(warning), "{checked}");
     start_agent(&mut site, &[]);
     site.wait_for_log("n1", warning);

@@ -49,7 +49,7 @@ fn start_master(site: &mut Site, name: &str, directory: &str, listen: &str) {
 type Process = (u32, u64);
 
 /// What runs when the backup is taken, and what the backup knows nothing of.
-struct Story {
+struct Fixture {
     site: Site,
     file: String,
     /// Run from before the backup to the end.
@@ -116,7 +116,7 @@ fn save(site: &Site) -> String {
     file
 }
 
-impl Story {
+impl Fixture {
     fn until_the_loss() -> Self {
         let (site, [long, between], [web, of_long]) = begin();
         let file = save(&site);
@@ -241,7 +241,7 @@ impl Story {
 
 #[test]
 fn a_restored_cluster_takes_over_the_running_tasks() {
-    let mut story = Story::until_the_loss();
+    let mut story = Fixture::until_the_loss();
     story.lose_and_restore();
     story.wait_for_all();
     story.check_what_is_forgotten();

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::support::ask::Answer;
+use crate::support::command::Answer;
 use crate::support::{Site, holds, until, wait_for_file, within};
 use mete_test_support::containers::{Containerd, IMAGE, Release};
 use mete_test_support::has_kernel;

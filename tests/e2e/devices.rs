@@ -22,14 +22,14 @@ const DEVICES: [&str; 2] = ["example.com/resource/Dev-1", "example.com/resource/
 
 /// A cluster whose agent sees directories of its own where a kubelet's would be, and a plugin
 /// there.
-struct Story {
+struct Fixture {
     site: Site,
     program: PathBuf,
     way: Vec<String>,
     plugin: Option<Child>,
 }
 
-impl Story {
+impl Fixture {
     /// `None`: this machine cannot; that is said.
     fn begin() -> Option<Self> {
         let program = mete_test_support::tool("go/sample-device-plugin")?;
@@ -100,7 +100,7 @@ impl Story {
     }
 }
 
-impl Drop for Story {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.stop_plugin();
         for path in ["/tmp/Dev-1", "/tmp/Dev-2"].iter().chain(&NODES) {
@@ -179,7 +179,7 @@ fn ids(devices: &Value) -> Vec<&str> {
 
 #[test]
 fn a_published_plugin_gives_devices_to_tasks_that_outlive_it_and_the_agent() {
-    let Some(mut story) = Story::begin() else {
+    let Some(mut story) = Fixture::begin() else {
         return;
     };
     wait_for_devices(&story.site, 2);

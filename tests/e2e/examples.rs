@@ -8,7 +8,7 @@ use crate::support::Site;
 const EXAMPLES: &str = "framework-sdk/batch/examples";
 
 /// Seconds after which one is ended.
-const LONGEST: &str = "180";
+const TIMEOUT: &str = "180";
 
 /// The lines behind the command in the README's first block.
 fn promised(folder: &Path) -> String {
@@ -33,7 +33,7 @@ fn examples_print_what_their_readmes_say() {
     assert!(folders.len() >= 5, "{folders:?}");
     for folder in folders {
         let ran = Command::new("timeout")
-            .args([LONGEST, "sh"])
+            .args([TIMEOUT, "sh"])
             .arg(folder.join("run.sh"))
             .env("PATH", &path)
             .env("METE_MASTER", site.address())

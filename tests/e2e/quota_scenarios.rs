@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use crate::support::Site;
-use crate::support::ask::Answer;
+use crate::support::command::Answer;
 
 #[test]
 fn every_scenario_ends_as_it_says() {

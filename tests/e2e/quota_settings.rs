@@ -12,7 +12,7 @@ fn cluster() -> Site {
     site
 }
 
-fn quota(site: &Site, args: &str) -> crate::support::ask::Answer {
+fn quota(site: &Site, args: &str) -> crate::support::command::Answer {
     let args: Vec<&str> = ["quota"].into_iter().chain(args.split(' ')).collect();
     site.mete(&args)
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::support::{Site, ask};
+use crate::support::{Site, command};
 
 const REGENERATE: &str = "METE_WRITE_SCHEMA=1 cargo nextest run -p mete --test e2e reference::";
 
@@ -71,7 +71,7 @@ fn section<'a>(help: &'a str, heading: &str) -> &'a str {
 
 /// One section for the command at `path`, and one for each command below it.
 fn commands(site: &Site, path: &[&str]) -> String {
-    let help = ask::run(site, &[path, &["-h"]].concat(), &[("COLUMNS", "100")]).done();
+    let help = command::run(site, &[path, &["-h"]].concat(), &[("COLUMNS", "100")]).done();
     let mut shown = help.clone();
     if !path.is_empty() {
         let globals = section(&help, "Global options:");

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::support::ask::Envelope;
+use crate::support::command::Envelope;
 use crate::support::control_plane::ControlPlane;
 use crate::support::trio::Trio;
 use crate::support::{Rng, holds, kube, within};

@@ -7,7 +7,7 @@
 )]
 
 use crate::support::trio::Trio;
-use crate::support::{Site, ask, free_port, holds, until};
+use crate::support::{Site, command, free_port, holds, until};
 
 #[test]
 fn daemons_do_what_their_files_say_and_the_environment_goes_first() {
@@ -61,7 +61,7 @@ fn daemons_do_what_their_files_say_and_the_environment_goes_first() {
     let show = [
         "config", "show", "master", "--config", &master, "-o", "json",
     ];
-    let answer = ask::run(&site, &show, &[("METE_LIVENESS__SILENCE", "2s")]).done();
+    let answer = command::run(&site, &show, &[("METE_LIVENESS__SILENCE", "2s")]).done();
     let answer: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
     let items = answer["items"].as_array().expect("settings");
     let find = |name: &str| items.iter().find(|item| item["name"] == name).expect(name);
@@ -72,7 +72,7 @@ fn daemons_do_what_their_files_say_and_the_environment_goes_first() {
     assert!(by.contains("master.toml, line 5"), "{by}");
 
     let typo = [("METE_LIVENESS__SILENSE", "2s")];
-    let refused = ask::run(&site, &["master", "start", "--config", &master], &typo);
+    let refused = command::run(&site, &["master", "start", "--config", &master], &typo);
     refused
         .refused(2, "USAGE")
         .says("did you mean 'METE_LIVENESS__SILENCE'?");

@@ -353,7 +353,7 @@ fn what_cannot_be_written_is_said_and_what_was_done_all_the_same() {
     let site = Site::dev(&["--nodes", "1"]);
     let full = |args: &[&str]| {
         let full = std::fs::OpenOptions::new().write(true).open("/dev/full");
-        crate::support::ask::run_to(&site, args, &[], Some(full.expect("the kernel has it")))
+        crate::support::command::run_to(&site, args, &[], Some(full.expect("the kernel has it")))
     };
     full(&["submit", "--name", "kept", "--cpus", "0.1", "--", "true"])
         .refused(1, "FILE")

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::*;
 
+mod enforced_limits;
 mod fake;
-mod held;
 mod numa;
 mod pods;
 

@@ -223,7 +223,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     /// Two nodes with 2 CPUs and 4 GiB each, and 10 huge pages on the first.
     struct Host(tempfile::TempDir, Hardware);
@@ -253,7 +253,7 @@ mod tests {
 
         /// What is told after the next look that sees something.
         async fn reported(&mut self, granted: u64) -> Option<Inventory> {
-            let machine = tokio::time::timeout(PATIENCE, self.1.changed()).await;
+            let machine = tokio::time::timeout(TIMEOUT, self.1.changed()).await;
             self.1.see(machine.expect("seen in time"));
             self.1.next_inventory(&pages(granted))
         }

@@ -411,7 +411,7 @@ mod tests {
     use crate::checkpoint::Checkpoint;
     use crate::device::Settings;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     /// An agent that knows a device whose plugin is away.
     fn run_devices(home: &TempDir, settings: Settings) -> RunDevices {
@@ -450,7 +450,7 @@ mod tests {
     }
 
     async fn end(run_devices: &mut RunDevices) -> RunEnd {
-        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let update = tokio::time::timeout(TIMEOUT, run_devices.next()).await;
         let Ok(DeviceEvent::Happened(Event::Ended { end, .. })) = update else {
             panic!("no end: {update:?}");
         };
@@ -462,7 +462,7 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let mut run_devices = run_devices(&home, Settings::default());
         assert_eq!(run_devices.allocate(start(Span(20))), None, "it waits");
-        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let update = tokio::time::timeout(TIMEOUT, run_devices.next()).await;
         let Ok(DeviceEvent::Allocated(_, Err(Ending::LaunchTimeout(stage)))) = update else {
             panic!("it is late: {update:?}");
         };
@@ -481,7 +481,7 @@ mod tests {
             None,
             "the lookup is not inline"
         );
-        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let update = tokio::time::timeout(TIMEOUT, run_devices.next()).await;
         let Ok(DeviceEvent::Allocated(_, Err(Ending::ExecFailed(text)))) = update else {
             panic!("it is not refused: {update:?}");
         };
@@ -501,7 +501,7 @@ mod tests {
         };
         let mut run_devices = run_devices(&home, settings);
         run_devices.allocate(late);
-        let update = tokio::time::timeout(PATIENCE, run_devices.next()).await;
+        let update = tokio::time::timeout(TIMEOUT, run_devices.next()).await;
         let Ok(DeviceEvent::Happened(Event::Kill(kill))) = update else {
             panic!("it is not killed: {update:?}");
         };

@@ -1,9 +1,9 @@
 //! Integration tests of the agent, with real processes, cgroups, plugins and containerd.
 
+mod event_log;
 mod leader;
 mod node;
 mod scripted;
-mod told;
 
 mod containers;
 mod devices;

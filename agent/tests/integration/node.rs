@@ -11,7 +11,7 @@ use mete_agent::cgroup::Isolation;
 use mete_agent::runtime::session::Exec;
 use mete_agent::runtime::{Ended, Ending, Launch, RunName, Runtime, Stop};
 
-use crate::told::Told;
+use crate::event_log::EventLog;
 
 /// The helper binary: a shim or a small agent, depending on its first argument.
 pub(crate) const SHIM: &str = env!("CARGO_BIN_EXE_mete-agent-test-shim");
@@ -22,19 +22,19 @@ pub(crate) struct TestNode<R> {
     pub(crate) directory: PathBuf,
     pub(crate) isolation: Arc<Isolation>,
     pub(crate) runtime: R,
-    pub(crate) told: Told,
+    pub(crate) told: EventLog,
 }
 
 impl<R> Deref for TestNode<R> {
-    type Target = Told;
+    type Target = EventLog;
 
-    fn deref(&self) -> &Told {
+    fn deref(&self) -> &EventLog {
         &self.told
     }
 }
 
 impl<R> DerefMut for TestNode<R> {
-    fn deref_mut(&mut self) -> &mut Told {
+    fn deref_mut(&mut self) -> &mut EventLog {
         &mut self.told
     }
 }

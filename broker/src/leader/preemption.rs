@@ -495,7 +495,9 @@ fn reason(why: &NoPlan, is_owned: bool) -> Option<(Code, Option<Short>)> {
         Some(Short { kind, want, have })
     };
     match why {
-        NoPlan::Lump(lump) => Some((Code::LumpBlocked, short(&lump.kind, lump.loss, lump.gain))),
+        NoPlan::Indivisible(lump) => {
+            Some((Code::LumpBlocked, short(&lump.kind, lump.loss, lump.gain)))
+        }
         NoPlan::NoShape { closest, .. } => {
             let closest = closest.as_ref().map(mete_model::fit::Miss::amounts);
             let closest = closest.map(|(kind, want, have)| Short { kind, want, have });

@@ -16,7 +16,7 @@ use crate::store::{layout, wal};
 
 /// Retries while a sled instance that this process has just closed still holds its file lock.
 const LOCK_TRIES: u32 = 40;
-const LOCK_PAUSE: Duration = Duration::from_millis(50);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The files of a generation that a copy takes along: not sled's unfinished ones.
 fn is_wanted(name: &str) -> bool {
@@ -78,7 +78,7 @@ fn engine_lock(data: &Path) -> io::Result<File> {
             Ok(()) => return Ok(file),
             Err(error) if error == rustix::io::Errno::WOULDBLOCK && tries < LOCK_TRIES => {
                 tries += 1;
-                std::thread::sleep(LOCK_PAUSE);
+                std::thread::sleep(LOCK_RETRY_INTERVAL);
             }
             Err(error) => return Err(error.into()),
         }

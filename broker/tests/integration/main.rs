@@ -1,7 +1,7 @@
 //! Integration tests of the master, on real directories and ports.
 
-#[path = "../../../proto/tests/integration/dice/mod.rs"]
-mod dice;
+#[path = "../../../proto/tests/integration/generator/mod.rs"]
+mod generator;
 
 mod admin;
 mod format;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use crate::capacity::NodeCapacity;
 use crate::config::Config;
 use crate::node_object::NodeDefaults;
-use crate::pod::NodeFacts;
+use crate::pod::NodeInfo;
 
 /// Resolves `host:port`.
 pub(crate) async fn addresses(address: &str) -> Vec<IpAddr> {
@@ -24,9 +24,9 @@ pub(crate) fn facts(
     addresses: &[IpAddr],
     common: &NodeDefaults,
     config: &Config,
-) -> NodeFacts {
+) -> NodeInfo {
     let total = &place.agent.total;
-    NodeFacts {
+    NodeInfo {
         name: name.to_owned(),
         addresses: addresses.iter().map(ToString::to_string).collect(),
         cpu_milli: total.cpu.0,

@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 
 use crate::dra;
 use crate::pod::fields::{is_over, namespace_and_name, node_of, uid_of};
-use crate::pod::{Missing, NodeFacts, ResizeState, StatusInputs, events_of, status_of};
+use crate::pod::{Missing, NodeInfo, ResizeState, StatusInputs, events_of, status_of};
 use crate::shared::Shared;
 use crate::work_queue::WorkQueue;
 
@@ -72,9 +72,9 @@ impl StatusWriter {
         // What is over stays as it ended.
         if is_heard_of && !waits && !is_over(pod) {
             let node = node_of(pod).unwrap_or_default();
-            let facts = shared.nodes.facts(node).unwrap_or_else(|| NodeFacts {
+            let facts = shared.nodes.facts(node).unwrap_or_else(|| NodeInfo {
                 name: node.to_owned(),
-                ..NodeFacts::default()
+                ..NodeInfo::default()
             });
             let now = SystemTime::now().duration_since(UNIX_EPOCH);
             let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);

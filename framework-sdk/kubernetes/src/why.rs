@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use crate::demand::{claim_name, is_ours};
 use crate::dra::demand_of;
 use crate::pod::fields::{is_over, is_waiting, namespace_and_name, node_of};
-use crate::pod::{NodeFacts, shape_of, task_of};
+use crate::pod::{NodeInfo, shape_of, task_of};
 use crate::shared::Shared;
 
 /// The label of a framework that serves this endpoint.
@@ -129,7 +129,7 @@ fn obstacles(pod: &Pod, framework: &str) -> Vec<Obstacle> {
     match shape_of(pod) {
         Err(why) => all.push(obstacle(Code::Invalid, why.to_string())),
         Ok(_) => {
-            let cannot = task_of(pod, &NodeFacts::default()).err();
+            let cannot = task_of(pod, &NodeInfo::default()).err();
             let cannot = cannot.into_iter().flatten();
             all.extend(cannot.map(|it| obstacle(Code::Unsupported, it.to_string())));
         }

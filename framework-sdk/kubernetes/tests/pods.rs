@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use k8s_openapi::api::core::v1::{ConfigMap, ContainerState, Pod, PodStatus, Secret, Service};
 use mete_kubernetes::pod::{
-    NodeFacts, Objects, Qos, Source as Fetched, StatusInputs, Token, events_of, qos_of, shape_of,
+    NodeInfo, Objects, Qos, Source as Fetched, StatusInputs, Token, events_of, qos_of, shape_of,
     status_of, supplies_of, task_of, wants_of,
 };
 use mete_sdk::model::container::{GroupNetwork, Restart, Source};
@@ -26,15 +26,15 @@ fn with_spec(spec: &str) -> Pod {
     ))
 }
 
-fn node() -> NodeFacts {
-    NodeFacts {
+fn node() -> NodeInfo {
+    NodeInfo {
         name: "n1".to_owned(),
         addresses: vec!["10.0.0.1".to_owned()],
         cpu_milli: 4000,
         memory_bytes: 8 << 30,
         disk_bytes: 100 << 30,
         cluster_dns: vec!["10.96.0.10".to_owned()],
-        ..NodeFacts::default()
+        ..NodeInfo::default()
     }
 }
 

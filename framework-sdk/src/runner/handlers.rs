@@ -12,7 +12,7 @@ use mete_model::RunId;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use super::held::Held;
+use super::redelivery::Held;
 use crate::accept::{LaunchVerdict, Refuse};
 use crate::core::backoff;
 use crate::error::{Error, Result};

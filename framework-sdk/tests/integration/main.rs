@@ -3,7 +3,7 @@
 mod scripted;
 
 mod call_stream;
-mod kept;
 mod logs;
+mod retries;
 mod runner;
 mod session;

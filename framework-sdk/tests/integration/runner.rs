@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 
 /// What a handler was called with.
 #[derive(Debug, PartialEq, Eq)]
-enum Heard {
+enum Received {
     Connected,
     Offers(usize),
     Update(String, u64),
@@ -29,7 +29,7 @@ enum Heard {
 
 /// A framework that tells the test everything and fails when it is told to.
 struct Probe {
-    heard: mpsc::Sender<Heard>,
+    heard: mpsc::Sender<Received>,
     /// Updates of this task fail so many times.
     fail: (String, Arc<AtomicU32>),
     panics: Arc<AtomicU32>,
@@ -37,7 +37,7 @@ struct Probe {
 }
 
 impl Probe {
-    fn new() -> (Self, mpsc::Receiver<Heard>) {
+    fn new() -> (Self, mpsc::Receiver<Received>) {
         let (heard, hears) = mpsc::channel(1_024);
         let probe = Self {
             heard,
@@ -48,7 +48,7 @@ impl Probe {
         (probe, hears)
     }
 
-    async fn tell(&self, heard: Heard) {
+    async fn tell(&self, heard: Received) {
         self.heard.send(heard).await.expect("the test listens");
     }
 }
@@ -63,12 +63,12 @@ fn take_one(counter: &AtomicU32) -> bool {
 
 impl Framework for Probe {
     async fn connected(&mut self, _: &Session, _: Connected) -> Result<()> {
-        self.tell(Heard::Connected).await;
+        self.tell(Received::Connected).await;
         Ok(())
     }
 
     async fn offers(&mut self, _: &Session, offers: &mut Offers) -> Result<()> {
-        self.tell(Heard::Offers(offers.iter().count())).await;
+        self.tell(Received::Offers(offers.iter().count())).await;
         while self.launch
             && let Some(slot) = offers.take("c")
         {
@@ -79,7 +79,7 @@ impl Framework for Probe {
     }
 
     async fn update(&mut self, _: &Session, update: TaskUpdate) -> Result<()> {
-        self.tell(Heard::Update(update.task.to_string(), update.sequence))
+        self.tell(Received::Update(update.task.to_string(), update.sequence))
             .await;
         if take_one(&self.panics) {
             panic!("told to");
@@ -93,20 +93,20 @@ impl Framework for Probe {
     async fn refused(&mut self, _: &Session, launches: Vec<LaunchVerdict>) -> Result<()> {
         for verdict in launches {
             let reason = verdict.outcome.expect_err("refused");
-            self.tell(Heard::Refused(reason.code)).await;
+            self.tell(Received::Refused(reason.code)).await;
         }
         Ok(())
     }
 
     async fn tick(&mut self, _: &Session) -> Result<()> {
-        self.tell(Heard::Tick).await;
+        self.tell(Received::Tick).await;
         Ok(())
     }
 }
 
 struct Running {
     session: Session,
-    hears: mpsc::Receiver<Heard>,
+    hears: mpsc::Receiver<Received>,
     stop: oneshot::Sender<()>,
     end: tokio::task::JoinHandle<Result<()>>,
     stream: Stream,
@@ -136,11 +136,11 @@ impl Running {
             end,
             stream,
         };
-        assert_eq!(running.hear().await, Heard::Connected);
+        assert_eq!(running.hear().await, Received::Connected);
         running
     }
 
-    async fn hear(&mut self) -> Heard {
+    async fn hear(&mut self) -> Received {
         soon("the framework", self.hears.recv())
             .await
             .expect("it runs")
@@ -156,8 +156,8 @@ fn with_claim() -> fw::Snapshot {
     snapshot_of(Vec::new(), vec![claim("c", 9, 0)])
 }
 
-fn update(task: &str, sequence: u64) -> Heard {
-    Heard::Update(task.to_owned(), sequence)
+fn update(task: &str, sequence: u64) -> Received {
+    Received::Update(task.to_owned(), sequence)
 }
 
 #[tokio::test]
@@ -197,9 +197,9 @@ async fn a_status_is_acknowledged_after_its_handler_returned_ok_and_not_before()
     }
     // The good run did not wait for the bad one, and the bad one kept its order.
     assert_eq!(acknowledged[0], ("good".to_owned(), 1));
-    let bad: Vec<&Heard> = heard
+    let bad: Vec<&Received> = heard
         .iter()
-        .filter(|event| matches!(event, Heard::Update(task, _) if task == "bad"))
+        .filter(|event| matches!(event, Received::Update(task, _) if task == "bad"))
         .collect();
     assert_eq!(
         bad,
@@ -221,7 +221,7 @@ async fn a_panic_is_survived_and_the_framework_hears_anew_where_things_stand() {
     .await;
     running.stream.status("t#1", 1, Phase::Running).await;
     assert_eq!(running.hear().await, update("t", 1));
-    assert_eq!(running.hear().await, Heard::Connected);
+    assert_eq!(running.hear().await, Received::Connected);
     assert_eq!(running.hear().await, update("t", 1));
     // The only call is the acknowledgement: no kill, no teardown.
     assert_eq!(broker.call().await.name(), "Acknowledge");
@@ -239,7 +239,7 @@ async fn offers_of_one_agent_go_in_one_accept_and_those_of_two_in_two_at_once() 
         offer(4, 3, "other", 1, 10_000),
     ];
     running.stream.offers(offers).await;
-    assert_eq!(running.hear().await, Heard::Offers(4));
+    assert_eq!(running.hear().await, Received::Offers(4));
 
     let mut accepts = Vec::new();
     let mut declined = Vec::new();
@@ -291,7 +291,7 @@ async fn offers_of_one_agent_go_in_one_accept_and_those_of_two_in_two_at_once() 
     }
     assert_eq!(
         running.hear().await,
-        Heard::Refused("NAMES_TAKEN".to_owned())
+        Received::Refused("NAMES_TAKEN".to_owned())
     );
     assert_eq!(
         (running.session.live_tasks(), running.session.wanted()),
@@ -306,7 +306,7 @@ async fn an_accept_whose_reply_is_lost_comes_again_unchanged() {
     let mut running = Running::start(&mut broker, with_claim(), |probe| probe.launch = true).await;
     let offers = vec![offer(1, 1, "c", 1, 10_000)];
     running.stream.offers(offers).await;
-    assert_eq!(running.hear().await, Heard::Offers(1));
+    assert_eq!(running.hear().await, Received::Offers(1));
     let (first, reply) = next_call!(broker, Accept);
     let _ = reply.send(Err(tonic::Status::unavailable("lost")));
     let (again, reply) = next_call!(broker, Accept);
@@ -378,9 +378,9 @@ async fn nothing_is_asked_of_a_framework_before_it_has_heard_where_things_stand(
     let offers = vec![offer(1, 1, "c", 1, 10_000)];
     stream.offers(offers).await;
     let first = soon("the framework", hears.recv()).await;
-    assert_eq!(first, Some(Heard::Connected));
+    assert_eq!(first, Some(Received::Connected));
     let mut heard = Vec::new();
-    while !(heard.contains(&Heard::Tick) && heard.contains(&Heard::Offers(1))) {
+    while !(heard.contains(&Received::Tick) && heard.contains(&Received::Offers(1))) {
         heard.extend(soon("offers and ticks", hears.recv()).await);
     }
 }
@@ -390,7 +390,7 @@ async fn waking_calls_tick() {
     let mut broker = Broker::start().await;
     let mut running = Running::start(&mut broker, fw::Snapshot::default(), |_| {}).await;
     running.session.wake();
-    assert_eq!(running.hear().await, Heard::Tick);
+    assert_eq!(running.hear().await, Received::Tick);
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 
-use crate::dice::Dice;
+use crate::generator::Generator;
 use mete_proto::convert;
 use mete_proto::{admin, agent, batch, events, explain, framework, node, types};
 use prost::Message;
@@ -65,8 +65,8 @@ const MESSAGES: &[(&str, Dump)] = &[
 
 /// Runs in pages: what an agent holds, what it must give up.
 fn pages_of_runs() -> Vec<Sample> {
-    let dice = &mut Dice::new(2);
-    let run = convert::write_run_ref(dice.framework(), &dice.run());
+    let rng = &mut Generator::new(2);
+    let run = convert::write_run_ref(rng.framework(), &rng.run());
     let held_runs = agent::v1::AgentMessage {
         message: Some(agent::v1::agent_message::Message::HeldRuns(
             agent::v1::HeldRuns {
@@ -111,7 +111,7 @@ fn samples() -> Vec<Sample> {
 
 /// What came with tasks that start together.
 fn together() -> Vec<Sample> {
-    let dice = &mut Dice::new(6);
+    let rng = &mut Generator::new(6);
     let terms = types::v1::ClaimTerms {
         min: 4,
         band: types::v1::Band::Production.into(),
@@ -133,7 +133,7 @@ fn together() -> Vec<Sample> {
     };
     let claim = types::v1::Claim {
         terms: Some(terms),
-        ..convert::write_claim(&dice.claim())
+        ..convert::write_claim(&rng.claim())
     };
     let id = |number| types::v1::OfferId { term: 4, number };
     let offer = framework::v1::Offer {
@@ -152,8 +152,8 @@ fn together() -> Vec<Sample> {
     let accept = framework::v1::AcceptRequest {
         offers: vec![id(9)],
         launches: vec![framework::v1::Launch {
-            run: Some(convert::write_run(&dice.run())),
-            agent_id: dice.agent().to_string(),
+            run: Some(convert::write_run(&rng.run())),
+            agent_id: rng.agent().to_string(),
             ..framework::v1::Launch::default()
         }],
         ..framework::v1::AcceptRequest::default()
@@ -167,7 +167,7 @@ fn together() -> Vec<Sample> {
 
 /// What came with the partition policy.
 fn while_apart() -> Vec<Sample> {
-    let dice = &mut Dice::new(5);
+    let rng = &mut Generator::new(5);
     let partition = mete_model::Partition {
         replace_after: Some(mete_model::Span::minutes(10)),
         keep: mete_model::Keep::Oldest,
@@ -175,14 +175,14 @@ fn while_apart() -> Vec<Sample> {
     };
     let spec = mete_model::TaskSpec {
         partition,
-        ..dice.spec()
+        ..rng.spec()
     };
     let (old, new) = (
-        convert::write_run(&dice.run()),
-        convert::write_run(&dice.run()),
+        convert::write_run(&rng.run()),
+        convert::write_run(&rng.run()),
     );
     let replaceable = framework::v1::RunsReplaceable {
-        agent_id: dice.agent().to_string(),
+        agent_id: rng.agent().to_string(),
         since_ms: 1_700_000_600_000,
         runs: vec![old.clone()],
     };
@@ -202,7 +202,7 @@ fn while_apart() -> Vec<Sample> {
         runs: vec![framework::v1::RunStatus {
             run: Some(old),
             replaceable_since_ms: 1_700_000_600_000,
-            replaces: Some(convert::write_run(&dice.run())),
+            replaces: Some(convert::write_run(&rng.run())),
             replaced_by: Some(new),
             ..framework::v1::RunStatus::default()
         }],
@@ -234,14 +234,14 @@ fn while_apart() -> Vec<Sample> {
 }
 
 fn of_frameworks() -> Vec<Sample> {
-    let dice = &mut Dice::new(1);
-    let framework_id = dice.framework();
-    let run = dice.run();
-    let spec = convert::write_spec(&dice.spec());
-    let resources = convert::write_resources(&dice.resources());
-    let inventory = convert::write_inventory(&dice.inventory());
-    let claim = convert::write_claim(&dice.claim());
-    let status = convert::write_status(framework_id, &dice.status(), dice.agent().to_string());
+    let rng = &mut Generator::new(1);
+    let framework_id = rng.framework();
+    let run = rng.run();
+    let spec = convert::write_spec(&rng.spec());
+    let resources = convert::write_resources(&rng.resources());
+    let inventory = convert::write_inventory(&rng.inventory());
+    let claim = convert::write_claim(&rng.claim());
+    let status = convert::write_status(framework_id, &rng.status(), rng.agent().to_string());
     let header = framework::v1::CallHeader {
         framework_id: framework_id.to_string(),
         incarnation: 3,
@@ -256,8 +256,8 @@ fn of_frameworks() -> Vec<Sample> {
             claim: claim.id.clone(),
             resources: Some(resources.clone()),
             spec: 0,
-            environment: dice.labels(),
-            labels: dice.labels(),
+            environment: rng.labels(),
+            labels: rng.labels(),
             replaces: None,
             agent_id: String::new(),
         }],
@@ -278,7 +278,7 @@ fn of_frameworks() -> Vec<Sample> {
     };
     let hello = agent::v1::AgentMessage {
         message: Some(agent::v1::agent_message::Message::Hello(agent::v1::Hello {
-            node_key: dice.uuid().to_string(),
+            node_key: rng.uuid().to_string(),
             node_name: "n07".to_owned(),
             inventory: Some(inventory.clone()),
             runs: vec![agent::v1::HeldRun {
@@ -341,15 +341,15 @@ fn of_frameworks() -> Vec<Sample> {
 type Sample = (&'static str, &'static str, Vec<u8>);
 
 fn jobs() -> Vec<Sample> {
-    let dice = &mut Dice::new(2);
-    let (framework_id, run) = (dice.framework(), dice.run());
+    let rng = &mut Generator::new(2);
+    let (framework_id, run) = (rng.framework(), rng.run());
     let spec = batch::v1::JobSpec {
         name: "train".to_owned(),
         role: "ml/vision".to_owned(),
         command: vec!["python".to_owned(), "train.py".to_owned()],
-        environment: dice.labels(),
+        environment: rng.labels(),
         working_directory: "/home/ada".to_owned(),
-        shape: convert::write_claim(&dice.claim()).shape,
+        shape: convert::write_claim(&rng.claim()).shape,
         array: "0-99:2".to_owned(),
         throttle: 8,
         retries: 3,
@@ -391,7 +391,7 @@ fn jobs() -> Vec<Sample> {
         state: batch::v1::JobState::Failed.into(),
         attempt: 2,
         node: "n07".to_owned(),
-        agent_id: dice.agent().to_string(),
+        agent_id: rng.agent().to_string(),
         node_address: "10.0.0.7:7444".to_owned(),
         exit: Some(types::v1::Exit {
             how: Some(types::v1::exit::How::Signal(9)),
@@ -454,7 +454,7 @@ fn ended_elements() -> Vec<Sample> {
     let ended = batch::v1::EndedRecord {
         places: vec![batch::v1::EndedPlace {
             node: "n07".to_owned(),
-            agent_id: Dice::new(2).agent().to_string(),
+            agent_id: Generator::new(2).agent().to_string(),
             node_address: "10.0.0.7:7444".to_owned(),
         }],
         elements: vec![batch::v1::EndedElement {
@@ -488,8 +488,8 @@ fn ended_elements() -> Vec<Sample> {
 }
 
 fn from_agents() -> Vec<Sample> {
-    let dice = &mut Dice::new(3);
-    let run = convert::write_run_ref(dice.framework(), &dice.run());
+    let rng = &mut Generator::new(3);
+    let run = convert::write_run_ref(rng.framework(), &rng.run());
     let request = node::v1::LogsRequest {
         run: Some(run.clone()),
         stream: node::v1::LogStream::Stderr.into(),
@@ -522,17 +522,17 @@ fn from_agents() -> Vec<Sample> {
         position: vec![9; 24].into(),
     };
     let ledger = node::v1::LedgerResponse {
-        inventory: Some(convert::write_inventory(&dice.inventory())),
-        free: Some(convert::write_resources(&dice.resources())),
+        inventory: Some(convert::write_inventory(&rng.inventory())),
+        free: Some(convert::write_resources(&rng.resources())),
         runs: vec![node::v1::LedgerRun {
             run: Some(run),
             phase: types::v1::TaskPhase::Running.into(),
-            resources: Some(convert::write_resources(&dice.resources())),
+            resources: Some(convert::write_resources(&rng.resources())),
             pid: 4711,
             quarantined: "runs without a grant".to_owned(),
             unconfirmed_statuses: 2,
         }],
-        agent_id: dice.agent().to_string(),
+        agent_id: rng.agent().to_string(),
         node: "n07".to_owned(),
     };
     vec![

@@ -1,6 +1,6 @@
 //! Integration tests of the wire format.
 
-mod dice;
+mod generator;
 
 mod corpus;
 mod round_trip;

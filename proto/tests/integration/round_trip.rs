@@ -1,7 +1,7 @@
 //! Tests that conversions round-trip and that they report invalid fields.
 #![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
-use crate::dice::Dice;
+use crate::generator::Generator;
 use mete_model::quantity::LARGEST;
 use mete_proto::convert::{self, At, Faults, whole};
 use mete_proto::types::v1 as wire;
@@ -16,33 +16,33 @@ fn sent<M: Message + Default>(message: &M) -> M {
 proptest! {
     #[test]
     fn every_model_value_survives_the_wire(seed: u64) {
-        let dice = &mut Dice::new(seed);
+        let rng = &mut Generator::new(seed);
         let root = At::ROOT;
 
-        let claim = dice.claim();
+        let claim = rng.claim();
         let sent_claim = sent(&convert::write_claim(&claim));
         prop_assert_eq!(whole(|f| convert::read_claim(sent_claim, root, f)), Ok(claim));
 
-        for spec in [dice.spec(), Dice::new(seed).spec_of_containers()] {
+        for spec in [rng.spec(), Generator::new(seed).spec_of_containers()] {
             let sent_spec = sent(&convert::write_spec(&spec));
             prop_assert_eq!(whole(|f| convert::read_spec(sent_spec, root, f)), Ok(spec));
         }
 
-        let held = dice.resources();
+        let held = rng.resources();
         let sent_held = sent(&convert::write_resources(&held));
         prop_assert_eq!(whole(|f| convert::read_resources(Some(sent_held), root, f)), Ok(held));
 
-        let inventory = dice.inventory();
+        let inventory = rng.inventory();
         let sent_inventory = Some(sent(&convert::write_inventory(&inventory)));
         let read = whole(|f| convert::read_inventory(sent_inventory, root, f));
         prop_assert_eq!(read, Ok(inventory));
 
-        let (framework, status) = (dice.framework(), dice.status());
+        let (framework, status) = (rng.framework(), rng.status());
         let sent_status = sent(&convert::write_status(framework, &status, String::new()));
         let read = whole(|f| convert::read_status(sent_status, root, f));
         prop_assert_eq!(read, Ok((framework, status)));
 
-        let run = dice.run();
+        let run = rng.run();
         let sent_run = sent(&convert::write_run_ref(framework, &run));
         let read = whole(|f| convert::read_run_ref(Some(sent_run), root, f));
         prop_assert_eq!(read, Ok((framework, run)));

@@ -4,9 +4,9 @@
 //! the component involved.
 
 mod accepts;
-mod attack;
 mod frameworks;
+mod fuzzer;
 mod gangs;
-mod hostile;
 mod licences;
+mod malformed_calls;
 mod nodes;

@@ -386,7 +386,7 @@ impl Cluster {
             until(&format!("{name} to be connected"), || {
                 let answer = site.mete(&["framework", "list", "-o", "json"]);
                 holds(answer.code == 0, || answer.to_string())?;
-                let list = crate::support::ask::Envelope::read(&answer);
+                let list = crate::support::command::Envelope::read(&answer);
                 let row = list.find("name", name)?;
                 holds(row["state"] == "connected", || row.to_string())
             });

@@ -160,7 +160,12 @@ impl Load {
             masters: cluster.trio.dialled.values().cloned().collect(),
             ..Shared::default()
         });
-        let users = [submit, operate, super::look::phases, super::look::grants];
+        let users = [
+            submit,
+            operate,
+            super::observer::phases,
+            super::observer::grants,
+        ];
         let threads = users.map(|user| {
             let (shared, asking) = (Arc::clone(&shared), cluster.asking());
             std::thread::spawn(move || user(&shared, &asking))

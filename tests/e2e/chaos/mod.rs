@@ -11,8 +11,8 @@ mod checks;
 mod cluster;
 mod faults;
 mod load;
-mod look;
 pub(crate) mod machines;
+mod observer;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -116,7 +116,7 @@ fn strike(cluster: &mut Cluster, planned: &[Planned], load: &Load) {
         }
         cluster.keep_full();
         load.shared.check();
-        look::nothing_runs_twice(cluster).unwrap_or_else(|wrong| panic!("{wrong}"));
+        observer::nothing_runs_twice(cluster).unwrap_or_else(|wrong| panic!("{wrong}"));
         std::thread::sleep(Duration::from_millis(20));
     }
     cluster.mend();
@@ -158,15 +158,15 @@ fn play(seed: u64, rounds: u64, apart: bool) {
             .unwrap_or_else(|why| panic!("{why}"));
         let healed = Instant::now();
         cluster.settle();
-        let all_over = || look::jobs_are_over(&load, &cluster, &asking, &mut checked);
+        let all_over = || observer::jobs_are_over(&load, &cluster, &asking, &mut checked);
         within(BOUND, "all jobs to be over, rightly", all_over);
         user_is_served(&mut cluster, &user, 7);
         let moved = || {
-            look::nothing_runs_twice(&cluster).unwrap_or_else(|wrong| panic!("{wrong}"));
-            look::all_have_moved(&cluster)
+            observer::nothing_runs_twice(&cluster).unwrap_or_else(|wrong| panic!("{wrong}"));
+            observer::all_have_moved(&cluster)
         };
         within(BOUND, "all that was lost to be replaced", moved);
-        let agree = || look::processes_agree(&cluster, &asking);
+        let agree = || observer::processes_agree(&cluster, &asking);
         within(BOUND, "processes and what is said of them to agree", agree);
         assert_eq!(calm(&cluster), before, "the service keeps its processes");
         load.shared.check();
@@ -174,7 +174,7 @@ fn play(seed: u64, rounds: u64, apart: bool) {
     }
     load.stop();
     within(BOUND, "masters to have one state", || {
-        look::nothing_is_lost(&load, &asking)
+        observer::nothing_is_lost(&load, &asking)
     });
     load.judge();
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{arg, read, read_json, releases};
 use crate::support::Site;
-use crate::support::ask::{self, Envelope};
+use crate::support::command::{self, Envelope};
 
 /// Asserts that `config show` reports every expected value as set by a file or a variable. It
 /// ignores the keys, because an old key may be an alias of a new one.
@@ -53,7 +53,7 @@ fn settings_keys_work_in_files_and_variables() {
             let variables = variables("METE_", &toml::from_str(&read(&file)).expect("TOML"));
             let variables: Vec<_> = variables.iter().map(|(k, v)| (&**k, &**v)).collect();
             let args = ["config", "show", daemon, "--config=/dev/null", "-ojson"];
-            let answer = ask::run(&site, &args, &variables);
+            let answer = command::run(&site, &args, &variables);
             assert_settings(&Envelope::read(&answer), &expected);
         }
     }
@@ -71,7 +71,7 @@ fn client_configuration_and_variables_select_the_cluster() {
             (("METE_MASTER", "a:7443,b:7443"), "a:7443,b:7443"),
         ] {
             let variables = [("METE_CONFIG", arg(&file)), variable];
-            let answer = ask::run(&site, &["config", "show", "-ojson"], &variables);
+            let answer = command::run(&site, &["config", "show", "-ojson"], &variables);
             let shown = Envelope::read(&answer);
             let row = shown.find("name", "masters").expect("a row");
             assert_eq!(row["value"], masters, "with {variable:?}");

@@ -6,16 +6,16 @@
     reason = "a missing field must fail the story"
 )]
 
-mod asked;
+mod invocations;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::support::ask::Answer;
+use crate::support::command::Answer;
 use crate::support::framework::Raw;
 use crate::support::schema::Schema;
 use crate::support::{Site, holds, until};
-use asked::{Made, Prints, asked, made};
+use invocations::{Made, Prints, asked, made};
 use mete_sdk::Claim;
 use serde_json::{Value, json};
 
@@ -345,7 +345,7 @@ fn check_turns_what_is_amiss_into_its_exit_code_and_changes_no_data() {
     let checked = site.mete(&["node", "list", "--check", "-o", "json"]);
     assert_eq!(checked.code, 0, "{checked}");
     assert_eq!(
-        crate::support::ask::Envelope::read(&checked).texts("name"),
+        crate::support::command::Envelope::read(&checked).texts("name"),
         plain.texts("name")
     );
     let flags = ["submit", "--name", "huge", "--cpus", "5000", "--", "true"];

@@ -4,7 +4,7 @@
 //! `METE_CHAOS_ROUNDS` sets the number of rounds of the randomized tests (default 2).
 
 mod five;
-mod seats;
+mod membership;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

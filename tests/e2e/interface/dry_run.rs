@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::support::ask::Answer;
+use crate::support::command::Answer;
 use crate::support::{Site, holds, until};
 
 /// `submit --dry-run` with these flags, for people, and the item that programs get.

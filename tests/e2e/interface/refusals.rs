@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::support::{Site, ask};
+use crate::support::{Site, command};
 
 #[test]
 fn what_is_kept_back_of_a_machine_leaves_something_to_offer() {
@@ -23,9 +23,9 @@ fn what_is_kept_back_of_a_machine_leaves_something_to_offer() {
         ("METE_NODE__RESERVED_CPUS", "0-8999", "names the CPUs"),
     ] {
         let told = [(variable, value)];
-        let started = ask::run(&site, &[&["agent", "start"], &place[..]].concat(), &told);
+        let started = command::run(&site, &[&["agent", "start"], &place[..]].concat(), &told);
         started.refused(2, "USAGE").says(said);
-        let checked = ask::run(&site, &[&["agent", "check"], &place[..]].concat(), &told);
+        let checked = command::run(&site, &[&["agent", "check"], &place[..]].concat(), &told);
         assert!(
             checked.code == 1 && checked.stdout.contains(said),
             "{checked}"
@@ -88,7 +88,7 @@ fn a_name_that_is_given_two_values_is_refused_wherever_it_is_said() {
         site.mete(&args).refused(2, "USAGE").says(twice);
     }
     let told = [("METE_NODE__LABELS", "a=1,a=2")];
-    ask::run(&site, &["agent", "start"], &told)
+    command::run(&site, &["agent", "start"], &told)
         .refused(2, "USAGE")
         .says("METE_NODE__LABELS")
         .says(twice);

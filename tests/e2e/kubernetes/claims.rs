@@ -17,7 +17,7 @@ use crate::kubernetes::{done, get, kubectl};
 use crate::support::{Site, holds, kube, until};
 
 /// One node with a control plane.
-struct Story {
+struct Fixture {
     plane: ControlPlane,
     _containerd: Containerd,
     site: Site,
@@ -41,7 +41,7 @@ impl Drop for Beside {
     }
 }
 
-impl Story {
+impl Fixture {
     fn begin() -> Option<Self> {
         let mut site = Site::new();
         let mut plane = ControlPlane::start(&site.path("plane"))?;
@@ -168,7 +168,7 @@ fn pods_get_the_devices_of_their_claims() {
     let Some(plugin) = mete_test_support::tool("go/sample-device-plugin") else {
         return;
     };
-    let Some(mut story) = Story::begin() else {
+    let Some(mut story) = Fixture::begin() else {
         return;
     };
     let _metrics = tools::metrics_server(&story);

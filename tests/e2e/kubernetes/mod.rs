@@ -6,9 +6,9 @@ mod claims;
 mod machines;
 mod outages;
 mod outcomes;
+mod permissions;
 mod preemption;
 mod retries;
-mod rights;
 mod sharing;
 mod sizes;
 mod stage;
@@ -423,7 +423,7 @@ fn the_demo_keeps_its_promises() {
     let programs = programs.display().to_string();
     // Below the site's own, paths of sockets would be too long.
     let given = [("METE_KUBERNETES_BIN", &*programs), ("TMPDIR", "/tmp")];
-    let told = crate::support::ask::run(&site, &["demo", "--kubernetes"], &given);
+    let told = crate::support::command::run(&site, &["demo", "--kubernetes"], &given);
     assert!(told.done().ends_with("all checks passed"), "{told}");
 }
 

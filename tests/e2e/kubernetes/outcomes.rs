@@ -6,7 +6,7 @@ use mete_test_support::containers::IMAGE;
 use serde_json::{Value, json};
 
 use crate::kubernetes::get;
-use crate::kubernetes::stage::{PATIENCE, Stage, first};
+use crate::kubernetes::stage::{Stage, TIMEOUT, first};
 use crate::support::{Rng, holds, within};
 
 /// Jobs by name, with their exit codes.
@@ -50,7 +50,7 @@ fn starts(stage: &Stage, job: &str) -> usize {
 }
 
 fn await_start(stage: &Stage, jobs: &Jobs) {
-    within(PATIENCE, "the Jobs to start", || {
+    within(TIMEOUT, "the Jobs to start", || {
         let late = jobs.iter().find(|(name, _)| starts(stage, name) == 0);
         holds(late.is_none(), || format!("{late:?}"))
     });
@@ -66,7 +66,7 @@ fn finish_unseen(stage: &mut Stage, gate: &str) -> Jobs {
     await_start(stage, &jobs);
     stage.site.kill("kube");
     open(stage, gate);
-    within(PATIENCE, "the master to know of their ends", || {
+    within(TIMEOUT, "the master to know of their ends", || {
         let live = "--state=staging,starting,running,finishing";
         let live = stage.site.json(&["task", "list", live]);
         holds(live.items().is_empty(), || live.0.to_string())
@@ -76,7 +76,7 @@ fn finish_unseen(stage: &mut Stage, gate: &str) -> Jobs {
 
 /// Waits for the Jobs' pods to end, and checks how. Only the agent knows termination messages.
 fn check(stage: &Stage, jobs: &Jobs, has_agent: bool) {
-    let pods = within(PATIENCE * 2, "all pods to end", || {
+    let pods = within(TIMEOUT * 2, "all pods to end", || {
         let pods = get(&stage.plane, &["pods"])?["items"].take();
         let pods = pods.as_array().cloned().unwrap_or_default();
         let is_over = |pod: &&Value| {

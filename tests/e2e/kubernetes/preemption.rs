@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::kubernetes::stage::{PATIENCE, Stage, condition, container, pod};
+use crate::kubernetes::stage::{Stage, TIMEOUT, condition, container, pod};
 use crate::kubernetes::{done, get, is_running, name_of, pods};
 use crate::support::{holds, within};
 
 /// The running batch tasks on a node, once there are two.
 fn elements(stage: &Stage, node: &str) -> BTreeSet<String> {
-    within(PATIENCE, "two elements to run", || {
+    within(TIMEOUT, "two elements to run", || {
         let all = stage.site.json(&["task", "list", "--framework=batch"]);
         let here = all.items().iter();
         let here = here.filter(|task| task["node"] == node && task["phase"] == "RUNNING");
@@ -139,7 +139,7 @@ fn a_node_critical_pod_is_overhead_of_its_node() {
     });
     stage.plane.apply(&set.to_string());
     let proxy = || {
-        within(PATIENCE, "the DaemonSet's pod to run", || {
+        within(TIMEOUT, "the DaemonSet's pod to run", || {
             let all = pods(&stage.plane, "proxy")?;
             let running = all.iter().find(|pod| is_running(pod));
             let uid = running.map(|pod| pod["metadata"]["uid"].clone());
@@ -151,7 +151,7 @@ fn a_node_critical_pod_is_overhead_of_its_node() {
 
     let whole = ["submit", "--cpus=2", "--memory=16MiB", "--", "true"];
     let whole = stage.site.mete(&whole).done();
-    within(PATIENCE, "the job to be explained", || {
+    within(TIMEOUT, "the job to be explained", || {
         let why = stage.site.mete(&["why", "job", &whole]).to_string();
         let is_told = ["INFEASIBLE", "1.999", "overhead"].map(|word| why.contains(word));
         holds(is_told == [true; 3], || why)

@@ -7,7 +7,7 @@ use mete_kubernetes::Config;
 use mete_kubernetes::pod::Gatherer;
 use serde_json::{Value, json};
 
-use crate::kubernetes::stage::{PATIENCE, Stage, container, first, pod};
+use crate::kubernetes::stage::{Stage, TIMEOUT, container, first, pod};
 use crate::kubernetes::{SETTINGS, get, is_running};
 use crate::support::{holds, within};
 
@@ -21,7 +21,7 @@ fn a_pod_waits_with_a_warning_while_the_network_plugin_fails() {
     let mut once = pod("once", &[container("main", "exit", json!({}))]);
     once["spec"]["restartPolicy"] = "Never".into();
     stage.plane.apply(&once.to_string());
-    within(PATIENCE, "five attempts and a warning", || {
+    within(TIMEOUT, "five attempts and a warning", || {
         let pod = get(&stage.plane, &["pod/once"])?;
         assert_eq!(pod["status"]["phase"], "Pending", "{pod}");
         let events = stage.kubectl("events --for=pod/once --types=Warning");
@@ -70,7 +70,7 @@ fn each_source_of_a_running_pod_is_refreshed_by_itself() {
     };
 
     let read = |stage: &Stage, script: &str, is_it: &dyn Fn(&str) -> bool| {
-        within(PATIENCE, script, || {
+        within(TIMEOUT, script, || {
             let said = stage
                 .plane
                 .kubectl(&["exec", "user", "--", "sh", "-c", script]);

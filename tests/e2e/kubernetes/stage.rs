@@ -10,7 +10,7 @@ use crate::kubernetes::{done, get, is_running, kubectl};
 use crate::support::{Site, holds, kube, within};
 
 /// Kubernetes itself takes half a minute to believe that a node is away.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) struct Stage {
     pub(crate) containerd: Option<Containerd>,
@@ -96,7 +96,7 @@ impl Stage {
 
     /// Waits until something holds of an object, `pod/NAME`; gives it.
     pub(crate) fn until(&self, object: &str, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
-        within(PATIENCE, &format!("{object}: {what}"), || {
+        within(TIMEOUT, &format!("{object}: {what}"), || {
             let found = get(&self.plane, &[object])?;
             holds(is_so(&found), || found.to_string()).map(|()| found)
         })
@@ -118,7 +118,7 @@ impl Stage {
 
     /// Waits until a daemon has logged this text.
     pub(crate) fn wait_for_log(&mut self, daemon: &str, text: &str) {
-        within(PATIENCE, text, || {
+        within(TIMEOUT, text, || {
             let said = self.site.daemon(daemon).alive()?;
             holds(said.contains(text), || said)
         });

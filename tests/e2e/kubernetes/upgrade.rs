@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::kubernetes::stage::{PATIENCE, Stage, condition, first};
+use crate::kubernetes::stage::{Stage, TIMEOUT, condition, first};
 use crate::kubernetes::{SETTINGS, deployment, done, is_running, name_of, pods, tasks};
 use crate::support::{METE, Site, holds, within};
 
@@ -13,7 +13,7 @@ const PODS: u32 = 50;
 /// Waits until so many are ready. Gives of each what would be different had it begun anew, or had
 /// it not been ready for a moment.
 fn lives(stage: &Stage, count: u32) -> BTreeMap<String, [Value; 3]> {
-    let all = within(PATIENCE, &format!("{count} pods to be ready"), || {
+    let all = within(TIMEOUT, &format!("{count} pods to be ready"), || {
         let all = pods(&stage.plane, "web")?;
         let ready = all.iter().filter(|pod| is_running(pod)).count();
         let is_so = u32::try_from(all.len()) == Ok(count) && ready == all.len();
@@ -68,7 +68,7 @@ fn fifty_pods_notice_no_upgrade_of_agent_and_framework() {
     // What the earlier ones have begun, these can end.
     done(&stage.plane, &["scale", "deployment/web", "--replicas=0"]);
     lives(&stage, 0);
-    within(PATIENCE, "no container to be left", || {
+    within(TIMEOUT, "no container to be left", || {
         let left = containers(&stage);
         holds(left.is_empty(), || format!("{left:?}"))
     });

@@ -6,7 +6,7 @@ use mete_proto::dial::{Dial, TcpDial};
 
 use super::{finish_job, show, start_job};
 use crate::support::framework::{Raw, runtime};
-use crate::support::{Site, ask, holds, until};
+use crate::support::{Site, command, holds, until};
 
 #[test]
 fn removing_a_framework_twice_spares_those_with_longer_names() {
@@ -90,7 +90,7 @@ fn a_job_of_a_second_batch_framework_cancels_jobs_only_there() {
         list.find("name", "other").map(drop)
     });
     let inside = [("METE_JOB", "train-7"), ("METE_FRAMEWORK", "other")];
-    let cancel = ask::run(&site, &["batch", "cancel", "1"], &inside);
+    let cancel = command::run(&site, &["batch", "cancel", "1"], &inside);
     assert_ne!(cancel.code, 0, "{cancel}");
     assert_eq!(show(&site, &job)["state"], "PENDING");
 }

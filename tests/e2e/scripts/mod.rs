@@ -5,7 +5,7 @@ mod slurm;
 mod upgrade;
 
 use self::cases::{Case, ENVIRONMENT};
-use crate::support::{METE, Site, ask, holds, until, wait_for_file};
+use crate::support::{METE, Site, command, holds, until, wait_for_file};
 
 const MODES: [&[&str]; 3] = [&[], &["--reuse=1"], &["--gang=2", "--launcher"]];
 
@@ -18,7 +18,7 @@ fn run(case: &Case, modes: &[&[&str]]) {
         let path = directory.display().to_string();
         let script = format!("{path}/job");
         let args = [&["submit", "--cpus=0.1", "--chdir", &path, &script], *mode].concat();
-        let job = ask::run(&site, &args, &environment).done();
+        let job = command::run(&site, &args, &environment).done();
         if case.is_cancelled {
             wait_for_file(&directory.join("ready"));
             site.mete(&["batch", "cancel", &job, "--yes"]).done();
@@ -82,7 +82,7 @@ fn a_job_with_gpus_does_not_inherit_the_choice_of_devices() {
         let script = format!("#!/bin/sh\n#SBATCH {directive}\ntrue\n");
         std::fs::write(site.path("work/job"), script).expect("a script");
         let args = [&["submit", "--hold", "job"], flags].concat();
-        let job = ask::run(&site, &args, &[("CUDA_VISIBLE_DEVICES", "3")]).done();
+        let job = command::run(&site, &args, &[("CUDA_VISIBLE_DEVICES", "3")]).done();
         let shown = site.json(&["batch", "show", &job]).0.to_string();
         assert_eq!(shown.contains("CUDA_VISIBLE"), is_inherited, "{shown}");
     }

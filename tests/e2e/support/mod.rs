@@ -6,7 +6,7 @@
 //! the SDK or gRPC. Tests wait for conditions with a deadline instead of sleeping. When one fails,
 //! the cluster's status and logs are printed. No process outlives its site.
 
-pub(crate) mod ask;
+pub(crate) mod command;
 pub(crate) mod control_plane;
 pub(crate) mod daemon;
 pub(crate) mod framework;
@@ -30,7 +30,7 @@ pub(crate) use mete_test_support::reserve::port as free_port;
 pub(crate) use mete_test_support::wait::{DEADLINE, holds, until, within};
 use serde_json::Value;
 
-use self::ask::Answer;
+use self::command::Answer;
 use self::daemon::{Daemon, program_of};
 pub(crate) use self::wait::wait_for_file;
 
@@ -407,7 +407,7 @@ impl Site {
 
     /// Runs `mete` with these arguments to its end.
     pub(crate) fn mete(&self, args: &[&str]) -> Answer {
-        ask::run(self, args, &[])
+        command::run(self, args, &[])
     }
 
     /// Like [`Self::mete`], for a line of arguments that are separated by spaces.
@@ -422,17 +422,17 @@ impl Site {
     }
 
     /// Runs `mete … -o json`, which must work, and reads its envelope.
-    pub(crate) fn json(&self, args: &[&str]) -> ask::Envelope {
+    pub(crate) fn json(&self, args: &[&str]) -> command::Envelope {
         self.json_on(DESK, args)
     }
 
     /// The same on the machine of a daemon.
-    pub(crate) fn json_on(&self, name: &str, args: &[&str]) -> ask::Envelope {
+    pub(crate) fn json_on(&self, name: &str, args: &[&str]) -> command::Envelope {
         let mut all = args.to_vec();
         all.extend(["-o", "json"]);
-        let answer = ask::run_on(self, name, &all);
+        let answer = command::run_on(self, name, &all);
         assert_eq!(answer.code, 0, "{answer}");
-        ask::Envelope::read(&answer)
+        command::Envelope::read(&answer)
     }
 }
 

@@ -8,7 +8,7 @@ use mete_agent::discover::separate::remove_runtime_directory_of;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Site;
-use super::ask;
+use super::command;
 
 /// Lines of each log.
 const TAIL: usize = 60;
@@ -48,7 +48,7 @@ pub(crate) fn report(site: &Site) {
         &["events", "--since", "5m", "--timeout", "3s"],
     ];
     for question in QUESTIONS {
-        let answered = std::panic::catch_unwind(|| ask::run(site, question, &[]));
+        let answered = std::panic::catch_unwind(|| command::run(site, question, &[]));
         match answered {
             Ok(answer) => eprintln!("######## {}", cut(&answer.to_string())),
             Err(_) => eprintln!("######## mete {} could not be asked", question.join(" ")),

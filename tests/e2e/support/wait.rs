@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::ask::Answer;
+use super::command::Answer;
 use super::reap::alive_since;
 use super::{Site, holds, until};
 

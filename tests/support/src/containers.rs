@@ -27,7 +27,7 @@ const PAUSE: &str = "mete.test/pause:1";
 /// Images, containers and tasks of a container runtime's own interface.
 const NAMESPACE: &str = "k8s.io";
 /// To answer after a start.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Which release of containerd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,7 +114,7 @@ impl Containerd {
 
     fn take_in(&self, archive: &Path, names: &[&str]) {
         self.ctr(&["images", "import", &archive.to_string_lossy()]);
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while !self.has_taken_in(names) {
             assert!(Instant::now() < until, "containerd takes the images in");
             std::thread::sleep(Duration::from_millis(20));
@@ -157,7 +157,7 @@ impl Containerd {
             .stderr(log)
             .spawn();
         self.process = Some(started.expect("containerd starts"));
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while !self.try_ctr(&["version"]) {
             let ended = self.process.as_mut().and_then(|it| it.try_wait().ok()?);
             assert!(

@@ -8,7 +8,7 @@ use mete_proto::node::v1::{LedgerRequest, LogsRequest, log_chunk};
 use mete_proto::types::v1::RunRef;
 use mete_test_support::containers::IMAGE;
 
-use crate::containers::node::{PATIENCE, both};
+use crate::containers::node::{TIMEOUT, both};
 use crate::leader::{Leader, Wanted, until};
 use crate::node::Agent;
 
@@ -17,7 +17,7 @@ async fn label(address: &str) -> String {
     let mut node = NodeServiceClient::connect(format!("http://{address}"))
         .await
         .expect("it listens");
-    let until = std::time::Instant::now() + PATIENCE;
+    let until = std::time::Instant::now() + TIMEOUT;
     loop {
         assert!(
             std::time::Instant::now() < until,

@@ -10,8 +10,8 @@ use mete_model::{Bytes, ContainerGroup};
 use mete_test_support::skip;
 
 use crate::containers::node::{Node, both, container, single, wait_for};
+use crate::event_log::settings_in;
 use crate::node::prepare_failure;
-use crate::told::settings_in;
 
 /// The CPUs that a process may use, as it sees them itself.
 const CPUS: &str = "grep Cpus_allowed_list /proc/self/status | head -n 1; ";

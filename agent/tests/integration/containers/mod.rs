@@ -4,7 +4,7 @@
 //! A test is reported as skipped if the host lacks what it needs.
 
 mod agent;
-mod everything;
+mod crash;
 mod groups;
 mod killed;
 mod limits;

@@ -14,10 +14,10 @@ use mete_test_support::containers::{Containerd, IMAGE, Release};
 use mete_test_support::skip;
 use tokio::sync::mpsc;
 
+use crate::event_log::{EventLog, wait_within, written};
 use crate::node::{BOOT, SHIM, TestNode, agent_name, remove_cgroups, two_threads};
-use crate::told::{Told, wait_within, written};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) type Node = TestNode<CriRuntime>;
 
@@ -94,7 +94,7 @@ impl Node {
             directory: directory.to_owned(),
             isolation,
             runtime: runtime.expect("a directory"),
-            told: Told::new(events, PATIENCE),
+            told: EventLog::new(events, TIMEOUT),
         }
     }
 
@@ -133,7 +133,7 @@ impl Node {
 
 /// Waits for a condition; never longer than the test's patience.
 pub(crate) async fn wait_for(what: &str, condition: impl Fn() -> bool) {
-    wait_within(PATIENCE, what, condition).await;
+    wait_within(TIMEOUT, what, condition).await;
 }
 
 /// Removes the control groups of a story, however it ended, once its processes are gone.
@@ -167,7 +167,7 @@ pub(crate) fn both(story: impl AsyncFn(&mut Containerd, &Path)) {
             "{release:?}: none is left"
         );
         // Whoever watched over them leaves with their agent, a moment later.
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while !isolation().remove_top() {
             assert!(
                 Instant::now() < until,

@@ -11,14 +11,14 @@ use mete_model::{Code, ContainerGroup, Exit};
 use mete_test_support::{has_kernel, skip};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::containers::node::{Node, PATIENCE, both, is_running, single, wait_for};
+use crate::containers::node::{Node, TIMEOUT, both, is_running, single, wait_for};
 use crate::node::shell;
 
 /// Everything until the end: standard output, standard error, how.
 async fn rest(session: &mut Session) -> (String, String, Option<Exit>) {
     let (mut out, mut err) = (Vec::new(), Vec::new());
     loop {
-        let piece = tokio::time::timeout(PATIENCE, session.output.recv()).await;
+        let piece = tokio::time::timeout(TIMEOUT, session.output.recv()).await;
         match piece.expect("in time").expect("until it has ended") {
             SessionOutput::Stdout(bytes) => out.extend(bytes),
             SessionOutput::Stderr(bytes) => err.extend(bytes),
@@ -236,7 +236,7 @@ fn who_is_attached_speaks_with_the_task_and_a_slow_one_does_not_hold_it_up() {
             .send(SessionInput::Stdin("you\n".into()))
             .await
             .expect("it reads");
-        let first = tokio::time::timeout(PATIENCE, session.output.recv()).await;
+        let first = tokio::time::timeout(TIMEOUT, session.output.recv()).await;
         let Ok(Some(SessionOutput::Stdout(first))) = first else {
             panic!("{first:?}")
         };
@@ -268,7 +268,7 @@ fn a_port_is_reached_from_beside_the_container_whatever_its_network_is() {
         ] {
             let serve = format!("while true; do nc -l -p {port} -e cat; done");
             let run = started(&mut node, task, &serve, change).await;
-            let until = std::time::Instant::now() + PATIENCE;
+            let until = std::time::Instant::now() + TIMEOUT;
             let mut pipe = loop {
                 match node.runtime.connect(&run, port).await {
                     Ok(pipe) => break pipe,

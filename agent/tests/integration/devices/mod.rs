@@ -1,7 +1,7 @@
 //! Tests of the device manager against a scripted plugin.
 
+mod authority;
 mod churn;
-mod front;
 mod resources;
 
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::scripted::{Allocates, Found, Plugin, device, register};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node that serves plugins in a directory of its own.
 struct Node {
@@ -57,7 +57,7 @@ impl Node {
     /// Waits until the list has this form: ids with a `!` before those that are not offered.
     async fn lists(&self, wanted: &str) -> Vec<Listed> {
         let mut changes = self.devices.changes();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let list = self.devices.list();
             let shown = list.iter().map(|Listed { device, .. }| {
@@ -80,7 +80,7 @@ impl Drop for Node {
 }
 
 async fn until<T>(what: &str, look: impl Fn() -> Option<T>) -> T {
-    mete_test_support::wait::eventually(PATIENCE, what, || async { look() }).await
+    mete_test_support::wait::eventually(TIMEOUT, what, || async { look() }).await
 }
 
 fn shares(ids: &[&str]) -> Vec<DeviceShare> {
@@ -97,7 +97,7 @@ async fn allocate(devices: &Devices, id: &str) -> Result<Vec<DeviceAllocation>, 
 }
 
 fn soon() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TIMEOUT
 }
 
 #[tokio::test]

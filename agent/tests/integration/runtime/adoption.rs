@@ -8,12 +8,12 @@ use mete_agent::cgroup::{Controller, Isolation, TaskCgroup};
 use mete_agent::runtime::records::cgroup_from_wire;
 use mete_agent::runtime::{Ending, FoundState, RunName, Runtime};
 
+use crate::event_log::settings_in;
 use crate::node::agent_name;
 use crate::runtime::node::{
-    Groups, Node, PATIENCE, both, isolation, kill, named, processes_with, read_log, records_of,
+    Groups, Node, TIMEOUT, both, isolation, kill, named, processes_with, read_log, records_of,
     run_record, start_agent, wait_for,
 };
-use crate::told::settings_in;
 
 #[test]
 fn a_restarted_agent_finds_the_same_processes_and_every_end_and_starts_nothing_twice() {
@@ -160,7 +160,7 @@ fn after_another_boot_every_run_is_over_and_no_process_id_is_looked_at() {
         );
         left.into_iter().for_each(kill);
         let groups = isolation(groups, &agent_name(&directory));
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while !remove_leaf(&directory, &groups, &run) && Instant::now() < until {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

@@ -180,7 +180,7 @@ fn a_kill_while_memory_runs_out_leaves_nothing_frozen() {
             // At another moment each time.
             tokio::time::sleep(Duration::from_millis(time * 3 % 40)).await;
             node.stop(&run, 0);
-            // Told when no process is left; a group with a frozen one could not be removed.
+            // EventLog when no process is left; a group with a frozen one could not be removed.
             let ended = node.end_of(&run).await;
             assert_eq!(ended.cgroup_left, None, "{groups:?}: {ended:?}");
         }

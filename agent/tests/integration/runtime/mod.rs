@@ -8,11 +8,11 @@ mod adoption;
 mod cores;
 mod devices;
 mod disk;
-mod hostile;
 mod killed;
 mod limits;
 mod node;
 mod sessions;
+mod stress;
 mod view;
 
 use std::collections::BTreeMap;

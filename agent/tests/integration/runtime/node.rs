@@ -14,10 +14,10 @@ use mete_agent::runtime::{Ended, Launch, RunName, TaskUser};
 use mete_proto::internal::v1::RunRecord;
 use mete_test_support::skip;
 
+use crate::event_log::{EventLog, wait_within, written};
 use crate::node::{Agent, BOOT, SHIM, TestNode, agent_name, remove_cgroups, two_threads};
-use crate::told::{Told, wait_within, written};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Groups {
@@ -97,7 +97,7 @@ impl Node {
             directory,
             isolation,
             runtime,
-            told: Told::new(events, PATIENCE),
+            told: EventLog::new(events, TIMEOUT),
         }
     }
 
@@ -166,7 +166,7 @@ pub(crate) fn read_log(directory: &Path, task: &str) -> String {
 
 /// Waits for a condition; never longer than the test's patience.
 pub(crate) async fn wait_for(what: &str, condition: impl Fn() -> bool) {
-    wait_within(PATIENCE, what, condition).await;
+    wait_within(TIMEOUT, what, condition).await;
 }
 
 /// Processes whose environment or command line holds `text`.

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
 use crate::node::{SHIM, shell};
-use crate::runtime::node::{Groups, Node, PATIENCE, both, left_of, processes_with, wait_for};
+use crate::runtime::node::{Groups, Node, TIMEOUT, both, left_of, processes_with, wait_for};
 
 /// A task that does nothing until it is told to end.
 const IDLE: &str = "echo ready; exec sleep 4711";
@@ -24,19 +24,19 @@ async fn begin(node: &Node, run: &RunName, exec: Exec) -> Session {
 
 /// What came until the end, and how that was.
 #[derive(Debug, Default)]
-struct Heard {
+struct Received {
     stdout: Vec<u8>,
     stderr: Vec<u8>,
     exit: Option<Exit>,
 }
 
 async fn next(output: &mut mpsc::Receiver<SessionOutput>) -> SessionOutput {
-    let next = tokio::time::timeout(PATIENCE, output.recv()).await;
+    let next = tokio::time::timeout(TIMEOUT, output.recv()).await;
     next.expect("in time").expect("an end before the silence")
 }
 
-async fn hear(mut output: mpsc::Receiver<SessionOutput>) -> Heard {
-    let mut heard = Heard::default();
+async fn hear(mut output: mpsc::Receiver<SessionOutput>) -> Received {
+    let mut heard = Received::default();
     loop {
         match next(&mut output).await {
             SessionOutput::Stdout(bytes) => heard.stdout.extend(bytes),

@@ -11,7 +11,7 @@ use mete_model::fit::{Miss, carve_on, fit_on};
 use mete_model::quota::{Charge, Kind};
 use mete_model::{Resources, Shape};
 
-use super::outcome::{Bound, Lump, NoPlan};
+use super::outcome::{Bound, IndivisibleLoss, NoPlan};
 use super::planner::Planner;
 use super::problem::{Claimant, Role};
 use super::trial::Trial;
@@ -61,7 +61,7 @@ pub(super) enum Refusal {
     /// A role that is not above its guarantee, or would not stay there.
     Owner,
     /// Owners would lose too much.
-    Lump(Loss),
+    Indivisible(Loss),
     /// Fairness would take too much in too short a time.
     Pace,
 }
@@ -73,7 +73,7 @@ impl Refusal {
             Self::Pace => 0,
             Self::Limit { .. } => 1,
             Self::NotEntitled { .. } => 2,
-            Self::Lump(_) => 3,
+            Self::Indivisible(_) => 3,
             Self::Unmanaged { .. } => 4,
             Self::Owner => 5,
         }
@@ -436,7 +436,7 @@ impl<'a> Judge<'a> {
                 NoPlan::NotEntitled(bound(role, kind, want, &self.guarantee))
             }
             Refusal::Unmanaged { kind } => NoPlan::Unmanaged(self.kinds[kind].clone()),
-            Refusal::Lump(loss) => NoPlan::Lump(Lump {
+            Refusal::Indivisible(loss) => NoPlan::Indivisible(IndivisibleLoss {
                 kind: self.kinds[loss.kind].clone(),
                 loss: loss.loss,
                 gain: loss.gain,

@@ -38,7 +38,7 @@ mod victim_search;
 use mete_model::quota::{Band, Cause};
 
 pub use lowered_limit::over_limit;
-pub use outcome::{Bound, Lump, NoPlan, Place, Plan};
+pub use outcome::{Bound, IndivisibleLoss, NoPlan, Place, Plan};
 pub use planner::Planner;
 pub use problem::{Agent, Claimant, Cluster, Ending, Pace, Role, Rules, Spread, Unit};
 
@@ -136,7 +136,7 @@ impl Planner<'_> {
         let is_final = |refusal: &Refusal| match refusal {
             Refusal::Limit { .. } => true,
             Refusal::NotEntitled { .. } | Refusal::Unmanaged { .. } => by_band.is_none(),
-            Refusal::Lump(_) | Refusal::Owner | Refusal::Pace => false,
+            Refusal::Indivisible(_) | Refusal::Owner | Refusal::Pace => false,
         };
         let refusals = by_right
             .iter()

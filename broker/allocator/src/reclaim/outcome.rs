@@ -52,7 +52,7 @@ pub enum NoPlan {
     Later,
     /// The only victims are indivisible, and their roles would lose more guarantee than the claim
     /// gains (`LUMP_BLOCKED`).
-    Lump(Lump),
+    Indivisible(IndivisibleLoss),
     /// No legal choice makes room for the shape (`NO_SHAPE`).
     NoShape {
         /// What is short on the agent that comes closest, with all that may be taken from it;
@@ -82,7 +82,7 @@ pub struct Bound {
 
 /// The guarantee that indivisible victims would lose, compared with the claim's gain.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lump {
+pub struct IndivisibleLoss {
     /// The kind.
     pub kind: Kind,
     /// What owners would lose of their guarantees.

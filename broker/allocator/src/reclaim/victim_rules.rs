@@ -147,7 +147,7 @@ impl Judge<'_> {
         let mut kinds = (0..self.kinds.len()).filter(|_| is_bounded);
         let high = kinds.find(|kind| total[*kind] > self.worth(trial, *kind));
         match strict.map(|(_, kind)| kind).or(high) {
-            Some(kind) => Err(Refusal::Lump(Loss {
+            Some(kind) => Err(Refusal::Indivisible(Loss {
                 kind,
                 loss: total[kind],
                 gain: self.worth(trial, kind),

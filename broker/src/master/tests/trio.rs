@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use super::world::{role, set_role};
 use crate::config::{Config, Storage};
-use crate::event::{Event, Monotonic, PeerEvent, PeerHealth, PeerIdentity, Turn};
+use crate::event::{Event, LoopInput, Monotonic, PeerEvent, PeerHealth, PeerIdentity};
 use crate::ids::SeededIds;
 use crate::master::Master;
 use crate::output::{Outlet, Output};
@@ -183,7 +183,7 @@ impl Trio {
         self.milliseconds += 20;
         let mut arriving: Vec<(u64, u64, Event)> = Vec::new();
         for (node, one) in &mut self.masters {
-            let turn = Turn {
+            let turn = LoopInput {
                 now: Timestamp(1_700_000_000_000 + self.milliseconds),
                 monotonic: Monotonic(self.milliseconds),
                 tick: true,

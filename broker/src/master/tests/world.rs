@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 
 use crate::config::{Config, Storage};
 use crate::error::RunError;
-use crate::event::{Event, LinkId, Monotonic, StreamId, SubscribeRequest, SubscribeTo, Turn};
+use crate::event::{Event, LinkId, LoopInput, Monotonic, StreamId, SubscribeRequest, SubscribeTo};
 use crate::ids::SeededIds;
 use crate::leader::LeaderTerm;
 use crate::master::Master;
@@ -187,8 +187,8 @@ impl World {
         })
     }
 
-    fn turn(&self, tick: bool, events: Vec<Event>) -> Turn {
-        Turn {
+    fn turn(&self, tick: bool, events: Vec<Event>) -> LoopInput {
+        LoopInput {
             now: Timestamp(START + self.ahead + self.milliseconds),
             monotonic: Monotonic(self.milliseconds),
             tick,

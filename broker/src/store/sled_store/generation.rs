@@ -21,7 +21,7 @@ use crate::store::{Fault, OpenError, SledError};
 
 /// Retries while a sled instance that this process has just closed still holds its file lock.
 const LOCK_TRIES: u32 = 40;
-const LOCK_PAUSE: Duration = Duration::from_millis(50);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Key of the incarnation and number of the last WAL frame that sled has on disk. A release without
 /// a WAL starts a new incarnation and leaves this record alone, which invalidates the old frames.
@@ -100,7 +100,7 @@ impl Generation {
                 // of the file a little later. Other processes are kept out by the store's own lock.
                 Err(error) if is_lock_error(&error) && tries < LOCK_TRIES => {
                     tries += 1;
-                    std::thread::sleep(LOCK_PAUSE);
+                    std::thread::sleep(LOCK_RETRY_INTERVAL);
                 }
                 Err(error) if is_lock_error(&error) => {
                     let store = dir.parent().unwrap_or(dir);

@@ -16,7 +16,7 @@ use mete_state::{Command, Stamped, State, Verdict};
 const AGENTS: u64 = 2_500;
 const RUNS_OF_AN_AGENT: u64 = 20;
 /// Per live run, its share of the agents included.
-const MOST_BYTES: u64 = 1_024;
+const MAX_BYTES: u64 = 1_024;
 
 /// Resident memory of this process.
 fn resident() -> u64 {
@@ -131,7 +131,7 @@ fn a_running_task_takes_less_than_a_kibibyte() {
     eprintln!("{runs} running tasks on {AGENTS} agents take {each} bytes each");
     assert!(each > 100, "{each} bytes: that cannot have been measured");
     assert!(
-        each < MOST_BYTES,
+        each < MAX_BYTES,
         "{each} bytes for each of {runs} running tasks"
     );
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{corpus, parts, read, written};
-use crate::dice::Dice;
+use crate::generator::Generator;
 use mete_broker::format::digest;
 use mete_broker::store::{
     Applied, Entry, EntryKind, HardState, LogStore, Origin, Settings, SledStore,
@@ -101,7 +101,7 @@ fn write_old_directory(corpus: &Path) {
     let mut writer = store
         .snapshot_writer(&old_place(), Origin::Received)
         .unwrap();
-    let parts = parts(&mut Dice::new(2));
+    let parts = parts(&mut Generator::new(2));
     std::io::Write::write_all(&mut writer, &written(&parts)).unwrap();
     let manifest = writer.finish(digest(parts.into_iter())).unwrap();
     store

@@ -13,7 +13,7 @@ fn percentages() -> Percentages {
 }
 
 pub(super) fn command() -> Stamped {
-    let path = Dice::new(3).role();
+    let path = Generator::new(3).role();
     let mut patch = ExtrasPatch::default();
     (patch.insist, patch.percent) = (Some(Insist::Inherit), percentages());
     let change = ChangeRoles {
@@ -31,7 +31,7 @@ pub(super) fn command() -> Stamped {
 }
 
 pub(super) fn records() -> Vec<Part> {
-    let dice = &mut Dice::new(3);
+    let rng = &mut Generator::new(3);
     let (mut of_root, mut of_role) = (RoleExtras::default(), RoleExtras::default());
     of_root.insist = Insist::On;
     (of_role.insist, of_role.percent) = (Insist::Off, percentages());
@@ -41,14 +41,14 @@ pub(super) fn records() -> Vec<Part> {
             ..Meta::default()
         }),
         Part::Role(Role {
-            path: dice.role(),
+            path: rng.role(),
             quota: RoleQuota::default(),
             extras: of_role.clone(),
             created: Timestamp(1),
             revision: 1,
         }),
     ];
-    let edits = role_edits(dice).map(|mut edit| {
+    let edits = role_edits(rng).map(|mut edit| {
         match &edit.what {
             Edited::Root { .. } => edit.extras.1 = of_root.clone(),
             Edited::Role { after: None, .. } => edit.extras.0 = of_role.clone(),

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::dice::Dice;
+use crate::generator::Generator;
 use mete_broker::format::{
     DIGEST_VERSION, FormatError, PartsReader, SnapshotError, decode_command, digest,
     encode_command, knows_digest_version, write_parts,
@@ -33,626 +33,627 @@ use mete_state::{
 };
 use proptest::prelude::*;
 
-fn caller(dice: &mut Dice) -> Caller {
+fn caller(rng: &mut Generator) -> Caller {
     Caller {
-        framework: dice.framework(),
-        incarnation: dice.roll(),
-        call: dice.upto(u64::MAX),
-        answered: dice.upto(5),
+        framework: rng.framework(),
+        incarnation: rng.next_u64(),
+        call: rng.upto(u64::MAX),
+        answered: rng.upto(5),
     }
 }
 
-fn settings(dice: &mut Dice) -> FrameworkSettings {
+fn settings(rng: &mut Generator) -> FrameworkSettings {
     FrameworkSettings {
-        roles: dice.list(3, Dice::role),
-        suppressed: dice.list(2, Dice::role),
-        failover_timeout: dice.maybe(Dice::long),
-        plain_offers: dice.yes(),
-        labels: dice.labels(),
-        service_address: dice.text(),
+        roles: rng.list(3, Generator::role),
+        suppressed: rng.list(2, Generator::role),
+        failover_timeout: rng.maybe(Generator::long),
+        plain_offers: rng.yes(),
+        labels: rng.labels(),
+        service_address: rng.text(),
     }
 }
 
-fn launch(dice: &mut Dice) -> Launch {
-    let specs = [Arc::new(dice.spec()), Arc::new(dice.spec())];
-    let claims = [dice.claim_id(), dice.claim_id()];
+fn launch(rng: &mut Generator) -> Launch {
+    let specs = [Arc::new(rng.spec()), Arc::new(rng.spec())];
+    let claims = [rng.claim_id(), rng.claim_id()];
     Launch {
-        caller: caller(dice),
-        role: dice.role(),
-        agent: dice.agent(),
-        topology_epoch: dice.roll(),
-        tasks: dice.list(6, |dice| LaunchTask {
-            run: dice.run(),
-            claim: dice.maybe(|dice| claims[usize::from(dice.yes())].clone()),
-            resources: dice.resources(),
-            spec: Arc::clone(&specs[usize::from(dice.yes())]),
-            environment: dice.labels(),
-            labels: dice.labels(),
-            replaces: dice.maybe(Dice::run),
+        caller: caller(rng),
+        role: rng.role(),
+        agent: rng.agent(),
+        topology_epoch: rng.next_u64(),
+        tasks: rng.list(6, |rng| LaunchTask {
+            run: rng.run(),
+            claim: rng.maybe(|rng| claims[usize::from(rng.yes())].clone()),
+            resources: rng.resources(),
+            spec: Arc::clone(&specs[usize::from(rng.yes())]),
+            environment: rng.labels(),
+            labels: rng.labels(),
+            replaces: rng.maybe(Generator::run),
         }),
-        each_alone: dice.yes(),
+        each_alone: rng.yes(),
     }
 }
 
-fn bytes(dice: &mut Dice) -> Vec<u8> {
-    dice.word().into_bytes()
+fn bytes(rng: &mut Generator) -> Vec<u8> {
+    rng.word().into_bytes()
 }
 
 /// One command of every kind.
-fn commands(dice: &mut Dice) -> Vec<Command> {
+fn commands(rng: &mut Generator) -> Vec<Command> {
     let condition = [AgentCondition::Ready, AgentCondition::Unreachable];
     vec![
         Command::AdmitAgent(AdmitAgent {
-            agent: dice.agent(),
-            node_key: mete_model::NodeKey(dice.uuid()),
-            node_name: dice.word(),
-            inventory: dice.inventory(),
-            held: dice.list(3, |dice| HeldRun {
-                framework: dice.framework(),
-                run: dice.run(),
-                phase: dice.phase(),
-                last_sequence: dice.roll(),
+            agent: rng.agent(),
+            node_key: mete_model::NodeKey(rng.uuid()),
+            node_name: rng.word(),
+            inventory: rng.inventory(),
+            held: rng.list(3, |rng| HeldRun {
+                framework: rng.framework(),
+                run: rng.run(),
+                phase: rng.phase(),
+                last_sequence: rng.next_u64(),
             }),
         }),
         Command::SetAgentCondition {
-            agent: dice.agent(),
-            condition: dice.of(&condition),
+            agent: rng.agent(),
+            condition: rng.of(&condition),
         },
         Command::RemoveAgent {
-            agent: dice.agent(),
-            actor: dice.text(),
+            agent: rng.agent(),
+            actor: rng.text(),
         },
         Command::Subscribe(Subscribe {
-            framework: dice.framework(),
-            principal: dice.text(),
-            name: dice.word(),
-            incarnation: dice.roll(),
-            settings: settings(dice),
+            framework: rng.framework(),
+            principal: rng.text(),
+            name: rng.word(),
+            incarnation: rng.next_u64(),
+            settings: settings(rng),
         }),
         Command::Disconnect {
-            framework: dice.framework(),
-            incarnation: dice.roll(),
+            framework: rng.framework(),
+            incarnation: rng.next_u64(),
         },
         Command::UpdateFramework {
-            caller: caller(dice),
-            settings: settings(dice),
+            caller: caller(rng),
+            settings: settings(rng),
         },
         Command::UpdateDemand {
-            caller: caller(dice),
-            version: dice.roll(),
-            upsert: dice.list(3, Dice::claim),
-            remove: dice.list(3, Dice::claim_id),
+            caller: caller(rng),
+            version: rng.next_u64(),
+            upsert: rng.list(3, Generator::claim),
+            remove: rng.list(3, Generator::claim_id),
         },
         Command::Suppress {
-            caller: caller(dice),
-            roles: dice.list(3, Dice::role),
-            suppressed: dice.yes(),
+            caller: caller(rng),
+            roles: rng.list(3, Generator::role),
+            suppressed: rng.yes(),
         },
         Command::SuppressByOperator {
-            framework: dice.framework(),
-            suppress: dice.list(2, Dice::role),
-            revive: dice.list(2, Dice::role),
-            actor: dice.text(),
+            framework: rng.framework(),
+            suppress: rng.list(2, Generator::role),
+            revive: rng.list(2, Generator::role),
+            actor: rng.text(),
         },
-        Command::Launch(launch(dice)),
+        Command::Launch(launch(rng)),
         Command::Kill {
-            caller: caller(dice),
-            runs: dice.list(3, Dice::run),
-            grace: dice.maybe(|dice| mete_model::Span(dice.upto(9))),
-            reason: dice.text(),
+            caller: caller(rng),
+            runs: rng.list(3, Generator::run),
+            grace: rng.maybe(|rng| mete_model::Span(rng.upto(9))),
+            reason: rng.text(),
         },
         Command::KillByOperator {
-            runs: dice.list(3, |dice| (dice.framework(), dice.run())),
-            grace: dice.maybe(|dice| mete_model::Span(dice.upto(9))),
-            reason: dice.text(),
-            actor: dice.text(),
+            runs: rng.list(3, |rng| (rng.framework(), rng.run())),
+            grace: rng.maybe(|rng| mete_model::Span(rng.upto(9))),
+            reason: rng.text(),
+            actor: rng.text(),
         },
         {
-            let frameworks = [dice.framework(), dice.framework()];
+            let frameworks = [rng.framework(), rng.framework()];
             Command::RecordStatuses {
-                agent: dice.agent(),
-                statuses: dice.list(5, |dice| (dice.of(&frameworks), dice.status())),
+                agent: rng.agent(),
+                statuses: rng.list(5, |rng| (rng.of(&frameworks), rng.status())),
             }
         },
         Command::Acknowledge {
-            caller: caller(dice),
-            items: dice.list(5, |dice| (dice.run(), dice.roll())),
+            caller: caller(rng),
+            items: rng.list(5, |rng| (rng.run(), rng.next_u64())),
         },
         Command::WriteStore {
-            caller: caller(dice),
-            puts: dice.list(3, |dice| StorePut {
-                key: bytes(dice),
-                value: bytes(dice),
-                expected: dice.maybe(|dice| dice.upto(7)),
+            caller: caller(rng),
+            puts: rng.list(3, |rng| StorePut {
+                key: bytes(rng),
+                value: bytes(rng),
+                expected: rng.maybe(|rng| rng.upto(7)),
             }),
-            deletes: dice.list(3, |dice| StoreDelete {
-                key: bytes(dice),
-                expected: dice.maybe(|dice| dice.upto(7)),
+            deletes: rng.list(3, |rng| StoreDelete {
+                key: bytes(rng),
+                expected: rng.maybe(|rng| rng.upto(7)),
             }),
         },
         Command::Teardown {
-            caller: caller(dice),
+            caller: caller(rng),
         },
         Command::RemoveFramework {
-            framework: dice.framework(),
-            actor: dice.text(),
+            framework: rng.framework(),
+            actor: rng.text(),
         },
         Command::SetRole {
-            path: dice.role(),
-            weight_milli: dice.maybe(|dice| dice.small(0, 5000)),
-            actor: dice.text(),
+            path: rng.role(),
+            weight_milli: rng.maybe(|rng| rng.small(0, 5000)),
+            actor: rng.text(),
         },
         Command::RemoveRole {
-            path: dice.role(),
-            actor: dice.text(),
+            path: rng.role(),
+            actor: rng.text(),
         },
         Command::AddMaster(AddMaster {
-            address: dice.text(),
-            seat: seat(dice),
-            replaces: dice.upto(9),
-            above: dice.roll(),
-            actor: dice.text(),
+            address: rng.text(),
+            seat: seat(rng),
+            replaces: rng.upto(9),
+            above: rng.next_u64(),
+            actor: rng.text(),
         }),
         Command::SetMaster(SetMaster {
-            node: dice.roll(),
-            address: dice.maybe(Dice::text),
-            seat: dice.maybe(seat),
-            replaces: dice.maybe(|dice| dice.upto(9)),
-            birth: dice.maybe(Dice::roll),
-            actor: dice.text(),
+            node: rng.next_u64(),
+            address: rng.maybe(Generator::text),
+            seat: rng.maybe(seat),
+            replaces: rng.maybe(|rng| rng.upto(9)),
+            birth: rng.maybe(Generator::next_u64),
+            actor: rng.text(),
         }),
         Command::RemoveMaster {
-            node: dice.roll(),
-            actor: dice.text(),
+            node: rng.next_u64(),
+            actor: rng.text(),
         },
         Command::RaiseLevel {
-            level: dice.small(0, 90),
+            level: rng.small(0, 90),
         },
         Command::Tick,
-        Command::MarkReplaceable {
-            agent: dice.agent(),
-        },
-        Command::Launch(launch(dice)),
+        Command::MarkReplaceable { agent: rng.agent() },
+        Command::Launch(launch(rng)),
         // Last, so that the samples before it keep their places.
         Command::ExpireFramework {
-            framework: dice.framework(),
-            incarnation: dice.roll(),
+            framework: rng.framework(),
+            incarnation: rng.next_u64(),
         },
-        Command::ChangeRoles(change_roles(dice)),
+        Command::ChangeRoles(change_roles(rng)),
         {
             let first = Launch {
                 each_alone: false,
-                ..launch(dice)
+                ..launch(rng)
             };
-            let part = |dice: &mut Dice| Launch {
-                agent: dice.agent(),
-                topology_epoch: dice.roll(),
-                tasks: launch(dice).tasks,
+            let part = |rng: &mut Generator| Launch {
+                agent: rng.agent(),
+                topology_epoch: rng.next_u64(),
+                tasks: launch(rng).tasks,
                 ..first.clone()
             };
-            let others = vec![part(dice), part(dice)];
+            let others = vec![part(rng), part(rng)];
             Command::LaunchTogether(LaunchTogether { first, others })
         },
         Command::DeactivateAgent {
-            agent: dice.agent(),
-            pause: dice.maybe(|dice| Span(dice.roll())),
-            reason: dice.text(),
-            actor: dice.text(),
+            agent: rng.agent(),
+            pause: rng.maybe(|rng| Span(rng.next_u64())),
+            reason: rng.text(),
+            actor: rng.text(),
         },
         Command::ReactivateAgent {
-            agent: dice.agent(),
-            actor: dice.text(),
+            agent: rng.agent(),
+            actor: rng.text(),
         },
         Command::OpenTicket(OpenTicket {
-            cause: dice.of(&Cause::ALL),
-            claimant: dice.maybe(claimant),
-            role: dice.maybe(Dice::role),
-            places: dice.list(3, |dice| PlacePlan {
-                agent: dice.agent(),
-                slots: dice.list(3, Dice::resources),
-                victims: dice.list(3, |dice| (dice.framework(), dice.run())),
+            cause: rng.of(&Cause::ALL),
+            claimant: rng.maybe(claimant),
+            role: rng.maybe(Generator::role),
+            places: rng.list(3, |rng| PlacePlan {
+                agent: rng.agent(),
+                slots: rng.list(3, Generator::resources),
+                victims: rng.list(3, |rng| (rng.framework(), rng.run())),
             }),
-            deadline: time(dice),
-            kill_grace: dice.long(),
-            targets: dice.roll(),
-            frees_quota: quota_kinds(dice),
+            deadline: time(rng),
+            kill_grace: rng.long(),
+            targets: rng.next_u64(),
+            frees_quota: quota_kinds(rng),
         }),
         Command::AnswerReclaim {
-            caller: caller(dice),
-            ticket: TicketId(dice.roll()),
-            said: said(dice),
+            caller: caller(rng),
+            ticket: TicketId(rng.next_u64()),
+            said: said(rng),
         },
         Command::EvictTicket {
-            ticket: TicketId(dice.roll()),
+            ticket: TicketId(rng.next_u64()),
         },
         Command::ExpireTicket {
-            ticket: TicketId(dice.roll()),
+            ticket: TicketId(rng.next_u64()),
         },
         Command::CancelTicket {
-            ticket: TicketId(dice.roll()),
-            keep: u32::try_from(dice.roll() >> 32).unwrap_or_default(),
-            reason: dice.text(),
-            actor: dice.text(),
+            ticket: TicketId(rng.next_u64()),
+            keep: u32::try_from(rng.next_u64() >> 32).unwrap_or_default(),
+            reason: rng.text(),
+            actor: rng.text(),
         },
         Command::DrainAgent {
-            agent: dice.agent(),
-            within: dice.long(),
-            kill_grace: dice.long(),
-            actor: dice.text(),
+            agent: rng.agent(),
+            within: rng.long(),
+            kill_grace: rng.long(),
+            actor: rng.text(),
         },
         Command::EndDrain {
-            agent: dice.agent(),
-            actor: dice.text(),
+            agent: rng.agent(),
+            actor: rng.text(),
         },
         Command::Resize {
-            caller: caller(dice),
-            run: dice.run(),
-            size: Box::new(dice.size()),
+            caller: caller(rng),
+            run: rng.run(),
+            size: Box::new(rng.size()),
         },
         Command::RecordTimeLimit {
-            caller: caller(dice),
-            runs: dice.list(3, Dice::run),
-            limit: dice.maybe(Dice::long),
-            labels: dice.labels(),
+            caller: caller(rng),
+            runs: rng.list(3, Generator::run),
+            limit: rng.maybe(Generator::long),
+            labels: rng.labels(),
         },
     ]
 }
 
-fn quota_kinds(dice: &mut Dice) -> mete_state::QuotaKinds {
-    let kind = |dice: &mut Dice| {
-        dice.of(&["cpu", "gpu/a100", "count/matlab"])
+fn quota_kinds(rng: &mut Generator) -> mete_state::QuotaKinds {
+    let kind = |rng: &mut Generator| {
+        rng.of(&["cpu", "gpu/a100", "count/matlab"])
             .parse()
             .unwrap()
     };
-    mete_state::QuotaKinds(dice.list(3, kind))
+    mete_state::QuotaKinds(rng.list(3, kind))
 }
 
-fn claimant(dice: &mut Dice) -> Claimant {
+fn claimant(rng: &mut Generator) -> Claimant {
     Claimant {
-        framework: dice.framework(),
-        claim: dice.claim_id(),
+        framework: rng.framework(),
+        claim: rng.claim_id(),
     }
 }
 
-fn said(dice: &mut Dice) -> AnswerKind {
-    match dice.upto(2) {
-        0 => AnswerKind::Accept(dice.list(3, Dice::run)),
-        1 => AnswerKind::Counter(dice.list(3, Dice::agent)),
-        _ => AnswerKind::Decline(dice.text()),
+fn said(rng: &mut Generator) -> AnswerKind {
+    match rng.upto(2) {
+        0 => AnswerKind::Accept(rng.list(3, Generator::run)),
+        1 => AnswerKind::Counter(rng.list(3, Generator::agent)),
+        _ => AnswerKind::Decline(rng.text()),
     }
 }
 
-fn ticket(dice: &mut Dice) -> Ticket {
+fn ticket(rng: &mut Generator) -> Ticket {
     Ticket {
-        id: TicketId(dice.roll()),
-        cause: dice.of(&Cause::ALL),
-        claimant: dice.maybe(claimant),
-        role: dice.maybe(Dice::role),
-        places: dice.list(3, |dice| Place {
-            agent: dice.agent(),
-            slots: dice.list(3, Dice::resources),
-            victims: dice.list(3, |dice| Victim {
-                framework: dice.framework(),
-                run: dice.run(),
-                end: dice.of(&VictimEnd::ALL),
+        id: TicketId(rng.next_u64()),
+        cause: rng.of(&Cause::ALL),
+        claimant: rng.maybe(claimant),
+        role: rng.maybe(Generator::role),
+        places: rng.list(3, |rng| Place {
+            agent: rng.agent(),
+            slots: rng.list(3, Generator::resources),
+            victims: rng.list(3, |rng| Victim {
+                framework: rng.framework(),
+                run: rng.run(),
+                end: rng.of(&VictimEnd::ALL),
             }),
-            freed: dice.resources(),
+            freed: rng.resources(),
         }),
-        phase: dice.of(&TicketPhase::ALL),
-        opened: time(dice),
-        deadline: time(dice),
-        kill_grace: dice.long(),
-        evicted: dice.maybe(time),
-        kept_until: dice.maybe(time),
-        ended: dice.maybe(time),
-        launched: dice.small(0, 9),
-        targets: dice.roll(),
-        frees_quota: quota_kinds(dice),
-        answers: dice.list(3, |dice| Answer {
-            framework: dice.framework(),
-            at: time(dice),
-            said: said(dice),
+        phase: rng.of(&TicketPhase::ALL),
+        opened: time(rng),
+        deadline: time(rng),
+        kill_grace: rng.long(),
+        evicted: rng.maybe(time),
+        kept_until: rng.maybe(time),
+        ended: rng.maybe(time),
+        launched: rng.small(0, 9),
+        targets: rng.next_u64(),
+        frees_quota: quota_kinds(rng),
+        answers: rng.list(3, |rng| Answer {
+            framework: rng.framework(),
+            at: time(rng),
+            said: said(rng),
         }),
-        reason: dice.text(),
-        revision: dice.roll(),
+        reason: rng.text(),
+        revision: rng.next_u64(),
     }
 }
 
-fn change_roles(dice: &mut Dice) -> ChangeRoles {
-    let patch = |dice: &mut Dice| RolePatch {
-        guarantee: [(Kind::Cpu, Some(dice.upto(1 << 40))), (Kind::Memory, None)].into(),
-        reserve: [(Kind::PinnedCpu, Some(dice.upto(9)))].into(),
+fn change_roles(rng: &mut Generator) -> ChangeRoles {
+    let patch = |rng: &mut Generator| RolePatch {
+        guarantee: [(Kind::Cpu, Some(rng.upto(1 << 40))), (Kind::Memory, None)].into(),
+        reserve: [(Kind::PinnedCpu, Some(rng.upto(9)))].into(),
         limit: [("gpu/t4".parse().unwrap(), Some(0))].into(),
-        weight_milli: dice.maybe(|dice| dice.small(0, 5000)),
-        tier: dice.maybe(|_| -3),
-        grace: dice.maybe(Dice::long),
-        min_runtime: dice.maybe(Dice::long),
-        reclaim: dice.maybe(|dice| dice.of(&ReclaimPolicy::ALL)),
-        max_band: dice.maybe(|dice| dice.of(&Band::ALL)),
-        strict_owner: dice.maybe(Dice::yes),
+        weight_milli: rng.maybe(|rng| rng.small(0, 5000)),
+        tier: rng.maybe(|_| -3),
+        grace: rng.maybe(Generator::long),
+        min_runtime: rng.maybe(Generator::long),
+        reclaim: rng.maybe(|rng| rng.of(&ReclaimPolicy::ALL)),
+        max_band: rng.maybe(|rng| rng.of(&Band::ALL)),
+        strict_owner: rng.maybe(Generator::yes),
         // Came later: old bytes do not have it.
         movable: None,
-        limit_delay: dice.maybe(Dice::long),
-        starve_after: dice.maybe(Dice::long),
-        reserve_depth: dice.maybe(|dice| dice.small(0, 9)),
+        limit_delay: rng.maybe(Generator::long),
+        starve_after: rng.maybe(Generator::long),
+        reserve_depth: rng.maybe(|rng| rng.small(0, 9)),
     };
     ChangeRoles {
-        roles: [(dice.role(), Some(patch(dice))), (dice.role(), None)].into(),
+        roles: [(rng.role(), Some(patch(rng))), (rng.role(), None)].into(),
         root: RootPatch {
-            overcommit: dice.maybe(Dice::yes),
-            counted: [("count/licence".parse().unwrap(), Some(dice.upto(99)))].into(),
+            overcommit: rng.maybe(Generator::yes),
+            counted: [("count/licence".parse().unwrap(), Some(rng.upto(99)))].into(),
         },
         extras: Default::default(),
-        basis: dice.maybe(Dice::roll),
-        actor: dice.text(),
+        basis: rng.maybe(Generator::next_u64),
+        actor: rng.text(),
     }
 }
 
-fn seat(dice: &mut Dice) -> DesiredMembership {
-    dice.of(&[
+fn seat(rng: &mut Generator) -> DesiredMembership {
+    rng.of(&[
         DesiredMembership::Learner,
         DesiredMembership::Voter,
         DesiredMembership::Leaving,
     ])
 }
 
-fn time(dice: &mut Dice) -> Timestamp {
-    Timestamp(dice.upto(1 << 50))
+fn time(rng: &mut Generator) -> Timestamp {
+    Timestamp(rng.upto(1 << 50))
 }
 
-fn run(dice: &mut Dice, spec: &Arc<TaskSpec>) -> Box<Run> {
-    let id = dice.run();
-    let statuses = dice.list(3, Dice::status).into_iter().map(|mut status| {
-        status.run = id.clone();
-        status
-    });
+fn run(rng: &mut Generator, spec: &Arc<TaskSpec>) -> Box<Run> {
+    let id = rng.run();
+    let statuses = rng
+        .list(3, Generator::status)
+        .into_iter()
+        .map(|mut status| {
+            status.run = id.clone();
+            status
+        });
     Box::new(Run {
-        framework: dice.framework(),
-        agent: dice.agent(),
-        role: dice.role(),
-        claim: dice.maybe(Dice::claim_id),
-        grant: GrantId(dice.roll()),
-        resources: dice.resources(),
-        terms: dice.terms(),
+        framework: rng.framework(),
+        agent: rng.agent(),
+        role: rng.role(),
+        claim: rng.maybe(Generator::claim_id),
+        grant: GrantId(rng.next_u64()),
+        resources: rng.resources(),
+        terms: rng.terms(),
         spec: Arc::clone(spec),
-        environment: Texts::from(&dice.labels()),
-        labels: Texts::from(&dice.labels()),
-        phase: dice.phase(),
-        launched: time(dice),
-        launched_at: dice.roll(),
-        started: dice.maybe(time),
-        ended: dice.maybe(time),
-        sequence: dice.roll(),
-        acknowledged: dice.roll(),
-        kill: dice.maybe(|dice| {
+        environment: Texts::from(&rng.labels()),
+        labels: Texts::from(&rng.labels()),
+        phase: rng.phase(),
+        launched: time(rng),
+        launched_at: rng.next_u64(),
+        started: rng.maybe(time),
+        ended: rng.maybe(time),
+        sequence: rng.next_u64(),
+        acknowledged: rng.next_u64(),
+        kill: rng.maybe(|rng| {
             Box::new(Kill {
-                since: time(dice),
-                grace: dice.maybe(Dice::long),
+                since: time(rng),
+                grace: rng.maybe(Generator::long),
                 by: Code::KilledByOperator,
-                actor: dice.text(),
-                reason: dice.text(),
+                actor: rng.text(),
+                reason: rng.text(),
                 reclaimed: None,
             })
         }),
-        resizing: dice
-            .maybe(|dice| mete_state::Resizing::to(dice.roll(), dice.size()))
+        resizing: rng
+            .maybe(|rng| mete_state::Resizing::to(rng.next_u64(), rng.size()))
             .unwrap_or_default(),
         replacement: Replacement::from(Places {
-            replaceable: dice.maybe(time),
-            replaces: dice.maybe(Dice::run),
-            replaced_by: dice.maybe(Dice::run),
+            replaceable: rng.maybe(time),
+            replaces: rng.maybe(Generator::run),
+            replaced_by: rng.maybe(Generator::run),
         }),
-        revision: dice.roll(),
+        revision: rng.next_u64(),
         statuses: statuses.collect(),
         id,
     })
 }
 
-fn verdicts(dice: &mut Dice) -> Vec<Verdict> {
-    let item = |dice: &mut Dice| ItemVerdict {
-        code: dice.of(&[Code::Ok, Code::NotFound]),
-        detail: dice.text(),
+fn verdicts(rng: &mut Generator) -> Vec<Verdict> {
+    let item = |rng: &mut Generator| ItemVerdict {
+        code: rng.of(&[Code::Ok, Code::NotFound]),
+        detail: rng.text(),
     };
     vec![
         Verdict::Done,
         Verdict::Admitted {
-            agent: dice.agent(),
-            discard: dice.list(2, |dice| (dice.framework(), dice.run())),
+            agent: rng.agent(),
+            discard: rng.list(2, |rng| (rng.framework(), rng.run())),
         },
         Verdict::Subscribed {
-            framework: dice.framework(),
-            incarnation: dice.roll(),
-            known: dice.yes(),
+            framework: rng.framework(),
+            incarnation: rng.next_u64(),
+            known: rng.yes(),
         },
-        Verdict::Launched(dice.list(3, |dice| LaunchVerdict {
-            code: dice.of(&[Code::Ok, Code::NamesTaken]),
-            detail: dice.text(),
-            grant: dice.maybe(|dice| GrantId(dice.upto(3))),
+        Verdict::Launched(rng.list(3, |rng| LaunchVerdict {
+            code: rng.of(&[Code::Ok, Code::NamesTaken]),
+            detail: rng.text(),
+            grant: rng.maybe(|rng| GrantId(rng.upto(3))),
         })),
-        Verdict::Killed(dice.list(3, item)),
-        Verdict::Acknowledged(dice.list(3, item)),
+        Verdict::Killed(rng.list(3, item)),
+        Verdict::Acknowledged(rng.list(3, item)),
         Verdict::StoreWritten(StoreVerdict::Written),
         Verdict::StoreWritten(StoreVerdict::Conflict(
-            dice.list(3, |dice| (bytes(dice), dice.roll())),
+            rng.list(3, |rng| (bytes(rng), rng.next_u64())),
         )),
         Verdict::StoreWritten(StoreVerdict::Full {
-            used: dice.roll(),
-            wanted: dice.roll(),
-            limit: dice.roll(),
+            used: rng.next_u64(),
+            wanted: rng.next_u64(),
+            limit: rng.next_u64(),
         }),
-        Verdict::TornDown(dice.list(3, Dice::run)),
-        Verdict::MasterAdded { node: dice.roll() },
-        Verdict::RoleSet {
-            created: dice.yes(),
+        Verdict::TornDown(rng.list(3, Generator::run)),
+        Verdict::MasterAdded {
+            node: rng.next_u64(),
         },
+        Verdict::RoleSet { created: rng.yes() },
     ]
 }
 
-fn restored(dice: &mut Dice) -> Restored {
+fn restored(rng: &mut Generator) -> Restored {
     Restored {
-        cluster: dice.uuid().into_bytes(),
-        taken: dice.roll(),
-        revision: dice.roll(),
-        at: time(dice),
+        cluster: rng.uuid().into_bytes(),
+        taken: rng.next_u64(),
+        revision: rng.next_u64(),
+        at: time(rng),
     }
 }
 
 /// One record of every kind, some twice.
-fn parts(dice: &mut Dice) -> Vec<Part> {
-    let spec = Arc::new(dice.spec());
-    let other = Arc::new(dice.spec());
+fn parts(rng: &mut Generator) -> Vec<Part> {
+    let spec = Arc::new(rng.spec());
+    let other = Arc::new(rng.spec());
     let mut parts = vec![
         Part::Meta(Meta {
-            revision: dice.roll(),
-            clock: time(dice),
-            last_grant: GrantId(dice.roll()),
-            last_master: dice.roll(),
-            level: dice.small(0, 90),
-            restored: dice.maybe(restored),
+            revision: rng.next_u64(),
+            clock: time(rng),
+            last_grant: GrantId(rng.next_u64()),
+            last_master: rng.next_u64(),
+            level: rng.small(0, 90),
+            restored: rng.maybe(restored),
             root: RootQuota::default(),
             root_extras: Default::default(),
             tree_changed: 0,
             last_ticket: TicketId::default(),
         }),
         Part::Master(Master {
-            node: dice.roll(),
-            address: dice.text(),
-            seat: seat(dice),
-            replaces: dice.upto(9),
-            added: time(dice),
-            revision: dice.roll(),
-            birth: dice.roll(),
+            node: rng.next_u64(),
+            address: rng.text(),
+            seat: seat(rng),
+            replaces: rng.upto(9),
+            added: time(rng),
+            revision: rng.next_u64(),
+            birth: rng.next_u64(),
         }),
         Part::Role(Role {
-            path: dice.role(),
+            path: rng.role(),
             quota: RoleQuota {
-                weight_milli: dice.small(0, 9000),
+                weight_milli: rng.small(0, 9000),
                 ..RoleQuota::default()
             },
             extras: Default::default(),
-            created: time(dice),
-            revision: dice.roll(),
+            created: time(rng),
+            revision: rng.next_u64(),
         }),
         Part::Agent(Agent {
-            id: dice.agent(),
-            node_key: mete_model::NodeKey(dice.uuid()),
-            node_name: dice.word(),
-            inventory: Arc::new(dice.inventory()),
-            condition: dice.of(&[AgentCondition::Gone, AgentCondition::Ready]),
-            since: time(dice),
-            admitted: time(dice),
+            id: rng.agent(),
+            node_key: mete_model::NodeKey(rng.uuid()),
+            node_name: rng.word(),
+            inventory: Arc::new(rng.inventory()),
+            condition: rng.of(&[AgentCondition::Gone, AgentCondition::Ready]),
+            since: time(rng),
+            admitted: time(rng),
             draining: Draining::default(),
-            activity: dice
-                .maybe(|dice| Deactivation {
-                    since: time(dice),
-                    until: dice.maybe(time),
-                    ended: dice.maybe(time),
-                    actor: dice.text(),
-                    reason: dice.text(),
-                    times: dice.small(0, 9),
+            activity: rng
+                .maybe(|rng| Deactivation {
+                    since: time(rng),
+                    until: rng.maybe(time),
+                    ended: rng.maybe(time),
+                    actor: rng.text(),
+                    reason: rng.text(),
+                    times: rng.small(0, 9),
                 })
                 .into(),
-            revision: dice.roll(),
+            revision: rng.next_u64(),
         }),
         Part::Framework(Framework {
-            id: dice.framework(),
-            principal: dice.text(),
-            name: dice.word(),
-            incarnation: dice.roll(),
-            settings: settings(dice),
-            subscribed: time(dice),
-            away: dice.maybe(time),
-            demand_version: dice.roll(),
-            answered: dice.roll(),
-            revision: dice.roll(),
+            id: rng.framework(),
+            principal: rng.text(),
+            name: rng.word(),
+            incarnation: rng.next_u64(),
+            settings: settings(rng),
+            subscribed: time(rng),
+            away: rng.maybe(time),
+            demand_version: rng.next_u64(),
+            answered: rng.next_u64(),
+            revision: rng.next_u64(),
         }),
         Part::Tombstone(Tombstone {
-            framework: dice.framework(),
-            principal: dice.text(),
-            name: dice.word(),
-            incarnation: dice.roll(),
-            call: dice.roll(),
-            actor: dice.text(),
-            torn_down: time(dice),
-            settled: dice.maybe(time),
-            revision: dice.roll(),
+            framework: rng.framework(),
+            principal: rng.text(),
+            name: rng.word(),
+            incarnation: rng.next_u64(),
+            call: rng.next_u64(),
+            actor: rng.text(),
+            torn_down: time(rng),
+            settled: rng.maybe(time),
+            revision: rng.next_u64(),
         }),
         Part::Claim(ClaimRecord {
-            framework: dice.framework(),
-            claim: dice.claim(),
-            launched: dice.small(0, 9),
-            submitted: time(dice),
-            declared: dice.roll(),
-            revision: dice.roll(),
+            framework: rng.framework(),
+            claim: rng.claim(),
+            launched: rng.small(0, 9),
+            submitted: time(rng),
+            declared: rng.next_u64(),
+            revision: rng.next_u64(),
         }),
-        Part::Run(run(dice, &spec)),
-        Part::Run(run(dice, &spec)),
-        Part::History(run(dice, &other)),
+        Part::Run(run(rng, &spec)),
+        Part::Run(run(rng, &spec)),
+        Part::History(run(rng, &other)),
         Part::Ended(EndedRun {
-            framework: dice.framework(),
-            run: dice.run(),
-            agent: dice.agent(),
-            grant: GrantId(dice.roll()),
-            phase: dice.phase(),
-            ended: time(dice),
+            framework: rng.framework(),
+            run: rng.run(),
+            agent: rng.agent(),
+            grant: GrantId(rng.next_u64()),
+            phase: rng.phase(),
+            ended: time(rng),
         }),
         Part::Store(StoreRecord {
-            framework: dice.framework(),
-            key: bytes(dice),
-            value: Arc::from(bytes(dice)),
-            revision: dice.roll(),
+            framework: rng.framework(),
+            key: bytes(rng),
+            value: Arc::from(bytes(rng)),
+            revision: rng.next_u64(),
         }),
     ];
-    let verdicts = verdicts(dice);
+    let verdicts = verdicts(rng);
     parts.extend(verdicts.into_iter().map(|verdict| {
         Part::Verdict(StoredVerdict {
-            framework: dice.framework(),
-            call: dice.roll(),
-            revision: dice.roll(),
+            framework: rng.framework(),
+            call: rng.next_u64(),
+            revision: rng.next_u64(),
             verdict,
         })
     }));
     // Last, so that the samples before them keep their places.
-    parts.push(Part::Ticket(Box::new(ticket(dice))));
+    parts.push(Part::Ticket(Box::new(ticket(rng))));
     parts.push(Part::Agent(Agent {
-        id: dice.agent(),
-        node_key: mete_model::NodeKey(dice.uuid()),
-        node_name: dice.word(),
-        inventory: Arc::new(dice.inventory()),
+        id: rng.agent(),
+        node_key: mete_model::NodeKey(rng.uuid()),
+        node_name: rng.word(),
+        inventory: Arc::new(rng.inventory()),
         condition: AgentCondition::Ready,
-        since: time(dice),
-        admitted: time(dice),
+        since: time(rng),
+        admitted: time(rng),
         draining: Draining::from(Some(Drain {
-            since: time(dice),
-            deadline: time(dice),
-            kill_grace: dice.long(),
-            actor: dice.text(),
+            since: time(rng),
+            deadline: time(rng),
+            kill_grace: rng.long(),
+            actor: rng.text(),
         })),
         activity: mete_state::Activity::default(),
-        revision: dice.roll(),
+        revision: rng.next_u64(),
     }));
-    let mut evicted = run(dice, &other);
+    let mut evicted = run(rng, &other);
     evicted.kill = Some(Box::new(Kill {
-        since: time(dice),
-        grace: dice.maybe(Dice::long),
+        since: time(rng),
+        grace: rng.maybe(Generator::long),
         by: Code::Evicted,
         actor: String::new(),
-        reason: dice.text(),
+        reason: rng.text(),
         reclaimed: Some(Reclaimed {
-            ticket: TicketId(dice.roll()),
-            cause: dice.of(&Cause::ALL),
+            ticket: TicketId(rng.next_u64()),
+            cause: rng.of(&Cause::ALL),
         }),
     }));
     parts.push(Part::Run(evicted));
-    parts.extend(role_edits(dice).map(|edit| Part::RoleEdit(Box::new(edit))));
+    parts.extend(role_edits(rng).map(|edit| Part::RoleEdit(Box::new(edit))));
     parts
 }
 
 /// A role made, changed and removed, and the root.
-fn role_edits(dice: &mut Dice) -> impl Iterator<Item = RoleEdit> {
-    let path = dice.role();
+fn role_edits(rng: &mut Generator) -> impl Iterator<Item = RoleEdit> {
+    let path = rng.role();
     let mut quota = |limit| RoleQuota {
-        weight_milli: dice.small(0, 9000),
+        weight_milli: rng.small(0, 9000),
         limit: [(Kind::Cpu, limit)].into(),
         ..RoleQuota::default()
     };
@@ -676,9 +677,9 @@ fn role_edits(dice: &mut Dice) -> impl Iterator<Item = RoleEdit> {
         },
     ];
     let edits = all.map(|what| RoleEdit {
-        revision: dice.roll(),
-        at: time(dice),
-        actor: dice.text(),
+        revision: rng.next_u64(),
+        at: time(rng),
+        actor: rng.text(),
         what,
         extras: Default::default(),
     });
@@ -700,9 +701,9 @@ proptest! {
 
     #[test]
     fn every_command_comes_back_from_the_log_as_it_went_in(seed: u64) {
-        let dice = &mut Dice::new(seed);
-        for command in commands(dice) {
-            let stamped = Stamped { at: time(dice), command };
+        let rng = &mut Generator::new(seed);
+        for command in commands(rng) {
+            let stamped = Stamped { at: time(rng), command };
             let bytes = encode_command(&stamped);
             prop_assert_eq!(decode_command(&bytes).unwrap(), stamped);
         }
@@ -710,7 +711,7 @@ proptest! {
 
     #[test]
     fn every_record_comes_back_from_a_snapshot_as_it_went_in(seed: u64) {
-        let parts = parts(&mut Dice::new(seed));
+        let parts = parts(&mut Generator::new(seed));
         prop_assert_eq!(read(&written(&parts)).unwrap(), parts);
     }
 
@@ -718,7 +719,7 @@ proptest! {
     fn the_digest_shows_every_record_and_its_order_and_nothing_else(
         seed: u64, at: prop::sample::Index,
     ) {
-        let parts = parts(&mut Dice::new(seed));
+        let parts = parts(&mut Generator::new(seed));
         let whole = digest(parts.iter().cloned());
         prop_assert!(knows_digest_version(whole));
         prop_assert_eq!(digest(read(&written(&parts)).unwrap().into_iter()), whole);
@@ -736,8 +737,8 @@ proptest! {
     fn damaged_bytes_are_an_error_or_another_command_and_never_a_panic(
         seed: u64, at: prop::sample::Index, flip in 1_u8..,
     ) {
-        let dice = &mut Dice::new(seed);
-        for command in commands(dice) {
+        let rng = &mut Generator::new(seed);
+        for command in commands(rng) {
             let mut bytes = encode_command(&Stamped { at: Timestamp(1), command });
             let place = at.index(bytes.len());
             // A cut either misses what is required or is a shorter message: it must not panic.
@@ -745,7 +746,7 @@ proptest! {
             bytes[place] ^= flip;
             let _ = decode_command(&bytes);
         }
-        let mut bytes = written(&parts(dice));
+        let mut bytes = written(&parts(rng));
         let place = at.index(bytes.len());
         prop_assert!(read(&bytes[..place]).is_err(), "a cut snapshot must not look whole");
         bytes[place] ^= flip;
@@ -761,12 +762,12 @@ proptest! {
 
 #[test]
 fn a_launch_of_ten_thousand_tasks_that_share_a_spec_fits_one_message() {
-    let dice = &mut Dice::new(7);
+    let rng = &mut Generator::new(7);
     let spec = Arc::new(TaskSpec {
         command: vec!["/bin/sh".to_owned(), "-c".to_owned(), "x".repeat(4000)],
         ..TaskSpec::default()
     });
-    let claim = dice.claim_id();
+    let claim = rng.claim_id();
     let tasks = (1..=10_000).map(|index| LaunchTask {
         run: RunId::new(TaskId::new(&format!("train-41[{index}]")).unwrap(), 1),
         claim: Some(claim.clone()),
@@ -781,7 +782,7 @@ fn a_launch_of_ten_thousand_tasks_that_share_a_spec_fits_one_message() {
     });
     let command = Command::Launch(Launch {
         tasks: tasks.collect(),
-        ..launch(dice)
+        ..launch(rng)
     });
     let stamped = Stamped {
         at: Timestamp(1),
@@ -794,14 +795,14 @@ fn a_launch_of_ten_thousand_tasks_that_share_a_spec_fits_one_message() {
 
 #[test]
 fn specs_are_shared_again_after_a_snapshot_was_read() {
-    let dice = &mut Dice::new(3);
+    let rng = &mut Generator::new(3);
     let spec = Arc::new(TaskSpec {
         command: vec!["x".repeat(100_000)],
         ..TaskSpec::default()
     });
     // Enough for several pieces, and each run with a spec of its own address.
     let runs: Vec<Part> = (0..4_000)
-        .map(|_| Part::Run(run(dice, &Arc::new((*spec).clone()))))
+        .map(|_| Part::Run(run(rng, &Arc::new((*spec).clone()))))
         .collect();
     let bytes = written(&runs);
     assert!(
@@ -890,8 +891,8 @@ fn digest_line(parts: &[Part]) -> String {
 #[test]
 fn old_stored_bytes_mean_what_they_meant() {
     if std::env::var_os("METE_WRITE_CORPUS").is_some() {
-        let dice = &mut Dice::new(1);
-        for (index, command) in commands(dice).into_iter().enumerate() {
+        let rng = &mut Generator::new(1);
+        for (index, command) in commands(rng).into_iter().enumerate() {
             let at = Timestamp(1_700_000_000_000);
             let bytes = encode_command(&Stamped { at, command });
             add(
@@ -901,9 +902,9 @@ fn old_stored_bytes_mean_what_they_meant() {
                 &meaning_of_commands(&bytes),
             );
         }
-        let bytes = written(&parts(dice));
+        let bytes = written(&parts(rng));
         add("snapshot", "first", &bytes, &meaning_of_parts(&bytes));
-        let bytes = written(&parts(&mut Dice::new(2)));
+        let bytes = written(&parts(&mut Generator::new(2)));
         add("snapshot", "second", &bytes, &meaning_of_parts(&bytes));
         let bytes = encode_command(&extras::command());
         add("log", "extras", &bytes, &meaning_of_commands(&bytes));

@@ -11,7 +11,7 @@ use super::fields::all_containers;
 use super::objects::{Objects, Source};
 use super::quantity::{milli, whole};
 use super::resources::{Of, of_container};
-use super::{Missing, NodeFacts};
+use super::{Missing, NodeInfo};
 
 pub(super) type Variables = BTreeMap<String, String>;
 
@@ -21,7 +21,7 @@ const API: (&str, &str) = ("default", "kubernetes");
 /// The inputs for a pod's variables and files.
 pub(super) struct PodContext<'a> {
     pub(super) pod: &'a Pod,
-    pub(super) node: &'a NodeFacts,
+    pub(super) node: &'a NodeInfo,
     pub(super) objects: &'a Objects,
     /// The pod's IP addresses, once the agent has reported them.
     pub(super) addresses: &'a [String],

@@ -3,15 +3,15 @@
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, PodSpec};
 
 #[derive(Clone, Debug)]
-pub(super) struct Guest {
+pub(super) struct Ephemeral {
     pub(super) container: Container,
     /// The container whose PID namespace it joins; empty for its own.
     pub(super) beside: String,
 }
 
-pub(super) fn guests(spec: &PodSpec) -> impl Iterator<Item = Guest> {
+pub(super) fn guests(spec: &PodSpec) -> impl Iterator<Item = Ephemeral> {
     let all = spec.ephemeral_containers.iter().flatten();
-    all.map(|guest| Guest {
+    all.map(|guest| Ephemeral {
         container: as_container(guest),
         beside: guest.target_container_name.clone().unwrap_or_default(),
     })

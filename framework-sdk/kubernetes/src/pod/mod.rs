@@ -54,7 +54,7 @@ pub(crate) use self::task::{refusal, unsupported};
 
 /// What is known of the node that a pod runs on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeFacts {
+pub struct NodeInfo {
     /// Its name in Kubernetes.
     pub name: String,
     /// Its addresses; the first is the main one.

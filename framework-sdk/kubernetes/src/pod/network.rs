@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use mete_sdk::model::container::{HostPort, Resolver};
 
-use super::NodeFacts;
+use super::NodeInfo;
 
 const MAX_HOSTNAME_LEN: usize = 63;
 /// The kubelet's header, which some programs look for.
@@ -27,14 +27,14 @@ pub(super) struct Hostname {
     full: Option<String>,
 }
 
-fn domain(node: &NodeFacts) -> &str {
+fn domain(node: &NodeInfo) -> &str {
     match node.cluster_domain.as_str() {
         "" => "cluster.local",
         domain => domain,
     }
 }
 
-pub(super) fn hostname(pod: &Pod, spec: &PodSpec, node: &NodeFacts) -> Hostname {
+pub(super) fn hostname(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> Hostname {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let given = spec.hostname.as_deref().filter(|name| !name.is_empty());
     let short = given.unwrap_or(name);
@@ -115,7 +115,7 @@ pub(crate) fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
 }
 
 /// The pod's DNS config; `None` means the node's.
-pub(super) fn resolver(pod: &Pod, spec: &PodSpec, node: &NodeFacts) -> Option<Resolver> {
+pub(super) fn resolver(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> Option<Resolver> {
     let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
     let on_host = spec.host_network == Some(true);
     let is_cluster = match policy {

@@ -10,7 +10,7 @@ use mete_sdk::model::{GroupSize, MilliCpu, Resources, Shape};
 use super::pinning::{OwnCores, layout, whole_cpus};
 use super::resources::{lasting, qos_of, shape_with};
 use super::status::time;
-use super::{NodeFacts, Obstacle, task};
+use super::{NodeInfo, Obstacle, task};
 
 const PENDING: &str = "PodResizePending";
 const IN_PROGRESS: &str = "PodResizeInProgress";
@@ -40,7 +40,7 @@ pub(crate) enum ResizeState {
 /// exclusive cores was fixed at launch.
 pub(crate) fn wanted(
     pod: &Pod,
-    node: &NodeFacts,
+    node: &NodeInfo,
     grant: &Resources,
     now: &GroupSize,
 ) -> Result<TargetSize, Obstacle> {

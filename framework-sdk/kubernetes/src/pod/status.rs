@@ -17,7 +17,7 @@ use mete_sdk::node::groups::{ContainerPhase, ContainerState as AgentState, Group
 use super::ephemeral::guests;
 use super::outcome::Outcome;
 use super::resources::is_sidecar;
-use super::{Missing, NodeFacts, note};
+use super::{Missing, NodeInfo, note};
 
 /// An annotation: how often each container had begun before the pod's present run, in JSON.
 pub(crate) const RESTARTS: &str = "mete/restarts";
@@ -44,7 +44,7 @@ pub struct StatusInputs<'a> {
     /// The missing object that keeps the pod from starting.
     pub lacks: Option<&'a Missing>,
     /// Where it runs.
-    pub node: &'a NodeFacts,
+    pub node: &'a NodeInfo,
     /// Now, in Unix milliseconds.
     pub now_ms: u64,
 }

@@ -14,9 +14,9 @@ use mete_sdk::node::groups::{
 };
 use serde::Deserialize;
 
-use super::NodeFacts;
+use super::NodeInfo;
 use super::environment::{PodContext, Variables, amount, expand, field, variables};
-use super::ephemeral::{Guest, guests};
+use super::ephemeral::{Ephemeral, guests};
 use super::fields::all_containers;
 use super::objects::{Objects, Source, token_wanted};
 use super::resources::{own_user, qos_of};
@@ -54,7 +54,7 @@ impl Missing {
 #[must_use]
 pub fn supplies_of(
     pod: &Pod,
-    node: &NodeFacts,
+    node: &NodeInfo,
     objects: &Objects,
     addresses: &[String],
 ) -> (Supplies, Vec<Missing>) {
@@ -128,9 +128,9 @@ pub fn supplies_of(
 fn join(
     context: &PodContext<'_>,
     spec: &PodSpec,
-    guest: Guest,
+    guest: Ephemeral,
 ) -> Result<(ContainerSupplies, groups::Guest), Missing> {
-    let Guest { container, beside } = guest;
+    let Ephemeral { container, beside } = guest;
     let own = container_supplies(context, &container)?;
     let mut obstacles = Vec::new();
     let about = (context.node, qos_of(context.pod));

@@ -11,7 +11,7 @@ use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu, Span};
 
 use super::pinning::own_cores;
 use super::resources::{Of, Qos, devices_of, is_sidecar, of_container, of_pod, pages_of, qos_of};
-use super::{NodeFacts, Obstacle, network, probes, security, volumes};
+use super::{NodeInfo, Obstacle, network, probes, security, volumes};
 use crate::error::Refusal;
 
 /// The time that Kubernetes gives a pod to stop, where it does not say.
@@ -27,7 +27,7 @@ pub(super) type Obstacles = Vec<Obstacle>;
 ///
 /// # Errors
 /// All that cannot be done, each with its field and the reason.
-pub fn task_of(pod: &Pod, node: &NodeFacts) -> Result<TaskSpec, Vec<Obstacle>> {
+pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
     let Some(spec) = &pod.spec else {
         return Err(vec![Obstacle::new("spec", "is missing")]);
     };
@@ -63,7 +63,7 @@ pub fn task_of(pod: &Pod, node: &NodeFacts) -> Result<TaskSpec, Vec<Obstacle>> {
 
 /// Why none of our nodes can run a pod; `None` if one with room could.
 pub(crate) fn unsupported(pod: &Pod) -> Option<Refusal> {
-    task_of(pod, &NodeFacts::default()).err().map(refusal)
+    task_of(pod, &NodeInfo::default()).err().map(refusal)
 }
 
 /// Joins obstacles into one refusal.
@@ -111,7 +111,7 @@ fn obstacles_of(spec: &PodSpec) -> Obstacles {
     .collect()
 }
 
-fn steps(spec: &PodSpec, about: (&NodeFacts, Qos), obstacles: &mut Obstacles) -> Vec<Container> {
+fn steps(spec: &PodSpec, about: (&NodeInfo, Qos), obstacles: &mut Obstacles) -> Vec<Container> {
     let steps = spec.init_containers.iter().flatten().enumerate();
     let made = steps.map(|(index, step)| {
         let at = format!("spec.initContainers[{index}]");
@@ -129,7 +129,7 @@ fn steps(spec: &PodSpec, about: (&NodeFacts, Qos), obstacles: &mut Obstacles) ->
 pub(super) fn group(
     pod: &Pod,
     spec: &PodSpec,
-    node: &NodeFacts,
+    node: &NodeInfo,
     qos: Qos,
     obstacles: &mut Obstacles,
 ) -> ContainerGroup {
@@ -200,7 +200,7 @@ fn memory_limit(spec: &PodSpec) -> Bytes {
 }
 
 /// The kubelet's `oom_score_adj`: the smaller the memory request, the earlier the kill.
-fn oom_score(asked: u64, node: &NodeFacts, qos: Qos) -> u32 {
+fn oom_score(asked: u64, node: &NodeInfo, qos: Qos) -> u32 {
     match qos {
         Qos::Guaranteed => 0,
         Qos::BestEffort => 1000,
@@ -216,7 +216,7 @@ pub(super) fn container(
     at: &str,
     spec: &PodSpec,
     one: &PodContainer,
-    (node, qos): (&NodeFacts, Qos),
+    (node, qos): (&NodeInfo, Qos),
     obstacles: &mut Obstacles,
 ) -> Container {
     let asked = of_container(one, Of::Requests);

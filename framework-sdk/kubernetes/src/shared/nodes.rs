@@ -6,13 +6,13 @@ use mete_sdk::model::ClassPath;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::pod::NodeFacts;
+use crate::pod::NodeInfo;
 
 #[derive(Debug, Default)]
 pub(crate) struct OwnNodes {
     /// Includes the nodes whose agents are absent.
     names: Mutex<BTreeSet<String>>,
-    facts: Mutex<BTreeMap<String, NodeFacts>>,
+    facts: Mutex<BTreeMap<String, NodeInfo>>,
     /// Extended resources that others have advertised on them.
     advertised: Mutex<BTreeSet<ClassPath>>,
     changed: Notify,
@@ -35,11 +35,11 @@ impl OwnNodes {
         self.names.lock().remove(node);
     }
 
-    pub(crate) fn facts(&self, node: &str) -> Option<NodeFacts> {
+    pub(crate) fn facts(&self, node: &str) -> Option<NodeInfo> {
         self.facts.lock().get(node).cloned()
     }
 
-    pub(crate) fn set_facts(&self, facts: NodeFacts) {
+    pub(crate) fn set_facts(&self, facts: NodeInfo) {
         self.facts.lock().insert(facts.name.clone(), facts);
     }
 

@@ -114,7 +114,7 @@ impl Containers {
             .arg(self.directory.join("config.toml"))
             // It looks for runc there.
             .env("PATH", format!("{path}:/usr/sbin"));
-        self.process = Some(LoggedProcess::begin(
+        self.process = Some(LoggedProcess::start(
             "containerd",
             &self.directory,
             &mut command,

@@ -191,7 +191,7 @@ impl ControlPlane {
         let mut command = Command::new(self.programs.path(program));
         command.args(flags).current_dir(&self.directory);
         let name = program.rsplit('/').next().unwrap_or(program);
-        LoggedProcess::begin(name, &self.directory, &mut command)
+        LoggedProcess::start(name, &self.directory, &mut command)
     }
 
     fn etcd_url(&self) -> String {

@@ -69,7 +69,7 @@ impl Kubelet {
             .arg(format!("--hostname-override={name}"))
             .arg(format!("--node-ip={address}"));
         let is_guest = groups().iter().any(|group| group.exists());
-        let process = LoggedProcess::begin(PROGRAM, directory, &mut command)?;
+        let process = LoggedProcess::start(PROGRAM, directory, &mut command)?;
         Ok(Self {
             process: Some(process),
             directory: directory.to_owned(),

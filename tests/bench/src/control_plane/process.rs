@@ -30,7 +30,7 @@ impl LoggedProcess {
     ///
     /// # Errors
     /// It cannot be started.
-    pub fn begin(name: &str, directory: &Path, command: &mut Command) -> Outcome<Self> {
+    pub fn start(name: &str, directory: &Path, command: &mut Command) -> Outcome<Self> {
         let log = directory.join(format!("{name}.log"));
         let file = File::options().append(true).create(true).open(&log);
         let file = file.and_then(|file| Ok((file.try_clone()?, file)));
@@ -63,7 +63,7 @@ impl LoggedProcess {
             Ok(None) => Ok(()),
             Ok(Some(status)) => {
                 let sentence = format!("{} exited unexpectedly: {status}", self.name);
-                Err(self.told(BenchError::new(Code::ExecFailed, sentence)))
+                Err(self.with_log(BenchError::new(Code::ExecFailed, sentence)))
             }
             Err(error) => Err(BenchError::new(Code::Internal, error.to_string())),
         }
@@ -71,7 +71,7 @@ impl LoggedProcess {
 
     /// Adds the end of its log to an error.
     #[must_use]
-    pub fn told(&self, error: BenchError) -> BenchError {
+    pub fn with_log(&self, error: BenchError) -> BenchError {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
         let last = lines.get(lines.len().saturating_sub(LOG_TAIL_LINES)..);

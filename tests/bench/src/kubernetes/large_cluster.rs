@@ -149,7 +149,7 @@ impl Site<'_> {
                     format!("timed out after {} s waiting for {what}", TIMEOUT.as_secs());
                 return Err(self
                     .framework
-                    .told(BenchError::new(Code::TimedOut, sentence)));
+                    .with_log(BenchError::new(Code::TimedOut, sentence)));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -202,11 +202,11 @@ impl Site<'_> {
         let took = pods
             .until_all(Step::Bound)
             .await
-            .map_err(|it| scheduler.told(it))?;
+            .map_err(|it| scheduler.with_log(it))?;
         drop(scheduler);
         pods.until_all(Step::Taken)
             .await
-            .map_err(|it| self.framework.told(it))?;
+            .map_err(|it| self.framework.with_log(it))?;
         Ok(took)
     }
 }

@@ -54,7 +54,7 @@ pub(super) fn framework(
     if are_served {
         framework.args(["--nodes-listen", &format!("{}:0", own_address())]);
     }
-    Ok(LoggedProcess::begin("framework", home, &mut framework)?.gentle())
+    Ok(LoggedProcess::start("framework", home, &mut framework)?.gentle())
 }
 
 fn own_program() -> Outcome<PathBuf> {
@@ -86,7 +86,7 @@ impl MeteNode {
         agent.arg("--run-dir").arg(&runs);
         agent.arg("--containers").arg(socket);
         Ok(Self {
-            agent: LoggedProcess::begin("agent", home, &mut agent)?.gentle(),
+            agent: LoggedProcess::start("agent", home, &mut agent)?.gentle(),
             framework: framework(plane, &masters, home, extender, true)?,
             _records: records,
             _masters: masters,

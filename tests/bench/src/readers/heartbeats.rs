@@ -18,17 +18,17 @@ const FRAMEWORKS: u32 = 150;
 const APART: Duration = Duration::from_millis(20);
 
 /// When a heartbeat came, and by how much the next one missed its time.
-type Heard = Arc<Mutex<Vec<(Instant, Duration)>>>;
+type Received = Arc<Mutex<Vec<(Instant, Duration)>>>;
 
 /// Listens until it is dropped.
 pub(super) struct Heartbeats {
-    heard: Heard,
+    heard: Received,
     _listening: JoinSet<()>,
 }
 
 impl Heartbeats {
     pub(super) async fn listen(cluster: &Cluster) -> Outcome<Self> {
-        let (heard, mut listening) = (Heard::default(), JoinSet::new());
+        let (heard, mut listening) = (Received::default(), JoinSet::new());
         for number in 0..FRAMEWORKS {
             let call = |channel| async move {
                 let request = SubscribeRequest {
@@ -58,7 +58,7 @@ impl Heartbeats {
     }
 }
 
-async fn hear(mut events: Streaming<Event>, heard: Heard) {
+async fn hear(mut events: Streaming<Event>, heard: Received) {
     let (mut promised, mut last) = (Duration::ZERO, None);
     while let Ok(Some(Event { event, .. })) = events.message().await {
         if let Some(Told::Subscribed(subscribed)) = &event {

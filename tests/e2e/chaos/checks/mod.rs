@@ -3,8 +3,8 @@
 
 pub(crate) mod elements;
 pub(crate) mod grants;
+pub(crate) mod overlap;
 pub(crate) mod phases;
 pub(crate) mod processes;
 pub(crate) mod promises;
 pub(crate) mod replicas;
-pub(crate) mod twice;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use super::{Beside, Story, claim, container, object, pod, pod_with};
+use super::{Beside, Fixture, claim, container, object, pod, pod_with};
 use crate::support::{holds, until};
 
 /// Names of the drivers and of their classes.
@@ -30,7 +30,7 @@ impl Steered {
     }
 }
 
-fn plain(story: &Story) -> Beside {
+fn plain(story: &Fixture) -> Beside {
     let mut command = Command::new(story.plane.program("test-driver"));
     command.args(["kubelet-plugin", "--drivername", PLAIN]);
     command.args(["--node-name", &story.node, "--cdi-dir", CDI]);
@@ -43,7 +43,7 @@ fn plain(story: &Story) -> Beside {
     )
 }
 
-fn steered(story: &Story) -> Steered {
+fn steered(story: &Fixture) -> Steered {
     let mut command = Command::new(story.plane.program("steered-driver"));
     command.args([STEERED, &story.node]);
     command.args([story.plane.kubeconfig(), story.site.path("kubelet")]);
@@ -51,7 +51,7 @@ fn steered(story: &Story) -> Steered {
 }
 
 /// Waits until so many requests of a claim are prepared, by the specs of their drivers.
-fn until_prepared(story: &Story, claim: &str, count: usize) {
+fn until_prepared(story: &Fixture, claim: &str, count: usize) {
     let uid = story.kubectl(&format!(
         "get resourceclaim {claim} -o jsonpath={{.metadata.uid}}"
     ));
@@ -64,13 +64,13 @@ fn until_prepared(story: &Story, claim: &str, count: usize) {
     });
 }
 
-fn kill_the_agent(story: &mut Story) {
+fn kill_the_agent(story: &mut Fixture) {
     story.site.kill("n1");
     story.site.restart("n1");
     story.site.wait_for_agent("n1");
 }
 
-pub(super) fn all(story: &mut Story) {
+pub(super) fn all(story: &mut Fixture) {
     let kubelet = story.site.path("kubelet");
     let own = [PLAIN, STEERED].map(|name| kubelet.join("plugins").join(name));
     for directory in own
@@ -94,7 +94,7 @@ pub(super) fn all(story: &mut Story) {
     an_extended_resource_waits_for_its_driver(story);
 }
 
-fn containers_get_what_they_name(story: &Story) {
+fn containers_get_what_they_name(story: &Fixture) {
     let mut parts = pod_with("parts", "both");
     let second = json!({ "claims": [{ "name": "it", "request": "r1" }] });
     parts["spec"]["containers"] =
@@ -117,7 +117,7 @@ fn containers_get_what_they_name(story: &Story) {
 }
 
 fn a_shared_claim_outlives_the_agent_and_goes_with_its_last_pod(
-    story: &mut Story,
+    story: &mut Fixture,
     steered: &mut Steered,
 ) {
     let status = "get pod parts -o jsonpath={.status.containerStatuses}";
@@ -137,7 +137,7 @@ fn a_shared_claim_outlives_the_agent_and_goes_with_its_last_pod(
 }
 
 /// Case E5.
-fn a_pod_goes_although_one_of_its_drivers_refuses(story: &Story, steered: &mut Steered) {
+fn a_pod_goes_although_one_of_its_drivers_refuses(story: &Fixture, steered: &mut Steered) {
     steered.order("fail-prepare");
     story.apply(&[claim("half", &[PLAIN, STEERED]), pod_with("half", "half")]);
     let why =
@@ -155,7 +155,7 @@ fn a_pod_goes_although_one_of_its_drivers_refuses(story: &Story, steered: &mut S
     );
 }
 
-fn what_is_not_unprepared_is_owed_by_the_next_agent(story: &mut Story, steered: &mut Steered) {
+fn what_is_not_unprepared_is_owed_by_the_next_agent(story: &mut Fixture, steered: &mut Steered) {
     story.apply(&[claim("old", &[STEERED]), pod_with("old", "old")]);
     story.until_running("old");
     steered.order("fail-unprepare");
@@ -171,7 +171,7 @@ fn what_is_not_unprepared_is_owed_by_the_next_agent(story: &mut Story, steered: 
 }
 
 /// The scheduler makes the claim. The driver was killed, and has left its sockets and its slice.
-fn an_extended_resource_waits_for_its_driver(story: &Story) {
+fn an_extended_resource_waits_for_its_driver(story: &Fixture) {
     story.apply(&[pod(
         "bridged",
         &json!({ "limits": { format!("{PLAIN}/one"): "1" } }),

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{Beside, Story, claim, object, pod, pod_with};
+use super::{Beside, Fixture, claim, object, pod, pod_with};
 use crate::kubernetes::get;
 use crate::support::{holds, until};
 
@@ -16,7 +16,7 @@ const FIRST: &str = "example.com/resource/Dev-1";
 const SECOND: &str = "example.com/resource/Dev-2";
 
 /// It sees the site's directory where it expects a kubelet's.
-pub(super) fn plugin(story: &Story, program: &Path) -> Beside {
+pub(super) fn plugin(story: &Fixture, program: &Path) -> Beside {
     let script = r#"mount -t tmpfs none /var/lib && ln -s "$1" /var/lib/kubelet && exec "$0""#;
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", script]).arg(program);
@@ -24,7 +24,7 @@ pub(super) fn plugin(story: &Story, program: &Path) -> Beside {
 }
 
 /// Waits until the slices list exactly these; gives their names there.
-fn until_listed(story: &Story, ids: &[&str]) -> BTreeMap<String, String> {
+fn until_listed(story: &Fixture, ids: &[&str]) -> BTreeMap<String, String> {
     until(&format!("slices with {ids:?}"), || {
         let slices = get(&story.plane, &["resourceslices"])?;
         let devices = slices["items"][0]["spec"]["devices"].as_array();
@@ -36,7 +36,7 @@ fn until_listed(story: &Story, ids: &[&str]) -> BTreeMap<String, String> {
 }
 
 /// The pod runs with this device and no other, by its annotation, its events and its container.
-fn has(story: &Story, name: &str, device: &str) -> Value {
+fn has(story: &Fixture, name: &str, device: &str) -> Value {
     let pod = story.until_running(name);
     let granted = pod["metadata"]["annotations"]["mete/granted"].as_str();
     let granted: Value = serde_json::from_str(granted.expect("a note")).expect("JSON");
@@ -51,7 +51,7 @@ fn has(story: &Story, name: &str, device: &str) -> Value {
 }
 
 /// The broker by itself would choose the first.
-pub(super) fn a_pod_gets_what_the_scheduler_chose(story: &Story) {
+pub(super) fn a_pod_gets_what_the_scheduler_chose(story: &Fixture) {
     let names = until_listed(story, &[FIRST, SECOND]);
     let mut spec = claim("", &[CLASS])["spec"].take();
     let expression = format!("device.attributes['devices.mete'].id == '{SECOND}'");
@@ -72,7 +72,7 @@ pub(super) fn a_pod_gets_what_the_scheduler_chose(story: &Story) {
 }
 
 /// What it has as an extended resource is in no slice any more.
-pub(super) fn a_pinned_pod_with_a_plugins_device(story: &Story) {
+pub(super) fn a_pinned_pod_with_a_plugins_device(story: &Fixture) {
     let limits = json!({ "cpu": "1", "memory": "32Mi", "example.com/resource": "1" });
     story.apply(&[pod("pinned", &json!({ "limits": limits }))]);
     let granted = has(story, "pinned", FIRST);
@@ -85,7 +85,7 @@ pub(super) fn a_pinned_pod_with_a_plugins_device(story: &Story) {
     until_listed(story, &[SECOND]);
 }
 
-pub(super) fn a_pod_that_names_its_node_shows_its_grant_too(story: &Story) {
+pub(super) fn a_pod_that_names_its_node_shows_its_grant_too(story: &Fixture) {
     story.kubectl("delete pod pinned");
     let mut placed = pod(
         "placed",
@@ -97,7 +97,7 @@ pub(super) fn a_pod_that_names_its_node_shows_its_grant_too(story: &Story) {
 }
 
 /// The race, lost for certain: the claim is written as the scheduler does just before its bind.
-pub(super) fn a_device_that_batch_took_first_is_chosen_anew(story: &Story) {
+pub(super) fn a_device_that_batch_took_first_is_chosen_anew(story: &Fixture) {
     story.kubectl("delete pod placed");
     let names = until_listed(story, &[FIRST, SECOND]);
     let submit = "submit --cpus 0.1 --memory 16MiB --device resource=1 -- sh -c";
@@ -133,7 +133,7 @@ pub(super) fn a_device_that_batch_took_first_is_chosen_anew(story: &Story) {
 }
 
 /// No slice lists a free device, so the scheduler never asks us: the claim alone is the demand.
-pub(super) fn a_claim_takes_back_what_batch_has_borrowed(story: &Story) {
+pub(super) fn a_claim_takes_back_what_batch_has_borrowed(story: &Fixture) {
     let owned = "quota set kubernetes --guarantee resource=2 --grace 2s";
     story.site.cli(owned).done();
     story.apply(&[claim("owner", &[CLASS]), pod_with("owner", "owner")]);

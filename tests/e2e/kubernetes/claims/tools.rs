@@ -5,11 +5,11 @@ use std::process::Command;
 
 use serde_json::json;
 
-use super::{Beside, Story};
+use super::{Beside, Fixture};
 use crate::support::free_port;
 
 /// It has numbers after two looks at the node, ten seconds apart.
-pub(super) fn metrics_server(story: &Story) -> Beside {
+pub(super) fn metrics_server(story: &Fixture) -> Beside {
     let port = free_port();
     let mut command = Command::new(story.plane.program("metrics-server"));
     for purpose in ["", "authentication-", "authorization-"] {
@@ -43,7 +43,7 @@ pub(super) fn metrics_server(story: &Story) -> Beside {
     server
 }
 
-pub(super) fn top(story: &Story, pod: &str) {
+pub(super) fn top(story: &Fixture, pod: &str) {
     let said = story.until_said("top node --no-headers", "Mi");
     let words: Vec<&str> = said.split_whitespace().collect();
     assert!(
@@ -55,7 +55,7 @@ pub(super) fn top(story: &Story, pod: &str) {
 }
 
 /// `kubectl exec -it`: the command has a terminal of the caller's size, and Ctrl-C is a signal.
-pub(super) fn a_terminal(story: &Story, pod: &str) {
+pub(super) fn a_terminal(story: &Fixture, pod: &str) {
     let inside = r#"trap "exit 7" INT; until [ "$(stty size)" = "31 97" ]; do sleep 0.1; done
                     echo sized; while :; do sleep 0.1; done"#;
     let outside = r#"stty rows 31 cols 97; exec "$KUBECTL" --kubeconfig "$CREDENTIALS" \

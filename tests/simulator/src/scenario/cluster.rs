@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mete_agent::core::{Ending, RunEnd, RunKey};
 use mete_broker::config::{Config, Storage};
-use mete_broker::event::{Event, LinkId, Monotonic, StreamId, Turn};
+use mete_broker::event::{Event, LinkId, LoopInput, Monotonic, StreamId};
 use mete_broker::ids::SeededIds;
 use mete_broker::master::Master;
 use mete_broker::output::Output;
@@ -228,7 +228,7 @@ impl Cluster {
                     self.happen(due);
                 }
             }
-            let turn = Turn {
+            let turn = LoopInput {
                 now: self.wall(),
                 monotonic: Monotonic(self.clock().0),
                 tick: turn == 0,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_broker::admin::Feed;
-use mete_broker::event::{Event, Monotonic, PeerHealth, Turn};
+use mete_broker::event::{Event, LoopInput, Monotonic, PeerHealth};
 use mete_broker::ids::SeededIds;
 use mete_broker::machine::AppliedCommand;
 use mete_broker::master::{ApplyObserver, Master};
@@ -452,7 +452,7 @@ impl World {
         let Some(running) = &mut process.running else {
             return false;
         };
-        let turn = Turn {
+        let turn = LoopInput {
             now: Timestamp(wall),
             monotonic: Monotonic((now - running.started) / MILLISECOND),
             tick,

@@ -11,10 +11,10 @@ use crate::reclaim::world::{claim, cluster, gang, start, with_targets};
 use crate::support::cpu;
 
 /// Reclaims after which a system should have come to rest long ago.
-const MOST_RECLAIMS: usize = 200;
+const MAX_RECLAIMS: usize = 200;
 
 /// Running units up to which all sets of victims are tried.
-const MOST_TRIED: usize = 10;
+const MAX_TRIED: usize = 10;
 
 /// A planner, or a broken one.
 pub(crate) type Plans<'a> = &'a dyn Fn(&Cluster<'_>, &Claimant) -> Result<Plan, NoPlan>;
@@ -63,7 +63,7 @@ impl Closed {
     /// The first invariant that does not hold, by its number in the quota design.
     pub(crate) fn settle(&mut self, plans: Plans<'_>) -> Result<usize, String> {
         let mut seen = BTreeSet::new();
-        for reclaims in 0..MOST_RECLAIMS {
+        for reclaims in 0..MAX_RECLAIMS {
             self.fill();
             let state: Vec<Vec<usize>> = self.jobs.iter().map(|job| sorted(&job.on)).collect();
             if !seen.insert(state) {
@@ -151,7 +151,7 @@ impl Closed {
                 continue;
             }
             let answer = plans(&cluster, &claim);
-            if !matches!(answer, Err(NoPlan::Lump(_) | NoPlan::NoShape { .. })) {
+            if !matches!(answer, Err(NoPlan::Indivisible(_) | NoPlan::NoShape { .. })) {
                 return Err(format!("I6 an owner waits with {answer:?}\n{claim:?}"));
             }
             if let Some(victims) = legal_set(&cluster, &claim) {
@@ -287,7 +287,7 @@ fn is_owned(cluster: &Cluster<'_>, unit: usize) -> bool {
 /// Any set of victims that would be legal for an owner, found by trying them all.
 fn legal_set(cluster: &Cluster<'_>, claim: &Claimant) -> Option<Vec<usize>> {
     let count = cluster.units.len();
-    if count > MOST_TRIED || !cluster.gangs.is_empty() {
+    if count > MAX_TRIED || !cluster.gangs.is_empty() {
         return None;
     }
     let (want, least) = (claim.shape.cpu.0, u64::from(claim.min));

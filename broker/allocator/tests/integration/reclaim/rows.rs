@@ -96,14 +96,14 @@ fn w18_a_lump_costs_owners_no_more_than_it_gains() {
     assert_eq!((plan.rule, plan.victims.len()), (Some(Cause::R1L), 1));
 
     let refused = ask(&cluster, &claim(1, 9, 1)).expect_err("a loss of 10 for 9");
-    let NoPlan::Lump(lump) = refused else {
+    let NoPlan::Indivisible(lump) = refused else {
         panic!("{refused:?}")
     };
     assert_eq!((lump.loss, lump.gain), (10, 9));
 
     cluster.roles[0].strict_owner = true;
     let refused = ask(&cluster, &claim(1, 40, 1)).expect_err("a strict owner loses nothing");
-    assert!(matches!(refused, NoPlan::Lump(lump) if lump.strict_owner == Some(0)));
+    assert!(matches!(refused, NoPlan::Indivisible(lump) if lump.strict_owner == Some(0)));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn w18_the_losses_of_all_owners_together_count() {
         if loss <= 12 {
             assert_eq!(taken(&answer), 2, "{answer:?}");
         } else {
-            let Err(NoPlan::Lump(lump)) = answer else {
+            let Err(NoPlan::Indivisible(lump)) = answer else {
                 panic!("{answer:?}")
             };
             assert_eq!((lump.loss, lump.gain), (loss, 12));

@@ -10,7 +10,7 @@
 )]
 
 mod commands;
-mod shown;
+mod display;
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -25,6 +25,7 @@ use crate::support::{
 use commands::{
     acknowledged, admit_agent, change_roles, open_ticket, record_statuses, said, seat, subscribe,
 };
+use display::{answer, lines, named, show_resources, show_run, show_ticket};
 use goldenscript::{Argument, Context};
 use mete_model::quota::Band;
 use mete_model::{
@@ -33,7 +34,6 @@ use mete_model::{
 };
 use mete_state::command::{AddMaster, Launch, LaunchTogether, SetMaster, StoreDelete, StorePut};
 use mete_state::{AgentCondition, Caller, Command, DesiredMembership, Master, Outcome, Verdict};
-use shown::{answer, lines, named, show_resources, show_run, show_ticket};
 
 /// The arguments of one line.
 #[derive(Clone)]

@@ -12,11 +12,11 @@ use mete_state::{Caller, Command, DesiredMembership, State};
 use proptest::prelude::*;
 
 mod agents;
-mod apart;
+mod partitions;
 mod sizes;
 mod tickets;
 
-pub(crate) use apart::{step_apart, step_together};
+pub(crate) use partitions::{step_apart, step_together};
 
 use crate::support::{agent_id, claim, claim_id, framework_id, role, run_id, settings};
 
@@ -608,14 +608,14 @@ fn call_about_runs(state: &State, step: &Step) -> Option<Command> {
                 agent: agent_id(agent.into()),
                 topology_epoch: 1,
                 tasks: tasks
-                    .map(|one| apart::launched(state, caller.framework, *one, claim.clone()))
+                    .map(|one| partitions::launched(state, caller.framework, *one, claim.clone()))
                     .collect(),
                 each_alone: each,
             };
-            apart::maybe_together(launch, at)
+            partitions::maybe_together(launch, at)
         }
-        Step::Replace(number) => return apart::replacement(state, number),
-        Step::Gang(number) => return apart::gang(state, number),
+        Step::Replace(number) => return partitions::replacement(state, number),
+        Step::Gang(number) => return partitions::gang(state, number),
         Step::Kill {
             caller: who,
             run: number,

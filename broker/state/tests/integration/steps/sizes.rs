@@ -4,7 +4,7 @@ use mete_model::{Resources, Status, TaskPhase};
 use mete_state::{Command, State};
 
 use super::Step;
-use super::apart::held_by;
+use super::partitions::held_by;
 use crate::support::{resize, status, unnumbered};
 
 pub(super) fn command(state: &State, step: &Step) -> Option<Command> {

@@ -16,14 +16,14 @@ use tonic::transport::Endpoint;
 
 use super::checks::elements::{self, Element, May};
 use super::checks::grants::{self, Held, Whole};
+use super::checks::overlap::{self, Placed};
 use super::checks::phases::{Phases, is_end};
 use super::checks::processes::{self, Named, Seen};
 use super::checks::promises;
 use super::checks::replicas::{self, Replica};
-use super::checks::twice::{self, Placed};
 use super::cluster::{Cluster, MOVING};
 use super::load::{self, Job, Load, Shared, ask, list};
-use crate::support::ask::Envelope;
+use crate::support::command::Envelope;
 use crate::support::trio::MASTERS;
 use crate::support::{cpus, holds};
 
@@ -346,7 +346,7 @@ pub(crate) fn nothing_runs_twice(cluster: &Cluster) -> Result<(), String> {
         let place = variable(pid, "METE_INDEX")?;
         Some((pid, Placed { place, run }))
     });
-    twice::check(&processes.collect())
+    overlap::check(&processes.collect())
 }
 
 /// As many tasks of `moving` run as there shall be.

@@ -24,22 +24,22 @@ use mete_model::{
 use uuid::Uuid;
 
 /// A source of choices.
-pub(crate) struct Dice(u64);
+pub(crate) struct Generator(u64);
 
-/// Licences without a roll of the dice: what else is made from a number stays the same.
+/// Licences without a random draw: what else is made from a number stays the same.
 fn counts(number: usize) -> Counts {
     let names = ["ansys", "matlab"].into_iter().take(number % 3);
     let name = |name| CountedName::new(name).expect("a name");
     names.map(|it| (name(it), 1 + number as u64)).collect()
 }
 
-impl Dice {
+impl Generator {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed ^ 0x9e37_79b9_7f4a_7c15)
     }
 
     /// Any number (splitmix64).
-    pub(crate) fn roll(&mut self) -> u64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -49,11 +49,11 @@ impl Dice {
 
     /// A number from 0 to `most`, often at one of the ends.
     pub(crate) fn upto(&mut self, most: u64) -> u64 {
-        match self.roll() % 8 {
+        match self.next_u64() % 8 {
             0 => 0,
             1 => most,
-            _ if most == u64::MAX => self.roll(),
-            _ => self.roll() % (most + 1),
+            _ if most == u64::MAX => self.next_u64(),
+            _ => self.next_u64() % (most + 1),
         }
     }
 
@@ -62,7 +62,7 @@ impl Dice {
     }
 
     pub(crate) fn yes(&mut self) -> bool {
-        self.roll().is_multiple_of(2)
+        self.next_u64().is_multiple_of(2)
     }
 
     /// Another source, from where this one stands: what is made of it changes nothing else.
@@ -71,7 +71,7 @@ impl Dice {
     }
 
     pub(crate) fn of<T: Copy>(&mut self, list: &[T]) -> T {
-        let index = usize::try_from(self.roll()).expect("64 bits") % list.len();
+        let index = usize::try_from(self.next_u64()).expect("64 bits") % list.len();
         list[index]
     }
 
@@ -84,7 +84,7 @@ impl Dice {
     }
 
     pub(crate) fn uuid(&mut self) -> Uuid {
-        Uuid::from_u64_pair(self.roll(), self.roll())
+        Uuid::from_u64_pair(self.next_u64(), self.next_u64())
     }
 
     pub(crate) fn framework(&mut self) -> FrameworkId {
@@ -133,7 +133,7 @@ impl Dice {
     }
 
     pub(crate) fn labels(&mut self) -> BTreeMap<String, String> {
-        self.list(4, |dice| (dice.word(), dice.text()))
+        self.list(4, |rng| (rng.word(), rng.text()))
             .into_iter()
             .collect()
     }
@@ -144,10 +144,7 @@ impl Dice {
     }
 
     pub(crate) fn resources(&mut self) -> Resources {
-        let cores: CpuSet = self
-            .list(6, |dice| dice.small(0, 255))
-            .into_iter()
-            .collect();
+        let cores: CpuSet = self.list(6, |rng| rng.small(0, 255)).into_iter().collect();
         let named = u64::from(cores.len()) * 1000;
         let mut devices: Vec<DeviceShare> = Vec::new();
         for index in 0..self.small(0, 4) {
@@ -243,30 +240,30 @@ impl Dice {
             "generation>=-3",
             "generation<=5",
         ];
-        let nodes = self.list(4, |dice| dice.of(&texts).parse().expect("good"));
+        let nodes = self.list(4, |rng| rng.of(&texts).parse().expect("good"));
         let devices = ["dev/gpu:memory_gib>=40", "dev/gpu/a100:!link"];
         let tolerates = ["*", "gpu", "gpu=only"];
         let spread = self.of(&["zone", "node:2"]);
         Terms::from(ClaimTerms {
             min: self.small(1, 10_000),
             band: self.of(&Band::ALL),
-            reserve_after: self.maybe(|dice| Span(dice.upto(LARGEST))),
-            stop_time: self.maybe(|dice| Span(dice.upto(LARGEST))),
+            reserve_after: self.maybe(|rng| Span(rng.upto(LARGEST))),
+            stop_time: self.maybe(|rng| Span(rng.upto(LARGEST))),
             no_reclaim: self.upto(1) == 0,
             reserve_in_role: self.upto(1) == 0,
             constraints: Constraints {
                 nodes,
-                devices: self.list(2, |dice| dice.of(&devices).parse().expect("good")),
-                tolerates: self.list(2, |dice| dice.of(&tolerates).parse().expect("good")),
-                together: self.list(2, |dice| dice.of(&["rack", "zone?"]).parse().expect("good")),
+                devices: self.list(2, |rng| rng.of(&devices).parse().expect("good")),
+                tolerates: self.list(2, |rng| rng.of(&tolerates).parse().expect("good")),
+                together: self.list(2, |rng| rng.of(&["rack", "zone?"]).parse().expect("good")),
                 spread: self.maybe(|_| spread.parse().expect("good")),
             },
             barrier: self.upto(1) == 0,
-            sets: self.maybe(|dice| mete_model::Sets {
+            sets: self.maybe(|rng| mete_model::Sets {
                 claims: ["a", "b"].map(|id| id.parse().expect("good")).into(),
-                needed: dice.small(1, 2),
+                needed: rng.small(1, 2),
             }),
-            shortest: self.maybe(|dice| Span(dice.upto(LARGEST))),
+            shortest: self.maybe(|rng| Span(rng.upto(LARGEST))),
         })
     }
 
@@ -291,8 +288,8 @@ impl Dice {
             launch_timeout: self.maybe(Self::long),
             time_limit: self.maybe(Self::long),
             labels: self.labels(),
-            log_file: self.maybe(|dice| Bytes(1 + dice.upto(LARGEST - 1))),
-            log_files: self.maybe(|dice| dice.small(1, 1000)),
+            log_file: self.maybe(|rng| Bytes(1 + rng.upto(LARGEST - 1))),
+            log_files: self.maybe(|rng| rng.small(1, 1000)),
             fake: if self.yes() {
                 fake
             } else {
@@ -303,14 +300,14 @@ impl Dice {
                 keep: self.of(&[Keep::Newest, Keep::Oldest]),
                 stop_if_silent: self.maybe(Self::long),
             },
-            // No roll of the dice: what was stored of a number still means the same.
+            // No next_u64 of the rng: what was stored of a number still means the same.
             containers: None,
             stdin: false,
             terminal: false,
             cpu_limit: self
                 .apart()
-                .maybe(|dice| MilliCpu(1 + dice.upto(LARGEST - 1))),
-            pids_limit: self.apart().maybe(|dice| dice.small(1, 4096)),
+                .maybe(|rng| MilliCpu(1 + rng.upto(LARGEST - 1))),
+            pids_limit: self.apart().maybe(|rng| rng.small(1, 4096)),
             end_with_device: self.apart().yes(),
         }
     }
@@ -382,19 +379,17 @@ impl Dice {
             resolver: self.maybe(|_| resolver.clone()),
             hosts: self.text(),
             sysctls: self.labels(),
-            files_group: self.maybe(|dice| dice.small(0, 9)),
+            files_group: self.maybe(|rng| rng.small(0, 9)),
             awaits_supplies: self.yes(),
-            memory_limit: self.maybe(|dice| Bytes(dice.upto(LARGEST))),
-            // No roll of the dice either.
+            memory_limit: self.maybe(|rng| Bytes(rng.upto(LARGEST))),
+            // No next_u64 of the rng either.
             handler: String::new(),
-            ports: self
-                .apart()
-                .list(2, |dice| mete_model::container::HostPort {
-                    protocol: dice.of(&["TCP", "UDP"]).to_owned(),
-                    port: 80,
-                    host_port: 8080,
-                    host_address: dice.of(&["", "127.0.0.1"]).to_owned(),
-                }),
+            ports: self.apart().list(2, |rng| mete_model::container::HostPort {
+                protocol: rng.of(&["TCP", "UDP"]).to_owned(),
+                port: 80,
+                host_port: 8080,
+                host_address: rng.of(&["", "127.0.0.1"]).to_owned(),
+            }),
         }
     }
 
@@ -426,7 +421,7 @@ impl Dice {
             working_directory: self.of(&["", "/data"]).to_owned(),
             user: self.of(&["", "1000:1000"]).to_owned(),
             cpu: MilliCpu(self.upto(LARGEST)),
-            cpu_limit: self.maybe(|dice| MilliCpu(1 + dice.upto(LARGEST - 1))),
+            cpu_limit: self.maybe(|rng| MilliCpu(1 + rng.upto(LARGEST - 1))),
             memory: Bytes(self.upto(LARGEST)),
             cores: self.small(0, 8),
             mounts: if self.yes() {
@@ -461,8 +456,8 @@ impl Dice {
     fn security(&mut self) -> Security {
         let profiles = ["", "runtime/default", "unconfined", "localhost/a.json"];
         Security {
-            group: self.maybe(|dice| dice.small(0, 9)),
-            groups: self.list(2, |dice| dice.small(0, 9)),
+            group: self.maybe(|rng| rng.small(0, 9)),
+            groups: self.list(2, |rng| rng.small(0, 9)),
             non_root: self.yes(),
             privileged: self.yes(),
             read_only_root: self.yes(),
@@ -520,7 +515,7 @@ impl Dice {
             run: self.run(),
             sequence: 1 + self.upto(1 << 40),
             phase: self.phase(),
-            reason: self.maybe(|dice| dice.of(Code::ALL)),
+            reason: self.maybe(|rng| rng.of(Code::ALL)),
             message: self.text(),
             source: self.of(&[
                 StatusSource::Agent,
@@ -530,13 +525,13 @@ impl Dice {
             ]),
             at: Timestamp(self.upto(LARGEST)),
             exit: self.maybe(Self::exit),
-            usage: self.maybe(|dice| Usage {
-                cpu_ms: dice.upto(LARGEST),
-                memory_peak: Bytes(dice.upto(LARGEST)),
-                wall_ms: dice.upto(LARGEST),
+            usage: self.maybe(|rng| Usage {
+                cpu_ms: rng.upto(LARGEST),
+                memory_peak: Bytes(rng.upto(LARGEST)),
+                wall_ms: rng.upto(LARGEST),
             }),
             coalesced: self.yes(),
-            resized: if self.yes() { self.roll() } else { 0 },
+            resized: if self.yes() { self.next_u64() } else { 0 },
         }
     }
 
@@ -560,7 +555,7 @@ impl Dice {
         Inventory {
             devices: devices.chain([broken]).collect(),
             labels: self.labels(),
-            topology_epoch: self.roll(),
+            topology_epoch: self.next_u64(),
             boot_id: self.text(),
             enforcement: kinds
                 .iter()
@@ -576,24 +571,24 @@ impl Dice {
             version: self.text(),
             fake: self.yes(),
             node_address: self.of(&["", "127.0.0.1:7444", "[::1]:1"]).to_owned(),
-            topology: self.apart().maybe(|dice| Arc::new(dice.topology())),
+            topology: self.apart().maybe(|rng| Arc::new(rng.topology())),
             total,
         }
     }
 
     fn local(&mut self) -> Local {
-        let amounts = self.list(3, |dice| {
-            let page = dice.maybe(|dice| Bytes(1 << dice.small(12, 40)));
-            let node = dice.small(0, 70);
-            (NodeMemory { node, page }, 1 + dice.upto(LARGEST - 1))
+        let amounts = self.list(3, |rng| {
+            let page = rng.maybe(|rng| Bytes(1 << rng.small(12, 40)));
+            let node = rng.small(0, 70);
+            (NodeMemory { node, page }, 1 + rng.upto(LARGEST - 1))
         });
         amounts.into_iter().collect()
     }
 
     fn pages(&mut self) -> Pages {
-        let pages = self.list(2, |dice| {
-            let size = Bytes(1 << dice.small(12, 40));
-            (size, 1 + dice.upto(LARGEST - 1))
+        let pages = self.list(2, |rng| {
+            let size = Bytes(1 << rng.small(12, 40));
+            (size, 1 + rng.upto(LARGEST - 1))
         });
         pages.into_iter().collect()
     }
@@ -601,60 +596,52 @@ impl Dice {
     fn layout(&mut self, has_cores: bool) -> Layout {
         Layout {
             whole_cores: has_cores && self.yes(),
-            align: self.maybe(|dice| Align {
-                level: dice.of(&Level::ALL),
-                required: dice.yes(),
+            align: self.maybe(|rng| Align {
+                level: rng.of(&Level::ALL),
+                required: rng.yes(),
             }),
-            spread: self
-                .maybe(|dice| dice.of(&Level::ALL))
-                .filter(|_| has_cores),
+            spread: self.maybe(|rng| rng.of(&Level::ALL)).filter(|_| has_cores),
         }
     }
 
     fn topology(&mut self) -> Topology {
         let kinds = [CoreKind::Plain, CoreKind::Performance, CoreKind::Efficient];
-        let cores = self.list(4, |dice| Core {
-            threads: [dice.small(0, 255)].into_iter().collect(),
-            socket: dice.small(0, 3),
-            die: dice.small(0, 3),
-            core: dice.small(0, 255),
-            cache: dice.small(0, 255),
-            node: dice.maybe(|dice| dice.small(0, 70)),
-            kind: dice.of(&kinds),
-            isolated: dice.yes(),
+        let cores = self.list(4, |rng| Core {
+            threads: [rng.small(0, 255)].into_iter().collect(),
+            socket: rng.small(0, 3),
+            die: rng.small(0, 3),
+            core: rng.small(0, 255),
+            cache: rng.small(0, 255),
+            node: rng.maybe(|rng| rng.small(0, 70)),
+            kind: rng.of(&kinds),
+            isolated: rng.yes(),
         });
-        let nodes = self.list(3, |dice| Node {
-            id: dice.small(0, 70),
-            memory: Bytes(dice.upto(LARGEST)),
-            distances: dice.list(3, |dice| dice.small(10, 255)),
+        let nodes = self.list(3, |rng| Node {
+            id: rng.small(0, 70),
+            memory: Bytes(rng.upto(LARGEST)),
+            distances: rng.list(3, |rng| rng.small(10, 255)),
         });
-        let devices = self.list(2, |dice| {
-            let id = DeviceId::new(&format!("dev-{}", dice.small(0, 9)));
-            (id.expect("an id"), dice.list(2, |dice| dice.small(0, 70)))
+        let devices = self.list(2, |rng| {
+            let id = DeviceId::new(&format!("dev-{}", rng.small(0, 9)));
+            (id.expect("an id"), rng.list(2, |rng| rng.small(0, 70)))
         });
         Topology {
             cores,
             nodes,
             devices: devices.into_iter().collect(),
-            reserved: self
-                .list(2, |dice| dice.small(0, 255))
-                .into_iter()
-                .collect(),
+            reserved: self.list(2, |rng| rng.small(0, 255)).into_iter().collect(),
             links: self.apart().list(1, |_| {
                 ["a", "b"].map(|id| DeviceId::new(id).expect("an id"))
             }),
             disks: self
                 .apart()
-                .list(2, |dice| mete_model::topology::BlockDevice {
+                .list(2, |rng| mete_model::topology::BlockDevice {
                     name: "sda".to_owned(),
-                    size: Bytes(dice.upto(LARGEST)),
-                    rotational: dice.yes(),
-                    node: dice.maybe(|dice| dice.small(0, 7)),
+                    size: Bytes(rng.upto(LARGEST)),
+                    rotational: rng.yes(),
+                    node: rng.maybe(|rng| rng.small(0, 7)),
                 }),
-            offline: self
-                .list(2, |dice| dice.small(0, 255))
-                .into_iter()
-                .collect(),
+            offline: self.list(2, |rng| rng.small(0, 255)).into_iter().collect(),
         }
     }
 }

@@ -12,7 +12,7 @@ use super::daemon::program_of;
 use super::{DESK, Site};
 
 /// A command that takes longer hangs.
-const LONGEST: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 static RUNS: AtomicU32 = AtomicU32::new(0);
 
@@ -118,7 +118,7 @@ fn end_of(site: &Site, mut command: Command, args: &[&str], elsewhere: Option<Fi
         if let Some(status) = child.try_wait().expect("the child can be waited for") {
             break Some(status);
         }
-        if began.elapsed() > LONGEST {
+        if began.elapsed() > TIMEOUT {
             // Reported below.
             let _ended = child.kill();
             let _reaped = child.wait();
@@ -139,7 +139,7 @@ fn end_of(site: &Site, mut command: Command, args: &[&str], elsewhere: Option<Fi
         stdout,
         stderr,
     };
-    assert!(status.is_some(), "did not end within {LONGEST:?}: {answer}");
+    assert!(status.is_some(), "did not end within {TIMEOUT:?}: {answer}");
     answer
 }
 

@@ -10,13 +10,13 @@ use mete_agent::runtime::{Ended, Events, RunName, RuntimeEvent};
 use mete_test_support::wait::eventually;
 
 /// The events of one runtime, and the ends that were among them.
-pub(crate) struct Told {
+pub(crate) struct EventLog {
     pub(crate) events: Events,
     pub(crate) ended: HashMap<RunName, Ended>,
     patience: Duration,
 }
 
-impl Told {
+impl EventLog {
     pub(crate) fn new(events: Events, patience: Duration) -> Self {
         Self {
             events,

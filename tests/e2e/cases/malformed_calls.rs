@@ -1,6 +1,6 @@
 //! Malformed input to any RPC crashes no daemon.
 
-use crate::cases::attack::Attack;
+use crate::cases::fuzzer::Fuzzer;
 use crate::support::framework::runtime;
 use crate::support::{Rng, Site};
 
@@ -21,7 +21,7 @@ fn hostile_bytes_on_every_rpc_end_no_process() {
         .map(|name| site.daemon(name).pid())
         .collect();
     let sent = runtime().block_on(async {
-        let mut attack = Attack::new(rng);
+        let mut attack = Fuzzer::new(rng);
         let mut sent = 0;
         for (address, packages) in [
             (

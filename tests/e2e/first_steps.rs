@@ -10,7 +10,7 @@ use mete_sdk::Code;
 use serde_json::Value;
 
 /// `mete run` with these flags and this command.
-fn run(site: &Site, command: &[&str]) -> crate::support::ask::Answer {
+fn run(site: &Site, command: &[&str]) -> crate::support::command::Answer {
     site.mete(
         &[
             &["run", "--cpus", "0.1", "--memory", "32MiB", "--"],
@@ -91,7 +91,7 @@ fn ends(site: &Site) {
     }
     let json = site.sh("run -o json --cpus 0.1", "echo hi; exit 3");
     assert_eq!(json.code, 3, "{json}");
-    let end = crate::support::ask::Envelope::read(&json).one().clone();
+    let end = crate::support::command::Envelope::read(&json).one().clone();
     assert_eq!(
         (&end["exit_code"], &end["exit_by"]),
         (&Value::from(3), &Value::from("COMMAND"))

@@ -56,7 +56,7 @@ fn codes(site: &Site, job: &str) {
     assert_eq!(nobody.code, 125, "{nobody}");
     nobody.says("error[NOT_FOUND]");
     let json = site.sh(&format!("task exec {job} -o json"), "echo hi; exit 3");
-    let end = crate::support::ask::Envelope::read(&json).one().clone();
+    let end = crate::support::command::Envelope::read(&json).one().clone();
     assert_eq!((json.code, &end["exit_by"]), (3, &Value::from("COMMAND")));
     assert_eq!(json.stderr, "hi\n");
 }

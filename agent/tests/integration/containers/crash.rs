@@ -59,7 +59,7 @@ fn plugin(directory: PathBuf) -> JoinHandle<()> {
 }
 
 /// What happens to one agent.
-struct Story<'a> {
+struct Fixture<'a> {
     leader: Leader,
     address: String,
     home: PathBuf,
@@ -72,7 +72,7 @@ struct Story<'a> {
     rng: Pcg64,
 }
 
-impl Story<'_> {
+impl Fixture<'_> {
     fn agent(&self) -> Agent {
         Agent::whole(&self.home, &self.address, Some(&self.containerd.socket()))
     }
@@ -217,7 +217,7 @@ fn whatever_is_killed_at_any_moment_no_task_is_lost_or_doubled_and_no_core_or_de
         std::fs::create_dir_all(&work).expect("writable");
         std::fs::create_dir_all(home.join("device-plugins")).expect("writable");
         let leader = Leader::default();
-        let mut story = Story {
+        let mut story = Fixture {
             address: leader.listen().await,
             leader,
             work: work.display().to_string(),
@@ -239,7 +239,7 @@ fn whatever_is_killed_at_any_moment_no_task_is_lost_or_doubled_and_no_core_or_de
 }
 
 /// With an agent that lives, everything ends and is as it was.
-async fn finish(story: &Story<'_>) {
+async fn finish(story: &Fixture<'_>) {
     let (leader, home) = (&story.leader, &story.home);
     let agent = story.agent();
     story.welcomed().await;

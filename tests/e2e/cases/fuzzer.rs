@@ -70,11 +70,11 @@ fn paths(package: &str) -> Vec<String> {
 
 /// Sends hostile calls.
 #[derive(Debug)]
-pub(crate) struct Attack {
+pub(crate) struct Fuzzer {
     rng: Rng,
 }
 
-impl Attack {
+impl Fuzzer {
     /// Creates a fuzzer that draws its inputs from `rng`.
     pub(crate) fn new(rng: Rng) -> Self {
         Self { rng }
