@@ -368,8 +368,8 @@ impl Claim {
                 return Err(Error::field(
                     format!("devices[{class}]"),
                     format!(
-                        "{count} × {milli} thousandths of a device is not permitted; request 1 or more whole devices, or 1 \
-                         to 999 thousandths of one"
+                        "invalid amount {count} × {milli}/1000; request 1 or more whole devices, \
+                         or 1 to 999 thousandths of one"
                     ),
                 ));
             }

@@ -14,7 +14,7 @@
 //! let most = view.agents().max_by_key(|agent| agent.free.cpu).map(|agent| agent.agent);
 //! if let Some(spot) = most.and_then(|agent| view.take(agent, &shape)) {
 //!     let verdicts = session.grant(Grant::new("dev")?.launch(spot, None, launch)).await?;
-//!     // What was refused is chosen again, from what has changed meanwhile.
+//!     // Refresh the view before placing refused launches again.
 //!     session.refresh(&mut view).await?;
 //! #   drop(verdicts);
 //! }

@@ -18,12 +18,12 @@
 //! struct Hello;
 //!
 //! impl Framework for Hello {
-//!     // Where things stand. What is declared already costs nothing to declare again.
+//!     // Called on every connection. Declaring an unchanged claim again is a no-op.
 //!     async fn connected(&mut self, s: &Session, _: Connected) -> Result<()> {
 //!         s.want("greetings", Claim::cpus(1).memory_mib(128).count(3)).await
 //!     }
 //!
-//!     // Room that was made for the claim. What is not used goes back.
+//!     // Resources offered for the claim. Unused offers are declined.
 //!     async fn offers(&mut self, _: &Session, offers: &mut Offers) -> Result<()> {
 //!         while let Some(slot) = offers.take("greetings") {
 //!             offers.launch(slot, TaskSpec::command("hello", ["echo", "hi"]));
@@ -31,7 +31,7 @@
 //!         Ok(())
 //!     }
 //!
-//!     // What became of a task. `Ok` acknowledges it; after an error it comes again.
+//!     // A task status update. `Ok` acknowledges it; after an error it is redelivered.
 //!     async fn update(&mut self, s: &Session, u: TaskUpdate) -> Result<()> {
 //!         if u.is_terminal() && s.live_tasks() == 0 && s.wanted() == 0 {
 //!             s.teardown().await?;

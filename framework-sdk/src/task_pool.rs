@@ -209,7 +209,7 @@ impl TaskPool {
             .await?;
         if !kill.is_empty() {
             // Verdicts do not matter: what is not over is found here again.
-            session.kill(&kill, None, "more than wanted").await?;
+            session.kill(&kill, None, "task pool scaled down").await?;
         }
         self.groups
             .retain(|name, group| wanted.contains_key(name) || !group.is_empty());

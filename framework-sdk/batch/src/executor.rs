@@ -338,5 +338,5 @@ async fn one(
 
 /// Writes a line to stderr, which is the log of the executor's task.
 fn note(text: &str) {
-    drop(std::io::stderr().write_all(format!("{text}\n").as_bytes()));
+    drop(std::io::stderr().write_all(format!("mete executor: {text}\n").as_bytes()));
 }

@@ -260,7 +260,7 @@ impl Queue {
         let bytes = records::job_bytes(&job);
         if bytes > records::MAX_JOB_BYTES {
             let most = records::MAX_JOB_BYTES;
-            let detail = format!("the job takes {bytes} bytes, but the limit is {most}");
+            let detail = format!("the job spec is {bytes} bytes, but the limit is {most}");
             return Err(Refused::field("spec", detail));
         }
         Ok(job)

@@ -24,11 +24,11 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
         ("kill_grace_ms", job.spec.kill_grace_ms),
     ] {
         if Duration::from_millis(ms) > MAX_DURATION {
-            return Err(format!("{name}: {ms} is more than 10 years"));
+            return Err(format!("{name}: {ms} ms is more than 10 years"));
         }
     }
     if job.spec.time_min_ms > job.spec.time_limit_ms {
-        return Err("time_min_ms: --time-min needs a --time that is at least as long".to_owned());
+        return Err("--time-min needs a --time that is at least as long".to_owned());
     }
     if job
         .spec
@@ -36,8 +36,7 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
         .is_some_and(|it| (1..=it.before_ms).contains(&job.spec.time_min_ms))
     {
         return Err(
-            "time_min_ms: --signal would be sent as soon as the job starts; raise --time-min"
-                .to_owned(),
+            "--signal would be sent as soon as the job starts; raise --time-min".to_owned(),
         );
     }
     let mut wire = write_spec(&task_spec(job));

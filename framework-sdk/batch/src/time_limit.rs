@@ -1,7 +1,7 @@
-//! Carries a job's changed time limit to its running elements, and reports those that it missed.
+//! Applies a job's new time limit to its running elements, and reports those not updated.
 //!
-//! The masters first forget the old limit, then the agents get the new one, then the masters record
-//! it. Wherever this is interrupted, the masters do not count on an end that will not come.
+//! The masters first clear the old limit, then the agents get the new one, then the masters record
+//! it. If this is interrupted, the masters never plan around a limit that no agent enforces.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -28,7 +28,7 @@ use crate::status_writer::{StatusWriter, write};
 use crate::supply::Supplier;
 use crate::util::{delete_params, ignore_stale};
 
-/// Interval between scans for orphaned runs and for supplies that need a refresh.
+/// Interval between scans for orphaned runs and for secrets and files that need a refresh.
 const SCAN_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A pod that was bound by others fails after this long without room.
@@ -119,7 +119,7 @@ impl Reconciler {
         self.keep_up(&pod, node, update).await
     }
 
-    /// Handles deletion, supplies and admission for a pod on one of our nodes.
+    /// Handles deletion, secret delivery and admission for a pod on one of our nodes.
     async fn keep_up(
         &self,
         pod: &Pod,

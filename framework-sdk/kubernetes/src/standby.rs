@@ -1,7 +1,7 @@
 //! Active/standby failover through a Kubernetes Lease. The active process renews it, and a standby
 //! takes over when it stays unchanged.
 //!
-//! The Lease decides only when. The broker fences the older incarnation, so safety does not depend
+//! The Lease only sets timing. The broker fences the older incarnation, so safety does not depend
 //! on clocks, and a process that is not started as a standby begins at once.
 
 use std::time::{Duration, Instant};

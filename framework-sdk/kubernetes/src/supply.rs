@@ -36,7 +36,7 @@ struct Sent {
     asked: MutableFields,
 }
 
-/// The mutable pod fields that affect its supplies.
+/// The mutable pod fields that affect its secrets, files and variables.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct MutableFields {
     /// The number of ephemeral containers.
@@ -68,13 +68,13 @@ fn asked(pod: &Pod) -> MutableFields {
     }
 }
 
-/// Sends and refreshes the supplies of all pods.
+/// Sends and refreshes the secrets, projected files and variables of all pods.
 pub(crate) struct Supplier {
     gatherer: Gatherer,
     certificates: Issuer,
     /// By pod UID.
     sent: Mutex<BTreeMap<String, Sent>>,
-    /// What keeps a pod from getting its first supplies, by UID.
+    /// What blocks the first delivery of a pod's secrets and files, by UID.
     lacking: Mutex<BTreeMap<String, Missing>>,
 }
 
@@ -88,7 +88,7 @@ impl Supplier {
         }
     }
 
-    /// Sends a run its supplies unless they are up to date.
+    /// Sends a run its secrets, files and variables unless they are up to date.
     ///
     /// # Errors
     /// An object is missing or a call failed. The caller retries.
@@ -183,7 +183,7 @@ impl Supplier {
         failure.map_or(Ok(()), Err)
     }
 
-    /// The pods whose supplies need a refresh.
+    /// The pods whose secrets or files need a refresh.
     pub(crate) fn due(&self) -> Vec<String> {
         let now = Instant::now();
         let sent = self.sent.lock();

@@ -1,4 +1,4 @@
-//! Tests the translation of pod manifests into shapes, tasks and supplies, and of task states into
+//! Tests the translation of pod manifests into shapes, tasks and secrets, and of task states into
 //! pod statuses.
 
 use std::collections::BTreeMap;

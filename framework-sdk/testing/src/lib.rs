@@ -44,7 +44,7 @@
 //! run.ended(Duration::from_secs(60)).await.expect("it ends itself");
 //! assert_eq!((broker.tasks().launched(), broker.tasks().finished()), (3, 3));
 //!
-//! // Everything that can go wrong, one after the other.
+//! // Run every fault script in turn.
 //! conformance(|| Hello, Expect::once(3).and_ends()).await;
 //! # }
 //! ```

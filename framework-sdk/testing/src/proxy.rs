@@ -35,10 +35,10 @@ impl Proxy {
             tokio::time::sleep(fate.delay).await;
         }
         if let Some(code) = fate.refuse {
-            return Err(status::refuse(code, "the test refuses this call"));
+            return Err(status::refuse(code, "injected fault: call refused"));
         }
         if fate.lose_request {
-            return Err(Status::unavailable("the test loses this request"));
+            return Err(Status::unavailable("injected fault: request lost"));
         }
         let mut answer = send().await;
         if fate.twice {
@@ -46,7 +46,7 @@ impl Proxy {
         }
         self.faults.while_silent().await;
         if fate.lose_reply {
-            return Err(Status::unavailable("the test loses this reply"));
+            return Err(Status::unavailable("injected fault: reply lost"));
         }
         answer
     }
@@ -180,7 +180,7 @@ async fn forward(
             message = stream.message() => message,
             dropped = drops.changed() => {
                 if dropped.is_ok() {
-                    let _ = sender.send(Err(Status::unavailable("the test drops it"))).await;
+                    let _ = sender.send(Err(Status::unavailable("injected disconnect"))).await;
                 }
                 return;
             }

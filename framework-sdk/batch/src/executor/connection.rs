@@ -173,7 +173,7 @@ impl StreamTask {
     /// Opens one stream and serves it until it ends.
     async fn stream(&mut self) -> Result<(), Status> {
         let channel = (self.connect)().await;
-        let channel = channel.ok_or_else(|| Status::unavailable("no batch framework"))?;
+        let channel = channel.ok_or_else(|| Status::unavailable("batch framework unreachable"))?;
         let (up, words) = mpsc::channel(64);
         let say = |what| AttachRequest { what: Some(what) };
         let mut changes = self.changed.subscribe();

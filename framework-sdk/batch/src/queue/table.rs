@@ -208,7 +208,7 @@ impl JobTable {
             && self.is_forgotten(selector)
         {
             let detail = format!(
-                "'{selector}' may be a job that ended long ago; for elements, write {name}/{range}"
+                "'{selector}' may name a purged job; to select elements, use {name}/{range}"
             );
             return Err(Refused::new(Code::Ambiguous, detail));
         }

@@ -147,9 +147,9 @@ fn steps(text: &str) -> Vec<String> {
             "run the command directly, or with mpirun if it uses MPI",
         ),
         ("sbcast", "use cp, or mete task cp from outside the job"),
-        ("sbatch", "write mete submit"),
-        ("scancel", "write mete batch cancel"),
-        ("scontrol", "write mete batch show, set or requeue"),
+        ("sbatch", "use mete submit"),
+        ("scancel", "use mete batch cancel"),
+        ("scontrol", "use mete batch show, set or requeue"),
     ];
     const BEFORE: [&str; 11] = [
         "time", "exec", "if", "then", "elif", "else", "while", "until", "do", "!", "{",

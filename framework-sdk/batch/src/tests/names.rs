@@ -1,4 +1,4 @@
-//! Which job and elements a name selects.
+//! Tests how a name resolves to a job and its elements.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Elements on unreachable nodes.
+//! Tests of elements on unreachable nodes.
 
 use mete_sdk::model::Span;
 

@@ -1,7 +1,7 @@
 //! Computes the nodes where the default kube-scheduler would put a pod if there were room.
 //!
-//! The extender cannot learn this from the scheduler, which does not ask about nodes that it takes
-//! for full. So this module repeats the scheduler's filters, except those for what preemption can
+//! The extender cannot learn this from the scheduler, which omits nodes that it considers full. So
+//! this module repeats the scheduler's filters, except those for resources that preemption can
 //! free. The result only steers preemption and offers; the scheduler still places every pod.
 
 mod cluster;

@@ -1,4 +1,4 @@
-//! The filters on a cluster of three nodes of ours and one kubelet.
+//! Tests the placement filters on a cluster of three mete nodes and one kubelet node.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

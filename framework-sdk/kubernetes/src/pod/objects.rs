@@ -61,7 +61,7 @@ pub struct Wants {
     pub services: bool,
     /// The pod projects ClusterTrustBundles.
     pub trust: bool,
-    /// A variable needs the pod's IP address, so the supplies must wait for the sandbox.
+    /// A variable needs the pod's IP address, so sending the variables must wait for the sandbox.
     pub address: bool,
 }
 

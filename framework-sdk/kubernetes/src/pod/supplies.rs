@@ -1,4 +1,4 @@
-//! Builds a pod's supplies: the volume files, variables and registry logins that go directly to its
+//! Builds the volume files, variables and registry credentials that are sent directly to a pod's
 //! agent, before the start and whenever they change.
 
 use std::collections::BTreeMap;
@@ -124,7 +124,7 @@ pub fn supplies_of(
     (supplies, missing)
 }
 
-/// Translates an ephemeral container and computes its supplies.
+/// Translates an ephemeral container and computes the data to send to its agent.
 fn join(
     context: &PodContext<'_>,
     spec: &PodSpec,

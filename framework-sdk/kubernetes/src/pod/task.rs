@@ -1,5 +1,5 @@
 //! Translates a pod's spec into the task to launch. The task holds no secrets and nothing that is
-//! known only later; those follow as supplies.
+//! known only later; the framework sends those directly to the agent.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! Translates a pod's volumes and mounts. The agent creates emptyDir and hostPath volumes; the
-//! framework supplies the files of the others.
+//! framework sends the files of the others.
 
 use k8s_openapi::api::core::v1::{
     Container, EmptyDirVolumeSource, PodSpec, ProjectedVolumeSource, Volume as PodVolume,

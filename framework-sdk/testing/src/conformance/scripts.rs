@@ -56,7 +56,7 @@ scripts! {
     /// Three power cuts in a row.
     LeaderDiesThrice "the leader dies three times";
     /// Power cut while status updates are unacknowledged.
-    LeaderDiesUnacknowledged "the leader dies before ends are acknowledged";
+    LeaderDiesUnacknowledged "the leader dies before terminal updates are acknowledged";
     /// No master for longer than the agents' heartbeat timeout.
     NoLeaderForLong "there is no leader for a minute";
     /// The stream ends before any offer.
@@ -68,11 +68,11 @@ scripts! {
     /// A 30 s network partition while tasks run.
     Silence "the network is silent for half a minute";
     /// Two demand updates are lost before they reach the master.
-    DemandRequestLost "the request of a demand is lost";
+    DemandRequestLost "a claim update request is lost";
     /// The replies to two demand updates are lost.
-    DemandReplyLost "the reply to a demand is lost";
+    DemandReplyLost "the reply to a claim update is lost";
     /// Two accepts or grants are lost before they reach the master.
-    AcceptRequestLost "the request of a launch is lost";
+    AcceptRequestLost "a launch request is lost";
     /// The replies to two accepts or grants are lost.
     AcceptReplyLost "the reply to a launch is lost";
     /// Every accept and grant reaches the master twice.
@@ -82,23 +82,23 @@ scripts! {
     /// The master applies acknowledgements, but its replies are lost.
     AcknowledgeReplyLost "the reply to an acknowledgement is lost";
     /// Acknowledgements are lost before they reach the master.
-    AcknowledgeRequestLost "the request of an acknowledgement is lost";
+    AcknowledgeRequestLost "an acknowledgement request is lost";
     /// Acknowledgements are delayed, so status updates are resent meanwhile.
     AcknowledgeSlow "acknowledgements take five seconds";
     /// Every status update is delivered twice.
     UpdatesTwice "every status comes twice";
     /// Old status updates are replayed, including those of ended and forgotten runs.
-    UpdatesReplayed "every status that ever came comes again, late and out of place";
+    UpdatesReplayed "all earlier statuses are replayed, late and out of order";
     /// Status updates are delayed, so offers, rescinds and a leader crash may overtake them.
     UpdatesLate "statuses come ten seconds late";
     /// Status updates arrive twice and again in the snapshot.
     UpdatesTwiceAndDrops "every status comes twice and the stream drops";
     /// Acknowledgements are refused with various codes and must be retried.
-    AcknowledgeRefused "acknowledgements are refused, with and without hope";
+    AcknowledgeRefused "acknowledgements are refused with various error codes";
     /// Calls are refused with `BUSY`, have no effect and must be retried.
-    Busy "the broker is too busy for one call of each kind after the other";
+    Busy "the broker briefly refuses each kind of call with BUSY";
     /// All calls of a method are refused for a while. Later calls must not overtake them.
-    BusyForLong "the broker is too busy for accepts and demands for long";
+    BusyForLong "the broker keeps refusing accepts and claim updates with BUSY";
     /// The master cannot write its log from the start.
     DiskFullEarly "the disk of the master is full at the start";
     /// The master cannot write its log while tasks run, not even their terminal updates.
@@ -106,11 +106,11 @@ scripts! {
     /// Reconnections receive only the changes.
     Resumed "the stream drops ten times and is resumed with changes only";
     /// Reconnections alternate between changes and full snapshots.
-    ResumedAndNot "the stream drops and is resumed with changes and with everything in turn";
+    ResumedAndNot "the stream drops and resumes alternately with deltas and full snapshots";
     /// All offers are rescinded repeatedly.
     OffersRescinded "all offers are rescinded again and again";
     /// The framework crashes after declaring its claims, before it launches.
-    ProcessDiesEarly "the framework's process dies after it declared";
+    ProcessDiesEarly "the framework's process dies after declaring its claims";
     /// The framework crashes after launching.
     ProcessDiesRunning "the framework's process dies while its tasks run";
     /// The framework and the leader crash together.
@@ -118,9 +118,9 @@ scripts! {
     /// A second process of the framework supersedes the first.
     NewerProcess "a newer process takes over while the older one lives";
     /// The superseded process is partitioned during the takeover and must do no harm.
-    NewerProcessUnheard "a newer process takes over and the older one does not hear of it";
+    NewerProcessUnheard "a newer process takes over and the older one is not notified";
     /// Many faults combined, with restarts of the framework.
-    Everything "the process restarts in the middle of everything";
+    Everything "the process restarts amid other faults";
     /// `update` returns errors, so the updates are redelivered.
     UpdateFails "the update handler fails three times";
     /// `update` panics. Tasks must keep running.
@@ -128,13 +128,13 @@ scripts! {
     /// `offers` returns an error. The resources must be offered again.
     OffersFail "the offers handler fails";
     /// `offers` panics. The launches that it recorded must not be sent.
-    OffersPanic "the offers handler panics after it chose";
+    OffersPanic "the offers handler panics after choosing launches";
     /// `connected` returns errors. No other event may be delivered until it succeeds.
     ConnectedFails "the connected handler fails three times";
     /// The nodes restart empty, and their tasks are reported as `Lost`.
     NodeLost "a node loses everything and comes back empty";
     /// An owner preempts all tasks and then releases the resources.
-    Reclaimed "an owner takes back everything that the tasks run on, and leaves again";
+    Reclaimed "a role with a guarantee preempts all tasks, then releases the resources";
     /// The reply to a teardown is lost, so the call is retried.
     TeardownReplyLost "the reply to a teardown is lost";
 }

@@ -153,7 +153,7 @@ impl<F> Witness<F> {
 impl<F: Framework> Framework for Witness<F> {
     async fn connected(&mut self, session: &Session, connected: Connected) -> Result<()> {
         if self.log.fails(|left| &mut left.connected_errors) {
-            return Err(Error::handler("the script makes it fail"));
+            return Err(Error::handler("injected failure"));
         }
         self.log.told().connected += 1;
         self.inner.connected(session, connected).await
@@ -162,23 +162,23 @@ impl<F: Framework> Framework for Witness<F> {
     async fn offers(&mut self, session: &Session, offers: &mut Offers) -> Result<()> {
         self.log.told().offers += 1;
         if self.log.fails(|left| &mut left.offers_errors) {
-            return Err(Error::handler("the script makes it fail"));
+            return Err(Error::handler("injected failure"));
         }
         self.inner.offers(session, offers).await?;
         assert!(
             !self.log.fails(|left| &mut left.offers_panics),
-            "the script makes it panic"
+            "injected panic"
         );
         Ok(())
     }
 
     async fn update(&mut self, session: &Session, update: TaskUpdate) -> Result<()> {
         if self.log.fails(|left| &mut left.update_errors) {
-            return Err(Error::handler("the script makes it fail"));
+            return Err(Error::handler("injected failure"));
         }
         assert!(
             !self.log.fails(|left| &mut left.update_panics),
-            "the script makes it panic"
+            "injected panic"
         );
         // Before the framework may end itself over it.
         self.log.delivered(self.process, &update);

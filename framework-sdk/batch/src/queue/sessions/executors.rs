@@ -1,5 +1,4 @@
-//! The state of each executor: whether it is connected, what it works on and what it is told.
-//! results.
+//! Tracks each executor's connection, its current task and the commands sent to it.
 
 use std::collections::BTreeSet;
 

@@ -83,11 +83,11 @@ const PLACES: &str = "use mete submit --align or --spread-cores";
 const OWN: &str = "select the cluster with mete --context NAME";
 const USER: &str = "a job's user cannot be chosen";
 const BUFFERS: &str = "mete has no burst buffers; copy files in the script";
-const IMAGE: &str = "write mete submit --image IMAGE";
+const IMAGE: &str = "use mete submit --image IMAGE";
 const SYSTEM_CORES: &str = "reserve system cores in the agent's settings";
 const BOOT: &str = "mete does not boot nodes for a job";
-const NUMA: &str = "write mete submit --align numa";
-const TOGETHER: &str = "write mete submit --together LABEL";
+const NUMA: &str = "use mete submit --align numa";
+const TOGETHER: &str = "use mete submit --together LABEL";
 const COMMENT: &str = "mete does not store job comments";
 
 /// All options, in alphabetical order, one per line.
@@ -96,7 +96,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
     known("account", 'A', Value, text!(account)),
     known("acctg-freq", ' ', Value, Noted("mete always measures resource usage")),
     known("array", 'a', Value, option!(Array)),
-    known("batch", ' ', Value, Refused("write --constraint")),
+    known("batch", ' ', Value, Refused("use --constraint")),
     known("bb", ' ', Value, Refused(BUFFERS)),
     known("bbf", ' ', Value, Refused(BUFFERS)),
     known("begin", 'b', Value, option!(Begin)),
@@ -107,11 +107,11 @@ pub(super) const TABLE: &[SbatchOption] = &[
     known("constraint", 'C', Value, Translate(values::features)),
     known("container", ' ', Value, Refused(IMAGE)),
     known("container-id", ' ', Value, Refused(IMAGE)),
-    known("contiguous", ' ', Nothing, Noted("mete does not order nodes")),
+    known("contiguous", ' ', Nothing, Noted("mete has no node ordering")),
     known("core-spec", 'S', Value, Refused(SYSTEM_CORES)),
     known("cores-per-socket", ' ', Value, Refused(PLACES)),
     known("cpu-freq", ' ', Value, Refused("mete does not set CPU frequencies")),
-    known("cpus-per-gpu", ' ', Value, Refused("write -c with the total number of CPUs")),
+    known("cpus-per-gpu", ' ', Value, Refused("use -c with the total number of CPUs")),
     known("cpus-per-task", 'c', Value, number!(cpus_per_task)),
     known("deadline", ' ', Value, option!(Deadline)),
     known("delay-boot", ' ', Value, Noted(BOOT)),
@@ -124,20 +124,20 @@ pub(super) const TABLE: &[SbatchOption] = &[
     known("export-file", ' ', Value, Refused("read the file in the script")),
     known("extra", ' ', Value, Noted(COMMENT)),
     known("extra-node-info", 'B', Value, Refused(PLACES)),
-    known("get-user-env", ' ', OptionalValue, Noted("write #!/bin/bash -l for a login shell")),
+    known("get-user-env", ' ', OptionalValue, Noted("use #!/bin/bash -l for a login shell")),
     known("gid", ' ', Value, Refused(USER)),
     known("gpu-bind", ' ', Value, Refused("each task sees only its own devices")),
     known("gpu-freq", ' ', Value, Refused("mete does not set GPU frequencies")),
     known("gpus", 'G', Value, Translate(|asked, text| asked.gpus(text, 0))),
     known("gpus-per-node", ' ', Value, Translate(|asked, text| asked.gpus(text, 1))),
-    known("gpus-per-socket", ' ', Value, Refused("write --gpus-per-node")),
+    known("gpus-per-socket", ' ', Value, Refused("use --gpus-per-node")),
     known("gpus-per-task", ' ', Value, Translate(|asked, text| asked.gpus(text, 2))),
     known("gres", ' ', Value, Translate(values::gres)),
     known("gres-flags", ' ', Value, Refused(NUMA)),
     known("hint", ' ', Value, Translate(values::hint)),
     known("hold", 'H', Nothing, Translate(|asked, _| asked.switch(JobOption::Hold))),
     known("ignore-pbs", ' ', Nothing, Implied),
-    known("input", 'i', Value, Refused("write exec <FILE as the first command")),
+    known("input", 'i', Value, Refused("use exec <FILE as the first command")),
     known("job-name", 'J', Value, Translate(values::name)),
     known("kill-on-invalid-dep", ' ', Value, Translate(values::unmet)),
     known("licenses", 'L', Value, Translate(values::licences)),
@@ -147,23 +147,23 @@ pub(super) const TABLE: &[SbatchOption] = &[
     known("mem", ' ', Value, Translate(|asked, text| asked.memory(text, false))),
     known("mem-bind", ' ', Value, Refused(NUMA)),
     known("mem-per-cpu", ' ', Value, Translate(|asked, text| asked.memory(text, true))),
-    known("mem-per-gpu", ' ', Value, Refused("write --mem with the total memory")),
-    known("mincpus", ' ', Value, Refused("write -c")),
-    known("network", ' ', Value, Refused("write --constraint with a node label")),
+    known("mem-per-gpu", ' ', Value, Refused("use --mem with the total memory")),
+    known("mincpus", ' ', Value, Refused("use -c")),
+    known("network", ' ', Value, Refused("use --constraint with a node label")),
     known("nice", ' ', OptionalValue, Translate(values::nice)),
-    known("no-kill", 'k', OptionalValue, Refused("write mete submit --gang N --gang-min M")),
+    known("no-kill", 'k', OptionalValue, Refused("use mete submit --gang N --gang-min M")),
     known("no-requeue", ' ', Nothing, Translate(|asked, _| asked.switch(JobOption::NoRequeue))),
-    known("nodefile", 'F', Value, Refused("write --nodelist")),
+    known("nodefile", 'F', Value, Refused("use --nodelist")),
     known("nodelist", 'w', Value, Translate(|asked, text| asked.nodes("=", text))),
     known("nodes", 'N', Value, Translate(values::nodes)),
     known("ntasks", 'n', Value, number!(tasks)),
-    known("ntasks-per-core", ' ', Value, Refused("write -c")),
-    known("ntasks-per-gpu", ' ', Value, Refused("write -n and --gpus-per-task")),
+    known("ntasks-per-core", ' ', Value, Refused("use -c")),
+    known("ntasks-per-gpu", ' ', Value, Refused("use -n and --gpus-per-task")),
     known("ntasks-per-node", ' ', Value, number!(tasks_per_node)),
-    known("ntasks-per-socket", ' ', Value, Refused("write --ntasks-per-node")),
+    known("ntasks-per-socket", ' ', Value, Refused("use --ntasks-per-node")),
     known("open-mode", ' ', Value, Translate(values::open_mode)),
     known("output", 'o', Value, Translate(|asked, text| asked.file(JobOption::Out, text))),
-    known("overcommit", 'O', Nothing, Refused("write mete submit --cpus with a fraction of a CPU")),
+    known("overcommit", 'O', Nothing, Refused("use mete submit --cpus with a fraction of a CPU")),
     known("oversubscribe", 's', Nothing, Noted("requested CPUs are not shared with other jobs")),
     known("parsable", ' ', Nothing, Implied),
     known("partition", 'p', Value, text!(partition)),
@@ -176,7 +176,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
     known("quiet", 'Q', Nothing, Implied),
     known("reboot", ' ', Nothing, Refused(BOOT)),
     known("requeue", ' ', Nothing, Implied),
-    known("reservation", ' ', Value, Refused("write --role with a role that has a guarantee")),
+    known("reservation", ' ', Value, Refused("use --role with a role that has a guarantee")),
     known("resv-ports", ' ', OptionalValue, Noted("METE_PORTS has a port for each rank")),
     known("segment", ' ', Value, Refused(TOGETHER)),
     known("signal", ' ', Value, Translate(values::signal)),
@@ -186,7 +186,7 @@ pub(super) const TABLE: &[SbatchOption] = &[
         Ok(())
     })),
     known("switches", ' ', Value, Refused(TOGETHER)),
-    known("test-only", ' ', Nothing, Refused("write mete submit --dry-run")),
+    known("test-only", ' ', Nothing, Refused("use mete submit --dry-run")),
     known("thread-spec", ' ', Value, Refused(SYSTEM_CORES)),
     known("threads-per-core", ' ', Value, Translate(values::threads)),
     known("time", 't', Value, Translate(values::time)),
@@ -195,13 +195,13 @@ pub(super) const TABLE: &[SbatchOption] = &[
         asked.set(JobOption::Disk(values::bytes(text)?));
         Ok(())
     })),
-    known("tres-per-task", ' ', Value, Refused("write -c and --gpus-per-task")),
+    known("tres-per-task", ' ', Value, Refused("use -c and --gpus-per-task")),
     known("uid", ' ', Value, Refused(USER)),
     known("use-min-nodes", ' ', Nothing, Implied),
     known("verbose", 'v', Nothing, Implied),
-    known("wait", 'W', Nothing, Refused("write mete submit --wait")),
+    known("wait", 'W', Nothing, Refused("use mete submit --wait")),
     known("wait-all-nodes", ' ', Value, Noted("ranks always start together")),
     known("wckey", ' ', Value, Noted(COMMENT)),
     known("workdir", ' ', Value, option!(Chdir)),
-    known("wrap", ' ', Value, Refused("write mete submit -- sh -c '…'")),
+    known("wrap", ' ', Value, Refused("use mete submit -- sh -c '…'")),
 ];

@@ -116,7 +116,7 @@ pub(super) fn signal(asked: &mut SbatchRequest, text: &str) -> Result<(), String
 pub(super) fn features(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     if text.contains(['[', '(', '*']) || (text.contains('|') && !text.contains('=')) {
         return Err(
-            "only features joined by & are supported; for alternatives, write mete submit \
+            "only features joined by & are supported; for alternatives, use mete submit \
              --constraint LABEL=a|b"
                 .to_owned(),
         );
@@ -137,7 +137,7 @@ pub(super) fn gres(asked: &mut SbatchRequest, text: &str) -> Result<(), String> 
             Some(("gpu", count)) => asked.gpus(count, 1)?,
             _ => {
                 return Err(format!(
-                    "'{one}' is not a GPU; write mete submit --device CLASS=N"
+                    "'{one}' is not a GPU; use mete submit --device CLASS=N"
                 ));
             }
         }
