@@ -142,7 +142,7 @@ impl StateChecks {
         inside.wrong = (!told.is_empty()).then(|| {
             let (told, count) = (told.join("; "), found.len());
             tracing::error!(index, count, %told, "the state violates its invariants");
-            format!("{count} at revision {index}: {told}")
+            format!("{count} found at revision {index}: {told}")
         });
     }
 }

@@ -1,4 +1,4 @@
-//! The machine stops in front of a level that its release does not know.
+//! Tests that the state machine stops before a feature level that this release does not support.
 
 use mete_state::Stamped;
 

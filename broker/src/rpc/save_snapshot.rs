@@ -58,8 +58,7 @@ impl Saves {
         }
         let taken = self.handle.read(StateCopy::of).await?;
         if taken.is_empty() {
-            let detail =
-                "this master has received nothing of the cluster's state yet; ask another master";
+            let detail = "this master has not received the cluster's state yet; ask another master";
             return Err(status::refuse(Code::NotFound, detail));
         }
         Ok(stream(move |sink| send(taken, sink, place)))

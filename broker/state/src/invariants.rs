@@ -130,7 +130,8 @@ fn replacements(state: &State, found: &mut Found) {
                 .is_some_and(|(agent, patience)| agent.since.after(patience) <= marked);
             found.expect(timely && !run.phase.is_terminal(), "I10", || {
                 format!(
-                    "{id} is {} and was wrongly marked replaceable at {}",
+                    "run {id} ({}) has been replaceable since {} ms, but it has ended or its \
+                     agent was not unreachable for its replace_after",
                     run.phase, marked.0
                 )
             });

@@ -1,8 +1,8 @@
-//! Builds what a disk may hold after the power went in the middle of a recording.
+//! Builds the disk images that a power cut during a recorded workload could leave.
 //!
-//! Durable is what a real sync covered before the cut. Every later write may be there, missing, or
-//! torn at 512 bytes, in any combination. Names appear, move and vanish in order, as a journalling
-//! file system keeps them; how far that order got is open beyond the last sync of a directory.
+//! Only writes synced before the cut are durable. Each later write may be present, missing or torn
+//! at 512 bytes. Creates, renames and unlinks persist in order, as on a journalling file system;
+//! any prefix of those after the last directory sync may survive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,10 +1,8 @@
-//! Power cuts on the real store, replayed from recorded I/O.
+//! Crash-consistency test of the real store: replays recorded I/O with simulated power cuts.
 //!
-//! A workload runs once on the real engine and the real snapshot files while every write, sync and
-//! rename is recorded, with a mark after each operation that returned. Then the power is cut at
-//! hundreds of places: an image of what a disk may hold there is built, opened by the product, and
-//! held against what had been promised at the last mark.
-//!
+//! A workload runs once on sled and real snapshot files while every write, sync and rename is
+//! recorded, with a mark after each operation that returned. For each cut, the test builds a
+//! possible disk image, opens it, and checks it against what was acknowledged at the last mark.
 //! `METE_LONG=1` cuts 1 000 times instead of 200, over more recordings; `METE_SEED=n` repeats a
 //! run.
 

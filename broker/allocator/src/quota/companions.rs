@@ -1,4 +1,4 @@
-//! Which kinds come with another. A GPU is useless without CPUs, and a CPU without memory, so a
+//! Implied resource guarantees. A GPU is useless without CPUs, and a CPU without memory, so a
 //! guarantee of the first kind also covers the second, up to the node's ratio of the two.
 
 use mete_model::quota::Kind;

@@ -1,4 +1,4 @@
-//! Golden scripts: each file under `scripts` is a scenario, told by its name.
+//! Golden scripts: each file under `scripts` is one scenario.
 //!
 //! `agent n1 cpu=8000 mem=16 gpus=2 names=8` puts an agent (memory in GiB, `names` cores by name;
 //! `labels="zone=a,taint/gpu="`, `attributes="memory_gib=40"` of its GPUs), `free` sets what is

@@ -182,7 +182,7 @@ fn offer_reasons(offers: &Offers, state: &State) -> Vec<wire::Reason> {
             .agent(*agent)
             .map_or_else(|| agent.to_string(), |agent| agent.node_name.clone());
         let text = format!(
-            "{} active declines exclude free resources from its offers, for example on {node}: \"{why}\"",
+            "the framework is not offered what it declined ({} active), e.g. on {node}: \"{why}\"",
             offers.hidden.len()
         );
         list.push(reason(Code::Declined.as_str(), "framework", text));

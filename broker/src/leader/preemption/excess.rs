@@ -14,7 +14,7 @@ use crate::leader::offers::balance::Balance;
 /// The reason recorded in the ticket.
 const SERVED: &str = "its role obtained the resources elsewhere";
 
-const NO_QUOTA: &str = "a limit no longer has room for its tasks";
+const NO_QUOTA: &str = "its tasks would now exceed a role's limit";
 
 /// The commands that shrink such tickets.
 pub(crate) fn excess(state: &State, targets: &Targets) -> Vec<Command> {

@@ -1,4 +1,4 @@
-//! Every kill has an answer.
+//! Tests that every kill request gets a reply.
 
 use mete_model::{Code, TaskPhase};
 use mete_state::{Command, Verdict};

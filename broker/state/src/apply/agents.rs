@@ -105,7 +105,7 @@ fn first_time<'a>(state: &State, admit: &'a AdmitAgent) -> Result<Admission<'a>,
     if state.agents.len() >= AGENTS {
         return Err(Rejection::new(
             Code::Busy,
-            format!("there are {AGENTS} agents, no more are permitted; remove those that are gone"),
+            format!("the limit of {AGENTS} agents is reached; remove those that are gone"),
         ));
     }
     let held = admit.held.iter();
@@ -376,7 +376,7 @@ pub(crate) fn find(state: &State, agent: AgentId) -> Result<&Agent, Rejection> {
     state
         .agents
         .get(&agent)
-        .ok_or_else(|| Rejection::new(Code::NotFound, format!("no agent {agent} is known")))
+        .ok_or_else(|| Rejection::new(Code::NotFound, format!("agent {agent} not found")))
 }
 
 impl Plan for Condition {

@@ -131,7 +131,7 @@ pub(crate) fn find(state: &State, id: FrameworkId) -> Result<&Framework, Rejecti
     }
     Err(Rejection::new(
         Code::NotFound,
-        format!("no framework {id} is known"),
+        format!("framework {id} not found"),
     ))
 }
 

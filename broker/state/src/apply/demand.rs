@@ -155,7 +155,7 @@ fn limit(
         return Err(Rejection::field(
             "upsert",
             format!(
-                "there would be {after} claims, at most {CLAIMS_OF_A_FRAMEWORK} are permitted; \
+                "there would be {after} claims, above the limit of {CLAIMS_OF_A_FRAMEWORK}; \
                  remove some, or put tasks of one shape into one claim"
             ),
         ));

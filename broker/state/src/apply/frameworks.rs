@@ -37,7 +37,7 @@ pub(crate) fn subscribe<'a>(
     let mut faults = Faults::default();
     name(&mut faults, &subscribe.name);
     if subscribe.principal.is_empty() || subscribe.principal.len() > MAX_NAME_LEN {
-        faults.add("principal", format!("1 to {MAX_NAME_LEN} bytes"));
+        faults.add("principal", format!("must be 1 to {MAX_NAME_LEN} bytes"));
     }
     let settings = settings(state, faults, &subscribe.settings)?;
     let key = (subscribe.principal.clone(), subscribe.name.clone());
@@ -97,7 +97,7 @@ fn first_subscription<'a>(
                 Rejection::new(
                     Code::NotFound,
                     format!(
-                        "no framework '{}' of principal '{}' is known; subscribe with \
+                        "framework '{}' of principal '{}' not found; subscribe with \
                          incarnation 0",
                         subscribe.name, subscribe.principal
                     ),
@@ -113,7 +113,7 @@ fn first_subscription<'a>(
     if state.frameworks.len() >= FRAMEWORKS {
         return Err(Rejection::new(
             Code::Busy,
-            format!("there are {FRAMEWORKS} frameworks, no more are permitted; tear some down"),
+            format!("the limit of {FRAMEWORKS} frameworks is reached; tear some down"),
         ));
     }
     Ok(Subscription {

@@ -75,8 +75,8 @@ fn judge<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching<'a>, 
         return Err(Rejection::new(
             Code::Busy,
             format!(
-                "{held} runs are live or not acknowledged, at most {RUNS_OF_A_FRAMEWORK} are \
-                 permitted; acknowledge those that have ended"
+                "{held} runs are live or not acknowledged, and the limit is \
+                 {RUNS_OF_A_FRAMEWORK}; acknowledge those that have ended"
             ),
         ));
     }
@@ -172,7 +172,7 @@ fn valid(launches: &[&Launch]) -> Result<(), Rejection> {
             faults.add(format!("{field}.labels"), fault);
         }
         if bytes_of(&task.environment) > SPEC_BYTES {
-            let fault = format!("at most {SPEC_BYTES} bytes are permitted");
+            let fault = format!("exceeds the limit of {SPEC_BYTES} bytes");
             faults.add(format!("{field}.environment"), fault);
         }
     }

@@ -29,7 +29,7 @@ pub(crate) fn add<'a>(state: &State, add: &'a AddMaster) -> Result<Add<'a>, Reje
     if state.masters.len() >= MASTERS {
         return Err(Rejection::new(
             Code::Busy,
-            format!("there are {MASTERS} masters, no more are permitted; remove one first"),
+            format!("the limit of {MASTERS} masters is reached; remove one first"),
         ));
     }
     // Whoever is replaced may be the same machine with an empty disk.
@@ -140,7 +140,7 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
 
 fn replaces(state: &State, other: u64, faults: &mut Faults) {
     if other != 0 && !state.masters.contains_key(&other) {
-        faults.add("replaces", format!("no master {other} is known"));
+        faults.add("replaces", format!("master {other} not found"));
     }
 }
 
@@ -213,7 +213,7 @@ pub(crate) fn remove(state: &State, node: u64, actor: &str) -> Result<Remove, Re
     if !state.masters.contains_key(&node) {
         return Err(Rejection::new(
             Code::NotFound,
-            format!("no master {node} is known"),
+            format!("master {node} not found"),
         ));
     }
     Ok(Remove { node })

@@ -203,17 +203,17 @@ fn numbers(role: &str, patch: &RolePatch, faults: &mut Faults) {
     }
     let weight = patch.weight_milli.unwrap_or(0);
     if weight > LARGEST_WEIGHT_MILLI {
-        let fault = format!("is {weight}, 0 to {LARGEST_WEIGHT_MILLI} is permitted");
+        let fault = format!("is {weight}, but must be 0 to {LARGEST_WEIGHT_MILLI}");
         faults.add(field("weight_milli"), fault);
     }
     let tier = patch.tier.unwrap_or(0);
     if tier.unsigned_abs() > LARGEST_TIER {
-        let fault = format!("is {tier}, -{LARGEST_TIER} to {LARGEST_TIER} is permitted");
+        let fault = format!("is {tier}, but must be -{LARGEST_TIER} to {LARGEST_TIER}");
         faults.add(field("tier"), fault);
     }
     let depth = patch.reserve_depth.unwrap_or(0);
     if depth > LARGEST_RESERVE_DEPTH {
-        let fault = format!("is {depth}, 0 to {LARGEST_RESERVE_DEPTH} is permitted");
+        let fault = format!("is {depth}, but must be 0 to {LARGEST_RESERVE_DEPTH}");
         faults.add(field("reserve_depth"), fault);
     }
     for (name, span) in [
@@ -227,7 +227,7 @@ fn numbers(role: &str, patch: &RolePatch, faults: &mut Faults) {
             let most = MAX_QUOTA_SPAN.0;
             faults.add(
                 field(name),
-                format!("is {span}, at most {most} is permitted"),
+                format!("is {span}, but must be at most {most}"),
             );
         }
     }
@@ -237,7 +237,7 @@ fn room_for(state: &State, created: usize) -> Result<(), Rejection> {
     if created > 0 && state.roles.len().saturating_add(created) > ROLES {
         return Err(Rejection::new(
             Code::Busy,
-            format!("there are {ROLES} roles, no more are permitted; remove some first"),
+            format!("the limit of {ROLES} roles is reached; remove some first"),
         ));
     }
     Ok(())
@@ -338,7 +338,7 @@ fn removable(state: &State, path: &RolePath) -> Result<(), Rejection> {
     if !state.roles.contains_key(path) {
         return Err(Rejection::new(
             Code::NotFound,
-            format!("no role '{path}' is known"),
+            format!("role '{path}' not found"),
         ));
     }
     let mut holders = state

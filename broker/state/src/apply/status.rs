@@ -29,7 +29,7 @@ pub(crate) fn record<'a>(
     if !state.agents.contains_key(&agent) {
         return Err(Rejection::new(
             Code::NotFound,
-            format!("no agent {agent} is known; it must register first"),
+            format!("agent {agent} not found; it must register first"),
         ));
     }
     Ok(Record { agent, statuses })

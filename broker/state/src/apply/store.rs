@@ -84,7 +84,7 @@ fn valid(puts: &[StorePut], deletes: &[StoreDelete]) -> Result<(), Rejection> {
         let field = || format!("{list}[{at}].key");
         if key.is_empty() || key.len() > STORE_KEY_BYTES {
             let fault = format!(
-                "has {} bytes, 1 to {STORE_KEY_BYTES} are permitted",
+                "has {} bytes, but must have 1 to {STORE_KEY_BYTES}",
                 key.len()
             );
             faults.add(field(), fault);
@@ -99,7 +99,7 @@ fn valid(puts: &[StorePut], deletes: &[StoreDelete]) -> Result<(), Rejection> {
         if length > STORE_VALUE_BYTES {
             faults.add(
                 format!("puts[{at}].value"),
-                format!("has {length} bytes, at most {STORE_VALUE_BYTES} are permitted"),
+                format!("has {length} bytes, above the limit of {STORE_VALUE_BYTES}"),
             );
         }
         bytes = bytes.saturating_add(length);
@@ -107,7 +107,7 @@ fn valid(puts: &[StorePut], deletes: &[StoreDelete]) -> Result<(), Rejection> {
     if bytes > STORE_WRITE_BYTES {
         faults.add(
             "puts",
-            format!("the write has {bytes} bytes, at most {STORE_WRITE_BYTES} are permitted"),
+            format!("the write has {bytes} bytes, above the limit of {STORE_WRITE_BYTES}"),
         );
     }
     faults.result()

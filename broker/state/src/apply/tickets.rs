@@ -58,7 +58,7 @@ pub(crate) fn open<'a>(state: &State, open: &'a OpenTicket) -> Result<Open<'a>, 
     if state.tickets.open.len() >= TICKETS {
         return Err(Rejection::new(
             Code::Busy,
-            format!("{TICKETS} tickets are open, no more are permitted"),
+            format!("the limit of {TICKETS} open tickets is reached"),
         ));
     }
     claimant(state, open, slots)?;
@@ -347,7 +347,7 @@ pub(crate) fn cancel<'a>(
     faults.result()?;
     let ticket = state
         .ticket(id)
-        .ok_or_else(|| Rejection::new(Code::NotFound, format!("no ticket {id} is known")))?;
+        .ok_or_else(|| Rejection::new(Code::NotFound, format!("ticket {id} not found")))?;
     if ticket.cause == Cause::Drain && !ticket.phase.is_over() {
         let detail = format!("{id} belongs to a drain; end the drain to cancel it");
         return Err(Rejection::new(Code::InUse, detail));

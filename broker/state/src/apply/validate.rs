@@ -66,7 +66,7 @@ impl Faults {
 
     pub(crate) fn text(&mut self, field: &str, text: &str, longest: usize) {
         if text.len() > longest {
-            let fault = format!("has {} bytes, at most {longest} are permitted", text.len());
+            let fault = format!("has {} bytes, above the limit of {longest}", text.len());
             self.add(field, fault);
         }
     }
@@ -76,7 +76,7 @@ impl Faults {
         if bytes > LABEL_BYTES {
             self.add(
                 field,
-                format!("have {bytes} bytes together, at most {LABEL_BYTES} are permitted"),
+                format!("have {bytes} bytes together, above the limit of {LABEL_BYTES}"),
             );
         }
         if labels.contains_key("") {
@@ -86,10 +86,7 @@ impl Faults {
 
     pub(crate) fn amount(&mut self, field: &str, amount: u64) {
         if amount > LARGEST {
-            self.add(
-                field,
-                format!("is {amount}, at most {LARGEST} is permitted"),
-            );
+            self.add(field, format!("is {amount}, but must be at most {LARGEST}"));
         }
     }
 
@@ -97,7 +94,7 @@ impl Faults {
         if length > most {
             self.add(
                 field,
-                format!("has {length} items, at most {most} are permitted"),
+                format!("has {length} items, above the limit of {most}"),
             );
         }
     }
@@ -117,7 +114,7 @@ impl Faults {
             if share.milli == 0 || share.milli > device::WHOLE {
                 self.add(
                     format!("{field}.devices[{at}].milli"),
-                    format!("is {}, 1 to {} is permitted", share.milli, device::WHOLE),
+                    format!("is {}, but must be 1 to {}", share.milli, device::WHOLE),
                 );
             }
         }
@@ -174,7 +171,7 @@ impl Faults {
         if shape.cores > cores {
             self.add(
                 format!("{field}.cores"),
-                format!("is {}, at most {cores} is permitted", shape.cores),
+                format!("is {}, but must be at most {cores}", shape.cores),
             );
         }
         let devices = &shape.devices;
@@ -193,13 +190,13 @@ impl Faults {
             if want.count == 0 || want.count > most {
                 self.add(
                     format!("{field}.count"),
-                    format!("is {}, 1 to {most} is permitted", want.count),
+                    format!("is {}, but must be 1 to {most}", want.count),
                 );
             }
             if want.milli == 0 || want.milli > device::WHOLE {
                 self.add(
                     format!("{field}.milli"),
-                    format!("is {}, 1 to {} is permitted", want.milli, device::WHOLE),
+                    format!("is {}, but must be 1 to {}", want.milli, device::WHOLE),
                 );
             } else if want.milli < device::WHOLE && want.count != 1 {
                 self.add(
@@ -221,7 +218,7 @@ impl Faults {
         if !(1..=TASKS_OF_A_CLAIM).contains(&claim.count) {
             self.add(
                 format!("{field}.count"),
-                format!("is {}, 1 to {TASKS_OF_A_CLAIM} is permitted", claim.count),
+                format!("is {}, but must be 1 to {TASKS_OF_A_CLAIM}", claim.count),
             );
         }
         if !claim.terms.are_usual() {
@@ -275,7 +272,7 @@ impl Faults {
         let texts = constraints.texts();
         let bytes = texts.fold(0_usize, |sum, text| sum.saturating_add(text.len()));
         if bytes > LABEL_BYTES {
-            let fault = format!("have {bytes} bytes together, at most {LABEL_BYTES} are permitted");
+            let fault = format!("have {bytes} bytes together, above the limit of {LABEL_BYTES}");
             self.add(field, fault);
         }
     }
@@ -302,7 +299,7 @@ impl Faults {
         if bytes > SPEC_BYTES {
             self.add(
                 field,
-                format!("has {bytes} bytes, at most {SPEC_BYTES} are permitted"),
+                format!("has {bytes} bytes, above the limit of {SPEC_BYTES}"),
             );
         }
     }

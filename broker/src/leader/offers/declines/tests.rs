@@ -1,4 +1,4 @@
-//! Declines: how long each stands, what lifts it, and that none takes another's place.
+//! Tests decline filters: when they expire, what clears them, and that none overwrites another.
 
 use mete_model::{MilliCpu, Span};
 use proptest::prelude::*;
