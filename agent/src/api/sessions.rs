@@ -131,7 +131,7 @@ impl SessionRelay {
             return Err(no_begin());
         };
         if begin.command.first().is_none_or(String::is_empty) {
-            return Err(invalid_field("begin.command", "names no program"));
+            return Err(invalid_field("begin.command", "must name a program"));
         }
         let run = run_name(&api.running(begin.run.clone()).await?.key);
         let begun = SessionBegun {

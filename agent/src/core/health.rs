@@ -89,7 +89,7 @@ impl AgentCore {
             let granted = self.tasks.get(&key).map(|it| &it.start.resources.cores);
             let lost = granted.map(|cores| cores.difference(&online));
             let update = |health: &mut Health| health.lost_cores = lost.unwrap_or_default();
-            self.update_health(&key, update, "its CPUs are back", now, actions);
+            self.update_health(&key, update, "its CPUs are back online", now, actions);
         }
     }
 

@@ -532,7 +532,7 @@ fn reason_of(why: &Ending, is_first: bool) -> (&'static str, String) {
     } else {
         "CreateContainerError"
     };
-    (reason, format!("{stage}: {text}"))
+    (reason, format!("cannot {stage}: {text}"))
 }
 
 #[cfg(test)]

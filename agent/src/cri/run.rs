@@ -62,7 +62,7 @@ impl Run {
             force_at: (progress.stop_ms != 0).then(|| Instant::now() + left),
             is_ready: progress.opened_ms != 0,
             is_late: false,
-            stage: String::new(),
+            stage: "start the containers".to_owned(),
             state: RunState::new(Arc::clone(&cx), asked, progress),
             cx,
         }
@@ -293,7 +293,7 @@ impl Run {
         let record = self.cx.record.clone();
         let read = self.blocking(move || record.supplies()).await;
         let read = read.ok_or(None)?;
-        Ok(read.map_err(at("read the framework's supplies"))?)
+        Ok(read.map_err(at("read the secrets sent by the framework"))?)
     }
 
     /// Sends a signal to the main process of the task.

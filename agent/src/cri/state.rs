@@ -1,4 +1,4 @@
-//! What is known about one run: its spec, its progress and its containers' states.
+//! The state of one run: its spec, its progress and its containers' states.
 //!
 //! Progress and states are recorded together, so that a restarted agent continues from them. States
 //! are also published to watchers.

@@ -63,13 +63,13 @@ impl Devices {
             };
             let asked = connection.client.allocate(request);
             let what = format!(
-                "the plugin of {resource}, when asked to allocate {}",
+                "the {resource} device plugin's Allocate call for {}",
                 ids.join(", ")
             );
             let answer = self.answered(&what, asked, until).await?;
             let reply = answer.container_responses.into_iter().next();
             let reply = reply
-                .ok_or_else(|| NotReady::Refused(format!("{what}, returned an empty reply")))?;
+                .ok_or_else(|| NotReady::Refused(format!("{what} returned an empty reply")))?;
             all.push(DeviceAllocation {
                 resource: resource.to_owned(),
                 ids,
@@ -95,7 +95,7 @@ impl Devices {
             let reply = reply.map_err(|error| {
                 let resource = &allocation.resource;
                 NotReady::Refused(format!(
-                    "cannot decode the Allocate reply of the plugin of {resource}: {error}"
+                    "cannot decode the Allocate reply of the {resource} device plugin: {error}"
                 ))
             })?;
             named.extend(reply.cdi_devices.iter().map(|device| device.name.clone()));
@@ -205,7 +205,7 @@ impl Devices {
                 }
                 Availability::Failed => "is not healthy",
                 Availability::Gone => "is gone",
-                Availability::Away => "waits for its plugin",
+                Availability::Away => "has no connected plugin",
             };
             return (
                 None,
@@ -231,7 +231,7 @@ impl Devices {
         };
         let asked = connection.client.pre_start_container(request);
         let what = format!(
-            "the plugin of {resource}, in PreStartContainer for {}",
+            "the {resource} device plugin's PreStartContainer call for {}",
             ids.join(", ")
         );
         self.answered(&what, asked, until).await.map(drop)
@@ -249,11 +249,9 @@ impl Devices {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) => {
                 let said = status.message();
-                Err(NotReady::Refused(format!(
-                    "{what}, returned an error: {said}"
-                )))
+                Err(NotReady::Refused(format!("{what} failed: {said}")))
             }
-            Err(_) => Err(NotReady::Late(format!("{what}, did not answer in time"))),
+            Err(_) => Err(NotReady::Late(format!("{what} timed out"))),
         }
     }
 }

@@ -41,7 +41,7 @@ pub(super) async fn serve(devices: &Devices, directory: &Path) {
                         tracing::warn!(%error, "the device plugin registration server failed");
                     },
                     () = replaced(directory.join(SOCKET), inode) => {
-                        tracing::warn!("{SOCKET} was removed or replaced");
+                        tracing::warn!("{SOCKET} was removed or replaced; disconnecting plugins");
                         // The socket's new owner may also allocate the devices.
                         devices.drop_plugins();
                         continue;

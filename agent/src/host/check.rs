@@ -129,7 +129,7 @@ pub(super) fn unmet(config: &Config) -> impl Iterator<Item = Row> {
         )
     });
     let limits = config.ulimits.iter().filter_map(|limit| {
-        let fact = format!("{limit} is lowered to {}", limit.lowered_to()?);
+        let fact = format!("{limit} is capped at {}", limit.lowered_to()?);
         Some(Row::new(
             "ulimit",
             Outcome::Warn,
@@ -149,7 +149,7 @@ fn containers(config: &Config) -> Row {
     };
     match cri::look(&socket) {
         Ok(found) => {
-            let fact = format!("{} {} answers", found.name, found.version);
+            let fact = format!("{} {} is reachable", found.name, found.version);
             match found.unfit {
                 None => Row::new(name, Outcome::Ok, fact, ""),
                 Some(why) => {

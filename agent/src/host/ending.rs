@@ -10,11 +10,11 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
         Ending::Code(code) => core::Ending::Code(*code),
         Ending::Signal(signal) => core::Ending::Signal(u8::try_from(*signal).unwrap_or(u8::MAX)),
         Ending::ExecFailed { stage, text, .. } => {
-            core::Ending::ExecFailed(format!("{stage}: {text}"))
+            core::Ending::ExecFailed(format!("{stage} failed: {text}"))
         }
         Ending::MemoryTooSmall { text } => core::Ending::MemoryTooSmall(text.clone()),
         Ending::PrepareFailed { stage, text } => {
-            core::Ending::PrepareFailed(format!("{stage}: {text}"))
+            core::Ending::PrepareFailed(format!("cannot {stage}: {text}"))
         }
         Ending::PrepareTimeout { stage } => core::Ending::LaunchTimeout(stage.clone()),
         Ending::NeverStarted => core::Ending::NeverStarted,

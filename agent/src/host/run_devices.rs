@@ -466,7 +466,10 @@ mod tests {
         let Ok(DeviceEvent::Allocated(_, Err(Ending::LaunchTimeout(stage)))) = update else {
             panic!("it is late: {update:?}");
         };
-        assert_eq!(stage, "awaiting devices: a.com/gpu/0 waits for its plugin");
+        assert_eq!(
+            stage,
+            "awaiting devices: a.com/gpu/0 has no connected plugin"
+        );
     }
 
     #[tokio::test]

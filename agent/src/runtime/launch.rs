@@ -139,7 +139,7 @@ fn check_memory(isolation: &Isolation, launch: &Launch) -> Result<(), LaunchErro
     match limit.filter(|limit| *limit < MIN_MEMORY) {
         Some(limit) if isolation.serves(Controller::Memory).is_some() => {
             Err(LaunchError::MemoryTooSmall(format!(
-                "no process fits into {limit} bytes of memory; the minimum is {MIN_MEMORY} \
+                "a memory limit of {limit} bytes is too small; the minimum is {MIN_MEMORY} \
                  bytes, and most programs need several MiB"
             )))
         }
@@ -194,7 +194,7 @@ fn in_directory(
     }
     directory
         .write("spec", &spec)
-        .map_err(at("write the spec"))?;
+        .map_err(at("write the shim's spec"))?;
     if !slices.is_empty() {
         // The spec already names the group, so it is found and removed after any failure.
         resctrl::make(&cache_group, slices).map_err(at("allocate the task's cache slice"))?;

@@ -222,7 +222,7 @@ pub enum Ending {
     },
     /// Something on this node failed before the gate: cgroup, disk, shim.
     PrepareFailed {
-        /// The operation that failed.
+        /// The operation that failed, worded to follow "cannot".
         stage: String,
         /// The error message.
         text: String,

@@ -1,4 +1,4 @@
-//! Runs that were adopted and turn out never to have started.
+//! Tests adopted runs that turn out never to have started.
 
 use super::*;
 

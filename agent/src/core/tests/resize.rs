@@ -1,4 +1,4 @@
-//! Runs that change their size.
+//! Tests in-place resize of runs.
 
 use super::*;
 

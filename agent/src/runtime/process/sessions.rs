@@ -282,8 +282,7 @@ async fn ask(
         })),
     };
     let frame = frame::encode(&request).map_err(|error| {
-        let text =
-            format!("check the command: the command and its environment are too long: {error}");
+        let text = format!("the command and its environment are too long: {error}");
         SessionError::new(Code::ExecFailed, text)
     })?;
     let (sent, was_sent) = oneshot::channel();

@@ -136,7 +136,7 @@ impl Command {
                 } else {
                     Code::PrepareFailed
                 };
-                let text = format!("{}: {}", failure.stage, failure.text);
+                let text = format!("{} failed: {}", failure.stage, failure.text);
                 self.refuse(refusal(code, text));
             }
             None if is_ready => self.say(&started()),

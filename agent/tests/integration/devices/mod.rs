@@ -235,7 +235,7 @@ async fn a_launch_waits_for_a_plugin_that_died_and_fails_by_name_when_none_comes
     let short = Instant::now() + Duration::from_millis(50);
     let why = node.devices.allocate(&wanted, Vec::new(), short).await;
     let why = why.expect_err("nobody is there").to_string();
-    assert_eq!(why, "awaiting devices: a.com/gpu/a waits for its plugin");
+    assert_eq!(why, "awaiting devices: a.com/gpu/a has no connected plugin");
     let devices = node.devices.clone();
     let waiting = tokio::spawn(async move { devices.allocate(&wanted, Vec::new(), soon()).await });
     let plugin = node.plugin("second", vec![device("a", true, &[])]);

@@ -20,7 +20,7 @@ use crate::runtime::leftovers::RUN_VARIABLE;
 use crate::runtime::session::{END_OF_TRANSMISSION, SessionError};
 
 fn failed(what: &str) -> impl FnOnce(io::Error) -> ShimRefusal {
-    move |error| refusal(Code::PrepareFailed, format!("{what}: {error}"))
+    move |error| refusal(Code::PrepareFailed, format!("cannot {what}: {error}"))
 }
 
 impl Supervisor {
@@ -147,7 +147,7 @@ impl Supervisor {
                 .map_err(failed("enter the task's namespaces"))?,
         };
         let pid = fork_command(&spec, ends, &mut None::<()>)
-            .map_err(|(stage, error)| refusal(Code::PrepareFailed, format!("{stage}: {error}")))?;
+            .map_err(|(stage, error)| failed(&stage)(error))?;
         Ok(Command {
             pid,
             line: None,
