@@ -17,7 +17,7 @@ const ELEMENTS: usize = 1_000;
 
 /// Submits the array; each element adds a line to one file and lingers a moment.
 fn submit_array(site: &Site) -> String {
-    let script = "echo \"$METE_INDEX $METE_ATTEMPT $$\" >> lines; sleep 0.1";
+    let script = "echo \"$METE_INDEX $METE_ATTEMPT $$\" >> lines; sleep 0.1; echo >> ended";
     let last = format!("0-{}", ELEMENTS - 1);
     let submit = format!("submit --name many --array {last} --cpus 0.02 --memory 16MiB");
     site.sh(&submit, script).done()
@@ -38,6 +38,16 @@ fn wait_for_the_middle(site: &Site) {
         done < ELEMENTS * 4 / 5,
         "{done} of {ELEMENTS} are over: this is not the middle"
     );
+}
+
+/// Waits until every element that has started has also ended.
+fn wait_for_started_elements(site: &Site) {
+    until("the running elements to end", || {
+        let ended = std::fs::read(site.path("work/ended"))
+            .unwrap_or_default()
+            .len();
+        holds(ended == lines(site).len(), || format!("{ended} have ended"))
+    });
 }
 
 /// Every element ran once, has one result, and nothing is left on the node.
@@ -96,8 +106,7 @@ fn an_array_is_whole_when_its_agent_is_killed_in_the_middle() {
     let array = submit_array(&site);
     wait_for_the_middle(&site);
     site.kill("n1");
-    // Long enough for everything that ran to end while nobody watched.
-    std::thread::sleep(Duration::from_millis(400));
+    wait_for_started_elements(&site);
     site.restart("n1");
     site.wait_for_agent("n1");
     check_results(&site, &array);
@@ -109,7 +118,7 @@ fn an_array_is_whole_when_the_master_is_killed_in_the_middle() {
     let array = submit_array(&site);
     wait_for_the_middle(&site);
     site.kill("master");
-    std::thread::sleep(Duration::from_millis(400));
+    wait_for_started_elements(&site);
     site.restart("master");
     site.wait_for_master();
     check_results(&site, &array);
