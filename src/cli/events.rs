@@ -119,12 +119,8 @@ async fn check_reached(client: &Client, revision: u64, follow: bool) -> Outcome 
 
 /// The message for a revision that is not reached yet.
 fn ahead(revision: u64, newest: u64, follow: bool) -> Option<String> {
-    let said = format!("revision {revision} is not reached yet, the newest is {newest}");
-    let waits = if follow {
-        "; nothing is shown until then"
-    } else {
-        ""
-    };
+    let said = format!("revision {revision} does not exist yet (latest: {newest})");
+    let waits = if follow { "; waiting for it" } else { "" };
     (revision > newest).then(|| said + waits)
 }
 
@@ -253,7 +249,7 @@ mod tests {
         assert_eq!(ahead(7, 7, true), None);
         assert_eq!(
             ahead(8, 7, true).as_deref(),
-            Some("revision 8 is not reached yet, the newest is 7; nothing is shown until then")
+            Some("revision 8 does not exist yet (latest: 7); waiting for it")
         );
         let said = ahead(8, 7, false).expect("said");
         assert!(!said.contains("until"), "{said}");

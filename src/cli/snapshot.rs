@@ -93,7 +93,7 @@ async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
     out.finish()?;
     let view = SnapshotSavedView::new(&head, &end, target.name());
     let text = format!(
-        "{} holds index {} of cluster {}: {}, checksum {}{}",
+        "{} holds log index {} of cluster {}: {}, checksum {}{}",
         view.name,
         head.index,
         head.cluster_id,
@@ -141,7 +141,7 @@ fn lag(head: &SnapshotHead) -> String {
         return String::new();
     }
     format!(
-        "; taken from m{}, which does not lead: {}, and has {} known entries still to apply",
+        "; taken from m{}, which is not the leader: {}, and has {} known log entries to apply",
         head.master,
         leader_heard(head.leader_heard_ms),
         head.behind

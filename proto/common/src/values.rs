@@ -227,7 +227,7 @@ pub fn master(text: &str) -> Result<u64, String> {
 pub fn check_node_name(name: &str) -> Result<(), BadText> {
     mete_model::text::check_node_name(name)?;
     if name.starts_with('.') || name.contains('/') {
-        let rule = "it is used as a file name, so it has no '/' and does not begin with '.'";
+        let rule = "a file name that has no '/' and does not begin with '.'";
         return Err(BadText::new("node name", name, rule));
     }
     Ok(())
@@ -235,7 +235,7 @@ pub fn check_node_name(name: &str) -> Result<(), BadText> {
 
 /// A node name, validated as agents and masters validate it.
 pub fn node_name(text: &str) -> Result<String, String> {
-    check_node_name(text).map_err(|bad| bad.rule.to_owned())?;
+    check_node_name(text).map_err(|bad| format!("expected {}", bad.rule))?;
     Ok(text.to_owned())
 }
 

@@ -34,7 +34,7 @@ macro_rules! uuid_ids {
             fn from_str(text: &str) -> Result<Self, BadText> {
                 Uuid::try_parse(text)
                     .map(Self)
-                    .map_err(|_| BadText::new($what, text, "a uuid in its usual form"))
+                    .map_err(|_| BadText::new($what, text, "a UUID"))
             }
         }
     )*};
@@ -181,7 +181,7 @@ impl FromStr for RunId {
     type Err = BadText;
 
     fn from_str(text: &str) -> Result<Self, BadText> {
-        let rule = "a task id, '#', and an attempt from 1";
+        let rule = "TASK#ATTEMPT, where ATTEMPT is at least 1";
         let bad = || BadText::new("run", text, rule);
         let (task, attempt) = text.rsplit_once('#').ok_or_else(bad)?;
         let attempt: u32 = attempt.parse().map_err(|_| bad())?;

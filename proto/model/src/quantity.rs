@@ -145,7 +145,7 @@ impl FromStr for MilliCpu {
 
     /// `2`, `0.5`, `500m`. Finer than a thousandth is refused.
     fn from_str(text: &str) -> Result<Self, BadText> {
-        let rule = "cpus such as 2, 0.5 or 500m, at most 9007199254740 and not below 0.001";
+        let rule = "a number such as 2, 0.5 or 500m, at most 9007199254740 and not below 0.001";
         let bad = || BadText::new("cpu amount", text, rule);
         let milli = match text.strip_suffix('m') {
             Some(milli) => digits(milli).ok_or_else(bad)?,

@@ -7,7 +7,7 @@ pub struct BadText {
     pub what: &'static str,
     /// The text that was given, cut to 80 characters.
     pub given: String,
-    /// The rule, in words.
+    /// The valid form, printed after "expected".
     pub rule: &'static str,
 }
 
@@ -27,7 +27,7 @@ impl std::fmt::Display for BadText {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "{} '{}' is not permitted: {}",
+            "{} '{}' is not valid: expected {}",
             self.what, self.given, self.rule
         )
     }
@@ -43,7 +43,7 @@ pub fn is_printable(text: &str, longest: usize) -> bool {
         && text.chars().all(|c| !c.is_whitespace() && !c.is_control())
 }
 
-/// Bytes of a node's name at the most.
+/// Maximum length of a node name in bytes.
 pub const LONGEST_NODE_NAME: usize = 253;
 
 /// Checks the name of a node, by the one rule that masters and agents share.

@@ -50,7 +50,7 @@ pub fn read_claims(
     if count > MOST_CLAIMS {
         faults.add(
             at,
-            format_args!("{count} claims are more than the {MOST_CLAIMS} permitted"),
+            format_args!("has {count} claims; the maximum is {MOST_CLAIMS}"),
         );
         return None;
     }

@@ -82,7 +82,7 @@ pub fn read_want(want: &wire::DeviceWant, at: At<'_>, faults: &mut Faults) -> Op
     if milli > WHOLE {
         faults.add(
             at.field("milli"),
-            format_args!("{milli} is not within 1 to {WHOLE} (0 reads as {WHOLE})"),
+            format_args!("{milli} is not between 1 and {WHOLE} (0 means {WHOLE})"),
         );
         return None;
     }
@@ -139,7 +139,7 @@ pub(super) fn too_many(count: usize, at: At<'_>, faults: &mut Faults) -> bool {
     if flood {
         faults.add(
             at,
-            format_args!("{count} devices are more than the {MOST_DEVICES} permitted"),
+            format_args!("has {count} devices; the maximum is {MOST_DEVICES}"),
         );
     }
     flood

@@ -50,10 +50,7 @@ pub fn read_roles(list: &[String], at: At<'_>, faults: &mut Faults) -> Option<Ve
     if list.len() > MOST_ROLES {
         faults.add(
             at,
-            format_args!(
-                "{} roles are more than the {MOST_ROLES} permitted",
-                list.len()
-            ),
+            format_args!("has {} roles; the maximum is {MOST_ROLES}", list.len()),
         );
         return None;
     }

@@ -94,7 +94,7 @@ fn check_described(total: &Resources, devices: &[Device], at: At<'_>, faults: &m
                     share.id, share.class
                 ),
             ),
-            None => faults.add(list, format_args!("{} is not described", share.id)),
+            None => faults.add(list, format_args!("device {} has no description", share.id)),
         }
     }
 }
@@ -109,7 +109,7 @@ pub fn read_enforcement(
         faults.add(
             at,
             format_args!(
-                "{} kinds are more than the {MAX_KINDS} permitted",
+                "has {} kinds; the maximum is {MAX_KINDS}",
                 enforcement.len()
             ),
         );

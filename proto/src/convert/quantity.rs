@@ -8,7 +8,7 @@ use super::faults::{At, Faults};
 /// Checks an amount of any kind: 0 to [`LARGEST`].
 pub fn read_amount(amount: u64, at: At<'_>, faults: &mut Faults) -> Option<u64> {
     if amount > LARGEST {
-        faults.add(at, format_args!("{amount} is not within 0 to {LARGEST}"));
+        faults.add(at, format_args!("{amount} is not between 0 and {LARGEST}"));
         return None;
     }
     Some(amount)
@@ -23,7 +23,10 @@ pub fn read_count(
     faults: &mut Faults,
 ) -> Option<u32> {
     if count < least || count > most {
-        faults.add(at, format_args!("{count} is not within {least} to {most}"));
+        faults.add(
+            at,
+            format_args!("{count} is not between {least} and {most}"),
+        );
         return None;
     }
     Some(count)

@@ -161,7 +161,7 @@ pub(super) fn read_amounts(
         let count = amounts.len();
         faults.add(
             at,
-            format_args!("{count} kinds, at most {MAX_KINDS} are permitted"),
+            format_args!("has {count} kinds; the maximum is {MAX_KINDS}"),
         );
         return None;
     }

@@ -57,10 +57,7 @@ fn read_cores(text: &str, at: At<'_>, faults: &mut Faults) -> Option<CpuSet> {
     if text.len() > MAX_CORES_LEN {
         faults.add(
             at,
-            format_args!(
-                "{} bytes are more than the {MAX_CORES_LEN} permitted",
-                text.len()
-            ),
+            format_args!("has {} bytes; the maximum is {MAX_CORES_LEN}", text.len()),
         );
         return None;
     }

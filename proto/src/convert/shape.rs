@@ -63,10 +63,7 @@ fn read_wants(
     if wants.len() > MOST_CLASSES {
         faults.add(
             at,
-            format_args!(
-                "{} classes are more than the {MOST_CLASSES} permitted",
-                wants.len()
-            ),
+            format_args!("has {} classes; the maximum is {MOST_CLASSES}", wants.len()),
         );
         return None;
     }

@@ -65,7 +65,7 @@ pub fn read_exit(
             Err(_) => {
                 faults.add(
                     at.field("code"),
-                    format_args!("{code} is not within 0 to 255"),
+                    format_args!("{code} is not between 0 and 255"),
                 );
                 None
             }
@@ -75,7 +75,7 @@ pub fn read_exit(
             Ok(_) | Err(_) => {
                 faults.add(
                     at.field("signal"),
-                    format_args!("{signal} is not within 1 to 127"),
+                    format_args!("{signal} is not between 1 and 127"),
                 );
                 None
             }

@@ -25,7 +25,7 @@ pub fn read_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Optio
     if size > LONGEST_SPEC {
         faults.add(
             at,
-            format_args!("{size} bytes of spec are more than the {LONGEST_SPEC} permitted"),
+            format_args!("has {size} bytes; the maximum is {LONGEST_SPEC}"),
         );
         return None;
     }
@@ -155,7 +155,7 @@ fn read_fake(fake: wire::FakeTask, at: At<'_>, faults: &mut Faults) -> Option<Fa
             let code = fake.exit_code;
             faults.add(
                 at.field("exit_code"),
-                format_args!("{code} is not within 0 to 255"),
+                format_args!("{code} is not between 0 and 255"),
             );
         })
         .ok();

@@ -27,7 +27,7 @@ pub fn read_terms(
     let usual = ClaimTerms::default();
     if terms.min > MOST_TOGETHER {
         let fault = format_args!(
-            "a gang of {} tasks is too large, at most {MOST_TOGETHER} are permitted",
+            "a gang of {} tasks is too large; the maximum is {MOST_TOGETHER}",
             terms.min
         );
         faults.add(at.field("min"), fault);
@@ -83,7 +83,7 @@ fn read_sets(ids: &[String], needed: u32, at: At<'_>, faults: &mut Faults) -> Op
     if ids.len() > Sets::MOST {
         faults.add(
             at,
-            format_args!("{} claims, at most {} are permitted", ids.len(), Sets::MOST),
+            format_args!("has {} claims; the maximum is {}", ids.len(), Sets::MOST),
         );
         return None;
     }
@@ -118,7 +118,7 @@ fn read_constraints(
     };
     if read.len() > MOST_CONSTRAINTS {
         let fault = format_args!(
-            "{} constraints, at most {MOST_CONSTRAINTS} are permitted",
+            "has {} constraints; the maximum is {MOST_CONSTRAINTS}",
             read.len()
         );
         faults.add(at, fault);

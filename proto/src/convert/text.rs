@@ -21,7 +21,7 @@ pub fn read_text(text: String, longest: usize, at: At<'_>, faults: &mut Faults) 
     if text.len() > longest {
         faults.add(
             at,
-            format_args!("{} bytes are more than the {longest} permitted", text.len()),
+            format_args!("has {} bytes; the maximum is {longest}", text.len()),
         );
         return None;
     }
@@ -58,7 +58,7 @@ pub fn read_labels(
     if size > LONGEST_LABELS {
         faults.add(
             at,
-            format_args!("{size} bytes of labels are more than the {LONGEST_LABELS} permitted"),
+            format_args!("has {size} bytes; the maximum is {LONGEST_LABELS}"),
         );
         good = false;
     }

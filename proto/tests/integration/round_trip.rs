@@ -115,8 +115,8 @@ fn a_number_above_the_largest_is_refused_with_the_largest() {
     let faults = whole(|f| convert::read_resources(Some(held), At::ROOT, f)).unwrap_err();
     assert_eq!(
         faults.to_string(),
-        "cpu_milli: 9223372036854775807 is not within 0 to 9007199254740992; \
-         memory_bytes: 18446744073709551615 is not within 0 to 9007199254740992"
+        "cpu_milli: 9223372036854775807 is not between 0 and 9007199254740992; \
+         memory_bytes: 18446744073709551615 is not between 0 and 9007199254740992"
     );
 }
 

@@ -113,7 +113,7 @@ fn insist(path: &str, roles: Vec<Object>, root: Option<Role>) -> String {
 fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
     let settings = RoleQuotaView::new(quota);
     let strict = if quota.strict_owner == Some(true) {
-        "yes: never preempted below its guarantee for an indivisible victim"
+        "yes: preempting a task or gang that partly borrows never takes it below its guarantee"
     } else {
         ""
     };

@@ -65,7 +65,7 @@ impl Source {
             );
             return Err(CliError::new(Code::Unsupported, sentence));
         }
-        let unnamed = || CliError::new(Code::Internal, format!("{label} has no run"));
+        let unnamed = || CliError::new(Code::Internal, format!("{label} has no valid run ID"));
         let reference = run.ok_or_else(unnamed)?;
         let run = reference.run.as_ref().ok_or_else(unnamed)?;
         let task = TaskId::new(&run.task).map_err(|_| unnamed())?;

@@ -1,5 +1,5 @@
-//! A containerd of one's own with an image in it, for measurements by hand:
-//! `cargo run -p mete-test-support --example containerd -- DIRECTORY`. It ends with its input.
+//! Runs a private containerd with a preloaded image until stdin closes, for manual measurements:
+//! `cargo run -p mete-test-support --example containerd -- DIRECTORY`.
 
 use std::io::{Read as _, Write as _};
 use std::path::Path;

@@ -1,7 +1,7 @@
-//! A container runtime of a test's own: its own socket, files and settings, an image that is packed
-//! on the spot, and nothing left when the test is over.
+//! A private containerd for one test, with its own socket, files, settings and a locally built
+//! image. Everything is removed when the test ends.
 //!
-//! Two releases, since both are in use: the distribution's and a new one that `cargo xtask setup`
+//! Two releases are in common use: the distribution's, and a newer one that `cargo xtask setup`
 //! builds. Both start containers with the distribution's runc.
 
 use std::fs::File;

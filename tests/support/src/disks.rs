@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::skip;
 
-/// A file system of its own with little room; unmounted when it is dropped.
+/// A small temporary file system, unmounted on drop.
 #[derive(Debug)]
 pub struct SmallDisk(PathBuf);
 
@@ -69,7 +69,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// A file system of its own on which directories can be limited; unmounted when it is dropped.
+/// A temporary file system with project quotas, unmounted on drop.
 #[derive(Debug)]
 pub struct QuotaDisk(PathBuf);
 

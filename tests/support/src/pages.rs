@@ -1,4 +1,4 @@
-//! Huge pages of the host.
+//! Temporarily grows the host's huge page pool for a test.
 
 use crate::reserve::Lock;
 

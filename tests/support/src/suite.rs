@@ -1,5 +1,5 @@
-//! The images that the end-to-end suite of Kubernetes asks for, packed from its own programs and
-//! from what this machine has.
+//! Builds the images that the Kubernetes end-to-end suite needs, from the suite's own binaries and
+//! those installed on this machine.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};

@@ -1,14 +1,14 @@
-//! Machines of other shapes: a short description, written out as the kernel's files of one.
+//! Generates a fake `/sys` and `/proc` tree from a short description of a machine.
 //!
-//! A description has one thing on each line; what is not said is as on a plain machine of one core.
+//! A description has one setting per line. The defaults describe a plain single-core machine.
 //!
 //! ```text
 //! sockets 2                  physical packages
-//! nodes 4                    NUMA nodes in each; 0 = the kernel names none
+//! nodes 4                    NUMA nodes in each; 0 = the kernel reports none
 //! caches 2                   last-level caches in each node
-//! cores 4x2 [performance]    cores in each cache, threads in each; again for another sort
+//! cores 4x2 [performance]    cores in each cache, threads in each; repeat for another core type
 //! threads apart | together   0 and 8 are one core of 8, or 0 and 1
-//! ids 0,8                    what the NUMA nodes are called
+//! ids 0,8                    NUMA node ids
 //! memory 64GiB [on 0-3]      of each node
 //! pages 2MiB 512 [free 500] [on 0-3]
 //! devices 2-33 96GiB         NUMA nodes of device memory, without CPUs

@@ -120,7 +120,7 @@ fn rows(path: &Path, head: &str) -> Outcome<Vec<(usize, Vec<String>)>> {
             return Err(bad(
                 path,
                 index,
-                &format!("{} columns, not {columns}", cells.len()),
+                &format!("expected {columns} columns, found {}", cells.len()),
             ));
         }
         rows.push((index, cells));

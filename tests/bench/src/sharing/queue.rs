@@ -65,8 +65,8 @@ pub fn run(path: &Path, processors: u64) -> Outcome<Comparison> {
         .iter()
         .map(|(name, ran)| row(name, jobs, processors, ran));
     let mut footer = format!(
-        "{} jobs, {} left out without a run time, {too_wide} wider than the cluster, {} cut at \
-         their limit",
+        "{} jobs, {} skipped for lack of a run time, {too_wide} too large for the cluster, {} \
+         truncated to their time limit",
         jobs.len(),
         trace.left_out,
         trace.cut

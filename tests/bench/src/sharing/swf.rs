@@ -116,7 +116,7 @@ impl Line<'_> {
         if self.cells.len() == COLUMNS {
             return Ok(());
         }
-        Err(self.fault(&format!("{} numbers, not {COLUMNS}", self.cells.len())))
+        Err(self.fault(&format!("{} numbers, expected {COLUMNS}", self.cells.len())))
     }
 
     fn fault(&self, what: &str) -> BenchError {

@@ -1,10 +1,10 @@
-//! Images that are packed on the spot, as archives that any container runtime takes in.
+//! Builds container images locally, as archives that any container runtime can import.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// An image to be packed.
+/// A container image to build.
 #[derive(Clone, Debug)]
 pub struct Image {
     /// As container runtimes know it: `registry/name:tag`.

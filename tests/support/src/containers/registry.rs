@@ -1,4 +1,4 @@
-//! A registry with the images of one archive, as far as a container runtime asks for it.
+//! A minimal image registry that lets a container runtime pull the images of one archive.
 
 use std::io::{BufRead, BufReader, Result, Write};
 use std::net::{TcpListener, TcpStream};

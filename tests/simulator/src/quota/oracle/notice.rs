@@ -1,4 +1,4 @@
-//! Whether a new ticket takes anything that its victims own.
+//! Checks that a new preemption ticket respects the guarantees of its victims' roles.
 
 use mete_model::quota::Cause;
 

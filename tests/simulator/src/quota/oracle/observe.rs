@@ -1,4 +1,4 @@
-//! What an operator can see of a cluster: tasks, waiting jobs and tickets. Sums over them.
+//! A cluster's externally visible state (tasks, waiting jobs and tickets), and totals over it.
 
 use mete_model::Span;
 use mete_model::quota::{Cause, TicketId};

@@ -1,4 +1,4 @@
-//! Whether the manual promises a waiting job its next start, by brute force.
+//! Decides by brute force whether the documented quota rules entitle a waiting job to start.
 
 use super::model::{Amounts, Job, Layout, World, all_kinds};
 use super::observe::{Seen, Task, Usage};
