@@ -484,8 +484,8 @@ mod tests {
     fn what_cannot_be_meant_is_refused_before_it_is_sent() {
         let refused = |claim: Claim| claim.shape().expect_err("must be refused").to_string();
         assert!(refused(Claim::new().device("g p u", 1)).contains("device class"));
-        assert!(refused(Claim::new().device("gpu", 0)).contains("permitted"));
-        assert!(refused(Claim::new().device_milli("gpu", 1001)).contains("permitted"));
+        assert!(refused(Claim::new().device("gpu", 0)).contains("invalid amount"));
+        assert!(refused(Claim::new().device_milli("gpu", 1001)).contains("invalid amount"));
         assert!(refused(Claim::new().gpus(1).gpus(2)).contains("twice"));
         let error = Claim::cpus(1).build("a", &[]).expect_err("no role");
         assert!(error.to_string().contains("role"), "{error}");

@@ -295,7 +295,7 @@ fn save_of_a_follower(trio: &Trio, follower: u64, leader: u64) -> (String, Vec<S
     assert!(row["leader_heard_ms"].is_u64(), "{row}");
     let said = trio.site.mete(&local).done();
     assert!(
-        said.contains("does not lead: it last heard from the leader"),
+        said.contains("is not the leader: it last heard from the leader"),
         "{said}"
     );
     let local = local.into_iter().map(str::to_owned).collect();
