@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anstream::{AutoStream, ColorChoice};
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table as Grid, presets};
-use mete_common::suggest::nearest;
-pub use parking_lot::Mutex;
+pub use mete_common::suggest::nearest;
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 pub use self::table::Table;
