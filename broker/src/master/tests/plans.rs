@@ -246,7 +246,7 @@ pub(super) fn random_cluster(rng: &mut Rng) -> (Cluster, Change) {
     cluster.set(own(rng));
     for at in 0..3 {
         // In another order each time: who is first borrows.
-        let name = ["a", "b", "c/x"][usize::try_from((rng.next_u64() + at) % 3).unwrap()];
+        let name = ["a", "b", "c/x"][(rng.index(3) + at) % 3];
         let known = cluster.frameworks.iter().any(|(it, _)| it.name == name);
         let name = if known { "c" } else { name };
         if cluster.frameworks.iter().any(|(it, _)| it.name == name) {

@@ -183,9 +183,12 @@ impl Closed {
 
 #[test]
 fn i8_i13_i15_and_i26_hold_in_closed_clusters() {
-    let seeds = if mete_test_support::is_long() { 500 } else { 6 };
-    let mut fair = 0;
+    let (seeds, mut fair) = (500, 0);
     for seed in 1..=seeds {
+        // The short variant stops once it has covered fair-share preemption.
+        if seed > 6 && fair > 0 && !mete_test_support::is_long() {
+            break;
+        }
         let closed = closed(seed);
         let steps = closed.play();
         if let Err(fault) = closed.check(&steps) {
