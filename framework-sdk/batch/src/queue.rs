@@ -231,8 +231,8 @@ impl Queue {
             // Truncated, so that the error fits in a response.
             let shown: String = name.chars().take(MAX_NAME_BYTES).collect();
             let detail = format!(
-                "invalid job name '{shown}': use 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' \
-                 or '.', and do not start with '-' or '.'"
+                "invalid job name '{shown}': use 1 to {MAX_NAME_BYTES} ASCII letters, digits, \
+                 '-', '_' or '.', and do not start with '-' or '.'"
             );
             return Err(Refused::field("spec.name", detail));
         }

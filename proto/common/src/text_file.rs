@@ -269,6 +269,12 @@ fn toml_hint(text: &str, at: usize, message: &str) -> Option<String> {
     if line.contains(['“', '”', '„', '‘', '’']) {
         return Some("replace the typographic quotes with straight ones: \"…\"".to_owned());
     }
+    if line.contains('\u{a0}') {
+        return Some("this line has a no-break space (U+00A0); use an ordinary one".to_owned());
+    }
+    if message.contains("invalid unquoted key") && text.get(at..)?.starts_with('/') {
+        return Some("put a key that contains '/' in quotes: \"a/b\"".to_owned());
+    }
     if message.contains("expected a sequence") && message.contains("string") {
         let bare = value.trim_matches(['"', '\'']);
         let words: Vec<String> = bare
@@ -292,4 +298,21 @@ fn toml_hint(text: &str, at: usize, message: &str) -> Option<String> {
         return Some(format!("put the string in quotes: \"{value}\""));
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hints_name_a_no_break_space_and_an_unquoted_path() {
+        for (text, hint) in [
+            ("cpus =\u{a0}2", "U+00A0"),
+            ("[roles.bio/imaging]", "'/' in quotes"),
+        ] {
+            let error = DeTable::parse(text).expect_err("invalid TOML");
+            let message = toml_fault(text, &error);
+            assert!(message.contains(hint), "{message}");
+        }
+    }
 }

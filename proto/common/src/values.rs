@@ -47,7 +47,20 @@ pub fn bytes(text: &str) -> Result<Bytes, String> {
             "the unit is missing, such as {text}MiB or {text}GiB"
         ));
     }
-    text.parse().map_err(|error| format!("{error}"))
+    size(text)
+}
+
+/// Parses a size. `4G` is refused, because it is binary in Slurm and decimal in Kubernetes.
+fn size(text: &str) -> Result<Bytes, String> {
+    text.parse().map_err(|error| {
+        let short = text.trim_end_matches(['i', 'b', 'B']).to_uppercase();
+        match format!("{short}iB").parse::<Bytes>() {
+            Ok(_) => {
+                format!("invalid unit in '{text}'; use {short}iB, or {short}B for powers of 10")
+            }
+            Err(_) => format!("{error}"),
+        }
+    })
 }
 
 /// A positive duration.
@@ -356,7 +369,7 @@ pub fn quota_amount(text: &str) -> Result<(Kind, Option<u64>), String> {
     }
     let amount = match &kind {
         Kind::Cpu => amount.parse().map(|MilliCpu(milli)| milli).ok(),
-        Kind::Memory | Kind::Disk => amount.parse().map(|Bytes(bytes)| bytes).ok(),
+        Kind::Memory | Kind::Disk => Some(size(amount)?.0),
         // A device has thousandths as a CPU has.
         Kind::Device(_) => amount.parse().map(|MilliCpu(milli)| milli).ok(),
         Kind::PinnedCpu | Kind::Counted(_) => amount.parse().ok(),
@@ -406,6 +419,15 @@ pub fn since(text: &str) -> Result<Since, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_short_size_unit_is_refused_with_its_full_spelling() {
+        for text in ["64G", "64g", "64Gi", "64gb"] {
+            let expected = format!("invalid unit in '{text}'; use 64GiB, or 64GB for powers of 10");
+            assert_eq!(bytes(text), Err(expected.clone()));
+            assert_eq!(quota_amount(&format!("mem={text}")), Err(expected));
+        }
+    }
 
     #[test]
     fn gpus_read_a_count_a_part_and_a_model() {
