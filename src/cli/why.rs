@@ -115,10 +115,29 @@ async fn answered(client: &Client, why: &Why) -> Outcome<ExplainResponse> {
                 answer.reasons.splice(0..0, held_back(&row));
                 answer.helps.splice(0..0, unblock(&row));
             }
+            explain_failure(&mut answer, &row);
             batch::unreachable::explain(&mut answer, &elements, spec.time_limit_ms);
         }
     }
     Ok(answer)
+}
+
+/// Says that a job has failed. The master knows only that it has no waiting tasks.
+fn explain_failure(answer: &mut ExplainResponse, row: &JobRow) {
+    let (JobState::Failed, Some(first)) = (row.state(), answer.reasons.first_mut()) else {
+        return;
+    };
+    first.detail = format!("job {} has failed", row.job);
+    let steps = [
+        ("see the exit codes", "batch show"),
+        ("read its output", "logs"),
+    ];
+    let helps = steps.map(|(text, command)| Help {
+        who: "change".to_owned(),
+        text: text.to_owned(),
+        command: format!("mete {command} {}", row.job),
+    });
+    answer.helps = helps.into();
 }
 
 /// A reason without amounts.

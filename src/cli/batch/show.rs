@@ -223,7 +223,7 @@ fn text(client: &Client, job: &JobDetails, reason: Option<&str>) -> Outcome<Stri
         breadth(spec),
         ("elements", if row.array { counts } else { String::new() }),
         ("waited", display::elapsed(row.submitted_ms, row.started_ms)),
-        ("ran", display::elapsed(row.started_ms, row.ended_ms)),
+        ("elapsed", display::elapsed(row.started_ms, row.ended_ms)),
         ("limit", limit),
         ("output", spec.files.clone().unwrap_or_default().output),
         ("waits", reason.map(str::to_owned).unwrap_or_default()),

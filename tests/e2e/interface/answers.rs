@@ -34,3 +34,11 @@ fn a_job_held_by_its_throttle_says_so_and_what_is_not_there_is_not_found() {
     let history = ["offer", "history", "--framework", "nope"];
     site.mete(&history).refused(3, "NOT_FOUND").says("nope");
 }
+
+#[test]
+fn why_says_that_a_job_has_failed() {
+    let site = Site::dev(&["--nodes", "1"]);
+    let job = site.sh("submit --cpus 0.1", "exit 2").done();
+    site.wait_for_reason(&job, &format!("job {job} has failed"));
+    site.wait_for_reason(&job, &format!("mete batch show {job}"));
+}
