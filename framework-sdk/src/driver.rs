@@ -302,7 +302,7 @@ impl Driver {
                         core.events.push(Event::Replaceable(runs));
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "skipped an unreadable list of replaceable runs")
+                        tracing::warn!(%error, "ignored a malformed Replaceable event from the master")
                     }
                 },
                 Wire::Reclaim(notice) => match wire::reclaim_from(notice) {

@@ -117,7 +117,7 @@ impl Incoming {
         }
         let size = usize::try_from(size).map_err(io::Error::other)?;
         if size > MAX_BYTES {
-            let text = format!("received a frame of {size} bytes; the maximum is {MAX_BYTES}");
+            let text = format!("a shim message has {size} bytes; the maximum is {MAX_BYTES}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         let Some(body) = self.bytes.get(4..4 + size) else {

@@ -1,4 +1,4 @@
-//! The stored form of verdicts, which are kept to answer repeated calls.
+//! Encodes the results of framework calls, so that a retried call gets its original answer.
 
 use mete_model::quota::TicketId;
 use mete_model::{Code, GrantId};

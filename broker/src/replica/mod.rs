@@ -238,7 +238,7 @@ impl<M: Machine> Replica<M> {
             wire::decode_frame(cluster, node, &message).map_err(|error| error.to_string());
         let fits = |message: wire::RaftMessage| match wire::announced(&message) {
             Some(at) if at == manifest.at => Ok(message),
-            Some(_) | None => Err("a snapshot does not match its announcement".to_owned()),
+            Some(_) | None => Err("snapshot and Raft message differ in log position".to_owned()),
         };
         let stepped = decoded
             .and_then(fits)

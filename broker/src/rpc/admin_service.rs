@@ -144,7 +144,8 @@ impl AdminService for Admin {
         let kind = validate(|faults| {
             let kind = wire::Kind::try_from(request.kind).unwrap_or(wire::Kind::Unspecified);
             if kind == wire::Kind::Unspecified {
-                let fault = format_args!("{} is not an object kind: expected 1 to 7", request.kind);
+                let fault =
+                    format_args!("{} is not an object kind, such as KIND_NODE", request.kind);
                 faults.add(At::root("kind"), fault);
             }
             if request.name.is_empty() {

@@ -70,7 +70,10 @@ impl Faults {
                 // A reader failed without recording an error. That is a bug, but the caller needs
                 // an error.
                 if faults.is_empty() {
-                    faults.add(At::ROOT, "could not be read");
+                    faults.add(
+                        At::ROOT,
+                        "validation failed without a reason; this is a bug",
+                    );
                 }
                 Err(faults)
             }

@@ -42,7 +42,7 @@ pub(crate) fn resize<'a>(
     let Some(group) = &run.spec.containers else {
         return no(
             Code::Unsupported,
-            "only containers can be resized; launch the command again",
+            "only containers can be resized; relaunch this task with the new size",
         );
     };
     if let Some((field, rule)) = size.fault(&run.resources, &GroupSize::of(group)) {
