@@ -21,6 +21,9 @@ const REST: Span = Span::minutes(20);
 /// The end of that time, in which nothing more may be taken.
 const QUIET: Span = Span::minutes(5);
 
+/// Fair share preempts twice in the cluster of this seed, which is rare.
+const FIRST_SEED: u64 = 19;
+
 const MINUTE: Span = Span::minutes(1);
 
 /// A cluster and the size of each claim's tasks.
@@ -183,12 +186,9 @@ impl Closed {
 
 #[test]
 fn i8_i13_i15_and_i26_hold_in_closed_clusters() {
-    let (seeds, mut fair) = (500, 0);
-    for seed in 1..=seeds {
-        // The short variant stops once it has covered fair-share preemption.
-        if seed > 6 && fair > 0 && !mete_test_support::is_long() {
-            break;
-        }
+    let seeds = if mete_test_support::is_long() { 500 } else { 6 };
+    let mut fair = 0;
+    for seed in (FIRST_SEED..).take(seeds) {
         let closed = closed(seed);
         let steps = closed.play();
         if let Err(fault) = closed.check(&steps) {
@@ -201,7 +201,7 @@ fn i8_i13_i15_and_i26_hold_in_closed_clusters() {
 
 /// A cluster in which fairness takes something more than once, and its history.
 fn eventful() -> (Closed, Vec<Step>) {
-    let found = (1..=50).map(closed).find_map(|closed| {
+    let found = (FIRST_SEED..).take(50).map(closed).find_map(|closed| {
         let steps = closed.play();
         let taken = closed.taken(&steps);
         let fair: BTreeSet<TicketId> = taken.iter().filter(|it| it.3).map(|it| it.2).collect();
