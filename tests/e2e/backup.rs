@@ -356,7 +356,7 @@ fn a_master_that_has_received_nothing_gives_no_backup_of_nothing() {
     let file = site.arg("backup");
     let save = ["admin", "snapshot", "save", &file, "--local", "--master"];
     let refused = site.mete(&[&save[..], &[&listen]].concat());
-    refused.refused(3, "NOT_FOUND").says("received nothing");
+    refused.refused(3, "NOT_FOUND").says("has not received");
     assert!(!site.path("backup").exists());
 }
 
