@@ -62,10 +62,10 @@ impl Fixture {
         let token = done(&plane, &["create", "token", "mete", "-n", "kube-system"]);
         let token = format!("--token={}", token.trim());
         done(&plane, &["config", "set-credentials", "mete", &token]);
-        let context = ["set-context", "mete", "--cluster=test", "--user=mete"];
+        let context = ["set-context", "limited", "--cluster=mete", "--user=mete"];
         done(&plane, &[&["config"][..], &context].concat());
         let nodes = format!("{}:0", kube::own_address());
-        let flags = ["--nodes-listen", &nodes, "--kube-context", "mete"];
+        let flags = ["--nodes-listen", &nodes, "--kube-context", "limited"];
         kube::start(&mut site, &mut plane, &flags);
         Some(Self {
             node: site.node("n1"),

@@ -6,7 +6,7 @@
 //! its reporting `Running`. Throughput is that of many pods created at once, from the first
 //! creation until the last one runs. Calling the container runtime directly is a further baseline.
 //!
-//! `--fake-nodes` benchmarks the scheduler on a large cluster instead ([`large_cluster`]).
+//! `--fake-nodes` benchmarks the scheduler on a large cluster instead (`large_cluster`).
 
 use std::path::Path;
 
