@@ -56,6 +56,7 @@ const LONG: &[Step] = &[
     ("vm", vm::run),
     ("semver", semver::run),
     ("advisories", dependencies::advisories),
+    ("features", clippy_without_features),
     ("rustdoc", rustdoc),
 ];
 
@@ -96,14 +97,19 @@ fn check(command: &mut Command) -> Result<Tally> {
 
 fn clippy() -> Result<Tally> {
     let mut tally = clippy_config::run()?;
-    // The second run covers the agent without its Linux host layer, as mete-testing's users build
-    // it. The binary and the benchmarks would turn that feature on for everyone.
-    let lean = "--exclude mete --exclude mete-bench --no-default-features";
-    for selection in ["--all-targets", lean] {
-        let args = format!("clippy --locked --workspace {selection} -- -D warnings");
-        tally.add(check(&mut cargo(&args))?);
-    }
+    tally.add(run_clippy("--all-targets")?);
     Ok(tally)
+}
+
+/// Covers the agent without its Linux host layer, as mete-testing's users build it. The binary and
+/// the benchmarks would turn that feature on for everyone.
+fn clippy_without_features() -> Result<Tally> {
+    run_clippy("--exclude mete --exclude mete-bench --no-default-features")
+}
+
+fn run_clippy(selection: &str) -> Result<Tally> {
+    let args = format!("clippy --locked --workspace {selection} -- -D warnings");
+    check(&mut cargo(&args))
 }
 
 fn rustdoc() -> Result<Tally> {
