@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mete_kubernetes::{Config, Interface};
+use mete_client::security::Credentials;
+use mete_kubernetes::{Config, ExtenderTls, Interface};
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
 use super::kinds::{COUNT_U32, DIRECTORY, DURATION, KUBELET_LISTEN, KubeletListen, ROLE, TEXT};
@@ -50,7 +51,7 @@ pub struct Kube {
     pub certificate: Option<PathBuf>,
     /// File with its key.
     pub key: Option<PathBuf>,
-    /// The CA file for verifying the kubelet API's clients.
+    /// The CA file for verifying clients of the kubelet API and of a secure extender.
     pub client_authority: Option<PathBuf>,
 }
 
@@ -102,7 +103,17 @@ impl Kube {
         config.cluster_dns.clone_from(&self.dns);
         config.cluster_domain.clone_from(&self.domain);
         config.interface = self.interface();
+        config.extender_tls = Credentials::of_process().map(|it| self.extender_tls(it));
         config
+    }
+
+    /// The extender's settings in a secure cluster.
+    #[must_use]
+    pub fn extender_tls(&self, credentials: Credentials) -> ExtenderTls {
+        ExtenderTls {
+            credentials,
+            client_authority: self.client_authority.clone(),
+        }
     }
 
     fn interface(&self) -> Option<Interface> {
@@ -139,6 +150,10 @@ impl Daemon for Kube {
 
     fn listens(&self) -> Option<(&str, bool)> {
         Some((&self.listen, self.insecure))
+    }
+
+    fn credentials(&self, masters: &[String]) -> Option<Credentials> {
+        Credentials::discover(masters, Some(&self.name))
     }
 
     fn faults(&self) -> Vec<(&'static str, String)> {
@@ -278,8 +293,8 @@ fn nodes() -> Vec<Setting> {
         ),
         Setting::maybe(
             "nodes.client_authority",
-            "CA file for verifying clients of the kubelet API; by default the CA that the API \
-             server publishes",
+            "CA file for verifying clients of the kubelet API and, in a secure cluster, of the \
+             extender; by default the CA that the API server publishes",
             DIRECTORY,
             "/etc/kubernetes/pki/ca.crt",
             |kube| &mut kube.client_authority,

@@ -11,6 +11,7 @@ use mete_sdk::model::quota::Band;
 
 use crate::endpoint::Interface;
 use crate::error::Error;
+use crate::extender_tls::ExtenderTls;
 
 /// Connect and read timeout for the API server.
 pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(8);
@@ -31,6 +32,8 @@ pub struct Config {
     pub context: Option<String>,
     /// The nodes' kubelet API, for logs and exec; `None` disables it.
     pub interface: Option<Interface>,
+    /// Set in a secure cluster. Without it, the extender serves anybody in plaintext.
+    pub extender_tls: Option<ExtenderTls>,
     /// The pods' DNS servers. The default is the `kube-dns` Service, then the node's resolver.
     pub cluster_dns: Vec<String>,
     /// The cluster's DNS domain; empty means `cluster.local`.
@@ -50,6 +53,7 @@ impl Config {
             kubeconfig: None,
             context: None,
             interface: Some(Interface::default()),
+            extender_tls: None,
             cluster_dns: Vec::new(),
             cluster_domain: String::new(),
             most_pods: 110,

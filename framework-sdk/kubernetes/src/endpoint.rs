@@ -60,10 +60,7 @@ impl Interface {
             Some(listen) => listen,
             None => SocketAddr::new(own_address(api_server).await?, 0),
         };
-        let client_authority = match &self.client_authority {
-            Some(path) => read(path)?,
-            None => published(client).await?,
-        };
+        let client_authority = client_authority(client, self.client_authority.as_ref()).await?;
         let (chain, key) = match &self.certificate {
             Some((chain, key)) => (read(chain)?, read(key)?),
             None => made(listen.ip())?,
@@ -90,7 +87,14 @@ async fn own_address(api_server: &str) -> Result<IpAddr, Error> {
     mete_client::address::route_source(to).map_err(failed)
 }
 
-async fn published(client: &Client) -> Result<Vec<u8>, Error> {
+/// The client CA in `file`, or else the one that the API server publishes.
+pub(crate) async fn client_authority(
+    client: &Client,
+    file: Option<&PathBuf>,
+) -> Result<Vec<u8>, Error> {
+    if let Some(file) = file {
+        return read(file);
+    }
     let (namespace, name, key) = CLIENT_CA;
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
     let failed = |error: kube::Error| Error::Credentials(format!("{namespace}/{name}: {error}"));

@@ -117,7 +117,10 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) -> Result<
         .route("/pods/{namespace}/{name}", get(why::pod))
         .route("/healthz", get(|| async { "ok" }))
         .layer(DefaultBodyLimit::max(MAX_BODY_LEN))
-        .with_state(shared);
+        .with_state(Arc::clone(&shared));
+    if let Some(tls) = &shared.config.extender_tls {
+        return Box::pin(tls.serve(&shared.client, listener, routes)).await;
+    }
     let served = axum::serve(listener, routes).await;
     served.map_err(|error| Error::Listener(error.to_string()))
 }

@@ -10,6 +10,7 @@
 //! | `nodes`, `node_object`, `leases` | Maintains Node objects and their Leases |
 //! | `demand`, `placement` | Declares pending pods as claims on their eligible nodes |
 //! | `extender`, `bind` | Answers the kube-scheduler; commits the grant and binds |
+//! | `extender_tls` | Authenticates the extender's clients in a secure cluster |
 //! | `reconcile`, `work_queue`, `status_writer` | Reconciles each pod with its run |
 //! | `resize`, `reboot`, `evict` | In-place resize, restart after a reboot, and preemption |
 //! | `supply`, `certificates` | Sends secrets and projected files to agents |
@@ -37,6 +38,7 @@ mod endpoint;
 mod error;
 mod evict;
 mod extender;
+mod extender_tls;
 mod facts;
 mod leases;
 pub mod manifests;
@@ -64,5 +66,6 @@ mod work_queue;
 pub use config::Config;
 pub use endpoint::Interface;
 pub use error::Error;
+pub use extender_tls::ExtenderTls;
 pub use run::run;
 pub use standby::stand_by;

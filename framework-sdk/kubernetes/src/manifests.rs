@@ -1,6 +1,10 @@
 //! Generates the manifests that a cluster needs: the framework's ServiceAccount and RBAC rules, and
 //! the kube-scheduler's configuration.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use mete_client::security::pki;
+use mete_client::security::wire::MemberKind;
 use serde_json::{Value, json};
 
 const ACCOUNT: &str = "mete";
@@ -58,7 +62,7 @@ pub(crate) const RIGHTS: &[(&str, &str, &[&str])] = &[
     ),
     ("resource.k8s.io", "resourceclaims/status", &["patch"]),
     ("resource.k8s.io", "resourceclaims/binding", &["patch"]),
-    // Who may ask a node for logs and sessions.
+    // Who may ask a node for logs and sessions, and who may call the extender.
     ("authorization.k8s.io", "subjectaccessreviews", &["create"]),
 ];
 
@@ -112,4 +116,16 @@ pub fn scheduler(extender: &str, kubeconfig: &str) -> Value {
             "httpTimeout": "30s",
         }],
     })
+}
+
+/// Adds TLS to a [`scheduler`] configuration. `authority` is mete's CA as PEM; `certificate` and
+/// `key` are the paths of the scheduler's Kubernetes client certificate.
+pub fn add_tls(scheduler: &mut Value, authority: &str, certificate: &str, key: &str) {
+    // `enableHTTPS` is left out: all it does is to skip verification if the CA is missing.
+    scheduler["extenders"][0]["tlsConfig"] = json!({
+        "serverName": pki::server_name(MemberKind::Framework),
+        "caData": STANDARD.encode(authority),
+        "certFile": certificate,
+        "keyFile": key,
+    });
 }

@@ -1,6 +1,7 @@
 //! `mete why pod`: combines the leader's explanation of a pod's task or claim with what the
 //! Kubernetes framework knows about the pod.
 
+use mete_client::security::Credentials;
 use mete_kubernetes::why::{self, Known, Unknown};
 use mete_model::Code;
 use mete_proto::admin::v1::{Filter, Kind, Task};
@@ -19,7 +20,8 @@ const DEFAULT_NAMESPACE: &str = "default";
 /// Explains the pod `NAMESPACE/NAME`, or `NAME`.
 ///
 /// # Errors
-/// `NOT_FOUND`, `FRAMEWORK_AWAY`, or the refusal of a master.
+/// `NOT_FOUND`, `FRAMEWORK_AWAY`, the refusal of a master, or `UNSUPPORTED` for a pod without a
+/// task in a secure cluster.
 pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome<ExplainResponse> {
     let (namespace, name) = pod.split_once('/').unwrap_or((DEFAULT_NAMESPACE, pod));
     let title = format!("{namespace}/{name}");
@@ -76,6 +78,15 @@ async fn placed(client: &Client, task: &Task, title: &str) -> Outcome<ExplainRes
 
 /// Asks the connected Kubernetes frameworks about the pod.
 async fn known(client: &Client, namespace: &str, name: &str) -> Outcome<Known> {
+    if Credentials::of_process().is_some() {
+        let sentence = format!("pod {namespace}/{name} has no task: it is pending or unknown");
+        return Err(CliError::new(Code::Unsupported, sentence)
+            .fact("in a secure cluster, only Kubernetes shows a pod that has no task")
+            .next(
+                format!("kubectl describe pod {name} -n {namespace}"),
+                "see the reason in its events",
+            ));
+    }
     let (label, value) = why::SERVES;
     let filter = Filter {
         labels: [(label.to_owned(), value.to_owned())].into(),

@@ -9,6 +9,7 @@ mod outcomes;
 mod permissions;
 mod preemption;
 mod retries;
+mod secure;
 mod sharing;
 mod sizes;
 mod stage;

@@ -184,7 +184,7 @@ fn paths(
             return Err(Missing::new(text));
         }
         if !mete_sdk::model::container::is_inside(&path) {
-            let text = format!("subPathExpr {text} resolves to a path outside its volume: {path}");
+            let text = format!("subPathExpr {text} resolves to a path outside its volume");
             return Err(Missing::new(text));
         }
         paths.insert(mount.mount_path.clone(), path);

@@ -75,19 +75,27 @@ impl std::fmt::Debug for Rules {
 
 /// The user and groups of a client certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Subject {
-    pub(super) name: String,
+pub(crate) struct Subject {
+    pub(crate) name: String,
     pub(super) groups: Vec<String>,
 }
 
-type Question = (Subject, &'static str, &'static str);
+/// A verb, a resource and its subresource.
+pub(crate) type Action = (&'static str, &'static str, &'static str);
+type Question = (Subject, Action);
+
+/// The cached SubjectAccessReviews about one object, or about the whole cluster.
+#[derive(Default)]
+pub(crate) struct Reviews {
+    answers: Mutex<BTreeMap<Question, (bool, Instant)>>,
+}
 
 /// A node's TLS acceptor and authorizer.
 #[derive(Clone)]
 pub struct Access {
     acceptor: TlsAcceptor,
     rules: Rules,
-    answers: Arc<Mutex<BTreeMap<Question, (bool, Instant)>>>,
+    reviews: Arc<Reviews>,
 }
 
 impl std::fmt::Debug for Access {
@@ -117,26 +125,27 @@ fn read_all(
     Ok(all)
 }
 
-impl Access {
-    /// Reads the certificates.
-    ///
-    /// # Errors
-    /// Which of them cannot be used, and why.
+impl Certificates {
+    /// A TLS acceptor. With `allows_anonymous`, the caller must refuse clients without a certificate.
     #[expect(
         deprecated,
         reason = "its successor compiles a C library; the apiserver speaks what this one does"
     )]
-    pub fn new(certificates: &Certificates, rules: Rules) -> Result<Self, CertificateError> {
-        let chain = read_all("the node's certificate", &certificates.chain)?;
-        let key = PrivateKeyDer::from_pem_slice(&certificates.key);
+    pub(crate) fn acceptor(&self, allows_anonymous: bool) -> Result<TlsAcceptor, CertificateError> {
+        let chain = read_all("the node's certificate", &self.chain)?;
+        let key = PrivateKeyDer::from_pem_slice(&self.key);
         let key = key.map_err(bad("the node's key"))?;
         let what = "the client CA";
         let mut roots = RootCertStore::empty();
-        for root in read_all(what, &certificates.client_authority)? {
+        for root in read_all(what, &self.client_authority)? {
             roots.add(root).map_err(bad(what))?;
         }
         let provider = Arc::new(ring::default_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
+        let verifier = match allows_anonymous {
+            true => verifier.allow_unauthenticated(),
+            false => verifier,
+        };
         let verifier = verifier.build().map_err(bad(what))?;
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -146,10 +155,20 @@ impl Access {
             .map_err(bad("the node's certificate"))?;
         // A stream to a container takes over its whole connection, which HTTP/2 has no way for.
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        Ok(Arc::new(config).into())
+    }
+}
+
+impl Access {
+    /// Reads the certificates.
+    ///
+    /// # Errors
+    /// Which of them cannot be used, and why.
+    pub fn new(certificates: &Certificates, rules: Rules) -> Result<Self, CertificateError> {
         Ok(Self {
-            acceptor: Arc::new(config).into(),
+            acceptor: certificates.acceptor(false)?,
             rules,
-            answers: Arc::default(),
+            reviews: Arc::default(),
         })
     }
 
@@ -176,7 +195,10 @@ impl Access {
         let (verb, part) = (verb(method), part(path));
         let is_allowed = match &self.rules {
             Rules::Names(names) => names.contains(&who.name),
-            Rules::Cluster(client) => self.ask(client, (who.clone(), verb, part), node).await?,
+            Rules::Cluster(client) => {
+                let question = (who.clone(), (verb, "nodes", part));
+                self.reviews.ask(client, question, Some(node)).await?
+            }
         };
         if is_allowed {
             return Ok(());
@@ -184,8 +206,15 @@ impl Access {
         let name = &who.name;
         Err(format!("{name:?} may not {verb} nodes/{part} of {node}"))
     }
+}
 
-    async fn ask(&self, client: &Client, question: Question, node: &str) -> Result<bool, String> {
+impl Reviews {
+    pub(crate) async fn ask(
+        &self,
+        client: &Client,
+        question: Question,
+        object: Option<&str>,
+    ) -> Result<bool, String> {
         let remembered = {
             let answers = self.answers.lock();
             answers.get(&question).copied()
@@ -195,7 +224,7 @@ impl Access {
         {
             return Ok(is_allowed);
         }
-        let (who, verb, part) = question.clone();
+        let (who, (verb, resource, part)) = question.clone();
         let review = SubjectAccessReview {
             spec: SubjectAccessReviewSpec {
                 user: Some(who.name),
@@ -203,9 +232,9 @@ impl Access {
                 resource_attributes: Some(ResourceAttributes {
                     verb: Some(verb.to_owned()),
                     version: Some("v1".to_owned()),
-                    resource: Some("nodes".to_owned()),
+                    resource: Some(resource.to_owned()),
                     subresource: Some(part.to_owned()),
-                    name: Some(node.to_owned()),
+                    name: object.map(str::to_owned),
                     ..ResourceAttributes::default()
                 }),
                 ..SubjectAccessReviewSpec::default()
@@ -249,7 +278,7 @@ fn part(path: &str) -> &'static str {
 }
 
 /// Name and groups as the cluster reads them out of a certificate.
-fn subject(certificate: &CertificateDer<'_>) -> Option<Subject> {
+pub(crate) fn subject(certificate: &CertificateDer<'_>) -> Option<Subject> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let subject = certificate.subject();
     let mut names = subject

@@ -9,7 +9,7 @@
 //!
 //! Each node has its own port in the framework's process. All data comes from the node's agent.
 
-mod access;
+pub(crate) mod access;
 mod logs;
 mod stats;
 mod streams;
@@ -46,7 +46,7 @@ const MAX_CONNECTIONS: usize = 1_000;
 /// Timeout for the TLS handshake and for a request's head.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Backoff after a failed accept, usually for lack of file descriptors.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 type Body = BoxBody<Bytes, io::Error>;
 type Answer = Response<Body>;
