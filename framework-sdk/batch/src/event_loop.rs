@@ -29,6 +29,7 @@ mod claims;
 mod gang;
 mod old_agents;
 mod reclaim;
+mod rejections;
 mod sessions;
 mod unreachable;
 
@@ -84,6 +85,7 @@ pub(crate) struct EventLoop {
     streams: sessions::ExecutorStreams,
     /// An offer has come from an agent that cannot run every job.
     has_old_agents: bool,
+    suspects: rejections::Suspects,
     now: fn() -> Timestamp,
     lost_nodes: LostNodes,
 }
@@ -147,6 +149,7 @@ impl EventLoop {
             demand_again: None,
             streams: sessions::ExecutorStreams::default(),
             has_old_agents: false,
+            suspects: rejections::Suspects::default(),
             now,
             lost_nodes,
         }
@@ -221,7 +224,11 @@ impl EventLoop {
                 self.mark_lost(&away);
             }
             Event::Replaceable(away) => self.mark_lost(&away.runs),
-            Event::Offers(offers) => self.offers(offers).await?,
+            Event::Offers(offers) => {
+                for batch in self.suspects.isolate(offers) {
+                    self.offers(batch).await?;
+                }
+            }
             Event::Update(update) => {
                 let mut updates = vec![update];
                 updates.extend(events.ready_updates(MAX_UPDATES));
@@ -266,6 +273,7 @@ impl EventLoop {
         let now = (self.now)();
         turn.kills = self.shared.change(|queue| {
             let mut fresh = Queue::new();
+            fresh.set_secure(self.shared.credentials.is_some());
             fresh.set_lost_nodes(self.lost_nodes);
             for job in jobs {
                 fresh.insert(job);
@@ -366,8 +374,7 @@ impl EventLoop {
     fn settle(&mut self, verdicts: &[LaunchVerdict]) {
         let now = (self.now)();
         for verdict in verdicts {
-            let name = verdict.run.task.as_str();
-            let name = name.split_once('/').map_or(name, |(name, _)| name);
+            let name = rejections::job_of(verdict);
             if let Some(in_flight) = self.in_flight.get_mut(name) {
                 *in_flight = in_flight.saturating_sub(1);
             }
@@ -383,6 +390,13 @@ impl EventLoop {
                 }
             });
             self.shared.change(|queue| queue.touch_demand(name));
+        }
+        if self.shared.credentials.is_some()
+            && let Some((job, why)) = self.suspects.judge(verdicts, now)
+        {
+            tracing::warn!(job, code = %why.0, "failing a job whose launches the masters reject");
+            self.shared
+                .change(|queue| queue.fail_waiting(job, why, now));
         }
         self.in_flight.retain(|_, count| *count > 0);
     }
@@ -421,6 +435,7 @@ impl EventLoop {
                 }
             }
             Command::Alter {
+                caller,
                 jobs,
                 what,
                 dry_run,
@@ -429,6 +444,7 @@ impl EventLoop {
                 let mut kills = Vec::new();
                 let answers = self.shared.change(|queue| {
                     let one = |job: &String| {
+                        self.shared.access(&caller, queue).alter(job, &what)?;
                         queue
                             .alter(job, &what, dry_run, now)
                             .map(|runs| kills.extend(runs))

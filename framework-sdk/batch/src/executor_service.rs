@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mete_client::Caller;
 use mete_proto::batch::v1 as wire;
 use mete_proto::batch::v1::attach_request::What;
 use mete_proto::batch::v1::executor_service_server::ExecutorService;
@@ -53,6 +54,7 @@ impl ExecutorService for Executors {
         request: Request<Streaming<wire::AttachRequest>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
         self.api.loaded().await?;
+        let caller = Caller::of(&request);
         let mut incoming = request.into_inner();
         let first = tokio::time::timeout(HEARTBEAT_TIMEOUT, incoming.message()).await;
         let first =
@@ -64,6 +66,10 @@ impl ExecutorService for Executors {
         };
         let run = run_id(&ready.task, ready.attempt);
         let run = run.ok_or_else(|| Status::invalid_argument("ready.task: invalid task name"))?;
+        let own = format!("{}/{run}", self.shared.framework());
+        if caller.rights().is_some_and(|rights| rights.run != own) {
+            return Err(caller.deny(&format!("attach as {run}"), "it is another task"));
+        }
         let stream = self.streams.fetch_add(1, Ordering::Relaxed);
         let (line, outgoing) = mpsc::channel(SEND_BUFFER);
         let (reply, answer) = oneshot::channel();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mete_client::security::{CREDENTIALS_VARIABLE, RUN_VARIABLE};
 use mete_proto::batch::v1 as wire;
 use mete_proto::types::v1 as types;
 use mete_sdk::model::{Timestamp, Usage};
@@ -20,6 +21,7 @@ pub(crate) struct Job {
     /// `name-number`.
     pub name: String,
     pub spec: wire::JobSpec,
+    pub ownership: Ownership,
     /// The submit's idempotency key.
     pub key: String,
     pub submitted: Timestamp,
@@ -51,6 +53,17 @@ pub(crate) struct Job {
     /// The total size of its answers, including those not stored yet.
     pub answered: usize,
     counts: Counts,
+}
+
+/// How far a job's `spec.user` is trusted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ownership {
+    /// The cluster is open, and tasks run as the agent's user.
+    Open,
+    /// The job was submitted before the cluster was secured. It starts nothing until confirmed.
+    Claimed,
+    /// Tasks run as that user.
+    Verified,
 }
 
 /// Why a job may not launch elements.
@@ -136,6 +149,7 @@ impl Job {
             number,
             name: format!("{}-{number}", spec.name),
             spec,
+            ownership: Ownership::Open,
             key,
             submitted,
             started: None,
@@ -156,6 +170,18 @@ impl Job {
         };
         job.recount();
         Ok(job)
+    }
+
+    /// Marks the owner as verified. Each task gets its own credentials from its agent.
+    pub(crate) fn verify(&mut self) {
+        self.ownership = Ownership::Verified;
+        self.spec.environment.remove(CREDENTIALS_VARIABLE);
+        self.spec.environment.remove(RUN_VARIABLE);
+    }
+
+    /// Whether these changes would confirm the job's owner.
+    pub(crate) fn is_confirmed_by(&self, changes: &wire::Changes) -> bool {
+        self.ownership == Ownership::Claimed && changes.held == Some(false)
     }
 
     /// Recomputes the counts after the elements were read from the store.
@@ -376,6 +402,7 @@ impl Job {
                 .map_or("", |it| it.code.as_str())
                 .to_owned(),
             waits_detail: self.blocked.as_ref().map_or("", |it| &it.detail).to_owned(),
+            redacted: false,
         }
     }
 

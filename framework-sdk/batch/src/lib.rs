@@ -6,6 +6,7 @@
 //! killed at any moment. On restart it reads the store and reconciles it with the broker's snapshot
 //! of its runs. It answers offers immediately and never holds them.
 
+mod access;
 mod argv;
 mod array;
 mod demand;
@@ -21,6 +22,7 @@ mod launch;
 mod launcher;
 pub mod queue;
 mod records;
+mod redact;
 mod retry;
 mod service;
 mod shared;
@@ -37,6 +39,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use mete_client::security::{Credentials, Guard};
 use mete_proto::batch::v1::batch_service_server::BatchServiceServer;
 use mete_proto::batch::v1::executor_service_server::ExecutorServiceServer;
 use mete_sdk::model::Timestamp;
@@ -51,6 +54,9 @@ use crate::executor_service::Executors;
 use crate::service::Api;
 use crate::shared::Shared;
 
+/// How often the certificate and the masters' addresses are checked.
+const MAINTAIN_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The framework's settings.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -60,6 +66,8 @@ pub struct Config {
     pub clock: fn() -> Timestamp,
     /// What happens to jobs on a node that stays unreachable.
     pub lost_nodes: queue::LostNodes,
+    /// The framework's credentials in a secure cluster. They replace the session's dialer.
+    pub credentials: Option<Credentials>,
 }
 
 impl Config {
@@ -75,6 +83,7 @@ impl Config {
             session,
             clock: wall_clock,
             lost_nodes: queue::LostNodes::default(),
+            credentials: None,
         }
     }
 }
@@ -135,7 +144,7 @@ async fn run_until(
 /// [`Error::Invalid`], as for [`Session::open`]. The future fails when the session ends or the
 /// store cannot be read.
 pub fn open<I, C, E>(
-    config: Config,
+    mut config: Config,
     incoming: I,
 ) -> Result<(Session, impl Future<Output = Result<(), Error>>), Error>
 where
@@ -144,8 +153,15 @@ where
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let roles = config.session.roles.clone();
+    let credentials = config.credentials.take();
+    if let Some(credentials) = &credentials {
+        config.session.dial = credentials.dialer();
+        if credentials.masters().is_empty() {
+            credentials.learn_masters(&config.session.masters);
+        }
+    }
     let (session, events) = Session::open(config.session)?;
-    let (shared, commands) = Shared::new(session.clone(), roles, config.clock);
+    let (shared, commands) = Shared::new(session.clone(), roles, config.clock, credentials.clone());
     let api = BatchServiceServer::new(Api::new(shared.clone()))
         .max_decoding_message_size(service::MAX_BYTES.saturating_add(input::MAX_BYTES))
         .max_encoding_message_size(service::MAX_BYTES);
@@ -159,13 +175,22 @@ where
     if let Err(error) = mete_proto::standard::add(&mut routes, &served) {
         tracing::error!(%error, "gRPC reflection is disabled: cannot read the descriptors");
     }
-    let serving = mete_client::Server::new(routes.routes()).serve(incoming);
+    let serving = mete_client::Server::new(routes.routes())
+        .guarded(credentials.clone().map(Guard::new))
+        .serve(incoming);
+    let maintaining = Box::pin(async move {
+        match credentials {
+            Some(credentials) => credentials.maintain(MAINTAIN_INTERVAL).await,
+            None => std::future::pending().await,
+        }
+    });
     let shell = EventLoop::new(session.clone(), shared, config.clock, config.lost_nodes);
     let opened = session.clone();
     let running = async move {
         let ended = tokio::select! {
             result = shell.run(events, commands) => result,
             result = serving => result.map_err(Error::handler),
+            never = maintaining => match never {},
         };
         // Close the stream to the master, because nothing reads it any more.
         session.sever();

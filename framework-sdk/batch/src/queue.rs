@@ -7,12 +7,13 @@
 //!
 //! `Queue` is composed of parts that own their state and never call back into it. The transitions
 //! that span several parts are its methods: submission here, and the others in `attempts`,
-//! `gang_ends`, `blocking`, `tasks`, `alter` and `recover`.
+//! `gang_ends`, `blocking`, `tasks`, `alter`, `confirm` and `recover`.
 
 mod alter;
 mod attempts;
 mod blocking;
 mod conditions;
+mod confirm;
 mod detail_budget;
 mod dirty;
 mod end_rules;
@@ -37,7 +38,7 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId};
 
 use crate::input::Input;
-use crate::job::Job;
+use crate::job::{Job, Ownership};
 pub(crate) use crate::launch::Start;
 use crate::records;
 pub(crate) use alter::Alteration;
@@ -121,6 +122,8 @@ pub(crate) struct Queue {
     lost_nodes: LostNodes,
     dirty: dirty::DirtyRecords,
     outbox: outbox::Outbox,
+    /// The caller verifies the user of each new job.
+    is_secure: bool,
 }
 
 impl Queue {
@@ -183,7 +186,12 @@ impl Queue {
         key: String,
         now: Timestamp,
     ) -> Result<Submitted, Refused> {
-        if let Some(job) = self.jobs.by_key(&key) {
+        let owner = if self.is_secure {
+            spec.user.as_str()
+        } else {
+            ""
+        };
+        if let Some(job) = self.jobs.by_key(owner, &key) {
             return Ok(Submitted::of(job, false));
         }
         self.prune(now);
@@ -196,6 +204,9 @@ impl Queue {
         self.join_session(&mut spec, &input)?;
         let mut job = Self::check(spec, key, self.jobs.next_number(), now)?;
         job.input = input;
+        if self.is_secure {
+            job.verify();
+        }
         resolve(&self.jobs, &mut job)?;
         if job.spec.reuse > 0 {
             let executors = reuse::session_spec(&job);
@@ -267,7 +278,12 @@ impl Queue {
     }
 
     /// Adds a job that is new or was read from the store.
-    pub(crate) fn insert(&mut self, job: Job) {
+    pub(crate) fn insert(&mut self, mut job: Job) {
+        if !self.is_secure {
+            job.ownership = Ownership::Open;
+        } else if job.ownership == Ownership::Open {
+            job.ownership = Ownership::Claimed;
+        }
         let number = job.number;
         self.pending.add_job(&job);
         self.details.add_job(&job);
@@ -320,7 +336,7 @@ impl Queue {
     /// How many elements of a job can be launched, given backoff and throttle.
     fn wanted(&self, job: &Job) -> u32 {
         let ready = self.pending.ready_count(job.number);
-        if job.blocked.is_some() || job.is_in_session() {
+        if job.blocked.is_some() || job.is_in_session() || job.ownership == Ownership::Claimed {
             return 0;
         }
         if job.spec.session.is_some() {
@@ -445,6 +461,11 @@ impl Queue {
     /// Restores the fair-share record.
     pub(crate) fn read_fair(&mut self, record: &[u8]) {
         self.fair.restore(record);
+    }
+
+    /// Must be called before any job is added.
+    pub(crate) fn set_secure(&mut self, is_secure: bool) {
+        self.is_secure = is_secure;
     }
 
     pub(crate) fn set_lost_nodes(&mut self, policy: LostNodes) {

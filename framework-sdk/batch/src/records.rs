@@ -12,7 +12,7 @@ use prost::Message;
 
 use crate::details::{self, Kind, PageId};
 use crate::element::{Attempt, Element, STORED_BYTES};
-use crate::job::{Job, wire_usage};
+use crate::job::{Job, Ownership, wire_usage};
 use crate::task_records;
 
 /// Elements in one record.
@@ -155,6 +155,7 @@ fn record(job: &Job) -> wire::JobRecord {
         key: job.key.clone(),
         started_ms: job.started.map_or(0, |at| at.0),
         ended_ms: job.ended.map_or(0, |at| at.0),
+        verified: job.ownership == Ownership::Verified,
         past: job.past.clone(),
         warned: job.warned.clone(),
         requeued: (job.requeued.iter().take(MAX_REQUEUED))
@@ -234,6 +235,9 @@ fn read_job(record: wire::JobRecord) -> Result<Job, String> {
     let time = |ms: u64| (ms > 0).then_some(Timestamp(ms));
     job.started = time(record.started_ms);
     job.ended = time(record.ended_ms);
+    if record.verified {
+        job.ownership = Ownership::Verified;
+    }
     job.past = record.past;
     job.warned = record.warned;
     let requeued = record.requeued.into_iter();

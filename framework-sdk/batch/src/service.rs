@@ -7,6 +7,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_client::Caller;
 use mete_proto::batch::v1 as wire;
 use mete_proto::batch::v1::batch_service_server::BatchService;
 use mete_proto::types::v1::Verdict;
@@ -14,15 +15,17 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, Error};
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+use crate::access::require_owner;
 use crate::demand;
 use crate::input::Input;
 use crate::job::Job;
 use crate::queue::{Alteration, Queue, Refused, resolve, user_signals, would_block};
+use crate::redact;
 use crate::shared::{Command, Shared};
 use crate::signals;
 use crate::task_records;
@@ -162,6 +165,19 @@ impl Api {
         }
     }
 
+    /// In a secure cluster, asks the masters once which users the framework may run tasks as.
+    async fn load_profile(&self) -> Result<(), Refused> {
+        if let (Some(credentials), None) = (&self.shared.credentials, self.shared.profile.get()) {
+            let rights = Box::pin(credentials.rights()).await.map_err(|error| {
+                let detail = format!("the batch framework cannot read its own rights: {error}");
+                Refused::new(Code::NoLeader, detail)
+            })?;
+            let profile = rights.daemon.unwrap_or_default();
+            self.shared.profile.get_or_init(|| profile);
+        }
+        Ok(())
+    }
+
     /// Sends a command to the event loop and waits for its answer.
     async fn ask<T>(&self, command: Command, answer: oneshot::Receiver<T>) -> Result<T, Status> {
         let sent = in_time(self.shared.commands().send(command)).await?;
@@ -172,14 +188,26 @@ impl Api {
     /// Sends a change to the event loop and returns one verdict per job.
     async fn alter(
         &self,
+        caller: Caller,
         jobs: Vec<String>,
         what: Alteration,
         dry_run: bool,
     ) -> Result<Vec<Verdict>, Status> {
         self.loaded().await?;
         check_jobs(&jobs)?;
+        let detail = match &what {
+            Alteration::Change(wire::Changes {
+                owner: Some(owner), ..
+            }) => format!("owner {owner}: "),
+            Alteration::Change(wire::Changes {
+                held: Some(held), ..
+            }) => format!("held {held}: "),
+            Alteration::Change(_) | Alteration::Cancel | Alteration::Requeue => String::new(),
+        };
+        describe(&caller, dry_run, || detail + &jobs.join(" "));
         let (reply, answer) = oneshot::channel();
         let command = Command::Alter {
+            caller,
             jobs,
             what,
             dry_run,
@@ -234,12 +262,20 @@ impl BatchService for Api {
         request: Request<wire::SubmitRequest>,
     ) -> Result<Response<wire::SubmitResponse>, Status> {
         self.loaded().await?;
+        self.load_profile().await?;
+        let caller = Caller::of(&request);
         let request = request.into_inner();
-        let Some(spec) = request.spec else {
+        let Some(mut spec) = request.spec else {
             return Err(Refused::field("spec", "must be given").into());
         };
         let input = Input::read(&request.input).map_err(|fault| Refused::field("input", fault))?;
+        if let Some(rights) = caller.rights() {
+            spec.user.clone_from(&rights.user);
+        }
+        describe(&caller, request.dry_run, || spec.name.clone());
         let spec = self.complete(spec, &input)?;
+        self.shared
+            .read(|queue| self.shared.access(&caller, queue).submit(&spec))?;
         if request.dry_run {
             let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))?;
             self.shared.read(|queue| resolve(queue.table(), &mut job))?;
@@ -271,6 +307,7 @@ impl BatchService for Api {
             reply,
         };
         let (job, elements) = self.ask(command, answer).await??;
+        caller.describe(|| job.clone());
         let elements = u32::try_from(elements).unwrap_or(u32::MAX);
         Ok(Response::new(wire::SubmitResponse {
             job,
@@ -284,6 +321,7 @@ impl BatchService for Api {
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListResponse>, Status> {
         self.loaded().await?;
+        let caller = Caller::of(&request);
         let request = request.into_inner();
         let below = read_token(&request.page_token, u64::MAX)?;
         let most = page(request.page_size);
@@ -304,7 +342,10 @@ impl BatchService for Api {
                 .map(|job| job.number.to_string())
                 .unwrap_or_default();
             wire::ListResponse {
-                jobs: page.into_iter().map(Job::row).collect(),
+                jobs: page
+                    .into_iter()
+                    .map(|job| redact::row(&caller, job.row()))
+                    .collect(),
                 next_page_token: if more { last } else { String::new() },
             }
         });
@@ -315,6 +356,7 @@ impl BatchService for Api {
         &self,
         request: Request<wire::GetRequest>,
     ) -> Result<Response<wire::GetResponse>, Status> {
+        let caller = Caller::of(&request);
         self.loaded().await?;
         let request = request.into_inner();
         let from = read_token(&request.page_token, 0_usize)?;
@@ -352,7 +394,7 @@ impl BatchService for Api {
                 past: past(job, from, index.and(positions.first())),
             })
         });
-        Ok(Response::new(response?))
+        Ok(Response::new(redact::get(&caller, response?)))
     }
 
     type WatchStream = Watching;
@@ -362,6 +404,7 @@ impl BatchService for Api {
         request: Request<wire::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         self.loaded().await?;
+        let caller = Caller::of(&request);
         let request = request.into_inner();
         let name = self
             .shared
@@ -373,16 +416,19 @@ impl BatchService for Api {
             request.elements,
             sender,
         ));
-        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+        let changes = ReceiverStream::new(receiver)
+            .map(move |change| change.map(|it| redact::watch(&caller, it)));
+        Ok(Response::new(Box::pin(changes)))
     }
 
     async fn cancel(
         &self,
         request: Request<wire::CancelRequest>,
     ) -> Result<Response<wire::CancelResponse>, Status> {
+        let caller = Caller::of(&request);
         let wire::CancelRequest { jobs, dry_run } = request.into_inner();
         let mut verdicts = self
-            .alter(jobs.clone(), Alteration::Cancel, dry_run)
+            .alter(caller, jobs.clone(), Alteration::Cancel, dry_run)
             .await?;
         self.shared.read(|queue| {
             for (verdict, job) in verdicts.iter_mut().zip(&jobs) {
@@ -399,8 +445,11 @@ impl BatchService for Api {
         &self,
         request: Request<wire::RequeueRequest>,
     ) -> Result<Response<wire::RequeueResponse>, Status> {
+        let caller = Caller::of(&request);
         let wire::RequeueRequest { jobs, dry_run } = request.into_inner();
-        let jobs = self.alter(jobs, Alteration::Requeue, dry_run).await?;
+        let jobs = self
+            .alter(caller, jobs, Alteration::Requeue, dry_run)
+            .await?;
         Ok(Response::new(wire::RequeueResponse { jobs }))
     }
 
@@ -408,6 +457,8 @@ impl BatchService for Api {
         &self,
         request: Request<wire::ChangeRequest>,
     ) -> Result<Response<wire::ChangeResponse>, Status> {
+        self.load_profile().await?;
+        let caller = Caller::of(&request);
         let wire::ChangeRequest {
             jobs,
             changes,
@@ -417,7 +468,7 @@ impl BatchService for Api {
         let changes = changes.ok_or_else(|| Refused::field("changes", "no change given"))?;
         let has_time_limit = changes.time_limit_ms.is_some() && !dry_run;
         let what = Alteration::Change(changes);
-        let mut verdicts = self.alter(jobs.clone(), what, dry_run).await?;
+        let mut verdicts = self.alter(caller, jobs.clone(), what, dry_run).await?;
         for (job, answer) in jobs.iter().zip(&mut verdicts) {
             if has_time_limit && answer.code == Code::Ok.as_str() {
                 let shared = &self.shared;
@@ -433,8 +484,10 @@ impl BatchService for Api {
         request: Request<wire::SignalRequest>,
     ) -> Result<Response<wire::SignalResponse>, Status> {
         self.loaded().await?;
+        let caller = Caller::of(&request);
         let request = request.into_inner();
         check_jobs(&request.jobs)?;
+        describe(&caller, request.dry_run, || request.jobs.join(" "));
         let number = u8::try_from(request.signal).unwrap_or(0);
         if !(1..=64).contains(&number) {
             let fault = format!("{} is not a valid signal", request.signal);
@@ -442,9 +495,10 @@ impl BatchService for Api {
         }
         let mut jobs = Vec::new();
         for job in &request.jobs {
-            let found = self
-                .shared
-                .read(|queue| user_signals(queue.table(), job, number));
+            let found = self.shared.read(|queue| {
+                self.shared.access(&caller, queue).signal(job)?;
+                user_signals(queue.table(), job, number)
+            });
             let sent = match found {
                 Ok(_) if request.dry_run => Ok(()),
                 Ok(signals) => signals::send(&self.shared.session, signals).await,
@@ -459,16 +513,18 @@ impl BatchService for Api {
         &self,
         request: Request<wire::AnswersRequest>,
     ) -> Result<Response<wire::AnswersResponse>, Status> {
+        let caller = Caller::of(&request);
         self.loaded().await?;
         let request = request.into_inner();
         let from = read_token(&request.page_token, 0_usize)?;
         let (keys, last) = self.shared.read(|queue| {
             let job = queue.find(&request.job)?;
+            require_owner(&caller, job, "read the output of")?;
             let mut keys = task_records::answers_from(job, from, ANSWERS);
             keys.truncate(MAX_RECORDS);
             let all = from.saturating_add(keys.len()) >= job.answers.len();
             let last = all && job.is_over() && queue.has_all_answers(job);
-            Ok::<_, Refused>((keys, last))
+            Ok::<_, Status>((keys, last))
         })?;
         let asked = keys.len();
         let records = self.shared.session.store().get_all(keys).await;
@@ -491,6 +547,12 @@ impl BatchService for Api {
             last,
         }))
     }
+}
+
+/// Names the jobs of a call for the audit log.
+fn describe(caller: &Caller, dry_run: bool, jobs: impl FnOnce() -> String) {
+    let prefix = if dry_run { "dry run: " } else { "" };
+    caller.describe(|| format!("{prefix}{}", cut(&jobs())));
 }
 
 fn not_read(error: &Error) -> Refused {

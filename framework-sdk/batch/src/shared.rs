@@ -3,12 +3,16 @@
 
 use std::sync::{Arc, OnceLock};
 
+use mete_client::Caller;
+use mete_client::security::Credentials;
+use mete_client::security::wire::Profile;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{RunId, Session};
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::access::Access;
 use crate::input::Input;
 use crate::queue::{Alteration, Queue, Refused};
 
@@ -25,6 +29,7 @@ pub(crate) enum Command {
         reply: oneshot::Sender<Result<(String, usize), Refused>>,
     },
     Alter {
+        caller: Caller,
         jobs: Vec<String>,
         what: Alteration,
         dry_run: bool,
@@ -66,6 +71,10 @@ pub(crate) struct Shared {
     pub(crate) clock: fn() -> Timestamp,
     /// Held while a time limit is sent to agents, so that the last change wins everywhere.
     pub(crate) changing_time_limit: tokio::sync::Mutex<()>,
+    /// Set in a secure cluster.
+    pub(crate) credentials: Option<Credentials>,
+    /// What the framework is enrolled as. It is fetched on first use and is fixed for a key.
+    pub(crate) profile: OnceLock<Profile>,
 }
 
 impl Shared {
@@ -73,6 +82,7 @@ impl Shared {
         session: Session,
         roles: Vec<String>,
         clock: fn() -> Timestamp,
+        credentials: Option<Credentials>,
     ) -> (Arc<Self>, mpsc::Receiver<Command>) {
         let (commands, receiver) = mpsc::channel(MAX_CALLS);
         let shared = Self {
@@ -85,6 +95,8 @@ impl Shared {
             session,
             clock,
             changing_time_limit: tokio::sync::Mutex::default(),
+            credentials,
+            profile: OnceLock::new(),
         };
         (Arc::new(shared), receiver)
     }
@@ -96,6 +108,14 @@ impl Shared {
 
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Queue) -> T) -> T {
         read(&self.queue.read())
+    }
+
+    pub(crate) fn access<'a>(&'a self, caller: &'a Caller, queue: &'a Queue) -> Access<'a> {
+        Access {
+            caller,
+            profile: self.profile.get(),
+            queue,
+        }
     }
 
     pub(crate) fn ready(&self, framework: String) {

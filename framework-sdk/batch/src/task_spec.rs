@@ -7,7 +7,7 @@ use mete_proto::types::v1::ContainerGroup;
 use mete_sdk::TaskSpec;
 use mete_sdk::model::TaskSpec as RawTaskSpec;
 
-use crate::job::Job;
+use crate::job::{Job, Ownership};
 use crate::{argv, launcher};
 
 /// How long a gang waits for a node that is unreachable.
@@ -94,6 +94,9 @@ pub(crate) fn task_spec(job: &Job) -> RawTaskSpec {
         spec = spec.fake(Duration::from_millis(fake.run_ms), code);
     }
     let mut run = spec.run;
+    if job.ownership == Ownership::Verified {
+        run.user.clone_from(&job.spec.user);
+    }
     if let Some(group) = containers(job) {
         // Invalid containers were rejected at submission.
         let read = whole(|faults| read_group(group, At::root("containers"), faults));

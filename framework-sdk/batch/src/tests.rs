@@ -13,6 +13,7 @@ use crate::job::Job;
 use crate::queue::Queue;
 use crate::records;
 
+mod access;
 mod conditions;
 mod details;
 mod gangs;

@@ -12,12 +12,23 @@ use crate::cli::support::verdicts;
 use crate::client::completions;
 use crate::error::{CliError, Outcome};
 
-/// `hold`, `release`, `requeue`.
+/// `hold`, `requeue`.
 #[derive(Clone, Debug, Args)]
 pub struct Jobs {
     /// Jobs, such as train-41; `requeue` also accepts elements: train-41/7, train-41/1-3
     #[arg(value_name = "JOB", required = true, add = completions::jobs())]
     pub jobs: Vec<String>,
+}
+
+/// `release`.
+#[derive(Clone, Debug, Args)]
+pub struct Release {
+    /// Jobs, such as train-41
+    #[arg(value_name = "JOB", required = true, add = completions::jobs())]
+    pub jobs: Vec<String>,
+    /// As an admin, give jobs from before the cluster was secured to this user
+    #[arg(long, value_name = "NAME", value_parser = crate::values::some_text)]
+    pub owner: Option<String>,
 }
 
 /// `signal`.
@@ -79,21 +90,31 @@ async fn change(client: &Client, jobs: &[String], changes: Changes, done: &str) 
     verdicts::show(client, "ChangedJobs", jobs, &answer.jobs, done, 0)
 }
 
-/// Holds or releases jobs.
+/// Holds jobs.
 ///
 /// # Errors
 /// The first rejected job; the others are still changed.
-pub async fn hold(client: &Client, jobs: Vec<String>, held: bool) -> Outcome {
+pub async fn hold(client: &Client, jobs: Vec<String>) -> Outcome {
     let changes = Changes {
-        held: Some(held),
+        held: Some(true),
         ..Changes::default()
     };
-    let done = if held {
-        client.word("is held", "would be held")
-    } else {
-        client.word("is released", "would be released")
-    };
+    let done = client.word("is held", "would be held");
     change(client, &jobs, changes, done).await
+}
+
+/// Releases jobs, which also confirms an unverified owner.
+///
+/// # Errors
+/// The first rejected job; the others are still released.
+pub async fn release(client: &Client, flags: Release) -> Outcome {
+    let changes = Changes {
+        held: Some(false),
+        owner: flags.owner,
+        ..Changes::default()
+    };
+    let done = client.word("is released", "would be released");
+    change(client, &flags.jobs, changes, done).await
 }
 
 /// Drains sessions: they reject new jobs and end after their last task.
@@ -127,6 +148,7 @@ pub async fn set(client: &Client, flags: Set) -> Outcome {
         deadline_ms: flags.deadline.map(|deadline| deadline.0),
         dependency: flags.dependency,
         closing: None,
+        owner: None,
     };
     if changes == Changes::default() {
         let sentence = "no change given; pass a flag such as --priority 5";

@@ -53,6 +53,7 @@ async fn place(client: &Client, job: &str) -> Outcome<Source> {
         );
         return Err(CliError::new(Code::Ambiguous, sentence));
     }
+    show::require_owner(&row, "run commands in it")?;
     if !row.in_session.is_empty() {
         let error = CliError::new(Code::Unsupported, format!("{job} runs inside executors"));
         return Err(error.next(

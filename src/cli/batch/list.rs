@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use mete_batch::submit::job;
+use mete_client::admin::access;
+use mete_client::security::Credentials;
+use mete_client::security::wire::WhoAmIRequest;
 use mete_model::Code;
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object};
@@ -86,10 +89,10 @@ view! {
 pub async fn list(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> Outcome {
     let states: Outcome<Vec<i32>> = flags.states.iter().map(|word| state(word)).collect();
     let states = states?;
-    let user = if flags.all {
-        String::new()
-    } else {
-        flags.user.unwrap_or_else(job::user)
+    let user = match flags.user {
+        _ if flags.all => String::new(),
+        Some(user) => user,
+        None => own_user(client).await?,
     };
     let mut jobs = Vec::new();
     let mut page_token = String::new();
@@ -125,6 +128,25 @@ pub async fn list(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
     let mut listing = listing(&jobs, &waits);
     listing.warnings = warnings;
     listing.print(&client.style)
+}
+
+/// The user whom the caller's jobs belong to.
+async fn own_user(client: &Client) -> Outcome<String> {
+    if Credentials::of_process().is_none() {
+        return Ok(job::user());
+    }
+    let call = |channel| async move { access(channel).who_am_i(WhoAmIRequest {}).await };
+    let answer = client.cluster.read(call).await?;
+    Ok(answer.rights.unwrap_or_default().user)
+}
+
+/// A job's command line, or a placeholder for another user's.
+pub(super) fn command(row: &JobRow) -> String {
+    if row.redacted {
+        "(hidden)".to_owned()
+    } else {
+        row.command.join(" ")
+    }
 }
 
 /// Why jobs wait, by name: `(code, detail)`.
@@ -204,7 +226,7 @@ fn listing(jobs: &[JobRow], waits: &Waits) -> Listing {
         .column("RUNNING", |job| job.running)
         .column("COMPLETED", |job| job.completed)
         .column("FAILED", |job| job.failed)
-        .column("COMMAND", |job| job.command.join(" "))
+        .column("COMMAND", command)
         .problem(|job| problem(job.state(), &reason(job)))
         .finish(None)
 }

@@ -50,6 +50,7 @@ async fn final_code(client: &Client, job: &str, with_exit_code: bool) -> Outcome
 /// The request failed; `NOT_FOUND` if no element has run.
 pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     let (row, spec, elements) = show::get(client, &flags.job).await?;
+    show::require_owner(&row, "read its output")?;
     if spec.reuse > 0 {
         // Elements that reuse grants write into the logs of their executors.
         let job = row.in_session;

@@ -28,7 +28,7 @@ pub mod watch;
 use clap::Subcommand;
 use mete_batch::executor::Executor;
 
-use self::alter::{Jobs, Set, Signal};
+use self::alter::{Jobs, Release, Set, Signal};
 use self::cancel::Cancel;
 use self::exec::BatchExec;
 use self::job_spec::Convert;
@@ -76,9 +76,9 @@ pub enum Batch {
     /// Prevent pending jobs from starting
     #[command(after_help = "Example:\n  mete batch hold train-41")]
     Hold(Jobs),
-    /// Release held jobs
+    /// Release held jobs, and confirm jobs from before the cluster was secured
     #[command(after_help = "Example:\n  mete batch release train-41")]
-    Release(Jobs),
+    Release(Release),
     /// Restart running or ended jobs or array elements from the beginning
     #[command(after_help = "Example:\n  mete batch requeue train-41/1-3")]
     Requeue(Jobs),
@@ -122,8 +122,8 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
         Batch::Logs(flags) => logs::logs(&client()?, flags).await,
         Batch::Wait(flags) => wait::wait(&client()?.with_default_timeout(), flags).await,
         Batch::Cancel(flags) => cancel::cancel(&client()?, flags.jobs).await.map(done),
-        Batch::Hold(flags) => alter::hold(&client()?, flags.jobs, true).await.map(done),
-        Batch::Release(flags) => alter::hold(&client()?, flags.jobs, false).await.map(done),
+        Batch::Hold(flags) => alter::hold(&client()?, flags.jobs).await.map(done),
+        Batch::Release(flags) => alter::release(&client()?, flags).await.map(done),
         Batch::Requeue(flags) => alter::requeue(&client()?, flags.jobs).await.map(done),
         Batch::Signal(flags) => alter::signal(&client()?, flags).await.map(done),
         Batch::Set(flags) => alter::set(&client()?, flags).await.map(done),

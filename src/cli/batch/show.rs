@@ -107,6 +107,16 @@ pub(super) fn no_job(name: &str) -> CliError {
     CliError::new(Code::NotFound, format!("no job '{name}'"))
 }
 
+/// Refuses `action` on another user's job, also one that has no agent to refuse it yet.
+pub(super) fn require_owner(row: &JobRow, action: &str) -> Outcome {
+    if !row.redacted {
+        return Ok(());
+    }
+    let (job, user) = (&row.job, &row.user);
+    let sentence = format!("{job} belongs to '{user}'; only its owner or an admin may {action}");
+    Err(CliError::new(Code::Denied, sentence))
+}
+
 /// A job with its elements and earlier attempts.
 #[derive(Clone, Debug)]
 pub struct JobDetails {
@@ -212,7 +222,7 @@ fn text(client: &Client, job: &JobDetails, reason: Option<&str>) -> Outcome<Stri
         ("user", row.user.clone()),
         ("role", row.role.clone()),
         ("band", band_name(spec.band()).to_owned()),
-        ("command", row.command.join(" ")),
+        ("command", list::command(row)),
         ("directory", spec.working_directory.clone()),
         if row.in_session.is_empty() {
             ("requests", display::shape_text(&spec.shape))

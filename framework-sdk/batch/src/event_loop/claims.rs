@@ -61,6 +61,7 @@ impl EventLoop {
                     remove.push(name.clone());
                 }
                 if over {
+                    self.suspects.forget(&name);
                     continue;
                 }
             }

@@ -67,7 +67,11 @@ impl Queue {
             Alteration::Cancel => self.cancel(selector, dry_run, now),
             Alteration::Requeue => self.run_again(selector, dry_run, now),
             Alteration::Change(changes) => {
+                let confirmed = self.jobs_to_confirm(selector, changes)?;
                 self.change(selector, changes, dry_run)?;
+                for number in confirmed.into_iter().filter(|_| !dry_run) {
+                    self.confirm(number, changes.owner.as_deref());
+                }
                 let spec = &self.jobs.named(selector)?.spec;
                 if spec.reuse > 0 && changes.priority.is_some() {
                     // The claim belongs to the job's executors.

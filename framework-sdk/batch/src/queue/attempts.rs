@@ -7,7 +7,7 @@ use super::gang::running;
 use super::sessions::framework_status;
 use super::{Queue, Start, end_rules, unreachable};
 use crate::element::{Attempt, SetupFailures, State};
-use crate::job::run_id;
+use crate::job::{Ownership, run_id};
 use crate::retry::{AttemptHistory, End, Next, is_unprepared, wait};
 
 impl Queue {
@@ -158,7 +158,9 @@ impl Queue {
             unprepared_nodes,
             retries: job.spec.retries,
         };
-        self.fair.charge(&job.spec, ran, now);
+        if job.ownership != Ownership::Claimed {
+            self.fair.charge(&job.spec, ran, now);
+        }
         let next = end_rules::judge(&job.spec, end, cancelling, tries, now);
         let next = self.lost_nodes.judge(end, next);
         if matches!(next, Next::Final(_))

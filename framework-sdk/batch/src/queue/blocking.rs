@@ -124,6 +124,13 @@ impl Queue {
         None
     }
 
+    /// Fails the pending elements of a job that the masters will not launch.
+    pub(crate) fn fail_waiting(&mut self, name: &str, why: (Code, &str), now: Timestamp) {
+        if let Some(number) = self.jobs.number_of(name) {
+            self.end_waiting(number, State::Failed, why, now);
+        }
+    }
+
     /// Ends all pending elements of a job.
     pub(super) fn end_waiting(
         &mut self,

@@ -12,7 +12,7 @@ use super::Refused;
 use super::table::JobTable;
 use crate::dependency::{After, Condition, Dependency};
 use crate::element::{Element, State};
-use crate::job::{Blocked, Job};
+use crate::job::{Blocked, Job, Ownership};
 
 /// The dependency index and the jobs that need evaluation.
 #[derive(Debug, Default)]
@@ -95,6 +95,11 @@ impl Conditions {
         if let Some(children) = self.after.get(&number) {
             self.stale.extend(children);
         }
+    }
+
+    /// Schedules the evaluation of all singletons, which wait only for their own user's jobs.
+    pub(super) fn owner_changed(&mut self) {
+        self.stale.extend(&self.singletons);
     }
 
     /// Records the end of an element for `aftercorr`.
@@ -329,6 +334,9 @@ pub(super) fn blocked(
 ) -> (Option<Blocked>, bool, Option<Timestamp>) {
     let conditions = job.spec.conditions.clone().unwrap_or_default();
     let because = |code, detail: String| Some(Blocked { code, detail });
+    if job.ownership == Ownership::Claimed {
+        return (because(Code::Held, unconfirmed(job)), false, None);
+    }
     if conditions.held {
         let detail = format!(
             "the job is held; release it with mete batch release {}",
@@ -375,6 +383,19 @@ pub(super) fn blocked(
         (_, _, None) => format!("the job waits for {}", job.depends),
     };
     (because(Code::Dependency, detail), lost, later)
+}
+
+/// Says who can confirm a job's owner, and how.
+fn unconfirmed(job: &Job) -> String {
+    let (who, flag) = match job.spec.user.as_str() {
+        "" | "root" => ("an admin must give it to a user", " --owner NAME"),
+        _ => ("its user or an admin must confirm it", ""),
+    };
+    format!(
+        "the job was submitted before the cluster was secured; {who} with mete batch release \
+         {}{flag}",
+        job.name
+    )
 }
 
 fn status(

@@ -10,7 +10,7 @@ use mete_sdk::{Code, RunId};
 
 use super::Refused;
 use crate::array::read_indices;
-use crate::job::Job;
+use crate::job::{Job, Ownership};
 
 /// Maximum number of jobs with one name that a lookup examines.
 const MAX_SAME_NAME: usize = 10_000;
@@ -20,7 +20,7 @@ const MAX_SAME_NAME: usize = 10_000;
 pub(crate) struct JobTable {
     jobs: BTreeMap<u64, Job>,
     by_name: BTreeMap<String, u64>,
-    by_key: BTreeMap<String, u64>,
+    by_key: BTreeMap<(String, String), u64>,
     /// The highest number given out so far.
     last_number: u64,
 }
@@ -54,15 +54,15 @@ impl JobTable {
     }
 
     /// The job that was submitted with this idempotency key. An empty key matches none.
-    pub(super) fn by_key(&self, key: &str) -> Option<&Job> {
-        self.get(self.by_key.get(key)?)
+    pub(super) fn by_key(&self, owner: &str, key: &str) -> Option<&Job> {
+        self.get(self.by_key.get(&(owner.to_owned(), key.to_owned()))?)
     }
 
     pub(super) fn insert(&mut self, job: Job) {
         self.last_number = self.last_number.max(job.number);
         self.by_name.insert(job.name.clone(), job.number);
         if !job.key.is_empty() {
-            self.by_key.insert(job.key.clone(), job.number);
+            self.by_key.insert(scoped_key(&job), job.number);
         }
         self.jobs.insert(job.number, job);
     }
@@ -70,7 +70,7 @@ impl JobTable {
     pub(super) fn remove(&mut self, number: u64) -> Option<Job> {
         let job = self.jobs.remove(&number)?;
         self.by_name.remove(&job.name);
-        self.by_key.remove(&job.key);
+        self.by_key.remove(&scoped_key(&job));
         Some(job)
     }
 
@@ -153,7 +153,7 @@ impl JobTable {
     }
 
     /// Like [`Self::find`], but rejects prefixes, so that a typo cannot change another job.
-    pub(super) fn named(&self, name: &str) -> Result<&Job, Refused> {
+    pub(crate) fn named(&self, name: &str) -> Result<&Job, Refused> {
         let job = self.find(name)?;
         let whole = [self.called(name), self.numbered(name)];
         if job.name == name || whole.contains(&Some(job.number)) {
@@ -229,6 +229,12 @@ impl JobTable {
         }
         Ok((job.number, positions))
     }
+}
+
+/// A job's owner and idempotency key. In an open cluster, all users share the empty owner.
+fn scoped_key(job: &Job) -> (String, String) {
+    let owner = (job.ownership != Ownership::Open).then(|| job.spec.user.clone());
+    (owner.unwrap_or_default(), job.key.clone())
 }
 
 /// Parses a job number in canonical form, rejecting `01` and `+1`.

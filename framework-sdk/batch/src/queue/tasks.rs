@@ -39,6 +39,10 @@ impl Queue {
             let detail = format!("{run} has ended");
             return Err(Refused::new(Code::AlreadyTerminal, detail));
         }
+        if let Some(work) = work.as_ref().filter(|work| !self.may_report(run, work)) {
+            let detail = format!("{work} is not a task of this executor's session");
+            return Err(Refused::new(Code::NotFound, detail));
+        }
         let place = element.present.as_deref().cloned().unwrap_or_default();
         let unwanted = work
             .clone()
@@ -55,6 +59,15 @@ impl Queue {
             );
         }
         Ok(())
+    }
+
+    /// An executor is a user's process, so it speaks only for the tasks of its own session.
+    fn may_report(&self, executor: &RunId, task: &RunId) -> bool {
+        let job_of = |run: &RunId| self.jobs.locate(run).map(|(number, _)| number);
+        !self.is_secure
+            || job_of(task)
+                .and_then(|job| self.jobs.session_of(job))
+                .is_some_and(|session| job_of(executor) == Some(session))
     }
 
     /// Adopts a task that an executor reports as running. Returns whether it should continue.
@@ -109,6 +122,9 @@ impl Queue {
             return;
         };
         self.sessions.finish_task(&self.jobs, executor, &run, now);
+        if !self.may_report(executor, &run) {
+            return;
+        }
         let Some((number, at)) = self.jobs.locate(&run) else {
             return;
         };

@@ -1,0 +1,71 @@
+//! Reduces responses to what other users may see of a job. A field that is not listed is hidden.
+
+use mete_client::Caller;
+use mete_proto::batch::v1 as wire;
+
+/// A message with only these fields of another.
+macro_rules! keep {
+    ($from:ident as $message:ident: $($field:ident),+) => {
+        wire::$message { $($field: $from.$field,)+ ..Default::default() }
+    };
+}
+
+/// A job's summary as `caller` may see it.
+pub(crate) fn row(caller: &Caller, row: wire::JobRow) -> wire::JobRow {
+    if caller.acts_for(&row.user) {
+        return row;
+    }
+    let mut public = keep!(row as JobRow:
+        job, state, user, role, submitted_ms, started_ms, ended_ms, elements, pending, running,
+        completed, failed, cancelled, exit_code, exit_signal, reason, array, throttle, waits,
+        waits_detail, is_session, in_session
+    );
+    public.redacted = true;
+    public
+}
+
+/// A job in full as `caller` may see it.
+pub(crate) fn get(caller: &Caller, job: wire::GetResponse) -> wire::GetResponse {
+    if job.row.as_ref().is_some_and(|it| caller.acts_for(&it.user)) {
+        return job;
+    }
+    wire::GetResponse {
+        row: job.row.map(|it| row(caller, it)),
+        spec: job.spec.map(spec),
+        elements: job.elements.into_iter().map(element).collect(),
+        past: job.past.into_iter().map(past).collect(),
+        next_page_token: job.next_page_token,
+    }
+}
+
+/// A change of a job as `caller` may see it.
+pub(crate) fn watch(caller: &Caller, job: wire::WatchResponse) -> wire::WatchResponse {
+    if job.row.as_ref().is_some_and(|it| caller.acts_for(&it.user)) {
+        return job;
+    }
+    wire::WatchResponse {
+        row: job.row.map(|it| row(caller, it)),
+        elements: job.elements.into_iter().map(element).collect(),
+    }
+}
+
+fn spec(spec: wire::JobSpec) -> wire::JobSpec {
+    keep!(spec as JobSpec:
+        name, role, user, shape, array, throttle, retries, time_limit_ms, time_min_ms, priority,
+        band, gang, gang_min, launcher, conditions, constraints, session, in_session, reuse,
+        cpu_limit_milli, pids_limit
+    )
+}
+
+fn element(element: wire::Element) -> wire::Element {
+    keep!(element as Element:
+        index, state, attempt, node, agent_id, node_address, exit, reason, started_ms, ended_ms,
+        run, usage, details_dropped
+    )
+}
+
+fn past(past: wire::PastAttempt) -> wire::PastAttempt {
+    keep!(past as PastAttempt:
+        index, attempt, state, node, reason, started_ms, ended_ms, exit, usage
+    )
+}
