@@ -17,12 +17,13 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use uuid::Uuid;
 
 use crate::not_found::if_found;
+use crate::private_dir::inherited_mode;
 
 mod entry;
 mod format;
@@ -338,6 +339,7 @@ fn write_next(
         .write(true)
         .create(true)
         .truncate(false)
+        .mode(inherited_mode(&path, 0o666))
         .open(&path)?;
     let mut bytes = header.encode();
     let mut chain = format::header_chain(&bytes);
@@ -392,6 +394,7 @@ fn spare(directory: &Path, size: u64) -> io::Result<()> {
         .write(true)
         .create(true)
         .truncate(true)
+        .mode(inherited_mode(&path, 0o666))
         .open(&path)?;
     let made = allocate(&file, 0, size);
     if made.is_err() {

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mete_client::security::Credentials;
 pub use mete_common::values::check_node_name;
 use mete_model::{Device, Pages, Span};
 use mete_proto::dial::SharedDial;
@@ -93,6 +94,16 @@ pub struct Config {
     pub variables: BTreeMap<String, String>,
     /// The container runtime's socket.
     pub containers: cri::Socket,
+    /// The agent's credentials in a secure cluster, which `dial` must present too. The fields below
+    /// apply only with them.
+    pub credentials: Option<Credentials>,
+    /// An agent that is not root runs every user's tasks, as its own user.
+    pub shared: bool,
+    /// Privileged frameworks may run tasks as root, and privileged containers.
+    pub allow_privileged: bool,
+    /// The absolute host paths below which unprivileged containers may mount; `~` is the user's home.
+    /// Empty by default: with some runtimes, an image's `/etc/group` can add groups to its user.
+    pub container_mounts: Vec<PathBuf>,
 }
 
 impl Config {
@@ -127,6 +138,10 @@ impl Config {
             quiet_cores: false,
             variables: BTreeMap::new(),
             containers: cri::Socket::Usual,
+            credentials: None,
+            shared: false,
+            allow_privileged: false,
+            container_mounts: Vec::new(),
         }
     }
 }

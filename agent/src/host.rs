@@ -3,15 +3,18 @@
 //! It carries out the core's actions and translates runtime events into core events. It also
 //! watches free disk space, hardware changes and grants that cannot be enforced.
 
+mod admission;
 mod binding;
 mod cgroups;
 pub mod check;
 mod ending;
 mod foreign_pages;
 mod hardware;
+mod identity_socket;
 mod instance;
 mod inventory;
 mod launch;
+mod private_state;
 mod run_devices;
 mod runtimes;
 mod start;
@@ -36,20 +39,21 @@ use tokio::time::{Interval, MissedTickBehavior};
 use crate::cgroup::Isolation;
 use crate::checkpoint::records::to_entry;
 use crate::contact::BootTime;
-use crate::core::{Event, KillTask, Record, ResizeTask, RunEnd, RunKey, StartTask};
+use crate::core::{Ending, Event, KillTask, Record, ResizeTask, RunEnd, RunKey, StartTask};
 use crate::cpu_list::format_list;
 use crate::cri::RuntimeHealth;
 use crate::device::Edits;
 use crate::driver::Host;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::now_ms;
-use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop, TaskUser};
+use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop};
 use crate::task_dir::{END_FILE, log_directory, run_name, task_directory};
 
 pub use self::cgroups::remove_groups;
 pub use self::inventory::{ReserveError, offered};
 pub use self::start::{StartError, run};
 
+use self::admission::RunAs;
 use self::hardware::Hardware;
 use self::run_devices::{DeviceEvent, RunDevices};
 use self::runtimes::Runtimes;
@@ -122,6 +126,18 @@ impl NodeHost {
         }
     }
 
+    /// Whether another run has this one's name. A framework can craft such a task id.
+    fn collides(&self, key: &RunKey) -> bool {
+        self.keys
+            .get(&run_name(key))
+            .is_some_and(|known| known != key)
+    }
+
+    fn fail(&mut self, key: RunKey, ending: Ending) {
+        let ended = self.run_devices.ended(key, RunEnd::bare(ending));
+        self.own_events.extend(ended);
+    }
+
     fn know(&mut self, key: &RunKey) -> RunName {
         let name = run_name(key);
         self.keys.insert(name.clone(), key.clone());
@@ -173,13 +189,21 @@ impl NodeHost {
             log_bytes: crate::runtime::logs::size(&log_directory(&self.state_directory, run)),
         };
         let path = task_directory(&self.state_directory, run).join(END_FILE);
-        if let Err(error) = std::fs::write(&path, record.encode_to_vec()) {
+        if let Err(error) = crate::private_dir::write(&path, &record.encode_to_vec()) {
             tracing::debug!(path = %path.display(), %error, "cannot write the file that records how a task ended");
         }
     }
 
-    fn launch(&mut self, start: &StartTask, user: Option<TaskUser>, edits: Edits) {
-        let launch = launch::launch(&self.state_directory, start, &self.defaults, user, edits);
+    fn launch(&mut self, start: &StartTask, run_as: RunAs, edits: Edits) {
+        let home = &self.state_directory;
+        let mut launch = launch::launch(home, start, &self.defaults, run_as.user, edits);
+        if let Some(admitted) = run_as.admitted {
+            if let Err(error) = private_state::create_task(home, start, admitted.account.uid) {
+                let text = format!("cannot create the task's directory: {error}");
+                return self.fail(start.key.clone(), Ending::PrepareFailed(text));
+            }
+            admitted.apply(&start.key, &mut launch);
+        }
         // Remove the end file of an earlier run with this name.
         let end = task_directory(&self.state_directory, &launch.run).join(END_FILE);
         let _none = std::fs::remove_file(end);
@@ -303,22 +327,32 @@ impl Host for NodeHost {
     }
 
     fn prepare(&mut self, start: StartTask) {
+        if self.collides(&start.key) {
+            let text = "another run has the same directory name; choose another task id";
+            return self.fail(start.key, Ending::ExecFailed(text.to_owned()));
+        }
         self.know(&start.key);
         // An earlier run of this name may have left one.
         self.early_resizes.remove(&start.key);
         if let Some(start) = self.run_devices.allocate(start) {
-            self.launch(&start, None, Edits::default());
+            self.launch(&start, RunAs::default(), Edits::default());
         }
     }
 
     fn open(&mut self, key: &RunKey) {
+        if self.collides(key) {
+            return;
+        }
         let run = self.know(key);
         self.runtime.start(&run, BTreeMap::new());
     }
 
     fn stop(&mut self, key: &RunKey, grace: Span) {
+        if self.collides(key) {
+            return;
+        }
         if self.run_devices.give_up(key) {
-            let end = RunEnd::bare(crate::core::Ending::NeverStarted);
+            let end = RunEnd::bare(Ending::NeverStarted);
             let key = key.clone();
             self.own_events.push_back(Event::Ended { key, end });
             return;
@@ -334,6 +368,9 @@ impl Host for NodeHost {
     }
 
     fn resize(&mut self, resize: ResizeTask, start: &StartTask) {
+        if self.collides(&start.key) {
+            return;
+        }
         // A resize uses neither the user nor the device edits.
         let (home, edits) = (&self.state_directory, Edits::default());
         let resize = Resize {
@@ -354,6 +391,9 @@ impl Host for NodeHost {
     }
 
     fn release(&mut self, key: &RunKey) {
+        if self.collides(key) {
+            return;
+        }
         self.run_devices.forget(key);
         self.early_resizes.remove(key);
         let run = run_name(key);

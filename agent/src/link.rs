@@ -15,6 +15,7 @@ pub(crate) use self::wire::read_key;
 
 use std::time::Duration;
 
+use mete_client::security::Credentials;
 use mete_client::{Connector, Failure, RetryHint, RetryPolicy};
 use mete_model::{FrameworkId, Inventory, NodeKey, Status};
 use mete_proto::agent::v1::agent_service_client::AgentServiceClient;
@@ -67,13 +68,27 @@ pub struct Identity {
 pub struct LinkSettings {
     masters: Vec<String>,
     dial: SharedDial,
+    credentials: Option<Credentials>,
 }
 
 impl LinkSettings {
     /// Masters as `host:port`, tried in this order at first.
     #[must_use]
     pub fn new(masters: Vec<String>, dial: SharedDial) -> Self {
-        Self { masters, dial }
+        Self {
+            masters,
+            dial,
+            credentials: None,
+        }
+    }
+
+    /// Passes the masters' addresses in each welcome on to `credentials`.
+    #[must_use]
+    pub fn with_credentials(self, credentials: Option<Credentials>) -> Self {
+        Self {
+            credentials,
+            ..self
+        }
     }
 }
 
@@ -144,6 +159,7 @@ pub async fn link(
         let target = Target {
             address: &address,
             connector: &mut connector,
+            credentials: settings.credentials.as_ref(),
         };
         let stream = stream(&identity, target, &to_driver, &mut from_driver);
         let StreamOutcome { end, welcomed } = stream.await;
@@ -191,6 +207,7 @@ async fn discarding<T>(
 struct Target<'a> {
     address: &'a str,
     connector: &'a mut Connector,
+    credentials: Option<&'a Credentials>,
 }
 
 async fn stream(
@@ -232,7 +249,11 @@ async fn exchange(
     to_driver: &mpsc::Sender<FromLink>,
     from_driver: &mut mpsc::Receiver<ToLink>,
 ) -> StreamOutcome {
-    let Target { address, connector } = target;
+    let Target {
+        address,
+        connector,
+        credentials,
+    } = target;
     let mut welcomed = false;
     // Only received messages extend the deadline.
     let mut silent_at = Instant::now() + WELCOME_TIMEOUT;
@@ -248,6 +269,11 @@ async fn exchange(
                         break LOST;
                     }
                 };
+                if let Some(master_message::Message::Welcome(welcome)) = &message.message
+                    && let Some(credentials) = credentials
+                {
+                    credentials.learn_masters(&welcome.masters);
+                }
                 match receive(message, identity, address, connector) {
                     Received::Batch(batch) => {
                         welcomed = welcomed || matches!(batch, FromLink::Welcomed(..));
@@ -331,7 +357,17 @@ async fn open(
     to_driver: &mpsc::Sender<FromLink>,
 ) -> Result<Opened, End> {
     let channel = dialing.await.map_err(|error| {
-        tracing::debug!(address, %error, "cannot connect to the master");
+        // An unreachable master is routine, but these need an operator.
+        let cause = mete_client::root_cause(&error);
+        if cause.contains("TLS handshake failed") || cause.contains("no credentials") {
+            tracing::warn!(
+                address,
+                cause,
+                "cannot authenticate; retrying while tasks keep running"
+            );
+        } else {
+            tracing::debug!(address, %error, "cannot connect to the master");
+        }
         LOST
     })?;
     let (answer, hello) = oneshot::channel();
@@ -445,6 +481,7 @@ mod tests {
         let target = Target {
             address: "a:1",
             connector: &mut Connector::new(vec!["a:1".to_owned()], mete_client::dialer(), RETRY),
+            credentials: None,
         };
         let (sender, mut sent) = mpsc::channel(1);
         let (says, incoming) = mpsc::channel(1);

@@ -1,11 +1,12 @@
-//! Creates and checks directories that only this user may write.
+//! Creates and checks directories, files and sockets that are private to this user.
 
-use std::fs::DirBuilder;
-use std::io::ErrorKind;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::fs::{DirBuilder, OpenOptions, Permissions};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use rustix::fs::{Access, access};
+use tokio::net::UnixListener;
 
 /// Makes `directory` private to this user, or refuses one that belongs to another user.
 ///
@@ -41,4 +42,33 @@ fn is_private(directory: &Path) -> std::io::Result<()> {
     }
     let text = "is not a directory that only this user may write";
     Err(std::io::Error::new(ErrorKind::PermissionDenied, text))
+}
+
+/// The mode for a new entry: `usual`, or only its owner's bits if others cannot list the parent
+/// directory. A secure agent's directories are like that, and others may still traverse them.
+pub(crate) fn inherited_mode(path: &Path, usual: u32) -> u32 {
+    let parent = path.parent().and_then(|it| it.metadata().ok());
+    if parent.is_some_and(|it| it.mode() & 0o044 == 0) {
+        usual & 0o700
+    } else {
+        usual
+    }
+}
+
+/// Like [`std::fs::write`], with [`inherited_mode`].
+pub(crate) fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let mut options = OpenOptions::new();
+    options
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(inherited_mode(path, 0o666));
+    options.open(path)?.write_all(bytes)
+}
+
+/// Binds a socket that only this user and root may connect to, whatever the umask.
+pub(crate) fn private_socket(path: &Path) -> std::io::Result<UnixListener> {
+    let listener = UnixListener::bind(path)?;
+    std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    Ok(listener)
 }

@@ -1,12 +1,21 @@
 //! The paths of a run's files in the state directory, which the host writes and the API reads.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+
+use mete_client::security::{TRUST_LABEL, TRUST_PRIVILEGED};
+use mete_model::TaskSpec;
+use mete_proto::internal::v1::RunOwner;
+use prost::Message;
 
 use crate::core::RunKey;
 use crate::runtime::RunName;
 
 /// Name of the file in a task's directory that says how its run ended.
 pub(crate) const END_FILE: &str = "end";
+
+/// Name of the file with the [`RunOwner`].
+pub(crate) const OWNER_FILE: &str = "owner";
 
 /// The name of a run in the file system.
 pub(crate) fn run_name(key: &RunKey) -> RunName {
@@ -20,4 +29,34 @@ pub(crate) fn task_directory(state_directory: &Path, run: &RunName) -> PathBuf {
 
 pub(crate) fn log_directory(state_directory: &Path, run: &RunName) -> PathBuf {
     task_directory(state_directory, run).join("log")
+}
+
+/// The user who may read and enter a run. Privileged containers have none, because they may run as
+/// root whatever their spec's user is.
+pub(crate) fn owner_name<'a>(spec: &'a TaskSpec, labels: &BTreeMap<String, String>) -> &'a str {
+    let is_privileged = labels
+        .get(TRUST_LABEL)
+        .is_some_and(|it| it == TRUST_PRIVILEGED);
+    if is_privileged && spec.containers.is_some() {
+        ""
+    } else {
+        &spec.user
+    }
+}
+
+/// The owner that a secure agent recorded in a task's directory.
+pub(crate) fn read_owner(directory: &Path) -> Option<RunOwner> {
+    let bytes = std::fs::read(directory.join(OWNER_FILE)).ok()?;
+    // The file can be empty after a power cut.
+    RunOwner::decode(bytes.as_slice())
+        .ok()
+        .filter(|it| !it.run.is_empty())
+}
+
+#[cfg(test)]
+pub(crate) fn test_key() -> RunKey {
+    RunKey {
+        framework: mete_model::FrameworkId(uuid::Uuid::from_u128(3)),
+        run: mete_model::RunId::new(mete_model::TaskId::new("t").expect("a name"), 1),
+    }
 }

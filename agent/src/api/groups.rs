@@ -6,13 +6,14 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use mete_client::Caller;
 use mete_model::FrameworkId;
 use mete_proto::convert::{At, Faults, read_framework, write_run_ref};
 use mete_proto::internal::v1::CheckpointRun;
 use mete_proto::node::v1::group_service_server::{GroupService, GroupServiceServer};
 use mete_proto::node::v1::{
     ForwardOutput, GroupState, GroupUse, GroupsRequest, ResourceUse, SupplyRequest, SupplyResponse,
-    TunnelRequest, UsageRequest, UsageResponse, forward_output, tunnel_request,
+    TunnelRequest, UsageRequest, UsageResponse, forward_output, tunnel_begin, tunnel_request,
 };
 use mete_proto::types::v1::RunRef;
 use prost::Message;
@@ -22,6 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::access;
 use super::node_api::NodeApi;
 use super::refusal::{invalid, invalid_field, refuse};
 use super::sessions::{ForwardStream, carry, first, no_begin};
@@ -91,8 +93,16 @@ impl GroupService for GroupApi {
         &self,
         request: Request<SupplyRequest>,
     ) -> Result<Response<SupplyResponse>, Status> {
+        let caller = Caller::of(&request);
         let request = request.into_inner();
         let key = read_key(request.run.clone(), "run").map_err(|faults| invalid(&faults))?;
+        access::require_framework(&caller, key.framework, "supply a run")?;
+        // The call may precede the launch, so an unknown run passes.
+        if let Err(refusal) = self.node.authorize(&caller, &key).await
+            && refusal.code() != tonic::Code::NotFound
+        {
+            return Err(refusal);
+        }
         self.containers.supply(&run_name(&key), request).await?;
         Ok(Response::new(SupplyResponse {}))
     }
@@ -101,6 +111,7 @@ impl GroupService for GroupApi {
         &self,
         request: Request<GroupsRequest>,
     ) -> Result<Response<GroupsStream>, Status> {
+        let caller = Caller::of(&request);
         let request = request.into_inner();
         let framework = framework(&request.framework_id)?;
         let (sender, receiver) = mpsc::channel(MAX_CHUNKS);
@@ -108,6 +119,12 @@ impl GroupService for GroupApi {
             framework_id: request.framework_id,
             run: Some(run),
         });
+        if only.is_some() {
+            let key = read_key(only.clone(), "run").map_err(|faults| invalid(&faults))?;
+            self.node.authorize(&caller, &key).await?;
+        } else {
+            access::require_framework(&caller, framework, "watch all container groups")?;
+        }
         let board = self.containers.board();
         if let Some(run) = &only {
             let mut all = board.since(0).0.into_iter();
@@ -127,6 +144,7 @@ impl GroupService for GroupApi {
         request: Request<Streaming<TunnelRequest>>,
     ) -> Result<Response<ForwardStream>, Status> {
         let place = self.node.sessions.enter()?;
+        let caller = Caller::of(&request);
         let mut requests = request.into_inner();
         let Some(tunnel_request::What::Begin(begin)) = first(&mut requests).await?.what else {
             return Err(no_begin());
@@ -135,7 +153,15 @@ impl GroupService for GroupApi {
         let to = begin
             .to
             .ok_or_else(|| invalid_field("begin.to", "must be given"))?;
-        tracing::info!(run = %key.run, ?to, "opening a tunnel to a container");
+        self.node.authorize(&caller, &key).await?;
+        // The runtime connects as root, and on the node's network to any of the node's ports.
+        if matches!(to, tunnel_begin::To::Ports(_)) && !access::is_privileged(&caller) {
+            let why = "only a privileged framework or an admin may; use the Forward call";
+            return Err(caller.deny("open a tunnel to ports", why));
+        }
+        if caller.rights().is_none() {
+            tracing::info!(run = %key.run, ?to, "opening a tunnel to a container");
+        }
         let (url, pipe) = self.containers.tunnel(&run_name(&key), to).await?;
         let bytes = requests.map(|request| {
             Ok(match request?.what {
@@ -156,7 +182,9 @@ impl GroupService for GroupApi {
         &self,
         request: Request<UsageRequest>,
     ) -> Result<Response<UsageResponse>, Status> {
+        let caller = Caller::of(&request);
         let framework = framework(&request.into_inner().framework_id)?;
+        access::require_framework(&caller, framework, "read container usage")?;
         let mut uses = self.containers.uses().await?;
         let entries = self.containers.board().since(0).0;
         let runs = entries

@@ -5,6 +5,7 @@ pub mod node_api;
 pub mod podlogs;
 pub mod podresources;
 
+mod access;
 mod groups;
 mod refusal;
 mod sessions;

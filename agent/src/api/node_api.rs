@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_client::Caller;
 use mete_model::{Code, TaskPhase};
 use mete_proto::convert::{write_inventory, write_phase, write_resources, write_run_ref};
 use mete_proto::node::v1::node_service_server::{NodeService, NodeServiceServer};
@@ -25,6 +26,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::access;
 use super::groups::GroupApi;
 use super::refusal::{invalid, invalid_field, refuse};
 use super::sessions::{ForwardStream, SessionRelay, SessionStream};
@@ -34,7 +36,7 @@ use crate::driver::{self, LedgerSnapshot, Query};
 use crate::link::read_key;
 use crate::runtime::logs::{self, Begin, LogReader, Position};
 use crate::runtime::{RunName, Sessions};
-use crate::task_dir::{END_FILE, log_directory, run_name, task_directory};
+use crate::task_dir::{END_FILE, log_directory, owner_name, read_owner, run_name, task_directory};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -76,9 +78,43 @@ impl NodeApi {
         log_directory(&self.state_directory, run)
     }
 
+    /// Checks that the caller may access a run, which may have ended or not have started.
+    pub(super) async fn authorize(&self, caller: &Caller, key: &RunKey) -> Result<(), Status> {
+        caller.describe(|| format!("run {key}"));
+        if access::is_admin(caller) {
+            return Ok(());
+        }
+        let directory = task_directory(&self.state_directory, &run_name(key));
+        if !directory.exists() {
+            let rows = self.ask().await?.rows;
+            if let Some(row) = rows.iter().find(|row| row.key == *key) {
+                return access::require_owner(caller, key, owner_name(&row.spec, &row.labels));
+            }
+            if !directory.exists() {
+                let detail = format!(
+                    "run {} never ran on node {}, or retention removed it",
+                    key.run, self.node_name
+                );
+                return Err(refuse(Code::NotFound, &detail));
+            }
+        }
+        // The loop creates the directory and its owner file in one step, so wait for the loop.
+        self.phase(key.clone()).await?;
+        match read_owner(&directory) {
+            // Run names are not collision-resistant.
+            Some(owner) if owner.run != key.to_string() => Err(access::not_owner(caller, key)),
+            owner => access::require_owner(caller, key, &owner.unwrap_or_default().user),
+        }
+    }
+
     /// The ledger row of a run, which must be running for a session to open.
-    pub(super) async fn running(&self, run: Option<RunRef>) -> Result<LedgerRow, Status> {
+    pub(super) async fn running(
+        &self,
+        caller: &Caller,
+        run: Option<RunRef>,
+    ) -> Result<LedgerRow, Status> {
         let key = read_key(run, "run").map_err(|faults| invalid(&faults))?;
+        caller.describe(|| format!("run {key}"));
         let rows = self.ask().await?.rows;
         let Some(row) = rows.into_iter().find(|row| row.key == key) else {
             let was_here = task_directory(&self.state_directory, &run_name(&key)).exists();
@@ -90,6 +126,7 @@ impl NodeApi {
             let detail = format!("run {} {what} (node {})", key.run, self.node_name);
             return Err(refuse(code, &detail));
         };
+        access::require_owner(caller, &key, owner_name(&row.spec, &row.labels))?;
         match row.phase {
             TaskPhase::Running | TaskPhase::Finishing => Ok(row),
             TaskPhase::Staging | TaskPhase::Starting => {
@@ -176,7 +213,7 @@ impl NodeService for NodeApi {
         request: Request<SetTimeLimitRequest>,
     ) -> Result<Response<SetTimeLimitResponse>, Status> {
         self.sessions
-            .set_time_limit(self, request.into_inner())
+            .set_time_limit(self, &Caller::of(&request), request.into_inner())
             .await?;
         Ok(Response::new(SetTimeLimitResponse {}))
     }
@@ -185,6 +222,7 @@ impl NodeService for NodeApi {
         &self,
         request: Request<LogsRequest>,
     ) -> Result<Response<Self::LogsStream>, Status> {
+        let caller = Caller::of(&request);
         let request = request.into_inner();
         let key = read_key(request.run.clone(), "run").map_err(|faults| invalid(&faults))?;
         if LogStream::try_from(request.stream).is_err() {
@@ -199,6 +237,7 @@ impl NodeService for NodeApi {
                          the beginning";
             return Err(invalid_field("resume", fault));
         }
+        self.authorize(&caller, &key).await?;
         let run = run_name(&key);
         let known = self.phase(key.clone()).await?.is_some();
         if !known && !task_directory(&self.state_directory, &run).exists() {
@@ -245,9 +284,19 @@ impl NodeService for NodeApi {
 
     async fn ledger(
         &self,
-        _request: Request<LedgerRequest>,
+        request: Request<LedgerRequest>,
     ) -> Result<Response<LedgerResponse>, Status> {
-        let answer = self.ask().await?;
+        let caller = Caller::of(&request);
+        let mut answer = self.ask().await?;
+        for row in &mut answer.rows {
+            // The reason names the run's processes.
+            if row.quarantined.is_some()
+                && !caller.acts_for(owner_name(&row.spec, &row.labels))
+                && !access::controls(&caller, row.key.framework)
+            {
+                row.quarantined = Some("the reason is private".to_owned());
+            }
+        }
         Ok(Response::new(LedgerResponse {
             inventory: Some(write_inventory(&answer.inventory)),
             free: Some(write_resources(&answer.free)),

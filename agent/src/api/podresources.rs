@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mete_model::{CpuSet, Device, DeviceId, DeviceShare, Inventory, TaskSpec};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
@@ -57,7 +57,7 @@ pub async fn serve(
         std::fs::create_dir_all(directory)?;
     }
     if_found(std::fs::remove_file(socket))?;
-    let connections = authority::incoming(UnixListener::bind(socket)?);
+    let connections = authority::incoming(crate::private_dir::private_socket(socket)?);
     let api = PodResourcesListerServer::new(PodResourcesApi {
         queries,
         containers,

@@ -52,7 +52,8 @@ fn details(code: Code) -> ErrorDetails {
 }
 
 fn status(code: Code, detail: &str, details: ErrorDetails) -> Status {
-    const STATUSES: [(Code, tonic::Code); 4] = [
+    const STATUSES: [(Code, tonic::Code); 5] = [
+        (Code::Denied, tonic::Code::PermissionDenied),
         (Code::Invalid, tonic::Code::InvalidArgument),
         (Code::NotFound, tonic::Code::NotFound),
         (Code::Busy, tonic::Code::Unavailable),

@@ -8,6 +8,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_client::Caller;
+use mete_client::security::{CREDENTIALS_VARIABLE, RUN_VARIABLE};
 use mete_model::{Code, Exit};
 use mete_proto::convert::write_exit;
 use mete_proto::node::v1::{
@@ -23,6 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::access;
 use super::node_api::NodeApi;
 use super::refusal::{invalid_field, refuse};
 use crate::runtime::session::{
@@ -97,7 +100,7 @@ fn size(size: WindowSize) -> Size {
     }
 }
 
-/// Logs a session with the client's address, which is all that is known of the client.
+/// Logs a session with the client's address. A secure agent also audits its identity.
 fn note(what: &str, run: &RunName, from: Option<SocketAddr>, detail: &str) {
     let from = from.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
     let detail: String = detail.chars().take(MAX_LOGGED_LEN).collect();
@@ -125,25 +128,28 @@ impl SessionRelay {
         request: Request<Streaming<ExecRequest>>,
     ) -> Result<Response<SessionStream>, Status> {
         let place = self.enter()?;
+        let caller = Caller::of(&request);
         let from = request.remote_addr();
         let mut requests = request.into_inner();
-        let Some(exec_request::What::Begin(begin)) = first(&mut requests).await?.what else {
+        let Some(exec_request::What::Begin(mut begin)) = first(&mut requests).await?.what else {
             return Err(no_begin());
         };
         if begin.command.first().is_none_or(String::is_empty) {
             return Err(invalid_field("begin.command", "must name a program"));
         }
-        let run = run_name(&api.running(begin.run.clone()).await?.key);
+        let run = run_name(&api.running(&caller, begin.run.clone()).await?.key);
         let begun = SessionBegun {
             stdin: begin.stdin,
             terminal: begin.terminal.is_some(),
         };
-        note(
-            "running a command in a task",
-            &run,
-            from,
-            &begin.command.join(" "),
-        );
+        let command = if caller.rights().is_some() {
+            begin.environment.remove(CREDENTIALS_VARIABLE);
+            begin.environment.remove(RUN_VARIABLE);
+            String::new()
+        } else {
+            begin.command.join(" ")
+        };
+        note("running a command in a task", &run, from, &command);
         let session = self.sessions.exec(&run, exec(begin)).await?;
         Ok(relay(requests, session, begun, true, place))
     }
@@ -154,12 +160,13 @@ impl SessionRelay {
         request: Request<Streaming<AttachRequest>>,
     ) -> Result<Response<SessionStream>, Status> {
         let place = self.enter()?;
+        let caller = Caller::of(&request);
         let from = request.remote_addr();
         let mut requests = request.into_inner();
         let Some(attach_request::What::Begin(begin)) = first(&mut requests).await?.what else {
             return Err(no_begin());
         };
-        let row = api.running(begin.run).await?;
+        let row = api.running(&caller, begin.run).await?;
         let run = run_name(&row.key);
         let group = row.spec.containers.as_ref();
         let first = group.and_then(|group| group.containers.first());
@@ -178,9 +185,12 @@ impl SessionRelay {
     pub(super) async fn set_time_limit(
         &self,
         api: &NodeApi,
+        caller: &Caller,
         request: SetTimeLimitRequest,
     ) -> Result<(), Status> {
-        let run = run_name(&api.running(request.run).await?.key);
+        let key = api.running(caller, request.run).await?.key;
+        access::require_framework(caller, key.framework, "change a run's time limit")?;
+        let run = run_name(&key);
         let limit_ms = request.time_limit_ms;
         tracing::info!(%run, limit_ms, "changing the time limit of a task");
         Ok(self.sessions.set_time_limit(&run, limit_ms).await?)
@@ -192,6 +202,7 @@ impl SessionRelay {
         request: Request<Streaming<ForwardRequest>>,
     ) -> Result<Response<ForwardStream>, Status> {
         let place = self.enter()?;
+        let caller = Caller::of(&request);
         let from = request.remote_addr();
         let mut requests = request.into_inner();
         let Some(forward_request::What::Begin(begin)) = first(&mut requests).await?.what else {
@@ -200,7 +211,7 @@ impl SessionRelay {
         let port = u16::try_from(begin.port).ok().filter(|port| *port != 0);
         let none = || invalid_field("begin.port", "must be a port from 1 to 65535");
         let port = port.ok_or_else(none)?;
-        let run = run_name(&api.running(begin.run).await?.key);
+        let run = run_name(&api.running(&caller, begin.run).await?.key);
         note(
             "forwarding a connection to a task's port",
             &run,

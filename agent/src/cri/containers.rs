@@ -2,6 +2,7 @@
 //! restarts with exponential backoff.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::time::Duration;
 
 use mete_model::container::Action;
@@ -26,6 +27,16 @@ const BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_s
 const BACKOFF_RESET: Duration = Duration::from_secs(600);
 /// Timeout of a postStart hook.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Replaces, in a secure agent's log, text that may quote a command or its output.
+const HIDDEN: &str = "(private)";
+
+fn loggable<'a>(run: &Run, detail: &'a dyn Debug) -> &'a dyn Debug {
+    if run.state.asked().secure {
+        &HIDDEN
+    } else {
+        detail
+    }
+}
 
 /// A container's phase after a reconcile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -207,7 +218,7 @@ impl Containers {
         why: &Ending,
     ) -> Result<Phase, Halt> {
         let container = &step.name;
-        tracing::warn!(run = %run.cx.name, container, ?why, "container failed to start");
+        tracing::warn!(run = %run.cx.name, container, why = ?loggable(run, why), "container failed to start");
         // Resolve the tag again next time.
         self.images.forget(&step.image);
         let begun = run.state.begun(&step.name).cloned();
@@ -301,7 +312,7 @@ impl Containers {
             }
             (Kind::Readiness, fault) => {
                 let container = &name;
-                tracing::info!(run = %run.cx.name, container, ?fault, "readiness changed");
+                tracing::info!(run = %run.cx.name, container, fault = ?fault.as_ref().map(|it| loggable(run, it)), "readiness changed");
                 run.state.set_ready(&name, fault.is_none());
             }
             (Kind::Liveness, None) => {}
@@ -329,7 +340,12 @@ impl Containers {
         grace: Option<Span>,
         why: String,
     ) -> Result<(), Halt> {
-        tracing::info!(run = %run.cx.name, container = name, why, "stopping a container");
+        let shown = if run.state.asked().secure {
+            HIDDEN
+        } else {
+            why.as_str()
+        };
+        tracing::info!(run = %run.cx.name, container = name, why = shown, "stopping a container");
         self.prober.stop(name);
         self.life(name).fault = Some(why);
         let Some(id) = run.state.id_of(name) else {

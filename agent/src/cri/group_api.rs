@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::api::{AttachRequest, ExecRequest, PodSandboxState, PortForwardRequest};
+use super::confine::needs_privilege;
 use super::ephemeral::changed;
 use super::plan::{RUN, labels_of_agent, labels_of_run};
 use super::runtime::{CriRuntime, Shared};
@@ -85,6 +86,12 @@ impl CriRuntime {
             sleep(POLL_INTERVAL).await;
         };
         check_volumes(&asked, &supplies)?;
+        if asked.confinement.is_some()
+            && !(supplies.guests.is_empty() && supplies.claims.is_empty())
+        {
+            let detail = needs_privilege("ephemeral containers or ResourceClaims");
+            return Err(SessionError::new(Code::Denied, detail));
+        }
         let record = shared.record(run);
         let _turn = shared.spec_locks.take(run.as_str()).await;
         let (agent, name) = (shared.agent.clone(), run.clone());

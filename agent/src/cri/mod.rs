@@ -8,6 +8,7 @@
 //! ```text
 //! runtime      the entry point; sessions, group_api, time_limit: its node API calls
 //! plan         translates a launch into CRI configs; cores: divides exclusive cores
+//! confine      restricts unprivileged containers
 //! record       a run's files, for recovery
 //! supervisor   one async task per run; composes the parts below
 //! run          a run's requests and deadlines; context: its fixed handles
@@ -25,6 +26,7 @@
 mod actions;
 mod api;
 mod client;
+mod confine;
 pub(crate) mod connection;
 mod containers;
 mod context;

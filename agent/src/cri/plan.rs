@@ -135,6 +135,8 @@ pub(super) fn plan(
         contact_file: String::new(),
         booted_ms,
         guests: Vec::new(),
+        secure: launch.secure,
+        confinement: launch.confinement.clone(),
     })
 }
 
@@ -521,7 +523,13 @@ fn mounts(launch: &Launch, container: &Container) -> Result<Vec<Mount>, String> 
     for mount in &launch.edits.of(&container.name).mounts {
         add(text(&mount.host), text(&mount.task), mount.read_only, none)?;
     }
-    for mount in container.mounts.iter().filter(|it| it.volume.is_empty()) {
+    // An unprivileged container's host paths are added with its volumes.
+    let is_trusted = launch.confinement.is_none();
+    for mount in container
+        .mounts
+        .iter()
+        .filter(|it| is_trusted && it.volume.is_empty())
+    {
         let (source, target) = (mount.source.clone(), mount.target.clone());
         add(source, target, mount.read_only, mount.propagation)?;
     }

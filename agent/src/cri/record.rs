@@ -65,6 +65,7 @@ impl Record {
             run: self.0.path().to_owned(),
             disk: (&asked.volume_directory).into(),
             group: asked.group.as_ref().and_then(|group| group.files_group),
+            confinement: asked.confinement.clone(),
         }
     }
 

@@ -108,7 +108,7 @@ impl Sessions for CriRuntime {
                 let asked = record.asked().ok()?;
                 let pids = inside.isolation.processes(&nest(&asked).0.cgroup);
                 let pids = pids.ok().flatten()?;
-                let addresses = listening::addresses("/proc".as_ref(), &pids, port);
+                let addresses = listening::addresses("/proc".as_ref(), pids.get(..1)?, &pids, port);
                 Some((*pids.first()?, addresses))
             };
             let Some(Some((member, addresses))) = shared.blocking(look).await else {

@@ -4,6 +4,7 @@
 //! most once per attempt.
 
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -19,6 +20,7 @@ use super::api::{
     PodSandboxState,
 };
 use super::client::CriError;
+use super::confine::confine;
 use super::connection::CREATE_TIMEOUT;
 use super::dra::add_claims;
 use super::ephemeral::join_pid_namespace;
@@ -33,6 +35,7 @@ use super::runtime::Shared;
 use super::state::NOT_STARTED;
 use super::watchdog;
 use crate::cgroup::{CgroupName, ContainerCpus, limit_disk};
+use crate::private_dir::inherited_mode;
 use crate::runtime::launch::write_grant;
 use crate::runtime::records::{cgroup_to_wire, limits_to_wire};
 use crate::runtime::{Ending, Launch, logs};
@@ -90,7 +93,15 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
     if let Some(grant) = &launch.grant {
         write_grant(grant).map_err(at("write the grant file"))?;
     }
-    let group = launch.containers.as_deref().cloned().unwrap_or_default();
+    let invalid = |text: String| Ending::ExecFailed {
+        stage: "check the containers".to_owned(),
+        errno: 0,
+        text,
+    };
+    let mut group = launch.containers.as_deref().cloned().unwrap_or_default();
+    if let Some(to) = &launch.confinement {
+        confine(&mut group, to).map_err(invalid)?;
+    }
     let planned = plan(
         &shared.agent,
         &shared.boot_id,
@@ -98,11 +109,7 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
         &group,
         watchdog::booted_ms(),
     );
-    let mut asked = planned.map_err(|text| Ending::ExecFailed {
-        stage: "check the containers".to_owned(),
-        errno: 0,
-        text,
-    })?;
+    let mut asked = planned.map_err(invalid)?;
     make_logs(launch, &group).map_err(at("create the log directory"))?;
     let held = held(launch, &group);
     let name = CgroupName {
@@ -128,7 +135,10 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
 /// Creates the log directory. The first container's directory links to the task's own log.
 fn make_logs(launch: &Launch, group: &ContainerGroup) -> io::Result<()> {
     let containers = launch.log_directory.join(logs::CONTAINERS);
-    std::fs::create_dir_all(&containers)?;
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(inherited_mode(&launch.log_directory, 0o777))
+        .create(&containers)?;
     let Some(first) = group.containers.first() else {
         return Ok(());
     };

@@ -5,7 +5,7 @@
 //!     supplies         variables and registry logins from the framework
 //!     files/VOLUME/    projected files; "..data" links to the current version
 //!     memory/VOLUME/   a memory-backed emptyDir, mounted as its own file system
-//!     parts/NAME/N     a subPath, bind-mounted so that no symlink can redirect it later
+//!     parts/NAME/N     a subPath or a user's host path, bind-mounted so no symlink can redirect it
 //!     words/NAME       a container's termination message
 //!     hosts            the pod's /etc/hosts
 //! <directory of volumes>/VOLUME/                a disk-backed emptyDir
@@ -20,11 +20,15 @@ use std::path::{Path, PathBuf};
 
 use mete_model::container::{HostKind, Propagation, Source, Volume};
 use mete_model::{Container, ContainerGroup};
+use mete_proto::internal::v1::Confinement;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, fchmod, mkdirat, openat, openat2};
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change, unmount,
+};
 
 use super::api::{Mount, MountPropagation};
+use super::confine;
 use crate::cgroup::mounted_below;
 use crate::not_found::if_found;
 use crate::removal::remove_all;
@@ -45,6 +49,8 @@ pub(super) struct Volumes {
     pub(super) disk: PathBuf,
     /// The group that owns the volumes (`fsGroup`).
     pub(super) group: Option<u32>,
+    /// Restricts the host paths of unprivileged containers.
+    pub(super) confinement: Option<Confinement>,
 }
 
 fn failed<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> io::Error {
@@ -151,6 +157,24 @@ impl Volumes {
         clear(&parts).map_err(told)?;
         let mut mounts = Vec::new();
         for (index, wanted) in container.mounts.iter().enumerate() {
+            if let Some(to) = &self.confinement
+                && let Some(path) = confine::host_path(group, wanted)
+            {
+                let (found, is_writable) = confine::open(&path, to)
+                    .map_err(failed(&path))
+                    .map_err(told)?;
+                let part = parts.join(index.to_string());
+                bind(&found, &part).map_err(told)?;
+                // Otherwise the clean-up would also unmount what the node later mounts below it.
+                mount_change(&part, MountPropagationFlags::PRIVATE)
+                    .map_err(failed(&part))
+                    .map_err(told)?;
+                // The runtime creates missing mount points and working directories as root.
+                let read_only = wanted.read_only || !is_writable;
+                let (source, target) = (part.display().to_string(), wanted.target.clone());
+                mounts.push(cri_mount(source, target, read_only, Propagation::None));
+                continue;
+            }
             let Some(volume) = group.volume(&wanted.volume) else {
                 continue;
             };
@@ -319,7 +343,11 @@ fn mount_part(volume: &Path, part: &str, may_make: bool, place: &Path) -> io::Re
         found => found,
     };
     let found = found.map_err(there)?;
-    let found = File::from(found);
+    bind(&File::from(found), place)
+}
+
+/// Bind-mounts an open file or directory at a new `place`.
+fn bind(found: &File, place: &Path) -> io::Result<()> {
     if let Some(directory) = place.parent() {
         std::fs::create_dir_all(directory).map_err(failed(directory))?;
     }

@@ -75,7 +75,7 @@ async fn claim(directory: &Path) -> io::Result<(UnixListener, u64)> {
             std::fs::remove_file(entry.path())?;
         }
     }
-    let listener = UnixListener::bind(&socket)?;
+    let listener = crate::private_dir::private_socket(&socket)?;
     let inode = std::fs::metadata(&socket)?.ino();
     Ok((listener, inode))
 }

@@ -100,6 +100,8 @@ pub(super) fn launch(
         containers: spec.containers.as_deref().cloned().map(Arc::new),
         stdin: spec.stdin,
         terminal: spec.terminal,
+        secure: false,
+        confinement: None,
         run,
     }
 }

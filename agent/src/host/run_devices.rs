@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::task::LAUNCH_TIMEOUT;
@@ -14,6 +15,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{Instant, timeout_at};
 
+use super::admission::{Policy, RunAs};
 use super::store::SharedStore;
 use crate::api::{podlogs, podresources};
 use crate::checkpoint::Entry;
@@ -24,7 +26,7 @@ use crate::cri::CriRuntime;
 use crate::device::{self, Devices, Edits, Listed, NotReady, Plugins};
 use crate::discover::part::Part;
 use crate::driver::Query;
-use crate::runtime::{TaskUser, user};
+use crate::runtime::user;
 
 const QUEUE: usize = 64;
 /// The minimum and maximum interval between device list updates. Each update rescinds the node's
@@ -36,7 +38,7 @@ pub(super) enum DeviceEvent {
     /// An event for the core.
     Happened(Event),
     /// Allocation has finished, with the run's user and edits or the reason why it cannot start.
-    Allocated(Box<StartTask>, Result<(Option<TaskUser>, Edits), Ending>),
+    Allocated(Box<StartTask>, Result<(RunAs, Edits), Ending>),
     /// The current device list.
     Listed(Vec<Listed>),
 }
@@ -45,6 +47,8 @@ pub(super) enum DeviceEvent {
 pub(super) struct RunDevices {
     devices: Devices,
     store: SharedStore,
+    /// Set in a secure cluster.
+    policy: Option<Arc<Policy>>,
     /// The devices of live runs.
     held: BTreeMap<RunKey, Vec<DeviceShare>>,
     /// The runs that end when any of their devices fails.
@@ -63,11 +67,17 @@ pub(super) struct RunDevices {
 
 impl RunDevices {
     /// The `found` runs keep their devices without a new allocation.
-    pub(super) fn new(devices: Devices, store: SharedStore, found: &[Found]) -> Self {
+    pub(super) fn new(
+        devices: Devices,
+        store: SharedStore,
+        found: &[Found],
+        policy: Option<Policy>,
+    ) -> Self {
         let (to_loop, updates) = mpsc::channel(QUEUE);
         let mut run_devices = Self {
             devices,
             store,
+            policy: policy.map(Arc::new),
             held: BTreeMap::new(),
             fragile: BTreeSet::new(),
             failed: BTreeMap::new(),
@@ -130,9 +140,10 @@ impl RunDevices {
     }
 
     /// Starts looking up a run's user and allocating its devices. A run with neither is returned at
-    /// once.
+    /// once, unless the cluster is secure.
     pub(super) fn allocate(&mut self, start: StartTask) -> Option<StartTask> {
-        if start.resources.devices.is_empty() && start.spec.user.is_empty() {
+        if start.resources.devices.is_empty() && start.spec.user.is_empty() && self.policy.is_none()
+        {
             return Some(start);
         }
         self.holds(&start);
@@ -142,10 +153,11 @@ impl RunDevices {
         let (devices, store) = (self.devices.clone(), self.store.clone());
         let (key, grant, to_loop) = (start.key.clone(), start.grant, self.to_loop.clone());
         let cleaned = self.cleaned.subscribe();
+        let policy = self.policy.clone();
         let task = tokio::spawn(async move {
             let limit = start.spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT);
             let until = Instant::now() + Duration::from(limit);
-            let allocated = match find_user(start.spec.user.clone(), until).await {
+            let allocated = match find_user(start.clone(), policy, until).await {
                 Ok(user) => {
                     let edits = ask(&devices, cleaned, &store, &start, until).await;
                     edits.map(|edits| (user, edits))
@@ -262,11 +274,24 @@ impl RunDevices {
     }
 }
 
-async fn find_user(name: String, until: Instant) -> Result<Option<TaskUser>, Ending> {
-    if name.is_empty() {
-        return Ok(None);
+async fn find_user(
+    start: StartTask,
+    policy: Option<Arc<Policy>>,
+    until: Instant,
+) -> Result<RunAs, Ending> {
+    if start.spec.user.is_empty() && policy.is_none() {
+        return Ok(RunAs::default());
     }
-    timeout_at(until, spawn_blocking(move || user::lookup(&name)))
+    let find = move || match policy {
+        Some(policy) => policy.admit(&start),
+        None => user::lookup(&start.spec.user)
+            .map(|user| RunAs {
+                user,
+                admitted: None,
+            })
+            .map_err(|error| error.to_string()),
+    };
+    timeout_at(until, spawn_blocking(find))
         .await
         .map_err(|_| Ending::LaunchTimeout("looking up its user".to_owned()))?
         .map_err(|error| Ending::PrepareFailed(format!("cannot look up the task's user: {error}")))?
@@ -398,7 +423,6 @@ async fn tell(devices: Devices, store: SharedStore, to_loop: mpsc::Sender<Device
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
-    use std::sync::Arc;
 
     use mete_model::device::WHOLE;
     use mete_model::{ClassPath, FrameworkId, Resources, RunId, Span, TaskId, TaskSpec};
@@ -424,7 +448,7 @@ mod tests {
             nodes: Vec::new(),
         };
         let devices = Devices::new(settings, Vec::new(), &[known]);
-        RunDevices::new(devices, SharedStore::new(store), &[])
+        RunDevices::new(devices, SharedStore::new(store), &[], None)
     }
 
     fn start(launch_timeout: Span) -> StartTask {

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_client::Server;
+use mete_client::security::local::Socket;
+use mete_client::security::{Credentials, Guard};
 use mete_model::text::BadText;
 use mete_model::{Code, NodeKey};
 use mete_proto::internal::v1::CheckpointRun;
@@ -19,6 +21,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
+use super::admission::Policy;
 use super::binding::{self, Copied};
 use super::foreign_pages::ForeignPages;
 use super::hardware::Hardware;
@@ -27,7 +30,9 @@ use super::inventory::ReserveError;
 use super::run_devices::RunDevices;
 use super::runtimes::Runtimes;
 use super::store::{SharedStore, Store};
-use super::{NodeHost, cgroups, launch, run_devices, state_dir, sweep};
+use super::{
+    NodeHost, cgroups, identity_socket, launch, private_state, run_devices, state_dir, sweep,
+};
 use crate::api::node_api::{NodeApi, routes};
 use crate::cgroup::{
     Controller, Enforcement, EnforcementLevel, Interrupts, Isolation, PartLimits, disk_enforcement,
@@ -35,7 +40,7 @@ use crate::cgroup::{
 };
 use crate::checkpoint::records::read_description;
 use crate::config::Config;
-use crate::core::{AgentCore, Found, FoundState, RunKey};
+use crate::core::{AgentCore, Found, FoundState, RecordedRun, RunKey};
 use crate::cri::{CriConfig, CriRuntime};
 use crate::device::{self, Drivers, Slice, slice};
 use crate::discover::DiscoverError;
@@ -169,6 +174,7 @@ async fn serve(
     listener: Option<TcpListener>,
     api: NodeApi,
     containers: CriRuntime,
+    credentials: Option<Credentials>,
 ) -> Result<(), tonic::transport::Error> {
     match listener {
         Some(listener) => {
@@ -176,7 +182,8 @@ async fn serve(
             let incoming = mete_client::incoming(listener)
                 .with_keepalive(Some(Duration::from_secs(60)))
                 .with_keepalive_interval(Some(Duration::from_secs(20)));
-            Server::new(routes(api, containers)).serve(incoming).await
+            let server = Server::new(routes(api, containers)).guarded(credentials.map(Guard::new));
+            server.serve(incoming).await
         }
         None => {
             // Kept, so that the loop's queue of questions stays open.
@@ -241,8 +248,16 @@ async fn run_until(
     let (node, runs, found_runs) = (&instance.name, recorded.len(), found.len());
     tracing::info!(%node, recorded_runs = runs, found_runs, rebooted, "agent starting");
     let home = instance.home.clone();
+    let (policy, socket) = secure(&config, &home, &recorded)?.unzip();
+    let socket = socket.zip(config.credentials.clone());
+    let vouching = Box::pin(identity_socket::serve(
+        socket,
+        &home,
+        &instance.runs,
+        changes.subscribe(),
+    ));
     let store = SharedStore::new(Store::new(checkpoint, folded));
-    let run_devices = RunDevices::new(devices, store, &found);
+    let run_devices = RunDevices::new(devices, store, &found, policy);
     let (asker, queries) = mpsc::channel(QUEUE);
     let (plugins, containers) = (run_devices::directory(&config), runtimes.containers.clone());
     let devices = run_devices.serve(plugins, &home, asker.clone(), containers.clone());
@@ -263,15 +278,18 @@ async fn run_until(
         state: changes,
         queries,
     };
-    let masters = LinkSettings::new(config.masters.clone(), Arc::clone(&config.dial));
+    let masters = LinkSettings::new(config.masters.clone(), Arc::clone(&config.dial))
+        .with_credentials(config.credentials.clone());
     let linking = link(whose, masters, to_driver, from_driver);
     let sweeping = sweep_for_ever(home.clone(), config.keep_tasks, asker.clone());
     let api = NodeApi::new(home.clone(), name, asker, Arc::new(runtimes.clone()));
+    let serving = serve(listener, api, containers, config.credentials.clone());
     let result = tokio::select! {
         result = drive(core, host, first, channels, config.beacon, shutdown) => {
             result.map_err(state("write the checkpoint in", &home))
         }
-        result = serve(listener, api, containers) => result.map_err(StartError::from),
+        never = vouching => match never {},
+        result = serving => result.map_err(StartError::from),
         linked = linking => linked.map_err(StartError::from),
         () = devices => Ok(()),
         () = state_dir::note_registered(home.clone(), registered) => Ok(()),
@@ -289,6 +307,32 @@ async fn run_until(
         cgroups::leave(&isolation).await;
     }
     result
+}
+
+/// In a secure cluster, makes the state private and binds the credentials socket.
+fn secure(
+    config: &Config,
+    home: &Path,
+    recorded: &[RecordedRun],
+) -> Result<Option<(Policy, Socket)>, StartError> {
+    let Some(credentials) = &config.credentials else {
+        return Ok(None);
+    };
+    if credentials.masters().is_empty() {
+        credentials.learn_masters(&config.masters);
+    }
+    private_state::protect(home, recorded.iter().map(|run| &run.start))
+        .map_err(state("restrict access to", home))?;
+    let socket =
+        identity_socket::bind(home).map_err(state("bind the credentials socket of", home))?;
+    let policy = Policy {
+        agent_uid: rustix::process::geteuid().as_raw(),
+        shared: config.shared,
+        allow_privileged: config.allow_privileged,
+        container_mounts: config.container_mounts.clone(),
+        socket: std::path::absolute(socket.path()).map_err(state("resolve", socket.path()))?,
+    };
+    Ok(Some((policy, socket)))
 }
 
 /// The host's enforcement levels, and the launch defaults that follow from them.

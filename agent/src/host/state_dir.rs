@@ -10,9 +10,11 @@ use uuid::Uuid;
 use crate::device::dra;
 use crate::discover::Disk;
 use crate::driver::AgentState;
+use crate::private_dir;
 
 /// The entries that an agent creates, and those that file systems put at their roots.
-const KNOWN_ENTRIES: [&str; 7] = [
+const KNOWN_ENTRIES: [&str; 8] = [
+    mete_client::security::files::DIRECTORY,
     "lock",
     "tasks",
     super::binding::FILE,
@@ -101,7 +103,9 @@ pub(super) async fn note_registered(directory: PathBuf, mut state: watch::Receiv
     {
         let id = state.agent.map(|id| id.to_string()).unwrap_or_default();
         // Without the file, a restarted agent only exits on rejections that it could have retried.
-        if let Err(error) = tokio::fs::write(directory.join(REGISTERED), id + "\n").await {
+        if let Err(error) =
+            private_dir::write(&directory.join(REGISTERED), format!("{id}\n").as_bytes())
+        {
             tracing::warn!(%error, "cannot record the registration in the state directory");
         }
     }

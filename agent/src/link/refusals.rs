@@ -49,13 +49,13 @@ impl RejectionPolicy {
 
     /// Logs a rejection and returns whether the agent must exit. A clone always exits. So does an
     /// agent that never registered, since it has no tasks. A registered one keeps retrying, because
-    /// its tasks are running and an operator may fix the cause.
+    /// its tasks are running and an operator may fix the cause. So does any that is denied.
     pub(super) fn heard(&mut self, refused: &Rejection, now: Instant) -> bool {
         let code = refused.code;
         if code == Code::DuplicateAgent {
             return true;
         }
-        if self.registered {
+        if self.registered || code == Code::Denied {
             tracing::error!(
                 %code,
                 %refused,
@@ -91,6 +91,9 @@ pub(super) fn read(node: &str, master: &str, code: &str, detail: &str) -> Option
     } else if code == Code::DuplicateAgent {
         let advice = "its state directory is a copy: empty it to add this host as a new node";
         (detail, advice)
+    } else if code == Code::Denied {
+        let advice = "ask an admin for an agent token, run mete join and restart this agent";
+        (detail, advice)
     } else if code == Code::Invalid {
         (detail, "correct the agent's settings and start it again")
     } else {
@@ -117,6 +120,13 @@ mod tests {
 
     fn refused(code: &str) -> Rejection {
         read("n1", "m1:7443", code, "node name n1 belongs to agent A").expect("a final word")
+    }
+
+    #[test]
+    fn a_denied_agent_never_exits() {
+        for registered in [false, true] {
+            assert!(!RejectionPolicy::new(registered).heard(&refused("DENIED"), Instant::now()));
+        }
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Turns an encoded command ([`mete_proto::exec`]) into files and a plain argv.
 
-use std::fs::OpenOptions;
+use std::fs::{OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, fchown};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 
 use mete_proto::exec::{Exec, OOM_COUNTER, SMALL_HEAP, TaskFile};
@@ -45,6 +45,9 @@ pub(super) fn prepare(launch: &Launch, exec: Exec, cgroup: &TaskCgroup) -> io::R
 /// Writes a file that only the task's user can read and execute, and returns its path.
 fn write(launch: &Launch, directory: &Path, file: &TaskFile) -> io::Result<String> {
     std::fs::create_dir_all(directory)?;
+    if launch.secure {
+        std::fs::set_permissions(directory, Permissions::from_mode(0o711))?;
+    }
     let path = directory.join(&file.name);
     let mut options = OpenOptions::new();
     let options = options.write(true).create(true).truncate(true).mode(0o700);

@@ -22,6 +22,7 @@ use crate::cgroup::{
     resctrl,
 };
 use crate::device::slice;
+use crate::private_dir::inherited_mode;
 
 /// Where a task's command is looked up unless it says otherwise.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -258,14 +259,14 @@ fn make_work(launch: &Launch) -> io::Result<()> {
     let path: &Path = &launch.working_directory;
     // One that the user named and that is not there is the user's mistake; the child says so
     // when it cannot enter it.
-    if path.is_dir() || !launch.make_working_directory {
+    if !launch.make_working_directory || path.is_dir() {
         return Ok(());
     }
     let named =
         |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
     DirBuilder::new()
         .recursive(true)
-        .mode(0o755)
+        .mode(inherited_mode(path, 0o755))
         .create(path)
         .map_err(named)?;
     if let Some(user) = &launch.user {

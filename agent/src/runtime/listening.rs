@@ -10,10 +10,16 @@ use std::path::Path;
 /// `st` of a socket that takes connections, as in `/proc/net/tcp`.
 const LISTENS: &str = "0A";
 
-/// The local addresses at which these processes accept connections to `port`.
-pub(crate) fn addresses(procfs: &Path, pids: &[u32], port: u16) -> Vec<SocketAddr> {
-    // Assume that the processes share one network namespace.
-    let tables = pids.iter().find_map(|pid| {
+/// The local addresses at which these processes accept connections to `port`, in the network
+/// namespace of the first live process of `network`. That must be where the caller connects from:
+/// in a namespace of its own, a task can listen on any address.
+pub(crate) fn addresses(
+    procfs: &Path,
+    network: &[u32],
+    pids: &[u32],
+    port: u16,
+) -> Vec<SocketAddr> {
+    let tables = network.iter().find_map(|pid| {
         let read = |name: &str| std::fs::read_to_string(procfs.join(format!("{pid}/net/{name}")));
         let tables = [read("tcp").ok()?, read("tcp6").unwrap_or_default()];
         Some(tables)
@@ -100,7 +106,7 @@ mod tests {
     #[test]
     fn what_a_process_listens_at_is_found_as_it_is_dialled_and_nobody_elses() {
         let own = [std::process::id()];
-        let find = |pids: &[u32], port| addresses("/proc".as_ref(), pids, port);
+        let find = |pids: &[u32], port| addresses("/proc".as_ref(), &own, pids, port);
         for (bound, dialled) in [
             ("127.0.0.1:0", "127.0.0.1"),
             ("0.0.0.0:0", "127.0.0.1"),

@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use mete_model::ContainerGroup;
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
+use mete_proto::internal::v1::Confinement;
 pub use mete_proto::internal::v1::StuckProcess;
 use tokio::sync::mpsc;
 
@@ -153,6 +154,10 @@ pub struct Launch {
     pub stdin: bool,
     /// Input and output are a terminal.
     pub terminal: bool,
+    /// The cluster is secure: the run's paths are untrusted, and its command is not logged.
+    pub secure: bool,
+    /// Makes its containers unprivileged.
+    pub confinement: Option<Confinement>,
 }
 
 impl Launch {
@@ -186,6 +191,8 @@ impl Launch {
             containers: None,
             stdin: false,
             terminal: false,
+            secure: false,
+            confinement: None,
         }
     }
 }

@@ -114,7 +114,7 @@ impl RunDirectory {
         fs::replace(
             &self.path.join(name),
             &record.encode_to_vec(),
-            0o666,
+            0o600,
             fs::Sync::No,
         )
     }

@@ -41,19 +41,34 @@ pub(crate) fn lookup(user: &str) -> Result<Option<TaskUser>, UserError> {
 }
 
 fn find(user: &str) -> Result<TaskUser, UserError> {
+    Ok(account(user)?.1)
+}
+
+/// The login name and ids of a user, given by name or number.
+pub(crate) fn account(user: &str) -> Result<(String, TaskUser), UserError> {
     let found = uzers::get_user_by_name(user)
         .or_else(|| uzers::get_user_by_uid(user.parse().ok()?))
         .ok_or_else(|| UserError::Unknown(user.to_owned()))?;
+    describe(&found)
+}
+
+/// As [`account`], for a uid.
+pub(crate) fn by_uid(uid: u32) -> Result<(String, TaskUser), UserError> {
+    describe(&uzers::get_user_by_uid(uid).ok_or_else(|| UserError::Unknown(uid.to_string()))?)
+}
+
+fn describe(found: &uzers::User) -> Result<(String, TaskUser), UserError> {
+    let name = found.name().to_string_lossy().into_owned();
     let gid = found.primary_group_id();
-    let mut groups =
-        group_ids(found.name(), gid).ok_or_else(|| UserError::Groups(user.to_owned()))?;
+    let mut groups = group_ids(found.name(), gid).ok_or_else(|| UserError::Groups(name.clone()))?;
     groups.retain(|group| *group != gid);
-    Ok(TaskUser {
+    let user = TaskUser {
         uid: found.uid(),
         gid,
         groups,
         home: found.home_dir().to_owned(),
-    })
+    };
+    Ok((name, user))
 }
 
 #[expect(unsafe_code, reason = "uzers drops groups that have no name")]

@@ -9,6 +9,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use mete_client::security::CREDENTIALS_VARIABLE;
 use mete_proto::internal::v1::{ShimMount, ShimSpec, ShimView};
 
 use super::Launch;
@@ -67,16 +68,19 @@ pub(crate) fn own(launch: &Launch) -> io::Result<ShimView> {
         host: text(&node.host),
         task: text(&node.task),
         read_only: false,
+        no_follow: false,
     });
     let named = launch.edits.mounts.iter().map(|mount| ShimMount {
         host: text(&mount.host),
         task: text(&mount.task),
         read_only: mount.read_only,
+        no_follow: false,
     });
     let kept = kept_of_tmp(launch).into_iter().map(|path| ShimMount {
         host: text(&path),
         task: text(&path),
         read_only: false,
+        no_follow: launch.secure,
     });
     Ok(ShimView {
         tmp: launch.tmp.as_deref().map(text).unwrap_or_default(),
@@ -123,20 +127,37 @@ fn make_tmp(path: &Path) -> io::Result<()> {
     std::fs::set_permissions(path, everybodys).map_err(named)
 }
 
-/// The entries of the host's `/tmp` that contain the launch's working directory, program or grant
-/// file. They stay visible in its private `/tmp`.
+/// The entries of the host's `/tmp` that contain the launch's working directory, program, grant
+/// file or credentials socket. They stay visible in its private `/tmp`.
 fn kept_of_tmp(launch: &Launch) -> BTreeSet<PathBuf> {
     if launch.tmp.is_none() {
         return BTreeSet::new();
     }
     let program = launch.command.first().map(Path::new);
     let grant = launch.grant.as_ref().map(|grant| grant.path.as_path());
-    let named = [Some(launch.working_directory.as_path()), program, grant];
+    let socket = launch
+        .environment
+        .get(CREDENTIALS_VARIABLE)
+        .filter(|_| launch.secure)
+        .map(Path::new);
+    let named = [
+        Some(launch.working_directory.as_path()),
+        program,
+        grant,
+        socket,
+    ];
     let tops = named.into_iter().flatten().filter_map(|path| {
         let inside = path.strip_prefix(TMP).ok()?;
         Some(Path::new(TMP).join(inside.iter().next()?))
     });
-    tops.filter(|top| top.exists()).collect()
+    tops.filter(|top| {
+        if launch.secure {
+            !top.ends_with("..") && top.symlink_metadata().is_ok()
+        } else {
+            top.exists()
+        }
+    })
+    .collect()
 }
 
 /// Removes what was made for a run that is over.

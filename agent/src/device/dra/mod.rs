@@ -252,7 +252,8 @@ impl Drivers {
             let path = shared.file.lock();
             let bytes = shared.ledger.borrow().to_wire().encode_to_vec();
             path.as_deref().map_or(Ok(()), |path| {
-                fs::replace(path, &bytes, 0o666, fs::Sync::FileAndDirectory)
+                let mode = crate::private_dir::inherited_mode(path, 0o666);
+                fs::replace(path, &bytes, mode, fs::Sync::FileAndDirectory)
             })
         });
         let written = written.await.unwrap_or_else(|gone| Err(gone.into()));

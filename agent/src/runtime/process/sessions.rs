@@ -179,7 +179,12 @@ fn listening_at(shared: &Shared, run: &RunName, port: u16) -> Vec<SocketAddr> {
         cgroup: &supervise::cgroup(&directory),
         record: &directory.run_record().ok().flatten().unwrap_or_default(),
     };
-    listening::addresses(&shared.procfs, &search.processes(), port)
+    listening::addresses(
+        &shared.procfs,
+        &[std::process::id()],
+        &search.processes(),
+        port,
+    )
 }
 
 fn pipe_pair() -> Result<(OwnedFd, OwnedFd), SessionError> {

@@ -159,7 +159,7 @@ fn make(view: &ShimView) -> Result<(), Failed> {
     let mounts: Vec<(&ShimMount, OwnedFd)> = view
         .mounts
         .iter()
-        .map(|mount| Ok((mount, taken(&mount.host)?)))
+        .map(|mount| Ok((mount, taken(&mount.host, mount.no_follow)?)))
         .collect::<Result<_, Failed>>()?;
     let numbers: Vec<(&ShimMount, FileType, u64)> = view
         .nodes
@@ -176,7 +176,7 @@ fn make(view: &ShimView) -> Result<(), Failed> {
         })
         .collect::<Result<_, Failed>>()?;
     if !view.tmp.is_empty() {
-        put(&taken(&view.tmp)?, "/tmp")?;
+        put(&taken(&view.tmp, false)?, "/tmp")?;
     }
     make_dev(view)?;
     for (node, kind, number) in numbers {
@@ -195,10 +195,11 @@ fn make(view: &ShimView) -> Result<(), Failed> {
 }
 
 /// Clones the mount tree at `path`, so that it survives being mounted over.
-fn taken(path: &str) -> Result<OwnedFd, Failed> {
-    let flags = OpenTreeFlags::OPEN_TREE_CLONE
+fn taken(path: &str, no_follow: bool) -> Result<OwnedFd, Failed> {
+    let mut flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_RECURSIVE;
+    flags.set(OpenTreeFlags::AT_SYMLINK_NOFOLLOW, no_follow);
     open_tree(CWD, path, flags).map_err(at(path))
 }
 

@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use crate::private_dir::inherited_mode;
 use crate::runtime::logs::line::{MAX_CONTENT, Stream, head};
 use crate::runtime::logs::{MAX_FILES, file_path, shift_files};
 
@@ -36,7 +37,7 @@ impl LogWriter {
     pub(super) fn open(directory: &Path, most_bytes: u64, files: u32) -> io::Result<Self> {
         DirBuilder::new()
             .recursive(true)
-            .mode(0o755)
+            .mode(inherited_mode(directory, 0o755))
             .create(directory)?;
         let file = open_append(&file_path(directory, 0))?;
         let size = file.metadata()?.len();
@@ -170,7 +171,7 @@ fn open_append(path: &Path) -> io::Result<File> {
     OpenOptions::new()
         .append(true)
         .create(true)
-        .mode(0o644)
+        .mode(inherited_mode(path, 0o644))
         .open(path)
 }
 
