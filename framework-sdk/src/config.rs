@@ -35,9 +35,12 @@ pub struct SessionConfig {
 }
 
 impl SessionConfig {
-    /// Creates a default configuration for a framework with one role.
+    /// Creates a default configuration for a framework with one role. In a secure cluster it uses
+    /// the credentials in `METE_CREDENTIALS`, or else those that `mete join` stored for `name`, or
+    /// else the user's own.
     #[must_use]
     pub fn new(masters: Vec<String>, name: &str, role: &str) -> Self {
+        let credentials = mete_client::security::Credentials::discover(&masters, Some(name));
         Self {
             masters,
             name: name.to_owned(),
@@ -48,7 +51,7 @@ impl SessionConfig {
             labels: BTreeMap::new(),
             service_address: String::new(),
             silence: Duration::from_secs(10),
-            dial: mete_client::dialer(),
+            dial: mete_client::Dialer::new(credentials).shared(),
         }
     }
 

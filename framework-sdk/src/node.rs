@@ -229,7 +229,7 @@ impl Logs {
 
     async fn open(&self) -> Result<tonic::Streaming<pb::LogChunk>, Advice> {
         let NodeClient { dial, address } = &self.node;
-        let channel = dial.dial(address).await;
+        let channel = dial.dial_node(address).await;
         let channel = channel.map_err(|error| later(format!("connect to {address}: {error}")))?;
         let resumed = !self.position.is_empty();
         let stream = match self.options.stream {

@@ -25,6 +25,11 @@ pub type Dialing = Pin<Box<dyn Future<Output = Result<Channel, tonic::transport:
 pub trait Dial: Send + Sync + std::fmt::Debug {
     /// Connects; fails when nobody listens there within the connect timeout.
     fn dial(&self, address: &str) -> Dialing;
+
+    /// Connects to an agent. In a secure cluster, [`Dial::dial`] accepts only a master.
+    fn dial_node(&self, address: &str) -> Dialing {
+        self.dial(address)
+    }
 }
 
 /// A [`Dial`] that can be cloned and kept.

@@ -183,7 +183,7 @@ pub(super) fn refused(status: &tonic::Status) -> Error {
 
 impl NodeClient {
     pub(super) async fn channel(&self) -> Result<Channel> {
-        self.dial.dial(&self.address).await.map_err(|error| {
+        self.dial.dial_node(&self.address).await.map_err(|error| {
             let text = format!("connect to {}: {error}", self.address);
             Error::Unavailable(Reason::new(Code::Unreachable, text))
         })

@@ -1,18 +1,65 @@
-//! Opens connections to mete daemons.
+//! Opens connections to mete daemons, with TLS if there are credentials.
 
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use mete_proto::dial::{Dial, Dialing, SharedDial, TcpDial};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use mete_proto::dial::{Dial, Dialing, SharedDial, TcpDial, endpoint};
+use mete_proto::gathered::Gathered;
+use tokio::io::AsyncWriteExt as _;
+use tonic::codegen::http::Uri;
+use tonic::codegen::{BoxFuture, Service, StdError};
 
-/// Opens a connection to a master, an agent or a framework over TCP.
-#[derive(Clone, Copy, Debug, Default)]
+use crate::security::wire::MemberKind;
+use crate::security::{Credentials, Io, pki};
+
+/// The time to get credentials, perhaps through a slow name service, and for the handshake.
+const TLS_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Opens a connection to a master, an agent or a framework.
+#[derive(Clone, Debug)]
 pub struct Dialer {
     tcp: TcpDial,
     is_peer: bool,
+    credentials: Option<Credentials>,
+}
+
+impl Default for Dialer {
+    /// A dialer with [`Credentials::of_process`].
+    fn default() -> Self {
+        Self::new(Credentials::of_process())
+    }
 }
 
 impl Dialer {
+    /// A dialer that presents `credentials`, or speaks plaintext.
+    #[must_use]
+    pub fn new(credentials: Option<Credentials>) -> Self {
+        Self {
+            tcp: TcpDial::default(),
+            is_peer: false,
+            credentials,
+        }
+    }
+
+    /// Connects to a server that, with TLS, must prove to be a member of this kind.
+    pub fn dial_as(&self, server: MemberKind, address: &str) -> Dialing {
+        let for_tls = self
+            .credentials
+            .as_ref()
+            .map_or(Duration::ZERO, |_| TLS_TIMEOUT);
+        let endpoint = endpoint(address, self.tcp.connect_timeout + for_tls);
+        let (dialer, keepalive) = (self.clone(), self.tcp.answer_timeout);
+        Box::pin(async move {
+            let endpoint = endpoint?.keep_alive_timeout(keepalive);
+            endpoint
+                .connect_with_connector(Opener { dialer, server })
+                .await
+        })
+    }
+
     /// Sets the longest time to establish a connection.
     #[must_use]
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
@@ -20,7 +67,7 @@ impl Dialer {
         self
     }
 
-    /// Sets how long a keepalive ping may go unanswered. Peer connections keep the default.
+    /// Sets how long a keepalive ping may go unanswered.
     #[must_use]
     pub fn keepalive_timeout(mut self, timeout: Duration) -> Self {
         self.tcp.answer_timeout = timeout;
@@ -43,11 +90,67 @@ impl Dialer {
 
 impl Dial for Dialer {
     fn dial(&self, address: &str) -> Dialing {
-        if self.is_peer {
-            crate::peer::dial(address, self.tcp.connect_timeout)
-        } else {
-            self.tcp.dial(address)
+        self.dial_as(MemberKind::Master, address)
+    }
+
+    fn dial_node(&self, address: &str) -> Dialing {
+        self.dial_as(MemberKind::Agent, address)
+    }
+}
+
+#[derive(Clone)]
+struct Opener {
+    dialer: Dialer,
+    server: MemberKind,
+}
+
+impl Opener {
+    async fn open(self, address: Uri) -> Result<TokioIo<Box<dyn Io>>, StdError> {
+        let Dialer {
+            tcp,
+            is_peer,
+            credentials,
+        } = self.dialer;
+        let tls = match credentials {
+            Some(credentials) => Some(credentials.connector().await?),
+            None => None,
+        };
+        let mut connector = HttpConnector::new();
+        connector.set_nodelay(true);
+        // The timeout is divided among a name's addresses, so a dead one leaves time for the next.
+        connector.set_connect_timeout(Some(tcp.connect_timeout));
+        let mut stream = connector.call(address).await?.into_inner();
+        if is_peer {
+            stream.write_all(crate::peer::GREETING).await?;
         }
+        let mut io: Box<dyn Io> = Box::new(stream);
+        if let Some(tls) = tls {
+            let handshake = tls.connect(pki::server_name(self.server).try_into()?, io);
+            let done = tokio::time::timeout(tcp.answer_timeout, handshake).await;
+            let done = done.map_err(|_| "the TLS handshake timed out")?;
+            io = Box::new(done.map_err(|error| {
+                format!("the TLS handshake failed ({error}); the server may belong to an open cluster or another one")
+            })?);
+        }
+        Ok(TokioIo::new(if is_peer {
+            io
+        } else {
+            Box::new(Gathered::new(io))
+        }))
+    }
+}
+
+impl Service<Uri> for Opener {
+    type Response = TokioIo<Box<dyn Io>>;
+    type Error = StdError;
+    type Future = BoxFuture<Self::Response, StdError>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), StdError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, address: Uri) -> Self::Future {
+        Box::pin(self.clone().open(address))
     }
 }
 
@@ -57,7 +160,7 @@ pub fn dialer() -> SharedDial {
     Dialer::default().shared()
 }
 
-/// Connects to the daemon at `host:port` with the default [`Dialer`].
+/// Connects to the master at `host:port` with the default [`Dialer`].
 pub fn connect(address: &str) -> Dialing {
     Dialer::default().dial(address)
 }

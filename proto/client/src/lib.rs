@@ -3,6 +3,7 @@
 //! - [`Dialer`] opens a connection to one address.
 //! - [`Connector`] finds the leading master: it picks addresses, follows redirects and backs off.
 //! - [`Server`] serves gRPC and attaches a [`Caller`] to each request.
+//! - [`security`] adds mutual TLS and permissions.
 //! - [`peer`] separates connections between masters from those of clients on the shared port.
 //! - [`address`] chooses the address that a daemon publishes.
 //! - [`owner`] can restrict a process's servers to the user who started it.
@@ -10,13 +11,16 @@
 
 pub mod address;
 pub mod admin;
+mod caller;
 mod connector;
 mod dial;
 pub mod owner;
 pub mod peer;
 pub mod quota;
+pub mod security;
 mod server;
 
+pub use caller::Caller;
 pub use connector::{Connector, Failure, RetryHint, RetryPolicy};
 pub use dial::{Dialer, connect, dialer, root_cause};
-pub use server::{Caller, Identity, Server, incoming};
+pub use server::{Server, incoming};

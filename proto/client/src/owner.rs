@@ -3,7 +3,6 @@
 //! A loopback port admits every local user. The kernel knows who owns the other end of a local TCP
 //! connection, and `sock_diag` asks for exactly that socket, without a scan of `/proc/net/tcp`.
 
-use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::sync::OnceLock;
@@ -11,7 +10,6 @@ use std::sync::OnceLock;
 use mete_model::Code;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use tonic::Status;
-use tonic_types::{ErrorDetails, StatusExt as _};
 
 /// The only ordinary user who may call; unset if everybody may.
 static OWNER: OnceLock<u32> = OnceLock::new();
@@ -62,8 +60,7 @@ pub(crate) fn admit(connection: Option<(SocketAddr, SocketAddr)>) -> Result<(), 
             (tonic::Code::PermissionDenied, Code::Denied, text)
         }
     };
-    let details = ErrorDetails::with_error_info(code.as_str(), "mete", HashMap::new());
-    Err(Status::with_error_details(status, text, details))
+    Err(crate::caller::refusal(status, code, text))
 }
 
 /// The owner of the local socket that is bound to `from` and connected to `to`.

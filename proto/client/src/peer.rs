@@ -4,65 +4,25 @@
 //! would cost the new leader its term. A peer connection therefore starts with a greeting, and a
 //! dedicated thread serves it at both ends.
 
-use std::future::Future;
 use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
-use mete_proto::dial::{Dialing, endpoint};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tonic::codegen::Service;
-use tonic::codegen::http::Uri;
 
-/// What a connection between masters begins with. Any other begins with the `P` of HTTP/2.
-const GREETING: &[u8] = b"mete-master/1\n";
+/// What a connection between masters begins with. Any other begins with HTTP/2 or TLS.
+pub(crate) const GREETING: &[u8] = b"mete-master/1\n";
 
 /// Timeout for a connection's first byte, so that idle connections cannot exhaust descriptors.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connections that are accepted and not yet taken over.
-const ACCEPTED: usize = 1_024;
+pub(crate) const ACCEPTED: usize = 1_024;
 
 /// Delay after a failed accept, usually caused by the open file limit.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-
-/// Connects to another master.
-pub(crate) fn dial(address: &str, connect_timeout: Duration) -> Dialing {
-    let endpoint = endpoint(address, connect_timeout);
-    let address = address.to_owned();
-    Box::pin(async move { endpoint?.connect_with_connector(Greeter { address }).await })
-}
-
-/// Opens a connection and greets.
-#[derive(Clone, Debug)]
-struct Greeter {
-    address: String,
-}
-
-impl Service<Uri> for Greeter {
-    type Response = TokioIo<TcpStream>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: Uri) -> Self::Future {
-        let address = self.address.clone();
-        Box::pin(async move {
-            let mut stream = TcpStream::connect(address).await?;
-            stream.set_nodelay(true)?;
-            stream.write_all(GREETING).await?;
-            Ok(TokioIo::new(stream))
-        })
-    }
-}
+pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The two kinds of connections that a listener accepts.
 #[derive(Debug)]

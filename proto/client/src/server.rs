@@ -1,31 +1,23 @@
-//! Serves gRPC for every mete daemon, and attaches the [`Caller`] to each request.
+//! Serves gRPC for every mete daemon, behind a [`Guard`] in a secure cluster.
 
+use std::any::Any;
 use std::error::Error;
-use std::net::SocketAddr;
+use std::pin::pin;
 use std::time::Duration;
 
+use mete_proto::gathered::Gathered;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio_stream::Stream;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt as _};
+use tonic::codegen::BoxFuture;
 use tonic::service::{InterceptorLayer, Routes};
-use tonic::transport::server::{Connected, TcpIncoming};
+use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 use tonic::{Request, Status, transport};
 
-/// The sender of a request. Handlers find it in the request's extensions.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Caller {
-    /// The remote address; `None` if the connection is not TCP.
-    pub address: Option<SocketAddr>,
-    /// Who the caller has proved to be.
-    pub identity: Identity,
-}
-
-/// What a connection proves about its caller.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Identity {
-    /// The connection carries no credentials.
-    Unauthenticated,
-}
+use crate::peer::{ACCEPT_BACKOFF, ACCEPTED};
+use crate::security::{Connection, Guard, Guarded};
 
 /// Accepts connections for a [`Server`] and sets `TCP_NODELAY` on them, so that a small response
 /// does not wait for an acknowledgement. A master gets the same from [`crate::peer::sort`].
@@ -39,6 +31,7 @@ pub fn incoming(listener: TcpListener) -> TcpIncoming {
 pub struct Server {
     routes: Routes,
     transport: transport::Server,
+    guard: Option<Guard>,
 }
 
 impl Server {
@@ -48,6 +41,7 @@ impl Server {
         Self {
             routes,
             transport: transport::Server::builder(),
+            guard: None,
         }
     }
 
@@ -63,7 +57,17 @@ impl Server {
             // Under load, many callers cancel before their call is accepted, which must not close
             // the shared connection. The bound limits the cost of a reset flood.
             .http2_max_pending_accept_reset_streams(Some(1_024));
-        Self { routes, transport }
+        Self {
+            routes,
+            transport,
+            guard: None,
+        }
+    }
+
+    /// With a guard, clients need TLS and a permission for each call.
+    #[must_use]
+    pub fn guarded(self, guard: Option<Guard>) -> Self {
+        Self { guard, ..self }
     }
 
     /// Serves the connections from `incoming`. Those that are open outlive the future.
@@ -76,7 +80,12 @@ impl Server {
         IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
         E: Into<Box<dyn Error + Send + Sync>>,
     {
-        let mut server = self.transport.layer(InterceptorLayer::new(attach_caller));
+        if let Some(guard) = self.guard.clone() {
+            return self
+                .serve_guarded(guard, incoming, std::future::pending())
+                .await;
+        }
+        let mut server = self.transport.layer(InterceptorLayer::new(check_owner));
         let router = server.add_routes(self.routes);
         router.serve_with_incoming(incoming).await
     }
@@ -95,39 +104,110 @@ impl Server {
         IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
         E: Into<Box<dyn Error + Send + Sync>>,
     {
-        let mut server = self.transport.layer(InterceptorLayer::new(attach_caller));
+        if let Some(guard) = self.guard.clone() {
+            return self.serve_guarded(guard, incoming, shutdown).await;
+        }
+        let mut server = self.transport.layer(InterceptorLayer::new(check_owner));
         let router = server.add_routes(self.routes);
         router
             .serve_with_incoming_shutdown(incoming, shutdown)
             .await
     }
+
+    /// Each handshake has its own task, so one that stalls delays no other.
+    async fn serve_guarded<I, IO, E>(
+        self,
+        guard: Guard,
+        incoming: I,
+        shutdown: impl Future<Output = ()>,
+    ) -> Result<(), transport::Error>
+    where
+        I: Stream<Item = Result<IO, E>>,
+        IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    {
+        let (ready, connections) = mpsc::channel(ACCEPTED);
+        let accepting = async move {
+            let mut incoming = pin!(incoming.map(Result::ok));
+            while let Some(accepted) = incoming.next().await {
+                let Some(io) = accepted else {
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
+                    continue;
+                };
+                let info = io.connect_info();
+                let address = (&info as &dyn Any)
+                    .downcast_ref()
+                    .and_then(TcpConnectInfo::remote_addr);
+                let (handshake, ready) = (
+                    guard.clone().accept(Box::new(io), address),
+                    ready.downgrade(),
+                );
+                tokio::spawn(async move {
+                    match (handshake.await, ready.upgrade()) {
+                        (Ok(connection), Some(ready)) => drop(ready.send(connection).await),
+                        (Ok(_), None) => {}
+                        (Err(error), _) => tracing::debug!(%error, ?address, "handshake failed"),
+                    }
+                });
+            }
+        };
+        let accepting = async {
+            tokio::select! {
+                () = accepting => Ok(()),
+                () = shutdown => Ok(()),
+            }
+        };
+        tokio::try_join!(accepting, self.serve_connections(connections)).map(drop)
+    }
+
+    /// Serves until the channel closes, then waits for open calls. It is boxed, so that it is
+    /// compiled once.
+    fn serve_connections(
+        self,
+        connections: mpsc::Receiver<Connection>,
+    ) -> BoxFuture<(), transport::Error> {
+        let connections = ReceiverStream::new(connections)
+            .map(Gathered::new)
+            .map(std::io::Result::Ok);
+        let (routes, never) = (Guarded(self.routes.prepare()), std::future::pending());
+        Box::pin(
+            self.transport
+                .serve_with_incoming_shutdown(routes, connections, never),
+        )
+    }
 }
 
-fn attach_caller(mut request: Request<()>) -> Result<Request<()>, Status> {
+fn check_owner(request: Request<()>) -> Result<Request<()>, Status> {
     crate::owner::admit(request.remote_addr().zip(request.local_addr()))?;
-    let caller = Caller {
-        address: request.remote_addr(),
-        identity: Identity::Unauthenticated,
-    };
-    request.extensions_mut().insert(caller);
     Ok(request)
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::mpsc;
     use tonic::service::interceptor::InterceptedService;
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_client::HealthClient;
 
     use super::*;
+    use crate::security::Credentials;
+    use crate::security::pki::Authority;
+    use crate::security::wire::{MemberKind, Subject};
+    use crate::{Caller, Dialer};
 
     #[tokio::test]
     async fn a_served_request_carries_its_caller() {
-        for is_master in [false, true] {
+        let bundle = Authority::generate().expect("a CA").bundle();
+        let master = Some(Credentials::in_memory(bundle, Vec::new()));
+        for (is_master, credentials) in [
+            (false, None),
+            (true, None),
+            (false, master.clone()),
+            (true, master),
+        ] {
+            let guard = credentials.clone().map(Guard::new);
+            let expected = guard.as_ref().map(|_| MemberKind::Master);
             let (sender, mut callers) = mpsc::channel(1);
             let record = move |request: Request<()>| {
-                let caller = request.extensions().get::<Caller>().cloned();
+                let caller = Caller::of(&request);
                 sender.try_send(caller).expect("only one request");
                 Ok::<_, Status>(request)
             };
@@ -138,20 +218,23 @@ mod tests {
             let incoming = incoming(listener);
             if is_master {
                 let never = std::future::pending::<()>();
-                tokio::spawn(Server::for_master(routes).serve_until(incoming, never));
+                tokio::spawn(
+                    Server::for_master(routes)
+                        .guarded(guard)
+                        .serve_until(incoming, never),
+                );
             } else {
-                tokio::spawn(Server::new(routes).serve(incoming));
+                tokio::spawn(Server::new(routes).guarded(guard).serve(incoming));
             }
 
-            let channel = crate::connect(&own.to_string()).await.expect("it listens");
+            let dialing = Dialer::new(credentials).dial_as(MemberKind::Master, &own.to_string());
+            let channel = dialing.await.expect("it listens");
             let mut client = HealthClient::new(channel);
             let request = HealthCheckRequest::default();
             client.check(request).await.expect("an answer");
 
-            let caller = callers.recv().await.flatten().expect("a caller");
-            assert_eq!(caller.identity, Identity::Unauthenticated);
-            let address = caller.address.expect("a TCP connection");
-            assert!(address.ip().is_loopback() && address != own, "{address}");
+            let caller = callers.recv().await.expect("a caller");
+            assert_eq!(caller.subject().map(Subject::kind), expected);
         }
     }
 }

@@ -7,6 +7,7 @@ mod retry;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_proto::access::v1::access_service_client::AccessServiceClient;
 use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{
@@ -23,7 +24,9 @@ use tonic::{Response, Status};
 
 pub use self::error::Error;
 use self::retry::{CallKind, Retry};
-use crate::{Connector, RetryHint, RetryPolicy, connect, dialer};
+use crate::security::CLUSTER_PRINCIPAL;
+use crate::security::wire::MemberKind;
+use crate::{Connector, Dialer, RetryHint, RetryPolicy, dialer};
 
 /// The label of a framework whose service address has an API other than the batch API.
 pub const SERVES_LABEL: &str = "serves";
@@ -45,6 +48,7 @@ const BATCH_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Cluster {
     masters: Vec<String>,
     timeout: Duration,
+    dialer: Dialer,
     /// Read lists from any master, not only the leader.
     local: bool,
     /// Guard against a master that accepts connections but does not answer.
@@ -67,6 +71,12 @@ impl Cluster {
     /// Creates a client without connecting. `timeout` limits each call, including its retries.
     #[must_use]
     pub fn new(masters: Vec<String>, timeout: Duration) -> Self {
+        Self::with_dialer(masters, timeout, Dialer::default())
+    }
+
+    /// The same with other credentials than the process's.
+    #[must_use]
+    pub fn with_dialer(masters: Vec<String>, timeout: Duration, dialer: Dialer) -> Self {
         let policy = RetryPolicy {
             min_delay: RETRY_INTERVAL,
             first_delay: RETRY_INTERVAL,
@@ -74,7 +84,7 @@ impl Cluster {
             hint: RetryHint::Minimum,
         };
         let shared = Shared {
-            connector: Connector::new(masters.clone(), dialer(), policy),
+            connector: Connector::new(masters.clone(), dialer.clone().shared(), policy),
             channel: None,
             behind: None,
         };
@@ -82,6 +92,7 @@ impl Cluster {
             probes: masters.len() > 1,
             masters,
             timeout,
+            dialer,
             local: false,
             shared: Arc::new(Mutex::new(shared)),
         }
@@ -325,7 +336,7 @@ impl Cluster {
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         };
-        let channel = connect(&address).await;
+        let channel = self.dialer.dial_as(MemberKind::Framework, &address).await;
         channel.map_err(|error| Error::unreachable("batch framework", &address, &error))
     }
 
@@ -338,6 +349,8 @@ impl Cluster {
                 _ => None,
             })
             .filter(|row| !row.service_address.is_empty())
+            // A user's own framework must not receive other people's jobs.
+            .filter(|row| row.principal == CLUSTER_PRINCIPAL)
             .filter(|row| !row.labels.contains_key(SERVES_LABEL))
             .collect();
         // A job talks to its own framework, and anyone else to `batch`. No other stands in for
@@ -379,7 +392,7 @@ pub async fn node(address: &str) -> Result<NodeServiceClient<Channel>, Error> {
     if address.is_empty() {
         return Err(Error::NoNodeApi);
     }
-    let channel = connect(address).await;
+    let channel = dialer().dial_node(address).await;
     let channel = channel.map_err(|error| Error::unreachable("agent", address, &error))?;
     Ok(NodeServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
@@ -388,6 +401,12 @@ pub async fn node(address: &str) -> Result<NodeServiceClient<Channel>, Error> {
 #[must_use]
 pub fn admin(channel: Channel) -> AdminServiceClient<Channel> {
     AdminServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+/// The access service on a channel.
+#[must_use]
+pub fn access(channel: Channel) -> AccessServiceClient<Channel> {
+    AccessServiceClient::new(channel)
 }
 
 /// The explain service on a channel.

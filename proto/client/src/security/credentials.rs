@@ -1,0 +1,281 @@
+//! A process's certificate and key. They are loaded, and renewed at half their life, on use.
+
+use std::convert::Infallible;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use mete_proto::dial::SharedDial;
+use parking_lot::Mutex;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use super::pki::{self, Authority};
+use super::wire::{Bundle, RenewRequest, Rights, Subject, WhoAmIRequest};
+use super::{files, local, now, subject, tls};
+use crate::Dialer;
+use crate::admin::{self, Cluster, access};
+
+/// Connections wait for a renewal, so it is short.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(3);
+const RENEW_RETRY_SECONDS: u64 = 60;
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A cheaply cloned source of certificates.
+#[derive(Clone)]
+pub struct Credentials(Arc<Inner>);
+
+struct Inner {
+    source: Source,
+    masters: Mutex<Vec<String>>,
+    loaded: tokio::sync::Mutex<Option<Arc<Loaded>>>,
+}
+
+enum Source {
+    Directory(PathBuf),
+    Socket { path: PathBuf, run: String },
+    Memory(Bundle),
+}
+
+struct Loaded {
+    bundle: Bundle,
+    connector: TlsConnector,
+    acceptor: Option<TlsAcceptor>,
+    /// The Unix seconds in which it is used without another load.
+    fresh: Range<u64>,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Credentials").field(&self.path()).finish()
+    }
+}
+
+impl Credentials {
+    fn new(source: Source, masters: Vec<String>) -> Self {
+        Self(Arc::new(Inner {
+            source,
+            masters: Mutex::new(masters),
+            loaded: tokio::sync::Mutex::default(),
+        }))
+    }
+
+    /// The credentials in a directory, or in a daemon's state directory. Errors appear on use.
+    #[must_use]
+    pub fn in_directory(path: &Path) -> Self {
+        let inner = path.join(files::DIRECTORY);
+        let path = if inner.is_dir() { &inner } else { path };
+        let masters = files::read_masters(&path.join(files::MASTERS));
+        Self::new(Source::Directory(path.to_owned()), masters)
+    }
+
+    /// A daemon's credentials; `None` if it has not joined a secure cluster.
+    #[must_use]
+    pub fn of_daemon(state_directory: &Path) -> Option<Self> {
+        let directory = state_directory.join(files::DIRECTORY);
+        // Credentials that cannot be read must fail, not leave the daemon open.
+        let has_joined = directory.is_dir()
+            && directory
+                .join(files::AUTHORITY)
+                .try_exists()
+                .unwrap_or(true);
+        has_joined.then(|| Self::in_directory(&directory))
+    }
+
+    /// The credentials that a host's socket issues to this user, or to its task `run`.
+    #[must_use]
+    pub fn from_socket(path: &Path, run: String) -> Self {
+        let masters = files::read_masters(&path.with_extension(files::MASTERS));
+        let path = path.to_owned();
+        Self::new(Source::Socket { path, run }, masters)
+    }
+
+    /// Credentials that are never renewed. Without a certificate, the client is anonymous.
+    #[must_use]
+    pub fn in_memory(bundle: Bundle, masters: Vec<String>) -> Self {
+        Self::new(Source::Memory(bundle), masters)
+    }
+
+    /// The directory or the socket.
+    #[must_use]
+    pub fn path(&self) -> Option<&Path> {
+        match &self.0.source {
+            Source::Directory(path) | Source::Socket { path, .. } => Some(path),
+            Source::Memory(_) => None,
+        }
+    }
+
+    /// The directory, if they are stored in one.
+    #[must_use]
+    pub fn directory(&self) -> Option<&Path> {
+        self.path()
+            .filter(|_| matches!(self.0.source, Source::Directory(_)))
+    }
+
+    /// The subject of the stored certificate, even if that has expired.
+    pub fn subject(&self) -> io::Result<Subject> {
+        let bundle = match &self.0.source {
+            Source::Memory(bundle) => bundle.clone(),
+            Source::Directory(path) | Source::Socket { path, .. } => files::read(path)?,
+        };
+        Ok(describe(&bundle)?.0)
+    }
+
+    /// The last known addresses of the masters.
+    #[must_use]
+    pub fn masters(&self) -> Vec<String> {
+        self.0.masters.lock().clone()
+    }
+
+    /// Remembers the masters' addresses, also for the next start.
+    pub fn learn_masters(&self, masters: &[String]) {
+        let mut known = self.0.masters.lock();
+        if masters.is_empty() || *known == masters {
+            return;
+        }
+        *known = masters.to_vec();
+        if let Some(directory) = self.directory()
+            && let Err(error) =
+                files::write_masters(&directory.join(files::MASTERS), masters, 0o600)
+        {
+            tracing::warn!(%error, "the masters' addresses were not saved");
+        }
+    }
+
+    /// Adds configured addresses, since all the stored ones may be outdated.
+    pub fn add_masters(&self, masters: &[String]) {
+        let mut known = self.0.masters.lock();
+        known.retain(|it| !masters.contains(it));
+        known.splice(..0, masters.iter().cloned());
+    }
+
+    /// A dialer that presents these credentials.
+    #[must_use]
+    pub fn dialer(&self) -> SharedDial {
+        Dialer::new(Some(self.clone())).shared()
+    }
+
+    /// An admin client that presents these credentials.
+    #[must_use]
+    pub fn cluster(&self) -> Cluster {
+        Cluster::with_dialer(
+            self.masters(),
+            CALL_TIMEOUT,
+            Dialer::new(Some(self.clone())),
+        )
+    }
+
+    /// Asks a master for this client's rights, and learns the masters' addresses.
+    pub async fn rights(&self) -> Result<Rights, admin::Error> {
+        let call = |channel| async { access(channel).who_am_i(WhoAmIRequest {}).await };
+        let answer = self.cluster().read(call).await?;
+        self.learn_masters(&answer.masters);
+        Ok(answer.rights.unwrap_or_default())
+    }
+
+    /// Keeps the stored certificates and addresses current while a daemon opens no connection.
+    pub async fn maintain(&self, interval: Duration) -> Infallible {
+        loop {
+            if let Err(error) = self.rights().await {
+                tracing::debug!(%error, "cannot refresh the masters' addresses");
+            }
+            tokio::time::sleep(interval).await;
+        }
+    }
+
+    /// The current certificates and key.
+    pub async fn bundle(&self) -> io::Result<Bundle> {
+        Ok(self.current().await?.bundle.clone())
+    }
+
+    pub(crate) async fn connector(&self) -> io::Result<TlsConnector> {
+        Ok(self.current().await?.connector.clone())
+    }
+
+    pub(super) async fn acceptor(&self) -> io::Result<TlsAcceptor> {
+        let acceptor = self.current().await?.acceptor.clone();
+        acceptor.ok_or_else(|| io::Error::other("a server needs a certificate"))
+    }
+
+    async fn current(&self) -> io::Result<Arc<Loaded>> {
+        let mut slot = self.0.loaded.lock().await;
+        if let Some(loaded) = slot
+            .as_ref()
+            .filter(|it| it.fresh.contains(&now().as_secs()))
+        {
+            return Ok(Arc::clone(loaded));
+        }
+        let loaded = Box::pin(self.load()).await.map_err(|error| {
+            let path = self.path().unwrap_or(Path::new("memory")).display();
+            io::Error::other(format!("no credentials from {path}: {error}"))
+        })?;
+        Ok(Arc::clone(slot.insert(Arc::new(loaded))))
+    }
+
+    async fn load(&self) -> io::Result<Loaded> {
+        let mut bundle = match &self.0.source {
+            Source::Memory(bundle) => bundle.clone(),
+            Source::Socket { path, run } => local::request(path, run).await?,
+            Source::Directory(directory) => files::read(directory)?,
+        };
+        if let Some(authority) = Authority::of(&bundle) {
+            bundle = authority.master_bundle()?;
+        } else if let Some(directory) = self.directory() {
+            bundle = self.renew_if_due(directory, bundle).await?;
+        }
+        let valid = describe(&bundle).map_or(0..u64::MAX, |(_, valid)| valid);
+        let retry = now().as_secs() + RENEW_RETRY_SECONDS;
+        Ok(Loaded {
+            connector: tls::connector(&bundle)?,
+            acceptor: tls::acceptor(&bundle).ok(),
+            fresh: valid.start..valid.start.midpoint(valid.end).max(retry).min(valid.end),
+            bundle,
+        })
+    }
+
+    async fn renew_if_due(&self, directory: &Path, old: Bundle) -> io::Result<Bundle> {
+        let (subject, valid) = describe(&old)?;
+        let now = now().as_secs();
+        if !subject.user.is_empty() || (valid.start..valid.start.midpoint(valid.end)).contains(&now)
+        {
+            return Ok(old);
+        }
+        let public_key = pki::public_key(&old.key)?.into();
+        let request = RenewRequest { public_key };
+        let call = |channel| async { access(channel).renew(request.clone()).await };
+        // A dead master may use up the timeout, so start at another each time.
+        let mut masters = self.masters();
+        rand::seq::SliceRandom::shuffle(masters.as_mut_slice(), &mut rand::rng());
+        let cluster = Self::in_memory(old.clone(), masters).cluster();
+        match cluster
+            .without_probes()
+            .within(RENEW_TIMEOUT)
+            .read(call)
+            .await
+        {
+            Ok(answer) => {
+                let new = answer.bundle.unwrap_or_default();
+                if let Err(error) = files::write(directory, new.clone()) {
+                    tracing::warn!(%error, "the renewed certificate was not saved");
+                }
+                Ok(Bundle {
+                    key: old.key,
+                    ..new
+                })
+            }
+            Err(error) if valid.contains(&now) => {
+                tracing::warn!(%error, "cannot renew the certificate yet");
+                Ok(old)
+            }
+            Err(error) => Err(io::Error::other(format!(
+                "the certificate has expired and was not renewed: {error}"
+            ))),
+        }
+    }
+}
+
+fn describe(bundle: &Bundle) -> io::Result<(Subject, Range<u64>)> {
+    let read = subject::read(&tls::certificates(&bundle.certificate)?);
+    read.ok_or_else(|| io::Error::other("cert.pem is missing, or is not a mete certificate"))
+}

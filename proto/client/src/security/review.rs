@@ -1,0 +1,88 @@
+//! How a server learns a client's rights. Agents and frameworks ask a master, as in Kubernetes'
+//! `TokenReview`.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use mete_model::Code;
+use parking_lot::Mutex;
+use tonic::Status;
+
+use super::Credentials;
+use super::wire::{ReviewRequest, Rights, Subject};
+use crate::admin::{Cluster, access};
+use crate::caller::refusal;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// There may be thousands of connected tasks, and their processes end with them.
+const TASK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A source of rights.
+#[tonic::async_trait]
+pub trait Reviewer: Debug + Send + Sync {
+    /// The subject's rights, or why it has none. The outer error means that nobody knows now.
+    /// `had_rights` tells a revocation from a client that a lagging replica does not know yet.
+    async fn review(
+        &self,
+        subject: &Subject,
+        had_rights: bool,
+    ) -> Result<Result<Rights, String>, Status>;
+
+    /// Whether a review is cheap enough for every call. Otherwise calls use their connection's.
+    fn is_local(&self) -> bool {
+        false
+    }
+}
+
+/// The time between two reviews of an open connection.
+pub(super) fn interval(subject: &Subject) -> Duration {
+    if subject.run.is_empty() {
+        INTERVAL
+    } else {
+        TASK_INTERVAL
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct AskMasters {
+    credentials: Credentials,
+    cluster: Mutex<Cluster>,
+}
+
+impl AskMasters {
+    pub(super) fn new(credentials: Credentials) -> Self {
+        let cluster = Mutex::new(credentials.cluster());
+        Self {
+            credentials,
+            cluster,
+        }
+    }
+
+    fn cluster(&self) -> Cluster {
+        let mut cluster = self.cluster.lock();
+        if cluster.masters() != self.credentials.masters() {
+            *cluster = self.credentials.cluster();
+        }
+        cluster.clone()
+    }
+}
+
+#[tonic::async_trait]
+impl Reviewer for AskMasters {
+    async fn review(&self, subject: &Subject, _: bool) -> Result<Result<Rights, String>, Status> {
+        let request = ReviewRequest {
+            subject: Some(subject.clone()),
+        };
+        let call = |channel| async { access(channel).review(request.clone()).await };
+        let mut answer = self.cluster().read(call).await;
+        // The cached connection may predate a restart of the only master.
+        if answer.as_ref().is_err_and(|it| it.code() == Code::Internal) {
+            answer = self.cluster().read(call).await;
+        }
+        let answer = answer.map_err(|error| {
+            let text = format!("no master confirmed the caller's rights: {error}");
+            refusal(tonic::Code::Unavailable, Code::Unreachable, text)
+        })?;
+        Ok(answer.rights.ok_or(answer.refusal))
+    }
+}
