@@ -63,8 +63,10 @@ pub struct Config {
     /// The addresses of a wildcard listener, best first. If there are any, the master chooses
     /// between them and its recorded address instead of using `advertise`.
     pub interfaces: Vec<std::net::SocketAddr>,
-    /// Permits listeners that are not loopback although nothing is encrypted yet.
+    /// Permits listeners that are not loopback in an open cluster.
     pub insecure: bool,
+    /// For a secure master: the state directory with its CA.
+    pub security: Option<PathBuf>,
     /// Times and rates.
     pub timing: Timing,
     /// Events that may wait for the loop; beyond it calls are refused with `BUSY`.
@@ -187,6 +189,7 @@ impl Config {
             advertise: String::new(),
             interfaces: Vec::new(),
             insecure: false,
+            security: None,
             timing: Timing::default(),
             queue: 16_384,
             changes: Changes::default(),

@@ -12,6 +12,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
 use mete_client::peer::{Sorted, sort};
+use mete_client::security::{Credentials, Guard};
 use mete_client::{Dialer, Server};
 use mete_model::{Code, Timestamp};
 use mete_proto::gathered::Gathered;
@@ -39,6 +40,7 @@ use crate::master::Master;
 use crate::output::Output;
 use crate::replica::Replica;
 use crate::rpc;
+use crate::security::host::Host;
 use crate::store::{Fault, LogStore, MemoryDisk, MemoryStore, Settings, SledStore};
 use crate::transport::{Links, PeerContext};
 
@@ -114,12 +116,12 @@ impl Opened {
     ///
     /// # Panics
     /// Outside of a runtime.
-    pub fn connect(&mut self, runtime: tokio::runtime::Handle) {
-        let dialer = Dialer::default().connect_timeout(PEER_CONNECT_TIMEOUT);
+    pub fn connect(&mut self, runtime: tokio::runtime::Handle, credentials: Option<Credentials>) {
+        let dialer = Dialer::new(credentials).connect_timeout(PEER_CONNECT_TIMEOUT);
         let identity = self.master.replica().identity();
         let context = PeerContext {
             handle: self.handle.clone(),
-            dial: dialer.peer().shared(),
+            dial: dialer.clone().peer().shared(),
             bulk: dialer.shared(),
             cluster: identity.cluster,
             own: Arc::new(Mutex::new(PeerIdentity {
@@ -135,11 +137,11 @@ impl Opened {
         self.master.connect(Box::new(links));
     }
 
-    /// All services of a master, to be served on any number of listeners; `readers` make what takes
+    /// All services of an open master, to be served on any number of listeners; `readers` make what takes
     /// long to read.
     #[must_use]
     pub fn routes(&self, readers: tokio::runtime::Handle) -> Routes {
-        rpc::routes(&self.handle, &self.feed, readers)
+        rpc::routes(&self.handle, None, &self.feed, readers)
     }
 }
 
@@ -199,6 +201,16 @@ pub fn join(path: &Path, cluster: Uuid, node: u64) -> Result<(), RunError> {
     Ok(())
 }
 
+/// Whether the store is that of a single master that has never run. It blocks.
+pub fn is_new(config: &Config) -> Result<bool, RunError> {
+    let opened = open(config, Box::new(RandomIds))?;
+    let replica = opened.replica();
+    let is_new = replica.members().is_alone(replica.identity().node)
+        && opened.handle.state().revision() == 0;
+    opened.close()?;
+    Ok(is_new)
+}
+
 fn open_store(config: &Config) -> Result<Box<dyn LogStore>, RunError> {
     let cluster = RandomIds.uuid().into_bytes();
     match &config.storage {
@@ -246,7 +258,8 @@ async fn run_until(
     listeners: Listeners,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), RunError> {
-    let addresses = check_listeners(&listeners, config.insecure)?;
+    let security = config.security.clone();
+    let addresses = check_listeners(&listeners, config.insecure || security.is_some())?;
     let port = mete_client::address::wildcard_port(&config.advertise);
     if (config.advertise.is_empty() || port.is_some())
         && let Some(mut first) = addresses.first().copied()
@@ -269,8 +282,17 @@ async fn run_until(
     })??;
     let urgent = Threads::for_peers()?;
     let readers = Threads::for_readers()?;
-    opened.connect(urgent.handle());
-    let (handle, routes) = (opened.handle(), opened.routes(readers.handle()));
+    let handle = opened.handle();
+    let host = Host::start(security.as_deref(), handle.clone(), &addresses).await?;
+    let (guard, registry) = host
+        .as_ref()
+        .map(|it| (it.guard.clone(), Arc::clone(&it.registry)))
+        .unzip();
+    opened.connect(
+        urgent.handle(),
+        security.as_deref().map(Credentials::in_directory),
+    );
+    let routes = rpc::routes(&handle, registry, &opened.feed, readers.handle());
     let (thread, loop_ended) = spawn_thread(opened)?;
     let (end, ended) = watch::channel(false);
     let mut servers = tokio::task::JoinSet::new();
@@ -285,15 +307,26 @@ async fn run_until(
             Ok(())
         });
         let peers = ReceiverStream::new(peers);
-        let peers = serve(routes.clone(), peers, wait_for(ended.clone()));
+        let peers = serve(
+            routes.clone(),
+            guard.clone().map(Guard::masters_only),
+            peers,
+            wait_for(ended.clone()),
+        );
         servers.spawn_on(peers, &urgent.handle());
         // Registered with this runtime as they come here.
         let others = ReceiverStream::new(others).map(TcpStream::from_std);
-        servers.spawn(serve(routes.clone(), others, wait_for(ended.clone())));
+        servers.spawn(serve(
+            routes.clone(),
+            guard.clone(),
+            others,
+            wait_for(ended.clone()),
+        ));
     }
     tracing::info!(?addresses, "master ready");
     let failed = tokio::select! {
         () = shutdown => None,
+        Some(never) = async { Some(host.as_ref()?.run().await) } => match never {},
         // It ends by itself only when this master was removed.
         _ = loop_ended => None,
         Some(served) = servers.join_next() => Some(served),
@@ -435,6 +468,7 @@ async fn wait_for(mut ended: watch::Receiver<bool>) {
 /// Serves one source of connections until `shutdown`: TCP, or memory in tests.
 pub async fn serve<I, IO>(
     routes: Routes,
+    guard: Option<Guard>,
     incoming: I,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error>
@@ -442,9 +476,12 @@ where
     I: Stream<Item = std::io::Result<IO>>,
     IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    // The loop answers many calls at once, so coalesce the writes.
-    let incoming = incoming.map(|accepted| accepted.map(Gathered::new));
     let server = Server::for_master(routes);
+    if guard.is_some() {
+        return server.guarded(guard).serve_until(incoming, shutdown).await;
+    }
+    // The loop answers many calls at once, so coalesce the writes. A guard does that above TLS.
+    let incoming = incoming.map(|accepted| accepted.map(Gathered::new));
     server.serve_until(incoming, shutdown).await
 }
 

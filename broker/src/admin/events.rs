@@ -233,6 +233,7 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         Command::RecordStatuses { .. }
         | Command::Acknowledge { .. }
         | Command::WriteStore { .. }
+        | Command::WriteAccess(_)
         | Command::RaiseLevel { .. }
         | Command::Tick => Vec::new(),
     }

@@ -276,6 +276,7 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
             .map(|agent| condition(agent.condition).to_owned())
             .unwrap_or_default(),
         agent_state_since_ms: away.map_or(0, |agent| agent.since.0),
+        user: run.spec.user.clone(),
         command: run.spec.command.clone(),
         replace_after_ms: partition.replace_after.map_or(0, |after| after.0),
         keep: partition.keep.word().to_owned(),

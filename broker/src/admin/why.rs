@@ -14,6 +14,7 @@ mod task;
 
 use mete_allocator::explain::Explanation;
 use mete_allocator::{Bound, Short, Waiting};
+use mete_client::Caller;
 use mete_model::{Claim, Code, FrameworkId, Timestamp};
 use mete_proto::convert::{At, whole};
 use mete_proto::explain::v1 as wire;
@@ -36,6 +37,7 @@ pub async fn explain(
     handle: &Handle,
     feed: &Feed,
     what_if: &WhatIf,
+    caller: &Caller,
     request: wire::ExplainRequest,
 ) -> Result<wire::ExplainResponse, ReadError> {
     let subject = read(&request)?;
@@ -50,7 +52,7 @@ pub async fn explain(
         }
         wire::Subject::Task => {
             let (framework, run) = find::task(&handle.state(), name)?;
-            task::run(handle, framework, &run).await
+            task::run(handle, caller, framework, &run).await
         }
         wire::Subject::Framework => {
             let id = find::framework(&handle.state(), name)?;

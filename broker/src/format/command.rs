@@ -10,6 +10,7 @@ use mete_proto::convert::{
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::stored_command::Command as Stored;
 use mete_proto::types::v1 as wire;
+use mete_state::access::AccessWrite;
 use mete_state::command::{
     AddMaster, AdmitAgent, HeldRun, SetMaster, StoreDelete, StorePut, Subscribe,
 };
@@ -280,6 +281,16 @@ fn put(command: &Command) -> Stored {
         Command::RaiseLevel { level } => {
             Stored::RaiseLevel(stored::StoredRaiseLevel { level: *level })
         }
+        Command::WriteAccess(writes) => {
+            let writes = writes.iter().cloned().map(|it| stored::StoredAccessWrite {
+                key: it.key,
+                old: it.old.into(),
+                new: it.new.into(),
+            });
+            Stored::WriteAccess(stored::StoredWriteAccess {
+                writes: writes.collect(),
+            })
+        }
         Command::Tick => Stored::Tick(stored::StoredTick {}),
     }
 }
@@ -539,6 +550,14 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
             actor: remove.actor,
         },
         Stored::RaiseLevel(raise) => Command::RaiseLevel { level: raise.level },
+        Stored::WriteAccess(access) => {
+            let writes = access.writes.into_iter().map(|it| AccessWrite {
+                key: it.key,
+                old: it.old.into(),
+                new: it.new.into(),
+            });
+            Command::WriteAccess(writes.collect())
+        }
         Stored::Tick(stored::StoredTick {}) => Command::Tick,
     })
 }

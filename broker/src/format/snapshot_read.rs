@@ -13,6 +13,7 @@ use mete_proto::convert::{
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
 use mete_proto::types::v1 as wire;
+use mete_state::access::AccessRecord;
 use mete_state::{
     Agent, ClaimRecord, Deactivation, EndedRun, Framework, Kill, Master, Meta, Part, Places,
     Replacement, Resizing, Restored, Role, Run, StoreRecord, Texts, Tombstone,
@@ -124,6 +125,10 @@ fn read_part(
             revision: record.revision,
         }),
         Stored::Ticket(ticket) => Part::Ticket(Box::new(read_ticket(ticket, at, faults)?)),
+        Stored::Access(record) => Part::Access(AccessRecord {
+            key: record.key,
+            value: record.value.into(),
+        }),
         Stored::RoleEdit(edit) => Part::RoleEdit(Box::new(read_edit(edit, at, faults)?)),
         Stored::Verdict(verdict) => Part::Verdict(read_verdict(verdict, at, faults)?),
     })

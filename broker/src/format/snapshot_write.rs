@@ -68,6 +68,10 @@ pub(super) fn put_part(
         Part::Store(record) => Stored::Store(put_store(record)),
         Part::Verdict(verdict) => Stored::Verdict(put_verdict(verdict)),
         Part::Ticket(ticket) => Stored::Ticket(put_ticket(ticket)),
+        Part::Access(record) => Stored::Access(stored::SnapshotAccess {
+            key: record.key.clone(),
+            value: record.value.clone().into(),
+        }),
         Part::RoleEdit(edit) => Stored::RoleEdit(put_edit(edit)),
     };
     stored::SnapshotPart { part: Some(part) }

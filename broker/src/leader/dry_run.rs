@@ -101,7 +101,12 @@ struct DryRun {
 fn needed(part: Part) -> Option<Part> {
     let is_past = matches!(
         part,
-        Part::History(_) | Part::Ended(_) | Part::Store(_) | Part::Verdict(_) | Part::RoleEdit(_)
+        Part::History(_)
+            | Part::Ended(_)
+            | Part::Store(_)
+            | Part::Verdict(_)
+            | Part::RoleEdit(_)
+            | Part::Access(_)
     );
     if let Part::Framework(mut framework) = part {
         framework.settings.plain_offers = false;

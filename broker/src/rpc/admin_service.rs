@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use mete_client::Caller;
 use mete_model::quota::TicketId;
 use mete_model::task::KILL_GRACE;
 use mete_model::{Code, OfferId, Span};
@@ -29,7 +30,7 @@ use crate::admin::watch::{Watch, cut};
 use crate::admin::{Feed, ReadError, cluster, list, object, role_history};
 use crate::handle::Handle;
 use crate::request::{Reply, Request as LoopRequest};
-use crate::security::identity;
+use crate::security::{identity, objects};
 
 /// Items of one call.
 const ITEMS: usize = 10_000;
@@ -59,16 +60,33 @@ impl Admin {
     }
 
     /// Applies an operator's command, or only checks it if `dry_run` is set.
-    async fn apply(&self, command: Command, dry_run: bool) -> Result<(u64, Verdict), Status> {
+    async fn apply(
+        &self,
+        caller: &Caller,
+        command: Command,
+        dry_run: bool,
+    ) -> Result<(u64, Verdict), Status> {
+        if caller.rights().is_some() {
+            self.handle.wait_to_lead().await?;
+            let state = self.handle.state();
+            let prefix = if dry_run { "dry run: " } else { "" };
+            caller.describe(|| format!("{prefix}{}", objects::describe(&state, &command)));
+            objects::check_command(&state, caller, &command)?;
+        }
         let command = Box::new(command);
         let request = LoopRequest::Operator { command, dry_run };
         applied(self.handle.call(request).await?)
     }
 }
 
-/// Splits a request into the operator's name and the message.
-fn with_actor<T>(request: Request<T>) -> (String, T) {
-    (identity::actor(request.metadata()), request.into_inner())
+/// Splits a request into its sender, the sender's name and the message.
+fn with_actor<T>(request: Request<T>) -> (Caller, String, T) {
+    let caller = Caller::of(&request);
+    let actor = caller.rights().map_or_else(
+        || identity::actor(request.metadata()),
+        |it| it.identity.clone(),
+    );
+    (caller, actor, request.into_inner())
 }
 
 /// Reads a change of the role tree. Its actor is left empty.
@@ -132,7 +150,9 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListResponse>, Status> {
-        let answer = list::list(&self.handle, &self.feed, request.into_inner()).await?;
+        let caller = Caller::of(&request);
+        let mut answer = list::list(&self.handle, &self.feed, request.into_inner()).await?;
+        objects::redact(&caller, &mut answer.objects);
         Ok(Response::new(answer))
     }
 
@@ -140,7 +160,7 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::GetRequest>,
     ) -> Result<Response<wire::GetResponse>, Status> {
-        let request = request.into_inner();
+        let (caller, request) = (Caller::of(&request), request.into_inner());
         let kind = validate(|faults| {
             let kind = wire::Kind::try_from(request.kind).unwrap_or(wire::Kind::Unspecified);
             if kind == wire::Kind::Unspecified {
@@ -155,7 +175,8 @@ impl AdminService for Admin {
             Some(kind)
         })?;
         let (name, strict) = (&request.name, request.strict);
-        let answer = object::get(&self.handle, &self.feed, kind, name, strict).await?;
+        let mut answer = object::get(&self.handle, &self.feed, kind, name, strict).await?;
+        objects::redact(&caller, &mut answer.object);
         Ok(Response::new(answer))
     }
 
@@ -163,7 +184,7 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let request = request.into_inner();
+        let (caller, request) = (Caller::of(&request), request.into_inner());
         let (kinds, filter) = validate(|faults| {
             let mut kinds = BTreeSet::new();
             for (index, kind) in request.kinds.iter().enumerate() {
@@ -186,7 +207,7 @@ impl AdminService for Admin {
         })?;
         let (handle, feed) = (self.handle.clone(), Arc::clone(&self.feed));
         let watch = Watch::begin(&handle, &feed, kinds, filter, request.from_revision)?;
-        let answers = stream(move |sink| feed_watch(handle, feed, watch, sink));
+        let answers = stream(move |sink| feed_watch(handle, feed, watch, caller, sink));
         Ok(Response::new(answers))
     }
 
@@ -194,7 +215,7 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::SetRoleRequest>,
     ) -> Result<Response<wire::SetRoleResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let path = validate(|faults| {
             if request
                 .weight_milli
@@ -210,7 +231,7 @@ impl AdminService for Admin {
             weight_milli: request.weight_milli,
             actor,
         };
-        let (revision, verdict) = self.apply(command, request.dry_run).await?;
+        let (revision, verdict) = self.apply(&caller, command, request.dry_run).await?;
         let created = matches!(verdict, Verdict::RoleSet { created: true });
         Ok(Response::new(wire::SetRoleResponse { revision, created }))
     }
@@ -219,10 +240,10 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::ChangeRolesRequest>,
     ) -> Result<Response<wire::ChangeRolesResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let change = read_change(request.roles, request.root, request.basis)?;
         let command = Command::ChangeRoles(ChangeRoles { actor, ..change });
-        let (revision, verdict) = self.apply(command, request.dry_run).await?;
+        let (revision, verdict) = self.apply(&caller, command, request.dry_run).await?;
         let created = matches!(verdict, Verdict::RoleSet { created: true });
         Ok(Response::new(wire::ChangeRolesResponse {
             revision,
@@ -234,9 +255,10 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::PlanRolesRequest>,
     ) -> Result<Response<wire::PlanRolesResponse>, Status> {
-        let request = request.into_inner();
+        let (caller, request) = (Caller::of(&request), request.into_inner());
         let plan = if request.again.is_empty() {
             let change = read_change(request.roles, request.root, request.basis)?;
+            objects::check_role_change(&caller, &change)?;
             self.plans.plan(change).await
         } else {
             self.plans.again(&request.again).await
@@ -249,10 +271,10 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::ApplyPlanRequest>,
     ) -> Result<Response<wire::ApplyPlanResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let (change, edits) = self.plans.to_apply(&request.plan).await?;
         let command = Command::ChangeRoles(ChangeRoles { actor, ..change });
-        let (revision, _) = self.apply(command, request.dry_run).await?;
+        let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
         Ok(Response::new(wire::ApplyPlanResponse { revision, edits }))
     }
 
@@ -280,10 +302,10 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::RemoveRoleRequest>,
     ) -> Result<Response<wire::RemoveRoleResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let path = validate(|faults| read_role(&request.path, At::root("path"), faults))?;
         let command = Command::RemoveRole { path, actor };
-        let (revision, _) = self.apply(command, request.dry_run).await?;
+        let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
         Ok(Response::new(wire::RemoveRoleResponse { revision }))
     }
 
@@ -291,7 +313,7 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::KillTasksRequest>,
     ) -> Result<Response<wire::KillTasksResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let dry_run = request.dry_run;
         let count = request.runs.len();
         let command = validate(|faults| {
@@ -315,7 +337,7 @@ impl AdminService for Admin {
                 actor,
             })
         })?;
-        let (revision, outcome) = self.apply(command, dry_run).await?;
+        let (revision, outcome) = self.apply(&caller, command, dry_run).await?;
         let runs = if let Verdict::Killed(items) = outcome {
             verdicts(items)
         } else if dry_run && outcome == Verdict::Done {
@@ -331,7 +353,7 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::SetFrameworkRequest>,
     ) -> Result<Response<wire::SetFrameworkResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let (suppress, revive) = validate(|faults| {
             let suppress = read_roles(&request.suppress, At::root("suppress"), faults);
             let revive = read_roles(&request.revive, At::root("revive"), faults);
@@ -350,7 +372,7 @@ impl AdminService for Admin {
             revive,
             actor,
         };
-        let (revision, _) = self.apply(command, request.dry_run).await?;
+        let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
         Ok(Response::new(wire::SetFrameworkResponse { revision }))
     }
 
@@ -358,10 +380,10 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::RemoveFrameworkRequest>,
     ) -> Result<Response<wire::RemoveFrameworkResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let framework = object::framework(&self.handle, "framework", &request.framework)?;
         let command = Command::RemoveFramework { framework, actor };
-        let (revision, verdict) = self.apply(command, request.dry_run).await?;
+        let (revision, verdict) = self.apply(&caller, command, request.dry_run).await?;
         let killing = if let Verdict::TornDown(killing) = verdict {
             killing
         } else {
@@ -377,7 +399,7 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::RescindOffersRequest>,
     ) -> Result<Response<wire::RescindOffersResponse>, Status> {
-        let request = request.into_inner();
+        let (caller, request) = (Caller::of(&request), request.into_inner());
         let offers = validate(|faults| {
             if too_many(request.offers.len(), "offers", faults) {
                 return None;
@@ -393,6 +415,7 @@ impl AdminService for Admin {
             Some(offers)
         })?;
         let dry_run = request.dry_run;
+        caller.describe(|| format!("offers {}; dry run: {dry_run}", request.offers.join(", ")));
         let rescind = LoopRequest::RescindOffers { offers, dry_run };
         let offers = offer_verdicts(self.handle.call(rescind).await?)?;
         Ok(Response::new(wire::RescindOffersResponse { offers }))
@@ -409,7 +432,7 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::CancelTicketRequest>,
     ) -> Result<Response<wire::CancelTicketResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let ticket = validate(|faults| {
             let ticket = request.ticket.parse::<TicketId>();
             ticket
@@ -422,7 +445,7 @@ impl AdminService for Admin {
             reason: request.reason,
             actor,
         };
-        let (revision, _) = self.apply(command, request.dry_run).await?;
+        let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
         Ok(Response::new(wire::CancelTicketResponse { revision }))
     }
 
@@ -430,7 +453,7 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::DrainNodeRequest>,
     ) -> Result<Response<wire::DrainNodeResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let agent = object::node(&self.handle, "node", &request.node)?;
         let (within, kill_grace) = validate(|faults| {
             let within = read_amount(request.within_ms, At::root("within_ms"), faults)?;
@@ -449,7 +472,7 @@ impl AdminService for Admin {
                 actor,
             }
         };
-        let (revision, _) = self.apply(command, request.dry_run).await?;
+        let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
         Ok(Response::new(wire::DrainNodeResponse {
             revision,
             runs: u32::try_from(runs).unwrap_or(u32::MAX),
@@ -460,11 +483,11 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::RemoveNodeRequest>,
     ) -> Result<Response<wire::RemoveNodeResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let agent = object::node(&self.handle, "node", &request.node)?;
         let runs = object::runs_on(&self.handle, agent);
         let command = Command::RemoveAgent { agent, actor };
-        let (revision, _) = self.apply(command, request.dry_run).await?;
+        let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
         Ok(Response::new(wire::RemoveNodeResponse {
             revision,
             runs_lost: u32::try_from(runs).unwrap_or(u32::MAX),
@@ -475,7 +498,7 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::DeactivateNodeRequest>,
     ) -> Result<Response<wire::DeactivateNodeResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let agent = object::node(&self.handle, "node", &request.node)?;
         let command = Command::DeactivateAgent {
             agent,
@@ -483,7 +506,7 @@ impl AdminService for Admin {
             reason: request.reason,
             actor,
         };
-        let (revision, _) = self.apply(command, request.dry_run).await?;
+        let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
         Ok(Response::new(wire::DeactivateNodeResponse { revision }))
     }
 
@@ -491,10 +514,10 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::ReactivateNodeRequest>,
     ) -> Result<Response<wire::ReactivateNodeResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let agent = object::node(&self.handle, "node", &request.node)?;
         let command = Command::ReactivateAgent { agent, actor };
-        let (revision, _) = self.apply(command, request.dry_run).await?;
+        let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
         Ok(Response::new(wire::ReactivateNodeResponse { revision }))
     }
 
@@ -502,7 +525,7 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::AddMasterRequest>,
     ) -> Result<Response<wire::AddMasterResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let seat = if request.learner { Learner } else { Voter };
         let command = Command::AddMaster(AddMaster {
             address: request.address,
@@ -512,7 +535,7 @@ impl AdminService for Admin {
             above: 0,
             actor,
         });
-        let (revision, verdict) = self.apply(command, request.dry_run).await?;
+        let (revision, verdict) = self.apply(&caller, command, request.dry_run).await?;
         let raft = cluster::raft(&self.handle).await?;
         let id = if let Verdict::MasterAdded { node } = verdict {
             node
@@ -531,9 +554,9 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::PromoteMasterRequest>,
     ) -> Result<Response<wire::PromoteMasterResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let command = Command::SetMaster(SetMaster::membership(request.id, Voter, actor));
-        let (revision, _) = self.apply(command, request.dry_run).await?;
+        let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
         Ok(Response::new(wire::PromoteMasterResponse { revision }))
     }
 
@@ -541,9 +564,9 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::RemoveMasterRequest>,
     ) -> Result<Response<wire::RemoveMasterResponse>, Status> {
-        let (actor, request) = with_actor(request);
+        let (caller, actor, request) = with_actor(request);
         let command = Command::SetMaster(SetMaster::membership(request.id, Leaving, actor));
-        let (revision, _) = self.apply(command, request.dry_run).await?;
+        let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
         Ok(Response::new(wire::RemoveMasterResponse { revision }))
     }
 
@@ -551,9 +574,10 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::TransferLeadershipRequest>,
     ) -> Result<Response<wire::TransferLeadershipResponse>, Status> {
-        let request = request.into_inner();
+        let (caller, request) = (Caller::of(&request), request.into_inner());
         let to = Some(request.to).filter(|node| *node != 0);
         let dry_run = request.dry_run;
+        caller.describe(|| format!("master m{}; dry run: {dry_run}", request.to));
         // The transfer is answered without a quorum, so confirm the leader first.
         list::read_barrier(&self.handle).await?;
         let transfer = LoopRequest::TransferLeadership { to, dry_run };
@@ -601,6 +625,7 @@ async fn feed_watch(
     handle: Handle,
     feed: Arc<Feed>,
     mut watch: Watch,
+    caller: Caller,
     sink: Sink<wire::WatchResponse>,
 ) -> Result<(), Status> {
     loop {
@@ -609,7 +634,8 @@ async fn feed_watch(
             found = watch.next(&handle, &feed) => found,
             () = sink.closed() => return Ok(()),
         };
-        let message = found?;
+        let mut message = found?;
+        objects::redact(&caller, &mut message.put);
         for part in cut(message, sent) {
             match sink.send(part).await {
                 Ok(()) => {}

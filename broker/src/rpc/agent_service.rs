@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use mete_client::Caller;
 use mete_model::{AgentId, FrameworkId, NodeKey, Status as RunStatus};
 use mete_proto::agent::v1 as wire;
 use mete_proto::agent::v1::agent_service_server::AgentService;
@@ -21,6 +22,7 @@ use uuid::Uuid;
 use super::status;
 use crate::event::{Event, LinkId};
 use crate::handle::Handle;
+use crate::security::objects;
 use crate::session::OUTBOX_BYTES;
 use crate::session::agent::AgentQueue;
 use crate::session::outbox::{Outbox, Reader};
@@ -56,9 +58,12 @@ impl AgentService for Agents {
         request: Request<Streaming<wire::AgentMessage>>,
     ) -> Result<Response<Messages>, Status> {
         self.handle.wait_to_lead().await?;
-        let mut incoming = request.into_inner();
+        let (caller, mut incoming) = (Caller::of(&request), request.into_inner());
         let (hello, turn) = receive_hello_with_permit(&self.handle, &mut incoming).await?;
         let hello = read_hello(hello).map_err(|faults| status::invalid(&faults))?;
+        if caller.rights().is_some() {
+            objects::check_hello(&self.handle.state(), &caller, &hello)?;
+        }
         let outbox = Outbox::new(AgentQueue::new(OUTBOX_BYTES));
         let (link, listener) = self.handle.new_link();
         let reader = outbox.reader(listener);

@@ -37,8 +37,9 @@ impl ExplainService for Explain {
         &self,
         request: Request<wire::ExplainRequest>,
     ) -> Result<Response<wire::ExplainResponse>, Status> {
-        let request = request.into_inner();
-        let answer = why::explain(&self.handle, &self.feed, &self.what_if, request).await?;
+        let (caller, request) = (mete_client::Caller::of(&request), request.into_inner());
+        let answer =
+            why::explain(&self.handle, &self.feed, &self.what_if, &caller, request).await?;
         Ok(Response::new(answer))
     }
 

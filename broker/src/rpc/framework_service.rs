@@ -3,24 +3,26 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use mete_client::Caller;
 use mete_model::{Code, RunId};
 use mete_proto::call_stream::Answers;
 use mete_proto::convert::{At, Faults, write_run};
 use mete_proto::framework::v1 as wire;
 use mete_proto::framework::v1::framework_service_server::FrameworkService;
-use mete_state::{Caller, State, StoreVerdict, Verdict};
+use mete_state::{State, StoreVerdict, Verdict};
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::framework_client::Client;
 use super::framework_pages as pages;
 use super::framework_read as read;
-use super::reply::{applied, offer_verdicts, validate, verdict, verdicts, wrong_reply};
+use super::reply::{offer_verdicts, validate, verdict, verdicts, wrong_reply};
 use super::status;
 use crate::handle::Handle;
 use crate::leader::LeaderTerm;
 use crate::leader::offers::free::PageRequest;
-use crate::request::{FrameworkAction, Refusal, Reply};
-use crate::security::identity;
+use crate::request::{FrameworkAction, Refusal};
+use crate::security::frameworks;
 use crate::session::OUTBOX_BYTES;
 use crate::session::framework::FrameworkQueue;
 use crate::session::outbox::Outbox;
@@ -32,49 +34,23 @@ const MAX_GET_KEYS: usize = 8;
 #[derive(Clone, Debug)]
 pub struct Frameworks {
     handle: Handle,
+    /// In the copy that serves a `Calls` stream, whose inner requests name no sender: its client.
+    stream: Option<Arc<Client>>,
 }
 
 impl Frameworks {
     /// Creates the service.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
-        Self { handle }
+        Self {
+            handle,
+            stream: None,
+        }
     }
 
-    /// Validates a request and passes it to the event loop.
-    async fn call<T>(
-        &self,
-        header: Option<wire::CallHeader>,
-        request: T,
-        read: impl FnOnce(T, &mut Faults) -> Option<FrameworkAction>,
-    ) -> Result<Reply, Status> {
-        let (caller, action) = validate(|faults| {
-            let caller = read::header(header, faults);
-            let action = read(request, faults);
-            Some((caller?, action?))
-        })?;
-        let request = crate::request::Request::Framework { caller, action };
-        Ok(self.handle.call(request).await?)
-    }
-
-    /// Like [`Self::call`], for a call that maps to a command.
-    async fn change<T>(
-        &self,
-        header: Option<wire::CallHeader>,
-        request: T,
-        read: impl FnOnce(T, &mut Faults) -> Option<FrameworkAction>,
-    ) -> Result<(u64, Verdict), Status> {
-        applied(self.call(header, request, read).await?)
-    }
-
-    /// Checks the caller's incarnation and waits for a read barrier.
-    async fn fence(&self, caller: Caller) -> Result<(), Status> {
-        let action = FrameworkAction::Read;
-        let request = crate::request::Request::Framework { caller, action };
-        let Reply::ReadAt { .. } = self.handle.call(request).await? else {
-            return Err(wrong_reply());
-        };
-        Ok(())
+    fn client<T>(&self, request: &Request<T>) -> Arc<Client> {
+        let unary = || Arc::new(Client::new(self.handle.clone(), Caller::of(request)));
+        self.stream.clone().unwrap_or_else(unary)
     }
 }
 
@@ -100,7 +76,10 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<Streaming<wire::Call>>,
     ) -> Result<Response<Self::CallsStream>, Status> {
-        let service = Arc::new(self.clone());
+        let service = Arc::new(Self {
+            handle: self.handle.clone(),
+            stream: Some(self.client(&request)),
+        });
         let stopped = self.handle.clone().ended();
         let answers = Answers::new(service, request.into_inner(), stopped);
         Ok(Response::new(answers))
@@ -110,9 +89,12 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::SubscribeRequest>,
     ) -> Result<Response<Events>, Status> {
-        let principal = identity::principal(request.metadata());
+        let caller = Caller::of(&request);
+        let principal = frameworks::principal(caller.rights().as_deref()).to_owned();
         let asked = read::subscribe(request.into_inner(), principal);
         let asked = asked.map_err(|faults| status::invalid(&faults))?;
+        caller.describe(|| format!("framework {}", asked.name));
+        frameworks::check_subscription(&self.handle.state(), &caller, &asked)?;
         let outbox = Outbox::new(FrameworkQueue::new(OUTBOX_BYTES));
         let (stream, listener) = self.handle.new_stream();
         // Create the reader first, so that the loop learns if the caller goes away meanwhile.
@@ -125,9 +107,10 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::UpdateDemandRequest>,
     ) -> Result<Response<wire::UpdateDemandResponse>, Status> {
+        let client = self.client(&request);
         let request = request.into_inner();
         let (header, version) = (request.header.clone(), request.version);
-        let (revision, _) = self.change(header, request, read::update_demand).await?;
+        let (revision, _) = client.change(header, request, read::update_demand).await?;
         Ok(Response::new(wire::UpdateDemandResponse {
             revision,
             version,
@@ -138,9 +121,10 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::AcceptRequest>,
     ) -> Result<Response<wire::AcceptResponse>, Status> {
+        let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
-        let (revision, applied) = self.change(header, request, read::accept).await?;
+        let (revision, applied) = client.change(header, request, read::accept).await?;
         let launches = launched(applied)?;
         Ok(Response::new(wire::AcceptResponse { revision, launches }))
     }
@@ -149,9 +133,10 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::GrantRequest>,
     ) -> Result<Response<wire::GrantResponse>, Status> {
+        let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
-        let (revision, applied) = self.change(header, request, read::grant).await?;
+        let (revision, applied) = client.change(header, request, read::grant).await?;
         let launches = launched(applied)?;
         Ok(Response::new(wire::GrantResponse { revision, launches }))
     }
@@ -160,6 +145,7 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::ViewRequest>,
     ) -> Result<Response<wire::ViewResponse>, Status> {
+        let client = self.client(&request);
         let request = request.into_inner();
         let (caller, asked) = validate(|faults| {
             let caller = read::header(request.header, faults);
@@ -169,7 +155,7 @@ impl FrameworkService for Frameworks {
             let (since, next) = (since?, next?);
             Some((caller?, PageRequest { since, next, size }))
         })?;
-        self.fence(caller).await?;
+        client.fence(caller).await?;
         let page = self.of_leader(move |leader, state| leader.free_page(state, asked));
         let page = page.await??;
         Ok(Response::new(pages::free(&self.handle.state(), page)))
@@ -179,9 +165,10 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::DeclineRequest>,
     ) -> Result<Response<wire::DeclineResponse>, Status> {
+        let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
-        let offers = offer_verdicts(self.call(header, request, read::decline).await?)?;
+        let offers = offer_verdicts(client.call(header, request, read::decline).await?)?;
         Ok(Response::new(wire::DeclineResponse { offers }))
     }
 
@@ -189,9 +176,10 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::SuppressRequest>,
     ) -> Result<Response<wire::SuppressResponse>, Status> {
+        let client = self.client(&request);
         let request = request.into_inner();
         let read = |roles: Vec<String>, faults: &mut Faults| read::suppress(&roles, true, faults);
-        let (revision, _) = self.change(request.header, request.roles, read).await?;
+        let (revision, _) = client.change(request.header, request.roles, read).await?;
         Ok(Response::new(wire::SuppressResponse { revision }))
     }
 
@@ -199,9 +187,10 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::ReviveRequest>,
     ) -> Result<Response<wire::ReviveResponse>, Status> {
+        let client = self.client(&request);
         let request = request.into_inner();
         let read = |roles: Vec<String>, faults: &mut Faults| read::suppress(&roles, false, faults);
-        let (revision, _) = self.change(request.header, request.roles, read).await?;
+        let (revision, _) = client.change(request.header, request.roles, read).await?;
         Ok(Response::new(wire::ReviveResponse { revision }))
     }
 
@@ -209,9 +198,12 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::UpdateFrameworkRequest>,
     ) -> Result<Response<wire::UpdateFrameworkResponse>, Status> {
+        let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
-        let (revision, _) = self.change(header, request, read::update_framework).await?;
+        let (revision, _) = client
+            .change(header, request, read::update_framework)
+            .await?;
         Ok(Response::new(wire::UpdateFrameworkResponse { revision }))
     }
 
@@ -219,9 +211,10 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::KillRequest>,
     ) -> Result<Response<wire::KillResponse>, Status> {
+        let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
-        let (revision, applied) = self.change(header, request, read::kill).await?;
+        let (revision, applied) = client.change(header, request, read::kill).await?;
         let Verdict::Killed(items) = applied else {
             return Err(wrong_reply());
         };
@@ -235,9 +228,10 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::RecordTimeLimitRequest>,
     ) -> Result<Response<wire::RecordTimeLimitResponse>, Status> {
+        let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
-        let (revision, _) = self
+        let (revision, _) = client
             .change(header, request, read::record_time_limit)
             .await?;
         Ok(Response::new(wire::RecordTimeLimitResponse { revision }))
@@ -247,9 +241,10 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::ResizeRequest>,
     ) -> Result<Response<wire::ResizeResponse>, Status> {
+        let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
-        let (revision, _) = self.change(header, request, read::resize).await?;
+        let (revision, _) = client.change(header, request, read::resize).await?;
         Ok(Response::new(wire::ResizeResponse { revision }))
     }
 
@@ -257,9 +252,10 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::AnswerReclaimRequest>,
     ) -> Result<Response<wire::AnswerReclaimResponse>, Status> {
+        let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
-        let (revision, applied) = self.change(header, request, read::answer_reclaim).await?;
+        let (revision, applied) = client.change(header, request, read::answer_reclaim).await?;
         let Verdict::ReclaimAnswered(runs) = applied else {
             return Err(wrong_reply());
         };
@@ -273,9 +269,10 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::AcknowledgeRequest>,
     ) -> Result<Response<wire::AcknowledgeResponse>, Status> {
+        let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
-        let (revision, applied) = self.change(header, request, read::acknowledge).await?;
+        let (revision, applied) = client.change(header, request, read::acknowledge).await?;
         let Verdict::Acknowledged(items) = applied else {
             return Err(wrong_reply());
         };
@@ -289,6 +286,7 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::ReconcileRequest>,
     ) -> Result<Response<wire::ReconcileResponse>, Status> {
+        let client = self.client(&request);
         let request = request.into_inner();
         let token = request.page_token;
         let (caller, runs) = validate(|faults| {
@@ -309,7 +307,7 @@ impl FrameworkService for Frameworks {
             }
             _ => 0,
         };
-        self.fence(caller).await?;
+        client.fence(caller).await?;
         let recovering = self.recovering().await?;
         let is_recovering = |agent| recovering.contains(&agent);
         let size = pages::page_size(request.page_size);
@@ -327,6 +325,7 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::StoreGetRequest>,
     ) -> Result<Response<wire::StoreGetResponse>, Status> {
+        let client = self.client(&request);
         let request = request.into_inner();
         let caller = validate(|faults| {
             let count = request.keys.len();
@@ -336,7 +335,7 @@ impl FrameworkService for Frameworks {
             }
             read::header(request.header, faults)
         })?;
-        self.fence(caller).await?;
+        client.fence(caller).await?;
         let state = self.handle.state();
         Ok(Response::new(pages::records(
             &state,
@@ -349,6 +348,7 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::StoreListRequest>,
     ) -> Result<Response<wire::StoreListResponse>, Status> {
+        let client = self.client(&request);
         let request = request.into_inner();
         let (caller, after) = validate(|faults| {
             let after = match request.page_token.as_str() {
@@ -366,7 +366,7 @@ impl FrameworkService for Frameworks {
             };
             Some((read::header(request.header, faults)?, after?))
         })?;
-        self.fence(caller).await?;
+        client.fence(caller).await?;
         let values = if request.keys_only {
             pages::Values::LeftOut
         } else {
@@ -384,10 +384,11 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::StoreWriteRequest>,
     ) -> Result<Response<wire::StoreWriteResponse>, Status> {
+        let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
         let read = |request, _: &mut Faults| Some(read::store_write(request));
-        let (revision, applied) = self.change(header, request, read).await?;
+        let (revision, applied) = client.change(header, request, read).await?;
         let Verdict::StoreWritten(written) = applied else {
             return Err(wrong_reply());
         };
@@ -398,9 +399,10 @@ impl FrameworkService for Frameworks {
         &self,
         request: Request<wire::TeardownRequest>,
     ) -> Result<Response<wire::TeardownResponse>, Status> {
+        let client = self.client(&request);
         let header = request.into_inner().header;
         let read = |(), _: &mut Faults| Some(FrameworkAction::Teardown);
-        let (revision, applied) = self.change(header, (), read).await?;
+        let (revision, applied) = client.change(header, (), read).await?;
         let Verdict::TornDown(killing) = applied else {
             return Err(wrong_reply());
         };

@@ -4,11 +4,13 @@
 //! handle and encodes the reply. It makes no decisions. Only [`status`] and [`redirect`] build gRPC
 //! errors.
 
+mod access_service;
 pub mod admin_service;
 pub mod agent_service;
 pub mod events_service;
 pub mod explain_service;
 pub mod feed_stream;
+mod framework_client;
 mod framework_pages;
 mod framework_read;
 pub mod framework_service;
@@ -22,6 +24,7 @@ pub mod status;
 
 use std::sync::Arc;
 
+use mete_proto::access::v1::access_service_server::AccessServiceServer;
 use mete_proto::admin::v1::admin_service_server::AdminServiceServer;
 use mete_proto::agent::v1::agent_service_server::AgentServiceServer;
 use mete_proto::events::v1::event_service_server::EventServiceServer;
@@ -33,15 +36,20 @@ use tonic::service::Routes;
 use self::low_priority::LowPriority;
 use crate::admin::Feed;
 use crate::handle::Handle;
+use crate::security::registry::Registry;
 use crate::transport;
 
 /// Maximum size of a gRPC message, in either direction.
 const MESSAGE_BYTES: usize = 4 << 20;
 
+/// Anybody may call the access service, so its requests are small.
+const ACCESS_MESSAGE_BYTES: usize = 64 << 10;
+
 /// What a master serves, as reflection lists it.
 const SERVICES: &[&str] = &[
     "mete.framework.v1.FrameworkService",
     "mete.agent.v1.AgentService",
+    "mete.access.v1.AccessService",
     "mete.admin.v1.AdminService",
     "mete.explain.v1.ExplainService",
     "mete.events.v1.EventService",
@@ -51,7 +59,12 @@ const SERVICES: &[&str] = &[
 /// All services of a master: frameworks, agents, operators, health, and reflection in the two forms
 /// that clients ask for. Long reads run on `readers`.
 #[must_use]
-pub fn routes(handle: &Handle, feed: &Arc<Feed>, readers: tokio::runtime::Handle) -> Routes {
+pub(crate) fn routes(
+    handle: &Handle,
+    registry: Option<Arc<Registry>>,
+    feed: &Arc<Feed>,
+    readers: tokio::runtime::Handle,
+) -> Routes {
     let frameworks = framework_service::Frameworks::new(handle.clone());
     let frameworks = FrameworkServiceServer::new(frameworks)
         .max_decoding_message_size(MESSAGE_BYTES)
@@ -78,11 +91,17 @@ pub fn routes(handle: &Handle, feed: &Arc<Feed>, readers: tokio::runtime::Handle
     let masters = PeerServiceServer::new(peer_service::Peers::new(handle.clone()))
         .max_decoding_message_size(transport::MESSAGE_BYTES)
         .max_encoding_message_size(transport::MESSAGE_BYTES);
+    let access = AccessServiceServer::new(access_service::Access {
+        handle: handle.clone(),
+        registry,
+    })
+    .max_decoding_message_size(ACCESS_MESSAGE_BYTES);
     let mut routes = Routes::builder();
     routes
         .add_service(frameworks)
         .add_service(agents)
         .add_service(masters)
+        .add_service(access)
         .add_service(admin)
         .add_service(explain)
         .add_service(events);

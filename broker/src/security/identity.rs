@@ -1,8 +1,8 @@
-//! Identifies the caller of a request.
+//! Names the caller of a request in an open cluster.
 
 use tonic::metadata::MetadataMap;
 
-/// The principal of an unauthenticated caller.
+/// The actor of a call that names none.
 pub const LOCAL: &str = "local";
 
 /// Metadata entry in which a command line names the person behind it, for the audit.
@@ -10,12 +10,6 @@ pub const ACTOR: &str = "mete-actor";
 
 /// Longest name of an actor that is kept, in bytes.
 const MAX_ACTOR_LEN: usize = 128;
-
-/// The principal of a call. One for all, until connections are authenticated.
-#[must_use]
-pub fn principal(_metadata: &MetadataMap) -> String {
-    LOCAL.to_owned()
-}
 
 /// The person behind an operator's call, as the client names them. Shown in events, never trusted.
 #[must_use]

@@ -1,6 +1,13 @@
-//! Caller identity.
-//!
-//! Connections are not authenticated or encrypted, so every caller is the same principal, and
-//! listeners must be loopback unless the master runs with `--insecure`.
+//! The master's side of a secure cluster. `mete_client::security` has TLS and the table of RPCs.
 
+pub mod directory;
+pub(crate) mod edits;
+pub(crate) mod frameworks;
+pub(crate) mod host;
 pub mod identity;
+pub(crate) mod objects;
+pub mod records;
+pub(crate) mod registry;
+pub(crate) mod review;
+#[cfg(test)]
+mod tests;

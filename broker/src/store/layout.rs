@@ -156,6 +156,7 @@ fn is_ours(name: &str) -> bool {
         RESERVE,
         LOCK,
         flush_mark::NAME,
+        mete_client::security::files::DIRECTORY,
     ];
     let prefixes = [GENERATION, SNAPSHOT, QUARANTINE];
     exact.contains(&name) || prefixes.iter().any(|prefix| name.starts_with(prefix))

@@ -10,6 +10,7 @@ use mete_model::{
     Span, Status, TaskPhase, TaskSpec, Timestamp,
 };
 
+use crate::access::AccessWrite;
 use crate::ticket::{AnswerKind, Claimant};
 
 /// A command and the time its leader stamped it with.
@@ -283,6 +284,8 @@ pub enum Command {
         /// Rises by any number; a lower one changes nothing.
         level: u32,
     },
+    /// Changes a secure cluster's members, tokens or grants.
+    WriteAccess(Vec<AccessWrite>),
     /// Expires history, tombstones and temporary deactivations.
     Tick,
 }
@@ -449,6 +452,7 @@ impl Command {
             | Self::EvictTicket { .. }
             | Self::ExpireTicket { .. }
             | Self::RaiseLevel { .. }
+            | Self::WriteAccess(_)
             | Self::Tick => Origin::Leader,
         }
     }

@@ -44,6 +44,9 @@ impl State {
         if self.edits.iter().next().is_some() {
             feed(&mut hash, self.edits.iter());
         }
+        if !self.access.is_empty() {
+            feed(&mut hash, self.access.iter());
+        }
         hash.finish()
     }
 }

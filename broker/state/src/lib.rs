@@ -19,6 +19,7 @@
 #![deny(clippy::arithmetic_side_effects, clippy::float_arithmetic)]
 #![forbid(unsafe_code)]
 
+pub mod access;
 mod apply;
 #[cfg(debug_assertions)]
 pub mod broken;
@@ -51,7 +52,10 @@ mod timers;
 
 /// The highest feature level that this release supports. Any change in behaviour is gated on a new
 /// level, so that two releases never apply a command differently.
-pub const LEVEL: u32 = 2;
+pub const LEVEL: u32 = 3;
+
+/// The level that a secure cluster needs.
+pub const ACCESS_LEVEL: u32 = 3;
 
 /// The level that roles need for `insist` and percentages.
 pub const EXTRAS_LEVEL: u32 = 2;

@@ -109,3 +109,6 @@ pub const DUE_AT_ONCE: usize = 1_000;
 
 /// After a restore, incarnations jump to the next multiple of this.
 pub const RESTORE_INCARNATIONS: u64 = 1_000_000;
+
+/// Members and tokens of a secure cluster.
+pub const ACCESS_RECORDS: usize = 400_000;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use mete_model::{AgentId, FrameworkId, Resources};
 
+use crate::access::AccessRecord;
 use crate::apply;
 use crate::command::AgentCondition;
 use crate::edits::RoleEdit;
@@ -50,6 +51,8 @@ pub enum Part {
     Ticket(Box<Ticket>),
     /// A change of the role tree, oldest first.
     RoleEdit(Box<RoleEdit>),
+    /// A record of a secure cluster's members, tokens and grants.
+    Access(AccessRecord),
 }
 
 /// Why a sequence of parts is not a valid state.
@@ -122,6 +125,10 @@ impl State {
                     .iter()
                     .map(|it| Part::RoleEdit(Box::new(it.clone()))),
             )
+            .chain(self.access.iter().map(|(key, value)| {
+                let (key, value) = (key.clone(), value.clone());
+                Part::Access(AccessRecord { key, value })
+            }))
     }
 
     /// The state that [`State::to_parts`] took apart.
@@ -204,6 +211,9 @@ impl State {
                 let new = self.ticket(ticket.id).is_none();
                 self.tickets.put(*ticket);
                 once(new, "a ticket")
+            }
+            Part::Access(AccessRecord { key, value }) => {
+                once(self.access.insert(key, value).is_none(), "an access key")
             }
             Part::RoleEdit(edit) => {
                 // Within its bounds when it was written, so nothing is too much.

@@ -73,6 +73,7 @@ pub struct State {
     pub(crate) calls: BTreeMap<FrameworkId, Calls>,
     pub(crate) tickets: Tickets,
     pub(crate) edits: Edits,
+    pub(crate) access: CowMap<String, Vec<u8>>,
 
     // Derived from the above.
     pub(crate) ledger: Ledger,

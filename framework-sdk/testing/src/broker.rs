@@ -148,7 +148,7 @@ impl Master {
         let incoming = net.listen(MASTER);
         let serving = tokio::spawn(async move {
             let forever = std::future::pending::<()>();
-            if let Err(error) = server::serve(routes, incoming, forever).await {
+            if let Err(error) = server::serve(routes, None, incoming, forever).await {
                 tracing::warn!(%error, "the test master stopped serving");
             }
         });

@@ -1,5 +1,6 @@
 //! Explains the current phase of a run.
 
+use mete_client::Caller;
 use mete_model::{Code, Exit, FrameworkId, RunId, Span, TaskPhase, Timestamp};
 use mete_proto::explain::v1 as wire;
 use mete_state::{Agent, AgentCondition, Run, State};
@@ -12,6 +13,7 @@ use crate::preemption_text;
 
 pub(super) async fn run(
     handle: &Handle,
+    caller: &Caller,
     framework: FrameworkId,
     id: &RunId,
 ) -> Result<wire::ExplainResponse, ReadError> {
@@ -31,7 +33,7 @@ pub(super) async fn run(
     let age = now.since(run.launched).rough();
     let title = format!("{name}/{id}  {}  {age}  on {node}", run.phase);
     let mut reasons = vec![if run.phase.is_terminal() {
-        ended(&state, run)
+        ended(&state, caller, run)
     } else {
         live((&state, now), run, agent, recovering)
     }];
@@ -78,7 +80,7 @@ fn find<'a>(state: &'a State, framework: FrameworkId, id: &RunId) -> Result<&'a 
         .ok_or_else(|| ReadError::not_found("task", &id.to_string()))
 }
 
-fn ended(state: &State, run: &Run) -> wire::Reason {
+fn ended(state: &State, caller: &Caller, run: &Run) -> wire::Reason {
     let end = run.end();
     let code = end.and_then(|status| status.reason);
     let how = match end.and_then(|status| status.exit) {
@@ -88,7 +90,7 @@ fn ended(state: &State, run: &Run) -> wire::Reason {
     };
     let message = end
         .map(|status| preemption_text::message(state, run, status))
-        .filter(|message| !message.is_empty())
+        .filter(|message| !message.is_empty() && caller.acts_for(&run.spec.user))
         .map_or(String::new(), |message| format!(": {message}"));
     let mut told = reason(
         code.map_or("OK", Code::as_str),

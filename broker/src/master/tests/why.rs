@@ -28,8 +28,16 @@ pub(super) async fn ask(
         name: name.to_owned(),
         nodes: false,
     };
-    let call =
-        async |handle: Handle| explain(&handle, &feed, &WhatIf::new(handle.clone()), request).await;
+    let call = async |handle: Handle| {
+        explain(
+            &handle,
+            &feed,
+            &WhatIf::new(handle.clone()),
+            &mete_client::Caller::default(),
+            request,
+        )
+        .await
+    };
     serve(world, call).await.unwrap()
 }
 

@@ -433,6 +433,9 @@ impl Plan for Remove {
         agent.revision = ctx.revision;
         let name = agent.node_name.clone();
         state.by_node.remove(&name);
+        state
+            .access
+            .remove(&crate::access::member_key("agent", &name));
         ctx.changed(Change::Agent(id));
         let frameworks = state.frameworks_on(id);
         let lost: Vec<(FrameworkId, RunId)> = state

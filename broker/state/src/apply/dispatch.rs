@@ -1,9 +1,9 @@
 //! [`State::apply`] and [`State::check`], which dispatch each command to its rules.
 
 use super::{
-    ApplyContext, Plan, acknowledge, agents, answer, calls, deactivate, demand, drain, frameworks,
-    kill, launch, masters, replace, resize, roles, settle, status, store, teardown, tick, tickets,
-    time_limit,
+    ApplyContext, Plan, access, acknowledge, agents, answer, calls, deactivate, demand, drain,
+    frameworks, kill, launch, masters, replace, resize, roles, settle, status, store, teardown,
+    tick, tickets, time_limit,
 };
 use crate::command::{Command, Stamped};
 use crate::effect::Outcome;
@@ -84,6 +84,7 @@ macro_rules! plan {
             Command::SetMaster(set) => masters::set($state, set)?,
             Command::RemoveMaster { node, actor } => masters::remove($state, *node, actor)?,
             Command::RaiseLevel { level } => masters::raise_level($state, *level),
+            Command::WriteAccess(writes) => access::write($state, writes)?,
             Command::Tick => tick::tick($state, $at),
         )
     };

@@ -4,6 +4,7 @@
 //! rejection. [`Plan::write`] then changes the state and cannot fail. `State::apply` runs both
 //! phases, and `State::check` only the first.
 
+mod access;
 pub(crate) mod acknowledge;
 pub(crate) mod agents;
 pub(crate) mod answer;

@@ -19,6 +19,8 @@ pub(crate) struct Teardown<'a> {
     framework: FrameworkId,
     call: u64,
     actor: &'a str,
+    /// The framework's enrolment ends with it.
+    revokes: bool,
     /// It was torn down before: the runs that are left are named again.
     before: Option<Verdict>,
 }
@@ -29,6 +31,7 @@ pub(crate) fn by_framework(state: &State, caller: &Caller) -> Result<Teardown<'s
         framework: caller.framework,
         call: caller.call,
         actor: "itself",
+        revokes: false,
         before: None,
     })
 }
@@ -49,6 +52,7 @@ pub(crate) fn by_operator<'a>(
         framework,
         call: 0,
         actor,
+        revokes: true,
         before: torn_down.then(|| Verdict::TornDown(still_ending(state, framework))),
     })
 }
@@ -71,6 +75,7 @@ pub(crate) fn by_time(
             framework,
             call: 0,
             actor: FAILOVER_TIMEOUT,
+            revokes: false,
             before: None,
         }),
     }
@@ -120,6 +125,12 @@ impl Plan for Teardown<'_> {
         };
         let key = (framework.principal.clone(), framework.name.clone());
         state.by_name.remove(&key);
+        // A user's own framework has another principal and no enrolment.
+        if self.revokes && framework.principal == "local" {
+            state
+                .access
+                .remove(&crate::access::member_key("framework", &framework.name));
+        }
         state.tombstones.insert(
             id,
             Tombstone {

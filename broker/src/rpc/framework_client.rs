@@ -1,0 +1,93 @@
+//! Passes one client's framework calls to the event loop, after checking that they are its own.
+
+use std::sync::OnceLock;
+
+use mete_model::FrameworkId;
+use mete_proto::convert::Faults;
+use mete_proto::framework::v1 as wire;
+use mete_state::{Caller, Verdict};
+use tonic::Status;
+
+use super::framework_read as read;
+use super::reply::{applied, validate, wrong_reply};
+use crate::handle::Handle;
+use crate::request::{FrameworkAction, Reply};
+use crate::security::frameworks;
+
+#[derive(Debug)]
+pub(super) struct Client {
+    handle: Handle,
+    sender: mete_client::Caller,
+    /// Spares the later calls of a stream the state's lock. The stream ends if a right is lost.
+    own: OnceLock<FrameworkId>,
+}
+
+impl Client {
+    pub(super) fn new(handle: Handle, sender: mete_client::Caller) -> Self {
+        Self {
+            handle,
+            sender,
+            own: OnceLock::new(),
+        }
+    }
+
+    async fn authorize(&self, id: FrameworkId, action: &mut FrameworkAction) -> Result<(), Status> {
+        let Some(rights) = self.sender.rights() else {
+            return Ok(());
+        };
+        if self.own.get() != Some(&id) {
+            // Only the leader knows every framework. Its event loop refuses an unknown one.
+            Box::pin(self.handle.wait_to_lead()).await?;
+            let state = self.handle.state();
+            self.sender.describe(|| format!("framework {id}"));
+            if frameworks::owns(&state, &rights, id) == Some(false) {
+                return Err(self
+                    .sender
+                    .deny(&format!("act as framework {id}"), "it is not its own"));
+            }
+            if let Some(framework) = state.framework(id) {
+                frameworks::check_roles(&self.sender, &framework.settings.roles)?;
+                self.own.get_or_init(|| id);
+            }
+        }
+        frameworks::check_action(&self.sender, &rights, action)
+    }
+
+    /// Validates a request and passes it to the event loop.
+    pub(super) async fn call<T>(
+        &self,
+        header: Option<wire::CallHeader>,
+        request: T,
+        read: impl FnOnce(T, &mut Faults) -> Option<FrameworkAction>,
+    ) -> Result<Reply, Status> {
+        let (caller, mut action) = validate(|faults| {
+            let caller = read::header(header, faults);
+            let action = read(request, faults);
+            Some((caller?, action?))
+        })?;
+        self.authorize(caller.framework, &mut action).await?;
+        let request = crate::request::Request::Framework { caller, action };
+        Ok(self.handle.call(request).await?)
+    }
+
+    /// Like [`Self::call`], for a call that maps to a command.
+    pub(super) async fn change<T>(
+        &self,
+        header: Option<wire::CallHeader>,
+        request: T,
+        read: impl FnOnce(T, &mut Faults) -> Option<FrameworkAction>,
+    ) -> Result<(u64, Verdict), Status> {
+        applied(self.call(header, request, read).await?)
+    }
+
+    /// Checks the caller's incarnation and waits for a read barrier.
+    pub(super) async fn fence(&self, caller: Caller) -> Result<(), Status> {
+        let mut action = FrameworkAction::Read;
+        self.authorize(caller.framework, &mut action).await?;
+        let request = crate::request::Request::Framework { caller, action };
+        let Reply::ReadAt { .. } = self.handle.call(request).await? else {
+            return Err(wrong_reply());
+        };
+        Ok(())
+    }
+}

@@ -1,0 +1,194 @@
+//! Checks on the objects of admin and agent calls, after their names are resolved.
+
+use mete_client::Caller;
+use mete_client::security::rights::RightsExt as _;
+use mete_client::security::wire::{MemberKind, Rank};
+use mete_model::quota::{RolePatch, RootPatch};
+use mete_model::{AgentId, FrameworkId, RolePath};
+use mete_proto::admin::v1::{Object, object};
+use mete_state::command::AdmitAgent;
+use mete_state::{ChangeRoles, Command, State};
+use tonic::Status;
+
+use super::frameworks::owns;
+
+/// Checks an operator's command. `state` must be the leader's.
+pub(crate) fn check_command(
+    state: &State,
+    caller: &Caller,
+    command: &Command,
+) -> Result<(), Status> {
+    let Some(rights) = caller.rights().filter(|it| !it.holds(Rank::Operator, "")) else {
+        return Ok(());
+    };
+    if let Command::SetRole { path, .. } | Command::RemoveRole { path, .. } = command {
+        return check_role(caller, path);
+    }
+    if let Command::ChangeRoles(change) = command {
+        return check_role_change(caller, change);
+    }
+    if let Command::KillByOperator { runs, .. } = command {
+        return runs.iter().try_for_each(|(framework, id)| {
+            match state
+                .run(*framework, id)
+                .or_else(|| state.past_run(*framework, id))
+            {
+                Some(run) if caller.acts_for(&run.spec.user) => Ok(()),
+                run => {
+                    let role = run.map_or("", |it| it.role.as_str());
+                    caller.require(
+                        Rank::Operator,
+                        role,
+                        &format!("kill {id}, which is not its own"),
+                    )
+                }
+            }
+        });
+    }
+    if let Command::RemoveFramework { framework, .. } = command
+        && owns(state, &rights, *framework) == Some(true)
+    {
+        return Ok(());
+    }
+    caller.require(
+        Rank::Operator,
+        "",
+        &format!("change {}", describe(state, command)),
+    )
+}
+
+/// The operator of a subtree divides its quota, and cannot change the subtree's own.
+fn check_role(caller: &Caller, path: &RolePath) -> Result<(), Status> {
+    let (parent, _) = path.as_str().rsplit_once('/').unwrap_or_default();
+    caller.require(Rank::Operator, parent, &format!("change role '{path}'"))
+}
+
+pub(crate) fn check_role_change(caller: &Caller, change: &ChangeRoles) -> Result<(), Status> {
+    let ChangeRoles {
+        roles,
+        root,
+        extras,
+        ..
+    } = change;
+    roles
+        .keys()
+        .chain(extras.roles.keys())
+        .try_for_each(|path| check_role(caller, path))?;
+    // Bands, grace periods and the like affect roles outside the subtree.
+    let only_divides = |it: &RolePatch| {
+        let RolePatch {
+            guarantee,
+            reserve,
+            limit,
+            weight_milli,
+            ..
+        } = it.clone();
+        *it == RolePatch {
+            guarantee,
+            reserve,
+            limit,
+            weight_milli,
+            ..RolePatch::default()
+        }
+    };
+    let insists =
+        extras.root_insist.is_some() || extras.roles.values().any(|it| it.insist.is_some());
+    if *root == RootPatch::default() && !insists && roles.values().flatten().all(only_divides) {
+        return Ok(());
+    }
+    caller.require(
+        Rank::Operator,
+        "",
+        "change more than roles' guarantees, reserves, limits and weights",
+    )
+}
+
+/// The object of an operator's command, for the audit log.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "operators issue no other commands"
+)]
+pub(crate) fn describe(state: &State, command: &Command) -> String {
+    let node = |id: AgentId| {
+        state
+            .agent(id)
+            .map_or_else(|| id.to_string(), |it| it.node_name.clone())
+    };
+    let framework = |id: FrameworkId| {
+        state
+            .framework(id)
+            .map_or_else(|| id.to_string(), |it| it.name.clone())
+    };
+    match command {
+        Command::SetRole { path, .. } | Command::RemoveRole { path, .. } => format!("role {path}"),
+        Command::ChangeRoles(change) => {
+            let root = (change.root != RootPatch::default()).then_some("/");
+            let roles: Vec<_> = change
+                .roles
+                .keys()
+                .map(RolePath::as_str)
+                .chain(root)
+                .collect();
+            format!("roles {}", roles.join(", "))
+        }
+        Command::KillByOperator { runs, .. } => {
+            let runs: Vec<_> = runs
+                .iter()
+                .map(|(id, run)| format!("{}/{run}", framework(*id)))
+                .collect();
+            format!("{} tasks: {}", runs.len(), runs.join(", "))
+        }
+        Command::SuppressByOperator { framework: id, .. }
+        | Command::RemoveFramework { framework: id, .. } => {
+            format!("framework {}", framework(*id))
+        }
+        Command::EndDrain { agent, .. } => format!("node {}, cancelling the drain", node(*agent)),
+        Command::DrainAgent { agent, .. }
+        | Command::RemoveAgent { agent, .. }
+        | Command::DeactivateAgent { agent, .. }
+        | Command::ReactivateAgent { agent, .. } => format!("node {}", node(*agent)),
+        Command::CancelTicket { ticket, .. } => format!("ticket {ticket}"),
+        Command::AddMaster(add) => format!("master {}", add.address),
+        Command::SetMaster(set) => format!("master m{}", set.node),
+        _ => "the cluster".to_owned(),
+    }
+}
+
+/// Removes the command and the status message, which may quote it, from other people's tasks.
+pub(crate) fn redact<'a>(caller: &Caller, rows: impl IntoIterator<Item = &'a mut Object>) {
+    for row in rows {
+        if let Some(object::Object::Task(task)) = &mut row.object
+            && !caller.acts_for(&task.user)
+        {
+            task.command.clear();
+            task.message.clear();
+        }
+    }
+}
+
+/// An agent registers only as its own node. A master may run simulated ones.
+pub(crate) fn check_hello(
+    state: &State,
+    caller: &Caller,
+    hello: &AdmitAgent,
+) -> Result<(), Status> {
+    let Some(own) = caller
+        .subject()
+        .filter(|it| it.kind() != MemberKind::Master)
+    else {
+        return Ok(());
+    };
+    let by_key = state
+        .agent_of_key(hello.node_key)
+        .filter(|it| it.condition != mete_state::AgentCondition::Gone);
+    let mut names = by_key
+        .map(|it| &it.node_name)
+        .into_iter()
+        .chain([&hello.node_name]);
+    names
+        .find(|name| **name != own.name)
+        .map_or(Ok(()), |other| {
+            let why = "an agent acts only as the node that it joined as; join again with --name";
+            Err(caller.deny(&format!("register as node '{other}'"), why))
+        })
+}

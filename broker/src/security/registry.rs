@@ -1,0 +1,92 @@
+//! Commits changes of the access records on the leader, one at a time.
+
+use std::path::{Path, PathBuf};
+
+use mete_client::security::pki::Authority;
+use mete_client::security::wire::Grants;
+use mete_model::{Code, RolePath};
+use mete_state::access::AccessWrite;
+use mete_state::{Command, State};
+use prost::Message as _;
+
+use super::directory;
+use super::records::{self, AUTHORITY, DEFAULT_ROLE, GRANTS, put};
+use crate::handle::Handle;
+use crate::request::{Refusal, Request};
+
+#[derive(Debug)]
+pub(crate) struct Registry {
+    pub(crate) authority: Authority,
+    directory: PathBuf,
+    handle: Handle,
+    writing: tokio::sync::Mutex<()>,
+}
+
+impl Registry {
+    pub(crate) fn new(authority: Authority, directory: &Path, handle: Handle) -> Self {
+        Self {
+            authority,
+            directory: directory.to_owned(),
+            handle,
+            writing: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Commits the writes that `edit` derives from the current state.
+    pub(crate) async fn edit<T>(
+        &self,
+        dry_run: bool,
+        edit: impl FnOnce(&State) -> Result<(T, Vec<AccessWrite>), Refusal>,
+    ) -> Result<T, Refusal> {
+        self.handle.call(Request::ReadPoint).await?;
+        let _alone = self.writing.lock().await;
+        if self.handle.state().access(AUTHORITY).is_empty() {
+            self.bootstrap().await?;
+        }
+        let (answer, writes) = edit(&self.handle.state())?;
+        if !dry_run && !writes.is_empty() {
+            self.commit(Command::WriteAccess(writes)).await?;
+        }
+        Ok(answer)
+    }
+
+    /// Records the CA, the default grant and the tokens that `master init` printed.
+    async fn bootstrap(&self) -> Result<(), Refusal> {
+        let tokens = directory::initial_tokens(&self.directory);
+        let (writes, is_new) = {
+            let state = self.handle.state();
+            if state.level() < mete_state::ACCESS_LEVEL {
+                let detail = "the masters have not agreed on the feature level yet; all must run this release";
+                return Err(Refusal::new(Code::NoLeader, detail));
+            }
+            let grants = Grants {
+                grants: records::grants(&state),
+            };
+            let tokens = tokens
+                .iter()
+                .map(|it| put(&state, &records::token_key(&it.id), it.encode_to_vec()));
+            let first = [
+                put(&state, AUTHORITY, self.authority.certificate().into()),
+                put(&state, GRANTS, grants.encode_to_vec()),
+            ];
+            (
+                tokens.chain(first).collect(),
+                state.roles().next().is_none(),
+            )
+        };
+        if is_new && let Ok(path) = RolePath::new(DEFAULT_ROLE) {
+            let actor = "master".to_owned();
+            self.commit(Command::SetRole {
+                path,
+                weight_milli: None,
+                actor,
+            })
+            .await?;
+        }
+        self.commit(Command::WriteAccess(writes)).await
+    }
+
+    async fn commit(&self, command: Command) -> Result<(), Refusal> {
+        self.handle.call(Request::operator(command)).await.map(drop)
+    }
+}

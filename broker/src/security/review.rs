@@ -1,0 +1,137 @@
+//! Derives a client's rights from its certificate's subject and the replicated state.
+
+use mete_client::security::Reviewer;
+use mete_client::security::rights::kind_word;
+use mete_client::security::wire::{Grant, Member, MemberKind, Profile, Rank, Rights, Subject};
+use mete_state::State;
+use tonic::Status;
+
+use super::records::{self, EVERYONE};
+use crate::handle::Handle;
+
+/// The subject's rights, or why it has none.
+pub(crate) fn rights(state: &State, subject: &Subject) -> Result<Rights, String> {
+    let (kind, name) = (subject.kind(), &subject.name);
+    if kind == MemberKind::Master {
+        return of_master(subject).map_or_else(|| person(state, subject, Rank::Admin), Ok);
+    }
+    let identity = format!("{}:{name}", kind_word(kind));
+    let member = records::get::<Member>(state, &records::member_key(kind, name));
+    let profile = member
+        .filter(|it| it.key == subject.key)
+        .and_then(|it| it.profile);
+    let profile = profile.ok_or_else(|| {
+        format!("{identity} is no longer enrolled; an admin can issue a new token with: mete token create")
+    })?;
+    if subject.user.is_empty() {
+        if kind != MemberKind::User {
+            return Ok(Rights {
+                identity,
+                daemon: Some(profile),
+                ..Rights::default()
+            });
+        }
+        let user = Subject {
+            user: profile.name,
+            groups: profile.groups,
+            ..Subject::default()
+        };
+        return person(state, &user, Rank::Admin);
+    }
+    if is_root(&subject.user) {
+        Err(format!("{identity} cannot vouch for root"))
+    } else if !subject.run.is_empty() {
+        if kind != MemberKind::Agent || is_running(state, subject) != Some(true) {
+            return Err(format!("its task {} is not running on {name}", subject.run));
+        }
+        person(state, subject, Rank::User)
+    } else if kind == MemberKind::Login || profile.login {
+        person(state, subject, Rank::Operator)
+    } else {
+        Err(format!("{identity} is not enrolled as a login host"))
+    }
+}
+
+/// Agents refuse root's other names.
+pub(super) fn is_root(user: &str) -> bool {
+    user == "root" || user.parse() == Ok(0_u32)
+}
+
+/// A master and its account can read the CA's key, so the state cannot limit them. That is also the
+/// way back in, and lets a master with an empty log accept its leader.
+fn of_master(subject: &Subject) -> Option<Rights> {
+    let is_daemon = subject.user.is_empty();
+    (subject.kind() == MemberKind::Master && (is_daemon || subject.owns_master)).then(|| Rights {
+        identity: if is_daemon {
+            "master".to_owned()
+        } else {
+            format!("user:{}", subject.user)
+        },
+        user: subject.user.clone(),
+        grants: vec![Grant {
+            rank: Rank::Admin.into(),
+            ..Grant::default()
+        }],
+        daemon: is_daemon.then(|| Profile {
+            kind: subject.kind,
+            privileged: true,
+            ..Profile::default()
+        }),
+        ..Rights::default()
+    })
+}
+
+fn is_running(state: &State, subject: &Subject) -> Option<bool> {
+    let (framework, id) = subject.run.split_once('/')?;
+    let run = state.run(framework.parse().ok()?, &id.parse().ok()?)?;
+    let node = state.agent_of_node(&subject.name)?;
+    Some(!run.phase.is_terminal() && run.agent == node.id && run.spec.user == subject.user)
+}
+
+fn person(state: &State, subject: &Subject, max: Rank) -> Result<Rights, String> {
+    let identity = format!("user:{}", subject.user);
+    let is_in = |group: &str| subject.groups.iter().any(|it| it == group);
+    let mut grants = records::grants(state);
+    grants.retain(|it| {
+        it.to == EVERYONE || it.to == identity || it.to.strip_prefix("group:").is_some_and(is_in)
+    });
+    for grant in &mut grants {
+        if grant.rank() == Rank::Blocked {
+            return Err(format!("an admin has blocked {}", grant.to));
+        }
+        grant.set_rank(grant.rank().min(max));
+    }
+    Ok(Rights {
+        identity,
+        user: subject.user.clone(),
+        grants,
+        run: subject.run.clone(),
+        ..Rights::default()
+    })
+}
+
+/// Reviews a master's own clients.
+#[derive(Debug)]
+pub(crate) struct FromState(pub(crate) Handle);
+
+#[tonic::async_trait]
+impl Reviewer for FromState {
+    async fn review(
+        &self,
+        subject: &Subject,
+        had_rights: bool,
+    ) -> Result<Result<Rights, String>, Status> {
+        // The thread that serves Raft must not wait for the state's lock.
+        let found = of_master(subject).map_or_else(|| rights(&self.0.state(), subject), Ok);
+        if found.is_ok() || had_rights {
+            return Ok(found);
+        }
+        // A follower may not have applied the enrolment or the launch yet.
+        self.0.wait_to_lead().await?;
+        Ok(rights(&self.0.state(), subject))
+    }
+
+    fn is_local(&self) -> bool {
+        true
+    }
+}

@@ -1,0 +1,247 @@
+//! Tests of enrolment, ranks and launches against the real state machine.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mete_client::Caller;
+use mete_client::security::rights::RightsExt as _;
+use mete_client::security::wire::change_access_request::Change;
+use mete_client::security::wire::{
+    Grant, JoinRequest, MemberKind, Profile, Rank, Rights, Subject, Token,
+};
+use mete_client::security::{TRUST_LABEL, fingerprint};
+use mete_model::quota::{Band, RolePatch};
+use mete_model::{Resources, RolePath, TaskSpec, Timestamp};
+use mete_state::{ChangeRoles, Command, Stamped, State};
+
+use super::{edits, frameworks, objects, records, review};
+use crate::format::snapshot::{PartsReader, write_parts};
+use crate::request::{self, AcceptLaunch, FrameworkAction};
+
+struct World(State);
+
+impl World {
+    fn new() -> Self {
+        let mut world = Self(State::new());
+        world.apply(Command::RaiseLevel {
+            level: mete_state::ACCESS_LEVEL,
+        });
+        world.apply(Command::WriteAccess(vec![records::put(
+            &world.0,
+            records::AUTHORITY,
+            vec![1],
+        )]));
+        world
+    }
+
+    fn apply(&mut self, command: Command) {
+        let stamped = Stamped {
+            at: Timestamp(0),
+            command,
+        };
+        self.0
+            .apply(self.0.revision() + 1, &stamped)
+            .expect("a valid command");
+    }
+
+    fn change(&mut self, change: &Change) {
+        self.apply(Command::WriteAccess(
+            edits::change(&self.0, change, 0).expect("a valid change"),
+        ));
+    }
+
+    /// A token with one use that expires at 100. Its secret is the kind's name.
+    fn token(&mut self, kind: MemberKind) {
+        self.change(&Change::CreateToken(Token {
+            id: fingerprint(kind.as_str_name().as_bytes()),
+            profile: Some(Profile {
+                kind: kind.into(),
+                ..Profile::default()
+            }),
+            expires_ms: 100,
+            uses: 1,
+            last_key: String::new(),
+        }));
+    }
+
+    fn join(&mut self, kind: MemberKind, key: u8, at: u64) -> Result<Subject, String> {
+        let request = JoinRequest {
+            secret: kind.as_str_name().to_owned(),
+            name: "h1".to_owned(),
+            public_key: vec![key; 65].into(),
+            ..JoinRequest::default()
+        };
+        let (profile, writes) = edits::join(&self.0, &request, at).map_err(|it| it.to_string())?;
+        self.apply(Command::WriteAccess(writes));
+        Ok(Subject {
+            kind: profile.kind,
+            name: profile.name,
+            key: fingerprint(&request.public_key),
+            ..Subject::default()
+        })
+    }
+}
+
+fn grant(to: &str, rank: Rank, role: &str) -> Grant {
+    Grant {
+        to: to.to_owned(),
+        rank: rank.into(),
+        role: role.to_owned(),
+    }
+}
+
+#[test]
+fn a_token_enrols_one_key_once_and_does_not_undo_its_removal() {
+    let (mut world, kind) = (World::new(), MemberKind::Agent);
+    world.token(kind);
+    assert!(
+        world
+            .join(kind, 1, 100)
+            .is_err_and(|it| it.contains("expired"))
+    );
+    let agent = world.join(kind, 1, 99).expect("a fresh token");
+    assert_eq!(world.join(kind, 1, 99), Ok(agent.clone()));
+    assert!(
+        world
+            .join(kind, 2, 99)
+            .is_err_and(|it| it.contains("used up"))
+    );
+
+    let mut bytes = Vec::new();
+    write_parts(world.0.to_parts(), &mut bytes).expect("memory");
+    world.0 = State::from_parts(PartsReader::new(bytes.as_slice()).flatten()).expect("a snapshot");
+    assert!(review::rights(&world.0, &agent).is_ok_and(|it| it.is(kind)));
+    let other_key = Subject {
+        key: fingerprint(&[2; 65]),
+        ..agent.clone()
+    };
+    assert!(review::rights(&world.0, &other_key).is_err());
+
+    let name = agent.name.clone();
+    world.change(&Change::RemoveMember(Profile {
+        kind: agent.kind,
+        name,
+        ..Profile::default()
+    }));
+    assert!(
+        world
+            .join(kind, 1, 99)
+            .is_err_and(|it| it.contains("used up"))
+    );
+    assert!(review::rights(&world.0, &agent).is_err());
+}
+
+#[test]
+fn a_host_vouches_only_for_what_its_kind_allows() {
+    let mut world = World::new();
+    let [master, login, agent] =
+        [MemberKind::Master, MemberKind::Login, MemberKind::Agent].map(|kind| {
+            world.token(kind);
+            world.join(kind, 1, 0).expect("a fresh token")
+        });
+    world.change(&Change::Grant(grant("group:staff", Rank::Admin, "")));
+    world.change(&Change::Grant(grant("user:left", Rank::Blocked, "")));
+    let rank = |host: &Subject, user: &str, owns_master| {
+        let subject = Subject {
+            user: user.to_owned(),
+            groups: vec!["staff".to_owned()],
+            owns_master,
+            ..host.clone()
+        };
+        review::rights(&world.0, &subject)
+            .ok()?
+            .grants
+            .iter()
+            .map(Grant::rank)
+            .max()
+    };
+    assert_eq!(rank(&master, "u1", false), Some(Rank::Admin));
+    assert_eq!(rank(&login, "u1", true), Some(Rank::Operator));
+    assert_eq!(rank(&login, "root", false), None);
+    assert_eq!(rank(&login, "left", false), None);
+    assert_eq!(rank(&agent, "u1", false), None);
+}
+
+#[test]
+fn a_launch_gets_only_the_user_and_the_trust_that_its_framework_may_give() {
+    let launch = |run_as: &[&str], user: &str| {
+        let run_as: Vec<String> = run_as.iter().map(|it| (*it).to_owned()).collect();
+        let daemon = (!run_as.is_empty()).then(|| Profile {
+            run_as,
+            ..Profile::default()
+        });
+        let rights = Rights {
+            user: "person".to_owned(),
+            daemon,
+            ..Rights::default()
+        };
+        let mut action = FrameworkAction::Grant(request::Grant {
+            role: RolePath::new("r").expect("a role"),
+            launches: vec![AcceptLaunch {
+                run: "t#1".parse().expect("a run"),
+                claim: None,
+                agent: None,
+                resources: Resources::default(),
+                spec: Arc::new(TaskSpec {
+                    user: user.to_owned(),
+                    ..TaskSpec::default()
+                }),
+                environment: BTreeMap::new(),
+                labels: [(TRUST_LABEL.to_owned(), "privileged".to_owned())].into(),
+                replaces: None,
+            }],
+            each_alone: false,
+            topology_epochs: BTreeMap::new(),
+        });
+        frameworks::check_action(&Caller::default(), &rights, &mut action).ok()?;
+        let FrameworkAction::Grant(grant) = action else {
+            return None;
+        };
+        let AcceptLaunch { spec, labels, .. } = &grant.launches[0];
+        Some(format!(
+            "{} {}",
+            spec.user,
+            labels.get(TRUST_LABEL).map_or("-", |it| it)
+        ))
+    };
+    assert_eq!(launch(&["*"], "u1").as_deref(), Some("u1 -"));
+    assert_eq!(launch(&["www"], "").as_deref(), Some("www named-user"));
+    assert_eq!(launch(&[], "").as_deref(), Some("person -"));
+    for (run_as, user) in [
+        (&["*"][..], "root"),
+        (&["*"], "00"),
+        (&["*"], ""),
+        (&["a", "b"], ""),
+        (&["a"], "b"),
+        (&[], "u1"),
+    ] {
+        assert_eq!(launch(run_as, user), None, "{run_as:?} {user}");
+    }
+}
+
+#[test]
+fn the_operator_of_a_subtree_only_divides_it() {
+    let grants = vec![grant("user:u1", Rank::Operator, "ml")];
+    let caller = Caller::with_rights(Rights {
+        grants,
+        ..Rights::default()
+    });
+    let may = |path: &str, max_band| {
+        let patch = RolePatch {
+            weight_milli: Some(1),
+            max_band,
+            ..RolePatch::default()
+        };
+        let roles = [(RolePath::new(path).expect("a role"), Some(patch))].into();
+        let command = Command::ChangeRoles(ChangeRoles {
+            roles,
+            ..ChangeRoles::default()
+        });
+        objects::check_command(&State::new(), &caller, &command).is_ok()
+    };
+    assert_eq!(
+        ["ml/a", "ml/a/b", "ml", "mlx/a"].map(|it| may(it, None)),
+        [true, true, false, false]
+    );
+    assert!(!may("ml/a", Some(Band::default())));
+}
