@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use mete_client::admin::Error as AdminError;
+use mete_client::security::join::Error as JoinError;
 use mete_model::Code;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -360,6 +361,18 @@ impl From<AdminError> for CliError {
             | AdminError::NotFound(_)
             | AdminError::Ambiguous { .. }
             | AdminError::NoNodeApi => base,
+        }
+    }
+}
+
+impl From<JoinError> for CliError {
+    fn from(error: JoinError) -> Self {
+        match error {
+            JoinError::Cluster(error) => error.into(),
+            JoinError::File(error) => Self::new(Code::File, error.to_string()),
+            JoinError::WrongAuthority => Self::new(Code::Denied, error.to_string()).fact(
+                "the token belongs to another cluster, or another server answers at its address",
+            ),
         }
     }
 }

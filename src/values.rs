@@ -1,8 +1,23 @@
-//! Parsers for flag values: those of `mete-common`, and one that needs the agent's limits.
+//! Parsers for flag values: those of `mete-common`, and those that need clap or the agent.
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use mete_agent::discover::part::{MIN_CPU_MILLI, MIN_MEMORY_BYTES};
 pub use mete_common::values::*;
 use mete_model::{Bytes, MilliCpu};
+
+/// One of the words in `table`, as its value.
+pub fn one_of<T: Copy + Default + Send + Sync>(
+    table: &'static [(&'static str, T)],
+) -> impl TypedValueParser<Value = T> {
+    let value = |word: String| {
+        table
+            .iter()
+            .find(|it| it.0 == word)
+            .map(|it| it.1)
+            .unwrap_or_default()
+    };
+    PossibleValuesParser::new(table.iter().map(|it| it.0)).map(value)
+}
 
 /// `CPUS,MEMORY` of one agent's share of its machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

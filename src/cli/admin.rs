@@ -14,7 +14,7 @@ use mete_proto::admin::v1::{
 
 use super::support::client::Client;
 use super::support::confirm::confirm;
-use super::{bundle, snapshot, upgrade};
+use super::{bundle, secure_check, snapshot, upgrade};
 use crate::client::{Cluster, admin};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
@@ -39,6 +39,8 @@ pub enum Command {
     /// Prepare a rolling upgrade of the masters
     #[command(subcommand)]
     Upgrade(Upgrade),
+    /// Stop starting batch jobs in an open cluster, and wait until it can be secured
+    PrepareSecure(secure_check::PrepareSecure),
     /// Collect diagnostics
     #[command(subcommand)]
     Debug(Debug),
@@ -130,6 +132,7 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
         Command::Member(Member::Rm { master }) => remove(&client()?, master).await,
         // Boxed: a whole state passes through it. Not all of it needs a cluster.
         Command::Snapshot(command) => Box::pin(snapshot::run(globals, command)).await,
+        Command::PrepareSecure(flags) => Box::pin(secure_check::run(&client()?, flags)).await,
         Command::Upgrade(Upgrade::Check) => upgrade::check(&client()?).await,
         Command::Debug(Debug::Bundle { file, force }) => {
             Box::pin(bundle::write(&client()?, &file, force)).await

@@ -13,10 +13,29 @@ const EXAMPLES: &str = "\
 mete dev
 mete dev --nodes 0 --fake 100 --role physics --role chemistry
 mete demo --seconds 20
+mete master init --secure --advertise m1:7443
 mete master init --state-dir /var/lib/mete/master
 mete master init --state-dir DIR --masters m1:7443,m2:7443,m3:7443 --node 1
 mete master init --state-dir DIR --join m1:7443 --advertise m4:7443
 mete master start --state-dir /var/lib/mete/master
+mete master secure --new cluster.ca-key
+mete master secure --from cluster.ca-key
+mete join --token-file agent.token
+mete join --start TOKEN -- --label rack=r1
+mete login start
+mete token create agent --uses 20 --ttl 1h
+mete token create framework --name web --role prod --run-as www-data
+mete token list
+mete token rm 3fa85f645717
+mete access whoami
+mete access grant user --group vision --role ml/vision
+mete access grant operator --group ml-leads --role ml
+mete access revoke user --everyone --role batch
+mete access list
+mete access members
+mete access rm agent:n7
+mete access export credentials
+mete admin prepare-secure --dry-run
 mete agent start --master 127.0.0.1:7443 --label rack=r1
 mete agent check --master 127.0.0.1:7443
 mete agent show n7

@@ -20,7 +20,7 @@ use self::support::client::Client;
 use self::support::guard::{applies, guard, hide_unused, is_repeated};
 use self::support::usage;
 use crate::config::sources::load;
-use crate::daemon::{self, demo, dev, kube, master, service};
+use crate::daemon::{self, demo, dev, join, kube, login, master, service};
 use crate::error::{CliError, Outcome, exit};
 use crate::globals::Globals;
 use crate::output::{
@@ -28,6 +28,7 @@ use crate::output::{
     view,
 };
 
+pub mod access;
 pub mod admin;
 pub mod agent;
 pub mod batch;
@@ -47,6 +48,7 @@ pub mod quota;
 #[cfg(test)]
 mod rpc_coverage;
 pub mod schema;
+pub mod secure_check;
 pub mod sessions;
 pub mod shell;
 pub mod simulate;
@@ -57,6 +59,7 @@ mod suggestions;
 pub mod support;
 pub mod task;
 pub mod ticket;
+pub mod token;
 pub mod top;
 pub mod upgrade;
 pub mod why;
@@ -135,6 +138,11 @@ pub enum Command {
     /// Run, check or inspect a node's agent
     #[command(subcommand)]
     Agent(agent::Command),
+    /// Join a secure cluster with a token, as a master, agent, login host, framework or user
+    Join(join::Join),
+    /// Run a login host of a secure cluster
+    #[command(subcommand)]
+    Login(login::Command),
     /// Run the service framework, which keeps N copies of a command running
     #[command(subcommand)]
     Service(service::Command),
@@ -178,6 +186,12 @@ pub enum Command {
     /// Manage roles and their guarantees, limits and weights
     #[command(subcommand)]
     Quota(quota::Command),
+    /// Manage who may do what in a secure cluster
+    #[command(subcommand)]
+    Access(access::Command),
+    /// Manage the tokens with which machines and people join a secure cluster
+    #[command(subcommand)]
+    Token(token::Command),
     /// Manage the masters: Raft membership, backups and upgrades
     #[command(subcommand)]
     Admin(admin::Command),
@@ -374,6 +388,10 @@ async fn run(cli: Cli) -> Outcome<u8> {
             quota::scenario::simulate(&file, &globals.style()).map(done)
         }
         Command::Quota(command) => quota::run(&client()?, command).await.map(done),
+        Command::Access(command) => Box::pin(access::run(&client()?, command)).await.map(done),
+        Command::Token(command) => Box::pin(token::run(&client()?, command)).await.map(done),
+        Command::Join(flags) => Box::pin(join::run(flags, &globals.style())).await.map(done),
+        Command::Login(command) => Box::pin(login::run(command)).await.map(done),
         Command::Admin(command) => admin::run(globals, command).await.map(done),
         Command::Batch(command) => jobs(globals, command).await,
         Command::Run(flags) => jobs(globals, Batch::Run(flags)).await,
@@ -415,6 +433,7 @@ fn has_log(command: &Command) -> bool {
             | Command::Demo(_)
             | Command::Master(_)
             | Command::Agent(agent::Command::Start(_) | agent::Command::Check(_))
+            | Command::Login(_)
             | Command::Service(_)
             | Command::Kube(_)
             | Command::Bench(_)

@@ -121,7 +121,8 @@ fn calls() -> BTreeSet<String> {
 fn the_protocols_that_are_told_are_those_that_are_served_to_others() {
     let serving = files().into_iter().filter(|file| !file.service.is_empty());
     let packages: BTreeSet<String> = serving.filter_map(|file| file.package).collect();
-    let own = ["mete.agent.v1", "mete.internal.v1"];
+    // The length of `PROTOCOLS` is part of its released type, so it cannot list the access service.
+    let own = ["mete.access.v1", "mete.agent.v1", "mete.internal.v1"];
     let others = packages.iter().filter(|name| !own.contains(&name.as_str()));
     assert!(others.eq(mete_proto::PROTOCOLS), "{packages:?}");
 }

@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use clap::ValueHint::FilePath;
 use clap::{Args, Subcommand};
+use mete_client::admin::access;
+use mete_client::security::Credentials;
+use mete_client::security::pki::Authority;
+use mete_client::security::wire::GetAuthorityKeyRequest;
 use mete_model::{Bytes, Code};
 use mete_proto::admin::v1::save_snapshot_response::Message;
 use mete_proto::admin::v1::{SaveSnapshotRequest, SaveSnapshotResponse, SnapshotEnd, SnapshotHead};
@@ -48,6 +52,9 @@ pub struct SnapshotSave {
     /// Output file, or - for stdout
     #[arg(value_name = "FILE", value_hint = FilePath)]
     pub file: PathBuf,
+    /// Where to write a secure cluster's CA key [default: FILE.ca-key]
+    #[arg(long, value_name = "FILE", value_hint = FilePath)]
+    pub ca_key: Option<PathBuf>,
     /// Overwrite an existing file
     #[arg(long)]
     pub force: bool,
@@ -90,6 +97,9 @@ async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
     };
     progress.clear();
     let (head, end) = received?;
+    if Credentials::of_process().is_some() {
+        save_key(client, &flags, &target).await?;
+    }
     out.finish()?;
     let view = SnapshotSavedView::new(&head, &end, target.name());
     let text = format!(
@@ -107,6 +117,40 @@ async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
         return Ok(());
     }
     view.print(&client.style, head.index, &text)
+}
+
+/// The key is not part of the state, but a restore needs it.
+async fn save_key(client: &Client, flags: &SnapshotSave, state: &Target) -> Outcome {
+    let beside = (!state.is_stdout()).then(|| backup::key_file(&flags.file));
+    let Some(file) = flags.ca_key.clone().or(beside) else {
+        note("warning: a restore also needs the cluster's CA key; save it with --ca-key FILE");
+        return Ok(());
+    };
+    if file == flags.file {
+        return Err(CliError::new(
+            Code::Usage,
+            "--ca-key must not name the backup itself",
+        ));
+    }
+    let call = |channel| async {
+        access(channel)
+            .get_authority_key(GetAuthorityKeyRequest {})
+            .await
+    };
+    let bundle = client.cluster.read(call).await?.bundle.unwrap_or_default();
+    let key = Authority::of(&bundle)
+        .ok_or_else(|| CliError::new(Code::Internal, "the master sent no key"))?
+        .to_pem();
+    let is_saved = file.is_file() && std::fs::read_to_string(&file).is_ok_and(|it| it == key);
+    let target = Target::new(&file, flags.force || is_saved, SAVE)?;
+    let mut out = target.begin()?;
+    out.write(key.as_bytes())?;
+    out.finish()?;
+    note(&format!(
+        "the CA key is in {}; a restore needs it, and whoever has it controls the cluster",
+        target.name()
+    ));
+    Ok(())
 }
 
 view! {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mete_client::security::Credentials;
 use mete_model::{Bytes, Code, MilliCpu};
 use mete_proto::admin::v1::{Filter, GetStatusRequest, GetStatusResponse, Kind};
 
@@ -61,6 +62,7 @@ view! {
         offers_open: u32,
         counters: BTreeMap<String, u64>,
         warnings: Vec<String>,
+        secure: bool = Credentials::of_process().is_some(),
     }
 }
 
@@ -138,6 +140,11 @@ fn text(status: &GetStatusResponse, away: &[(String, String, u64)]) -> String {
         let ago = display::ago(*since);
         let text = format!("node {name} is {state} for {ago}   mete why node {name}");
         lines.push((if index == 0 { "look at" } else { " " }, text));
+    }
+    // It is not among the warnings, because an open cluster passes `--check`.
+    if Credentials::of_process().is_none() {
+        let text = "open: nothing is encrypted, and whoever can connect is an admin";
+        lines.push(("security", text.to_owned()));
     }
     lines.extend(status.warnings.iter().map(|it| ("warning", it.clone())));
     display::sheet(&lines)

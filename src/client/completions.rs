@@ -139,7 +139,7 @@ where
     let Ok(runtime) = runtime else {
         return Vec::new();
     };
-    let cluster = Cluster::new(masters, TIMEOUT);
+    let cluster = Cluster::as_user(masters, TIMEOUT);
     runtime.block_on(async {
         tokio::time::timeout(TIMEOUT, ask(cluster))
             .await

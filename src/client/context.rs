@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use mete_client::security::Credentials;
 use mete_common::fs;
 use mete_model::Code;
 use serde::{Deserialize, Serialize};
@@ -132,6 +133,29 @@ pub fn choose(flags: &[String], context: Option<&str>) -> Outcome<SelectedCluste
     let chosen = context
         .map(str::to_owned)
         .or_else(|| config.current.clone());
+    // Credentials in the environment come before the current context, and the host's after it.
+    let credentials = match (context, &chosen) {
+        (Some(_), _) => None,
+        (None, Some(_)) => Credentials::of_process(),
+        (None, None) => Credentials::discover(&[], None),
+    };
+    if let Some(credentials) = credentials {
+        let (masters, path) = (
+            credentials.masters(),
+            credentials.path().unwrap_or(&path).display(),
+        );
+        if masters.is_empty() {
+            let text =
+                format!("the credentials at {path} are missing or unreadable, or name no master");
+            return Err(CliError::new(Code::NoContext, text)
+                .fact("check METE_CREDENTIALS, or pass --master"));
+        }
+        return Ok(SelectedCluster {
+            masters,
+            context: None,
+            by: format!("credentials, {path}"),
+        });
+    }
     let Some(chosen) = chosen else {
         let seen = if path.exists() {
             "no current context"
@@ -143,6 +167,7 @@ pub fn choose(flags: &[String], context: Option<&str>) -> Outcome<SelectedCluste
                 "checked --master (unset), METE_MASTER (unset), {} ({seen})",
                 path.display()
             ))
+            .fact("no master or login daemon of a secure cluster runs on this host")
             .next("mete dev", "start a local cluster")
             .next(
                 "mete context set prod --master m1:7443",

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use mete_client::admin as library;
 pub use mete_client::admin::{admin, events, explain};
+use mete_client::security::Credentials;
 use mete_proto::admin::v1::{Filter, Kind, Object};
 use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
 use mete_proto::node::v1::node_service_client::NodeServiceClient;
@@ -27,6 +28,13 @@ impl Cluster {
     #[must_use]
     pub fn new(masters: Vec<String>, timeout: Duration) -> Self {
         Self(library::Cluster::new(masters, timeout))
+    }
+
+    /// Also finds this user's credentials for the cluster, and makes them the process's.
+    #[must_use]
+    pub fn as_user(masters: Vec<String>, timeout: Duration) -> Self {
+        Credentials::set_for_process(Credentials::discover(&masters, None));
+        Self::new(masters, timeout)
     }
 
     #[must_use]

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use mete_agent::config::{Config, permitted};
 use mete_agent::device::{self, Classes, Part as DevicePart, check_resource};
 use mete_agent::discover::part::Part;
+use mete_client::security::Credentials;
 use mete_model::quota::CountedName;
 use mete_model::{Bytes, ClassPath, Code, Counters, Counts, Device, DeviceId};
 
@@ -81,7 +82,12 @@ impl Agent {
     /// # Errors
     /// `USAGE` for invalid device settings.
     pub fn config(&self) -> Outcome<Config> {
+        let credentials = Credentials::of_process().or_else(|| self.credentials(&[]));
+        let enrolled = || Some(credentials.as_ref()?.subject().ok()?.name);
         Ok(Config {
+            node_name: self.agent.node_name.clone().or_else(enrolled),
+            dial: mete_client::Dialer::new(credentials.clone()).shared(),
+            credentials,
             part: self.part(),
             devices: self.devices()?,
             device_settings: self
@@ -234,6 +240,14 @@ impl Daemon for Agent {
 
     fn listens(&self) -> Option<(&str, bool)> {
         Some((&self.listen, self.insecure))
+    }
+
+    fn credentials(&self, _: &[String]) -> Option<Credentials> {
+        Credentials::of_daemon(&self.agent.state_directory)
+    }
+
+    fn public_listener(&mut self) -> Option<&mut String> {
+        Some(&mut self.listen)
     }
 
     fn faults(&self) -> Vec<(&'static str, String)> {
@@ -524,5 +538,25 @@ fn tasks() -> Vec<Setting> {
             |agent| &mut agent.agent.containers,
         )
         .flag("containers", "SOCKET"),
+        Setting::switch(
+            "security.allow_privileged",
+            "In a secure cluster, let privileged frameworks run tasks as root and unconfined containers",
+            |agent| &mut agent.agent.allow_privileged,
+        )
+        .flag("allow-privileged", ""),
+        Setting::switch(
+            "security.shared",
+            "In a secure cluster, let an agent that is not root run every user's tasks as itself; they can then read each other's files and the agent's key",
+            |agent| &mut agent.agent.shared,
+        )
+        .flag("shared", ""),
+        Setting::many(
+            "security.container_mounts",
+            "In a secure cluster, a host directory whose contents users' containers may mount; ~ is the user's home",
+            DIRECTORY,
+            &["~", "/scratch"],
+            |agent| &mut agent.agent.container_mounts,
+        )
+        .flag("container-mount", "DIR"),
     ]
 }

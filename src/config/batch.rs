@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mete_batch::queue::LostNodes;
+use mete_client::security::Credentials;
 use mete_model::partition::{LEAST_SILENCE, MOST_PATIENCE};
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
@@ -120,6 +121,14 @@ impl Daemon for Batch {
 
     fn listens(&self) -> Option<(&str, bool)> {
         Some((&self.listen, self.insecure))
+    }
+
+    fn credentials(&self, masters: &[String]) -> Option<Credentials> {
+        Credentials::discover(masters, Some(&self.name))
+    }
+
+    fn public_listener(&mut self) -> Option<&mut String> {
+        Some(&mut self.listen)
     }
 
     fn faults(&self) -> Vec<(&'static str, String)> {

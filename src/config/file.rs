@@ -36,7 +36,7 @@ pub fn mistakes<S: Daemon>(text: &str) -> Vec<String> {
         return wrong;
     }
     let refused = settings.listens().and_then(|(listen, insecure)| {
-        let refused = listener_at(listen, insecure).err()?;
+        let refused = listener_at(listen, insecure || settings.credentials(&[]).is_some()).err()?;
         Some((
             "listen",
             format!("{}; insecure = true permits it", refused.message),

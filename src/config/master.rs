@@ -3,12 +3,16 @@
 use std::path::PathBuf;
 
 use mete_broker::config::{Config, Storage, permitted};
+use mete_client::security::Credentials;
 use mete_state::limits;
 
 use super::kinds::{COUNT, COUNT_USIZE, DIRECTORY, SIZE, SIZE_USIZE, TIME};
 use super::{Daemon, common};
 
 type Setting = super::Setting<Master>;
+
+/// A master's port unless it is given another.
+pub const DEFAULT_PORT: u16 = 7443;
 
 /// The settings of `master start`.
 #[derive(Clone, Debug)]
@@ -29,7 +33,7 @@ impl Default for Master {
         broker.founders = Vec::new();
         Self {
             state_directory: "/var/lib/mete/master".into(),
-            listen: "127.0.0.1:7443".to_owned(),
+            listen: format!("127.0.0.1:{DEFAULT_PORT}"),
             advertise: None,
             broker,
         }
@@ -76,6 +80,10 @@ impl Daemon for Master {
 
     fn listens(&self) -> Option<(&str, bool)> {
         Some((&self.listen, self.broker.insecure))
+    }
+
+    fn credentials(&self, _: &[String]) -> Option<Credentials> {
+        Credentials::of_daemon(&self.state_directory)
     }
 
     fn faults(&self) -> Vec<(&'static str, String)> {

@@ -13,6 +13,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use mete_client::security::Credentials;
 use mete_model::Code;
 
 use self::kinds::Kind;
@@ -53,6 +54,16 @@ pub trait Daemon: Clone + Debug + Default + Send + Sync + 'static {
 
     /// The listen address, if any, and whether it may be other than loopback.
     fn listens(&self) -> Option<(&str, bool)> {
+        None
+    }
+
+    /// Its credentials in a secure cluster. `masters` is empty if none are configured.
+    fn credentials(&self, _masters: &[String]) -> Option<Credentials> {
+        None
+    }
+
+    /// The listen address of a server that, in a secure cluster, other machines reach by default.
+    fn public_listener(&mut self) -> Option<&mut String> {
         None
     }
 
@@ -333,6 +344,20 @@ fn variables() -> Vec<String> {
     all.collect()
 }
 
+/// A secure daemon's default listen address: all interfaces, unless the masters are on loopback.
+#[must_use]
+pub fn listener_towards(masters: &[String], port: u16) -> String {
+    let ip = masters
+        .first()
+        .and_then(|it| it.parse::<SocketAddr>().ok())
+        .map(|it| it.ip());
+    match ip {
+        Some(ip) if ip.is_loopback() => SocketAddr::new(ip, port).to_string(),
+        Some(ip) if ip.is_ipv6() => format!("[::]:{port}"),
+        _ => format!("0.0.0.0:{port}"),
+    }
+}
+
 /// Parses a listen address, which must be loopback unless `insecure` is set.
 ///
 /// # Errors
@@ -352,6 +377,7 @@ pub fn listener_at(listen: &str, insecure: bool) -> Outcome<SocketAddr> {
                 format!("--listen 127.0.0.1:{}", address.port()),
                 "listen on this machine only",
             )
+            .fact("a secure cluster listens anywhere: see --secure of `master init` and `dev`, and `mete join`")
             .next(
                 "--insecure",
                 "listen anyway: anyone who can reach the port controls the cluster",

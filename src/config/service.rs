@@ -1,5 +1,6 @@
 //! The service framework's settings.
 
+use mete_client::security::Credentials;
 use mete_model::quota::Band;
 use mete_model::{Bytes, MilliCpu, Partition, Span};
 use mete_sdk::{Claim, TaskSpec};
@@ -81,6 +82,10 @@ impl Daemon for Service {
 
     fn settings() -> Vec<Setting> {
         [framework(), task()].concat()
+    }
+
+    fn credentials(&self, masters: &[String]) -> Option<Credentials> {
+        Credentials::discover(masters, Some(&self.name))
     }
 
     fn faults(&self) -> Vec<(&'static str, String)> {

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use mete_client::security::Credentials;
 use mete_model::Code;
 use toml::de::DeValue;
 
 use super::flags::Flags;
-use super::{CliForm, Daemon, Form, Setting, Shown, file};
+use super::{CliForm, Daemon, Form, Setting, Shown, file, listener_towards};
 use crate::client::context;
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
@@ -198,12 +199,25 @@ pub fn load_local<S: Daemon>(flags: &Flags<S>) -> Outcome<Resolved<S>> {
 }
 
 /// Loads a daemon's settings, including its masters. An explicitly selected cluster overrides the
-/// file; the user's current context does not.
+/// file; the user's current context does not. The daemon's credentials become the process's.
 ///
 /// # Errors
 /// As [`load_local`], and `NO_CONTEXT` when a daemon that needs masters knows none.
 pub fn load<S: Daemon>(flags: &Flags<S>, globals: &Globals) -> Outcome<Resolved<S>> {
     let mut resolved = load_local(flags)?;
+    // The cluster that the daemon has joined comes before the current context.
+    let joined = resolved
+        .settings
+        .credentials(&[])
+        .filter(|it| it.subject().is_ok());
+    if let (Some(masters), Some(joined)) = (resolved.settings.masters(), joined)
+        && masters.is_empty()
+    {
+        *masters = joined.masters();
+        resolved
+            .origins
+            .insert("masters", Origin::Cluster("mete join".to_owned()));
+    }
     if let Some(masters) = resolved.settings.masters()
         && (!globals.masters.is_empty() || globals.context.is_some() || masters.is_empty())
     {
@@ -214,6 +228,17 @@ pub fn load<S: Daemon>(flags: &Flags<S>, globals: &Globals) -> Outcome<Resolved<
             .origins
             .insert("masters", Origin::Cluster(chosen.by));
     }
+    let masters = resolved.settings.masters().cloned().unwrap_or_default();
+    let credentials = resolved.settings.credentials(&masters);
+    if let Some(credentials) = &credentials {
+        credentials.add_masters(&masters);
+        if !resolved.origins.contains_key("listen")
+            && let Some(listen) = resolved.settings.public_listener()
+        {
+            *listen = listener_towards(&masters, super::listener_at(listen, true)?.port());
+        }
+    }
+    Credentials::set_for_process(credentials);
     Ok(resolved)
 }
 

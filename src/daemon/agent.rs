@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use mete_agent::driver::AgentState;
 use mete_agent::host::StartError;
+use mete_client::security::wire::MemberKind;
 use tokio::sync::watch;
 
 use super::{address_of, announced, bind, publish, stop_signal, with_published};
@@ -17,6 +18,10 @@ use crate::output::note;
 /// The agent cannot start.
 pub async fn start(settings: &Agent) -> Outcome {
     let mut config = settings.config()?;
+    let is_open = config.credentials.is_none();
+    if let Some(credentials) = &config.credentials {
+        super::check_enrolled(credentials, MemberKind::Agent)?;
+    }
     let listener = bind(&settings.listen, settings.insecure).await?;
     let address = address_of(&listener);
     config.node_address = publish(&listener, settings.advertise.as_deref(), &config.masters).await;
@@ -43,7 +48,7 @@ pub async fn start(settings: &Agent) -> Outcome {
             () = telling => Ok(()),
         }
     });
-    if rustix::process::geteuid().is_root() {
+    if is_open && rustix::process::geteuid().is_root() {
         note(
             "warning: this agent is root and runs tasks as root; anyone who can reach the \
              masters' port can start them (see Limits in the README)",

@@ -7,11 +7,14 @@ use std::time::Duration;
 use clap::Args;
 use clap::ValueHint::{DirPath, FilePath};
 use mete_broker::backup::{self, Backup, BackupError, Founded, Head};
+use mete_broker::security::{directory::install, records};
+use mete_client::security::Credentials;
+use mete_client::security::pki::Authority;
 use mete_model::{Bytes, Code};
 use uuid::Uuid;
 
-use super::make_directory;
 use super::master::from_run;
+use super::{make_directory, secure};
 use crate::client::Cluster;
 use crate::error::{CliError, Outcome};
 use crate::output::view::Time;
@@ -30,6 +33,9 @@ pub struct SnapshotRestore {
     /// State directory for the new master; must be empty or absent
     #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
     pub state_dir: PathBuf,
+    /// A secure cluster's CA key [default: FILE.ca-key]
+    #[arg(long, value_name = "FILE", value_hint = FilePath)]
+    pub ca_key: Option<PathBuf>,
     /// Do not check whether the backup's masters are still running
     #[arg(long)]
     pub force: bool,
@@ -161,6 +167,12 @@ fn or_none(list: &[String]) -> String {
 pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
     let backup = read(&flags.file)?;
     let old = Uuid::from_bytes(backup.head.cluster);
+    let authority = authority(&backup, &flags)?;
+    Credentials::set_for_process(
+        authority
+            .as_ref()
+            .map(|it| Credentials::in_memory(it.bundle(), Vec::new())),
+    );
     if !flags.force {
         check_old_cluster_is_down(&backup, old).await?;
     }
@@ -171,6 +183,9 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
     let former = backup.state.masters().next().map(|it| it.address.clone());
     let founded = backup::restore(backup, &directory, display::now());
     let founded = founded.map_err(|error| from_run(&error))?;
+    if let Some(authority) = &authority {
+        install(&directory, authority).map_err(secure::failed(&directory))?;
+    }
     let shown = directory.display().to_string();
     let text = format!(
         "restored cluster {} from index {index} of cluster {old}: master m{} is initialized in \
@@ -187,15 +202,48 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
     note(&format!(
         "next: mete master start --state-dir {shown} --listen {listen}"
     ));
+    let how = match authority {
+        Some(_) => "mete token create master, then mete join TOKEN".to_owned(),
+        None => format!("mete master init --state-dir DIR --join {listen} --advertise HOST:PORT"),
+    };
     note(&format!(
-        "      to add masters, use empty directories: mete master init --state-dir DIR --join \
-         {listen} --advertise HOST:PORT"
+        "      to add masters, use empty directories: {how}"
     ));
     if former.is_none() {
         note("      the backup lists no masters, so mete could not check that they have stopped");
     }
     note("      never start a master of the old cluster again: mete help MASTER_REMOVED");
     Ok(())
+}
+
+/// Where the CA key of the backup in `file` is by default.
+#[must_use]
+pub fn key_file(file: &Path) -> PathBuf {
+    file.with_added_extension("ca-key")
+}
+
+/// The CA that the backup needs, if its cluster is secure.
+fn authority(backup: &Backup, flags: &SnapshotRestore) -> Outcome<Option<Authority>> {
+    let recorded = backup.state.access(records::AUTHORITY);
+    if recorded.is_empty() && flags.ca_key.is_none() {
+        return Ok(None);
+    }
+    let file = flags
+        .ca_key
+        .clone()
+        .unwrap_or_else(|| key_file(&flags.file));
+    let hint = |error: CliError| {
+        error.next(
+            "--ca-key FILE",
+            "name the key that was saved with the backup",
+        )
+    };
+    let authority = secure::read_key(&file).map_err(hint)?;
+    if !recorded.is_empty() && recorded != authority.certificate().as_bytes() {
+        let text = format!("{} is the CA key of another cluster", file.display());
+        return Err(hint(CliError::new(Code::SnapshotForeign, text)));
+    }
+    Ok(Some(authority))
 }
 
 /// Fails while any master of the backup's cluster answers, because two clusters would compete for

@@ -1,5 +1,7 @@
 //! `mete batch start`: runs the batch framework.
 
+use mete_client::security::Credentials;
+use mete_client::security::wire::MemberKind;
 use tokio::net::TcpListener;
 
 use super::{address_of, announced, bind, publish, stop_signal, with_published};
@@ -12,6 +14,9 @@ use crate::output::note;
 /// # Errors
 /// The listener cannot be bound, or the framework's session ended.
 pub async fn start(settings: &Batch) -> Outcome {
+    if let Some(credentials) = Credentials::of_process() {
+        super::check_enrolled(&credentials, MemberKind::Framework)?;
+    }
     let listener = bind(&settings.listen, settings.insecure).await?;
     let address = address_of(&listener);
     let published = publish(&listener, settings.advertise.as_deref(), &settings.masters).await;
@@ -28,6 +33,7 @@ async fn serve(
     published: &str,
 ) -> Outcome {
     let mut config = settings.config();
+    config.credentials = Credentials::of_process();
     published.clone_into(&mut config.session.service_address);
     loop {
         let ended = mete_batch::run(config.clone(), listener, stop_signal()).await;

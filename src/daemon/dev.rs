@@ -17,6 +17,8 @@ use mete_agent::fake::{FakeAgent, PooledDial, simulated_node, wall_clock};
 use mete_agent::runtime::view::View;
 use mete_broker::config::{Config as MasterConfig, Storage};
 use mete_broker::server::Listeners;
+use mete_client::security::Credentials;
+use mete_client::security::wire::{MemberKind, Profile};
 use mete_model::task::FakeTask;
 use mete_model::{Code, MilliCpu, NodeKey, Span};
 use mete_proto::admin::v1::object::Object as Row;
@@ -26,6 +28,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
+use super::dev_security::{self, enrol};
 use super::fake_size::FakeSize;
 use super::leftovers::{self, TempStateDir};
 use super::teardown::tear_down;
@@ -84,6 +87,9 @@ pub struct Dev {
     /// Allow non-loopback addresses and other users, although nothing is authenticated or encrypted
     #[arg(long)]
     pub insecure: bool,
+    /// Use TLS and permissions, and run each job as its submitter
+    #[arg(long, conflicts_with = "insecure")]
+    pub secure: bool,
     /// Print no banner or hints, and do not change your contexts
     #[arg(long)]
     pub headless: bool,
@@ -110,6 +116,8 @@ pub struct Settings {
     pub listen: String,
     /// Permits an address that is not loopback.
     pub insecure: bool,
+    /// Makes the cluster secure. One that is, stays so.
+    pub secure: bool,
     /// Roles to create in addition to `batch`, `service` and `dev`.
     pub roles: Vec<String>,
     /// Whether to run the batch framework.
@@ -127,6 +135,7 @@ impl Default for Settings {
             state_directory: None,
             listen: "127.0.0.1:0".to_owned(),
             insecure: false,
+            secure: false,
             roles: Vec::new(),
             batch: true,
             containers: Socket::Usual,
@@ -175,9 +184,21 @@ impl DevCluster {
                 "warning: every local user can run commands as you through this cluster, because the kernel does not identify callers: {error}"
             ));
         }
-        let listener = bind(&settings.listen, settings.insecure).await?;
+        let kept = settings
+            .state_directory
+            .as_ref()
+            .map(|it| it.join("master"));
+        let is_secure =
+            settings.secure || kept.is_some_and(|it| Credentials::of_daemon(&it).is_some());
+        if !is_secure {
+            Credentials::set_for_process(None);
+        }
+        let listener = bind(&settings.listen, settings.insecure || is_secure).await?;
         let address = address_of(&listener);
         let (home, temporary) = home(settings)?;
+        if is_secure {
+            dev_security::prepare(&home, temporary.is_some())?;
+        }
         let stop = watch::Sender::new(Stop::None);
         let mut cluster = Self {
             address: address.clone(),
@@ -198,7 +219,7 @@ impl DevCluster {
         cluster.spawn_agents(settings, &home).await?;
         cluster.spawn_fakes(settings.fake, settings.fake_size.as_ref());
         if settings.batch {
-            cluster.spawn_batch(settings).await?;
+            cluster.spawn_batch(settings, &home).await?;
         }
         let nodes = settings.nodes.saturating_add(settings.fake);
         let frameworks = u32::from(settings.batch);
@@ -276,6 +297,7 @@ impl DevCluster {
         };
         let mut config = MasterConfig::single(storage);
         config.insecure = settings.insecure;
+        config.security = Credentials::of_process().map(|_| home.join("master"));
         let listeners = Listeners {
             grpc: vec![listener],
         };
@@ -312,6 +334,13 @@ impl DevCluster {
                 mete_client::dialer(),
                 home.join(&name),
             );
+            let profile = Profile {
+                kind: MemberKind::Agent.into(),
+                name: name.clone(),
+                ..Profile::default()
+            };
+            config.credentials = enrol(&self.client(READY_TIMEOUT), profile, home).await?;
+            config.dial = mete_client::Dialer::new(config.credentials.clone()).shared();
             config.node_name = Some(name);
             config.part = part;
             // The same with and without root.
@@ -353,7 +382,7 @@ impl DevCluster {
         }
     }
 
-    async fn spawn_batch(&mut self, settings: &Settings) -> Outcome {
+    async fn spawn_batch(&mut self, settings: &Settings, home: &Path) -> Outcome {
         let (listener, published) = self.listen_beside_master().await?;
         let mut roles = vec!["batch".to_owned()];
         for role in &settings.roles {
@@ -363,6 +392,13 @@ impl DevCluster {
         }
         let mut config = mete_batch::Config::new(vec![self.address.clone()], roles);
         config.session.service_address = published;
+        let profile = Profile {
+            kind: MemberKind::Framework.into(),
+            name: "batch".to_owned(),
+            run_as: vec!["*".to_owned()],
+            ..Profile::default()
+        };
+        config.credentials = enrol(&self.client(READY_TIMEOUT), profile, home).await?;
         let stopped = self.stopped(Stop::Frameworks);
         let leaving = self.stopped(Stop::Frameworks);
         self.parts.spawn(async move {
@@ -517,6 +553,7 @@ pub async fn run(flags: Dev) -> Outcome {
         state_directory: flags.state_dir,
         listen: flags.listen,
         insecure: flags.insecure,
+        secure: flags.secure,
         roles: flags.roles,
         ..Settings::default()
     };

@@ -13,12 +13,14 @@ use mete_model::Code;
 use mete_proto::admin::v1::AddMasterRequest;
 use uuid::Uuid;
 
+use super::secure::{self, MasterSecure};
 use super::{address_of, announced, bind, stop_signal};
 use crate::client::{Cluster, admin};
 use crate::config::flags::Flags;
 use crate::config::master::Master;
 use crate::config::sources::load_local;
 use crate::error::{CliError, Outcome};
+use crate::output::view::Ordered;
 use crate::output::{Style, View, note, view};
 use crate::values;
 
@@ -32,6 +34,8 @@ pub enum Command {
     Init(MasterInit),
     /// Run a master in the foreground
     Start(Flags<Master>),
+    /// Give the master of an open cluster a CA, so that it is secure from its next start
+    Secure(MasterSecure),
 }
 
 /// `master init`.
@@ -45,6 +49,9 @@ pub struct MasterInit {
     /// Directory for the log and snapshots; defaults to that of `master start`
     #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
     pub state_dir: Option<PathBuf>,
+    /// Create a secure cluster, and print the commands with which other machines join it
+    #[arg(long, conflicts_with_all = ["founders", "node", "cluster", "join"])]
+    pub secure: bool,
     /// Addresses of all initial masters, in the order of their numbers
     #[arg(
         long = "masters",
@@ -81,17 +88,23 @@ pub struct MasterInit {
 pub async fn run(flags: Command, style: &Style) -> Outcome {
     match flags {
         Command::Init(flags) => {
-            let directory = match &flags.state_dir {
-                Some(directory) => directory.clone(),
-                None => {
-                    load_local::<Master>(&Flags::default())?
-                        .settings
-                        .state_directory
-                }
-            };
+            let directory = state_directory(flags.state_dir.as_deref())?;
             init(&directory, init_mode(flags)?, style).await
         }
-        Command::Start(flags) => start(&load_local(&flags)?.settings).await,
+        Command::Start(flags) => start(&secure::prepare_start(load_local(&flags)?)?).await,
+        Command::Secure(flags) => {
+            secure::convert(&state_directory(flags.state_dir.as_deref())?, &flags, style)
+        }
+    }
+}
+
+/// The given directory, or that of `master start`.
+pub(super) fn state_directory(given: Option<&Path>) -> Outcome<PathBuf> {
+    match given {
+        Some(directory) => Ok(directory.to_owned()),
+        None => Ok(load_local::<Master>(&Flags::default())?
+            .settings
+            .state_directory),
     }
 }
 
@@ -125,7 +138,10 @@ fn init_mode(flags: MasterInit) -> Outcome<InitMode> {
         });
     }
     match (flags.node, flags.cluster) {
-        (None, None) => Ok(InitMode::Single),
+        (None, None) => Ok(InitMode::Single {
+            secure: flags.secure,
+            advertise: flags.advertise,
+        }),
         (Some(node), Some(cluster)) => Ok(InitMode::AlreadyAdded { node, cluster }),
         (Some(_), None) => Err(needs("--cluster", "with --node, unless --masters is given")),
         (None, Some(_)) => Err(needs("--node", "with --cluster")),
@@ -136,7 +152,12 @@ fn init_mode(flags: MasterInit) -> Outcome<InitMode> {
 #[derive(Clone, Debug)]
 pub enum InitMode {
     /// Bootstrap a single-master cluster.
-    Single,
+    Single {
+        /// Create a CA and tokens.
+        secure: bool,
+        /// The address in the tokens.
+        advertise: Option<String>,
+    },
     /// Bootstrap a cluster together with other masters.
     Bootstrap {
         /// The addresses of all initial masters, ordered by id.
@@ -173,12 +194,16 @@ pub enum InitMode {
 pub async fn init(directory: &Path, init_mode: InitMode, style: &Style) -> Outcome {
     super::make_directory(directory)?;
     let shown = directory.display().to_string();
+    let (mut tokens, mut commands) = (Ordered::default(), String::new());
     let (node, cluster, text, notes) = match init_mode {
-        InitMode::Single => {
+        InitMode::Single { secure, advertise } => {
             let mut config = config_of(directory);
             config.founders = vec![1];
             let cluster = found(&config, None)?;
-            let text = format!("initialized a single-master cluster in {shown}");
+            if secure {
+                (tokens, commands) = secure::bootstrap(directory, advertise)?;
+            }
+            let text = format!("initialized a single-master cluster in {shown}{commands}");
             (1, cluster, text, Vec::new())
         }
         InitMode::Bootstrap {
@@ -203,13 +228,15 @@ pub async fn init(directory: &Path, init_mode: InitMode, style: &Style) -> Outco
                 replaces: replaces.unwrap_or(0),
                 dry_run: false,
             };
-            let (node, cluster) = take_in(&at, request).await?;
+            // A secure cluster must refuse this: only `mete join` brings its CA.
+            mete_client::security::Credentials::set_for_process(None);
+            let (node, cluster) = take_in(vec![at], request).await?;
             prepare(directory, cluster, node)?;
             let text = format!("{shown} is ready for master m{node} at {advertise}");
             (node, cluster, text, Vec::new())
         }
     };
-    FoundedView::new(&shown, node, cluster.to_string()).print(style, None, &text)?;
+    FoundedView::new(&shown, node, cluster.to_string(), tokens).print(style, None, &text)?;
     for line in notes {
         note(&line);
     }
@@ -218,7 +245,12 @@ pub async fn init(directory: &Path, init_mode: InitMode, style: &Style) -> Outco
 }
 
 view! {
-    struct FoundedView as "MasterFounded" { name: String, id: u64, cluster_id: String }
+    struct FoundedView as "MasterFounded" {
+        name: String,
+        id: u64,
+        cluster_id: String,
+        tokens: Ordered<String>,
+    }
 }
 
 type Initialized = (u64, Uuid, String, Vec<String>);
@@ -267,13 +299,16 @@ fn found(config: &Config, cluster: Option<Uuid>) -> Outcome<Uuid> {
     mete_broker::server::found(config, cluster).map_err(|error| from_run(&error))
 }
 
-fn prepare(directory: &Path, cluster: Uuid, node: u64) -> Outcome {
+pub(super) fn prepare(directory: &Path, cluster: Uuid, node: u64) -> Outcome {
     mete_broker::server::join(directory, cluster, node).map_err(|error| from_run(&error))
 }
 
 /// Asks a running cluster to add this master. Returns the master's id and the cluster's.
-async fn take_in(at: &str, request: AddMasterRequest) -> Outcome<(u64, Uuid)> {
-    let cluster = Cluster::new(vec![at.to_owned()], JOIN_TIMEOUT);
+pub(super) async fn take_in(
+    masters: Vec<String>,
+    request: AddMasterRequest,
+) -> Outcome<(u64, Uuid)> {
+    let cluster = Cluster::new(masters, JOIN_TIMEOUT);
     let call = |channel| async { admin(channel).add_master(request.clone()).await };
     let answer = cluster.call(call).await?;
     let id = answer.cluster_id.parse().map_err(|_| {

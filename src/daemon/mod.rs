@@ -5,7 +5,11 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use mete_client::security::Credentials;
+use mete_client::security::rights::kind_word;
+use mete_client::security::wire::MemberKind;
 use mete_model::Code;
+use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 
 use crate::config::listener_at;
@@ -18,23 +22,27 @@ pub mod batch;
 pub mod check;
 pub mod demo;
 pub mod dev;
+mod dev_security;
 pub mod fake_size;
+pub mod join;
 pub mod kube;
 pub mod leftovers;
 mod logging;
+pub mod login;
 pub mod machine;
 pub mod master;
+pub mod secure;
 pub mod service;
 pub mod teardown;
 
 pub use logging::start_log;
 
-/// Binds a listener, which must be on loopback unless `insecure` is set.
+/// Binds a listener, which must be on loopback unless `insecure` is set or the daemon is secure.
 ///
 /// # Errors
 /// `USAGE`, `NOT_LOOPBACK`, or `ADDRESS_IN_USE` with what to do.
 pub async fn bind(listen: &str, insecure: bool) -> Outcome<TcpListener> {
-    let address = listener_at(listen, insecure)?;
+    let address = listener_at(listen, insecure || Credentials::of_process().is_some())?;
     TcpListener::bind(address).await.map_err(|error| {
         if error.kind() == std::io::ErrorKind::AddrInUse {
             let sentence = format!("{address} is in use by another process");
@@ -52,6 +60,38 @@ pub async fn bind(listen: &str, insecure: bool) -> Outcome<TcpListener> {
         };
         CliError::new(Code::File, format!("cannot listen on {address}: {why}"))
     })
+}
+
+/// Refuses credentials that are not those of a member of this kind.
+fn check_enrolled(credentials: &Credentials, kind: MemberKind) -> Outcome {
+    let subject = credentials.subject();
+    if subject
+        .as_ref()
+        .is_ok_and(|it| it.kind() == kind && it.user.is_empty())
+    {
+        return Ok(());
+    }
+    let (word, path) = (
+        kind_word(kind),
+        credentials.path().unwrap_or(Path::new("")).display(),
+    );
+    let mut error = CliError::new(Code::Denied, format!("{path} holds no {word} credentials"));
+    error.cause = subject.err().map(|it| it.to_string()).unwrap_or_default();
+    Err(error
+        .next(
+            format!("mete token create {word}"),
+            "get a token, as an admin",
+        )
+        .next("mete join TOKEN", "enrol this daemon"))
+}
+
+/// The usual soft limit of 1,024 open files is less than one client's share of connections.
+fn raise_file_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    if let Err(error) = setrlimit(Resource::Nofile, limit) {
+        tracing::warn!(%error, "cannot raise the limit of open files");
+    }
 }
 
 /// The listener's `host:port`; empty if it cannot be read.
@@ -79,7 +119,8 @@ fn only_local(bound: SocketAddr, master: &str) -> (String, String) {
         "only this machine can connect to {bound}, but the master {master} is on another one"
     );
     let port = bound.port();
-    (fact, format!("pass --listen 0.0.0.0:{port} --insecure"))
+    let flag = Credentials::of_process().map_or(" --insecure", |_| "");
+    (fact, format!("pass --listen 0.0.0.0:{port}{flag}"))
 }
 
 /// `text`, with the published address if that is not the listener's.
@@ -100,6 +141,7 @@ pub async fn announced(
     text: String,
     running: impl Future<Output = Outcome>,
 ) -> Outcome {
+    raise_file_limit();
     let telling = async {
         serves(address).await;
         note(&text);
@@ -116,7 +158,8 @@ async fn serves(address: &str) {
     use tonic_health::pb::health_check_response::ServingStatus;
     use tonic_health::pb::health_client::HealthClient;
     loop {
-        if let Ok(channel) = mete_client::connect(address).await {
+        // A secure daemon answers health checks without TLS too.
+        if let Ok(channel) = mete_client::Dialer::new(None).shared().dial(address).await {
             let request = tonic_health::pb::HealthCheckRequest::default();
             // No timeout: a delayed answer arrives once the daemon is ready.
             let answer = HealthClient::new(channel).check(request).await;

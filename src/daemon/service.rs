@@ -79,7 +79,7 @@ async fn check_band(settings: &Service) -> Outcome {
 
 /// Adds a hint to `DENIED`, which in a new cluster usually means that the role does not exist.
 pub(super) fn with_role_hint(error: CliError, role: &str) -> CliError {
-    if error.is(Code::Denied) {
+    if error.is(Code::Denied) && !error.message.contains(" may not ") {
         return error.next(
             format!("mete quota set {role} --weight 1"),
             "create the role if it does not exist",

@@ -163,6 +163,10 @@ fn a_port_in_use_and_an_address_that_is_not_loopback_are_refused_by_every_daemon
             !serves.iter().any(|text| answer.stderr.contains(text)),
             "{answer}"
         );
+        if daemon[0] == "master" {
+            // Its first start makes the cluster open; on that address it would become secure.
+            site.start_master();
+        }
         let answer = site.mete(&[daemon, &["--listen", "0.0.0.0:0"]].concat());
         answer.refused(1, "NOT_LOOPBACK").says("--insecure");
         let answer = site.mete(&[daemon, &["--listen", "nowhere"]].concat());

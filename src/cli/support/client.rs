@@ -33,7 +33,7 @@ impl Client {
         let chosen = context::choose(&globals.masters, globals.context.as_deref())?;
         let timeout = globals.timeout.map_or(DEFAULT_TIMEOUT, Duration::from);
         Ok(Self {
-            cluster: Cluster::new(chosen.masters.clone(), timeout).local(globals.local),
+            cluster: Cluster::as_user(chosen.masters.clone(), timeout).local(globals.local),
             chosen,
             style: globals.style(),
             globals: globals.clone(),

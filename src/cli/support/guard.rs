@@ -55,16 +55,18 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (QUERY | CHECK, &["quota plan"]),
     (QUERY | PROGRESS, &["logs", "batch logs", "task logs"]),
     (QUERY | PROGRESS | ROWS, &["batch wait"]),
-    (QUERY | ROWS, &["config show"]),
+    (QUERY | ROWS, &["config show", "access list", "access members", "token list"]),
+    (QUERY, &["access whoami"]),
+    (CLIENT | OUTPUT, &["access export", "token create"]),
     (CHANGE, &[
         "batch hold", "batch release", "batch signal", "batch set", "batch session start",
         "node drain", "node deactivate", "node reactivate", "framework set", "offer rescind",
         "ticket cancel", "quota set", "admin raft transfer", "admin member add",
-        "admin member promote",
+        "admin member promote", "access grant", "access revoke", "token rm", "admin prepare-secure",
     ]),
     (CHANGE | YES, &[
         "batch cancel", "batch requeue", "batch session stop", "node rm", "framework rm",
-        "task kill", "quota apply", "quota rm", "admin member rm",
+        "task kill", "quota apply", "quota rm", "admin member rm", "access rm",
     ]),
     (CHANGE | PROGRESS, &["run", "submit", "batch run", "batch submit"]),
     (CLIENT | OUTPUT | PROGRESS | LOCAL, &["admin snapshot save"]),
@@ -82,10 +84,11 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (OUTPUT | ROWS, &["kube check"]),
     (OUTPUT, &[
         "master init", "kube manifests", "node capture", "admin snapshot restore", "bench",
+        "master secure", "join",
     ]),
     (OUTPUT | PROGRESS, &["simulate"]),
     (READ_ONLY, &["config default", "completion"]),
-    (0, &["dev", "demo", "master start", "man"]),
+    (0, &["dev", "demo", "master start", "login start", "man"]),
 ];
 
 /// Looks up a command such as `node list`. All benchmarks share one entry.

@@ -1,0 +1,185 @@
+//! `mete join`: exchanges a token for credentials, and can start the daemon that they are for.
+
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use clap::ValueHint::{DirPath, FilePath};
+use mete_broker::security::directory;
+use mete_broker::store::SledStore;
+use mete_client::security::join::Invitation;
+use mete_client::security::rights::{KINDS, kind_word};
+use mete_client::security::wire::MemberKind;
+use mete_client::security::{CREDENTIALS_VARIABLE, Credentials, JoinToken, default_home};
+use mete_model::Code;
+use mete_proto::admin::v1::AddMasterRequest;
+
+use super::{master, secure};
+use crate::config::agent::Agent;
+use crate::config::flags::Flags;
+use crate::config::master::DEFAULT_PORT;
+use crate::config::sources::load_local;
+use crate::error::{CliError, Outcome};
+use crate::output::{Style, View, note, stderr, view};
+use crate::{text_file, values};
+
+/// `join`.
+#[derive(Clone, Debug, Args)]
+pub struct Join {
+    /// The token from `master init --secure` or `token create`
+    #[arg(value_name = "TOKEN", required_unless_present = "token_file")]
+    pub token: Option<String>,
+    /// Read the token from this file, where other users' `ps` does not show it
+    #[arg(long, value_name = "FILE", conflicts_with = "token", value_hint = FilePath)]
+    pub token_file: Option<PathBuf>,
+    /// Refuse a token of any other kind
+    #[arg(long, value_name = "KIND", value_parser = values::one_of(&KINDS))]
+    pub kind: Option<MemberKind>,
+    /// The node's or host's name, unless the token has one [default: the host name]
+    #[arg(long, value_name = "NAME", value_parser = values::node_name)]
+    pub name: Option<String>,
+    /// The daemon's state directory, which gets the credentials [default: its usual one]
+    #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
+    pub state_dir: Option<PathBuf>,
+    /// For a master: the address at which others reach it [default: this machine's, port 7443]
+    #[arg(long, value_name = "HOST:PORT", value_parser = values::host_port)]
+    pub advertise: Option<String>,
+    /// For a master: the master that it replaces
+    #[arg(long, value_name = "MASTER", value_parser = values::master)]
+    pub replaces: Option<u64>,
+    /// Then run the master, agent, login host or batch framework in the foreground
+    #[arg(long)]
+    pub start: bool,
+    /// Flags for that daemon's `start` command
+    #[arg(last = true, value_name = "FLAGS", requires = "start")]
+    pub flags: Vec<String>,
+}
+
+view! {
+    struct JoinedView as "Joined" { name: String, state_dir: String, masters: Vec<String> }
+}
+
+/// Runs the command.
+pub async fn run(flags: Join, style: &Style) -> Outcome {
+    let usage = |text: &str| CliError::new(Code::Usage, text);
+    let text = flags
+        .token_file
+        .as_ref()
+        .map(|file| text_file::read(file, "token file"))
+        .transpose()?;
+    let token: JoinToken = text
+        .or_else(|| flags.token.clone())
+        .unwrap_or_default()
+        .parse()
+        .map_err(usage)?;
+    let invitation = Invitation::check(token, flags.kind.unwrap_or_default()).await?;
+    let (kind, fixed) = (invitation.profile.kind(), &invitation.profile.name);
+    let (home, configured, daemon) = match kind {
+        MemberKind::Master => (master::state_directory(None)?, None, Some("master")),
+        MemberKind::Agent => {
+            let agent = load_local::<Agent>(&Flags::default())?.settings.agent;
+            (agent.state_directory, agent.node_name, Some("agent"))
+        }
+        MemberKind::Login => (default_home(kind, ""), None, Some("login")),
+        MemberKind::Framework if fixed == "batch" => {
+            (default_home(kind, fixed), None, Some("batch"))
+        }
+        MemberKind::Framework | MemberKind::User | MemberKind::Unspecified => {
+            (default_home(kind, fixed), None, None)
+        }
+    };
+    if flags.start && daemon.is_none() {
+        return Err(usage(
+            "--start is for a master, an agent, a login host or the framework batch",
+        ));
+    }
+    if kind != MemberKind::Master && (flags.advertise.is_some() || flags.replaces.is_some()) {
+        return Err(usage(
+            "--advertise and --replaces are for a master; give a daemon's own flags after --start --",
+        ));
+    }
+    let home = flags.state_dir.clone().unwrap_or(home);
+    let host = || {
+        rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .into_owned()
+    };
+    let name = flags
+        .name
+        .clone()
+        .or(view::non_empty(fixed))
+        .or(configured)
+        .unwrap_or_else(host);
+    let credentials = if kind == MemberKind::Master {
+        join_master(&invitation, &name, &home, &flags).await?
+    } else {
+        invitation.accept(&name, &home).await?
+    };
+
+    let (member, shown) = (
+        format!("{}:{name}", kind_word(kind)),
+        home.display().to_string(),
+    );
+    let text = format!("joined as {member}; the credentials are in {shown}");
+    JoinedView::new(member, &shown, credentials.masters()).print(style, None, &text)?;
+    match daemon {
+        Some(daemon) if flags.start => return Err(start(daemon, &home, &flags.flags)),
+        Some("batch") => note(&format!(
+            "next: {CREDENTIALS_VARIABLE}={shown} mete batch start"
+        )),
+        Some(daemon) => note(&format!("next: mete {daemon} start --state-dir {shown}")),
+        None if flags.state_dir.is_some() => {
+            note(&format!("next: export {CREDENTIALS_VARIABLE}={shown}"))
+        }
+        None => {}
+    }
+    Ok(())
+}
+
+/// Gets the CA, and adds this master to the Raft group unless an earlier attempt has.
+async fn join_master(
+    invitation: &Invitation,
+    name: &str,
+    home: &Path,
+    flags: &Join,
+) -> Outcome<Credentials> {
+    let has_store = SledStore::exists(home).map_err(|error| master::from_run(&error.into()))?;
+    if has_store && Credentials::of_daemon(home).is_none() {
+        let text = format!("{} holds the master of an open cluster", home.display());
+        return Err(CliError::new(Code::StateDirectory, text)
+            .next("--state-dir DIR", "use an empty directory"));
+    }
+    let credentials = invitation.accept(name, home).await?;
+    if !has_store {
+        let masters = credentials.masters();
+        let any = ([0_u16; 8], DEFAULT_PORT).into();
+        let address = mete_client::address::publish(any, flags.advertise.as_deref(), &masters)
+            .await
+            .address;
+        directory::save_address(home, &address).map_err(secure::failed(home))?;
+        Credentials::set_for_process(Some(credentials.clone()));
+        let request = AddMasterRequest {
+            address,
+            replaces: flags.replaces.unwrap_or(0),
+            ..AddMasterRequest::default()
+        };
+        let (node, cluster) = master::take_in(masters, request).await?;
+        master::prepare(home, cluster, node)?;
+    }
+    Ok(credentials)
+}
+
+/// Replaces this process, so that the token leaves the process list. It returns only on failure.
+fn start(daemon: &str, home: &Path, flags: &[String]) -> CliError {
+    let program = std::env::current_exe().unwrap_or_default();
+    let mut command = std::process::Command::new(&program);
+    command.args([daemon, "start"]).args(flags);
+    if daemon == "batch" {
+        command.env(CREDENTIALS_VARIABLE, home);
+    } else {
+        command.arg("--state-dir").arg(home);
+    }
+    stderr::flush();
+    CliError::file("run", &program, &command.exec())
+}

@@ -1,0 +1,50 @@
+//! `mete login start`: the daemon of a login host, which vouches for the host's Unix users.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Subcommand;
+use clap::ValueHint::DirPath;
+use mete_client::security::local::{self, Socket};
+use mete_client::security::wire::MemberKind;
+use mete_client::security::{Credentials, default_home};
+use mete_model::Code;
+
+use crate::error::{CliError, Outcome};
+use crate::output::note;
+use crate::values;
+
+/// How soon the host's users learn of a new master.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// `login …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// Let this host's Unix users use a secure cluster under their own names
+    Start {
+        /// The directory that `mete join` wrote [default: /var/lib/mete/login]
+        #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
+        state_dir: Option<PathBuf>,
+    },
+}
+
+/// Serves until SIGINT or SIGTERM.
+pub async fn run(Command::Start { state_dir }: Command) -> Outcome {
+    let home = state_dir.unwrap_or_else(|| default_home(MemberKind::Login, ""));
+    let host = Credentials::in_directory(&home);
+    super::check_enrolled(&host, MemberKind::Login)?;
+    super::raise_file_limit();
+    let socket = Socket::bind("login").and_then(|it| it.publish(&host.masters()).map(|()| it));
+    let socket = socket.map_err(|error| CliError::new(Code::File, error.to_string()))?;
+    note(&format!(
+        "login host listens on {}",
+        socket.path().display()
+    ));
+    tokio::select! {
+        never = socket.serve(&host, Arc::new(|uid, _| local::person(uid))) => match never {},
+        never = socket.keep_published(&host) => match never {},
+        never = host.maintain(REFRESH_INTERVAL) => match never {},
+        () = super::stop_signal() => Ok(()),
+    }
+}
