@@ -201,6 +201,7 @@ pub(super) fn daemon(name: &str, masters: &Masters) -> Outcome<Command> {
     let program = std::env::current_exe()
         .map_err(|error| BenchError::io("cannot find the mete binary", &error))?;
     let mut command = Command::new(program);
+    command.envs(masters.environment());
     command.args([name, "start", "--listen", "127.0.0.1:0"]);
     command.args(masters.addresses.iter().flat_map(|at| ["--master", at]));
     Ok(command)

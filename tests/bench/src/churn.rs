@@ -64,7 +64,7 @@ async fn measure(size: Churn, home: &Path) -> Outcome<Figures> {
     let masters = Masters::with_role(home, count, "dev").await?;
     let _fakes = Fakes::start(&masters, AGENTS, FakeTask::default()).await?;
     let writers = MeteClients::connect(&masters, size.clients).await?;
-    let load = load(masters.addresses.clone()).await?;
+    let load = load(&masters).await?;
     let round = Commit {
         clients: size.clients,
         seconds: SAMPLE_INTERVAL.as_secs(),

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 
 use clap::Subcommand;
+use mete_client::security::Credentials;
 
 use super::node::{self, neighbour};
 use super::{
@@ -71,6 +72,12 @@ pub fn run(bench: Bench, stop: Stop) -> Pin<Box<dyn Future<Output = Outcome<Repo
 }
 
 async fn dispatch(bench: Bench, stop: Stop) -> Outcome<Report> {
+    let is_secure = matches!(&bench, Bench::Launches(it) if it.secure)
+        || matches!(&bench, Bench::Failover(it) if it.secure);
+    if !is_secure {
+        // The environment's credentials belong to another cluster.
+        Credentials::set_for_process(None);
+    }
     Ok(match bench {
         Bench::Launches(flags) => {
             let tasks = u32::try_from(flags.tasks).unwrap_or(u32::MAX);
@@ -79,6 +86,7 @@ async fn dispatch(bench: Bench, stop: Stop) -> Outcome<Report> {
                 tasks,
                 masters: flags.master_count,
                 readers: flags.readers,
+                secure: flags.secure,
             };
             Report::Figures("BenchLaunches", launches::run(size).await?)
         }

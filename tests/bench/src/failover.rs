@@ -16,12 +16,12 @@ use clap::Args;
 use mete_model::Code;
 use mete_model::task::FakeTask;
 use mete_sdk::store::Write;
-use mete_sdk::{Claim, Session, SessionConfig, TaskSpec};
+use mete_sdk::{Claim, Session, TaskSpec};
 use parking_lot::Mutex;
 
-use super::framework::BenchFramework;
+use super::framework::{BenchFramework, session_config};
 use super::masters::{Fakes, Masters};
-use super::{Figures, ScratchDir, decimal, percentile, usage};
+use super::{Figures, ScratchDir, decimal, percentile, security, usage};
 use crate::error::{BenchError, Outcome};
 
 /// Tasks that run through all rounds.
@@ -47,6 +47,9 @@ pub struct Failover {
     /// Number of simulated agents
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub agents: u32,
+    /// Use TLS and permission checks on every connection
+    #[arg(long)]
+    pub secure: bool,
 }
 
 /// Runs the benchmark.
@@ -60,6 +63,9 @@ pub async fn run(size: Failover) -> Outcome<Figures> {
         ));
     }
     let home = ScratchDir::make()?;
+    if size.secure {
+        security::enable(&home.0)?;
+    }
     measure(size, &home.0).await
 }
 
@@ -67,12 +73,11 @@ async fn measure(size: Failover, home: &Path) -> Outcome<Figures> {
     let count = usize::try_from(size.masters).unwrap_or(usize::MAX);
     let mut masters = Masters::with_role(home, count, "dev").await?;
     let _fakes = Fakes::start(&masters, size.agents, FakeTask::default()).await?;
-    let all = masters.addresses.clone();
-    let standing = standing(all.clone(), STANDING).await?;
+    let standing = standing(&masters, STANDING).await?;
 
-    let load = load(all.clone()).await?;
-    let writer = Writer::start(all.clone())?;
-    let mut probe = BenchFramework::connect(all, "probe").await?;
+    let load = load(&masters).await?;
+    let writer = Writer::start(&masters).await?;
+    let mut probe = BenchFramework::connect(&masters, "probe").await?;
     let mut times = Vec::new();
     let spec = TaskSpec::command("probe", ["simulated"]);
     for round in 0..size.rounds {
@@ -104,6 +109,7 @@ async fn measure(size: Failover, home: &Path) -> Outcome<Figures> {
     figures.put("launches_beside", launched);
     figures.put("standing_tasks", STANDING);
     figures.put("masters", size.masters);
+    figures.put("secure", size.secure);
     figures.put("agents", size.agents);
     Ok(figures)
 }
@@ -117,7 +123,7 @@ pub(super) fn may_lose_one(masters: u32) -> bool {
 ///
 /// # Errors
 /// Why they do not run.
-pub(super) async fn standing(masters: Vec<String>, tasks: u32) -> Outcome<BenchFramework> {
+pub(super) async fn standing(masters: &Masters, tasks: u32) -> Outcome<BenchFramework> {
     let mut standing = BenchFramework::connect(masters, "standing").await?;
     let spec = TaskSpec::command("standing", ["simulated"]);
     let claim = Claim::cpu_milli(10).memory_mib(16).count(tasks);
@@ -138,7 +144,7 @@ pub(super) struct Load {
 ///
 /// # Errors
 /// The session cannot be opened.
-pub(super) async fn load(masters: Vec<String>) -> Outcome<Load> {
+pub(super) async fn load(masters: &Masters) -> Outcome<Load> {
     let mut subject = BenchFramework::connect(masters, "load").await?;
     let (stop, stopped) = tokio::sync::oneshot::channel();
     let running = tokio::spawn(async move {
@@ -183,8 +189,8 @@ struct Writer {
 }
 
 impl Writer {
-    fn start(masters: Vec<String>) -> Outcome<Self> {
-        let config = SessionConfig::new(masters, "writer", "dev");
+    async fn start(masters: &Masters) -> Outcome<Self> {
+        let config = session_config(masters, "writer").await?;
         let (session, mut events) = Session::open(config)?;
         let acknowledged = Arc::<Mutex<BTreeMap<String, String>>>::default();
         let (writing, noted) = (session.clone(), Arc::clone(&acknowledged));

@@ -4,12 +4,16 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use mete_client::Dialer;
+use mete_client::security::wire::MemberKind;
 use mete_model::{Code, RunId, TaskId, TaskPhase};
 use mete_sdk::{
     Claim, Event, Events, Launch, Offer, Offers, Refuse, Session, SessionConfig, TaskSpec,
 };
 
 use crate::error::{BenchError, Outcome};
+use crate::masters::Masters;
+use crate::security;
 
 /// Timeout for any wait.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -46,8 +50,8 @@ impl BenchFramework {
     ///
     /// # Errors
     /// The session cannot be opened.
-    pub(super) async fn connect(masters: Vec<String>, name: &str) -> Outcome<Self> {
-        let config = SessionConfig::new(masters, name, "dev");
+    pub(super) async fn connect(masters: &Masters, name: &str) -> Outcome<Self> {
+        let config = session_config(masters, name).await?;
         let (session, events) = Session::open(config)?;
         let subject = Self {
             session,
@@ -223,6 +227,15 @@ impl BenchFramework {
     pub(super) async fn teardown(self) -> Outcome {
         self.session.teardown().await.map_err(BenchError::from)
     }
+}
+
+/// Configures a framework in role `dev`, and enrols it if the cluster is secure.
+pub(super) async fn session_config(masters: &Masters, name: &str) -> Outcome<SessionConfig> {
+    let home = masters.home.join(name);
+    let credentials = security::enrol(masters, MemberKind::Framework, name, &home).await?;
+    let mut config = SessionConfig::new(masters.addresses.clone(), name, "dev");
+    config.dial = Dialer::new(credentials).shared();
+    Ok(config)
 }
 
 fn milliseconds(span: Duration) -> f64 {

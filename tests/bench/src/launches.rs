@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use mete_client::admin::Cluster;
+use mete_client::security::wire::MemberKind;
 use mete_model::Code;
 use mete_model::task::FakeTask;
 use mete_sdk::{Claim, TaskSpec};
@@ -23,7 +24,7 @@ use tokio::process::{Child, Command};
 
 use super::framework::{BenchFramework, Start};
 use super::masters::{Fakes, Masters};
-use super::{Figures, ScratchDir, decimal, percentile, readers};
+use super::{Figures, ScratchDir, decimal, percentile, readers, security};
 use crate::error::{BenchError, Outcome};
 
 /// Claims made one after another to time demand → offer.
@@ -74,6 +75,9 @@ pub struct Launches {
     /// Number of masters
     #[arg(long = "masters", value_name = "N", default_value_t = 1)]
     pub master_count: u32,
+    /// Use TLS and permission checks on every connection
+    #[arg(long)]
+    pub secure: bool,
 }
 
 /// Parameters of the benchmark.
@@ -87,6 +91,8 @@ pub struct Size {
     pub masters: u32,
     /// Clients that list everything once a second, when all tasks run.
     pub readers: u32,
+    /// Whether the cluster is secure.
+    pub secure: bool,
 }
 
 /// Runs the benchmark.
@@ -108,6 +114,9 @@ pub async fn run(size: Size) -> Outcome<Figures> {
         return Err(super::usage("--masters must be 1, 3, 5 or 7"));
     }
     let home = ScratchDir::make()?;
+    if size.secure {
+        security::enable(&home.0)?;
+    }
     let mut figures = Figures::default();
     measure(&size, &home.0, &mut figures).await?;
     Ok(figures)
@@ -144,7 +153,7 @@ impl Site {
 
 async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
     let site = Site::start(size, home).await?;
-    let mut subject = BenchFramework::connect(site.masters.addresses.clone(), "bench").await?;
+    let mut subject = BenchFramework::connect(&site.masters, "bench").await?;
     let before = flushes(&site).await?;
 
     let spec = TaskSpec::command("task", ["simulated"]);
@@ -195,6 +204,7 @@ async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
     );
     figures.put("refused", subject.refused);
     figures.put("masters", size.masters);
+    figures.put("secure", size.secure);
     if size.readers > 0 {
         readers::measure(&mut subject, &site.masters, size.readers, figures).await?;
     }
@@ -298,6 +308,8 @@ impl RealAgent {
         };
         let program = std::env::current_exe().map_err(failed)?;
         std::fs::create_dir_all(home).map_err(failed)?;
+        let state = home.join("agent");
+        let credentials = security::enrol(&site.masters, MemberKind::Agent, "real", &state).await?;
         let log = home.join("agent.log");
         let says = std::fs::File::create(&log).map_err(failed)?;
         let child = Command::new(program)
@@ -317,9 +329,11 @@ impl RealAgent {
             )
             .args(["--device", &format!("{DEVICE}=real")])
             .arg("--state-dir")
-            .arg(home.join("agent"))
+            .arg(&state)
             .arg("--run-dir")
             .arg(home.join("run"))
+            .args(credentials.map(|_| "--allow-privileged"))
+            .envs(site.masters.environment())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(says)

@@ -32,6 +32,7 @@ pub mod readers;
 pub mod reclaim;
 pub mod recover;
 pub mod replay;
+mod security;
 pub mod sessions;
 pub mod sharing;
 pub mod snapshot;
@@ -75,7 +76,9 @@ impl ScratchDir {
     }
 
     fn below(folder: &std::path::Path) -> Outcome<Self> {
-        let name = format!("mete-bench-{}", Uuid::new_v4().simple());
+        // The name is short because the path of a Unix socket inside has at most 107 bytes.
+        let id = Uuid::new_v4().simple().to_string();
+        let name = format!("mete-bench-{id:.12}");
         let path = folder.join(name);
         let failed = |error: std::io::Error| {
             BenchError::new(

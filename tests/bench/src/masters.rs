@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use mete_agent::driver::AgentState;
 use mete_agent::fake::{FakeAgent, PooledDial, simulated_node, wall_clock};
 use mete_client::admin::{Cluster, admin};
+use mete_client::security::CREDENTIALS_VARIABLE;
 use mete_model::task::FakeTask;
 use mete_model::{Code, Inventory, NodeKey};
 use mete_proto::admin::v1::{ChangeRolesRequest, GetRaftResponse, SetRoleRequest};
@@ -19,8 +20,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use crate::bind_loopback;
 use crate::error::{BenchError, Outcome};
+use crate::{bind_loopback, security};
 
 /// Timeout for any wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,7 +35,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A cluster of masters.
 #[derive(Debug)]
 pub(super) struct Masters {
-    home: PathBuf,
+    pub(super) home: PathBuf,
     pub(super) addresses: Vec<String>,
     children: Vec<Option<Child>>,
 }
@@ -77,10 +78,23 @@ impl Masters {
             }
         }
         for at in 0..count {
+            security::install(&masters.state_directory(at))?;
             masters.launch(at)?;
         }
         masters.settled().await?;
         Ok(masters)
+    }
+
+    fn state_directory(&self, at: usize) -> PathBuf {
+        self.home.join(format!("m{}", at + 1))
+    }
+
+    /// Keeps a daemon of this cluster apart from the machine's credentials and sockets.
+    pub(super) fn environment(&self) -> [(&'static str, PathBuf); 2] {
+        [
+            (CREDENTIALS_VARIABLE, PathBuf::new()),
+            ("METE_SOCKET_DIR", self.home.join("s")),
+        ]
     }
 
     fn command(&self, verb: &str, at: usize) -> Outcome<Command> {
@@ -89,7 +103,8 @@ impl Masters {
         let mut command = Command::new(own);
         command
             .args(["master", verb, "--state-dir"])
-            .arg(self.home.join(format!("m{}", at + 1)))
+            .arg(self.state_directory(at))
+            .envs(self.environment())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .kill_on_drop(true);

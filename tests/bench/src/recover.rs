@@ -51,9 +51,8 @@ async fn measure(size: Recover, home: &Path) -> Outcome<Figures> {
     let count = usize::try_from(size.masters).unwrap_or(usize::MAX);
     let mut masters = Masters::with_role(home, count, "dev").await?;
     let fakes = Fakes::start(&masters, size.agents, FakeTask::default()).await?;
-    let all = masters.addresses.clone();
-    let standing = standing(all.clone(), size.tasks).await?;
-    let mut asking = BenchFramework::connect(all, "asking").await?;
+    let standing = standing(&masters, size.tasks).await?;
+    let mut asking = BenchFramework::connect(&masters, "asking").await?;
 
     let leader = masters.settled().await?;
     let began = Instant::now();

@@ -49,6 +49,7 @@ pub(super) fn framework(
 ) -> Outcome<LoggedProcess> {
     let all = masters.addresses.join(",");
     let mut framework = Command::new(own_program()?);
+    framework.envs(masters.environment());
     framework.args(["kube", "start", "--master", &all, "--listen", extender]);
     framework.arg("--kubeconfig").arg(plane.kubeconfig());
     if are_served {
@@ -80,6 +81,7 @@ impl MeteNode {
         let runs = runs.map_err(|error| BenchError::file("make", home, &error))?;
         let all = masters.addresses.join(",");
         let mut agent = Command::new(own_program()?);
+        agent.envs(masters.environment());
         agent.args(["agent", "start", "--listen", "127.0.0.1:0", "--name", name]);
         agent.args(["--master", &all, "--device-plugins", "off"]);
         agent.arg("--state-dir").arg(&state);

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mete_client::admin::Cluster;
+use mete_client::security::CREDENTIALS_VARIABLE;
 use mete_model::Code;
 use mete_proto::admin::v1::{Kind, ListRequest};
 use tokio::process::{Child, Command};
@@ -16,6 +17,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::error::{BenchError, Outcome};
 use crate::raw_call::raw_call;
+use crate::security::own_directory;
 
 /// The first argument of that process; a master's address and the number of clients follow.
 pub const READ: &str = "__read";
@@ -61,6 +63,7 @@ impl Readers {
     pub(super) fn start(master: &str, count: u32) -> Outcome<Self> {
         let mut command = Command::new("/proc/self/exe");
         command.args([READ, master, &count.to_string()]);
+        command.env(CREDENTIALS_VARIABLE, own_directory().unwrap_or_default());
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         command.spawn().map(Self).map_err(|error| failed(&error))
     }
