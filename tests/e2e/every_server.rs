@@ -40,6 +40,7 @@ async fn every_server_tells_any_tool_what_it_serves_and_that_it_does() {
     let text = |value: &Value| value.as_str().expect("an address").to_owned();
     for (address, service) in [
         (site.address().to_owned(), "mete.admin.v1.AdminService"),
+        (site.address().to_owned(), "mete.access.v1.AccessService"),
         (text(&node), "mete.node.v1.NodeService"),
         (text(&batch), "mete.batch.v1.BatchService"),
     ] {

@@ -224,6 +224,8 @@ fn sums(site: &Site) {
         "{screen}"
     );
     assert!(screen.contains("3 ready"), "{screen}");
+    assert!(screen.contains("open: nothing is encrypted"), "{screen}");
+    assert_eq!(status["secure"], false, "{status}");
 }
 
 fn reasons(site: &Site, subjects: &[(&str, &str)]) {

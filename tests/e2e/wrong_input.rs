@@ -165,7 +165,9 @@ fn a_port_in_use_and_an_address_that_is_not_loopback_are_refused_by_every_daemon
         );
         if daemon[0] == "master" {
             // Its first start makes the cluster open; on that address it would become secure.
-            site.start_master();
+            site.start_founded_master();
+            site.until_done(&["quota", "set", "batch"]);
+            site.daemon("master").stop();
         }
         let answer = site.mete(&[daemon, &["--listen", "0.0.0.0:0"]].concat());
         answer.refused(1, "NOT_LOOPBACK").says("--insecure");

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use crate::generator::Generator;
 use mete_proto::convert;
-use mete_proto::{admin, agent, batch, events, explain, framework, node, types};
+use mete_proto::{access, admin, agent, batch, events, explain, framework, node, types};
 use prost::Message;
 
 fn root() -> PathBuf {
@@ -42,6 +42,12 @@ const MESSAGES: &[(&str, Dump)] = &[
     ),
     ("agent.AgentMessage", dump::<agent::v1::AgentMessage>),
     ("agent.MasterMessage", dump::<agent::v1::MasterMessage>),
+    ("access.JoinRequest", dump::<access::v1::JoinRequest>),
+    ("access.JoinResponse", dump::<access::v1::JoinResponse>),
+    (
+        "access.ListAccessResponse",
+        dump::<access::v1::ListAccessResponse>,
+    ),
     ("admin.ListResponse", dump::<admin::v1::ListResponse>),
     ("batch.SubmitRequest", dump::<batch::v1::SubmitRequest>),
     ("batch.GetResponse", dump::<batch::v1::GetResponse>),
@@ -105,8 +111,65 @@ fn samples() -> Vec<Sample> {
         told(),
         while_apart(),
         together(),
+        enrolment(),
     ]
     .concat()
+}
+
+/// A join, and the grants, tokens and members that the masters also store in this form.
+fn enrolment() -> Vec<Sample> {
+    let profile = access::v1::Profile {
+        kind: access::v1::MemberKind::Framework.into(),
+        name: "web".to_owned(),
+        roles: vec!["prod".to_owned()],
+        run_as: vec!["u1".to_owned()],
+        privileged: true,
+        login: true,
+        groups: vec!["vision".to_owned()],
+    };
+    let request = access::v1::JoinRequest {
+        secret: "5e".repeat(16),
+        kind: profile.kind,
+        name: profile.name.clone(),
+        public_key: vec![4, 1, 2].into(),
+        dry_run: true,
+    };
+    let joined = access::v1::JoinResponse {
+        profile: Some(profile.clone()),
+        bundle: Some(access::v1::Bundle {
+            authority: "ca.pem".to_owned(),
+            certificate: "cert.pem".to_owned(),
+            issuer: "issuer.pem".to_owned(),
+            key: "key.pem".to_owned(),
+            authority_key: "ca-key.pem".to_owned(),
+        }),
+        masters: vec!["m1:7443".to_owned()],
+    };
+    let list = access::v1::ListAccessResponse {
+        grants: vec![access::v1::Grant {
+            to: "group:vision".to_owned(),
+            rank: access::v1::Rank::Operator.into(),
+            role: "ml/vision".to_owned(),
+        }],
+        tokens: vec![access::v1::Token {
+            id: "1d".repeat(32),
+            profile: Some(profile.clone()),
+            expires_ms: 1_700_086_400_000,
+            uses: 3,
+            last_key: "ab".repeat(32),
+        }],
+        members: vec![access::v1::Member {
+            profile: Some(profile),
+            key: "ab".repeat(32),
+            joined_ms: 1_700_000_000_000,
+        }],
+        next_page_token: "member/framework/web".to_owned(),
+    };
+    vec![
+        ("access.JoinRequest", "first", request.encode_to_vec()),
+        ("access.JoinResponse", "first", joined.encode_to_vec()),
+        ("access.ListAccessResponse", "first", list.encode_to_vec()),
+    ]
 }
 
 /// What came with tasks that start together.

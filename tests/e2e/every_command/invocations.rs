@@ -1,6 +1,6 @@
 //! The test invocation of every command, and the cluster fixture that they run against.
 
-use crate::support::{Site, holds, until};
+use crate::support::{DESK, Site, free_port, holds, until};
 
 /// What a command prints with `-o json`.
 #[derive(Clone, Copy)]
@@ -20,6 +20,9 @@ const SCENARIO: &str = concat!(
 /// What a story has made before the commands are asked.
 pub(crate) struct Made {
     pub(crate) site: Site,
+    /// A secure master, for the commands that an open cluster refuses.
+    pub(crate) secure: Site,
+    login_token: String,
     calm: String,
     huge: String,
     done: String,
@@ -70,6 +73,20 @@ fn open_ticket(site: &Site) -> String {
     until("a ticket for what is above the limit", ticket)
 }
 
+/// Starts a secure master, and returns its first token for login hosts.
+fn secure_master() -> (Site, String) {
+    let mut site = Site::new();
+    let sockets = format!("METE_SOCKET_DIR={}", site.arg("sockets"));
+    site.place(DESK, vec!["env".to_owned(), sockets]);
+    let (state, address) = (site.arg("master"), format!("127.0.0.1:{}", free_port()));
+    let init = ["master", "init", "--secure", "--state-dir", &state];
+    let founded = site.json(&[&init[..], &["--advertise", &address]].concat());
+    let token = founded.one()["tokens"]["login"].as_str().expect("a token");
+    site.set_address(&address);
+    site.start_founded_master();
+    (site, token.to_owned())
+}
+
 pub(crate) fn made() -> Made {
     let site = Site::dev(&["--nodes", "1", "--fake", "3", "--role", "render"]);
     let submit = |flags: &[&str]| site.mete(&[&["submit"], flags].concat()).done();
@@ -111,7 +128,10 @@ pub(crate) fn made() -> Made {
     let ticket = open_ticket(&site);
     let plan = site.json(&["quota", "plan", "render", "--weight=2"]);
     let plan = plan.one()["name"].as_str().expect("a plan").to_owned();
+    let (secure, login_token) = secure_master();
     Made {
+        secure,
+        login_token,
         ticket,
         calm,
         huge,
@@ -297,6 +317,59 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
             0,
             Kind("MasterFounded"),
         ),
+        (
+            "master secure",
+            vec!["--state-dir", &made.founded, "--new", "ca-key"],
+            0,
+            Kind("MasterSecured"),
+        ),
+        (
+            "admin prepare-secure",
+            vec!["--dry-run"],
+            0,
+            Kind("SecurePrepared"),
+        ),
+        ("token create", vec!["agent"], 0, Kind("TokenCreated")),
+        ("token list", vec![], 0, Kind("TokenList")),
+        (
+            "join",
+            vec![&made.login_token, "--name=h1", "--state-dir=h1"],
+            0,
+            Kind("Joined"),
+        ),
+        (
+            "token rm",
+            vec![&made.login_token],
+            0,
+            Kind("AccessChanged"),
+        ),
+        ("access whoami", vec![], 0, Kind("Identity")),
+        (
+            "access grant",
+            vec!["viewer", "--user=u1"],
+            0,
+            Kind("AccessChanged"),
+        ),
+        ("access list", vec![], 0, Kind("GrantList")),
+        (
+            "access revoke",
+            vec!["viewer", "--user=u1"],
+            0,
+            Kind("AccessChanged"),
+        ),
+        ("access members", vec![], 0, Kind("MemberList")),
+        (
+            "access rm",
+            vec!["login:h1", "--yes"],
+            0,
+            Kind("AccessChanged"),
+        ),
+        (
+            "access export",
+            vec!["exported"],
+            0,
+            Kind("CredentialsExported"),
+        ),
         ("batch list", vec!["-A"], 0, Kind("JobList")),
         ("batch history", vec!["-A"], 0, Kind("JobList")),
         ("ps", vec!["-A"], 0, Kind("JobList")),
@@ -382,6 +455,12 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
             Kind("BenchLaunches"),
         ),
         (
+            "bench launches",
+            vec!["--agents", "4", "--tasks", "8", "--secure"],
+            0,
+            Kind("BenchLaunches"),
+        ),
+        (
             "bench commit",
             vec!["--rounds", "1", "--seconds", "1", "--clients", "2"],
             0,
@@ -390,6 +469,12 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
         (
             "bench failover",
             vec!["--rounds", "1", "--agents", "2"],
+            0,
+            Kind("BenchFailover"),
+        ),
+        (
+            "bench failover",
+            vec!["--rounds", "1", "--agents", "2", "--secure"],
             0,
             Kind("BenchFailover"),
         ),

@@ -15,7 +15,7 @@ use crate::support::command::Answer;
 use crate::support::framework::Raw;
 use crate::support::schema::Schema;
 use crate::support::{Site, holds, until};
-use invocations::{Made, Prints, asked, made};
+use invocations::{Prints, asked, made};
 use mete_sdk::Claim;
 use serde_json::{Value, json};
 
@@ -33,6 +33,7 @@ const APART: &[(&str, &str)] = &[
     ("agent start", "runs until it is stopped"),
     ("batch start", "runs until it is stopped"),
     ("service start", "runs until it is stopped"),
+    ("login start", "runs until it is stopped"),
     ("kube start", "runs until it is stopped"),
     (
         "kube check",
@@ -141,9 +142,9 @@ fn check(schema: &Schema, answer: &Answer, prints: Prints) {
 }
 
 /// The same command for people, as lines, as YAML, as names: all work, and say the same names.
-fn other_formats(made: &Made, schema: &Schema, command: &[&str], kind: &str) {
-    let ask = |more: &[&str]| made.site.mete(&[command, more].concat());
-    let items = made.site.json(command);
+fn other_formats(site: &Site, schema: &Schema, command: &[&str], kind: &str) {
+    let ask = |more: &[&str]| site.mete(&[command, more].concat());
+    let items = site.json(command);
     let names: Vec<&str> = items.texts("name");
     assert_eq!(
         names.len(),
@@ -162,17 +163,15 @@ fn other_formats(made: &Made, schema: &Schema, command: &[&str], kind: &str) {
     let quiet = ask(&["-q"]).done();
     let quiet: Vec<&str> = quiet.lines().collect();
     assert_eq!(quiet, names, "{command:?} -q");
-    let picked = made.site.json(&[command, &["--fields", "name"]].concat());
+    let picked = site.json(&[command, &["--fields", "name"]].concat());
     for item in picked.items() {
         let fields = item.as_object().map_or(0, serde_json::Map::len);
         assert_eq!(fields, 1, "{command:?} --fields name: {item}");
     }
-    let none = made
-        .site
-        .json(&[command, &["--filter", "name=nobody"]].concat());
+    let none = site.json(&[command, &["--filter", "name=nobody"]].concat());
     assert!(none.items().is_empty(), "{command:?} --filter: {}", none.0);
     let one = format!("name={}", names.first().copied().unwrap_or_default());
-    let one = made.site.json(&[command, &["--filter", &one]].concat());
+    let one = site.json(&[command, &["--filter", &one]].concat());
     assert!(!one.items().is_empty(), "{command:?} --filter: {}", one.0);
     ask(&["--fields", "nonsense"])
         .refused(2, "USAGE")
@@ -198,6 +197,10 @@ const CALM: &[&str] = &[
     "batch show",
     "ps",
     "why",
+    "access whoami",
+    "access list",
+    "access members",
+    "token list",
     "context list",
     "config show",
     "help",
@@ -215,7 +218,7 @@ fn every_command_prints_what_the_schema_says_in_every_format() {
     let asked = asked(&made);
     let known: BTreeSet<String> = asked
         .iter()
-        .map(|(command, ..)| (*command).to_owned())
+        .map(|(command, ..)| command.replace('-', " "))
         .chain(apart.iter().map(|command| (*command).to_owned()))
         .collect();
     assert_eq!(
@@ -226,16 +229,20 @@ fn every_command_prints_what_the_schema_says_in_every_format() {
     let mut seen = BTreeSet::new();
     for (command, arguments, code, prints) in &asked {
         let words: Vec<&str> = command.split(' ').collect();
+        let site = match words[0] {
+            "access" | "join" | "token" => &made.secure,
+            _ => &made.site,
+        };
         let whole = [words.as_slice(), arguments.as_slice()].concat();
         if let Prints::Kind(kind) = *prints {
             seen.insert(kind.to_owned());
             if CALM.contains(command) {
-                other_formats(&made, &schema, &whole, kind);
+                other_formats(site, &schema, &whole, kind);
             }
         }
         let at = words.len();
         let with = [&whole[..at], &["-o", "json"], &whole[at..]].concat();
-        let answer = made.site.mete(&with);
+        let answer = site.mete(&with);
         assert_eq!(answer.code, *code, "{answer}");
         // One that is open is looked at above: they come and go.
         if *command != "offer show" {

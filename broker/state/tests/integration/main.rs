@@ -3,6 +3,7 @@
 mod steps;
 mod support;
 
+mod access;
 mod golden;
 mod limits;
 mod properties;

@@ -4,6 +4,7 @@
 //! what they mean beside them. `METE_WRITE_CORPUS=1` adds what is missing, and changes nothing.
 #![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
+mod access;
 mod directory;
 mod extras;
 
@@ -293,6 +294,7 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
             limit: rng.maybe(Generator::long),
             labels: rng.labels(),
         },
+        access::command(),
     ]
 }
 
@@ -646,6 +648,7 @@ fn parts(rng: &mut Generator) -> Vec<Part> {
     }));
     parts.push(Part::Run(evicted));
     parts.extend(role_edits(rng).map(|edit| Part::RoleEdit(Box::new(edit))));
+    parts.push(access::record());
     parts
 }
 
