@@ -33,6 +33,7 @@ mod quota_settings;
 mod reference;
 mod rolling_update;
 mod scripts;
+mod security;
 mod settings;
 mod stopping;
 mod task_access;

@@ -100,7 +100,13 @@ pub(crate) fn run_to(
     end_of(site, command, args, elsewhere)
 }
 
-fn end_of(site: &Site, mut command: Command, args: &[&str], elsewhere: Option<File>) -> Answer {
+/// Runs any command to its end.
+pub(crate) fn end_of(
+    site: &Site,
+    mut command: Command,
+    args: &[&str],
+    elsewhere: Option<File>,
+) -> Answer {
     let number = RUNS.fetch_add(1, Ordering::Relaxed);
     let paths = [".out", ".err"].map(|end| site.path("tmp").join(format!("run-{number}{end}")));
     let [out, err] = paths

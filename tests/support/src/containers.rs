@@ -441,7 +441,8 @@ impl Drop for Containerd {
                 process.into_iter().for_each(end);
             }
         }
-        let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+        // The test's thread may have its own mount namespace.
+        let mounts = std::fs::read_to_string("/proc/thread-self/mounts").unwrap_or_default();
         let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
         for point in points.filter(|point| point.starts_with(&own)) {
             let unmounted = Command::new("umount").args(["-l", point]).output();

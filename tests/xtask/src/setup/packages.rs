@@ -15,6 +15,7 @@ const GATE: &[Package] = &[
     ("git", "git"),
     ("ip", "iproute2"),
     ("iptables", "iptables"),
+    ("/usr/share/doc/libnss-systemd/copyright", "libnss-systemd"),
     ("mpicc.openmpi", "libopenmpi-dev"),
     ("mpirun.openmpi", "openmpi-bin"),
     ("npm", "npm"),
@@ -25,6 +26,7 @@ const GATE: &[Package] = &[
 
 const LONG: &[Package] = &[
     ("cpio", "cpio"),
+    ("curl", "curl"),
     ("dnsmasq", "dnsmasq-base"),
     ("mkfs.ext4", "e2fsprogs"),
     ("mpicc.mpich", "libmpich-dev"),

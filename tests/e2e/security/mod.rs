@@ -1,0 +1,8 @@
+//! Secure clusters with real daemons and Unix users. All of these tests need root.
+
+mod clusters;
+mod fixture;
+mod lifecycle;
+mod permissions;
+mod users;
+mod wire;
