@@ -176,7 +176,12 @@ pub async fn link(
             End::Refused(refused) if refusals.heard(&refused, Instant::now()) => {
                 return Err(refused);
             }
-            End::Refused(_) => Failure::Refused,
+            End::Refused(refused) => {
+                if settings.credentials.is_some() && refused.is_removal() {
+                    discarding(&mut from_driver, discard_all(&to_driver)).await;
+                }
+                Failure::Refused
+            }
             End::Retry(failure) => failure,
         };
         if let Some(delay) = connector.failed(&address, failure) {
@@ -187,6 +192,20 @@ pub async fn link(
         }
     }
     Ok(())
+}
+
+/// Kills the runs of a removed node. In a secure cluster it gets no welcome that would list them.
+async fn discard_all(to_driver: &mpsc::Sender<FromLink>) -> Option<()> {
+    let (reply, hello) = oneshot::channel();
+    to_driver.send(FromLink::HelloWanted(reply)).await.ok()?;
+    let runs = hello
+        .await
+        .ok()?
+        .held
+        .into_iter()
+        .map(|it| Event::Discard(it.key))
+        .collect();
+    to_driver.send(FromLink::Events(runs)).await.ok()
 }
 
 /// Waits for `future` and discards what the loop sends meanwhile. `None` if the loop is gone.

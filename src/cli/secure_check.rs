@@ -145,11 +145,13 @@ async fn suppress(client: &Client, frameworks: &[&Framework]) -> Outcome<bool> {
     Ok(has_changed)
 }
 
-/// Names the jobs of these frameworks that have executors or a launcher.
+/// Names the jobs of these frameworks that have executors, a launcher or a starting task.
 fn plaintext_jobs(frameworks: &[&Framework], tasks: &[Task]) -> Vec<String> {
     let jobs = tasks.iter().filter_map(|task| {
         let owner = frameworks.iter().find(|it| it.id == task.framework_id)?;
-        let kind = plaintext_kind(&task.command)?;
+        // A secure agent would refuse a task that has no user and has not started.
+        let kind =
+            plaintext_kind(&task.command).or((task.running_ms == 0).then_some("starting task"))?;
         let job = task.run.as_ref()?.task.split('/').next()?;
         Some(format!("{job} ({kind} of {})", owner.name))
     });

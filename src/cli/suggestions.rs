@@ -18,7 +18,8 @@ const SOURCES: [(&str, bool); 4] = [
 const MARKERS: [&str; 2] = [".next(", "command ="];
 
 /// Values of the placeholders for which `1` does not parse.
-const SAMPLES: [(&str, &str); 4] = [
+const SAMPLES: [(&str, &str); 5] = [
+    ("{word}", "agent"),
     ("{amount}", "cpu=1"),
     ("{band}", "production"),
     ("HOST:PORT", "m1:7443"),

@@ -12,7 +12,7 @@ use mete_model::{Bytes, ClassPath, Code, Counters, Counts, Device, DeviceId};
 
 use super::kinds::{
     ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNT_U32, COUNTER, CPU_SET, DEVICE, DEVICE_PART,
-    DIRECTORY, DRAW, NODE, PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
+    DIRECTORY, DRAW, Kind, NODE, PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
 };
 use super::{Daemon, common};
 use crate::error::{CliError, Outcome};
@@ -553,7 +553,7 @@ fn tasks() -> Vec<Setting> {
         Setting::many(
             "security.container_mounts",
             "In a secure cluster, a host directory whose contents users' containers may mount; ~ is the user's home",
-            DIRECTORY,
+            Kind { read: |text| if text.starts_with('~') { Ok(text.into()) } else { (DIRECTORY.read)(text) }, ..DIRECTORY },
             &["~", "/scratch"],
             |agent| &mut agent.agent.container_mounts,
         )

@@ -6,6 +6,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use mete_client::security::Credentials;
+use mete_client::security::wire::MemberKind;
 use mete_model::Code;
 use toml::de::DeValue;
 
@@ -209,7 +210,7 @@ pub fn load<S: Daemon>(flags: &Flags<S>, globals: &Globals) -> Outcome<Resolved<
     let joined = resolved
         .settings
         .credentials(&[])
-        .filter(|it| it.subject().is_ok());
+        .filter(|it| it.subject().is_ok_and(|it| it.kind() != MemberKind::User));
     if let (Some(masters), Some(joined)) = (resolved.settings.masters(), joined)
         && masters.is_empty()
     {

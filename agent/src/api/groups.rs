@@ -143,7 +143,6 @@ impl GroupService for GroupApi {
         &self,
         request: Request<Streaming<TunnelRequest>>,
     ) -> Result<Response<ForwardStream>, Status> {
-        let place = self.node.sessions.enter()?;
         let caller = Caller::of(&request);
         let mut requests = request.into_inner();
         let Some(tunnel_request::What::Begin(begin)) = first(&mut requests).await?.what else {
@@ -154,6 +153,7 @@ impl GroupService for GroupApi {
             .to
             .ok_or_else(|| invalid_field("begin.to", "must be given"))?;
         self.node.authorize(&caller, &key).await?;
+        let place = self.node.sessions.enter()?;
         // The runtime connects as root, and on the node's network to any of the node's ports.
         if matches!(to, tunnel_begin::To::Ports(_)) && !access::is_privileged(&caller) {
             let why = "only a privileged framework or an admin may; use the Forward call";

@@ -102,8 +102,11 @@ impl NodeApi {
         self.phase(key.clone()).await?;
         match read_owner(&directory) {
             // Run names are not collision-resistant.
-            Some(owner) if owner.run != key.to_string() => Err(access::not_owner(caller, key)),
-            owner => access::require_owner(caller, key, &owner.unwrap_or_default().user),
+            Some(owner) if owner.run == key.to_string() => {
+                access::require_owner(caller, key, &owner.user)
+            }
+            None if access::is_privileged(caller) => access::require_owner(caller, key, ""),
+            Some(_) | None => Err(access::not_owner(caller, key)),
         }
     }
 

@@ -127,7 +127,6 @@ impl SessionRelay {
         api: &NodeApi,
         request: Request<Streaming<ExecRequest>>,
     ) -> Result<Response<SessionStream>, Status> {
-        let place = self.enter()?;
         let caller = Caller::of(&request);
         let from = request.remote_addr();
         let mut requests = request.into_inner();
@@ -138,6 +137,7 @@ impl SessionRelay {
             return Err(invalid_field("begin.command", "must name a program"));
         }
         let run = run_name(&api.running(&caller, begin.run.clone()).await?.key);
+        let place = self.enter()?;
         let begun = SessionBegun {
             stdin: begin.stdin,
             terminal: begin.terminal.is_some(),
@@ -159,7 +159,6 @@ impl SessionRelay {
         api: &NodeApi,
         request: Request<Streaming<AttachRequest>>,
     ) -> Result<Response<SessionStream>, Status> {
-        let place = self.enter()?;
         let caller = Caller::of(&request);
         let from = request.remote_addr();
         let mut requests = request.into_inner();
@@ -167,6 +166,7 @@ impl SessionRelay {
             return Err(no_begin());
         };
         let row = api.running(&caller, begin.run).await?;
+        let place = self.enter()?;
         let run = run_name(&row.key);
         let group = row.spec.containers.as_ref();
         let first = group.and_then(|group| group.containers.first());
@@ -201,7 +201,6 @@ impl SessionRelay {
         api: &NodeApi,
         request: Request<Streaming<ForwardRequest>>,
     ) -> Result<Response<ForwardStream>, Status> {
-        let place = self.enter()?;
         let caller = Caller::of(&request);
         let from = request.remote_addr();
         let mut requests = request.into_inner();
@@ -212,6 +211,7 @@ impl SessionRelay {
         let none = || invalid_field("begin.port", "must be a port from 1 to 65535");
         let port = port.ok_or_else(none)?;
         let run = run_name(&api.running(&caller, begin.run).await?.key);
+        let place = self.enter()?;
         note(
             "forwarding a connection to a task's port",
             &run,

@@ -8,9 +8,11 @@ use std::time::Duration;
 use mete_model::Code;
 use mete_model::container::Source;
 use mete_proto::convert::{At, Faults, read_group};
+use mete_proto::internal::v1::CheckpointRun;
 use mete_proto::internal::v1::ContainerRun;
 use mete_proto::node::v1::tunnel_begin::To;
 use mete_proto::node::v1::{ResourceUse, SupplyRequest};
+use prost::Message as _;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -85,6 +87,16 @@ impl CriRuntime {
             }
             sleep(POLL_INTERVAL).await;
         };
+        // Run names are not collision-resistant, and this run may be newer than the caller's check.
+        let launched = CheckpointRun::decode(&*asked.reference)
+            .ok()
+            .and_then(|it| it.run);
+        if launched
+            .zip(supplies.run.as_ref())
+            .is_some_and(|(own, named)| own != *named)
+        {
+            return Err(none(run));
+        }
         check_volumes(&asked, &supplies)?;
         if asked.confinement.is_some()
             && !(supplies.guests.is_empty() && supplies.claims.is_empty())

@@ -154,7 +154,7 @@ impl Admitted {
                         container.environment.remove(*name);
                     }
                 }
-                // Not its directory, which also holds the records of other users' runs.
+                // Not its directory, whose other sockets vouch for people.
                 let socket = MountEdit {
                     host: self.socket.clone(),
                     task: SOCKET_IN_CONTAINER.into(),

@@ -27,6 +27,16 @@ pub struct Rejection {
     pub advice: &'static str,
 }
 
+impl Rejection {
+    /// Whether an operator has removed the node, and not only revoked its key.
+    pub(super) fn is_removal(&self) -> bool {
+        self.code == Code::Denied
+            && self
+                .detail
+                .ends_with(&format!("({})", Code::GoneByOperator))
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct RejectionPolicy {
     registered: bool,

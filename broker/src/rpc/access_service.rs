@@ -85,8 +85,9 @@ impl AccessService for Access {
 
     async fn get_authority_key(
         &self,
-        _: Request<wire::GetAuthorityKeyRequest>,
+        request: Request<wire::GetAuthorityKeyRequest>,
     ) -> Answer<wire::GetAuthorityKeyResponse> {
+        review::confirm_admin(&self.handle, &Caller::of(&request)).await?;
         let bundle = Some(self.registry()?.authority.bundle());
         Ok(Response::new(wire::GetAuthorityKeyResponse { bundle }))
     }

@@ -30,7 +30,7 @@ use crate::admin::watch::{Watch, cut};
 use crate::admin::{Feed, ReadError, cluster, list, object, role_history};
 use crate::handle::Handle;
 use crate::request::{Reply, Request as LoopRequest};
-use crate::security::{identity, objects};
+use crate::security::{identity, objects, review};
 
 /// Items of one call.
 const ITEMS: usize = 10_000;
@@ -591,6 +591,7 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
+        review::confirm_admin(&self.handle, &Caller::of(&request)).await?;
         let answers = self.saves.begin(request.into_inner().local).await;
         answers.map(Response::new)
     }

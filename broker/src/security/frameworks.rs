@@ -117,6 +117,16 @@ pub(crate) fn check_action(
         }
     } else if let FrameworkAction::UpdateFramework { settings } = action {
         check_roles(caller, &settings.roles)?;
+    } else if let FrameworkAction::UpdateDemand { upsert, .. } = action
+        && rights.daemon.is_none()
+    {
+        for claim in upsert.iter().filter(|it| it.priority > 0) {
+            caller.require(
+                Rank::Operator,
+                claim.role.as_str(),
+                "use a priority above 0",
+            )?;
+        }
     } else if let FrameworkAction::RecordTimeLimit { labels, .. } = action
         && labels.contains_key(TRUST_LABEL)
     {

@@ -1,8 +1,10 @@
 //! Derives a client's rights from its certificate's subject and the replicated state.
 
+use mete_client::Caller;
 use mete_client::security::Reviewer;
 use mete_client::security::rights::kind_word;
 use mete_client::security::wire::{Grant, Member, MemberKind, Profile, Rank, Rights, Subject};
+use mete_model::Code;
 use mete_state::State;
 use tonic::Status;
 
@@ -21,6 +23,10 @@ pub(crate) fn rights(state: &State, subject: &Subject) -> Result<Rights, String>
         .filter(|it| it.key == subject.key)
         .and_then(|it| it.profile);
     let profile = profile.ok_or_else(|| {
+        // This code makes the agent kill its tasks, which their frameworks have replaced.
+        if kind == MemberKind::Agent && state.agent_of_node(name).is_none() && state.agents().any(|it| it.node_name == *name) {
+            return format!("{identity} is no longer enrolled ({})", Code::GoneByOperator);
+        }
         format!("{identity} is no longer enrolled; an admin can issue a new token with: mete token create")
     })?;
     if subject.user.is_empty() {
@@ -108,6 +114,14 @@ fn person(state: &State, subject: &Subject, max: Rank) -> Result<Rights, String>
         run: subject.run.clone(),
         ..Rights::default()
     })
+}
+
+/// Sends an admin whose rank can be revoked to the leader, since a follower may not know of that.
+pub(crate) async fn confirm_admin(handle: &Handle, caller: &Caller) -> Result<(), Status> {
+    if caller.subject().is_some_and(|it| of_master(it).is_none()) {
+        handle.wait_to_lead().await?;
+    }
+    Ok(())
 }
 
 /// Reviews a master's own clients.

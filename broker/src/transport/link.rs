@@ -222,7 +222,7 @@ mod tests {
         let dialer = Dialer::default().connect_timeout(Duration::from_secs(10));
         let context = PeerContext {
             handle,
-            dial: dialer.peer().shared(),
+            dial: dialer.clone().peer().shared(),
             bulk: dialer.shared(),
             cluster: [1; 16],
             own: Arc::new(parking_lot::Mutex::new(PeerIdentity {

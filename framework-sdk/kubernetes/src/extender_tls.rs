@@ -21,10 +21,10 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use kube::Client;
 use mete_client::security::Credentials;
+use mete_client::security::limits::{Class, Limits};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -36,8 +36,6 @@ use crate::server::{ACCEPT_BACKOFF, Certificates};
 
 /// The permission that makes a client a scheduler.
 const BIND_PODS: Action = ("create", "pods", "binding");
-/// Requests in progress. The scheduler has one for each pod that it is binding.
-const MAX_REQUESTS: usize = 4_096;
 /// Timeout for the TLS handshake, and for the request of a client without a certificate.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than the scheduler's 90 s, so that it is the one to close an idle connection.
@@ -104,7 +102,7 @@ impl ExtenderTls {
             client: client.clone(),
             reviews: Reviews::default(),
             routes: TowerToHyperService::new(routes),
-            requests: Semaphore::new(MAX_REQUESTS),
+            limits: Limits::default(),
             last_warning: Mutex::default(),
         });
         let mut connections = JoinSet::new();
@@ -129,13 +127,16 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 /// A connection with or without TLS.
 type Stream = Box<dyn Io>;
 
+/// The client, if it has a certificate, or the limit that it exceeds.
+type Admitted = Result<Option<Subject>, String>;
+
 struct Server {
     tls: ExtenderTls,
     client_authority: Vec<u8>,
     client: Client,
     reviews: Reviews,
     routes: TowerToHyperService<Router>,
-    requests: Semaphore,
+    limits: Limits,
     last_warning: Mutex<Option<Instant>>,
 }
 
@@ -148,8 +149,12 @@ impl Server {
             Err(_late) => return,
         };
         let idle = who.as_ref().map_or(HANDSHAKE_TIMEOUT, |_| IDLE_TIMEOUT);
+        let slot = match &who {
+            Some(who) => self.limits.connect(who.name.clone(), Class::Daemon),
+            None => self.limits.connect(from.ip().to_string(), Class::Anonymous),
+        };
         let service = service_fn(move |request: Request<Incoming>| {
-            let (server, who) = (Arc::clone(&self), who.clone());
+            let (server, who) = (Arc::clone(&self), slot.admit().map(|()| who.clone()));
             async move { Ok::<_, Infallible>(Box::pin(server.reply(who, from, request)).await) }
         });
         let connection = http1::Builder::new()
@@ -184,12 +189,7 @@ impl Server {
         Ok((Box::new(stream) as Stream, who))
     }
 
-    async fn reply(
-        &self,
-        who: Option<Subject>,
-        from: SocketAddr,
-        request: Request<Incoming>,
-    ) -> Response {
+    async fn reply(&self, who: Admitted, from: SocketAddr, request: Request<Incoming>) -> Response {
         let close = [(header::CONNECTION, "close")];
         if request.uri().path() == "/healthz" {
             return (close, "ok").into_response();
@@ -205,9 +205,10 @@ impl Server {
 
     async fn answer(
         &self,
-        who: Option<Subject>,
+        who: Admitted,
         request: Request<Incoming>,
     ) -> Result<Response, (StatusCode, String)> {
+        let who = who.map_err(|why| (StatusCode::TOO_MANY_REQUESTS, format!("BUSY: {why}")))?;
         let who = who.ok_or_else(|| (StatusCode::UNAUTHORIZED, NO_CERTIFICATE.to_owned()))?;
         let review = self
             .reviews
@@ -223,10 +224,6 @@ impl Server {
             );
             return Err((StatusCode::FORBIDDEN, text));
         }
-        let _permit = self.requests.try_acquire().map_err(|_| {
-            let text = format!("BUSY: the limit is {MAX_REQUESTS} requests at a time; try again");
-            (StatusCode::TOO_MANY_REQUESTS, text)
-        })?;
         let answered = self.routes.call(request).await;
         answered.map_err(|never| match never {})
     }

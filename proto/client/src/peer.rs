@@ -95,6 +95,8 @@ async fn sort_one(
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
     use super::*;
 
     #[tokio::test]
@@ -103,11 +105,8 @@ mod tests {
         let address = listener.local_addr().expect("bound").to_string();
         let mut sorted = sort(listener);
 
-        let mut greeter = Greeter {
-            address: address.clone(),
-        };
-        let uri = Uri::from_static("http://a");
-        let _master = greeter.call(uri).await.expect("it listens");
+        let mut master = TcpStream::connect(&address).await.expect("it listens");
+        master.write_all(GREETING).await.expect("open");
         let mut agent = TcpStream::connect(&address).await.expect("it listens");
         agent.write_all(b"PRI * HTTP/2.0").await.expect("open");
         let mut silent = TcpStream::connect(&address).await.expect("it listens");

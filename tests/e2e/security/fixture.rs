@@ -177,12 +177,10 @@ impl Cluster {
             .machines
             .as_ref()
             .map_or_else(Vec::new, |it| it.way(host));
-        // One agent has the default, which is also its run directory.
-        let sockets = if host == "n1" { "mete" } else { host };
         let home = self.site.arg(&format!("work/{user}"));
         all.extend(words(&format!(
             "setpriv --reuid {user} --regid {user} --init-groups env -C {home} -u XDG_STATE_HOME \
-             HOME={home} USER={user} METE_SOCKET_DIR=/run/{sockets} \
+             HOME={home} USER={user} METE_SOCKET_DIR=/run/{host} \
              PATH=/run/bin:/usr/bin:/bin:/usr/sbin:/sbin"
         )));
         all

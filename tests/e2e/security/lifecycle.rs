@@ -131,6 +131,18 @@ async fn revocation_ends_streams_but_no_task_and_survives_a_failover() {
 }
 
 #[test]
+fn a_removed_node_kills_its_tasks() {
+    let Some(cluster) = Cluster::small() else {
+        return;
+    };
+    cluster.submit(U1, "-- flock held /run/bin/element job");
+    cluster.wait_for_elements(&["job 0 u1"]);
+    cluster.fails(U1, "flock -n held true", "");
+    cluster.admin("mete node rm n1 --yes");
+    cluster.until(U1, "flock -n held true");
+}
+
+#[test]
 fn a_cluster_that_was_off_for_a_year_comes_back_without_its_removed_node() {
     let members = ["n1", "n2", "login", "batch"];
     let Some(mut cluster) = Cluster::with(&members) else {

@@ -74,7 +74,7 @@ fn identity(cluster: &Cluster, column: &str) -> Option<Credentials> {
             };
             Credentials::in_memory(bundle, Vec::new())
         }
-        "expired" => Credentials::in_memory(cluster.expired("batch"), Vec::new()),
+        "expired" => Credentials::in_memory(cluster.expired("n1"), Vec::new()),
         "master" => cluster.credentials("m1"),
         "agent" => cluster.credentials("n1"),
         "login" => cluster.credentials("login"),

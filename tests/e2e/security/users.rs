@@ -17,7 +17,7 @@ fn jobs_run_as_their_submitter_and_are_closed_to_others() {
         "uid=42001(u1) gid=42001(u1) groups=42001(u1),42000(lab)"
     );
     cluster.fails("root@m1", "mete submit -- true", "DENIED");
-    cluster.fails("root@login", "mete status --timeout 1s", "does not vouch");
+    cluster.fails("root@login", "mete status", "DENIED");
     cluster.fails(
         U1,
         "mete quota set batch --weight 2",

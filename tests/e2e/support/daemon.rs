@@ -177,6 +177,8 @@ pub(crate) fn program(site: &Site, program: &str) -> Command {
         // Stories kill agents as often as they like.
         .env("METE_LIVENESS__FLAP_LOSSES", "0")
         .env("HOME", site.root())
+        .env("METE_SOCKET_DIR", site.path("sockets"))
+        .env_remove("XDG_STATE_HOME")
         .env("TMPDIR", site.path("tmp"))
         .env("USER", "tester")
         .env("NO_COLOR", "1")

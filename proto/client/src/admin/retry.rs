@@ -3,6 +3,7 @@
 //! The call skips unreachable masters, follows redirects to the leader and waits for an election,
 //! so a failover causes a delay rather than an error.
 
+use std::io;
 use std::time::Duration;
 
 use mete_model::Code;
@@ -14,6 +15,7 @@ use tonic::{Response, Status};
 use tonic_types::StatusExt as _;
 
 use super::{Cluster, Error, admin};
+use crate::caller::refusal;
 use crate::{Connector, Failure, root_cause};
 
 /// How long to keep retrying; many times the longest election.
@@ -238,7 +240,14 @@ impl<'a> Retry<'a> {
         }
         let dialing = self.connector.dial(&address);
         dialing.await.map_err(|error| {
-            if is_redirected {
+            if lacks_credentials(&error) {
+                let status = refusal(
+                    tonic::Code::PermissionDenied,
+                    Code::Denied,
+                    root_cause(&error),
+                );
+                Attempt::Failed(status.into())
+            } else if is_redirected {
                 // The redirecting master has not yet noticed that the leader is gone.
                 Attempt::Transient(Error::unreachable("leader", &address, &error))
             } else {
@@ -246,6 +255,13 @@ impl<'a> Retry<'a> {
             }
         })
     }
+}
+
+/// Whether the client was refused its own credentials. A firewall's refusal has an OS error code.
+fn lacks_credentials(error: &(dyn std::error::Error + 'static)) -> bool {
+    let causes = std::iter::successors(Some(error), |it| it.source());
+    let mut causes = causes.filter_map(|it| it.downcast_ref::<io::Error>());
+    causes.any(|it| it.kind() == io::ErrorKind::PermissionDenied && it.raw_os_error().is_none())
 }
 
 /// Checks that a master responds. A stopped process still accepts connections and would swallow the

@@ -94,7 +94,8 @@ impl Session {
             outcome,
             detail,
         };
-        let is_refusal = outcome == "DENIED" || (outcome != "OK" && self.subject.is_none());
+        // A call whose outcome is unknown may have changed something.
+        let is_refusal = outcome != "OK" && (outcome != "UNKNOWN" || self.subject.is_none());
         self.guard.audit.write(&record, is_refusal);
     }
 

@@ -208,7 +208,7 @@ impl Credentials {
         }
         let loaded = Box::pin(self.load()).await.map_err(|error| {
             let path = self.path().unwrap_or(Path::new("memory")).display();
-            io::Error::other(format!("no credentials from {path}: {error}"))
+            io::Error::new(error.kind(), format!("no credentials from {path}: {error}"))
         })?;
         Ok(Arc::clone(slot.insert(Arc::new(loaded))))
     }

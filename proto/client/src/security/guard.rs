@@ -119,6 +119,9 @@ async fn serve(mut routes: Routes, mut request: Request<Body>) -> Result<Respons
         let method = path.rsplit('/').next().unwrap_or_default();
         return Err(caller.deny(&format!("call {method}"), &why));
     }
+    if audit == Audit::All {
+        session.slot.admit_audited().map_err(busy)?;
+    }
     request.extensions_mut().insert(caller.clone());
     let mut audited = (audit == Audit::All).then(|| Audited(caller, Code::Unknown));
     let Ok(response) = routes.call(request).await;
@@ -152,8 +155,16 @@ async fn authorize(session: &Session, rule: Rule) -> Result<Result<(), String>, 
         ));
     }
     if session.is_expired && rule != Rule::Renewal {
-        let why = "its certificate has expired or is not valid yet; check both machines' clocks, \
-                   or repeat mete access export";
+        // A framework exits on DENIED, but its next connection renews, and a clock may be corrected.
+        let why = "the client's certificate has expired or is not valid yet; check both machines' \
+                   clocks, or repeat mete access export";
+        if subject.kind() == MemberKind::Framework {
+            return Err(refusal(
+                tonic::Code::Unavailable,
+                Code::Busy,
+                why.to_owned(),
+            ));
+        }
         return Ok(Err(why.to_owned()));
     }
     let rights = match session.rights() {

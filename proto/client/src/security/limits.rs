@@ -9,6 +9,9 @@ use tokio::time::Instant;
 /// Idle accounts are dropped when there are this many more than after the last sweep.
 const SWEEP_STEP: usize = 1_024;
 
+/// An audited call counts as this many requests, since it is written to disk.
+const AUDITED_COST: u32 = 4;
+
 /// Which limits apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
@@ -26,7 +29,8 @@ impl Class {
     pub fn connections(self) -> usize {
         match self {
             Self::Anonymous => 256,
-            Self::Person | Self::Daemon => 1_024,
+            Self::Person => 1_024,
+            Self::Daemon => 4_096,
         }
     }
 
@@ -70,8 +74,9 @@ impl Bucket {
     }
 }
 
+/// One server's accounts.
 #[derive(Debug, Default)]
-pub(super) struct Limits(Mutex<Accounts>);
+pub struct Limits(Mutex<Accounts>);
 
 #[derive(Debug, Default)]
 struct Accounts {
@@ -82,7 +87,7 @@ struct Accounts {
 
 /// One connection's share of its identity's limits.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub struct Slot {
     identity: String,
     class: Class,
     /// `None` if the connection is above the limit.
@@ -90,7 +95,8 @@ pub(super) struct Slot {
 }
 
 impl Limits {
-    pub(super) fn connect(&self, identity: String, class: Class) -> Slot {
+    /// Counts a connection until the slot is dropped.
+    pub fn connect(&self, identity: String, class: Class) -> Slot {
         let mut accounts = self.0.lock();
         if accounts.buckets.len() >= accounts.sweep_at {
             accounts.buckets.retain(|_, it| Arc::strong_count(it) > 1);
@@ -108,8 +114,13 @@ impl Limits {
 }
 
 impl Slot {
+    /// Charges the rest of an admitted call that will be audited.
+    pub(super) fn admit_audited(&self) -> Result<(), String> {
+        (1..AUDITED_COST).try_for_each(|_| self.admit())
+    }
+
     /// Counts a request, or names the limit that it exceeds.
-    pub(super) fn admit(&self) -> Result<(), String> {
+    pub fn admit(&self) -> Result<(), String> {
         let limit = match &self.bucket {
             Some(bucket) if bucket.lock().take() => return Ok(()),
             Some(_) => format!("{} requests per second; try again", self.class.rate()),

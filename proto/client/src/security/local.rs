@@ -20,7 +20,7 @@ use super::wire::{Bundle, LocalAnswer, Subject};
 use super::{Credentials, files, pki};
 
 pub(super) const EXTENSION: &str = "sock";
-const SHARED_DIRECTORY: &str = "/run/mete";
+const SHARED_DIRECTORY: &str = "/run/mete-sockets";
 const MAX_REQUEST_BYTES: u64 = 1024;
 const TIMEOUT: Duration = Duration::from_secs(10);
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
@@ -110,7 +110,7 @@ pub(super) async fn request(socket: &Path, run: &str) -> io::Result<Bundle> {
     let answer = LocalAnswer::decode(bytes.as_slice())?;
     answer
         .bundle
-        .ok_or_else(|| io::Error::other(answer.refusal))
+        .ok_or_else(|| io::Error::new(io::ErrorKind::PermissionDenied, answer.refusal))
 }
 
 /// A bound socket that every local user may connect to. It is removed when dropped.
@@ -137,7 +137,9 @@ impl Socket {
     fn bind_at(directory: &Path, path: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
         if !is_trusted(directory) {
-            return Err(io::Error::other("its directory belongs to another user"));
+            return Err(io::Error::other(
+                "its directory belongs to another user; set METE_SOCKET_DIR",
+            ));
         }
         let mode = fs::metadata(directory)?.mode();
         if mode & 0o055 != 0o055 {

@@ -81,7 +81,7 @@ impl Reviewer for AskMasters {
         }
         let answer = answer.map_err(|error| {
             let text = format!("no master confirmed the caller's rights: {error}");
-            refusal(tonic::Code::Unavailable, Code::Unreachable, text)
+            refusal(tonic::Code::Unavailable, Code::Busy, text)
         })?;
         Ok(answer.rights.ok_or(answer.refusal))
     }
