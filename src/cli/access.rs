@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::ValueHint::DirPath;
 use clap::{ArgGroup, Args, Subcommand};
 use mete_client::admin::access;
-use mete_client::security::rights::{RANKS, kind_named, kind_word, rank_word};
+use mete_client::security::rights::{RANKS, kind_named, kind_word, options, rank_word};
 use mete_client::security::wire::change_access_request::Change;
 use mete_client::security::wire::{
     Bundle, ChangeAccessRequest, Grant, ListAccessRequest, ListAccessResponse, Member, Profile,
@@ -143,22 +143,6 @@ fn rank(grant: &Grant) -> String {
         "" => rank_word(grant.rank()).to_owned(),
         role => format!("{} in role {role}", rank_word(grant.rank())),
     }
-}
-
-/// A profile as the flags of `token create`.
-pub(super) fn options(profile: &Profile) -> String {
-    let lists = [
-        ("role", &profile.roles),
-        ("run-as", &profile.run_as),
-        ("group", &profile.groups),
-    ];
-    let lists = lists.iter().filter(|it| !it.1.is_empty());
-    let mut words: Vec<String> = lists
-        .map(|(flag, all)| format!("--{flag} {}", all.join(",")))
-        .collect();
-    words.extend(profile.privileged.then(|| "--privileged".to_owned()));
-    words.extend(profile.login.then(|| "--login".to_owned()));
-    words.join(" ")
 }
 
 /// Runs the subcommand.

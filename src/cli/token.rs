@@ -2,12 +2,12 @@
 
 use clap::{Args, Subcommand};
 use mete_client::security::join::create_token;
-use mete_client::security::rights::{KINDS, kind_word};
+use mete_client::security::rights::{KINDS, kind_word, options};
 use mete_client::security::wire::change_access_request::Change;
 use mete_client::security::wire::{MemberKind, Profile, Token};
 use mete_model::Span;
 
-use super::access::{ProfileView, change, fetch, options};
+use super::access::{ProfileView, change, fetch};
 use super::support::client::Client;
 use crate::error::Outcome;
 use crate::output::view::Time;

@@ -199,9 +199,10 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
         display::ago(taken.0)
     ));
     let listen = former.as_deref().unwrap_or("HOST:PORT");
-    note(&format!(
-        "next: mete master start --state-dir {shown} --listen {listen}"
-    ));
+    note(&match authority {
+        Some(_) => format!("next: mete master start --state-dir {shown} --advertise {listen}"),
+        None => format!("next: mete master start --state-dir {shown} --listen {listen}"),
+    });
     let how = match authority {
         Some(_) => "mete token create master, then mete join TOKEN".to_owned(),
         None => format!("mete master init --state-dir DIR --join {listen} --advertise HOST:PORT"),

@@ -662,7 +662,10 @@ fn remember(address: &str) -> Outcome<(String, String)> {
             protected: false,
         },
     );
-    let text = match (&config.current, config.contexts.len() == 1) {
+    // A user of a login host has a cluster without having a context.
+    let has_other = Credentials::on_host(&[], None)
+        .is_some_and(|it| !it.masters().iter().any(|it| it == address));
+    let text = match (&config.current, config.contexts.len() == 1 && !has_other) {
         (Some(current), _) if current != "dev" => {
             format!("'dev' written; the current context is '{current}', so pass --context dev")
         }

@@ -89,6 +89,10 @@ pub async fn run(flags: Command, style: &Style) -> Outcome {
     match flags {
         Command::Init(flags) => {
             let directory = state_directory(flags.state_dir.as_deref())?;
+            if flags.secure {
+                mete_client::security::files::create_traversable(&directory)
+                    .map_err(secure::failed(&directory))?;
+            }
             init(&directory, init_mode(flags)?, style).await
         }
         Command::Start(flags) => start(&secure::prepare_start(load_local(&flags)?)?).await,

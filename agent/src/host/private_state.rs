@@ -31,6 +31,12 @@ pub(super) fn protect<'a>(
     fs::create_dir_all(&tasks)?;
     chmod(home, TRAVERSE)?;
     chmod(&tasks, TRAVERSE)?;
+    let is_closed = |it: &&Path| it.metadata().is_ok_and(|it| it.mode() & 0o001 == 0);
+    if rustix::process::geteuid().is_root()
+        && let Some(closed) = home.ancestors().find(is_closed)
+    {
+        tracing::warn!(directory = %closed.display(), "users' scripts will fail until this directory is traversable: chmod o+x");
+    }
     for entry in fs::read_dir(home)? {
         let entry = entry?;
         if entry.file_type()?.is_file() {

@@ -346,6 +346,7 @@ impl AdminService for Admin {
         } else {
             return Err(wrong_reply());
         };
+        caller.report(&runs);
         Ok(Response::new(wire::KillTasksResponse { revision, runs }))
     }
 
@@ -418,6 +419,7 @@ impl AdminService for Admin {
         caller.describe(|| format!("offers {}; dry run: {dry_run}", request.offers.join(", ")));
         let rescind = LoopRequest::RescindOffers { offers, dry_run };
         let offers = offer_verdicts(self.handle.call(rescind).await?)?;
+        caller.report(&offers);
         Ok(Response::new(wire::RescindOffersResponse { offers }))
     }
 

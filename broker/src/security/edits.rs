@@ -1,7 +1,7 @@
 //! Validates changes of grants, tokens and members, and turns them into writes.
 
 use mete_client::security::fingerprint;
-use mete_client::security::rights::{kind_word, rank_word};
+use mete_client::security::rights::{kind_word, options, rank_word};
 use mete_client::security::wire::change_access_request::Change;
 use mete_client::security::wire::{
     Grant, Grants, JoinRequest, Member, MemberKind, Profile, Rank, Token,
@@ -144,8 +144,12 @@ pub(crate) fn describe(change: &Change) -> String {
         Change::CreateToken(token) => {
             let profile = token.profile.clone().unwrap_or_default();
             format!(
-                "create token {:.12} with {} uses for {profile:?}",
-                token.id, token.uses
+                "create token {:.12} (uses: {}) for {}:{} {}",
+                token.id,
+                token.uses,
+                kind_word(profile.kind()),
+                profile.name,
+                options(&profile)
             )
         }
         Change::RemoveToken(id) => format!("remove token {id:.12}"),
@@ -297,7 +301,7 @@ pub(crate) fn join(
     if present.is_some() {
         let member = format!("{}:{}", kind_word(kind), profile.name);
         let detail = format!(
-            "{member} is already enrolled; choose another --name, or ask an admin to run: mete access rm {member}"
+            "{member} is already enrolled; to replace it, an admin first runs: mete access rm {member}"
         );
         return Err(Refusal::new(Code::AlreadyExists, detail));
     }

@@ -207,14 +207,16 @@ impl Api {
         describe(&caller, dry_run, || detail + &jobs.join(" "));
         let (reply, answer) = oneshot::channel();
         let command = Command::Alter {
-            caller,
+            caller: caller.clone(),
             jobs,
             what,
             dry_run,
             reply,
         };
         let answers = self.ask(command, answer).await?;
-        Ok(answers.into_iter().map(verdict).collect())
+        let verdicts: Vec<Verdict> = answers.into_iter().map(verdict).collect();
+        caller.report(&verdicts);
+        Ok(verdicts)
     }
 
     /// Fills in defaults and validates the spec against this framework's roles and the launch
@@ -233,7 +235,8 @@ impl Api {
             return Err(Refused::field(
                 "spec.role",
                 format!(
-                    "this framework does not serve role '{}'; it serves {}",
+                    "this framework does not serve role '{}'; it serves {}. An operator adds \
+                     a role by restarting it with one more --role",
                     spec.role,
                     self.shared.roles.join(", ")
                 ),
@@ -506,6 +509,7 @@ impl BatchService for Api {
             };
             jobs.push(verdict(sent));
         }
+        caller.report(&jobs);
         Ok(Response::new(wire::SignalResponse { jobs }))
     }
 

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use mete_model::Code;
+use mete_proto::types::v1::Verdict;
 use parking_lot::Mutex;
 use tonic::{Request, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
@@ -23,6 +24,8 @@ struct Verified {
     fallback: Arc<Rights>,
     call: String,
     detail: Mutex<String>,
+    /// Set if the call succeeded but none of its items did.
+    failure: Mutex<Option<Code>>,
 }
 
 /// A status with a reason code.
@@ -114,7 +117,23 @@ impl Caller {
         }
     }
 
+    /// Adds the results of a call's items, in order, to its audit record.
+    pub fn report(&self, verdicts: &[Verdict]) {
+        let codes: Vec<&str> = verdicts.iter().map(|it| it.code.as_str()).collect();
+        if let Some(verified) = &self.0
+            && let Some(failure) = codes.iter().find(|it| **it != "OK")
+        {
+            *verified.failure.lock() = failure.parse().ok().filter(|_| !codes.contains(&"OK"));
+            *verified.detail.lock() += &format!("; results: {}", codes.join(" "));
+        }
+    }
+
     pub(crate) fn audit(&self, outcome: Code) {
+        let outcome = self
+            .0
+            .as_ref()
+            .and_then(|it| *it.failure.lock())
+            .unwrap_or(outcome);
         // `deny` has recorded a refusal.
         if let Some((session, verified)) = self.session().filter(|_| outcome != Code::Denied) {
             session.audit(&verified.call, outcome.as_str(), &verified.detail.lock());

@@ -6,6 +6,7 @@ use clap::Args;
 use mete_batch::submit::flags::JobFlags;
 use mete_batch::submit::slurm::Roles;
 use mete_batch::submit::{Fault, SubmitError, Submitter, job, script};
+use mete_client::security::{Credentials, UMASK_VARIABLE};
 use mete_model::Code;
 use mete_proto::batch::v1::JobSpec;
 
@@ -50,7 +51,20 @@ pub(super) fn build(
     file: Option<&PathBuf>,
     command: Vec<String>,
 ) -> Outcome<JobSpec> {
-    Ok(job::spec(flags, file, command, SUBMITTER)?)
+    let mut spec = job::spec(flags, file, command, SUBMITTER)?;
+    // In an open cluster, a strict umask would hide the agent's files from their submitter.
+    if Credentials::of_process().is_some()
+        && let Some(umask) = umask()
+    {
+        spec.environment.insert(UMASK_VARIABLE.to_owned(), umask);
+    }
+    Ok(spec)
+}
+
+fn umask() -> Option<String> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let value = status.lines().find_map(|it| it.strip_prefix("Umask:"))?;
+    Some(value.trim().to_owned())
 }
 
 /// `mete batch convert`: prints the script with `#BATCH` lines in place of its `#SBATCH` lines.

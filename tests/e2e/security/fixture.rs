@@ -390,7 +390,7 @@ impl Cluster {
     pub(super) fn task_credentials(&self) -> (String, Credentials) {
         let job = self.submit(
             U2,
-            "-- sh -ec '$METE_PROGRAM access export task; /run/bin/element task'",
+            "--array 0-0 -- sh -ec '$METE_PROGRAM access export task; /run/bin/element task'",
         );
         self.wait_for_elements(&["task 0 u2"]);
         (job, self.credentials("work/u2/task"))

@@ -62,7 +62,11 @@ fn foreign_expired_used_and_removed_tokens_enrol_nobody() {
         &(join(&token, "a") + " --kind master"),
         "is of the kind agent",
     );
-    cluster.sh(U1, &join(&token, "a")).done();
+    let strict = format!(
+        "umask 077; {} >&2; stat -c %a a a/security",
+        join(&token, "a")
+    );
+    assert_eq!(cluster.sh(U1, &strict).done(), "711\n700");
     cluster.fails(U1, &join(&token, "b"), "used up");
     cluster.admin(&format!("mete token rm {}", removed.id()));
     cluster.fails(U1, &join(&removed, "b"), "removed");

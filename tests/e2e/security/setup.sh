@@ -7,6 +7,7 @@ mount -t tmpfs -o mode=755 mete-test /run
 mkdir /run/bin /run/userdb
 touch /run/bin/mete
 chmod 755 .. .
+chmod 1777 ../tmp
 
 # The users u1 and u2 and the group lab are records of nss-systemd, and not in /etc.
 printf 'passwd: files systemd\ngroup: files systemd\nhosts: files\n' > /run/nsswitch.conf

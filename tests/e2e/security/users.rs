@@ -25,16 +25,19 @@ fn jobs_run_as_their_submitter_and_are_closed_to_others() {
     );
 
     let script = format!("echo {MARKER}; /run/bin/element job");
-    let job = cluster.submit(U1, &format!("--env SECRET={MARKER} -- sh -c '{script}'"));
+    let job = cluster.submit(
+        U1,
+        &format!("--array 0-0 --env SECRET={MARKER} -- sh -c '{script}'"),
+    );
     cluster.until(U1, &format!("mete logs {job} | grep {MARKER}"));
     assert_eq!(
         cluster
-            .sh(U1, &format!("mete batch exec {job} -- id -un"))
+            .sh(U1, &format!("mete batch exec {job}/0 -- id -un"))
             .done(),
         "u1"
     );
     // A failure's message quotes the command.
-    let failed = cluster.submit(U1, &format!("--name missing -- /{MARKER}"));
+    let failed = cluster.submit(U1, &format!("--array 0-0 --name missing -- /{MARKER}"));
     cluster.fails(U1, &format!("mete batch wait {failed}"), "");
     cluster.assert_closed(U2, &job);
     marker_is_hidden(&cluster, &format!("{job} {failed}"));
@@ -42,6 +45,8 @@ fn jobs_run_as_their_submitter_and_are_closed_to_others() {
 
     cluster.assert_audited("batch", "user:u1", "Submit", "OK");
     cluster.assert_audited("batch", "user:u2", "Cancel", "DENIED");
+    let audit = cluster.read("batch/security/audit.jsonl");
+    assert!(!audit.contains(r#"Cancel","outcome":"OK""#), "{audit}");
     cluster.assert_audited("n1", "user:u1", "Exec", "OK");
     cluster.assert_audited("n1", "user:u2", "Exec", "DENIED");
     cluster.assert_audited("m1", "user:u2", "KillTasks", "DENIED");
@@ -105,8 +110,13 @@ fn paths_are_opened_as_the_user(cluster: &Cluster, running: &str) {
         cluster.fails(U1, &plant, "");
     }
     cluster.finish("job", running);
-    cluster.submit(U1, "--wait --out own -- echo kept");
-    assert_eq!(cluster.sh(U1, "stat -c %U own; cat own").done(), "u1\nkept");
+    let script = format!("umask 027; mete submit {SMALL} --wait --out own -- echo kept >&2");
+    assert_eq!(
+        cluster
+            .sh(U1, &(script + "; stat -c '%U %a' own; cat own"))
+            .done(),
+        "u1 640\nkept"
+    );
     assert_eq!(inspect(), before);
 }
 
@@ -165,6 +175,17 @@ fn a_secure_dev_cluster_runs_jobs_as_their_submitter() {
     cluster.site.wait_for_log("dev", "DevReady");
     assert_eq!(cluster.run("u1@m1", "-- id -un"), "u1");
     cluster.fails("u1@m1", "mete token list", "DENIED");
+    cluster.site.daemon("dev").stop();
+}
+
+#[test]
+fn a_dev_cluster_does_not_replace_the_cluster_of_its_host() {
+    let Some(mut cluster) = Cluster::with(&[]) else {
+        return;
+    };
+    cluster.spawn("dev", "root@m1", "dev --nodes 0 --listen 127.0.0.1:0");
+    cluster.site.wait_for_log("dev", "pass --context dev");
+    cluster.admin("mete access whoami; mete status --context dev");
     cluster.site.daemon("dev").stop();
 }
 

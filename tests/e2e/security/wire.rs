@@ -162,6 +162,7 @@ async fn a_framework_launches_only_as_its_users_and_calls_only_as_itself() {
             Some(reason) => assert_refused(outcome, reason),
             None => drop(outcome.expect("a launch")),
         }
+        raw.session.withdraw([name]).await.expect("no claim");
     }
     cluster.wait_for_elements(&["e 0 u1"]);
 

@@ -135,7 +135,9 @@ fn prepare(
     if let Some(namespaces) = namespaces {
         namespaces.enter()?;
     }
-    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+    let umask = spec.environment.get(mete_client::security::UMASK_VARIABLE);
+    let umask = umask.and_then(|it| u32::from_str_radix(it, 8).ok());
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(umask.unwrap_or(0o022)));
     let _refused = rustix::process::setpriority_process(None, 0);
     identity(spec)?;
     if let Streams::Terminal { size, to } = streams {

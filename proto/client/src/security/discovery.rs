@@ -65,6 +65,12 @@ impl Credentials {
         if chosen.is_some() || PROCESS.get().is_some() {
             return chosen.inspect(|it| it.add_masters(masters));
         }
+        Self::on_host(masters, framework)
+    }
+
+    /// The same without the process's credentials.
+    #[must_use]
+    pub fn on_host(masters: &[String], framework: Option<&str>) -> Option<Self> {
         let homes = framework.map(|name| default_home(MemberKind::Framework, name));
         let homes = homes
             .into_iter()

@@ -66,9 +66,22 @@ pub fn write(directory: &Path, mut bundle: Bundle) -> io::Result<()> {
 
 /// Creates a directory if it is missing, and closes it to other users.
 pub fn make_private(directory: &Path) -> io::Result<()> {
-    fs::create_dir_all(directory)
+    create_traversable(directory)
         .and_then(|()| fs::set_permissions(directory, Permissions::from_mode(0o700)))
         .map_err(failed("create", directory))
+}
+
+/// Creates a directory and its parents. Users' tasks must reach an agent's state below them,
+/// whatever root's umask is.
+pub fn create_traversable(directory: &Path) -> io::Result<()> {
+    let is_missing = |it: &&Path| !it.as_os_str().is_empty() && !it.exists();
+    let missing: Vec<&Path> = directory.ancestors().take_while(is_missing).collect();
+    fs::create_dir_all(directory)?;
+    for made in missing {
+        let mode = fs::metadata(made)?.permissions().mode();
+        fs::set_permissions(made, Permissions::from_mode(mode | 0o011))?;
+    }
+    Ok(())
 }
 
 /// Closes a directory and everything in it to other users. It follows no link inside.

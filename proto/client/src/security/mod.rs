@@ -42,6 +42,9 @@ pub const TRUST_NAMED_USER: &str = "named-user";
 /// The run's framework is privileged.
 pub const TRUST_PRIVILEGED: &str = "privileged";
 
+/// The variable with a process task's umask, in octal.
+pub const UMASK_VARIABLE: &str = "METE_UMASK";
+
 /// The principal of enrolled frameworks, and of all frameworks in an open cluster. So a framework
 /// keeps its tasks and its store when the cluster is secured.
 pub const CLUSTER_PRINCIPAL: &str = "local";

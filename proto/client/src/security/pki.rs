@@ -30,7 +30,7 @@ pub fn server_name(kind: MemberKind) -> String {
 
 /// A new private key, as PEM.
 pub fn generate_key() -> io::Result<String> {
-    Ok(KeyPair::generate()
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
         .map_err(io::Error::other)?
         .serialize_pem())
 }
@@ -57,7 +57,8 @@ impl fmt::Debug for Authority {
 impl Authority {
     /// Creates a CA with a new key.
     pub fn generate() -> io::Result<Self> {
-        let key = KeyPair::generate().map_err(io::Error::other)?;
+        let key =
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(io::Error::other)?;
         let mut params = params(AUTHORITY_NAME, now(), AUTHORITY_LIFETIME);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];

@@ -1,6 +1,6 @@
 //! Questions about [`Rights`], and the words for ranks and kinds of members.
 
-use super::wire::{Grant, MemberKind, Rank, Rights};
+use super::wire::{Grant, MemberKind, Profile, Rank, Rights};
 
 /// The kinds of members by name.
 pub const KINDS: [(&str, MemberKind); 5] = [
@@ -36,6 +36,23 @@ pub fn kind_named(word: &str) -> Option<MemberKind> {
 #[must_use]
 pub fn rank_word(rank: Rank) -> &'static str {
     RANKS.iter().find(|it| it.1 == rank).map_or("", |it| it.0)
+}
+
+/// A profile as the flags of `token create`.
+#[must_use]
+pub fn options(profile: &Profile) -> String {
+    let lists = [
+        ("role", &profile.roles),
+        ("run-as", &profile.run_as),
+        ("group", &profile.groups),
+    ];
+    let lists = lists.iter().filter(|it| !it.1.is_empty());
+    let mut words: Vec<String> = lists
+        .map(|(flag, all)| format!("--{flag} {}", all.join(",")))
+        .collect();
+    words.extend(profile.privileged.then(|| "--privileged".to_owned()));
+    words.extend(profile.login.then(|| "--login".to_owned()));
+    words.join(" ")
 }
 
 /// Whether `role` is `subtree` or below it. The empty path is the whole cluster.
@@ -99,6 +116,11 @@ impl RightsExt for Rights {
         } else {
             ""
         };
-        format!("it needs the rank {word}{scope}{place}; {how}")
+        let held = self.grants.iter().filter(|it| it.rank() >= rank);
+        let held: String = held
+            .take(5)
+            .map(|it| format!(" (it has that in '{}')", it.role))
+            .collect();
+        format!("it needs the rank {word}{scope}{held}{place}; {how}")
     }
 }

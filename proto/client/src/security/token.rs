@@ -58,7 +58,10 @@ impl FromStr for JoinToken {
         if text.len() > MAX_LEN {
             return Err("a join token has at most 4096 bytes");
         }
-        let rest = text.trim().strip_prefix(PREFIX);
+        // Pasting brings quotes and invisible characters along.
+        let rest = text
+            .trim_matches(|c: char| !c.is_alphanumeric())
+            .strip_prefix(PREFIX);
         let mut parts = rest
             .ok_or("a join token starts with mete1:")?
             .rsplitn(3, ':');
@@ -94,7 +97,7 @@ mod tests {
         let token = token();
         let text = token.to_string();
         assert!(!format!("{token:?}").contains(&token.secret));
-        assert_eq!(format!(" {text}\r\n").parse(), Ok(token));
+        assert_eq!(format!(" '{text}'\u{200b}\r\n").parse(), Ok(token));
         assert!((0..text.len()).all(|end| text[..end].parse::<JoinToken>().is_err()));
     }
 
