@@ -458,6 +458,13 @@ impl Master {
             return None;
         };
         if let Command::AddMaster(add) = &mut **command {
+            // An id below the newest that has no record counts as removed, so a first master must
+            // record itself before it adds another. Clients retry on this code.
+            let own = self.replica.identity().node;
+            if self.read_state(|state| state.last_master() < own) {
+                let why = "the leader has not recorded its own address yet";
+                return Some(Err(Refusal::new(Code::NoLeader, why)));
+            }
             let members = self.replica.members();
             let ids = members.voters.iter().chain(&members.learners);
             add.above = ids.copied().max().unwrap_or(0);

@@ -13,6 +13,7 @@ mod flapping;
 mod gangs;
 mod grants;
 mod heartbeats;
+mod joining;
 mod kills;
 mod lagging;
 mod lease_confirmation;

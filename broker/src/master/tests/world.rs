@@ -142,10 +142,11 @@ pub(super) fn claim(id: &str, in_role: &str, milli: u64, count: u32) -> Claim {
 }
 
 impl World {
-    pub(super) fn new() -> Self {
+    /// A new master before its first step.
+    pub(super) fn unsettled() -> Self {
         let disk = MemoryDisk::new();
         let store = MemoryStore::found(&disk, [7; 16], 1).unwrap();
-        let mut world = Self {
+        Self {
             master: open(Box::new(store), 0, |_| ()).unwrap(),
             disk,
             milliseconds: 0,
@@ -154,7 +155,11 @@ impl World {
             labels: BTreeMap::new(),
             last_stream: 0,
             life: 0,
-        };
+        }
+    }
+
+    pub(super) fn new() -> Self {
+        let mut world = Self::unsettled();
         // It raises the level and names itself first of all; what came with the level is refused
         // before.
         let is_settled =
