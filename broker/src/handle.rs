@@ -305,11 +305,13 @@ impl Handle {
         &self,
         link: LinkId,
         hello: mete_state::command::AdmitAgent,
+        problems: Vec<String>,
         outbox: Arc<AgentOutbox>,
     ) -> Result<(), Refusal> {
         let event = Event::AgentHello {
             link,
             hello: Box::new(hello),
+            problems,
             outbox,
         };
         // A refused agent would retry, which costs more than waiting.
@@ -547,7 +549,7 @@ mod tests {
             );
             drop(listener);
             let handle = handle.clone();
-            tokio::spawn(async move { handle.attach_agent(link, hello, outbox).await });
+            tokio::spawn(async move { handle.attach_agent(link, hello, Vec::new(), outbox).await });
         }
         while inlet.arrivals.len() < MAX_REGISTRATIONS_PER_TURN {
             tokio::task::yield_now().await;

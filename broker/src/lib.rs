@@ -30,6 +30,7 @@ pub mod ids;
 pub mod leader;
 pub mod machine;
 pub mod master;
+mod metrics;
 pub mod output;
 mod preemption_text;
 pub mod reconfiguration;

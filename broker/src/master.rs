@@ -10,6 +10,7 @@ mod flushes;
 mod health;
 mod leader_transfer;
 mod peers;
+mod telemetry;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use crate::store::{Fault, LogStore};
 pub use flushes::FlushTimes;
 use health::Health;
 use peers::{PeerTimeouts, Peers, Stopping};
+use telemetry::{FSYNC_DURATION, Telemetry};
 
 /// Limit for commands that trigger further commands within one iteration.
 const MAX_PASSES: usize = 16;
@@ -55,6 +57,9 @@ pub trait ApplyObserver: Send {
     /// The batch is complete: all commands up to `revision` were delivered.
     fn complete(&mut self, state: &mete_state::State, revision: u64);
 
+    /// Whether this master leads during the next batch.
+    fn set_leading(&mut self, _leads: bool) {}
+
     /// A snapshot has replaced the whole state.
     fn restored(&mut self, state: &mete_state::State, revision: u64);
 }
@@ -74,6 +79,8 @@ pub struct Counters {
     pub events: u64,
     /// The largest number of events in one iteration.
     pub most_events: u64,
+    /// Times that a leader became known.
+    pub leader_changes: u64,
 }
 
 /// One master.
@@ -97,6 +104,7 @@ pub struct Master {
     outputs: Vec<Output>,
     observers: Vec<Box<dyn ApplyObserver>>,
     counters: Counters,
+    telemetry: Telemetry,
     stopping: Stopping,
 }
 
@@ -170,6 +178,7 @@ impl Master {
             outputs: Vec::new(),
             observers: Vec::new(),
             counters: Counters::default(),
+            telemetry: Telemetry::default(),
             stopping: Stopping::No,
         };
         master.choose_address();
@@ -425,7 +434,8 @@ impl Master {
     /// Steps the replica with the leader's proposals and handles what has applied.
     fn replicate(&mut self, work: Work, tick: bool, now: Now) -> Result<bool, Fault> {
         let proposals: Vec<Proposal> = work.commands.iter().map(proposal).collect();
-        if !proposals.is_empty() {
+        if let Some(first) = proposals.first() {
+            self.telemetry.proposed(first.token);
             self.counters.flushes = self.counters.flushes.saturating_add(1);
         }
         let mut input = Input {
@@ -442,6 +452,7 @@ impl Master {
             .replica
             .step(input, &mut |outgoing| peers.send(outgoing))?;
         if let Some(took) = self.replica.take_flush_time() {
+            FSYNC_DURATION.observe(&[], took);
             self.health.flushed(took, now);
         }
         self.handle_progress(progress, now);
@@ -471,6 +482,9 @@ impl Master {
         for applied in progress.applied {
             // A token of an earlier term was answered when that term ended.
             let token = applied.token.filter(|_| term == Some(applied.term));
+            if let Some(token) = token {
+                self.telemetry.applied(token);
+            }
             if let Some(outcome) = applied.outcome {
                 self.counters.commits = self.counters.commits.saturating_add(1);
                 let rejected = u64::from(outcome.result.is_err());
@@ -516,6 +530,7 @@ impl Master {
         };
         let state = self.state.read();
         for observer in &mut self.observers {
+            observer.set_leading(self.leader.is_some());
             for (_, done) in done {
                 observer.applied(&state, done);
             }
@@ -549,6 +564,7 @@ impl Master {
     /// Begins a term once this master leads and has applied all earlier entries, and ends it on
     /// step-down.
     fn update_leadership(&mut self, standing: RaftStatus, now: Now) {
+        self.log_leader(standing);
         let leads = standing.ready;
         let is_same = self
             .leader

@@ -293,6 +293,7 @@ async fn run_until(
         security.as_deref().map(Credentials::in_directory),
     );
     let routes = rpc::routes(&handle, registry, &opened.feed, readers.handle());
+    let _metrics = crate::metrics::register(&handle, Arc::clone(&opened.feed));
     let (thread, loop_ended) = spawn_thread(opened)?;
     let (end, ended) = watch::channel(false);
     let mut servers = tokio::task::JoinSet::new();

@@ -29,6 +29,7 @@ use crate::output::{
 };
 
 pub mod access;
+pub mod accounting;
 pub mod admin;
 pub mod agent;
 pub mod batch;
@@ -186,6 +187,9 @@ pub enum Command {
     /// Manage roles and their guarantees, limits and weights
     #[command(subcommand)]
     Quota(quota::Command),
+    /// Report CPU, memory and GPU hours by user and role
+    #[command(subcommand)]
+    Usage(accounting::Command),
     /// Manage who may do what in a secure cluster
     #[command(subcommand)]
     Access(access::Command),
@@ -372,7 +376,8 @@ async fn run(cli: Cli) -> Outcome<u8> {
     let client = || Client::new(globals);
     let done = |()| 0;
     if has_log(&cli.command) {
-        daemon::start_log(globals.verbose);
+        let is_interactive = matches!(cli.command, Command::Dev(_) | Command::Demo(_) | Command::Bench(_));
+        daemon::start_log(globals.verbose, !is_interactive)?;
     }
     match cli.command {
         Command::Status => status::run(&client()?).await.map(done),
@@ -388,6 +393,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
             quota::scenario::simulate(&file, &globals.style()).map(done)
         }
         Command::Quota(command) => quota::run(&client()?, command).await.map(done),
+        Command::Usage(command) => Box::pin(accounting::run(&client()?, command)).await.map(done),
         Command::Access(command) => Box::pin(access::run(&client()?, command)).await.map(done),
         Command::Token(command) => Box::pin(token::run(&client()?, command)).await.map(done),
         Command::Join(flags) => Box::pin(join::run(flags, &globals.style())).await.map(done),
@@ -411,14 +417,14 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Master(flags) => master::run(flags, &globals.style()).await.map(done),
         Command::Agent(agent::Command::Start(flags)) => {
             let settings = load(&flags, globals)?.settings;
-            daemon::agent::start(&settings).await.map(done)
+            daemon::supervised("agent", settings.metrics.as_deref(), Box::pin(daemon::agent::start(&settings))).await.map(done)
         }
         Command::Agent(agent::Command::Check(flags)) => {
             daemon::check::run(&flags, globals, &globals.style()).await
         }
         Command::Service(service::Command::Start(flags)) => {
             let settings = load(&flags, globals)?.settings;
-            service::start(&settings).await.map(done)
+            daemon::supervised("service", settings.metrics.as_deref(), Box::pin(service::start(&settings))).await.map(done)
         }
         Command::Kube(command) => kube::run(command, globals, &globals.style()).await,
         Command::Bench(flags) => bench::run(flags, &globals.style()).await.map(done),

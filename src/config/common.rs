@@ -42,6 +42,16 @@ pub(super) fn advertise<S: 'static>(
     Setting::maybe("advertise", about, ADDRESS, example, at).flag("advertise", "HOST:PORT")
 }
 
+/// The `metrics` setting.
+pub(super) fn metrics<S: 'static>(
+    example: &'static str,
+    at: fn(&mut S) -> &mut Option<String>,
+) -> Setting<S> {
+    let about = "Serve /metrics, /healthz and /readyz on this address, over HTTP without \
+                 authentication";
+    Setting::maybe("metrics", about, LISTENER, example, at).flag("metrics", "ADDR")
+}
+
 /// The `framework.name` setting.
 pub(super) fn name<S: 'static>(about: &'static str, at: fn(&mut S) -> &mut String) -> Setting<S> {
     Setting::one("framework.name", about, FRAMEWORK, at).flag("name", "NAME")

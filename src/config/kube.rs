@@ -17,6 +17,8 @@ type Setting = super::Setting<Kube>;
 /// The settings of `kube start`.
 #[derive(Clone, Debug)]
 pub struct Kube {
+    /// Where it serves metrics and health checks.
+    pub metrics: Option<String>,
     /// `host:port` of the masters.
     pub masters: Vec<String>,
     /// Listen address of the scheduler extender.
@@ -58,6 +60,7 @@ pub struct Kube {
 impl Default for Kube {
     fn default() -> Self {
         Self {
+            metrics: None,
             masters: Vec::new(),
             listen: "127.0.0.1:7446".to_owned(),
             insecure: false,
@@ -141,6 +144,7 @@ impl Daemon for Kube {
                 |kube| &mut kube.listen,
             ),
             common::insecure(|kube| &mut kube.insecure),
+            common::metrics("0.0.0.0:7456", |kube| &mut kube.metrics),
         ];
         all.extend(framework());
         all.extend(cluster());

@@ -17,6 +17,8 @@ pub const DEFAULT_PORT: u16 = 7443;
 /// The settings of `master start`.
 #[derive(Clone, Debug)]
 pub struct Master {
+    /// Where it serves metrics and health checks.
+    pub metrics: Option<String>,
     /// Where its log and snapshots live.
     pub state_directory: PathBuf,
     /// Where it listens.
@@ -32,6 +34,7 @@ impl Default for Master {
         let mut broker = Config::single(Storage::Memory);
         broker.founders = Vec::new();
         Self {
+            metrics: None,
             state_directory: "/var/lib/mete/master".into(),
             listen: format!("127.0.0.1:{DEFAULT_PORT}"),
             advertise: None,
@@ -116,6 +119,7 @@ fn process() -> Vec<Setting> {
         }),
         common::advertise("m1.example:7443", |master| &mut master.advertise),
         common::insecure(|master| &mut master.broker.insecure),
+        common::metrics("0.0.0.0:7453", |master| &mut master.metrics),
     ]
 }
 

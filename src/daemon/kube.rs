@@ -78,7 +78,7 @@ pub async fn run(flags: Command, globals: &Globals, style: &Style) -> Outcome<u8
     match flags {
         Command::Start(flags) => {
             let told = load(&flags, globals)?;
-            start(&told.settings).await.map(|()| 0)
+            super::supervised("kube", told.settings.metrics.as_deref(), Box::pin(start(&told.settings))).await.map(|()| 0)
         }
         Command::Manifests(flags) => manifests(&flags, globals, style).await.map(|()| 0),
         Command::Check(flags) => {
@@ -179,6 +179,7 @@ async fn turn(settings: &Kube, listen: &str) -> Outcome<tokio::net::TcpListener>
     let failed = |error| advised(&error, &settings.role);
     loop {
         if settings.standby {
+            let _ready = mete_common::metrics::readiness(|| Ok(()));
             note("kube stands by: it takes over when no other process with its name is active");
             mete_kubernetes::stand_by(&settings.config())
                 .await

@@ -26,17 +26,25 @@ pub enum Command {
         /// The directory that `mete join` wrote [default: /var/lib/mete/login]
         #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
         state_dir: Option<PathBuf>,
+        /// Serve /metrics, /healthz and /readyz on this address, over HTTP without authentication
+        #[arg(long, value_name = "ADDR", env = "METE_METRICS")]
+        metrics: Option<String>,
     },
 }
 
 /// Serves until SIGINT or SIGTERM.
-pub async fn run(Command::Start { state_dir }: Command) -> Outcome {
+pub async fn run(Command::Start { state_dir, metrics }: Command) -> Outcome {
     let home = state_dir.unwrap_or_else(|| default_home(MemberKind::Login, ""));
     let host = Credentials::in_directory(&home);
     super::check_enrolled(&host, MemberKind::Login)?;
-    super::raise_file_limit();
+    Credentials::set_for_process(Some(host.clone()));
+    super::supervised("login", metrics.as_deref(), Box::pin(serve(host))).await
+}
+
+async fn serve(host: Credentials) -> Outcome {
     let socket = Socket::bind("login").and_then(|it| it.publish(&host.masters()).map(|()| it));
     let socket = socket.map_err(|error| CliError::new(Code::File, error.to_string()))?;
+    let _ready = mete_common::metrics::readiness(|| Ok(()));
     note(&format!(
         "login host listens on {}",
         socket.path().display()

@@ -23,10 +23,12 @@ pub mod check;
 pub mod demo;
 pub mod dev;
 mod dev_security;
+mod endpoints;
 pub mod fake_size;
 pub mod join;
 pub mod kube;
 pub mod leftovers;
+mod lifecycle;
 mod logging;
 pub mod login;
 pub mod machine;
@@ -35,6 +37,7 @@ pub mod secure;
 pub mod service;
 pub mod teardown;
 
+pub use lifecycle::supervised;
 pub use logging::start_log;
 
 /// Binds a listener, which must be on loopback unless `insecure` is set or the daemon is secure.
@@ -42,12 +45,16 @@ pub use logging::start_log;
 /// # Errors
 /// `USAGE`, `NOT_LOOPBACK`, or `ADDRESS_IN_USE` with what to do.
 pub async fn bind(listen: &str, insecure: bool) -> Outcome<TcpListener> {
+    bind_flag("listen", listen, insecure).await
+}
+
+async fn bind_flag(flag: &str, listen: &str, insecure: bool) -> Outcome<TcpListener> {
     let address = listener_at(listen, insecure || Credentials::of_process().is_some())?;
     TcpListener::bind(address).await.map_err(|error| {
         if error.kind() == std::io::ErrorKind::AddrInUse {
             let sentence = format!("{address} is in use by another process");
             return CliError::new(Code::AddressInUse, sentence)
-                .next(format!("--listen {}:0", address.ip()), "pick a free port")
+                .next(format!("--{flag} {}:0", address.ip()), "pick a free port")
                 .next(
                     format!("ss -ltnp 'sport = :{}'", address.port()),
                     "show which process uses it",
@@ -141,7 +148,6 @@ pub async fn announced(
     text: String,
     running: impl Future<Output = Outcome>,
 ) -> Outcome {
-    raise_file_limit();
     let telling = async {
         serves(address).await;
         note(&text);

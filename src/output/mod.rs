@@ -2,6 +2,7 @@
 //! to stderr.
 
 pub mod checks;
+mod csv;
 pub mod display;
 pub mod progress;
 pub mod shared;
@@ -38,6 +39,8 @@ pub enum Format {
     Jsonl,
     /// Like json, as YAML
     Yaml,
+    /// The fields of json as comma-separated values; for lists only
+    Csv,
     /// Names only
     Name,
 }
@@ -47,7 +50,7 @@ impl Format {
     /// environment.
     #[must_use]
     pub fn is_machine(self) -> bool {
-        matches!(self, Self::Json | Self::Jsonl | Self::Yaml | Self::Name)
+        matches!(self, Self::Json | Self::Jsonl | Self::Yaml | Self::Csv | Self::Name)
     }
 }
 
@@ -204,7 +207,9 @@ impl Listing {
         });
         if let Some(field) = &style.sort {
             self.rows.sort_by_key(|row| {
-                let number = find(&row.facts, field).and_then(Value::as_u64);
+                let number = find(&row.facts, field).and_then(Value::as_f64);
+                // Non-negative floats are ordered like their bits.
+                let number = number.filter(|it| it.is_sign_positive()).map(f64::to_bits);
                 // Break ties by name to keep the order stable between runs.
                 (number, row.fact(field), row.name.clone())
             });
@@ -228,6 +233,7 @@ impl Listing {
                 lines.collect()
             }
             Format::Yaml => yaml(&self.envelope(style))?,
+            Format::Csv => self.csv(style),
             Format::Name => self
                 .rows
                 .iter()
@@ -236,12 +242,27 @@ impl Listing {
         })
     }
 
-    /// Rejects unknown fields. An empty listing is checked against the schema.
-    fn check_fields(&self, style: &Style) -> Outcome {
-        let known: Vec<String> = match self.rows.first() {
+    fn field_names(&self) -> Vec<String> {
+        match self.rows.first() {
             Some(first) => first.facts.keys().cloned().collect(),
             None => self.fields.map(|fields| fields()).unwrap_or_default(),
-        };
+        }
+    }
+
+    fn csv(&self, style: &Style) -> String {
+        let all = self.field_names();
+        let fields = if style.fields.is_empty() { &all } else { &style.fields };
+        let mut text = csv::record(fields.iter().map(|field| field.as_str().into()));
+        for row in &self.rows {
+            let values = fields.iter().map(|field| find(&row.facts, field).cloned());
+            text += &csv::record(values.map(Option::unwrap_or_default));
+        }
+        text
+    }
+
+    /// Rejects unknown fields. An empty listing is checked against the schema.
+    fn check_fields(&self, style: &Style) -> Outcome {
+        let known = self.field_names();
         let known: Vec<&str> = known.iter().map(String::as_str).collect();
         let asked = style
             .fields
@@ -288,7 +309,7 @@ impl Listing {
         let (heads, cells): (Vec<String>, Vec<Vec<String>>) = if style.fields.is_empty() {
             let width = match style.format {
                 Format::Wide => self.columns.len(),
-                Format::Table | Format::Json | Format::Jsonl | Format::Yaml | Format::Name => {
+                Format::Table | Format::Json | Format::Jsonl | Format::Yaml | Format::Csv | Format::Name => {
                     self.narrow
                 }
             };
@@ -436,7 +457,7 @@ pub fn printable(text: &str) -> String {
 
 /// Prints an error on stderr, as text or JSON.
 pub fn show_error(error: &CliError, format: Format, color: Color, verbose: u8) {
-    if format.is_machine() && format != Format::Name {
+    if format.is_machine() && !matches!(format, Format::Name | Format::Csv) {
         return note(&error.to_json().to_string());
     }
     let colored = match color {
@@ -516,7 +537,21 @@ pub fn out_bytes(bytes: &[u8]) -> Outcome {
 
 /// Prints a [`printable`] line on stderr.
 pub fn note(text: &str) {
-    stderr::write((printable(text) + "\n").into_bytes());
+    let text = printable(text);
+    if !LOG_NOTES.is_completed() {
+        stderr::write((text + "\n").into_bytes());
+    } else if let Some(warning) = text.strip_prefix("warning: ") {
+        tracing::warn!(target: "mete::event", "{warning}");
+    } else {
+        tracing::info!(target: "mete::event", "{text}");
+    }
+}
+
+static LOG_NOTES: std::sync::Once = std::sync::Once::new();
+
+/// Sends all later notes to the log.
+pub fn log_notes() {
+    LOG_NOTES.call_once(|| {});
 }
 
 #[cfg(test)]

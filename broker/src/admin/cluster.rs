@@ -10,7 +10,7 @@ use mete_proto::admin::v1 as wire;
 use mete_state::{Agent, AgentCondition, DesiredMembership, State};
 
 use super::rows::{add_amounts, amounts, standing};
-use super::{Feed, ReadError, freshness, leader_state, list};
+use super::{Feed, ReadError, freshness, list};
 use crate::event::PeerHealth;
 use crate::handle::Handle;
 use crate::master::Master;
@@ -187,6 +187,16 @@ fn counters(master: &Master) -> BTreeMap<String, u64> {
         .collect()
 }
 
+/// The states of these nodes that only the leader's memory has. They replace `ready`.
+pub(crate) fn not_ready(master: &Master, agents: impl IntoIterator<Item = AgentId>) -> BTreeMap<AgentId, &'static str> {
+    let state_of = |id| {
+        let leader = master.leader()?;
+        let recovering = leader.agent_is_recovering(id).then_some("recovering");
+        Some((id, recovering.or_else(|| leader.agent_unhealthy(id).map(|_| "unhealthy"))?))
+    };
+    agents.into_iter().filter_map(state_of).collect()
+}
+
 /// Totals over all nodes.
 #[derive(Default)]
 struct Nodes {
@@ -209,21 +219,19 @@ impl Nodes {
             let Some(last) = page.last().copied() else {
                 return Ok(nodes);
             };
-            let recovering = leader_state::recovering(handle, page.clone()).await?;
+            let ids = page.clone();
+            let not_ready = handle.read(move |master| not_ready(master, ids)).await?;
             for agent in page.iter().filter_map(|id| state.agent(*id)) {
-                nodes.see(state, agent, recovering.contains(&agent.id));
+                nodes.see(state, agent, not_ready.get(&agent.id).copied());
             }
             from = Bound::Excluded(last);
         }
     }
 
-    fn see(&mut self, state: &State, agent: &Agent, is_recovering: bool) {
+    fn see(&mut self, state: &State, agent: &Agent, not_ready: Option<&str>) {
         let is_ready = agent.condition == AgentCondition::Ready;
-        let word = if is_ready && is_recovering {
-            "recovering"
-        } else {
-            standing(state, agent)
-        };
+        let word = standing(state, agent);
+        let word = not_ready.filter(|_| word == "ready").unwrap_or(word);
         let count = self.by_state.entry(word.to_owned()).or_default();
         *count = count.saturating_add(1);
         let name = &agent.node_name;

@@ -234,6 +234,7 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         | Command::Acknowledge { .. }
         | Command::WriteStore { .. }
         | Command::WriteAccess(_)
+        | Command::SetUsageRetention { .. }
         | Command::RaiseLevel { .. }
         | Command::Tick => Vec::new(),
     }
@@ -381,7 +382,8 @@ impl ClusterEvent {
         }
     }
 
-    fn texts(&self, names: &dyn Names) -> (&'static str, String, String, &str) {
+    /// The kind, object, message and actor.
+    pub(super) fn texts(&self, names: &dyn Names) -> (&'static str, String, String, &str) {
         let framework = |id: FrameworkId| names.framework(id);
         let by = |actor: &str| {
             if actor.is_empty() {

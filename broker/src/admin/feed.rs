@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
+use mete_model::quota::Cause;
 use mete_model::{AgentId, Span, Timestamp};
 use mete_state::{Change, Command, State};
 use parking_lot::Mutex;
@@ -17,7 +18,8 @@ use crate::config::Changes;
 use crate::machine::AppliedCommand;
 use crate::master::ApplyObserver;
 
-use super::events::{ClusterEvent, events};
+use super::event_log;
+use super::events::{ClusterEvent, EventKind, events};
 
 /// Minimum number of entries kept, regardless of age.
 pub const MIN_ENTRIES: usize = 10_000;
@@ -28,6 +30,7 @@ pub struct Feed {
     inside: Mutex<Inside>,
     latest: watch::Sender<u64>,
     held: Changes,
+    tickets_opened: Mutex<HashMap<Cause, u64>>,
 }
 
 #[derive(Debug, Default)]
@@ -165,8 +168,9 @@ impl Feed {
             inside: Mutex::new(Inside::default()),
             latest: watch::Sender::new(0),
             held,
+            tickets_opened: Mutex::default(),
         });
-        (Arc::clone(&feed), FeedFollower(feed))
+        (Arc::clone(&feed), FeedFollower { feed, leads: false })
     }
 
     /// Compacts everything up to `revision`, after a snapshot restore or at startup.
@@ -191,7 +195,7 @@ impl Feed {
     }
 
     /// Notes what an applied command did; `state` is that after the whole batch.
-    fn applied(&self, state: &State, done: &AppliedCommand) {
+    fn applied(&self, state: &State, done: &AppliedCommand, leads: bool) {
         let Ok(outcome) = &done.result else {
             return;
         };
@@ -206,6 +210,12 @@ impl Feed {
             inside.changes.push(revision, at, change);
         }
         for what in events(done, outcome, state) {
+            if leads {
+                event_log::log(&what, state);
+                if let EventKind::TicketOpened(_, cause) = what.what {
+                    *self.tickets_opened.lock().entry(cause).or_default() += 1;
+                }
+            }
             inside.events.push(revision, at, what);
         }
         let last = &mut inside.last;
@@ -221,6 +231,11 @@ impl Feed {
     fn complete(&self, revision: u64) {
         self.inside.lock().revision = revision;
         self.latest.send_replace(revision);
+    }
+
+    /// How many tickets this master has opened as the leader.
+    pub(crate) fn tickets_opened(&self, cause: Cause) -> u64 {
+        self.tickets_opened.lock().get(&cause).copied().unwrap_or(0)
     }
 
     /// The revision up to which everything is here.
@@ -310,19 +325,26 @@ fn tasks_of_agents(state: &State, done: &AppliedCommand, changes: &[Change]) -> 
 
 /// Fills a [`Feed`] from the event loop.
 #[derive(Debug)]
-pub struct FeedFollower(Arc<Feed>);
+pub struct FeedFollower {
+    feed: Arc<Feed>,
+    leads: bool,
+}
 
 impl ApplyObserver for FeedFollower {
     fn applied(&mut self, state: &State, done: &AppliedCommand) {
-        self.0.applied(state, done);
+        self.feed.applied(state, done, self.leads);
+    }
+
+    fn set_leading(&mut self, leads: bool) {
+        self.leads = leads;
     }
 
     fn complete(&mut self, _state: &State, revision: u64) {
-        self.0.complete(revision);
+        self.feed.complete(revision);
     }
 
     fn restored(&mut self, state: &State, revision: u64) {
-        self.0.restart(state, revision);
+        self.feed.restart(state, revision);
     }
 }
 

@@ -9,6 +9,7 @@
 pub mod admission;
 pub mod cluster;
 pub mod error;
+mod event_log;
 pub mod events;
 pub mod feed;
 pub mod filter;
@@ -25,6 +26,7 @@ pub mod role_history;
 pub mod role_watch;
 pub mod rows;
 mod tickets;
+pub mod usage;
 pub mod watch;
 pub mod what_if;
 pub mod why;

@@ -370,6 +370,7 @@ impl Master {
                 self.peers.acknowledged.insert(peer.node, now.monotonic);
             }
         }
+        self.log_peers(now);
         if let Some(leader) = &mut self.leader {
             leader.set_masters(self.peers.addresses());
         }

@@ -94,7 +94,8 @@ pub fn look(dir: &Path) -> Result<Found, OpenError> {
     for entry in listing {
         let name = entry.map_err(OpenError::io("list", dir))?.file_name();
         let name = name.to_string_lossy();
-        if !is_ours(&name) {
+        // The directory may be the root of a file system.
+        if !is_ours(&name) && name != "lost+found" {
             return Err(foreign(dir, &name));
         }
         generations += u32::from(name.starts_with(GENERATION));

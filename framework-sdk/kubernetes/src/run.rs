@@ -9,6 +9,7 @@ use futures_util::StreamExt as _;
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, Client};
+use mete_common::metrics::readiness;
 use mete_sdk::{Code, Event, Events, Refuse, Session};
 use tokio::net::TcpListener;
 
@@ -70,7 +71,9 @@ async fn run_until(
     let (session, events) = Session::open(config.session.clone())?;
     let shared = Arc::new(Shared::new(config, reached, session.clone()));
     let begun = async {
+        let starting = readiness(|| Err("waiting for the masters and the API server".to_owned()));
         shared.until_begun().await;
+        drop(starting);
         ready();
         std::future::pending::<Result<(), Error>>().await
     };
@@ -110,9 +113,11 @@ async fn run_until(
 
 /// Handles the broker's events.
 async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
+    let mut _connection = None;
     while let Some(event) = events.next().await {
         match event {
             Event::Connected(connected) => {
+                _connection = Some(readiness(|| Ok(())));
                 shared.runs.load(&connected.snapshot);
                 shared.capacity.request_refresh();
             }
@@ -131,6 +136,7 @@ async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
             }
             Event::Reclaim(notice) => evict::evict_for(shared, notice),
             Event::Disconnected(why) => {
+                _connection = Some(readiness(|| Err("not connected to a master".to_owned())));
                 shared.capacity.lock().withdraw_all();
                 tracing::warn!(why, "disconnected from the master; pods keep running");
             }

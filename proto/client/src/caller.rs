@@ -102,6 +102,7 @@ impl Caller {
             Some((session, _)) => session.identity(),
             None => self.rights().unwrap_or_default().identity.clone(),
         };
+        crate::metrics::REFUSALS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let text = format!("{identity} may not {action}: {why}");
         if let Some((session, verified)) = self.session() {
             session.audit(&verified.call, Code::Denied.as_str(), &text);

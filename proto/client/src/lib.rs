@@ -14,6 +14,7 @@ pub mod admin;
 mod caller;
 mod connector;
 mod dial;
+pub mod metrics;
 pub mod owner;
 pub mod peer;
 pub mod quota;

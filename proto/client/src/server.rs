@@ -16,6 +16,7 @@ use tonic::service::{InterceptorLayer, Routes};
 use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 use tonic::{Request, Status, transport};
 
+use crate::metrics::Timed;
 use crate::peer::{ACCEPT_BACKOFF, ACCEPTED};
 use crate::security::{Connection, Guard, Guarded};
 
@@ -85,9 +86,8 @@ impl Server {
                 .serve_guarded(guard, incoming, std::future::pending())
                 .await;
         }
-        let mut server = self.transport.layer(InterceptorLayer::new(check_owner));
-        let router = server.add_routes(self.routes);
-        router.serve_with_incoming(incoming).await
+        let server = self.transport.layer(InterceptorLayer::new(check_owner));
+        server.serve_with_incoming(Timed(self.routes.prepare()), incoming).await
     }
 
     /// Serves the connections from `incoming` until `shutdown`, then waits for open calls to end.
@@ -107,10 +107,9 @@ impl Server {
         if let Some(guard) = self.guard.clone() {
             return self.serve_guarded(guard, incoming, shutdown).await;
         }
-        let mut server = self.transport.layer(InterceptorLayer::new(check_owner));
-        let router = server.add_routes(self.routes);
-        router
-            .serve_with_incoming_shutdown(incoming, shutdown)
+        let server = self.transport.layer(InterceptorLayer::new(check_owner));
+        server
+            .serve_with_incoming_shutdown(Timed(self.routes.prepare()), incoming, shutdown)
             .await
     }
 
@@ -168,7 +167,7 @@ impl Server {
         let connections = ReceiverStream::new(connections)
             .map(Gathered::new)
             .map(std::io::Result::Ok);
-        let (routes, never) = (Guarded(self.routes.prepare()), std::future::pending());
+        let (routes, never) = (Timed(Guarded(self.routes.prepare())), std::future::pending());
         Box::pin(
             self.transport
                 .serve_with_incoming_shutdown(routes, connections, never),

@@ -3,6 +3,7 @@
 pub mod archive;
 mod backoff;
 pub mod fs;
+pub mod metrics;
 pub mod suggest;
 pub mod text_file;
 pub mod values;

@@ -5,12 +5,16 @@
 //! the time of the decision.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Instant;
 
 use mete_allocator::{Bound, Short, Waiting};
+use mete_common::metrics::{Histogram, start_timer};
 use mete_model::{ClaimId, Code, FrameworkId, Timestamp};
 
 /// Earlier decisions kept, over all claims.
 const MAX_HISTORY: usize = 20_000;
+
+static WAIT_DURATION: Histogram = Histogram::waiting("claim_wait_duration_seconds", "Time that a claim waited under one leader, until it was served or withdrawn");
 
 /// Why a claim waits, as decided in one round.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +44,7 @@ pub struct Record {
 pub struct Reasons {
     now: BTreeMap<(FrameworkId, ClaimId), Record>,
     ring: VecDeque<Record>,
+    timers: BTreeMap<(FrameworkId, ClaimId), Instant>,
 }
 
 impl Reasons {
@@ -53,7 +58,10 @@ impl Reasons {
                 self.remember(before);
                 at
             }
-            None => at,
+            None => {
+self.timers.extend(start_timer().map(|start| (key.clone(), start)));
+at
+}
         };
         let record = Record {
             framework: waiting.framework,
@@ -71,7 +79,11 @@ impl Reasons {
 
     /// Moves the claim's reason to the history, because it has stopped waiting.
     pub fn served(&mut self, framework: FrameworkId, claim: &ClaimId) {
-        if let Some(record) = self.now.remove(&(framework, claim.clone())) {
+        let key = (framework, claim.clone());
+        if let Some(start) = self.timers.remove(&key) {
+            WAIT_DURATION.observe(&[], start.elapsed());
+        }
+        if let Some(record) = self.now.remove(&key) {
             self.remember(record);
         }
     }

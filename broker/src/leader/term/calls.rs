@@ -295,6 +295,11 @@ impl LeaderTerm {
             self.refuse_all(replies, &Refusal::field("offers", fault));
             return Handled::Yes;
         }
+        for launch in &accept.launches {
+            let span = tracing::info_span!(target: "mete::task", "task", framework = %caller.framework, run = %launch.run);
+            let offer = accept.offers.first().map(tracing::field::display);
+            span.in_scope(|| tracing::info!(target: "mete::task", kind = "offer_accepted", offer, "the framework accepts an offer"));
+        }
         let judged = self
             .offers
             .judge_accept(caller.framework, &mut accept, &self.agents);

@@ -1,5 +1,6 @@
 //! Runs an allocation round and, after a full one, proposes the tickets that preemption plans.
 
+use mete_common::metrics::{Histogram, start_timer};
 use mete_state::{Command, State};
 
 use super::LeaderTerm;
@@ -9,6 +10,8 @@ use crate::leader::offers::round::RoundEnd;
 use crate::leader::pending::Waiting;
 use crate::leader::preemption;
 
+static ROUND_DURATION: Histogram = Histogram::latency("allocator_round_duration_seconds", "Time of one allocation round");
+
 impl LeaderTerm {
     /// Updates the view and makes offers. Returns whether another round should follow at once.
     pub fn round(&mut self, state: &State, now: Now) -> bool {
@@ -17,11 +20,15 @@ impl LeaderTerm {
         }
         let cx = Context::new(&self.agents, &self.frameworks, state, now);
         let preemption = &self.preemption;
+        let (timer, rounds) = (start_timer(), self.counters.rounds);
         let end = self.offers.round(
             cx,
             |waiting, targets, free| preemption.explained(waiting, state, (targets, free)),
             &mut self.counters,
         );
+        if let Some(start) = timer.filter(|_| self.counters.rounds > rounds) {
+ ROUND_DURATION.observe(&[], start.elapsed());
+}
         match end {
             RoundEnd::Partial => {}
             RoundEnd::Full => self.plan_preemption(state, now),

@@ -23,7 +23,7 @@ fn a_master_is_not_added_before_the_leader_has_recorded_itself() {
     }
     assert!(world.read(|state| state.master(1).is_none()));
 
-    assert_eq!(world.operate(add()).unwrap_err().code, Code::NoLeader);
+    assert_eq!(world.operate(add()).unwrap_err().code(), Code::NoLeader);
 
     world.pass(300);
     world.operate(add()).unwrap();

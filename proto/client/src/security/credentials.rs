@@ -189,6 +189,11 @@ impl Credentials {
         Ok(self.current().await?.bundle.clone())
     }
 
+    /// When the current certificate expires, in Unix seconds.
+    pub(crate) async fn expiry(&self) -> io::Result<u64> {
+        Ok(describe(&self.current().await?.bundle)?.1.end)
+    }
+
     pub(crate) async fn connector(&self) -> io::Result<TlsConnector> {
         Ok(self.current().await?.connector.clone())
     }
