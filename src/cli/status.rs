@@ -1,5 +1,7 @@
 //! `mete status`: a summary of the masters, nodes, resources and tasks.
 
+mod problems;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -25,18 +27,19 @@ const MAX_NAMED_NODES: usize = 5;
 /// # Errors
 /// A call fails or is refused.
 pub async fn run(client: &Client) -> Outcome {
-    let status = fetch(client).await?;
+    let mut status = fetch(client).await?;
     let mut away = Vec::new();
-    let is_away = |(state, count): (&String, &u32)| state != "ready" && *count > 0;
-    if !status.leader_address.is_empty() && status.nodes.iter().any(is_away) {
-        let states = ["unreachable", "recovering", "deactivated"];
-        let filter = Filter {
-            states: states.map(str::to_owned).into(),
-            ..Filter::default()
-        };
-        let (_, objects) = client.cluster.list(Kind::Node, filter).await?;
-        let nodes = objects.into_iter().filter_map(super::node::of);
-        away.extend(nodes.map(|node| (node.name, node.state, node.state_since_ms)));
+    // Only the leader's answer has this time.
+    if status.leader_since_ms > 0 {
+        let is_away = |(state, count): (&String, &u32)| state != "ready" && *count > 0;
+        let mut nodes = Vec::new();
+        if client.globals.check || status.nodes.iter().any(is_away) {
+            let (_, objects) = client.cluster.list(Kind::Node, Filter::default()).await?;
+            nodes.extend(objects.into_iter().filter_map(super::node::of));
+        }
+        status.warnings.extend(problems::find(client, &nodes).await?);
+        nodes.retain(|it| ["unreachable", "recovering", "deactivated"].contains(&it.state.as_str()));
+        away.extend(nodes.into_iter().map(|node| (node.name, node.state, node.state_since_ms)));
     }
     let (text, problem) = (text(&status, &away), problem(&status));
     StatusView::new(&status).print_checked(&client.style, status.revision, &text, &problem)
