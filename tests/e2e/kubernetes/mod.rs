@@ -12,7 +12,7 @@ mod retries;
 mod secure;
 mod sharing;
 mod sizes;
-mod stage;
+pub(crate) mod stage;
 mod upgrade;
 
 use std::io::{BufRead as _, BufReader, Read as _};

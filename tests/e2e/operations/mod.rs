@@ -1,5 +1,10 @@
 //! Operator mistakes and host failures must not lose, repeat or misreport work.
 
+mod rolling_upgrade;
+mod node_health;
+mod monitoring;
+mod maintenance;
+mod accounting;
 mod clones;
 mod logging;
 mod lost_nodes;

@@ -1,0 +1,81 @@
+# Prometheus alert rules. They expect one scrape job per cluster, with a name that starts with "mete".
+groups:
+  - name: mete
+    rules:
+      - alert: MeteDaemonDown
+        expr: up{job=~"mete.*"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The daemon at {{ $labels.instance }} does not answer"
+          description: "Read its log on that host."
+      - alert: MeteNoLeader
+        expr: max by (job) (mete_raft_is_leader) == 0 or absent(mete_raft_is_leader)
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "No master leads, so no task can start"
+          description: "Running tasks continue. See mete admin raft status."
+      - alert: MeteFrequentElections
+        expr: max by (job) (increase(mete_raft_leader_changes_total[15m])) > 5
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader changes often"
+          description: "Check the masters' disks and the network between them."
+      - alert: MeteSlowFsync
+        expr: histogram_quantile(0.99, rate(mete_store_fsync_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of the master at {{ $labels.instance }} is slow"
+          description: "Every write waits for a flush. Give the state directory its own disk."
+      - alert: MeteMasterDiskFull
+        expr: mete_store_disk_pressure == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of the master at {{ $labels.instance }} is nearly full"
+          description: "See mete help DISK_FULL."
+      - alert: MeteNodeLost
+        expr: max by (job) (mete_nodes{state="unreachable"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Unreachable nodes: {{ $value }}"
+          description: "mete status names them."
+      - alert: MeteNodeDiskPressure
+        expr: mete_agent_disk_pressure == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of the node at {{ $labels.instance }} is nearly full"
+          description: "See mete help DISK_PRESSURE."
+      - alert: MeteNodeUnhealthy
+        expr: mete_agent_healthy == 0 unless mete_agent_disk_pressure == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The node at {{ $labels.instance }} is unhealthy and takes no tasks"
+          description: "mete status gives the reason."
+      - alert: MeteFrameworkDisconnected
+        expr: max by (job, framework) (mete_framework_connected) == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Framework {{ $labels.framework }} is disconnected"
+          description: "Its tasks keep running, but it starts none."
+      - alert: MeteGuaranteeUnmet
+        expr: max by (job, role) (mete_quota_guarantee_unmet) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Role {{ $labels.role }} waits for resources that it is guaranteed"
+          description: "See mete why role {{ $labels.role }}."
+      - alert: MeteCertificateExpiring
+        expr: mete_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} has not been renewed"
+          description: "Check that the daemon reaches the masters and can write its state directory."
