@@ -24,7 +24,7 @@ use tokio::process::{Child, Command};
 
 use super::framework::{BenchFramework, Start};
 use super::masters::{Fakes, Masters};
-use super::{Figures, ScratchDir, decimal, percentile, readers, security};
+use super::{Figures, ScratchDir, decimal, percentile, readers, scraper, security};
 use crate::error::{BenchError, Outcome};
 
 /// Claims made one after another to time demand → offer.
@@ -78,6 +78,9 @@ pub struct Launches {
     /// Use TLS and permission checks on every connection
     #[arg(long)]
     pub secure: bool,
+    /// Scrape every master's metrics once a second
+    #[arg(long)]
+    pub scrape: bool,
 }
 
 /// Parameters of the benchmark.
@@ -93,6 +96,8 @@ pub struct Size {
     pub readers: u32,
     /// Whether the cluster is secure.
     pub secure: bool,
+    /// Whether metrics are recorded and scraped.
+    pub scrape: bool,
 }
 
 /// Runs the benchmark.
@@ -135,7 +140,7 @@ struct Site {
 impl Site {
     async fn start(size: &Size, home: &Path) -> Outcome<Self> {
         let count = usize::try_from(size.masters).unwrap_or(usize::MAX);
-        let masters = Masters::with_role(home, count, "dev").await?;
+        let masters = Masters::start(home, count, size.scrape).await?.add_role("dev").await?;
         let began = Instant::now();
         // Until they are killed: what is measured is launching, not ending.
         let fakes = Fakes::start(&masters, size.agents, FakeTask::default()).await?;
@@ -160,6 +165,7 @@ async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
     let began = Instant::now();
     let mut latencies = Vec::new();
     let mut left = size.tasks;
+    let launching = Box::pin(async {
     // One claim after another where one cannot ask for all.
     for number in 0.. {
         let count = left.min(TASKS_OF_A_CLAIM);
@@ -173,7 +179,9 @@ async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
         let count = usize::try_from(count).unwrap_or(usize::MAX);
         latencies.append(&mut subject.run_all(&claim, count, &spec).await?);
     }
-    let seconds = began.elapsed().as_secs_f64();
+Ok(began.elapsed().as_secs_f64())
+});
+let (seconds, scrapes) = scraper::during(&site.masters.metrics, launching).await?;
     let rss = site.masters.resident_mib();
     let after = flushes(&site).await?;
     let mut probes = probe(&mut subject, PROBES).await?;
@@ -205,6 +213,7 @@ async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
     figures.put("refused", subject.refused);
     figures.put("masters", size.masters);
     figures.put("secure", size.secure);
+    figures.put("scrapes", scrapes);
     if size.readers > 0 {
         readers::measure(&mut subject, &site.masters, size.readers, figures).await?;
     }

@@ -32,6 +32,7 @@ pub mod readers;
 pub mod reclaim;
 pub mod recover;
 pub mod replay;
+mod scraper;
 mod security;
 pub mod sessions;
 pub mod sharing;

@@ -37,6 +37,8 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) struct Masters {
     pub(super) home: PathBuf,
     pub(super) addresses: Vec<String>,
+    /// Where each serves its metrics; empty if none does.
+    pub(super) metrics: Vec<String>,
     children: Vec<Option<Child>>,
 }
 
@@ -45,10 +47,10 @@ impl Masters {
     ///
     /// # Errors
     /// A master fails, or `TIMED_OUT`.
-    pub(super) async fn start(home: &Path, count: usize) -> Outcome<Self> {
+    pub(super) async fn start(home: &Path, count: usize, with_metrics: bool) -> Outcome<Self> {
         let mut addresses = Vec::new();
         let mut held = Vec::new();
-        for _ in 0..count {
+        for _ in 0..count * (1 + usize::from(with_metrics)) {
             let listener = bind_loopback().await?;
             let address = listener.local_addr();
             addresses.push(
@@ -61,6 +63,7 @@ impl Masters {
         drop(held);
         let mut masters = Self {
             home: home.to_owned(),
+            metrics: addresses.split_off(count),
             addresses,
             children: (0..count).map(|_| None).collect(),
         };
@@ -119,6 +122,7 @@ impl Masters {
         let mut command = self.command("start", at)?;
         let address = self.addresses.get(at).cloned().unwrap_or_default();
         command.args(["--listen", &address]).stderr(Stdio::null());
+        command.args(self.metrics.get(at).map(|it| format!("--metrics={it}")));
         let child = command
             .spawn()
             .map_err(|error| BenchError::io("mete master start", &error))?;
@@ -202,7 +206,10 @@ impl Masters {
 
     /// Like [`Self::start`], and creates the role that the benchmark runs in.
     pub(super) async fn with_role(home: &Path, count: usize, role: &str) -> Outcome<Self> {
-        let masters = Self::start(home, count).await?;
+        Self::start(home, count, false).await?.add_role(role).await
+    }
+
+    pub(super) async fn add_role(self, role: &str) -> Outcome<Self> {
         let request = SetRoleRequest {
             path: role.to_owned(),
             ..SetRoleRequest::default()
@@ -211,8 +218,8 @@ impl Masters {
             let request = request.clone();
             async move { admin(channel).set_role(request).await }
         };
-        masters.client().call(call).await?;
-        Ok(masters)
+        self.client().call(call).await?;
+        Ok(self)
     }
 
     /// Creates or changes roles in one commit.

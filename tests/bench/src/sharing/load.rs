@@ -143,7 +143,7 @@ pub(super) fn claim(number: usize, job: &Job, with_racks: bool) -> Claim {
 /// A component failed.
 pub(super) async fn run(flags: &Sharing) -> Outcome<Figures> {
     let home = ScratchDir::make()?;
-    let masters = Masters::start(&home.0, 1).await?;
+    let masters = Masters::start(&home.0, 1, false).await?;
     make_roles(&masters).await?;
     let (nodes, has): (u32, fn(u32) -> Inventory) = if flags.topology {
         (NODES, in_a_rack)
