@@ -77,6 +77,7 @@ impl Event {
                 .map(|(_, status)| OVERHEAD_BYTES.saturating_add(status.message.len()))
                 .fold(0, usize::saturating_add),
             Self::Subscribe { request, .. } => request.settings.roles.len().saturating_mul(64),
+            Self::AgentHealth { problems, .. } => problems.iter().map(String::len).sum(),
             Self::AgentBeacon { .. }
             | Self::AgentDrained { .. }
             | Self::AgentClosed { .. }

@@ -77,6 +77,8 @@ pub enum Event {
         link: LinkId,
         /// Its hello; the id in it is ignored.
         hello: Box<AdmitAgent>,
+        /// Why the node is unhealthy; empty if it is healthy.
+        problems: Vec<String>,
         /// Where messages to it go.
         outbox: Arc<AgentOutbox>,
     },
@@ -100,6 +102,13 @@ pub enum Event {
         link: LinkId,
         /// What it has now.
         inventory: Box<Inventory>,
+    },
+    /// The node's health has changed.
+    AgentHealth {
+        /// The stream.
+        link: LinkId,
+        /// Why the node is unhealthy; empty if it is healthy.
+        problems: Vec<String>,
     },
     /// The agent's outbox overflowed and has drained, so dropped messages can be sent again.
     AgentDrained {
@@ -284,6 +293,7 @@ impl fmt::Debug for Event {
             }
             Self::AgentBeacon { link, progress } => write!(f, "AgentBeacon({link:?}, {progress})"),
             Self::AgentInventory { link, .. } => write!(f, "AgentInventory({link:?})"),
+            Self::AgentHealth { link, .. } => write!(f, "AgentHealth({link:?})"),
             Self::AgentDrained { link } => write!(f, "AgentDrained({link:?})"),
             Self::AgentClosed { link } => write!(f, "AgentClosed({link:?})"),
             Self::Subscribe {

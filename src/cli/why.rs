@@ -220,8 +220,9 @@ async fn asked(client: &Client, subject: Subject, why: &Why) -> Outcome<ExplainR
 }
 
 /// States that fail `--check`.
-const PROBLEM_STATES: [&str; 9] = [
+const PROBLEM_STATES: [&str; 10] = [
     "waiting",
+    "unhealthy",
     "no_offers",
     "unreachable",
     "recovering",

@@ -15,6 +15,7 @@ use super::numbers;
 use super::rows::{amounts, framework_name};
 use crate::handle::Handle;
 use crate::leader::LeaderTerm;
+use crate::leader::agents::health::Unhealthy;
 use crate::leader::offers::book::{Counts, Ended, OfferOutcome};
 use crate::leader::offers::grants::{LaunchCounts, Launches};
 use crate::leader::offers::reasons::Record;
@@ -24,11 +25,14 @@ use crate::request::Refusal;
 #[derive(Clone, Debug)]
 enum LeaderFields {
     Node {
+        connected: bool,
         /// Set while the agent has not reconnected to this leader; the start of the term.
         recovering: Option<Timestamp>,
+        unhealthy: Option<Unhealthy>,
         offered: Option<mete_model::Resources>,
     },
     Framework {
+        connected: bool,
         offers: usize,
         counts: Counts,
         launches: Launches,
@@ -118,10 +122,13 @@ fn offered_by_role(leader: &LeaderTerm, wanted: &BTreeSet<&str>) -> BTreeMap<Rol
 fn fact(leader: &LeaderTerm, roles: &Roles, change: &Change) -> LeaderFields {
     match change {
         Change::Agent(id) => LeaderFields::Node {
+            connected: leader.agent_is_here(*id),
+            unhealthy: leader.agent_unhealthy(*id).cloned(),
             recovering: leader.agent_is_recovering(*id).then(|| leader.began().at),
             offered: leader.book().offered_of_agent(*id).cloned(),
         },
         Change::Framework(id) => LeaderFields::Framework {
+            connected: leader.framework_is_here(*id),
             offers: leader.book().open_of_framework(*id, |_| true).len(),
             counts: leader.book().counts_of(*id),
             launches: leader.launches_of(*id),
@@ -155,7 +162,9 @@ fn apply(row: &mut Row, fact: LeaderFields) {
         (
             Row::Node(node),
             LeaderFields::Node {
+                connected,
                 recovering,
+                unhealthy,
                 offered,
             },
         ) => {
@@ -163,17 +172,27 @@ fn apply(row: &mut Row, fact: LeaderFields) {
                 "recovering".clone_into(&mut node.state);
                 node.state_since_ms = since.0;
             }
+            if let Some(unhealthy) = unhealthy {
+                if node.state == "ready" {
+                    "unhealthy".clone_into(&mut node.state);
+                    node.state_since_ms = unhealthy.since.0;
+                }
+                node.problems = unhealthy.problems;
+            }
+            node.connected = Some(connected);
             node.offered = offered.as_ref().map(write_resources);
         }
         (
             Row::Framework(framework),
             LeaderFields::Framework {
+                connected,
                 offers,
                 counts,
                 launches,
             },
         ) => {
             framework.launches_on_offers = Some(launch_counts(launches.on_offers));
+            framework.connected = Some(connected);
             framework.direct_grants = Some(launch_counts(launches.direct));
             framework.offers = u32::try_from(offers).unwrap_or(u32::MAX);
             framework.offer_counts = Some(wire::OfferCounts {

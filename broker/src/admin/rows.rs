@@ -89,6 +89,8 @@ pub fn node(state: &State, agent: &Agent) -> wire::Node {
         devices: inventory.devices.iter().map(write_device).collect(),
         overcommitted: overcommitted(state, agent).as_ref().map(write_resources),
         topology: None,
+        problems: Vec::new(),
+        connected: None,
     }
 }
 
@@ -165,6 +167,7 @@ pub fn framework(state: &State, framework: &Framework) -> wire::Framework {
         offer_counts: None,
         launches_on_offers: None,
         direct_grants: None,
+        connected: None,
         store_bytes: state.store_bytes(framework.id),
         granted: Some(amounts(&granted)),
         demand_version: framework.demand_version,

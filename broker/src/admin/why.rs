@@ -325,11 +325,12 @@ fn helps(
         ];
     }
     if code == Code::NoAgents {
-        return vec![help(
-            "admin",
-            "start an agent, or see why none is ready",
-            "mete node list",
-        )];
+        let has_nodes = state.agents().any(|it| it.condition != mete_state::AgentCondition::Gone);
+        return vec![if has_nodes {
+            help("admin", "see why no node accepts tasks", "mete node list")
+        } else {
+            help("admin", "start an agent", "mete agent start")
+        }];
     }
     if code == Code::NothingWaits {
         return Vec::new();

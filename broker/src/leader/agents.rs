@@ -5,6 +5,7 @@
 
 mod fencing;
 pub mod flapping;
+pub mod health;
 mod kills;
 pub(crate) mod lease;
 pub mod presence;
@@ -66,6 +67,7 @@ struct Link {
     statuses: Vec<(FrameworkId, Status)>,
     /// Other processes that asked for this agent's identity.
     rivals: Rivals,
+    unhealthy: Option<health::Unhealthy>,
 }
 
 impl Link {
@@ -200,6 +202,7 @@ impl Agents {
             assured: 0,
             statuses: Vec::new(),
             rivals: Rivals::default(),
+            unhealthy: None,
         };
         self.links.insert(link, entry);
         if known.is_some() {

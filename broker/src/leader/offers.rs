@@ -91,6 +91,7 @@ impl Offers {
             state,
             book: &book,
             declines: &declines,
+            agent_is_unhealthy: &|_| false,
             agent_is_here: &|_| false,
             framework_is_here: &|_| false,
             penalty_of: &|_| 0,

@@ -103,8 +103,13 @@ impl LeaderTerm {
             Event::AgentHello {
                 link,
                 hello,
+                problems,
                 outbox,
-            } => self.register_agent(link, *hello, outbox, state, now),
+            } => {
+                self.register_agent(link, *hello, outbox, state, now);
+                self.set_agent_problems(link, problems, now);
+            }
+            Event::AgentHealth { link, problems } => self.set_agent_problems(link, problems, now),
             Event::AgentStatuses { link, statuses } => {
                 self.agents.buffer_statuses(link, statuses, now)
             }
@@ -414,6 +419,7 @@ pub(crate) fn refuse_event(event: Event, why: &Refusal) -> Option<Output> {
         Event::AgentStatuses { .. }
         | Event::AgentBeacon { .. }
         | Event::AgentInventory { .. }
+        | Event::AgentHealth { .. }
         | Event::AgentDrained { .. }
         | Event::AgentClosed { .. }
         | Event::StreamDrained { .. }

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use mete_client::Caller;
-use mete_model::{AgentId, FrameworkId, NodeKey, Status as RunStatus};
+use mete_model::{AgentId, Code, FrameworkId, NodeKey, Status as RunStatus};
 use mete_proto::agent::v1 as wire;
 use mete_proto::agent::v1::agent_service_server::AgentService;
 use mete_proto::convert::{
@@ -22,9 +23,11 @@ use uuid::Uuid;
 use super::status;
 use crate::event::{Event, LinkId};
 use crate::handle::Handle;
+use crate::leader::agents::end_outbox;
+use crate::request::Refusal;
 use crate::security::objects;
 use crate::session::OUTBOX_BYTES;
-use crate::session::agent::AgentQueue;
+use crate::session::agent::{AgentOutbox, AgentQueue};
 use crate::session::outbox::{Outbox, Reader};
 
 /// Statuses in one message.
@@ -32,6 +35,9 @@ const MAX_STATUSES: usize = 20_000;
 
 /// Runs of one agent.
 const MAX_RUNS: usize = 100_000;
+
+const MAX_PROBLEMS: usize = 8;
+const MAX_PROBLEM_CHARS: usize = 500;
 
 /// The service.
 #[derive(Clone, Debug)]
@@ -59,7 +65,8 @@ impl AgentService for Agents {
     ) -> Result<Response<Messages>, Status> {
         self.handle.wait_to_lead().await?;
         let (caller, mut incoming) = (Caller::of(&request), request.into_inner());
-        let (hello, turn) = receive_hello_with_permit(&self.handle, &mut incoming).await?;
+        let (mut hello, turn) = receive_hello_with_permit(&self.handle, &mut incoming).await?;
+        let problems = read_problems(&std::mem::take(&mut hello.problems));
         let hello = read_hello(hello).map_err(|faults| status::invalid(&faults))?;
         if caller.rights().is_some() {
             objects::check_hello(&self.handle.state(), &caller, &hello)?;
@@ -67,11 +74,11 @@ impl AgentService for Agents {
         let outbox = Outbox::new(AgentQueue::new(OUTBOX_BYTES));
         let (link, listener) = self.handle.new_link();
         let reader = outbox.reader(listener);
-        self.handle.attach_agent(link, hello, outbox).await?;
+        self.handle.attach_agent(link, hello, problems, Arc::clone(&outbox)).await?;
         drop(turn);
         let handle = self.handle.clone();
         Ok(Response::new(Box::pin(AgentStream {
-            incoming: Some(Box::pin(take_in(incoming, link, handle))),
+            incoming: Some(Box::pin(take_in(incoming, link, outbox, handle))),
             outgoing: reader,
         })))
     }
@@ -118,7 +125,7 @@ async fn receive_hello(
                     return Err(status::invalid_field("held_runs", fault));
                 }
             }
-            Some(Message::Statuses(_) | Message::Beacon(_) | Message::Inventory(_)) | None => {
+            Some(Message::Statuses(_) | Message::Beacon(_) | Message::Inventory(_) | Message::Health(_) | Message::Goodbye(_)) | None => {
                 let fault = "the first message of the stream must be a hello, after pages of \
                              held runs if there are any";
                 return Err(status::invalid_field("hello", fault));
@@ -131,6 +138,7 @@ async fn receive_hello(
 async fn take_in(
     mut incoming: Streaming<wire::AgentMessage>,
     link: LinkId,
+    outbox: Arc<AgentOutbox>,
     handle: Handle,
 ) -> Result<(), Status> {
     while let Some(message) = incoming.message().await? {
@@ -138,16 +146,26 @@ async fn take_in(
             // A message of a newer agent that this release does not know.
             continue;
         };
-        let event = read_message(link, message)?;
+        let Some(event) = read_message(link, message)? else {
+            // A stream that the master ends does not count as flapping.
+            end_outbox(&outbox, &Refusal::new(Code::AgentUnavailable, "the agent is shutting down"));
+            break;
+        };
         handle.send_patiently(event).await?;
     }
     Ok(())
 }
 
-fn read_message(link: LinkId, message: wire::agent_message::Message) -> Result<Event, Status> {
+/// `None` for the agent's goodbye.
+fn read_message(link: LinkId, message: wire::agent_message::Message) -> Result<Option<Event>, Status> {
     use wire::agent_message::Message;
     let invalid = |faults: Faults| status::invalid(&faults);
-    Ok(match message {
+    Ok(Some(match message {
+        Message::Goodbye(_) => return Ok(None),
+        Message::Health(health) => Event::AgentHealth {
+            link,
+            problems: read_problems(&health.problems),
+        },
         Message::Hello(_) => {
             return Err(status::invalid_field(
                 "hello",
@@ -176,7 +194,13 @@ fn read_message(link: LinkId, message: wire::agent_message::Message) -> Result<E
                 inventory: Box::new(read.map_err(invalid)?),
             }
         }
-    })
+    }))
+}
+
+/// Truncates instead of refusing, so that a long report cannot disconnect a node.
+fn read_problems(problems: &[String]) -> Vec<String> {
+    let printable = |text: &String| text.chars().filter(|it| !it.is_control()).take(MAX_PROBLEM_CHARS).collect();
+    problems.iter().take(MAX_PROBLEMS).map(printable).collect()
 }
 
 fn read_statuses(statuses: wire::Statuses) -> Result<Vec<(FrameworkId, RunStatus)>, Faults> {

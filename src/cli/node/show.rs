@@ -34,6 +34,7 @@ view! {
         enforcement: BTreeMap<String, String> = enforcement(node).collect(),
         devices: Vec<DeviceView> = node.devices.iter().map(DeviceView::new).collect(),
         overcommitted: ResourcesView,
+        problems: Vec<String> = node.problems.clone(),
         deactivation: Option<DeactivationView> =
             node.deactivation.as_ref().map(DeactivationView::new),
     }
@@ -112,12 +113,16 @@ fn footer(nodes: &[Node]) -> String {
             .iter()
             .map(|(state, count)| format!("   {count} {state}")),
     );
+    for node in nodes.iter().filter(|node| !node.problems.is_empty()) {
+        footer += &format!("\n{}: {}", node.name, node.problems.join("; "));
+    }
     footer
 }
 
 /// Why the node fails `--check`; empty if it is ready.
 fn problem(node: &Node) -> String {
     match node.state.as_str() {
+        _ if !node.problems.is_empty() => format!("is unhealthy: {}", node.problems.join("; ")),
         "ready" => String::new(),
         state => format!("is {state} for {}", display::ago(node.state_since_ms)),
     }
@@ -183,6 +188,7 @@ fn sheet(node: &Node) -> String {
     display::sheet(&[
         ("node", node.name.clone()),
         ("state", state),
+        ("problems", node.problems.join("; ")),
         ("no new work", no_new_work(node)),
         ("kind", kind.unwrap_or_default().to_owned()),
         ("cpu", format!("{} granted", cpu(node))),

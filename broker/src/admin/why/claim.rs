@@ -6,6 +6,7 @@ use mete_model::{AgentId, ClaimId, Code, FrameworkId, Span, TaskPhase, Timestamp
 use mete_proto::explain::v1 as wire;
 use mete_state::{ClaimRecord, Run, State};
 
+use super::others::unavailable_nodes;
 use super::preemption::{self, Finding};
 use super::{
     constraints, detail_of, help, helps, layer, overhead, present, quota, reason, response,
@@ -50,6 +51,8 @@ struct ClaimDetails {
     shadow: Option<Reservation>,
     /// The preemption that the leader is about to begin for it.
     forecast: Option<Finding>,
+    /// Why some nodes get no new tasks.
+    unavailable: Vec<wire::Reason>,
 }
 
 impl ClaimDetails {
@@ -78,7 +81,13 @@ async fn known(
             .then(|| explain(leader.view(), framework, &claim))
             .flatten();
         let code = record.as_ref().map_or(Code::NotDecided, |it| it.reason);
+        let now = master.now().at;
         Some(ClaimDetails {
+            unavailable: if code == Code::NoAgents || explanation.is_some() {
+                master.read_state(|state| unavailable_nodes(state, leader, now))
+            } else {
+                Vec::new()
+            },
             numbers: master.read_state(|state| quota::numbers(state, leader, code)),
             earlier: leader
                 .reasons()
@@ -219,6 +228,7 @@ fn told(
     if let Some(decided) = &known.record {
         reasons.extend(quota::reasons(state, decided, &known.numbers));
     }
+    reasons.extend(known.unavailable.iter().cloned());
     reasons.extend(others((state, now), record, &known, &name));
     let mut answer = response(state.revision(), title, "waiting", reasons);
     answer.helps = advice;
@@ -351,7 +361,7 @@ fn add_nodes(answer: &mut wire::ExplainResponse, explanation: &Explanation, stat
 
 fn node_word(code: Code) -> &'static str {
     if code == Code::NotReady {
-        "unreachable, deactivated, recovering or removed"
+        "unreachable, unhealthy, draining, deactivated, recovering or removed"
     } else if code == Code::NodeDeclined {
         "the framework declined this node's free resources"
     } else if code == Code::NoDevice {

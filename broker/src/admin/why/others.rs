@@ -11,12 +11,15 @@ use super::{detail_of, help, helps, layer, preemption, present, quota, reason, r
 use crate::admin::rows::{self, condition, framework_name};
 use crate::admin::{Feed, ReadError, leader_state};
 use crate::handle::Handle;
+use crate::leader::LeaderTerm;
 use crate::leader::numbers::ByRole;
 use crate::leader::offers::book::OfferOutcome;
 use crate::leader::offers::reasons::Record;
 
 /// Maximum number of claims examined.
 const MAX_CLAIMS: usize = 10_000;
+
+const MAX_NAMED_NODES: usize = 3;
 
 /// Groups records by reason, most waiting tasks first, and keeps the oldest record of each.
 fn weighed(records: Vec<Option<Record>>) -> Vec<(u64, Record)> {
@@ -284,14 +287,17 @@ pub(super) async fn node(
     feed: &Feed,
     id: AgentId,
 ) -> Result<wire::ExplainResponse, ReadError> {
-    let (offered, waiting, recovering) = handle
+    let (offered, waiting, recovering, unhealthy, obstacles) = handle
         .read(move |master| {
             let leader = master.leader();
             let offered = leader.and_then(|leader| leader.book().offered_of_agent(id).cloned());
             let waiting = leader.map_or(0, |leader| leader.reasons().waiting());
             let recovering = leader.filter(|leader| leader.agent_is_recovering(id));
             let recovering = recovering.map(|leader| leader.began().at);
-            (offered.unwrap_or_default(), waiting, recovering)
+            let unhealthy = leader.and_then(|leader| Some(leader.agent_unhealthy(id)?.since));
+            let now = master.now().at;
+            let obstacles = master.read_state(|state| Some(obstacles(state.agent(id)?, leader?, now)));
+            (offered.unwrap_or_default(), waiting, recovering, unhealthy, obstacles)
         })
         .await?;
     let now = present(handle).await?;
@@ -303,16 +309,13 @@ pub(super) async fn node(
         return Err(ReadError::not_found("node", &name));
     };
     let name = &agent.node_name;
-    let since = recovering.unwrap_or_else(|| rows::since(agent));
-    let away = now.since(since).rough();
-    let recovering = recovering.is_some();
-    let mut reasons = Vec::new();
-    let word = if recovering {
-        "recovering"
-    } else {
-        rows::standing(&state, agent)
+    let (word, since) = match (recovering, unhealthy, rows::standing(&state, agent)) {
+        (Some(since), ..) => ("recovering", since),
+        (None, Some(since), "ready") => ("unhealthy", since),
+        (None, _, word) => (word, rows::since(agent)),
     };
-    reasons.extend(not_ready(agent, recovering, now));
+    let away = now.since(since).rough();
+    let mut reasons = obstacles.unwrap_or_default();
     reasons.extend(overcommitted(&state, agent));
     let free = state.free(id).cloned().unwrap_or_default();
     if reasons.is_empty() {
@@ -340,6 +343,8 @@ pub(super) async fn node(
         } else if agent.deactivation().is_some() {
             let text = "allow new tasks on the node";
             help("admin", text, format!("mete node reactivate {name}"))
+        } else if unhealthy.is_some() {
+            help("admin", "fix the problem on the node, which then recovers by itself", "mete agent check")
         } else {
             help(
                 "wait",
@@ -355,6 +360,27 @@ fn sick_devices(agent: &Agent) -> Option<wire::Reason> {
     let sick = devices.filter(|device| !device.healthy).count();
     let text = format!("{sick} devices are unhealthy and never offered");
     (sick > 0).then(|| reason(Code::DeviceShort.as_str(), "node", text))
+}
+
+/// Every reason why a node gets no new tasks.
+fn obstacles(agent: &Agent, leader: &LeaderTerm, now: Timestamp) -> Vec<wire::Reason> {
+    let mut all = Vec::from_iter(not_ready(agent, leader.agent_is_recovering(agent.id), now));
+    if let Some(unhealthy) = leader.agent_unhealthy(agent.id) {
+        let text = format!("unhealthy: {}", unhealthy.problems.join("; "));
+        all.push(wire::Reason { since_ms: unhealthy.since.0, ..reason(Code::NotReady.as_str(), "node", text) });
+    } else if all.is_empty() && !leader.agent_is_here(agent.id) {
+        all.push(reason(Code::NotReady.as_str(), "node", "its agent is not connected"));
+    }
+    all
+}
+
+/// Names the first few nodes that get no new tasks, with the reasons.
+pub(super) fn unavailable_nodes(state: &State, leader: &LeaderTerm, now: Timestamp) -> Vec<wire::Reason> {
+    let agents = state.agents().filter(|agent| agent.condition != AgentCondition::Gone);
+    let named = agents.flat_map(|agent| {
+        obstacles(agent, leader, now).into_iter().map(|it| wire::Reason { detail: format!("node {}: {}", agent.node_name, it.detail), ..it })
+    });
+    named.take(MAX_NAMED_NODES).collect()
 }
 
 /// Why nothing is offered from a node that is not ready.

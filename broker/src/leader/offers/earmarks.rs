@@ -133,7 +133,7 @@ impl Offers {
     ) -> Vec<(TicketId, OfferSpec)> {
         let (framework, claim, role) = (record.framework, &record.claim.id, &record.claim.role);
         // A gang is offered as a whole, so it waits while any of its agents is disconnected.
-        let is_away = |(agent, _): &(AgentId, _)| !cx.agents.is_connected(*agent);
+        let is_away = |(agent, _): &(AgentId, _)| !cx.agents.is_available(*agent);
         if record.claim.terms.is_gang() && cx.state.earmarks(ticket).iter().any(is_away) {
             return Vec::new();
         }
@@ -142,7 +142,7 @@ impl Offers {
         let mut parts = Vec::new();
         for (agent, slots) in cx.state.earmarks(ticket) {
             let is_offered = self.earmarks.offered(ticket.id, agent).is_some();
-            if is_offered || !cx.agents.is_connected(agent) {
+            if is_offered || !cx.agents.is_available(agent) {
                 continue;
             }
             let taken = slots

@@ -174,7 +174,7 @@ impl Offers {
     fn startable(&self, agent: AgentId, agents: &Agents, state: &State) -> Option<Resources> {
         let record = state.agent(agent)?;
         let is_ready = record.condition == AgentCondition::Ready && record.takes_new_work();
-        if !is_ready || !agents.is_connected(agent) {
+        if !is_ready || !agents.is_available(agent) {
             return None;
         }
         let mut free = self.free_on(agent, state);

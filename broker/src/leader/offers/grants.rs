@@ -259,8 +259,8 @@ impl Offers {
         here: &mut AgentCapacity,
         cx: Context<'_>,
     ) -> Result<(), LaunchVerdict> {
-        if !cx.agents.is_connected(agent) {
-            let detail = format!("agent {agent} is not connected; read the view again");
+        if !cx.agents.is_available(agent) {
+            let detail = format!("agent {agent} is not connected or is unhealthy; read the view again");
             return Err(refusal(Code::AgentUnavailable, detail));
         }
         let Err(shortage) = here.left.subtract(&launch.resources) else {

@@ -72,7 +72,7 @@ impl Offers {
     ) -> Validated {
         accept.offers = self.book.with_bundles(&accept.offers);
         accept::judge(&self.book, framework, accept, &|agent| {
-            agents.is_connected(agent)
+            agents.is_available(agent)
         })
     }
 

@@ -106,6 +106,7 @@ impl Offers {
             state: cx.state,
             book: &self.book,
             declines: &self.declines,
+            agent_is_unhealthy: &|agent| cx.agents.unhealthy(agent).is_some(),
             agent_is_here: &|agent| cx.agents.is_connected(agent),
             framework_is_here: &|framework| cx.frameworks.is_connected(framework),
             penalty_of: &|framework| penalties.of(framework),

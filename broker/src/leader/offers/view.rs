@@ -30,6 +30,8 @@ pub struct ViewSources<'a> {
     pub declines: &'a Declines,
     /// Agents whose stream is open.
     pub agent_is_here: &'a dyn Fn(AgentId) -> bool,
+    /// Whether the agent reports problems.
+    pub agent_is_unhealthy: &'a dyn Fn(AgentId) -> bool,
     /// Frameworks whose stream is open.
     pub framework_is_here: &'a dyn Fn(FrameworkId) -> bool,
     /// How many times a framework's waiting demand is halved as a penalty.
@@ -390,7 +392,7 @@ fn counted_view(facts: ViewSources<'_>) -> CountedView {
 fn agent_view(facts: ViewSources<'_>, id: AgentId) -> Option<AgentView> {
     let agent = facts.state.agent(id)?;
     let is_active = match agent.condition {
-        AgentCondition::Ready => agent.takes_new_work(),
+        AgentCondition::Ready => agent.takes_new_work() && !(facts.agent_is_unhealthy)(id),
         AgentCondition::Unreachable => false,
         AgentCondition::Gone => return None,
     };

@@ -10,6 +10,7 @@ use mete_state::{AgentCondition, Command, Effect, Preview, State};
 use super::LeaderTerm;
 use crate::event::LinkId;
 use crate::leader::agents::Arrival;
+use crate::leader::agents::health::Unhealthy;
 use crate::leader::agents::lease::LeaseRound;
 use crate::leader::clock::Now;
 use crate::leader::dispatch::Dispatched;
@@ -34,6 +35,20 @@ impl LeaderTerm {
             // A returning agent usually changes nothing, so check it once, after confirmation.
             Arrival::Known => self.welcome_when_confirmed(link),
             Arrival::New => self.admit(link, hello, state, now),
+        }
+    }
+
+    /// Why the node is unhealthy; `None` if it is healthy or its agent is not connected.
+    #[must_use]
+    pub fn agent_unhealthy(&self, agent: AgentId) -> Option<&Unhealthy> {
+        self.agents.unhealthy(agent)
+    }
+
+    pub(super) fn set_agent_problems(&mut self, link: LinkId, problems: Vec<String>, now: Now) {
+        match self.agents.set_problems(link, problems, now) {
+            Some(agent) if self.agents.is_available(agent) => self.offers.note_agent(agent),
+            Some(agent) => self.offers.agent_disconnected(agent, &self.frameworks, now),
+            None => {}
         }
     }
 

@@ -416,6 +416,7 @@ pub(super) fn audits(world: &World) -> (String, String) {
             state,
             book: leader.book(),
             declines: leader.declines(),
+            agent_is_unhealthy: &|agent| leader.agent_unhealthy(agent).is_some(),
             agent_is_here: &|agent| leader.agent_is_here(agent),
             framework_is_here: &|framework| leader.framework_is_here(framework),
             penalty_of: &|_| 0,

@@ -1,0 +1,47 @@
+//! The problems that agents report about their nodes. An unhealthy node gets no offers.
+//!
+//! They are not replicated: an agent repeats them when it registers, and a node without a
+//! connected agent gets no offers anyway.
+
+use mete_model::{AgentId, Timestamp};
+
+use super::Agents;
+use crate::event::LinkId;
+use crate::leader::clock::Now;
+
+/// Why a node is unhealthy.
+#[derive(Clone, Debug)]
+pub struct Unhealthy {
+    /// When the agent first reported a problem on its current connection.
+    pub since: Timestamp,
+    /// Never empty.
+    pub problems: Vec<String>,
+}
+
+impl Agents {
+    pub(crate) fn unhealthy(&self, agent: AgentId) -> Option<&Unhealthy> {
+        self.links.get(&self.presence.link(agent)?)?.unhealthy.as_ref()
+    }
+
+    /// Whether the agent is connected and healthy.
+    pub(crate) fn is_available(&self, agent: AgentId) -> bool {
+        self.is_connected(agent) && self.unhealthy(agent).is_none()
+    }
+
+    /// Stores a report. Returns the link's agent if it is admitted and became healthy or unhealthy.
+    pub(crate) fn set_problems(&mut self, link: LinkId, problems: Vec<String>, now: Now) -> Option<AgentId> {
+        let entry = self.links.get_mut(&link)?;
+        let since = entry.unhealthy.as_ref().map(|it| it.since);
+        entry.unhealthy = (!problems.is_empty()).then(|| Unhealthy { since: since.unwrap_or(now.at), problems });
+        let object = &entry.hello.node_name;
+        match (since, &entry.unhealthy) {
+            (None, Some(unhealthy)) => {
+                let problems = unhealthy.problems.join("; ");
+                tracing::warn!(target: "mete::event", kind = "node_unhealthy", object, "{object}: unhealthy, so it gets no offers: {problems}");
+            }
+            (Some(_), None) => tracing::info!(target: "mete::event", kind = "node_healthy", object, "{object}: healthy again"),
+            _ => return None,
+        }
+        self.presence.agent(link)
+    }
+}
