@@ -24,6 +24,8 @@ pub mod permitted {
 
     /// [`super::Config::keep_tasks`].
     pub const KEEP_TASKS: RangeInclusive<Span> = Span::ZERO..=Span::days(3650);
+    /// [`super::HealthCheck::interval`] and [`super::HealthCheck::timeout`].
+    pub const HEALTH_CHECK_TIME: RangeInclusive<Span> = Span(100)..=Span::days(1);
     /// [`super::Config::log_file_bytes`].
     pub const LOG_FILE_BYTES: RangeInclusive<u64> = 64 << 10..=1 << 40;
     /// [`super::Config::log_files`].
@@ -32,6 +34,26 @@ pub mod permitted {
     pub const PIDS_LIMIT: RangeInclusive<u32> = 0..=1 << 22;
     /// [`super::Config::rest_grace`].
     pub const REST_GRACE: RangeInclusive<Span> = Span(1)..=Span::minutes(10);
+}
+
+/// Thresholds of free disk space, in bytes. `None` = derived from the disk's size.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DiskThresholds {
+    /// Below this, finished tasks' data and unused images are collected.
+    pub collect_below: Option<u64>,
+    /// Below this, the node is unhealthy.
+    pub min_free: Option<u64>,
+}
+
+/// The operator's health check.
+#[derive(Clone, Debug)]
+pub struct HealthCheck {
+    /// Exits with 0 if the node is healthy.
+    pub program: Option<PathBuf>,
+    /// The time between two runs.
+    pub interval: Span,
+    /// A run that takes longer is killed and counts as failed.
+    pub timeout: Span,
 }
 
 /// Everything an agent needs to know before it starts.
@@ -69,6 +91,10 @@ pub struct Config {
     pub beacon: Duration,
     /// How long the directories of finished tasks are kept.
     pub keep_tasks: Span,
+    /// When a disk is under pressure or full.
+    pub disk: DiskThresholds,
+    /// The operator's health check.
+    pub health_check: HealthCheck,
     /// CPUs of a whole machine that are never offered; `None` = the first core, unless there are
     /// at most two CPUs.
     pub reserved_cpus: Option<BTreeSet<u32>>,
@@ -126,6 +152,8 @@ impl Config {
             node_address: String::new(),
             beacon: Duration::from_secs(3),
             keep_tasks: Span::days(7),
+            disk: DiskThresholds::default(),
+            health_check: HealthCheck { program: None, interval: Span::minutes(1), timeout: Span::seconds(30) },
             reserved_cpus: None,
             reserved_memory: None,
             reserved_pages: Pages::NONE,

@@ -7,9 +7,13 @@ mod admission;
 mod binding;
 mod cgroups;
 pub mod check;
+mod collector;
+mod disk_space;
 mod ending;
 mod foreign_pages;
 mod hardware;
+mod health;
+mod health_check;
 mod identity_socket;
 mod instance;
 mod inventory;
@@ -21,6 +25,7 @@ mod start;
 mod state_dir;
 mod store;
 mod sweep;
+mod telemetry;
 mod topology;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -33,7 +38,7 @@ use mete_model::container::RUNTIME;
 use mete_model::{Code, Exit, Span, Timestamp};
 use mete_proto::node::v1::LogEnd;
 use prost::Message;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::cgroup::Isolation;
@@ -47,7 +52,7 @@ use crate::driver::Host;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::now_ms;
 use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop};
-use crate::task_dir::{END_FILE, log_directory, run_name, task_directory};
+use crate::task_dir::{COLLECTED_FILE, END_FILE, log_directory, run_name, task_directory};
 
 pub use self::cgroups::remove_groups;
 pub use self::inventory::{ReserveError, offered};
@@ -55,14 +60,12 @@ pub use self::start::{StartError, run};
 
 use self::admission::RunAs;
 use self::hardware::Hardware;
+use self::health::{Health, Source};
 use self::run_devices::{DeviceEvent, RunDevices};
 use self::runtimes::Runtimes;
 use self::store::{SharedStore, Store};
 
-/// Below this, and below a tenth of the disk, new launches are refused.
-const MIN_FREE: u64 = 64 << 20;
-
-const DISK_CHECK: Duration = Duration::from_secs(2);
+const ISOLATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The interval and number of checkpoint write retries on a full disk. Tasks keep running
 /// meanwhile, and new requests wait.
@@ -84,8 +87,13 @@ struct NodeHost {
     /// The latest resize of each run that still waits for its user or devices.
     early_resizes: BTreeMap<RunKey, Resize>,
     state_directory: PathBuf,
-    disk_checks: Interval,
-    pressed: bool,
+    isolation_checks: Interval,
+    health: Arc<Health>,
+    /// The last [`Event::DiskPressure`].
+    disk_problem: Option<String>,
+    problems: watch::Receiver<Vec<String>>,
+    /// Wakes the collector.
+    released: Arc<Notify>,
     hardware: Hardware,
     isolation: Arc<Isolation>,
     /// The last [`Event::BindingsWidened`].
@@ -103,9 +111,12 @@ impl NodeHost {
         (hardware, isolation): (Hardware, Arc<Isolation>),
         (state_directory, defaults): (PathBuf, launch::LaunchDefaults),
         contact: ContactFile,
+        health: Arc<Health>,
     ) -> Self {
-        let mut disk_checks = tokio::time::interval(DISK_CHECK);
-        disk_checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut isolation_checks = tokio::time::interval(ISOLATION_CHECK_INTERVAL);
+        isolation_checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut problems = health.subscribe();
+        problems.mark_changed();
         Self {
             store: run_devices.store(),
             run_devices,
@@ -116,8 +127,11 @@ impl NodeHost {
             keys: BTreeMap::new(),
             early_resizes: BTreeMap::new(),
             state_directory,
-            disk_checks,
-            pressed: false,
+            isolation_checks,
+            problems,
+            health,
+            disk_problem: None,
+            released: Arc::default(),
             hardware,
             isolation,
             widened: BTreeMap::new(),
@@ -134,7 +148,9 @@ impl NodeHost {
     }
 
     fn fail(&mut self, key: RunKey, ending: Ending) {
-        let ended = self.run_devices.ended(key, RunEnd::bare(ending));
+        let end = RunEnd::bare(ending);
+        telemetry::task_ended(&key, &end);
+        let ended = self.run_devices.ended(key, end);
         self.own_events.extend(ended);
     }
 
@@ -153,10 +169,10 @@ impl NodeHost {
                 key,
                 number: *number,
             }),
-            RuntimeEvent::Started { at_ms, .. } => Some(Event::Started {
-                key,
-                at: Timestamp(*at_ms),
-            }),
+            RuntimeEvent::Started { at_ms, .. } => {
+                telemetry::task_span(&key).in_scope(|| tracing::info!("task is running"));
+                Some(Event::Started { key, at: Timestamp(*at_ms) })
+            }
             RuntimeEvent::Stuck {
                 processes, total, ..
             } => Some(Event::Stuck {
@@ -165,6 +181,7 @@ impl NodeHost {
             }),
             RuntimeEvent::Ended { run, ended } => {
                 let end = ending::run_end(ended);
+                telemetry::task_ended(&key, &end);
                 self.write_end(run, &end, ended.log_bytes_dropped);
                 self.run_devices.ended(key, end)
             }
@@ -204,9 +221,10 @@ impl NodeHost {
             }
             admitted.apply(&start.key, &mut launch);
         }
-        // Remove the end file of an earlier run with this name.
-        let end = task_directory(&self.state_directory, &launch.run).join(END_FILE);
-        let _none = std::fs::remove_file(end);
+        // An earlier run with this name may have left these.
+        for file in [END_FILE, COLLECTED_FILE] {
+            let _none = std::fs::remove_file(task_directory(home, &launch.run).join(file));
+        }
         self.runtime.prepare(launch);
         if let Some(resize) = self.early_resizes.remove(&start.key) {
             self.runtime.containers.resize(resize);
@@ -218,6 +236,7 @@ impl NodeHost {
             DeviceEvent::Allocated(start, Ok((user, edits))) => self.launch(&start, user, edits),
             DeviceEvent::Allocated(start, Err(ending)) => {
                 let end = RunEnd::bare(ending);
+                telemetry::task_ended(&start.key, &end);
                 self.write_end(&run_name(&start.key), &end, 0);
                 let ended = self.run_devices.ended(start.key, end);
                 self.own_events.extend(ended);
@@ -280,26 +299,9 @@ impl NodeHost {
     }
 
     fn look_at_disk(&mut self) -> Option<Event> {
-        let disk = match crate::discover::disk::read(&self.state_directory) {
-            Ok(disk) => disk,
-            Err(error) => {
-                tracing::warn!(%error, "cannot read the free disk space");
-                return None;
-            }
-        };
-        let least = MIN_FREE.min(disk.total_bytes / 10);
-        let pressed = disk.available_bytes < least;
-        if pressed == self.pressed {
-            return None;
-        }
-        self.pressed = pressed;
-        let why = format!(
-            "only {} is free on the disk of {}, and {} is needed; free some space",
-            mete_model::Bytes(disk.available_bytes),
-            self.state_directory.display(),
-            mete_model::Bytes(least)
-        );
-        Some(Event::DiskPressure(pressed.then_some(why)))
+        let problem = self.health.get(Source::StateDisk);
+        let previous = std::mem::replace(&mut self.disk_problem, problem.clone());
+        (previous != problem).then_some(Event::DiskPressure(problem))
     }
 }
 
@@ -327,6 +329,7 @@ impl Host for NodeHost {
     }
 
     fn prepare(&mut self, start: StartTask) {
+        telemetry::task_span(&start.key).in_scope(|| tracing::info!("starting task"));
         if self.collides(&start.key) {
             let text = "another run has the same directory name; choose another task id";
             return self.fail(start.key, Ending::ExecFailed(text.to_owned()));
@@ -399,6 +402,7 @@ impl Host for NodeHost {
         let run = run_name(key);
         self.keys.remove(&run);
         self.runtime.forget(&run);
+        self.released.notify_one();
     }
 
     async fn next(&mut self) -> Event {
@@ -432,8 +436,8 @@ impl Host for NodeHost {
                 update = self.run_devices.next() => self.handle_device_event(update),
                 // Without a container runtime nobody ever answers.
                 Ok(()) = self.answering.changed() => self.label_containers(),
-                _ = self.disk_checks.tick() => {
-                    self.check_isolation();
+                _ = self.isolation_checks.tick() => self.check_isolation(),
+                Ok(()) = self.problems.changed() => {
                     if let Some(event) = self.look_at_disk() {
                         return event;
                     }

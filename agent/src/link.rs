@@ -22,7 +22,7 @@ use mete_proto::agent::v1::agent_service_client::AgentServiceClient;
 use mete_proto::agent::v1::{AgentMessage, MasterMessage, master_message};
 use mete_proto::dial::{Dialing, SharedDial};
 use mete_proto::masters::leader_of;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
@@ -69,6 +69,7 @@ pub struct LinkSettings {
     masters: Vec<String>,
     dial: SharedDial,
     credentials: Option<Credentials>,
+    problems: watch::Receiver<Vec<String>>,
 }
 
 impl LinkSettings {
@@ -79,7 +80,14 @@ impl LinkSettings {
             masters,
             dial,
             credentials: None,
+            problems: watch::channel(Vec::new()).1,
         }
+    }
+
+    /// Reports the node's problems to the leader, at registration and when they change.
+    #[must_use]
+    pub fn with_problems(self, problems: watch::Receiver<Vec<String>>) -> Self {
+        Self { problems, ..self }
     }
 
     /// Passes the masters' addresses in each welcome on to `credentials`.
@@ -143,7 +151,7 @@ struct StreamOutcome {
     welcomed: bool,
 }
 
-/// Keeps a stream open until the loop closes its channels.
+/// Keeps a stream open until the loop closes its channels, then announces the shutdown.
 ///
 /// # Errors
 /// [`Rejection`] if this agent is a clone, or has never registered and cannot.
@@ -160,6 +168,7 @@ pub async fn link(
             address: &address,
             connector: &mut connector,
             credentials: settings.credentials.as_ref(),
+            problems: settings.problems.clone(),
         };
         let stream = stream(&identity, target, &to_driver, &mut from_driver);
         let StreamOutcome { end, welcomed } = stream.await;
@@ -227,16 +236,17 @@ struct Target<'a> {
     address: &'a str,
     connector: &'a mut Connector,
     credentials: Option<&'a Credentials>,
+    problems: watch::Receiver<Vec<String>>,
 }
 
 async fn stream(
     identity: &Identity,
-    target: Target<'_>,
+    mut target: Target<'_>,
     to_driver: &mpsc::Sender<FromLink>,
     from_driver: &mut mpsc::Receiver<ToLink>,
 ) -> StreamOutcome {
     let address = target.address;
-    let opening = open(identity, target.connector.dial(address), address, to_driver);
+    let opening = open(identity, target.connector.dial(address), address, &mut target.problems, to_driver);
     let opened = discarding(from_driver, tokio::time::timeout(WELCOME_TIMEOUT, opening)).await;
     let end = match opened {
         Some(Ok(Ok(opened))) => {
@@ -272,6 +282,7 @@ async fn exchange(
         address,
         connector,
         credentials,
+        mut problems,
     } = target;
     let mut welcomed = false;
     // Only received messages extend the deadline.
@@ -315,8 +326,20 @@ async fn exchange(
                     break LOST;
                 }
             }
+            Ok(()) = problems.changed(), if welcomed => {
+                let health = wire::health(problems.borrow_and_update().clone());
+                if sender.send_timeout(health, SEND_TIMEOUT).await.is_err() {
+                    break LOST;
+                }
+            }
         }
     };
+    if matches!(end, End::Closed) && sender.send_timeout(wire::goodbye(), SEND_TIMEOUT).await.is_ok() {
+        drop(sender);
+        // The master closes its side once it has read everything.
+        let closed = async { while let Some(Ok(_)) = incoming.next().await {} };
+        let _late = tokio::time::timeout(SEND_TIMEOUT, closed).await;
+    }
     StreamOutcome { end, welcomed }
 }
 
@@ -373,6 +396,7 @@ async fn open(
     identity: &Identity,
     dialing: Dialing,
     address: &str,
+    problems: &mut watch::Receiver<Vec<String>>,
     to_driver: &mpsc::Sender<FromLink>,
 ) -> Result<Opened, End> {
     let channel = dialing.await.map_err(|error| {
@@ -395,7 +419,7 @@ async fn open(
         .await
         .map_err(|_closed| End::Closed)?;
     let hello = hello.await.map_err(|_closed| End::Closed)?;
-    let opening = wire::opening(identity, &hello);
+    let opening = wire::opening(identity, &hello, problems.borrow_and_update().clone());
     let (sender, outgoing) = mpsc::channel(MAX_UNSENT.saturating_add(opening.len()));
     for message in opening {
         // The channel is new and empty: it has room.
@@ -501,6 +525,7 @@ mod tests {
             address: "a:1",
             connector: &mut Connector::new(vec!["a:1".to_owned()], mete_client::dialer(), RETRY),
             credentials: None,
+            problems: watch::channel(Vec::new()).1,
         };
         let (sender, mut sent) = mpsc::channel(1);
         let (says, incoming) = mpsc::channel(1);

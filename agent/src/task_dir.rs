@@ -14,6 +14,9 @@ use crate::runtime::RunName;
 /// Name of the file in a task's directory that says how its run ended.
 pub(crate) const END_FILE: &str = "end";
 
+/// Marks a task whose data was deleted under disk pressure.
+pub(crate) const COLLECTED_FILE: &str = "collected";
+
 /// Name of the file with the [`RunOwner`].
 pub(crate) const OWNER_FILE: &str = "owner";
 

@@ -23,6 +23,8 @@ type Setting = super::Setting<Agent>;
 /// The settings of `agent start` and `agent check`.
 #[derive(Clone, Debug)]
 pub struct Agent {
+    /// Where it serves metrics and health checks.
+    pub metrics: Option<String>,
     /// Where its node API listens.
     pub listen: String,
     /// The address that clients should dial, if it differs from `listen`.
@@ -58,6 +60,7 @@ impl Default for Agent {
         let dial = mete_client::dialer();
         let directory = PathBuf::from("/var/lib/mete/agent");
         Self {
+            metrics: None,
             listen: "127.0.0.1:7444".to_owned(),
             advertise: None,
             insecure: false,
@@ -235,6 +238,7 @@ impl Daemon for Agent {
         all.extend(devices());
         all.extend(classes());
         all.extend(tasks());
+        all.extend(health());
         all
     }
 
@@ -268,7 +272,10 @@ impl Daemon for Agent {
         let devices = self.devices().err();
         let devices = devices.map(|error| ("node.devices", error.message));
         let settings = self.device_settings().err();
-        part.into_iter().chain(devices).chain(settings).collect()
+        let disk = self.agent.disk.collect_below.zip(self.agent.disk.min_free);
+        let disk = disk.filter(|(collect_below, min_free)| (1..*min_free).contains(collect_below));
+        let disk = disk.map(|_| ("disk.collect_below", "must be 0 or at least disk.min_free".to_owned()));
+        part.into_iter().chain(devices).chain(settings).chain(disk).collect()
     }
 
     fn masters(&mut self) -> Option<&mut Vec<String>> {
@@ -308,6 +315,7 @@ fn process() -> Vec<Setting> {
         ),
         common::advertise("n1.example:7444", |agent| &mut agent.advertise),
         common::insecure(|agent| &mut agent.insecure),
+        common::metrics("0.0.0.0:7454", |agent| &mut agent.metrics),
     ]
 }
 
@@ -468,6 +476,51 @@ fn classes() -> Vec<Setting> {
             &["gpu/large:memory_gib>=40"],
             |agent| &mut agent.agent.device_settings.rules,
         ),
+    ]
+}
+
+fn health() -> Vec<Setting> {
+    vec![
+        Setting::maybe(
+            "disk.collect_below",
+            "Delete finished tasks' data and unused images while less than this is free; 0 never \
+             does. By default half of the disk, at most 2GiB, or twice min_free if that is more",
+            SIZE,
+            "20GiB",
+            |agent| &mut agent.agent.disk.collect_below,
+        ),
+        Setting::maybe(
+            "disk.min_free",
+            "The node is unhealthy while less than this is free; by default a tenth of the disk, \
+             at most 64MiB",
+            SIZE,
+            "1GiB",
+            |agent| &mut agent.agent.disk.min_free,
+        ),
+        Setting::maybe(
+            "health.program",
+            "Program that checks the node; while it fails, the node gets no new tasks",
+            DIRECTORY,
+            "/etc/mete/health-check",
+            |agent| &mut agent.agent.health_check.program,
+        )
+        .flag("health-check", "PROGRAM"),
+        Setting::within(
+            "health.interval",
+            "Time between two runs of the health check",
+            TIME,
+            permitted::HEALTH_CHECK_TIME,
+            |agent| &mut agent.agent.health_check.interval,
+        )
+        .flag("health-interval", "TIME"),
+        Setting::within(
+            "health.timeout",
+            "Time after which the health check is killed and counts as failed",
+            TIME,
+            permitted::HEALTH_CHECK_TIME,
+            |agent| &mut agent.agent.health_check.timeout,
+        )
+        .flag("health-timeout", "TIME"),
     ]
 }
 

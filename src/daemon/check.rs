@@ -29,7 +29,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The largest clock skew that passes. More makes task timestamps misleading.
 const MAX_CLOCK_SKEW: Span = Span(500);
 
-/// Runs all checks. The exit code is 0 if an agent would start here.
+/// Runs all checks. The exit code is 0 if an agent would work here, or the running one does.
 ///
 /// # Errors
 /// Bad settings, or stdout cannot be written.
@@ -43,11 +43,17 @@ pub async fn run(flags: &Flags<Agent>, globals: &Globals, style: &Style) -> Outc
     let agent = settings.config()?;
     let host = host::run(&agent);
     let mut checks: Vec<Check> = host.rows.into_iter().map(of_host).collect();
-    checks.push(listener(&settings).await);
+    let health = host::health(&agent, host.node.as_deref().unwrap_or_default()).await;
+    checks.extend(health.map(of_host));
+    checks.push(listener(&settings, host.is_running).await);
     checks.extend(masters(&agent.masters).await);
     if let Some(node) = host.node {
         let holder = holder(&agent.masters, &node).await;
-        checks.extend(holder.map(|holder| name_row(&node, host.registered.as_deref(), &holder)));
+        checks.extend(holder.map(|holder| if host.is_running {
+            registration_row(&node, holder)
+        } else {
+            name_row(&node, host.registered.as_deref(), &holder)
+        }));
     }
     listing("AgentCheck", &checks).print(style)?;
     Ok(if any_fails(&checks) { exit::FAILED } else { 0 })
@@ -62,15 +68,18 @@ fn of_host(row: host::Row) -> Check {
     Check::new(row.name, found, row.fact, row.fix)
 }
 
-async fn listener(settings: &Agent) -> Check {
+async fn listener(settings: &Agent, is_running: bool) -> Check {
     let name = "node API";
     match bind(&settings.listen, settings.insecure).await {
         Ok(free) => match free.local_addr() {
             Ok(bound) => address_row(name, bound, settings).await,
             Err(error) => Check::new(name, Found::Fail, error.to_string(), ""),
         },
+        Err(error) if is_running && error.is(Code::AddressInUse) => {
+            Check::new(name, Found::Ok, format!("{} is in use, and the agent is running", settings.listen), "")
+        }
         Err(error) if error.is(Code::AddressInUse) => {
-            let fix = "choose another address with --listen, unless this agent is already running";
+            let fix = "choose another address with --listen";
             Check::new(name, Found::Warn, error.message, fix)
         }
         Err(error) => {
@@ -203,6 +212,24 @@ async fn holder(masters: &[String], name: &str) -> Option<Option<Node>> {
         },
         Err(error) if error.is(Code::NotFound) || error.is(Code::Ambiguous) => Some(None),
         Err(_not_told) => None,
+    }
+}
+
+/// The leader's view of a running agent.
+fn registration_row(name: &str, node: Option<Node>) -> Check {
+    let row = |found, fact: String, fix: &str| Check::new("registration", found, fact, fix);
+    let is_connected = |it: &Node| it.connected.unwrap_or(!["unreachable", "gone"].contains(&it.state.as_str()));
+    let Some(node) = node.filter(is_connected) else {
+        let fact = format!("the agent is running, but is not connected to the leader as {name}");
+        return row(Found::Fail, fact, "see the agent's log, and give this check the same settings");
+    };
+    let (fact, fix) = (format!("{name} is {}", node.state), format!("mete why node {name}"));
+    if !node.problems.is_empty() {
+        row(Found::Fail, format!("{fact}: {}", node.problems.join("; ")), &fix)
+    } else if node.state == "ready" {
+        row(Found::Ok, fact, "")
+    } else {
+        row(Found::Warn, fact, &fix)
     }
 }
 

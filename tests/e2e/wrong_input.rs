@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use crate::support::{Site, holds, until, within};
-use mete_sdk::Code;
 use mete_test_support::SmallDisk;
 
 #[test]
@@ -490,7 +489,7 @@ fn a_master_on_a_full_disk_refuses_changes_still_answers_and_goes_on_when_there_
 }
 
 #[test]
-fn an_agent_on_a_full_disk_refuses_launches_touches_no_task_and_goes_on_when_there_is_room() {
+fn an_agent_on_a_full_disk_gets_no_offers_touches_no_task_and_goes_on_when_there_is_room() {
     let mut site = Site::new();
     let Some(disk) = small_disk(&site, "n1", 160) else {
         return;
@@ -503,14 +502,9 @@ fn an_agent_on_a_full_disk_refuses_launches_touches_no_task_and_goes_on_when_the
         .done();
     site.wait_for_job(&old, "state", "RUNNING");
     disk.take_all_but(0, "filler");
-    until("a launch to be refused", || {
-        let flags = ["submit", "--name", "no", "--cpus", "0.1", "--", "true"];
-        let refused = site.mete(&flags).done();
-        let events = site.mete(&["events", "--since", "10m"]).done();
-        let waits = site.mete(&["why", "job", &refused]).stdout;
-        let told = format!("{events}{waits}");
-        holds(told.contains(Code::DiskPressure.as_str()), || told)
-    });
+    site.wait_for_node("n1", "unhealthy");
+    let waiting = site.cli("submit --name no --cpus 0.1 -- true").done();
+    site.wait_for_reason(&waiting, "is full");
     assert_eq!(site.job(&old)["state"], "RUNNING", "it is untouched");
     site.daemon("n1").alive().expect("the agent goes on");
     disk.give_back("filler");

@@ -36,7 +36,7 @@ use crate::driver::{self, LedgerSnapshot, Query};
 use crate::link::read_key;
 use crate::runtime::logs::{self, Begin, LogReader, Position};
 use crate::runtime::{RunName, Sessions};
-use crate::task_dir::{END_FILE, log_directory, owner_name, read_owner, run_name, task_directory};
+use crate::task_dir::{COLLECTED_FILE, END_FILE, log_directory, owner_name, read_owner, run_name, task_directory};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -76,6 +76,10 @@ impl NodeApi {
     /// Where the logs of a run are, whether it is over or not.
     pub(super) fn logs_of(&self, run: &RunName) -> PathBuf {
         log_directory(&self.state_directory, run)
+    }
+
+    fn is_collected(&self, run: &RunName) -> bool {
+        task_directory(&self.state_directory, run).join(COLLECTED_FILE).exists()
     }
 
     /// Checks that the caller may access a run, which may have ended or not have started.
@@ -246,7 +250,7 @@ impl NodeService for NodeApi {
         if !known && !task_directory(&self.state_directory, &run).exists() {
             let detail = format!(
                 "no log of run {} on node {}: it never ran here, or its log was removed by \
-                 retention",
+                 retention or under disk pressure",
                 key.run, self.node_name
             );
             return Err(refuse(Code::NotFound, &detail));
@@ -261,7 +265,7 @@ impl NodeService for NodeApi {
         if !request.container.is_empty() {
             directory.push(logs::CONTAINERS);
             directory.push(container(&request.container)?);
-            if !directory.is_dir() {
+            if !directory.is_dir() && !self.is_collected(&run) {
                 let detail = format!(
                     "run {} has no log for container {}; see mete task show for its containers",
                     key.run, request.container
@@ -444,6 +448,10 @@ impl Follower {
     /// Neither logs nor the end file are synced, so a power cut can shorten or remove either.
     fn end(&self, over: bool) -> LogEnd {
         match (over, self.end_file()) {
+            (true, end) if self.api.is_collected(&self.run) => LogEnd {
+                incomplete: format!("node {} collected it to free disk space", self.api.node_name),
+                ..end.unwrap_or_default()
+            },
             (true, Some(mut end)) => {
                 let size = logs::size(&self.api.logs_of(&self.run));
                 if size < end.log_bytes {

@@ -21,7 +21,7 @@ use super::api::{
     AttachRequest, AuthConfig, CgroupDriver, Container, ContainerConfig, ContainerFilter,
     ContainerStats, ContainerStatsFilter, ContainerStatus, ContainerStatusRequest,
     CreateContainerRequest, ExecRequest, ExecSyncRequest, ExecSyncResponse, Image, ImageSpec,
-    ImageStatusRequest, LinuxContainerResources, ListContainerStatsRequest, ListContainersRequest,
+    ImageFsInfoRequest, RemoveImageRequest, ImageStatusRequest, LinuxContainerResources, ListContainerStatsRequest, ListContainersRequest,
     ListPodSandboxRequest, PodSandbox, PodSandboxConfig, PodSandboxFilter, PodSandboxStatus,
     PodSandboxStatusRequest, PortForwardRequest, PullImageRequest, RemoveContainerRequest,
     RemovePodSandboxRequest, ReopenContainerLogRequest, RunPodSandboxRequest, RuntimeConfigRequest,
@@ -242,6 +242,20 @@ impl Client {
         )
         .await?;
         Ok(answer.image)
+    }
+
+    /// Removes an image with all of its names.
+    pub(super) async fn remove_image(&self, id: &str) -> Result<(), CriError> {
+        let image = Some(ImageSpec { image: id.to_owned() });
+        let mut line = self.images.clone();
+        ignore_missing(self.slow_call(line.remove_image(RemoveImageRequest { image })).await)
+    }
+
+    /// A directory on the file system that holds the images.
+    pub(super) async fn image_directory(&self) -> Result<Option<String>, CriError> {
+        let mut line = self.images.clone();
+        let info = within(QUICK_TIMEOUT, line.image_fs_info(ImageFsInfoRequest {})).await?;
+        Ok(info.image_filesystems.into_iter().find_map(|it| Some(it.fs_id?.mountpoint)))
     }
 
     /// Pulls an image and returns its id. Has no timeout: drop the future to cancel.

@@ -15,7 +15,7 @@ use super::client::CriError;
 use super::progress::ProgressFile;
 use super::retry::{back_off, is_temporary};
 use super::run::{Halt, RETRY_INTERVAL, Run, at};
-use super::watchdog;
+use super::{image_gc, watchdog};
 use crate::runtime::Ending;
 
 /// The login with the longest prefix of the image's name.
@@ -132,15 +132,14 @@ impl Images {
     async fn fetch(&mut self, run: &Run, image: &str) -> Result<(), Halt> {
         let supplies = run.supplies().await?.unwrap_or_default();
         let login = login_for(image, &supplies.logins);
-        let (client, sandbox) = (run.cx.client.clone(), run.cx.sandbox.clone());
-        let (name, desk) = (image.to_owned(), Arc::clone(&run.cx.desk));
+        let (name, cx) = (image.to_owned(), Arc::clone(&run.cx));
         let (tell, fetched) = oneshot::channel();
         let mut task = JoinSet::new();
         task.spawn(async move {
             // Nobody may want it any more.
-            drop(tell.send(client.pull(&name, login, &sandbox).await));
+            drop(tell.send(image_gc::pull(&cx, &name, login).await));
             // Wake the run.
-            desk.supply();
+            cx.desk.supply();
         });
         let fetching = BackgroundPull {
             fetched,
@@ -155,8 +154,12 @@ impl Images {
 async fn known_image(run: &mut Run, step: &ContainerStep) -> Result<Option<String>, Halt> {
     let name = step.image.as_str();
     run.set_stage(format!("find the image {name}"));
-    let known = run.query(|cx| async move { cx.client.image(name).await });
-    let known = known.await?.map(|image| image.id);
+    let known = run.query(|cx| async move { image_gc::find(&cx, name).await });
+    let known = known.await?;
+    if let (Some(id), ContainerPull::Never) = (&known, step.pull()) {
+        // Such tasks could not pull it again.
+        run.cx.shared.images.forget(id);
+    }
     // One that an earlier agent process has fetched for this run is not fetched again.
     let is_begun = !run.state.progress().begun.is_empty();
     match (known, step.pull()) {
@@ -177,7 +180,7 @@ async fn known_image(run: &mut Run, step: &ContainerStep) -> Result<Option<Strin
 /// Pulls an image. Temporary errors are retried until the launch timeout.
 async fn pull(run: &mut Run, name: &str) -> Result<String, Halt> {
     run.set_stage(format!("pull the image {name}"));
-    let (client, sandbox) = (run.cx.client.clone(), run.cx.sandbox.clone());
+    let cx = Arc::clone(&run.cx);
     let mut progress = ProgressFile::new(run.stage(), run.state.asked().log_directory.as_ref());
     let supplies = run.supplies().await?.unwrap_or_default();
     let login = login_for(name, &supplies.logins);
@@ -187,9 +190,9 @@ async fn pull(run: &mut Run, name: &str) -> Result<String, Halt> {
         // A cancelled pull leaves layers that the next one reuses.
         let pulled = run.interruptible(Box::pin(async {
             tokio::select! {
-                pulled = client.pull(name, login.clone(), &sandbox) => Some(pulled),
+                pulled = image_gc::pull(&cx, name, login.clone()) => Some(pulled),
                 () = task_left => None,
-                () = progress.follow(&client) => None,
+                () = progress.follow(&cx.client) => None,
             }
         }));
         match pulled.await? {

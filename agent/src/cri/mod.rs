@@ -18,6 +18,7 @@
 //! finish       stops a run and cleans up
 //! state        spec, progress and container states; status_cache, progress: for watchers
 //! volumes      volumes and mounts; supplies: projected files
+//! image_gc     removes unused images; pulled_images: those that it may remove
 //! listing      polls all containers; processes: finds them through cgroups
 //! helpers      spawns the deadline watchdog and the connection holder
 //! client       CRI calls; api: generated types; spdy: streams for exec and attach
@@ -36,6 +37,7 @@ mod ephemeral;
 mod finish;
 mod group_api;
 mod helpers;
+mod image_gc;
 mod images;
 mod keyed_lock;
 mod listing;
@@ -45,6 +47,7 @@ mod prepare;
 mod probes;
 mod processes;
 mod progress;
+mod pulled_images;
 mod record;
 mod resize;
 mod retry;

@@ -8,7 +8,10 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 
-use super::{StartError, binding, instance, inventory, state_dir};
+use mete_model::Bytes;
+
+use super::disk_space::DiskSpace;
+use super::{StartError, binding, health_check, instance, inventory, state_dir};
 use crate::cgroup::{EnforcementLevel, Isolation, PartLimits, disk_enforcement};
 use crate::config::Config;
 use crate::cri;
@@ -25,7 +28,7 @@ pub enum Outcome {
     Ok,
     /// The agent works, with weaker guarantees.
     Warn,
-    /// The agent does not start.
+    /// The agent does not start, or cannot run its tasks.
     Fail,
 }
 
@@ -62,6 +65,8 @@ pub struct Checked {
     pub node: Option<String>,
     /// The id that a master assigned to this agent, if it ever registered.
     pub registered: Option<String>,
+    /// Whether an agent is running in the state directory.
+    pub is_running: bool,
 }
 
 /// Runs every check for this configuration.
@@ -70,6 +75,7 @@ pub fn run(config: &Config) -> Checked {
     let mut checked = Checked {
         rows: vec![user()],
         node: None,
+        is_running: false,
         registered: state_dir::registered(&config.state_directory),
     };
     let home = &config.state_directory;
@@ -77,6 +83,7 @@ pub fn run(config: &Config) -> Checked {
         Some(_) => None,
         None => DirectoryLock::probe(home).err(),
     };
+    checked.is_running = matches!(held, Some(LockError::Held { .. }));
     // Use the nearest existing directory; the agent creates the rest.
     let there = home.ancestors().find(|path| path.is_dir());
     match discover(&config.roots, there.unwrap_or(Path::new("/"))) {
@@ -104,7 +111,7 @@ pub fn run(config: &Config) -> Checked {
         }
     }
     let node = checked.node.as_deref().unwrap_or("agent");
-    let directories = [state_directory(home, held), run_directory(config, node)];
+    let directories = [state_directory(home, held), disk_space(config), run_directory(config, node)];
     checked.rows.extend(directories);
     if let Err(copied) = binding::Host::read(&config.roots).check(home) {
         checked.rows.push(refused("identity", &copied.into()));
@@ -114,6 +121,33 @@ pub fn run(config: &Config) -> Checked {
     checked.rows.push(containers(config));
     checked.rows.extend(unmet(config));
     checked
+}
+
+/// Runs the operator's health check, if there is one.
+pub async fn health(config: &Config, node: &str) -> Option<Row> {
+    let (name, program) = ("health check", config.health_check.program.as_ref()?);
+    Some(match health_check::run(program, config.health_check.timeout, node).await {
+        None => Row::new(name, Outcome::Ok, format!("{} passes", program.display()), ""),
+        Some(problem) => Row::new(name, Outcome::Fail, problem, "fix the problem, or correct health.program"),
+    })
+}
+
+fn disk_space(config: &Config) -> Row {
+    let (name, path) = ("disk space", existing(&config.state_directory));
+    let fix = "free some space, or choose another disk with --state-dir";
+    let space = match DiskSpace::read(path, config.disk) {
+        Ok(space) => space,
+        Err(error) => return Row::new(name, Outcome::Fail, error.to_string(), fix),
+    };
+    let fact = format!("{} of {} MiB free", space.free >> 20, space.size >> 20);
+    match space.problem(path) {
+        Some(problem) => Row::new(name, Outcome::Fail, problem, fix),
+        None if space.needs_collection() => {
+            let fact = format!("{fact}: finished tasks' logs are deleted below {}, or when inodes run out", Bytes(space.collect_below));
+            Row::new(name, Outcome::Warn, fact, fix)
+        }
+        None => Row::new(name, Outcome::Ok, fact, ""),
+    }
 }
 
 /// Warnings about configured devices and ulimits that tasks will not get.
@@ -162,7 +196,9 @@ fn containers(config: &Config) -> Row {
             let fact = format!("{}: {why}", socket.display());
             let fix =
                 "start containerd, give its socket with --containers, or use --containers off";
-            Row::new(name, Outcome::Warn, fact, fix)
+            // The default socket may belong to a containerd that only serves Docker.
+            let is_chosen = matches!(config.containers, cri::Socket::At(_));
+            Row::new(name, if is_chosen { Outcome::Fail } else { Outcome::Warn }, fact, fix)
         }
     }
 }
@@ -249,9 +285,11 @@ fn state_directory(path: &Path, held: Option<LockError>) -> Row {
         let fix = "give an empty directory or an agent's state directory with --state-dir";
         return Row::new(name, Outcome::Fail, fact, fix);
     }
-    if let Some(held) = held {
-        return refused(name, &held.into());
-    }
+    let in_use = match held {
+        Some(LockError::Held { holder, .. }) => format!("; in use by a running {holder}"),
+        Some(error) => return refused(name, &error.into()),
+        None => String::new(),
+    };
     let there = path
         .ancestors()
         .find(|path| path.is_dir())
@@ -269,7 +307,7 @@ fn state_directory(path: &Path, held: Option<LockError>) -> Row {
     let _gone = std::fs::remove_file(&trial);
     match tried {
         Ok(()) => {
-            let fact = format!("{} can be written and synced", there.display());
+            let fact = format!("{} can be written and synced{in_use}", there.display());
             Row::new(name, Outcome::Ok, fact, "")
         }
         Err(error) => {
@@ -474,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_running_agent_has_fails_with_the_code_of_a_start() {
+    fn another_agents_part_fails_and_the_own_running_agent_passes() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut config = config(directory.path());
         config.node_name = Some("second".to_owned());
@@ -495,8 +533,8 @@ mod tests {
         std::fs::create_dir(&config.state_directory).expect("room");
         let _lock = DirectoryLock::take(&config.state_directory, "mete agent").expect("free");
         let held = row(&config, "state directory");
-        assert_eq!(held.outcome, Outcome::Fail);
-        assert!(held.fact.starts_with("STATE_LOCKED: "), "{held:?}");
+        assert_eq!(held.outcome, Outcome::Ok);
+        assert!(held.fact.contains("in use by a running"), "{held:?}");
         let rows = run(&config).rows;
         assert!(
             !rows.iter().any(|row| row.name == "part"),

@@ -1,7 +1,6 @@
 //! Starts a Linux agent: locks the state directory, discovers the hardware, replays the checkpoint,
 //! adopts runs and enters the event loop.
 
-use std::collections::BTreeSet;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -23,6 +22,9 @@ use uuid::Uuid;
 
 use super::admission::Policy;
 use super::binding::{self, Copied};
+use super::collector::Collector;
+use super::health::Health;
+use super::telemetry::Telemetry;
 use super::foreign_pages::ForeignPages;
 use super::hardware::Hardware;
 use super::instance::{CONTAINER_RUNS, Instance};
@@ -31,7 +33,7 @@ use super::run_devices::RunDevices;
 use super::runtimes::Runtimes;
 use super::store::{SharedStore, Store};
 use super::{
-    NodeHost, cgroups, identity_socket, launch, private_state, run_devices, state_dir, sweep,
+    NodeHost, cgroups, identity_socket, launch, private_state, run_devices, state_dir,
 };
 use crate::api::node_api::{NodeApi, routes};
 use crate::cgroup::{
@@ -40,19 +42,20 @@ use crate::cgroup::{
 };
 use crate::checkpoint::records::read_description;
 use crate::config::Config;
-use crate::core::{AgentCore, Found, FoundState, RecordedRun, RunKey};
+use crate::core::{AgentCore, Found, FoundState, RecordedRun};
 use crate::cri::{CriConfig, CriRuntime};
 use crate::device::{self, Drivers, Slice, slice};
 use crate::discover::DiscoverError;
 use crate::discover::lock::LockError;
 use crate::discover::part::{Part, PartError};
-use crate::driver::{self, AgentState, Channels, Host, Query, drive};
+use crate::driver::{AgentState, Channels, Host, drive};
 use crate::link::{Identity, LinkSettings, Rejection, link};
 use crate::runtime::contact::ContactFile;
 use crate::runtime::process::{ProcessConfig, ProcessRuntime};
 use crate::runtime::{self, Runtime, RuntimeError, view};
 
-const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+/// How long a stopping agent tries to tell the leader.
+const GOODBYE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const QUEUE: usize = 256;
 
@@ -261,13 +264,16 @@ async fn run_until(
     let (asker, queries) = mpsc::channel(QUEUE);
     let (plugins, containers) = (run_devices::directory(&config), runtimes.containers.clone());
     let devices = run_devices.serve(plugins, &home, asker.clone(), containers.clone());
+    let health = Arc::new(Health::new(&home, config.disk, &config.health_check));
     let host = NodeHost::new(
         run_devices,
         (runtimes.clone(), events),
         (hardware, Arc::clone(&isolation)),
         (home.clone(), defaults),
         ContactFile::below(&instance.runs, instance.machine.boot_id.clone()),
+        Arc::clone(&health),
     );
+    let upkeep = Box::pin(upkeep(&config, &instance.name, &host, asker.clone(), changes.subscribe()));
     let first = core.restore(recorded, found, rebooted, host.now());
     let (registered, name) = (changes.subscribe(), instance.name.clone());
     let (to_link, from_driver) = mpsc::channel(QUEUE);
@@ -279,22 +285,29 @@ async fn run_until(
         queries,
     };
     let masters = LinkSettings::new(config.masters.clone(), Arc::clone(&config.dial))
-        .with_credentials(config.credentials.clone());
-    let linking = link(whose, masters, to_driver, from_driver);
-    let sweeping = sweep_for_ever(home.clone(), config.keep_tasks, asker.clone());
+        .with_credentials(config.credentials.clone())
+        .with_problems(health.subscribe());
+    let mut linking = Box::pin(async {
+        health.first_result().await;
+        link(whose, masters, to_driver, from_driver).await
+    });
     let api = NodeApi::new(home.clone(), name, asker, Arc::new(runtimes.clone()));
     let serving = serve(listener, api, containers, config.credentials.clone());
     let result = tokio::select! {
         result = drive(core, host, first, channels, config.beacon, shutdown) => {
+            if result.is_ok() {
+                let _late = tokio::time::timeout(GOODBYE_TIMEOUT, &mut linking).await;
+            }
             result.map_err(state("write the checkpoint in", &home))
         }
         never = vouching => match never {},
         result = serving => result.map_err(StartError::from),
-        linked = linking => linked.map_err(StartError::from),
+        linked = &mut linking => linked.map_err(StartError::from),
         () = devices => Ok(()),
         () = state_dir::note_registered(home.clone(), registered) => Ok(()),
-        () = sweeping => Ok(()),
+        () = upkeep => Ok(()),
     };
+    drop(linking);
     if result
         .as_ref()
         .is_err_and(|error| error.code() == Code::DuplicateAgent)
@@ -367,12 +380,6 @@ fn identity(agent: Uuid, instance: &Instance, has_runs: bool) -> Identity {
         node_name: instance.name.clone(),
         registered: has_runs || state_dir::was_registered(&instance.home),
     }
-}
-
-/// The names that runs have in the state directory.
-fn names<'a>(keys: impl Iterator<Item = &'a RunKey>) -> BTreeSet<String> {
-    keys.map(|key| crate::task_dir::run_name(key).as_str().to_owned())
-        .collect()
 }
 
 fn isolation(config: &Config, instance: &Instance, agent: Uuid) -> Isolation {
@@ -468,6 +475,7 @@ fn runtimes(
         shim,
     };
     let containers = CriRuntime::new(settings, Arc::clone(isolation), processes.sender(), handle)?;
+    containers.load_pulled_images(instance.home.join(state_dir::IMAGES));
     let runtimes = Runtimes {
         processes,
         containers,
@@ -504,18 +512,30 @@ fn read_found(found: runtime::FoundRun) -> Option<Found> {
     })
 }
 
-async fn sweep_for_ever(home: PathBuf, keep: mete_model::Span, asker: mpsc::Sender<Query>) {
-    let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
-    loop {
-        ticks.tick().await;
-        let Some(answer) = driver::ledger(&asker).await else {
-            continue;
-        };
-        let known = names(answer.rows.iter().map(|row| &row.key));
-        let home = home.clone();
-        let swept = tokio::task::spawn_blocking(move || sweep::sweep(&home, keep, &known)).await;
-        if let Ok(removed @ 1..) = swept {
-            tracing::info!(removed, "removed old task directories");
-        }
+/// Runs health checks and garbage collection, and provides the metrics. Never completes.
+fn upkeep<'a>(
+    config: &'a Config,
+    node: &'a str,
+    host: &NodeHost,
+    queries: mpsc::Sender<crate::driver::Query>,
+    state: watch::Receiver<AgentState>,
+) -> impl Future<Output = ()> + use<'a> {
+    let (health, home, thresholds) = (Arc::clone(&host.health), host.state_directory.clone(), config.disk);
+    let telemetry = Telemetry { state, problems: health.subscribe(), queries: queries.clone(), home: home.clone(), thresholds };
+    let collector = Collector {
+        home,
+        keep: config.keep_tasks,
+        thresholds,
+        queries,
+        released: Arc::clone(&host.released),
+        containers: host.runtime.containers.clone(),
+    };
+    async move {
+        let _registered = telemetry.register();
+        tokio::join!(
+            health.watch_disk(&collector.home, thresholds),
+            health.watch_program(&config.health_check, node),
+            collector.run(&health),
+        );
     }
 }

@@ -13,7 +13,7 @@ use crate::driver::AgentState;
 use crate::private_dir;
 
 /// The entries that an agent creates, and those that file systems put at their roots.
-const KNOWN_ENTRIES: [&str; 8] = [
+const KNOWN_ENTRIES: [&str; 10] = [
     mete_client::security::files::DIRECTORY,
     "lock",
     "tasks",
@@ -21,6 +21,8 @@ const KNOWN_ENTRIES: [&str; 8] = [
     DISK,
     REGISTERED,
     IDENTITY,
+    IMAGES,
+    PROBE,
     "lost+found",
 ];
 
@@ -31,6 +33,12 @@ const IDENTITY: &str = "identity";
 
 /// The bytes that were free when the agent last began without tasks.
 const DISK: &str = "disk";
+
+/// The container images that this agent has pulled.
+pub(super) const IMAGES: &str = "images";
+
+/// Written and removed to test the disk.
+pub(super) const PROBE: &str = "probe";
 
 const CHECKPOINT: &str = "checkpoint";
 

@@ -1,35 +1,98 @@
-//! Deletes the directories of finished tasks by age and by count.
+//! Deletes the directories of finished tasks by age and by count, and their data under disk
+//! pressure.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use mete_model::Span;
 
-use crate::removal;
-use crate::task_dir::END_FILE;
+use super::disk_space::DiskSpace;
+use crate::config::DiskThresholds;
+use crate::cri::last_state;
+use crate::runtime::{contact, logs};
+use crate::task_dir::{COLLECTED_FILE, END_FILE, OWNER_FILE};
+use crate::{private_dir, removal};
 
 /// Beyond this many directories, the oldest are deleted regardless of age.
 const MAX_DIRECTORIES: usize = 20_000;
 
-/// Removes what is old, except the runs that are still known. Returns how many are gone.
-pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>) -> usize {
-    let Ok(entries) = std::fs::read_dir(state_directory.join("tasks")) else {
-        return 0;
-    };
-    let mut ended: Vec<(SystemTime, PathBuf)> = entries
+/// A client may still be reading the log of a task that ended this recently. The task is collected
+/// only if its log is large and running tasks could fill the disk meanwhile.
+const RECENT: Duration = Duration::from_secs(60);
+const LARGE_LOG: u64 = 1 << 20;
+const URGENT_BELOW: u64 = 512 << 20;
+
+/// A collected task keeps about 16 KiB. One per MiB of disk limits that to under 2 %.
+const DISK_PER_COLLECTED_TASK: u64 = 1 << 20;
+
+/// The directories of finished tasks with the times of their ends, oldest first.
+fn finished(state_directory: &Path, known: Option<&BTreeSet<String>>) -> Vec<(SystemTime, PathBuf)> {
+    let entries = std::fs::read_dir(state_directory.join("tasks")).into_iter().flatten();
+    let modified = |path: &Path| path.metadata().and_then(|found| found.modified()).ok();
+    let boot = SystemTime::now() - Duration::from_millis(contact::now().0);
+    let mut ended: Vec<_> = entries
         .flatten()
-        .filter(|entry| !known.contains(entry.file_name().to_string_lossy().as_ref()))
+        .filter(|entry| known.is_none_or(|it| !it.contains(entry.file_name().to_string_lossy().as_ref())))
         .filter_map(|entry| {
-            // Only directories with an end file; any other may still be in use.
-            let end = entry.path().join(END_FILE);
-            let when = std::fs::metadata(end)
-                .and_then(|found| found.modified())
-                .ok()?;
-            Some((when, entry.path()))
+            // A directory without an end file may be in use, unless a reboot ended its task.
+            let path = entry.path();
+            let rebooted = || (known.is_some() && modified(&path)? < boot).then_some(boot);
+            Some((modified(&path.join(END_FILE)).or_else(rebooted)?, path))
         })
         .collect();
     ended.sort();
+    ended
+}
+
+/// Deletes finished tasks' data, oldest first, until the pressure ends. Returns how many tasks.
+pub(super) fn collect(state_directory: &Path, thresholds: DiskThresholds, known: Option<&BTreeSet<String>>) -> usize {
+    let ended = finished(state_directory, known);
+    let mut collected = 0;
+    for (index, (when, path)) in ended.iter().enumerate() {
+        let Some(space) = DiskSpace::read(state_directory, thresholds).ok().filter(DiskSpace::needs_collection) else {
+            break;
+        };
+        let is_recent = when.elapsed().is_ok_and(|age| age < RECENT);
+        if is_recent && (space.free >= URGENT_BELOW || logs::size(&path.join("log")) < LARGE_LOG) {
+            continue;
+        }
+        let is_excess = (ended.len() - index) as u64 > space.size / DISK_PER_COLLECTED_TASK;
+        let removed = if is_excess || !path.join(END_FILE).exists() {
+            removal::remove_all(path)
+        } else {
+            match remove_data(path) {
+                Ok(false) => continue,
+                removed => removed.map(drop),
+            }
+        };
+        match removed {
+            Ok(()) => collected += 1,
+            Err(error) => tracing::debug!(path = %path.display(), %error, "cannot collect a task's data"),
+        }
+    }
+    collected
+}
+
+/// Keeps only who owned the task and how it ended. Returns whether there was anything else.
+fn remove_data(task: &Path) -> io::Result<bool> {
+    let (log, marker) = (task.join("log"), task.join(COLLECTED_FILE));
+    let kept = [&log, &marker, &task.join(END_FILE), &task.join(OWNER_FILE), &last_state(&log)];
+    let entries = std::fs::read_dir(&log).into_iter().flatten().chain(std::fs::read_dir(task)?);
+    let data: Vec<_> = entries.flatten().map(|it| it.path()).filter(|it| !kept.contains(&it)).collect();
+    if data.is_empty() {
+        return Ok(false);
+    }
+    // Readers must see the marker first, but a full disk may have room for it only afterwards.
+    let marked = private_dir::write(&marker, &[]);
+    data.iter().try_for_each(|path| removal::remove_all(path))?;
+    marked.or_else(|_| private_dir::write(&marker, &[])).map(|()| true)
+}
+
+/// Removes what is old, except the runs that are still known. Returns how many are gone.
+pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>) -> usize {
+    let ended = finished(state_directory, Some(known));
     let now = SystemTime::now();
     let age = |when: &SystemTime| now.duration_since(*when).unwrap_or(Duration::ZERO);
     let excess = ended.len().saturating_sub(MAX_DIRECTORIES);
@@ -51,6 +114,27 @@ pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pressure_spares_live_known_and_recent_tasks() -> io::Result<()> {
+        let state = tempfile::tempdir()?;
+        let task = |name: &str| state.path().join("tasks").join(name);
+        let names = ["old", "rebooted", "known", "recent", "live"];
+        for name in names {
+            std::fs::create_dir_all(task(name).join("work"))?;
+        }
+        for (name, age) in [("old", 2), ("known", 2), ("recent", 0)] {
+            std::fs::File::create(task(name).join(END_FILE))?.set_modified(SystemTime::now() - RECENT * age)?;
+        }
+        std::fs::File::open(task("rebooted"))?.set_modified(SystemTime::UNIX_EPOCH)?;
+        let known = BTreeSet::from(["known".to_owned()]);
+        let below = |bytes| collect(state.path(), DiskThresholds { collect_below: Some(bytes), min_free: None }, Some(&known));
+
+        assert_eq!([0, u64::MAX, u64::MAX].map(below), [0, 2, 0]);
+        assert_eq!(names.map(|name| task(name).join("work").exists()), [false, false, true, true, true]);
+        assert!(task("old").join(COLLECTED_FILE).exists());
+        Ok(())
+    }
 
     #[test]
     fn only_ended_unknown_and_old_directories_go() {

@@ -17,7 +17,7 @@ use crate::core::{Event, HeldRun, KillTask, ResizeTask, RunKey, StartTask};
 pub(super) const RUNS_PER_MESSAGE: usize = 5_000;
 
 /// The messages that open a stream: pages of held runs, then the hello with the last page.
-pub(super) fn opening(identity: &Identity, hello: &Hello) -> Vec<wire::AgentMessage> {
+pub(super) fn opening(identity: &Identity, hello: &Hello, problems: Vec<String>) -> Vec<wire::AgentMessage> {
     let mut pages: Vec<Vec<wire::HeldRun>> = hello
         .held
         .chunks(RUNS_PER_MESSAGE)
@@ -27,6 +27,7 @@ pub(super) fn opening(identity: &Identity, hello: &Hello) -> Vec<wire::AgentMess
         node_key: identity.node_key.to_string(),
         node_name: identity.node_name.clone(),
         inventory: Some(write_inventory(&hello.inventory)),
+        problems,
         runs: pages.pop().unwrap_or_default(),
     };
     let pages = pages.into_iter().map(|runs| wire::HeldRuns { runs });
@@ -37,6 +38,16 @@ pub(super) fn opening(identity: &Identity, hello: &Hello) -> Vec<wire::AgentMess
             message: Some(message),
         })
         .collect()
+}
+
+pub(super) fn health(problems: Vec<String>) -> wire::AgentMessage {
+    let message = Some(agent_message::Message::Health(wire::Health { problems }));
+    wire::AgentMessage { message }
+}
+
+pub(super) fn goodbye() -> wire::AgentMessage {
+    let message = Some(agent_message::Message::Goodbye(wire::Goodbye {}));
+    wire::AgentMessage { message }
 }
 
 fn write_held(held: &HeldRun) -> wire::HeldRun {
@@ -255,7 +266,7 @@ mod tests {
             inventory: Inventory::default(),
             held: (0..count).map(held).collect(),
         };
-        opening(&identity, &hello)
+        opening(&identity, &hello, Vec::new())
     }
 
     #[test]

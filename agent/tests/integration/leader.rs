@@ -213,7 +213,7 @@ impl Truth {
                 )));
             }
             Some(agent_message::Message::Inventory(inventory)) => self.look_at(&inventory),
-            Some(agent_message::Message::HeldRuns(_)) | None => {}
+            Some(agent_message::Message::HeldRuns(_) | agent_message::Message::Health(_) | agent_message::Message::Goodbye(_)) | None => {}
         }
     }
 

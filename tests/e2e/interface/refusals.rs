@@ -60,8 +60,12 @@ fn what_a_start_of_an_agent_refuses_a_check_says_before() {
         let flags = ["--state-dir", state, "--run-dir", run, "--name", name];
         let flags = [&flags[..], &["--listen", "127.0.0.1:0"], part].concat();
         let checked = site.mete(&[&["agent", "check"], &flags[..]].concat());
-        assert_eq!(checked.code, 1, "{checked}");
-        assert!(checked.stdout.contains(&format!("{code}: ")), "{checked}");
+        if state == own {
+            assert!(checked.done().contains("in use by a running"), "{checked}");
+        } else {
+            assert_eq!(checked.code, 1, "{checked}");
+            assert!(checked.stdout.contains(&format!("{code}: ")), "{checked}");
+        }
         assert!(!Path::new(&other).exists(), "a check makes nothing");
         // That one asks for 25 seconds before it gives up; another test waits for it.
         if code != "IN_USE" {

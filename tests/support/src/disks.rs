@@ -31,6 +31,25 @@ impl SmallDisk {
         None
     }
 
+    /// Like [`SmallDisk::mount`], but ext4 on a loop device of so many bytes.
+    ///
+    /// # Panics
+    /// The directory or the image next to it cannot be created.
+    #[must_use]
+    pub fn ext4(at: &Path, bytes: u64) -> Option<Self> {
+        std::fs::create_dir_all(at).expect("a mount point");
+        let image = at.with_extension("image");
+        File::create(&image).and_then(|file| file.set_len(bytes)).expect("an image");
+        let succeeds = |command: &mut Command| command.output().is_ok_and(|it| it.status.success());
+        if succeeds(Command::new("mkfs.ext4").arg("-q").arg(&image))
+            && succeeds(Command::new("mount").arg("-oloop").args([&image, at]))
+        {
+            return Some(Self(at.to_owned()));
+        }
+        skip("a small ext4 disk: needs root, mkfs.ext4 and a loop device");
+        None
+    }
+
     /// Where it is.
     #[must_use]
     pub fn path(&self) -> &Path {

@@ -1,0 +1,114 @@
+//! Monitors the node's health. The link reports the problems to the leader.
+//!
+//! The checks run outside the event loop, which blocks while it cannot write the checkpoint.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::disk_space::DiskSpace;
+use super::health_check;
+use crate::config::{DiskThresholds, HealthCheck};
+use crate::private_dir;
+
+const DISK_INTERVAL: Duration = Duration::from_secs(2);
+const DISK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long registration waits for the first result of the health check.
+const FIRST_RESULT_TIMEOUT: Duration = Duration::from_secs(2);
+const PENDING: &str = "the first health check has not finished";
+
+/// What can have a problem.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Source {
+    StateDisk,
+    ImageDisk,
+    Program,
+}
+
+/// The node's current problems.
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    by_source: Mutex<BTreeMap<Source, String>>,
+    problems: watch::Sender<Vec<String>>,
+}
+
+impl Health {
+    /// A node with a health check is unhealthy until that has passed.
+    pub(super) fn new(home: &Path, thresholds: DiskThresholds, check: &HealthCheck) -> Self {
+        let health = Self::default();
+        health.set(Source::StateDisk, disk_problem(home, thresholds));
+        health.set(Source::Program, check.program.as_ref().map(|_| PENDING.to_owned()));
+        health
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<Vec<String>> {
+        self.problems.subscribe()
+    }
+
+    pub(super) fn get(&self, source: Source) -> Option<String> {
+        self.by_source.lock().get(&source).cloned()
+    }
+
+    pub(super) fn set(&self, source: Source, problem: Option<String>) {
+        let mut all = self.by_source.lock();
+        if all.get(&source) == problem.as_ref() {
+            return;
+        }
+        let previous = all.remove(&source);
+        match (&problem, previous) {
+            (Some(problem), _) if problem != PENDING => tracing::warn!(problem, "this node is unhealthy"),
+            (None, Some(problem)) if problem != PENDING => tracing::info!(target: "mete::event", kind = "problem_resolved", problem, "a health problem is resolved"),
+            _ => {}
+        }
+        all.extend(problem.map(|problem| (source, problem)));
+        self.problems.send_replace(all.values().cloned().collect());
+    }
+
+    /// Waits briefly for the health check, so that a restart does not show as a problem.
+    pub(super) async fn first_result(&self) {
+        let mut problems = self.subscribe();
+        let checked = problems.wait_for(|all| all.iter().all(|it| it != PENDING));
+        drop(timeout(FIRST_RESULT_TIMEOUT, checked).await);
+    }
+
+    pub(super) async fn watch_disk(&self, home: &Path, thresholds: DiskThresholds) {
+        loop {
+            sleep(DISK_INTERVAL).await;
+            let path = home.to_owned();
+            let mut probe = tokio::task::spawn_blocking(move || disk_problem(&path, thresholds));
+            let problem = match timeout(DISK_TIMEOUT, &mut probe).await {
+                Ok(problem) => problem,
+                Err(_hung) => {
+                    self.set(Source::StateDisk, Some(format!("the disk of {} does not respond", home.display())));
+                    probe.await
+                }
+            };
+            self.set(Source::StateDisk, problem.unwrap_or_default());
+        }
+    }
+
+    pub(super) async fn watch_program(&self, check: &HealthCheck, node: &str) {
+        while let Some(program) = &check.program {
+            self.set(Source::Program, health_check::run(program, check.timeout, node).await);
+            sleep(check.interval.into()).await;
+        }
+    }
+}
+
+fn disk_problem(home: &Path, thresholds: DiskThresholds) -> Option<String> {
+    let probe = || -> std::io::Result<_> {
+        let full = DiskSpace::read(home, thresholds)?.problem(home);
+        if full.is_none() {
+            let file = home.join(super::state_dir::PROBE);
+            private_dir::write(&file, b"probe")?;
+            std::fs::remove_file(file)?;
+        }
+        Ok(full)
+    };
+    probe().unwrap_or_else(|error| Some(format!("cannot write to {}: {error}", home.display())))
+}

@@ -1,0 +1,86 @@
+//! The agent's metrics, its readiness, and the log lines that follow a task.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use mete_common::metrics::{self, Registration, Samples};
+use mete_model::TaskPhase;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+
+use super::disk_space::DiskSpace;
+use crate::config::DiskThresholds;
+use crate::core::{RunEnd, RunKey};
+use crate::driver::{self, AgentState, LedgerSnapshot, Query};
+
+/// A scrape omits tasks and devices if the loop is blocked for this long.
+const LEDGER_TIMEOUT: Duration = Duration::from_secs(2);
+
+static OOM_KILLS: AtomicU32 = AtomicU32::new(0);
+
+pub(super) fn task_span(key: &RunKey) -> tracing::Span {
+    tracing::info_span!("task", framework = %key.framework, run = %key.run)
+}
+
+pub(super) fn task_ended(key: &RunKey, end: &RunEnd) {
+    let out_of_memory = end.out_of_memory.is_some();
+    OOM_KILLS.fetch_add(out_of_memory.into(), Ordering::Relaxed);
+    task_span(key).in_scope(|| tracing::info!(outcome = end.ending.to_string(), out_of_memory, "task exited"));
+}
+
+/// The sources of the metrics.
+pub(super) struct Telemetry {
+    pub(super) state: watch::Receiver<AgentState>,
+    pub(super) problems: watch::Receiver<Vec<String>>,
+    pub(super) queries: mpsc::Sender<Query>,
+    pub(super) home: PathBuf,
+    pub(super) thresholds: DiskThresholds,
+}
+
+impl Telemetry {
+    pub(super) fn register(self) -> [Registration; 2] {
+        let (state, problems, runtime) = (self.state.clone(), self.problems.clone(), Handle::current());
+        let readiness = metrics::readiness(move || {
+            let mut problems = problems.borrow().clone();
+            if !state.borrow().linked {
+                problems.push("not registered with a leader".to_owned());
+            }
+            if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
+        });
+        [readiness, metrics::source(move |samples| self.sample(samples, &runtime))]
+    }
+
+    fn sample(&self, samples: &mut Samples, runtime: &Handle) {
+        let mut gauge = |name, help, value: f64| samples.gauge(name, help, &[], value);
+        gauge("agent_registered", "Whether the agent is registered with a leader", self.state.borrow().linked.into());
+        gauge("agent_healthy", "Whether the node passes its health checks", self.problems.borrow().is_empty().into());
+        if let Ok(disk) = DiskSpace::read(&self.home, self.thresholds) {
+            gauge("agent_disk_size_bytes", "Size of the state directory's disk", disk.size as f64);
+            gauge("agent_disk_free_bytes", "Free space on the state directory's disk", disk.free as f64);
+            let is_low = disk.needs_collection() || disk.is_full();
+            gauge("agent_disk_pressure", "Whether the state directory's disk is low on space or inodes", is_low.into());
+        }
+        samples.counter("agent_oom_kills", "Tasks that the OOM killer ended", &[], OOM_KILLS.load(Ordering::Relaxed).into());
+        let ledger = async { tokio::time::timeout(LEDGER_TIMEOUT, driver::ledger(&self.queries)).await };
+        if let Ok(Some(ledger)) = runtime.block_on(ledger) {
+            sample_ledger(samples, &ledger);
+        }
+    }
+}
+
+fn sample_ledger(samples: &mut Samples, ledger: &LedgerSnapshot) {
+    for phase in TaskPhase::ALL.into_iter().filter(|it| !it.is_terminal()) {
+        let count = ledger.rows.iter().filter(|row| row.phase == phase).count();
+        samples.gauge("agent_tasks", "Tasks on this node", &[("phase", phase.word())], count as f64);
+    }
+    let devices = &ledger.inventory.devices;
+    let classes: std::collections::BTreeSet<_> = devices.iter().map(|it| &it.class).collect();
+    for class in classes {
+        for (healthy, health) in [(true, "healthy"), (false, "unhealthy")] {
+            let count = devices.iter().filter(|it| it.class == *class && it.healthy == healthy).count();
+            let labels = [("class", class.as_str()), ("health", health)];
+            samples.gauge("agent_devices", "Devices of this node", &labels, count as f64);
+        }
+    }
+}
