@@ -31,6 +31,8 @@ const VIEWS: &[fn(&mut Builder)] = &[
     item::<super::access::GrantView>,
     item::<super::access::IdentityView>,
     item::<super::access::MemberView>,
+    item::<super::accounting::UsageHoursView>,
+    item::<super::accounting::UsageRetentionView>,
     item::<super::token::TokenCreatedView>,
     item::<super::token::TokenView>,
     item::<super::admin::MasterAddedView>,

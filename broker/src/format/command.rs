@@ -291,6 +291,12 @@ fn put(command: &Command) -> Stored {
                 writes: writes.collect(),
             })
         }
+        Command::SetUsageRetention { retention, actor } => {
+            Stored::SetUsageRetention(stored::StoredSetUsageRetention {
+                retention_ms: retention.0,
+                actor: actor.clone(),
+            })
+        }
         Command::Tick => Stored::Tick(stored::StoredTick {}),
     }
 }
@@ -558,6 +564,10 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
             });
             Command::WriteAccess(writes.collect())
         }
+        Stored::SetUsageRetention(set) => Command::SetUsageRetention {
+            retention: Span(set.retention_ms),
+            actor: set.actor,
+        },
         Stored::Tick(stored::StoredTick {}) => Command::Tick,
     })
 }

@@ -6,6 +6,7 @@
 //!
 //! Checksums and files belong to [`crate::store`].
 
+mod accounting;
 pub mod command;
 mod digest;
 mod edit;

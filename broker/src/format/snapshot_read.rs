@@ -19,6 +19,7 @@ use mete_state::{
     Replacement, Resizing, Restored, Role, Run, StoreRecord, Texts, Tombstone,
 };
 
+use super::accounting::{read_usage, read_window};
 use super::edit::read_edit;
 use super::read::{
     agent, at_position, code, condition, each, framework, given, maybe_run, node_key, seat, span,
@@ -129,6 +130,8 @@ fn read_part(
             key: record.key,
             value: record.value.into(),
         }),
+        Stored::UsageWindow(window) => Part::UsageWindow(read_window(window)),
+        Stored::Usage(record) => Part::Usage(read_usage(record, at, faults)?),
         Stored::RoleEdit(edit) => Part::RoleEdit(Box::new(read_edit(edit, at, faults)?)),
         Stored::Verdict(verdict) => Part::Verdict(read_verdict(verdict, at, faults)?),
     })

@@ -17,6 +17,7 @@ use mete_state::{
 };
 use prost::bytes::Bytes;
 
+use super::accounting::{put_usage, put_window};
 use super::edit::put_edit;
 use super::read::{Positions, put_condition, put_seat, put_span, put_uuid};
 use super::settings::put_settings;
@@ -72,6 +73,8 @@ pub(super) fn put_part(
             key: record.key.clone(),
             value: record.value.clone().into(),
         }),
+        Part::UsageWindow(window) => Stored::UsageWindow(put_window(window)),
+        Part::Usage(record) => Stored::Usage(put_usage(record)),
         Part::RoleEdit(edit) => Stored::RoleEdit(put_edit(edit)),
     };
     stored::SnapshotPart { part: Some(part) }

@@ -107,6 +107,7 @@ fn needed(part: Part) -> Option<Part> {
             | Part::Verdict(_)
             | Part::RoleEdit(_)
             | Part::Access(_)
+            | Part::Usage(_)
     );
     if let Part::Framework(mut framework) = part {
         framework.settings.plain_offers = false;

@@ -60,7 +60,7 @@ impl Admin {
     }
 
     /// Applies an operator's command, or only checks it if `dry_run` is set.
-    async fn apply(
+    pub(super) async fn apply(
         &self,
         caller: &Caller,
         command: Command,
@@ -80,7 +80,7 @@ impl Admin {
 }
 
 /// Splits a request into its sender, the sender's name and the message.
-fn with_actor<T>(request: Request<T>) -> (Caller, String, T) {
+pub(super) fn with_actor<T>(request: Request<T>) -> (Caller, String, T) {
     let caller = Caller::of(&request);
     let actor = caller.rights().map_or_else(
         || identity::actor(request.metadata()),

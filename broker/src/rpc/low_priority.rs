@@ -16,7 +16,8 @@ use tonic::server::NamedService;
 use super::status::refuse;
 
 /// Calls that walk over much of the state. Each answers with one message.
-const LONG_READS: [&str; 3] = [
+const LONG_READS: [&str; 4] = [
+    "/mete.admin.v1.AccountingService/GetUsage",
     "/mete.admin.v1.AdminService/List",
     "/mete.admin.v1.AdminService/GetStatus",
     "/mete.explain.v1.ExplainService/Explain",

@@ -5,6 +5,7 @@
 //! errors.
 
 mod access_service;
+mod accounting_service;
 pub mod admin_service;
 pub mod agent_service;
 pub mod events_service;
@@ -25,6 +26,7 @@ pub mod status;
 use std::sync::Arc;
 
 use mete_proto::access::v1::access_service_server::AccessServiceServer;
+use mete_proto::admin::v1::accounting_service_server::AccountingServiceServer;
 use mete_proto::admin::v1::admin_service_server::AdminServiceServer;
 use mete_proto::agent::v1::agent_service_server::AgentServiceServer;
 use mete_proto::events::v1::event_service_server::EventServiceServer;
@@ -51,6 +53,7 @@ const SERVICES: &[&str] = &[
     "mete.agent.v1.AgentService",
     "mete.access.v1.AccessService",
     "mete.admin.v1.AdminService",
+    "mete.admin.v1.AccountingService",
     "mete.explain.v1.ExplainService",
     "mete.events.v1.EventService",
     "mete.internal.v1.PeerService",
@@ -73,6 +76,13 @@ pub(crate) fn routes(
         .max_decoding_message_size(MESSAGE_BYTES)
         .max_encoding_message_size(MESSAGE_BYTES);
     let admin = admin_service::Admin::new(handle.clone(), Arc::clone(feed));
+    let accounting = LowPriority {
+        service: AccountingServiceServer::new(accounting_service::Accounting {
+            handle: handle.clone(),
+            admin: admin.clone(),
+        }),
+        readers: readers.clone(),
+    };
     let admin = AdminServiceServer::new(admin)
         .max_decoding_message_size(MESSAGE_BYTES)
         .max_encoding_message_size(MESSAGE_BYTES);
@@ -103,6 +113,7 @@ pub(crate) fn routes(
         .add_service(masters)
         .add_service(access)
         .add_service(admin)
+        .add_service(accounting)
         .add_service(explain)
         .add_service(events);
     // Built with the program: tests see to it that the descriptors can be read.

@@ -286,6 +286,13 @@ pub enum Command {
     },
     /// Changes a secure cluster's members, tokens or grants.
     WriteAccess(Vec<AccessWrite>),
+    /// Sets how long usage is kept, and deletes what is older.
+    SetUsageRetention {
+        /// At least a day.
+        retention: Span,
+        /// Who set it.
+        actor: String,
+    },
     /// Expires history, tombstones and temporary deactivations.
     Tick,
 }
@@ -437,6 +444,7 @@ impl Command {
             | Self::RemoveRole { actor, .. }
             | Self::CancelTicket { actor, .. }
             | Self::DrainAgent { actor, .. }
+            | Self::SetUsageRetention { actor, .. }
             | Self::EndDrain { actor, .. }
             | Self::AddMaster(AddMaster { actor, .. })
             | Self::SetMaster(SetMaster { actor, .. })

@@ -47,6 +47,10 @@ impl State {
         if !self.access.is_empty() {
             feed(&mut hash, self.access.iter());
         }
+        if let Some(window) = &self.accounting.window {
+            window.hash(&mut hash);
+            feed(&mut hash, self.accounting.records());
+        }
         hash.finish()
     }
 }

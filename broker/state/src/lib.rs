@@ -20,6 +20,7 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+pub mod accounting;
 mod apply;
 #[cfg(debug_assertions)]
 pub mod broken;
@@ -56,6 +57,9 @@ pub const LEVEL: u32 = 3;
 
 /// The level that a secure cluster needs.
 pub const ACCESS_LEVEL: u32 = 3;
+
+/// The level from which usage is recorded.
+pub const ACCOUNTING_LEVEL: u32 = 3;
 
 /// The level that roles need for `insist` and percentages.
 pub const EXTRAS_LEVEL: u32 = 2;

@@ -34,6 +34,9 @@ impl State {
     /// registers itself with a node id above [`State::last_master`].
     #[must_use]
     pub fn restored_from_backup(mut self, params: &RestoreParams) -> Self {
+        if let Some(window) = &mut self.accounting.window {
+            window.backup = Some(self.meta.clock);
+        }
         let meta = &mut self.meta;
         let taken = meta.revision;
         meta.revision = taken.saturating_add(RESTORE_REVISIONS);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use mete_model::{AgentId, FrameworkId, Resources};
 
 use crate::access::AccessRecord;
+use crate::accounting::{UsageRecord, UsageWindow};
 use crate::apply;
 use crate::command::AgentCondition;
 use crate::edits::RoleEdit;
@@ -53,6 +54,10 @@ pub enum Part {
     RoleEdit(Box<RoleEdit>),
     /// A record of a secure cluster's members, tokens and grants.
     Access(AccessRecord),
+    /// What the usage records cover; at most once.
+    UsageWindow(UsageWindow),
+    /// A usage record, oldest first.
+    Usage(UsageRecord),
 }
 
 /// Why a sequence of parts is not a valid state.
@@ -129,6 +134,8 @@ impl State {
                 let (key, value) = (key.clone(), value.clone());
                 Part::Access(AccessRecord { key, value })
             }))
+            .chain(self.accounting.window.map(Part::UsageWindow))
+            .chain(self.accounting.records().map(Part::Usage))
     }
 
     /// The state that [`State::to_parts`] took apart.
@@ -214,6 +221,14 @@ impl State {
             }
             Part::Access(AccessRecord { key, value }) => {
                 once(self.access.insert(key, value).is_none(), "an access key")
+            }
+            Part::UsageWindow(window) => {
+                let before = self.accounting.window.replace(window);
+                once(before.is_none(), "the usage window")
+            }
+            Part::Usage(it) => {
+                self.accounting.add(it.bucket, it.account, it.changes);
+                Ok(())
             }
             Part::RoleEdit(edit) => {
                 // Within its bounds when it was written, so nothing is too much.

@@ -10,6 +10,7 @@ use mete_model::{
     Timestamp,
 };
 
+use crate::accounting::Accounting;
 use crate::command::DesiredMembership;
 use crate::cow_map::CowMap;
 use crate::edits::{Edits, RoleEdit};
@@ -74,6 +75,7 @@ pub struct State {
     pub(crate) tickets: Tickets,
     pub(crate) edits: Edits,
     pub(crate) access: CowMap<String, Vec<u8>>,
+    pub(crate) accounting: Accounting,
 
     // Derived from the above.
     pub(crate) ledger: Ledger,

@@ -216,6 +216,9 @@ pub const LAUNCH_TIMEOUT: Span = Span::minutes(10);
 /// has no effect in a [`TaskSpec`], which users may write.
 pub const NODE_OVERHEAD: &str = "mete/node-overhead";
 
+/// The label of a [`TaskSpec`] that names the user in usage reports if the spec has no `user`.
+pub const USER_LABEL: &str = "mete/user";
+
 #[cfg(test)]
 mod tests {
     use super::*;

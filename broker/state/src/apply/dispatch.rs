@@ -1,7 +1,7 @@
 //! [`State::apply`] and [`State::check`], which dispatch each command to its rules.
 
 use super::{
-    ApplyContext, Plan, access, acknowledge, agents, answer, calls, deactivate, demand, drain,
+    ApplyContext, Plan, access, accounting, acknowledge, agents, answer, calls, deactivate, demand, drain,
     frameworks, kill, launch, masters, replace, resize, roles, settle, status, store, teardown,
     tick, tickets, time_limit,
 };
@@ -85,6 +85,8 @@ macro_rules! plan {
             Command::RemoveMaster { node, actor } => masters::remove($state, *node, actor)?,
             Command::RaiseLevel { level } => masters::raise_level($state, *level),
             Command::WriteAccess(writes) => access::write($state, writes)?,
+            Command::SetUsageRetention { retention, actor } =>
+                accounting::set_retention($state, *retention, actor)?,
             Command::Tick => tick::tick($state, $at),
         )
     };
@@ -113,6 +115,7 @@ impl State {
             plan.write(self, &mut ctx)
         });
         settle::settle(self, &mut ctx);
+        self.maintain_accounting();
         calls::remember(self, command, revision, &verdict);
         Ok(ctx.into_outcome(verdict))
     }

@@ -578,6 +578,7 @@ fn book(state: &mut State, ctx: &mut ApplyContext, launch: &Launch, task: &Launc
         framework,
         run: run.id.clone(),
     });
+    state.accounting.start(&run, ctx.at);
     state.put_run(run);
     if let Some(old) = &task.replaces {
         replace::replaced(state, ctx, framework, old, &task.run);

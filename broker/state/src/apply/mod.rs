@@ -5,6 +5,7 @@
 //! phases, and `State::check` only the first.
 
 mod access;
+mod accounting;
 pub(crate) mod acknowledge;
 pub(crate) mod agents;
 pub(crate) mod answer;

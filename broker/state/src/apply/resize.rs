@@ -7,6 +7,7 @@ use mete_model::{Code, FrameworkId, GroupSize, Resources, RunId, Size, TaskPhase
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, launch, masters};
+use crate::accounting::Accounting;
 use crate::command::Caller;
 use crate::effect::{Change, Effect, Verdict};
 use crate::ledger::{Ledger, Stage};
@@ -88,7 +89,7 @@ impl Plan for Resize<'_> {
         let run = Arc::make_mut(run);
         let mut both = run.resources.clone();
         both.add(&self.size.growth(&run.resources));
-        regrant(&mut state.ledger, ctx, run, both);
+        regrant(&mut state.ledger, &mut state.accounting, ctx, run, both);
         if let Some(group) = &mut Arc::make_mut(&mut run.spec).containers {
             self.size.group.apply(group);
         }
@@ -106,18 +107,20 @@ impl Plan for Resize<'_> {
 
 /// Handles the agent's confirmation of resize `number`. Only the latest resize frees resources,
 /// because the agent may still apply any that came after an earlier one.
-pub(super) fn confirm(ledger: &mut Ledger, ctx: &mut ApplyContext, run: &mut Run, number: u64) {
+pub(super) fn confirm(ledger: &mut Ledger, accounting: &mut Accounting, ctx: &mut ApplyContext, run: &mut Run, number: u64) {
     if let Some((_, size)) = run.resizing.get().filter(|(last, _)| *last == number) {
         let grant = size.grant(&run.resources);
-        regrant(ledger, ctx, run, grant);
+        regrant(ledger, accounting, ctx, run, grant);
         run.resizing = Resizing::default();
     }
 }
 
-fn regrant(ledger: &mut Ledger, ctx: &mut ApplyContext, run: &mut Run, grant: Resources) {
+fn regrant(ledger: &mut Ledger, accounting: &mut Accounting, ctx: &mut ApplyContext, run: &mut Run, grant: Resources) {
     ledger.pass_gate(run, Stage::of(run), None);
     ledger.release(run);
+    accounting.stop(run, ctx.at);
     run.resources = grant;
+    accounting.start(run, ctx.at);
     ledger.book(run);
     ctx.holdings_changed(run);
 }

@@ -31,12 +31,14 @@ pub(crate) fn record(
     };
     let (id, sequence) = (run.id.clone(), status.sequence);
     let run = Arc::make_mut(run);
-    resize::confirm(&mut state.ledger, ctx, run, status.resized);
+    let until = state.accounting.charged_until(run, &status, state.meta.restored, ctx.at);
+    resize::confirm(&mut state.ledger, &mut state.accounting, ctx, run, status.resized);
     let before = Stage::of(run);
     let over = note(run, ctx, status);
     state.ledger.pass_gate(run, before, Stage::of(run));
     if over {
         state.ledger.release(run);
+        state.accounting.stop(run, until);
         ctx.holdings_changed(run);
     }
     let is_ready = before != Stage::of(run) && Stage::of(run) == Some(Stage::Ready);

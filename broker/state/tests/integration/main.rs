@@ -4,6 +4,7 @@ mod steps;
 mod support;
 
 mod access;
+mod accounting;
 mod golden;
 mod limits;
 mod properties;

@@ -17,7 +17,7 @@ use crate::support::{
     set_role, settings, split, status, unnumbered,
 };
 use mete_model::quota::{Kind, RootPatch};
-use mete_model::{Code, Span, TaskPhase};
+use mete_model::{Code, Span, TaskPhase, Timestamp};
 use mete_state::command::Subscribe;
 use mete_state::{
     AgentCondition, ChangeRoles, ClaimRecord, Command, Effect, LEVEL, Outcome, Rejection, Stamped,
@@ -104,6 +104,20 @@ fn take(cluster: &mut Cluster, step: &Step, last: &mut Option<Command>) {
         }
     }
     no_device_is_held_beside_its_part(&cluster.state);
+    usage_grows_by_what_is_granted(&cluster.state);
+}
+
+/// Whatever changes a grant must also change its account.
+fn usage_grows_by_what_is_granted(state: &State) {
+    let total = |now| {
+        let report = state.usage(Timestamp(0)..now, now).expect("a report");
+        [0, 1, 2].map(|kind| report.accounts.values().map(|it| it.0[kind]).sum::<i128>())
+    };
+    let (before, after) = (total(state.clock()), total(state.clock().after(Span(1))));
+    for (index, kind) in ["cpu", "mem", "gpu"].into_iter().enumerate() {
+        let granted = state.used_in_all().get(&kind.parse().expect("a kind"));
+        assert_eq!(after[index] - before[index], i128::from(granted), "{kind}");
+    }
 }
 
 /// Everything that came out of the sequences, by its name.

@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
 mod access;
+mod accounting;
 mod directory;
 mod extras;
 
@@ -295,6 +296,7 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
             labels: rng.labels(),
         },
         access::command(),
+        accounting::command(),
     ]
 }
 
@@ -649,6 +651,7 @@ fn parts(rng: &mut Generator) -> Vec<Part> {
     parts.push(Part::Run(evicted));
     parts.extend(role_edits(rng).map(|edit| Part::RoleEdit(Box::new(edit))));
     parts.push(access::record());
+    parts.extend(accounting::records());
     parts
 }
 

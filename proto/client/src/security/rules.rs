@@ -47,6 +47,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
     };
 
     const ACCESS: &str = "mete.access.v1.AccessService";
+    const ACCOUNTING: &str = "mete.admin.v1.AccountingService";
     const ADMIN: &str = "mete.admin.v1.AdminService";
     const BATCH: &str = "mete.batch.v1.BatchService";
     const FRAMEWORK: &str = "mete.framework.v1.FrameworkService";
@@ -74,6 +75,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         ("mete.batch.v1.ExecutorService", "Attach") => (Task, Refusals),
 
         (ADMIN, "GetStatus" | "List" | "Get" | "Watch" | "GetRoleHistory" | "WatchRoles")
+        | (ACCOUNTING, "GetUsage")
         | ("mete.events.v1.EventService", "Watch")
         | ("mete.explain.v1.ExplainService", "Explain" | "Preview" | "CheckClaim")
         | (NODE, "Ledger") => (PersonOrFramework(Viewer), Refusals),
@@ -105,6 +107,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         (ACCESS, "ListAccess") => (Cluster(Admin), Refusals),
         (ACCESS, "ChangeAccess" | "GetAuthorityKey")
         | (ADMIN, "AddMaster" | "PromoteMaster" | "RemoveMaster" | "TransferLeadership")
+        | (ACCOUNTING, "SetUsageRetention")
         | (ADMIN, "SaveSnapshot") => (Cluster(Admin), All),
         _ => return None,
     })

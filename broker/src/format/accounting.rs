@@ -1,0 +1,61 @@
+//! The stored form of usage records.
+
+use mete_model::{Span, Timestamp};
+use mete_proto::convert::{At, Faults, read_role};
+use mete_proto::internal::v1 as stored;
+use mete_state::accounting::{Account, Amounts, Changes, UsageRecord, UsageWindow};
+
+pub(super) fn put_window(window: &UsageWindow) -> stored::SnapshotUsageWindow {
+    stored::SnapshotUsageWindow {
+        retention_ms: window.retention.0,
+        since_ms: window.since.0,
+        hourly_since_ms: window.hourly_since.0,
+        backup_ms: window.backup.map(|at| at.0),
+    }
+}
+
+pub(super) fn read_window(window: stored::SnapshotUsageWindow) -> UsageWindow {
+    UsageWindow {
+        retention: Span(window.retention_ms),
+        since: Timestamp(window.since_ms),
+        hourly_since: Timestamp(window.hourly_since_ms),
+        backup: window.backup_ms.map(Timestamp),
+    }
+}
+
+pub(super) fn put_usage(record: &UsageRecord) -> stored::SnapshotUsage {
+    let bytes = |amounts: Amounts| amounts.0.map(i128::to_le_bytes).concat().into();
+    stored::SnapshotUsage {
+        bucket_ms: record.bucket.map(|at| at.0),
+        user: record.account.user.to_string(),
+        role: record.account.role.to_string(),
+        net: bytes(record.changes.net),
+        weighted: bytes(record.changes.weighted),
+    }
+}
+
+pub(super) fn read_usage(
+    record: stored::SnapshotUsage,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<UsageRecord> {
+    Some(UsageRecord {
+        bucket: record.bucket_ms.map(Timestamp),
+        account: Account {
+            user: record.user.into(),
+            role: read_role(&record.role, at.field("role"), faults)?,
+        },
+        changes: Changes {
+            net: read_amounts(&record.net, at.field("net"), faults)?,
+            weighted: read_amounts(&record.weighted, at.field("weighted"), faults)?,
+        },
+    })
+}
+
+fn read_amounts(bytes: &[u8], at: At<'_>, faults: &mut Faults) -> Option<Amounts> {
+    let (&[cpu, memory, gpu], []) = bytes.as_chunks::<16>() else {
+        faults.add(at, "must have 48 bytes");
+        return None;
+    };
+    Some(Amounts([cpu, memory, gpu].map(i128::from_le_bytes)))
+}

@@ -1,0 +1,309 @@
+//! Usage accounting: the integral over time of what each user was granted in each role.
+//!
+//! Only changes are stored. A grant that changes by `d` at time `t` adds `d * (T - t)` to the usage
+//! up to any later `T`, so an hourly bucket needs two sums, of `d` and of `d * t`. A launch, resize
+//! or end updates one bucket, and a task that keeps running needs neither timers nor space.
+//! Reports are exact between bucket boundaries. Buckets merge by addition.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use mete_model::task::USER_LABEL;
+use mete_model::{Code, Resources, RolePath, Span, Status, TaskPhase, Timestamp};
+
+use crate::ACCOUNTING_LEVEL;
+use crate::cow_map::CowMap;
+use crate::limits::{DEFAULT_USAGE_RETENTION, MAX_NAME_LEN, USAGE_BUCKETS};
+use crate::record::{Restored, Run};
+use crate::state::State;
+
+const HOUR: Span = Span::minutes(60);
+const DAY: Span = Span::days(1);
+
+/// Who is charged.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Account {
+    /// Empty for tasks without a user.
+    pub user: Arc<str>,
+    /// The role, which may have been removed since.
+    pub role: RolePath,
+}
+
+impl Account {
+    /// Reads only fields that never change, so a run's launch and end meet in one account.
+    fn of(run: &Run) -> Self {
+        let user = match run.spec.labels.get(USER_LABEL) {
+            Some(label) if run.spec.user.is_empty() => label,
+            Some(_) | None => &run.spec.user,
+        };
+        let ends = 0..=user.len().min(MAX_NAME_LEN);
+        let user = ends.rev().find_map(|end| user.get(..end));
+        Self {
+            user: user.unwrap_or_default().into(),
+            role: run.role.clone(),
+        }
+    }
+}
+
+/// Milli-CPU, bytes of memory and milli-GPU, or their products with milliseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Amounts(pub [i128; 3]);
+
+impl Amounts {
+    fn of(resources: &Resources) -> Self {
+        let gpus = (resources.devices.iter())
+            .filter(|share| share.class.as_str().split('/').next() == Some("gpu"))
+            .map(|share| i128::from(share.milli));
+        Self([resources.cpu.0.into(), resources.memory.0.into(), gpus.sum()])
+    }
+
+    /// Adds `other * factor`. Wrapping keeps a sum exact even if its terms overflow.
+    pub fn add_scaled(&mut self, other: Self, factor: i128) {
+        for (sum, amount) in self.0.iter_mut().zip(other.0) {
+            *sum = sum.wrapping_add(amount.wrapping_mul(factor));
+        }
+    }
+}
+
+/// The changes of one account's grants within one bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Changes {
+    /// Their sum.
+    pub net: Amounts,
+    /// The sum of each multiplied by its timestamp.
+    pub weighted: Amounts,
+}
+
+/// Which time the records cover, and how finely.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct UsageWindow {
+    /// How long records are kept.
+    pub retention: Span,
+    /// Earlier usage was deleted or never recorded.
+    pub since: Timestamp,
+    /// A UTC midnight. Earlier buckets are days, later ones hours.
+    pub hourly_since: Timestamp,
+    /// The clock of the backup from which the cluster was last restored.
+    pub backup: Option<Timestamp>,
+}
+
+impl UsageWindow {
+    /// The start of the bucket that contains `at`.
+    fn bucket(&self, at: Timestamp) -> Timestamp {
+        floor(at, if at < self.hourly_since { DAY } else { HOUR })
+    }
+}
+
+fn floor(at: Timestamp, width: Span) -> Timestamp {
+    Timestamp(at.0.saturating_sub(at.0.checked_rem(width.0).unwrap_or(0)))
+}
+
+/// One account's share of a bucket, as snapshots store it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct UsageRecord {
+    /// The bucket's start; `None` for what the account held at [`UsageWindow::since`].
+    pub bucket: Option<Timestamp>,
+    /// Who is charged.
+    pub account: Account,
+    /// The sums.
+    pub changes: Changes,
+}
+
+/// Usage during a period.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UsageReport<'a> {
+    /// What is recorded.
+    pub window: UsageWindow,
+    /// The requested period, limited to what is recorded. Past times are rounded down to a bucket
+    /// boundary, so that adjacent periods never overlap.
+    pub period: Range<Timestamp>,
+    /// Amounts multiplied by milliseconds. Accounts that held nothing are left out.
+    pub accounts: BTreeMap<&'a Account, Amounts>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Accounting {
+    /// `None` below [`ACCOUNTING_LEVEL`], where nothing is recorded.
+    pub(crate) window: Option<UsageWindow>,
+    /// What each account held at the start of the window.
+    opening: CowMap<Account, Amounts>,
+    days: CowMap<(Timestamp, Account), Changes>,
+    hours: CowMap<(Timestamp, Account), Changes>,
+}
+
+impl Accounting {
+    /// Charges the run's resources from `at` on.
+    pub(crate) fn start(&mut self, run: &Run, at: Timestamp) {
+        self.change(run, at, 1);
+    }
+
+    /// Stops charging them.
+    pub(crate) fn stop(&mut self, run: &Run, at: Timestamp) {
+        self.change(run, at, -1);
+    }
+
+    /// Until when a run that `status` ends is charged. A restored run that turns out lost ended at
+    /// an unknown time, and is charged only until its backup.
+    pub(crate) fn charged_until(
+        &self,
+        run: &Run,
+        status: &Status,
+        restored: Option<Restored>,
+        now: Timestamp,
+    ) -> Timestamp {
+        let ended_unseen = restored.is_some_and(|restored| {
+            let may_be_resized = run.spec.containers.is_some() && run.revision > restored.revision;
+            status.phase == TaskPhase::Lost
+                && run.launched_at <= restored.revision
+                && !may_be_resized
+                && (status.reason == Some(Code::NotOnNode) || now < restored.at.after(DAY))
+        });
+        let backup = self.window.and_then(|window| window.backup);
+        backup.filter(|_| ended_unseen).unwrap_or(now)
+    }
+
+    fn change(&mut self, run: &Run, at: Timestamp, sign: i128) {
+        let Some(window) = self.window else {
+            return;
+        };
+        let at = at.max(window.since);
+        let mut changes = Changes::default();
+        changes.net.add_scaled(Amounts::of(&run.resources), sign);
+        changes.weighted.add_scaled(changes.net, at.0.into());
+        self.add(Some(at), Account::of(run), changes);
+    }
+
+    /// Adds to the bucket that contains `at`, or else to the opening balance.
+    pub(crate) fn add(&mut self, at: Option<Timestamp>, account: Account, changes: Changes) {
+        let Some((at, window)) = at.zip(self.window) else {
+            let mut held = self.opening.remove(&account).unwrap_or_default();
+            held.add_scaled(changes.net, 1);
+            if held != Amounts::default() {
+                self.opening.insert(account, held);
+            }
+            return;
+        };
+        let buckets = if at < window.hourly_since {
+            &mut self.days
+        } else {
+            &mut self.hours
+        };
+        buckets.change((window.bucket(at), account), |sum| {
+            sum.net.add_scaled(changes.net, 1);
+            sum.weighted.add_scaled(changes.weighted, 1);
+        });
+    }
+
+    /// Enforces the retention and the size limit. Precision is given up before history is.
+    fn trim(&mut self, now: Timestamp) {
+        if let Some(window) = self.window {
+            let expired = floor(Timestamp(now.0.saturating_sub(window.retention.0)), DAY);
+            if expired > window.since {
+                self.delete_before(expired, now);
+            }
+        }
+        while self.days.len().saturating_add(self.hours.len()) > USAGE_BUCKETS {
+            let hour = self.hours.first().map_or(now, |(key, _)| key.0);
+            if hour < floor(now, DAY) {
+                self.merge_before(floor(hour, DAY).after(DAY));
+            } else {
+                let day_end = self.days.first().map(|(key, _)| key.0.after(DAY));
+                self.delete_before(day_end.unwrap_or(hour.after(HOUR)), now);
+            }
+        }
+    }
+
+    fn merge_before(&mut self, midnight: Timestamp) {
+        if let Some(window) = &mut self.window {
+            window.hourly_since = midnight;
+        }
+        while let Some(((at, account), changes)) = pop_before(&mut self.hours, midnight) {
+            self.add(Some(at), account, changes);
+        }
+    }
+
+    fn delete_before(&mut self, boundary: Timestamp, now: Timestamp) {
+        if let Some(window) = &mut self.window {
+            window.since = boundary.min(now);
+        }
+        while let Some(((_, account), changes)) =
+            pop_before(&mut self.days, boundary).or_else(|| pop_before(&mut self.hours, boundary))
+        {
+            self.add(None, account, changes);
+        }
+    }
+
+    /// Oldest first.
+    fn entries(&self) -> impl Iterator<Item = (Option<Timestamp>, &Account, Changes)> {
+        let weighted = Amounts::default();
+        let buckets = self.days.iter().chain(self.hours.iter());
+        (self.opening.iter())
+            .map(move |(account, &net)| (None, account, Changes { net, weighted }))
+            .chain(buckets.map(|((at, account), changes)| (Some(*at), account, *changes)))
+    }
+
+    pub(crate) fn records(&self) -> impl Iterator<Item = UsageRecord> {
+        self.entries().map(|(bucket, account, changes)| UsageRecord {
+            bucket,
+            account: account.clone(),
+            changes,
+        })
+    }
+}
+
+fn pop_before(
+    buckets: &mut CowMap<(Timestamp, Account), Changes>,
+    boundary: Timestamp,
+) -> Option<((Timestamp, Account), Changes)> {
+    let key = buckets.first().filter(|(key, _)| key.0 < boundary)?.0.clone();
+    buckets.remove(&key).map(|changes| (key, changes))
+}
+
+impl State {
+    /// Runs after every command. Starts recording once all masters can, and trims the records.
+    pub(crate) fn maintain_accounting(&mut self) {
+        let now = self.meta.clock;
+        if self.accounting.window.is_none() && self.meta.level >= ACCOUNTING_LEVEL {
+            self.accounting.window = Some(UsageWindow {
+                retention: DEFAULT_USAGE_RETENTION,
+                since: now,
+                hourly_since: Timestamp(0),
+                backup: None,
+            });
+            let runs = self.runs.values().flat_map(CowMap::values);
+            for run in runs.filter(|run| !run.phase.is_terminal()) {
+                self.accounting.start(run, now);
+            }
+        }
+        self.accounting.trim(now);
+    }
+
+    /// Usage during `period`, with live runs counted until `now`. `None` if recording has not begun.
+    #[must_use]
+    pub fn usage(&self, period: Range<Timestamp>, now: Timestamp) -> Option<UsageReport<'_>> {
+        let window = self.accounting.window?;
+        let first = window.bucket(period.start);
+        let now = now.max(self.meta.clock);
+        let end = if period.end < now { window.bucket(period.end) } else { now };
+        let limit = |at: Timestamp| at.min(now).max(window.since);
+        let period = limit(first)..limit(end.max(first));
+        let mut accounts = BTreeMap::<_, Amounts>::new();
+        let entries = self.accounting.entries();
+        for (bucket, account, changes) in entries.take_while(|(at, ..)| *at < Some(end)) {
+            let sum = accounts.entry(account).or_default();
+            if bucket < Some(first) {
+                sum.add_scaled(changes.net, period.end.since(period.start).0.into());
+            } else {
+                sum.add_scaled(changes.net, period.end.0.into());
+                sum.add_scaled(changes.weighted, -1);
+            }
+        }
+        accounts.retain(|_, sum| *sum != Amounts::default());
+        Some(UsageReport {
+            window,
+            period,
+            accounts,
+        })
+    }
+}

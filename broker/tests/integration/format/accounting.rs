@@ -1,0 +1,60 @@
+//! The stored bytes of usage records.
+
+use mete_state::accounting::{Account, Amounts, Changes, UsageRecord, UsageWindow};
+
+use super::*;
+
+pub(super) fn command() -> Command {
+    Command::SetUsageRetention {
+        retention: mete_model::Span(5),
+        actor: "a".to_owned(),
+    }
+}
+
+pub(super) fn records() -> [Part; 2] {
+    let window = UsageWindow {
+        retention: mete_model::Span(1),
+        since: Timestamp(2),
+        hourly_since: Timestamp(3),
+        backup: Some(Timestamp(4)),
+    };
+    let record = UsageRecord {
+        bucket: Some(Timestamp(0)),
+        account: Account {
+            user: "u".into(),
+            role: "r".parse().unwrap(),
+        },
+        changes: Changes {
+            net: Amounts([7, 0, 0]),
+            weighted: Amounts([-1; 3]),
+        },
+    };
+    [Part::UsageWindow(window), Part::Usage(record)]
+}
+
+#[test]
+fn the_retention_keeps_its_bytes_in_the_log() {
+    const BYTES: &[u8] = b"\x08\x01\x10\x01\xf2\x03\x05\x08\x05\x12\x01a";
+    let stamped = Stamped {
+        at: Timestamp(1),
+        command: command(),
+    };
+    assert_eq!(encode_command(&stamped), BYTES);
+    assert_eq!(decode_command(BYTES).unwrap(), stamped);
+}
+
+#[test]
+fn usage_records_keep_their_bytes_in_a_snapshot() {
+    let bytes = [
+        &b"\x82\x00\x00\x00\x08\x01"[..],
+        b"\x12\x0b\x82\x01\x08\x08\x01\x10\x02\x18\x03\x20\x04",
+        b"\x12\x6f\x8a\x01\x6c\x08\x00\x12\x01u\x1a\x01r\x22\x30\x07",
+        &[0; 47],
+        b"\x2a\x30",
+        &[0xff; 48],
+        b"\x20\x02",
+    ]
+    .concat();
+    assert_eq!(written(&records()), bytes);
+    assert_eq!(read(&bytes).unwrap(), records());
+}
