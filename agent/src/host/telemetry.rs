@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::disk_space::DiskSpace;
 use crate::config::DiskThresholds;
-use crate::core::{RunEnd, RunKey};
+use crate::core::{Ending, RunEnd, RunKey};
 use crate::driver::{self, AgentState, LedgerSnapshot, Query};
 
 /// A scrape omits tasks and devices if the loop is blocked for this long.
@@ -24,9 +24,12 @@ pub(super) fn task_span(key: &RunKey) -> tracing::Span {
 }
 
 pub(super) fn task_ended(key: &RunKey, end: &RunEnd) {
+    // The text of any other ending can quote the task's command, which is private.
+    let has_status = matches!(end.ending, Ending::Code(_) | Ending::Signal(_));
+    let outcome = if has_status { end.ending.to_string() } else { "see mete task show".to_owned() };
     let out_of_memory = end.out_of_memory.is_some();
     OOM_KILLS.fetch_add(out_of_memory.into(), Ordering::Relaxed);
-    task_span(key).in_scope(|| tracing::info!(outcome = end.ending.to_string(), out_of_memory, "task exited"));
+    task_span(key).in_scope(|| tracing::info!(outcome, out_of_memory, "task exited"));
 }
 
 /// The sources of the metrics.
