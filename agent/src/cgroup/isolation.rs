@@ -11,7 +11,7 @@ use super::registry::Registry;
 use super::{
     CgroupFiles, CgroupName, CgroupStats, CgroupV1, Cgroups, Controller, Difference, Hierarchies,
     Interrupts, IsolateError, KernelFiles, Limits, OwnThreads, PartLimits, TaskCgroup, V1, V2,
-    check_name, numa,
+    check_name, delegation, numa, slices,
 };
 
 const MAX_ATTEMPTS: usize = 5;
@@ -42,6 +42,8 @@ pub struct Isolation {
     pub(super) registry: Mutex<Registry>,
     /// Locked before the registry.
     pub(super) numa_cache: Mutex<numa::Cache>,
+    /// Held while the slices that all pods share are created.
+    pub(super) slice_setup: Mutex<()>,
     interrupts: Mutex<Option<Interrupts>>,
     own_threads: OnceLock<OwnThreads>,
 }
@@ -55,13 +57,19 @@ impl Isolation {
     pub fn probe(procfs: &Path, chosen: Option<&str>, agent: &str, part: PartLimits) -> Self {
         match Hierarchies::read(procfs, chosen) {
             Ok(mut found) => {
-                // The agent's own cgroup changes with each login, cannot delegate controllers while
-                // a shell is in it, and is emptied when a service manager stops the agent.
-                let is_free = chosen.is_none() && rustix::process::geteuid().is_root();
-                if let Some(v2) = found.v2.as_mut().filter(|_| is_free) {
-                    v2.base.clone_from(&v2.mount);
+                if let Some(v2) = found.v2.as_mut().filter(|_| chosen.is_none()) {
+                    v2.base = delegation::base(v2, agent);
                 }
-                Self::open(Arc::new(KernelFiles), found, agent, part)
+                if !slices::are_supported() {
+                    return Self::open(Arc::new(KernelFiles), found, agent, part);
+                }
+                let top = slices::top(agent);
+                let files = Arc::new(slices::SliceFiles { top: top.clone() });
+                let mut isolation = Self::open(files, found, agent, part);
+                if let Some(v2) = &mut isolation.v2 {
+                    v2.top_slice = Some(top);
+                }
+                isolation
             }
             Err(error) => {
                 let self_files = procfs.join("self").display().to_string();
@@ -136,6 +144,7 @@ impl Isolation {
             pods: None,
             registry: Mutex::default(),
             numa_cache: Mutex::default(),
+            slice_setup: Mutex::default(),
             interrupts: Mutex::default(),
             own_threads: OnceLock::new(),
         }

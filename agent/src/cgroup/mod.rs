@@ -19,7 +19,7 @@
 //! ```
 //!
 //! A run of containers gets a [`PodCgroup`], in which the container runtime creates one cgroup per
-//! container.
+//! container. With the runtime's systemd driver, it is a slice outside this tree; see `slices`.
 //!
 //! No other task of this agent runs on a task's exclusive cores: the shared CPU set is updated at
 //! every start and end. [`Isolation::reconcile`] compares the desired limits with the kernel's and
@@ -29,10 +29,12 @@
 //! here.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 mod bpf;
 mod cpuset;
+mod delegation;
 mod devices;
 mod disk;
 mod enforcement;
@@ -49,7 +51,9 @@ mod pod;
 mod reconcile;
 mod registry;
 pub(crate) mod resctrl;
+pub(crate) mod slices;
 mod stats;
+mod systemd;
 #[cfg(test)]
 mod tests;
 mod v1;
@@ -233,7 +237,8 @@ fn name_of(cgroup: &Path) -> Option<String> {
         Some(group) => (group.file_name()?, cgroup.file_name()?),
         None => (cgroup.file_stem()?, cgroup.extension()?),
     };
-    Some(format!("{}/{}", group.to_str()?, run.to_str()?))
+    let plain = |name: &OsStr| slices::name(name.as_ref()).or(name.to_str().map(str::to_owned));
+    Some(format!("{}/{}", plain(group)?, plain(run)?))
 }
 
 /// The operations that both cgroup versions implement, each on its own part of a task cgroup.

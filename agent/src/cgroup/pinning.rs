@@ -37,6 +37,7 @@ impl Isolation {
         let cpus_of = |directory: &str| -> BTreeSet<u32> {
             let mut containers = registry.containers.get(name).into_iter().flatten();
             // Some runtimes put their own name before the id.
+            let directory = directory.trim_end_matches(".scope");
             let container = containers.find(|container| directory.ends_with(&container.id));
             container
                 .map(|container| &container.cores & &own)

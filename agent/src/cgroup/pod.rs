@@ -13,7 +13,7 @@ use super::limits::{self, PAGES_V1, PAGES_V2};
 use super::pages::PageSize;
 use super::{
     CgroupName, Controller, Difference, Hierarchies, IsolateError, Isolation, Limits, TaskCgroup,
-    check_name,
+    check_name, slices,
 };
 
 /// The parent cgroup of all containers of one run.
@@ -23,6 +23,22 @@ pub struct PodCgroup {
     pub cgroup: TaskCgroup,
     /// The path in every hierarchy, for the container runtime.
     pub parent: String,
+}
+
+impl PodCgroup {
+    /// Whether it is a systemd slice.
+    pub(crate) fn is_slice(&self) -> bool {
+        slices::name(self.parent.as_ref()).is_some()
+    }
+
+    /// The name that the runtime gives a container's cgroup in it.
+    pub(crate) fn container(&self, id: &str) -> String {
+        if self.is_slice() {
+            format!("cri-containerd-{id}.scope")
+        } else {
+            id.to_owned()
+        }
+    }
 }
 
 /// The CPU placement of one container in a pod with exclusive cores.
@@ -112,7 +128,7 @@ impl Isolation {
         let (Some(at), Some(online)) = (cpuset::directory(&pod.cgroup), self.cpus()) else {
             return Ok(());
         };
-        files::make(&*self.files, &at.join(&container.id))?;
+        files::make(&*self.files, &at.join(pod.container(&container.id)))?;
         self.register_container(pod, container);
         let (registry, name) = (self.registry.lock(), pod.cgroup.name().unwrap_or_default());
         self.pin(&registry, &name, &registry.common(&online))
@@ -132,7 +148,7 @@ impl Isolation {
             (None, Some(own)) => (own, PAGES_V2),
             (None, None) => return Ok(()),
         };
-        let at = at.join(id);
+        let at = at.join(pod.container(id));
         files::make(&*self.files, &at)?;
         let sizes = PageSize::of_directory(&*self.files, &at);
         let settings = limits::pages(
@@ -199,7 +215,33 @@ impl Isolation {
         limits: &Limits,
     ) -> Result<PodCgroup, IsolateError> {
         let inside = self.pod_path(name, limits)?;
-        let cgroup = self.make(name, limits, |limits| self.try_create_pod(&inside, limits))?;
+        self.create_pod_at(&inside, name, limits)
+    }
+
+    /// Like [`Isolation::create_pod`], for a runtime that uses the systemd cgroup driver.
+    pub(crate) fn create_pod_slice(
+        &self,
+        name: CgroupName<'_>,
+        limits: &Limits,
+    ) -> Result<PodCgroup, IsolateError> {
+        check_name(name.group)?;
+        check_name(name.run)?;
+        let v2 = self.v2.as_ref().ok_or(NoPodCgroups)?;
+        let setup = self.slice_setup.lock();
+        let parent = v2.prepare_slices(&self.part, limits.cores.is_empty())?;
+        drop(setup);
+        let pod = slices::child(&slices::child(&parent, name.group), name.run);
+        let inside = pod.strip_prefix(slices::MOUNT).map_err(|_| NoPodCgroups)?;
+        self.create_pod_at(inside, name, limits)
+    }
+
+    fn create_pod_at(
+        &self,
+        inside: &Path,
+        name: CgroupName<'_>,
+        limits: &Limits,
+    ) -> Result<PodCgroup, IsolateError> {
+        let cgroup = self.make(name, limits, |limits| self.try_create_pod(inside, limits))?;
         let parent = format!("/{}", inside.display());
         Ok(PodCgroup { cgroup, parent })
     }

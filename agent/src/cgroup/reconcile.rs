@@ -78,6 +78,12 @@ impl Isolation {
                 .filter_map(|name| self.registry.lock().get(name));
             (done.repaired).extend(cgroups.flat_map(|(cgroup, _)| v1.reattach(&cgroup)));
         }
+        if let Some(v2) = &self.v2 {
+            let tasks = names
+                .iter()
+                .filter_map(|name| self.registry.lock().get(name));
+            done.add(v2.balance_slice(tasks).map(|()| Vec::new()));
+        }
         for (_, error) in self.place_memory(|cache| *cache = numa::Cache::default()) {
             done.add(Err(error));
         }

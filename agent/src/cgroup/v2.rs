@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::delegation::TASKS_UNIT;
 use super::files::{self, CgroupFiles, path_down};
 use super::limits::{self, Setting};
 use super::pages::PageSize;
 use super::{
     CgroupName, CgroupStats, Cgroups, CommonCpus, Controller, Difference, Home, IsolateError,
-    Limits, PartLimits, TaskCgroup, check_name, cpuset, devices, group_above, pod,
+    Limits, PartLimits, TaskCgroup, check_name, cpuset, devices, group_above, pod, slices,
 };
 
 const WANTED: [Controller; 5] = [
@@ -33,6 +34,8 @@ pub struct V2 {
     page_sizes: Vec<PageSize>,
     /// Whether each run gets a BPF device program.
     guards_devices: bool,
+    /// The parent of pods that are systemd slices, if the host supports those.
+    pub(super) top_slice: Option<PathBuf>,
 }
 
 impl V2 {
@@ -124,6 +127,58 @@ impl V2 {
         self.hold(cgroup, limits).map(drop)
     }
 
+    fn shared_slice(&self) -> Option<PathBuf> {
+        Some(slices::child(self.top_slice.as_ref()?, "shared"))
+    }
+
+    /// Creates the slices above a pod's own, and returns the innermost.
+    pub(super) fn prepare_slices(
+        &self,
+        part: &PartLimits,
+        is_shared: bool,
+    ) -> Result<PathBuf, IsolateError> {
+        let top = self.top_slice.as_ref().ok_or(pod::NoPodCgroups)?;
+        let parent = self
+            .shared_slice()
+            .filter(|_| is_shared)
+            .unwrap_or_else(|| top.clone());
+        files::make(&*self.files, top)?;
+        files::make(&*self.files, &parent)?;
+        // systemd does not manage the hugetlb controller.
+        let path = parent
+            .ancestors()
+            .take_while(|at| at.starts_with(slices::MOUNT));
+        Vec::from_iter(path)
+            .into_iter()
+            .rev()
+            .try_for_each(|at| self.enable(at))?;
+        self.apply(top, &limits::top_v2(part))?;
+        Ok(parent)
+    }
+
+    /// Weights the pods' slice against the unit of the other tasks, which has the default weight
+    /// of one CPU, by the CPU that is granted in each.
+    pub(super) fn balance_slice(
+        &self,
+        tasks: impl Iterator<Item = (TaskCgroup, Limits)>,
+    ) -> Result<(), IsolateError> {
+        let Some(top) = &self.top_slice else {
+            return Ok(());
+        };
+        let (mut inside, mut outside) = (0_u64, 0_u64);
+        for (cgroup, limits) in tasks.filter(|(_, limits)| limits.cores.is_empty()) {
+            let is_inside = cgroup.v2.is_some_and(|at| at.starts_with(top));
+            let sum = if is_inside { &mut inside } else { &mut outside };
+            *sum = sum.saturating_add(limits.cpu_milli);
+        }
+        let ratio = inside.saturating_mul(1000).checked_div(outside);
+        let weight = Limits {
+            cpu_milli: ratio.filter(|_| inside > 0).unwrap_or(1000),
+            ..Limits::default()
+        };
+        self.apply(top, &limits::group_v2(&weight)).map(drop)
+    }
+
     /// For a shim: operates on existing task cgroups and creates none.
     #[must_use]
     pub fn detached(files: Arc<dyn CgroupFiles>) -> Self {
@@ -138,6 +193,7 @@ impl V2 {
             controllers: Vec::new(),
             page_sizes: Vec::new(),
             guards_devices: false,
+            top_slice: None,
         }
     }
 
@@ -177,7 +233,7 @@ impl V2 {
 
     /// Moves processes out of the base cgroup, which cannot delegate controllers while it holds
     /// any. The agent moves itself if it is alone there, and moves others only at a container's
-    /// root.
+    /// root and in the tasks' unit.
     fn leave_inner_node(&self) -> Result<(), IsolateError> {
         let base = &self.home.base;
         // The root of all has no type, and is the one inner node that may hold processes.
@@ -189,7 +245,7 @@ impl V2 {
         if here == [std::process::id()] {
             files::make(&*self.files, &cgroup)?;
             files::write(&*self.files, &cgroup.join("cgroup.procs"), "0")?;
-        } else if *base == self.home.mount {
+        } else if *base == self.home.mount || base.ends_with(TASKS_UNIT) {
             files::make(&*self.files, &cgroup)?;
             for pid in here {
                 let _has_ended = self
@@ -228,7 +284,9 @@ impl V2 {
     /// Removes the agent's own directories if nothing is left in them; returns whether they are
     /// gone.
     pub(super) fn remove_top(&self) -> bool {
-        files::remove_top(&*self.files, &self.top())
+        let slice = self.top_slice.as_ref();
+        let is_slice_gone = slice.is_none_or(|top| files::remove(&*self.files, top).is_ok());
+        files::remove_top(&*self.files, &self.top()) && is_slice_gone
     }
 
     fn read(&self, cgroup: &TaskCgroup, file: &str) -> Option<String> {
@@ -331,7 +389,9 @@ impl Cgroups for V2 {
         // The task cgroups below have what this directory has. An earlier agent may have had
         // another one.
         let elsewhere = cgroups.iter().filter_map(|cgroup| cgroup.v2.as_ref());
-        let elsewhere = elsewhere.filter(|at| !at.starts_with(&shared));
+        let slice = self.shared_slice();
+        let inherits = |at: &Path| slice.iter().chain([&shared]).any(|it| at.starts_with(it));
+        let elsewhere = elsewhere.filter(|at| !inherits(at)).chain(&slice);
         let mut found = limits::give_cpus(
             &*self.files,
             [
@@ -354,6 +414,11 @@ impl Cgroups for V2 {
     fn find_cgroups(&self, found: &mut BTreeMap<String, TaskCgroup>) {
         let mut here = files::cgroups(&*self.files, &self.top(), &["shared", "shims"]);
         if let Some(shared) = self.shared() {
+            here.extend(files::cgroups(&*self.files, &shared, &[]));
+        }
+        if let (Some(top), Some(shared)) = (&self.top_slice, self.shared_slice()) {
+            let name = shared.file_name().unwrap_or_default().to_string_lossy();
+            here.extend(files::cgroups(&*self.files, top, &[&name]));
             here.extend(files::cgroups(&*self.files, &shared, &[]));
         }
         for (name, directory) in here {

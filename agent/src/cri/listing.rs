@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -17,6 +18,8 @@ use super::client::{Client, CriError, RuntimeInfo};
 use super::plan::labels_of_agent;
 use super::record::run_of;
 use super::runtime::Shared;
+use super::start::runtime_instance;
+use crate::cgroup::slices;
 
 /// Minimum and maximum poll interval.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(40), Duration::from_secs(1));
@@ -51,10 +54,10 @@ impl From<RuntimeInfo> for RuntimeHealth {
                  restrict_oom_score_adj = true in its configuration"
                     .to_owned(),
             )
-        } else if about.is_systemd {
+        } else if about.is_systemd && !slices::are_supported() {
             Some(
-                "the runtime uses the systemd cgroup driver, so containers would escape their \
-                 task's limits; set SystemdCgroup = false in its configuration"
+                "the runtime uses the systemd cgroup driver, which needs systemd and cgroup v2 \
+                 only; set SystemdCgroup = false in its configuration"
                     .to_owned(),
             )
         } else {
@@ -97,19 +100,26 @@ pub(super) async fn poll(
     answering: watch::Sender<Option<RuntimeHealth>>,
 ) {
     let (mut pause, mut swept) = (POLL_INTERVAL.0, None::<Instant>);
-    let mut is_away = false;
+    let (mut is_away, mut known_instance) = (false, None);
     loop {
-        let Some(agent) = shared.upgrade().map(|shared| shared.agent.clone()) else {
+        let identify =
+            |shared: Arc<Shared>| (shared.agent.clone(), runtime_instance(&shared.socket));
+        let Some((agent, instance)) = shared.upgrade().map(identify) else {
             return;
         };
         let asked = Instant::now();
-        let answered = match is_away || answering.borrow().is_none() {
+        // A runtime that restarted between two polls may have other settings.
+        let answered = match is_away || known_instance != Some(instance) {
             true => client.about().await.map(Some),
             false => Ok(None),
         };
         let listed = match answered {
             Ok(about) => {
-                if let Some(about) = about {
+                if let Some((about, shared)) = about.zip(shared.upgrade()) {
+                    known_instance = Some(instance);
+                    shared
+                        .uses_systemd
+                        .store(about.is_systemd, Ordering::Release);
                     answering.send_replace(Some(about.into()));
                 }
                 client.containers(labels_of_agent(&agent)).await

@@ -108,7 +108,7 @@ pub(super) struct Processes {
 
 impl Processes {
     pub(super) fn of(nest: &PodCgroup, container: &str, are_shared: bool) -> Self {
-        let own = nest.cgroup.owned_v1();
+        let (own, container) = (nest.cgroup.owned_v1(), nest.container(container));
         let nest = nest.cgroup.v2.as_deref().or(own.first().copied());
         Self {
             list: nest.map(|nest| nest.join(container).join("cgroup.procs")),

@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use mete_proto::internal::v1::ContainerRun;
 use tokio::runtime::Handle;
@@ -16,6 +17,7 @@ use super::connection::HeldConnector;
 use super::helpers::HelperSpawner;
 use super::keyed_lock::KeyedLock;
 use super::listing::{self, Listing, RuntimeHealth};
+use super::pulled_images::PulledImages;
 use super::record::{Record, nest};
 use super::status_cache::StatusCache;
 use super::supervisor;
@@ -71,11 +73,14 @@ pub(super) struct Shared {
     pub(super) spec_locks: KeyedLock,
     /// Of the container runtime.
     pub(super) socket: PathBuf,
+    /// The runtime uses the systemd cgroup driver.
+    pub(super) uses_systemd: AtomicBool,
     presence: AgentLock,
     turns: Semaphore,
     run_directory: PathBuf,
     events: mpsc::Sender<RuntimeEvent>,
     pub(super) desks: Mailboxes,
+    pub(super) images: PulledImages,
 }
 
 impl Shared {
@@ -239,11 +244,13 @@ impl CriRuntime {
             board: Arc::default(),
             spec_locks: KeyedLock::default(),
             socket: socket.clone().unwrap_or_default(),
+            uses_systemd: AtomicBool::new(false),
             presence,
             turns: Semaphore::new(MAX_BLOCKING),
             run_directory: directory,
             events,
             desks: Mailboxes::default(),
+            images: PulledImages::default(),
         });
         if let Some(client) = client {
             let weak = Arc::downgrade(&shared);

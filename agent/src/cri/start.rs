@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
 use mete_model::ContainerGroup;
@@ -116,7 +117,11 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
         group: launch.run.as_str(),
         run: POD_CGROUP,
     };
-    let nest = shared.isolation.create_pod(name, &held);
+    let nest = if shared.uses_systemd.load(Ordering::Acquire) {
+        shared.isolation.create_pod_slice(name, &held)
+    } else {
+        shared.isolation.create_pod(name, &held)
+    };
     let nest = nest.map_err(at("create the cgroups"))?;
     asked.cgroups = Some(cgroup_to_wire(&nest.cgroup));
     asked.cgroup_parent.clone_from(&nest.parent);
@@ -344,6 +349,10 @@ pub(super) async fn start_container(
             let seated = seat(run, step, &id).await?;
             seated.map_err(at("assign the container's cores and huge pages"))?;
             start = call_start(run, &id).await?;
+            if run.cx.nest.is_slice() {
+                // systemd has reset the cpuset while creating the container's scope.
+                let _reconciled_later = seat(run, step, &id).await;
+            }
         }
         if start == Start::Done {
             return Ok(id);
@@ -555,7 +564,7 @@ pub(super) fn seat_of(step: &ContainerStep, id: &str) -> ContainerCpus {
 }
 
 /// Identifies the runtime's process by the mtime of its socket, which each start recreates.
-fn runtime_instance(socket: &Path) -> u64 {
+pub(super) fn runtime_instance(socket: &Path) -> u64 {
     let made = std::fs::metadata(socket).and_then(|socket| socket.modified());
     let since = made
         .ok()

@@ -169,6 +169,23 @@ impl Containerd {
         }
     }
 
+    /// Restarts it with the systemd cgroup driver.
+    ///
+    /// # Panics
+    /// It does not answer in time.
+    pub fn use_systemd_cgroups(&mut self) {
+        let file = self.directory.join("config.toml");
+        let runc = r#"plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc"#;
+        let settings = std::fs::read_to_string(&file).expect("its settings");
+        let settings = format!(
+            "{settings}[{runc}]\nruntime_type = \"io.containerd.runc.v2\"\n\
+             [{runc}.options]\nSystemdCgroup = true\n"
+        );
+        std::fs::write(file, settings).expect("writable");
+        self.kill();
+        self.begin();
+    }
+
     /// All that it has said, in all its lives.
     #[must_use]
     pub fn log(&self) -> String {
@@ -288,7 +305,8 @@ exit 0
     }
 
     /// What is imported is marked by the part that runs containers once it knows of it.
-    fn has_taken_in(&self, names: &[&str]) -> bool {
+    #[must_use]
+    pub fn has_taken_in(&self, names: &[&str]) -> bool {
         let listed = self
             .command(&["images", "list"])
             .output()
