@@ -127,6 +127,9 @@ pub async fn run(flags: Join, style: &Style) -> Outcome {
     JoinedView::new(member, &shown, credentials.masters()).print(style, None, &text)?;
     match daemon {
         Some(daemon) if flags.start => return Err(start(daemon, &home, &flags.flags)),
+        Some(daemon) if has_unit(daemon, &home) => {
+            note(&format!("next: systemctl enable --now mete-{daemon}"));
+        }
         Some("batch") => note(&format!(
             "next: {CREDENTIALS_VARIABLE}={shown} mete batch start"
         )),
@@ -137,6 +140,13 @@ pub async fn run(flags: Join, style: &Style) -> Outcome {
         None => {}
     }
     Ok(())
+}
+
+/// Whether the package's unit would run this daemon from this state directory.
+pub(super) fn has_unit(daemon: &str, home: &Path) -> bool {
+    let parent = if daemon == "batch" { "framework" } else { "" };
+    home == Path::new("/var/lib/mete").join(parent).join(daemon)
+        && Path::new(&format!("/usr/lib/systemd/system/mete-{daemon}.service")).exists()
 }
 
 /// Gets the CA, and adds this master to the Raft group unless an earlier attempt has.

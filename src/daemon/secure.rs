@@ -105,8 +105,10 @@ pub(super) fn bootstrap(
         directory::save_address(home, &address).map_err(failed(home))?;
     }
     let mut text = "\nOnce it runs, these commands add members for 24 hours; keep them secret. The framework is batch.".to_owned();
+    let is_packaged = super::join::has_unit("master", home);
+    let start = if is_packaged { "" } else { " --start" };
     for (kind, token) in &tokens {
-        text += &format!("\n  {:<10} mete join --start '{token}'", kind_word(*kind));
+        text += &format!("\n  {:<10} mete join{start} '{token}'", kind_word(*kind));
     }
     let tokens = tokens
         .iter()

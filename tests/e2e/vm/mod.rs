@@ -6,6 +6,8 @@
 mod cpus;
 mod huge_pages;
 mod memory;
+mod package;
+mod slices;
 mod systemd;
 
 use std::collections::BTreeSet;
@@ -25,6 +27,11 @@ fn kinds() -> [String; 2] {
     [String::new(), container]
 }
 
+fn assert_guest() {
+    let is_guest = std::env::var_os("METE_GUEST").is_some();
+    assert!(is_guest, "run this with `cargo xtask ci --only vm`");
+}
+
 struct Cluster {
     /// Dropped first, since its files are in the site.
     _containerd: Option<Containerd>,
@@ -33,8 +40,7 @@ struct Cluster {
 
 impl Cluster {
     fn site() -> Site {
-        let is_guest = std::env::var_os("METE_GUEST").is_some();
-        assert!(is_guest, "run this with `cargo xtask ci --only vm`");
+        assert_guest();
         Site::new()
     }
 
@@ -118,6 +124,11 @@ impl Job {
         let word = line.and_then(|line| line.split_whitespace().next());
         word.unwrap_or_else(|| panic!("job {} has died", self.id))
             .to_owned()
+    }
+
+    fn cgroup(&self) -> String {
+        let text = std::fs::read_to_string(self.directory.join("cgroup")).expect("the job runs");
+        text.trim().trim_start_matches("0::").to_owned()
     }
 
     fn cpus(&self) -> BTreeSet<u32> {

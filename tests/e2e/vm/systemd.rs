@@ -1,73 +1,139 @@
-//! The agent as a systemd service, with the unit from the manual.
+//! The agent as a systemd service.
 
 use std::collections::BTreeMap;
 use std::process::Command;
+use std::time::Duration;
 
-use super::{AGENT, Cluster, Job};
+use super::{AGENT, Cluster, Job, assert_guest};
 use crate::support::{METE, holds, until};
 
-const UNIT: &str = "mete-agent.service";
-const PROGRAM: &str = "/usr/local/bin/mete";
+const UNITS: &str = "/run/systemd/system";
+const LOG: &str = "/tmp/units.log";
+const PROGRAM: &str = "/usr/local/bin/mete-under-test";
+const TASKS: &str = "/mete.slice/mete-tasks.service/";
 
-fn run(program: &str, args: &[&str]) {
-    let output = Command::new(program).args(args).output().expect(program);
-    assert!(output.status.success(), "{program} {args:?}: {output:?}");
+/// The package's units.
+const PACKAGED: [(&str, &str); 2] = [
+    (
+        "agent",
+        include_str!("../../../src/package/systemd/mete-agent.service"),
+    ),
+    (
+        "tasks",
+        include_str!("../../../src/package/systemd/mete-tasks.service"),
+    ),
+];
+
+/// Runs a script as an operator would, and returns its output.
+pub(super) fn try_sh(script: &str) -> Result<String, String> {
+    assert_guest();
+    let mut bash = Command::new("bash");
+    bash.args(["-ec", script]).current_dir("/").env_clear();
+    bash.envs(std::env::vars().filter(|(name, _)| name.ends_with("_PACKAGE")));
+    let output = bash
+        .env("PATH", "/usr/sbin:/usr/bin")
+        .output()
+        .expect("bash");
+    holds(output.status.success(), || format!("{script}: {output:?}"))?;
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+#[track_caller]
+pub(super) fn sh(script: &str) -> String {
+    try_sh(script).expect("the script succeeds")
+}
+
+pub(super) fn sh_until(script: &str) -> String {
+    // Starting processes without a pause would starve the emulated machine.
+    let poll = || try_sh(script).inspect_err(|_| std::thread::sleep(Duration::from_secs(1)));
+    mete_test_support::wait::within(Duration::from_secs(300), "a script to succeed", poll)
 }
 
 fn systemctl(args: &str) {
-    run("systemctl", &Vec::from_iter(args.split(' ')));
+    sh(&format!("systemctl {args}"));
 }
 
-/// A cluster whose agent is a service; dropping it stops the service.
-struct Service(Cluster);
+/// Lets mete's units run in the guest, which has neither a full boot nor a journal. Dropping it
+/// stops and deletes them.
+pub(super) struct Units;
+
+impl Units {
+    pub(super) fn new() -> Self {
+        let settings =
+            format!("[Unit]\nDefaultDependencies=no\n[Service]\nStandardOutput=append:{LOG}");
+        sh(&format!(
+            "cd {UNITS}; mkdir -p mete-.service.d; echo '{settings}' >mete-.service.d/guest.conf"
+        ));
+        Self
+    }
+}
+
+impl Drop for Units {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let report = try_sh(&format!("tail -60 {LOG}; systemctl status 'mete*' || true"));
+            eprintln!("{}", report.unwrap_or_else(|error| error));
+        }
+        let _best_effort = try_sh(&format!(
+            "set +e; systemctl stop mete-agent mete.slice; umount --lazy {PROGRAM}
+             rm -r {UNITS}/mete-* {LOG}; systemctl daemon-reload; systemctl reset-failed"
+        ));
+    }
+}
+
+/// Mounts a binary rather than linking it, because other users might not reach its directory.
+fn install(binary: &str) {
+    sh(&format!(
+        "umount --lazy {PROGRAM} || touch {PROGRAM}; mount --bind '{binary}' {PROGRAM}"
+    ));
+}
+
+/// A cluster whose agent is a service.
+struct Service {
+    _units: Units,
+    cluster: Cluster,
+}
 
 impl Service {
-    /// Starts the manual's unit with these additional settings.
-    fn start(state: &str, settings: &str) -> Self {
-        let manual = include_str!("../../../docs/operate/install.md");
-        let unit = manual.split("```ini\n").nth(1).expect("a unit");
-        let unit = unit.split("```").next().expect("its end");
+    /// Starts these units, each with the additional settings.
+    fn start(binary: &str, state: &str, units: &[(&str, &str)], settings: &str) -> Self {
         let mut site = Cluster::site();
+        let guard = Units::new();
         site.start_master();
-        let (master, node, log) = (site.address(), site.node(AGENT), site.arg("logs/agent"));
+        let (master, node) = (site.address(), site.node(AGENT));
         let flags = format!("--master {master} --name {node} --state-dir {state} --containers off");
-        let unit = unit.replace("agent start", &format!("agent start {flags}"));
-        let extra = format!("{settings}\nStandardOutput=append:{log}\n");
-        let unit = format!("[Unit]\nDefaultDependencies=no\n{unit}{extra}");
-        // Not a link, whose target other users might not reach.
-        std::fs::File::create(PROGRAM).expect("a mount point");
-        run("mount", &["--bind", METE, PROGRAM]);
+        let command = format!("{PROGRAM} agent start {flags}");
+        for (name, unit) in units {
+            let unit = unit.replace("/usr/bin/mete agent start", &command) + settings;
+            std::fs::write(format!("{UNITS}/mete-{name}.service"), unit).expect("writable");
+        }
+        install(binary);
         site.clears_up(state.as_ref());
-        std::fs::write(format!("/run/systemd/system/{UNIT}"), unit).expect("writable");
         systemctl("daemon-reload");
-        systemctl(&format!("start {UNIT}"));
+        systemctl("start mete-agent");
         site.start_batch();
-        Self(Cluster {
+        let cluster = Cluster {
             _containerd: None,
             site,
-        })
+        };
+        Self {
+            _units: guard,
+            cluster,
+        }
     }
 
     /// Waits until the agent has registered this many times.
     fn wait_for_registrations(&self, count: usize) {
         until("the agent to register", || {
-            let log = std::fs::read_to_string(self.0.site.path("logs/agent")).unwrap_or_default();
+            let log = std::fs::read_to_string(LOG).unwrap_or_default();
             holds(log.matches("is registered").count() >= count, || log)
         });
     }
 }
 
-impl Drop for Service {
-    fn drop(&mut self) {
-        let _best_effort = Command::new("systemctl").args(["stop", UNIT]).status();
-        let _best_effort = Command::new("umount").args(["--lazy", PROGRAM]).status();
-    }
-}
-
 /// The limits of a job, by the name of the cgroup file.
 fn limits(job: &Job) -> BTreeMap<&'static str, String> {
-    let cgroup = std::fs::read_to_string(job.directory.join("cgroup")).expect("the job runs");
-    let cgroup = cgroup.trim().trim_start_matches("0::");
+    let cgroup = job.cgroup();
     let read = |file| {
         let text = std::fs::read_to_string(format!("/sys/fs/cgroup{cgroup}/{file}"));
         (file, text.expect(file).trim().to_owned())
@@ -79,9 +145,11 @@ fn limits(job: &Job) -> BTreeMap<&'static str, String> {
 #[test]
 #[ignore = "needs the virtual machine"]
 fn a_job_keeps_running_within_its_limits_while_systemd_reloads_and_restarts_the_agent() {
-    let service = Service::start("/tmp/root-agent", "");
-    let cluster = &service.0;
+    let service = Service::start(METE, "/tmp/root-agent", &PACKAGED, "");
+    let cluster = &service.cluster;
     let job = cluster.idle("--cores 2 --whole-cores --memory 64MiB");
+    assert!(job.cgroup().starts_with(TASKS), "{}", job.cgroup());
+    sh("! systemctl restart mete-tasks");
     let before = limits(&job);
     assert!(["2-3", "4-5", "6-7"].contains(&&*before["cpuset.cpus.effective"]));
     assert_eq!(before["memory.max"], (64 << 20).to_string());
@@ -90,6 +158,7 @@ fn a_job_keeps_running_within_its_limits_while_systemd_reloads_and_restarts_the_
         ("daemon-reload", 1),
         ("restart mete-agent", 2),
         ("kill --signal=KILL --kill-whom=main mete-agent", 3),
+        ("kill --signal=KILL --kill-whom=main mete-tasks", 3),
         ("stop mete-agent", 3),
         ("daemon-reload", 3),
         ("daemon-reexec", 3),
@@ -105,15 +174,56 @@ fn a_job_keeps_running_within_its_limits_while_systemd_reloads_and_restarts_the_
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn an_agent_without_root_enforces_limits_in_its_delegated_cgroup() {
-    let service = Service::start("/tmp/user-agent", "User=nobody");
+fn an_agent_without_root_restarts_and_enforces_limits_in_its_delegated_cgroup() {
+    let manual = include_str!("../../../docs/operate/install.md");
+    let settings = manual.split("```ini\n").nth(1).expect("a drop-in");
+    let settings = settings.split("```").next().expect("its end");
+    let settings = settings
+        .replace("worker", "nobody")
+        .replace("mete/agent", "user-agent");
+    let service = Service::start(METE, "/var/lib/user-agent", &PACKAGED, &settings);
     let flags = "--chdir / --cores 1 --memory 64MiB";
-    let job = service.0.idle(flags);
+    let job = service.cluster.idle(flags);
+    systemctl("restart mete-agent");
+    service.wait_for_registrations(2);
+    assert!(job.cgroup().starts_with(TASKS), "{}", job.cgroup());
     assert_eq!(job.status("Uid"), "65534");
     assert_eq!(limits(&job)["cpuset.cpus.effective"], "2");
-    service.0.cancel(&[&job]);
+    service.cluster.cancel(&[&job]);
 
     let args = format!("run {flags} -- dd if=/dev/zero of=/dev/null bs=200M count=1");
-    let answer = service.0.site.mete(&Vec::from_iter(args.split(' ')));
+    let answer = service.cluster.site.mete(&Vec::from_iter(args.split(' ')));
     answer.says("OUT_OF_MEMORY");
+}
+
+#[test]
+#[ignore = "needs the virtual machine"]
+fn an_upgraded_agent_adopts_tasks_at_the_top_of_the_tree_and_moves_once_they_have_ended() {
+    let earlier = std::env::var("METE_EARLIER").expect("the last release");
+    let unit = "[Service]\nExecStart=/usr/bin/mete agent start\nDelegate=yes\nKillMode=process\n";
+    let service = Service::start(&earlier, "/tmp/old-agent", &[("agent", unit)], "");
+    let cluster = &service.cluster;
+    let old = cluster.idle("--cpus 1 --memory 64MiB");
+    assert!(old.cgroup().starts_with("/mete/"), "{}", old.cgroup());
+    let top = Vec::from_iter(old.cgroup().split('/').take(3)).join("/");
+
+    install(METE);
+    systemctl("restart mete-agent");
+    service.wait_for_registrations(2);
+    let pinned = cluster.idle("--cores 2");
+    assert!(old.cpus().is_disjoint(&pinned.cpus()));
+    cluster.cancel(&[&old, &pinned]);
+
+    systemctl("stop mete-agent");
+    sh_until(&format!(
+        "! grep 'populated 1' /sys/fs/cgroup{top}/cgroup.events"
+    ));
+    systemctl("start mete-agent");
+    service.wait_for_registrations(3);
+    let new = cluster.idle("--cpus 1");
+    systemctl("restart mete-agent");
+    service.wait_for_registrations(4);
+    assert!(new.cgroup().starts_with(TASKS), "{}", new.cgroup());
+    sh(&format!("test ! -e /sys/fs/cgroup{top}"));
+    cluster.cancel(&[&new]);
 }

@@ -11,6 +11,7 @@ mod ci;
 mod conformance;
 mod junit;
 mod nextest;
+mod package;
 mod process;
 mod setup;
 mod tally;
@@ -44,6 +45,8 @@ enum Cli {
     },
     /// Run Kubernetes' conformance suite on a mete node and on a kubelet
     Conformance(conformance::Args),
+    /// Build the Debian package in target/debian
+    Package(package::Args),
 }
 
 fn main() -> Result<ExitCode> {
@@ -52,6 +55,10 @@ fn main() -> Result<ExitCode> {
         Cli::Test { args } => nextest::run_selected(&args)?,
         Cli::Setup { long } => setup::run(long)?,
         Cli::Conformance(args) => conformance::run(&args)?,
+        Cli::Package(args) => {
+            println!("{}", package::build(&args)?.display());
+            return Ok(ExitCode::SUCCESS);
+        }
     };
     println!("{tally}");
     Ok(ExitCode::from(u8::from(!tally.failed.is_empty())))

@@ -1,5 +1,5 @@
-//! Runs the isolation and NUMA tests in the virtual machine of `tests/guest`, which has systemd,
-//! cgroup v2 only and two NUMA nodes.
+//! Runs the isolation, NUMA and package tests in the virtual machine of `tests/guest`, which has
+//! systemd, cgroup v2 only and two NUMA nodes.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -8,6 +8,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result, ensure};
 
 use crate::nextest::{parse_skip, test_binary};
+use crate::package;
 use crate::process::{command, is_installed, is_root, root};
 use crate::setup::Tool;
 use crate::tally::Tally;
@@ -35,13 +36,28 @@ pub(crate) fn run() -> Result<Tally> {
             "the virtual machine needs root, QEMU and systemd",
         ));
     }
-    let mut guest = command(root().join("tests/guest/run"))
+    let e2e = test_binary("mete::e2e")?;
+    let package = |revision| {
+        package::build(&package::Args {
+            binary: Some(e2e.with_file_name("../mete")),
+            revision: Some(revision),
+            uncompressed: true,
+        })
+    };
+    let packages = tempfile::tempdir_in(root().join("target"))?;
+    let mut guest = command(root().join("tests/guest/run"));
+    for (variable, revision) in [("METE_PACKAGE", 1), ("METE_NEXT_PACKAGE", 2)] {
+        let path = packages.path().join(format!("{revision}.deb"));
+        std::fs::rename(package(revision)?, &path)?;
+        guest.env(variable, path);
+    }
+    let mut guest = guest
         .env(
             "METE_EARLIER",
             Tool::LastRelease.install()?.join("bin/mete"),
         )
         .args(["sh", "-c", SCRIPT])
-        .arg(test_binary("mete::e2e")?)
+        .arg(&e2e)
         .arg(test_binary("mete-agent::integration")?)
         // Its time bound is for real hardware.
         .args(["--skip", "a_start_costs_little_over_a_bare_one"])
