@@ -2,6 +2,7 @@
 
 pub mod call_order;
 pub(crate) mod call_orders;
+mod notices;
 mod resend;
 pub mod snapshot;
 
@@ -21,6 +22,7 @@ use crate::leader::counters::Counters;
 use crate::request::Refusal;
 use crate::session::framework::{FrameworkOutbox, FrameworkQueue};
 use crate::session::outbox::Outbox;
+use notices::NoticeSource;
 use resend::ResendSource;
 use snapshot::SnapshotSource;
 
@@ -211,6 +213,9 @@ impl Frameworks {
             since,
         );
         opened.outbox.put(|queue| queue.open(Box::new(source)));
+        if let Some(notices) = NoticeSource::new(state, framework, state.revision()) {
+            opened.outbox.put(|queue| queue.open(Box::new(notices)));
+        }
         self.by_framework.insert(framework, opened.stream);
         let stream = Stream {
             framework,
@@ -254,6 +259,10 @@ impl Frameworks {
             queue.caught_up();
             queue.open(Box::new(source));
         });
+        let revision = missed.unwrap_or_else(|| state.revision());
+        if let Some(notices) = NoticeSource::new(state, stream.framework, revision) {
+            stream.outbox.put(|queue| queue.open(Box::new(notices)));
+        }
     }
 
     /// Queues an event from the log, and returns the offers that it displaced from the outbox. An
