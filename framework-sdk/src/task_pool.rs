@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mete_model::quota::Band;
+use mete_model::quota::{Band, Cause, TicketId};
 use mete_model::{RunId, TaskPhase};
 use tokio::time::Instant;
 
@@ -21,7 +21,7 @@ use crate::event::{AgentChanged, Connected, Reclaim, Replaceable};
 use crate::framework::Framework;
 use crate::offers::Offers;
 use crate::session::Session;
-use crate::task::{Launch, TaskSpec, TaskUpdate};
+use crate::task::{Launch, RunInfo, TaskSpec, TaskUpdate};
 
 mod group;
 
@@ -71,7 +71,7 @@ pub struct GroupStatus {
     pub wanted: u32,
     /// The number of running tasks.
     pub running: u32,
-    /// The number of tasks that are starting or stopping.
+    /// The number of tasks that are starting, stopping or waiting to be replaced.
     pub moving: u32,
     /// The number of tasks waiting for an offer.
     pub waiting: u32,
@@ -138,6 +138,13 @@ impl PoolHandle {
         self.shared().status.values().cloned().collect()
     }
 
+    /// Returns whether the pool is connected to a master.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        let connection = self.shared().session.as_ref().map(Session::connection);
+        connection.is_some_and(|it| matches!(*it.borrow(), crate::Connection::Connected { .. }))
+    }
+
     fn wake(&self) {
         if let Some(session) = &self.shared().session {
             session.wake();
@@ -150,6 +157,9 @@ impl PoolHandle {
 pub struct TaskPool {
     handle: PoolHandle,
     groups: BTreeMap<String, Group>,
+    start_first: bool,
+    /// The runs that each drain waits for.
+    drains: BTreeMap<TicketId, Vec<RunId>>,
 }
 
 impl TaskPool {
@@ -157,6 +167,22 @@ impl TaskPool {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Sets whether a task on a draining node keeps running until its replacement has run for two
+    /// seconds. Both then have the same index. By default, and always for a task with
+    /// `stop_if_silent`, the task is stopped first.
+    #[must_use]
+    pub fn start_first(mut self, start_first: bool) -> Self {
+        self.start_first = start_first;
+        self
+    }
+
+    /// Whether this run and another of its index may run at the same time.
+    fn may_overlap(&self, run: &RunInfo) -> bool {
+        let shared = self.handle.shared();
+        let wanted = run.labels.get(KIND).and_then(|it| shared.wanted.get(it));
+        self.start_first && wanted.is_some_and(|it| it.task.run.partition.stop_if_silent.is_none())
     }
 
     /// Returns a handle to the pool.
@@ -181,9 +207,12 @@ impl TaskPool {
         let now = Instant::now();
         let mut kill = Vec::new();
         let mut withdraw = Vec::new();
+        let mut replaced = Vec::new();
+        let draining: BTreeSet<&RunId> = self.drains.values().flatten().collect();
         for (name, group) in &mut self.groups {
             let wanted = wanted.get(name);
             group.resize(wanted.map_or(0, |wanted| wanted.count));
+            replaced.extend(group.hand_over(&draining, |run| session.run(run), now));
             kill.extend(group.surplus());
             match wanted {
                 Some(wanted) => {
@@ -210,6 +239,9 @@ impl TaskPool {
         if !kill.is_empty() {
             // Verdicts do not matter: what is not over is found here again.
             session.kill(&kill, None, "task pool scaled down").await?;
+        }
+        if !replaced.is_empty() {
+            session.kill(&replaced, None, "replaced by another task").await?;
         }
         self.groups
             .retain(|name, group| wanted.contains_key(name) || !group.is_empty());
@@ -241,6 +273,8 @@ impl TaskPool {
 impl Framework for TaskPool {
     async fn connected(&mut self, session: &Session, connected: Connected) -> Result<()> {
         self.handle.shared().session = Some(session.clone());
+        // The master repeats the notices of drains that are still in effect.
+        self.drains.clear();
         // As the session knows it now: the snapshot may be older than the last launches.
         for group in self.groups.values_mut() {
             group.forget_unsent(|run| session.run(run).is_some());
@@ -255,6 +289,7 @@ impl Framework for TaskPool {
                 continue;
             };
             let Ok(index) = index.parse() else { continue };
+            let may_overlap = self.may_overlap(&run);
             let group = self.groups.entry(kind.clone()).or_default();
             if replaced.contains(&run.run) {
                 group.was_replaced(index, &run.run);
@@ -264,7 +299,11 @@ impl Framework for TaskPool {
                 replaceable.push(run.run.clone());
             }
             if group.find(index, &run.run, run.phase) == Found::Another {
-                doubled.push(run.run);
+                if may_overlap {
+                    group.add_outgoing(index, run.run);
+                } else {
+                    doubled.push(run.run);
+                }
             }
         }
         if !doubled.is_empty() {
@@ -276,11 +315,19 @@ impl Framework for TaskPool {
     async fn offers(&mut self, session: &Session, offers: &mut Offers) -> Result<()> {
         let wanted = self.handle.shared().wanted.clone();
         let now = Instant::now();
+        // When a drain is cancelled, the node's offers can arrive before the notice does.
+        let draining = self.drains.values().flatten();
+        let draining: BTreeSet<_> = draining.filter_map(|run| session.run(run)?.agent).collect();
+        let mut skipped = Vec::new();
         for (name, wanted) in &wanted {
             let group = self.groups.entry(name.clone()).or_default();
             let spec = Arc::new(wanted.task.run.clone());
             while let Some(index) = group.next_due(now) {
                 let Some(slot) = offers.take(name) else { break };
+                if draining.contains(&slot.agent) {
+                    skipped.push(slot);
+                    continue;
+                }
                 let run = session.new_run(name)?;
                 let mut launch = Launch::new(run.clone(), Arc::clone(&spec));
                 launch.replaces = group.replaces(index, |old| {
@@ -298,11 +345,14 @@ impl Framework for TaskPool {
         }
         // A launch that is refused later wants again what it wanted, and so changes no demand: what
         // is hidden until demand changes would stay hidden.
-        let refuse = if self.groups.values().any(Group::may_be_refused) {
+        let refuse = if !skipped.is_empty() || self.groups.values().any(Group::may_be_refused) {
             crate::Refuse::For(REFUSE_INTERVAL)
         } else {
             crate::Refuse::UntilDemandChanges
         };
+        for slot in skipped {
+            offers.put_back(slot);
+        }
         offers.decline("the task pool has no task ready to launch", refuse);
         Ok(())
     }
@@ -349,13 +399,19 @@ impl Framework for TaskPool {
         self.lose(&runs.runs, session).await
     }
 
-    /// Kills the victims at once, because pool tasks never finish. They restart where they fit.
+    /// Kills the victims at once, because pool tasks never finish, unless they wait for their
+    /// replacements. They restart where they fit.
     async fn reclaim(&mut self, session: &Session, notice: Reclaim) -> Result<()> {
-        if !notice.runs.is_empty() {
+        let (waiting, kill): (Vec<RunId>, Vec<RunId>) = notice.runs.into_iter().partition(|run| {
+            notice.cause == Cause::Drain && session.run(run).is_some_and(|it| self.may_overlap(&it))
+        });
+        self.drains.insert(notice.ticket, waiting);
+        self.drains.retain(|_, runs| runs.iter().any(|run| session.run(run).is_some()));
+        if !kill.is_empty() {
             let reason = format!("makes room for {}", notice.because);
-            session.kill(&notice.runs, None, &reason).await?;
+            session.kill(&kill, None, &reason).await?;
         }
-        Ok(())
+        self.settle(session).await
     }
 
     async fn tick(&mut self, session: &Session) -> Result<()> {

@@ -1,20 +1,41 @@
 //! The service framework's settings.
 
 use mete_client::security::Credentials;
+use mete_model::constraints::{NODE, Spread};
 use mete_model::quota::Band;
 use mete_model::{Bytes, MilliCpu, Partition, Span};
 use mete_sdk::{Claim, TaskSpec};
 use mete_service::Config;
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
-use super::kinds::{BAND, BYTES, COUNT_U32, CPUS, KEEP, ROLE, TEXT, TIME};
+use super::kinds::{BAND, BYTES, COUNT_U32, CPUS, KEEP, Kind, ROLE, TEXT, TIME};
 use super::{Daemon, common};
+
+const SPREAD: Kind<Option<Spread>> = Kind {
+    read: |text| match text {
+        "none" => Ok(None),
+        _ => text.parse::<Spread>().map(Some).map_err(|bad| bad.to_string()),
+    },
+    show: |spread| spread.as_ref().map_or_else(|| "none".to_owned(), Spread::to_string),
+};
+
+/// Whether the replacement starts first.
+const ON_DRAIN: Kind<bool> = Kind {
+    read: |text| match text {
+        "start-first" => Ok(true),
+        "stop-first" => Ok(false),
+        _ => Err("expected start-first or stop-first".to_owned()),
+    },
+    show: |start| if *start { "start-first" } else { "stop-first" }.to_owned(),
+};
 
 type Setting = super::Setting<Service>;
 
 /// The settings of `service start`.
 #[derive(Clone, Debug)]
 pub struct Service {
+    /// Where it serves metrics and health checks.
+    pub metrics: Option<String>,
     /// `host:port` of the masters.
     pub masters: Vec<String>,
     /// The framework's name, and that of its tasks.
@@ -31,6 +52,10 @@ pub struct Service {
     pub memory: Bytes,
     /// The band of their claim.
     pub band: Band,
+    /// The node label that the tasks are spread over.
+    pub spread: Option<Spread>,
+    /// Whether a task on a draining node runs until its replacement does.
+    pub start_first: bool,
     /// argv of each.
     pub command: Vec<String>,
     /// What happens to a task while its node is unreachable.
@@ -40,6 +65,7 @@ pub struct Service {
 impl Default for Service {
     fn default() -> Self {
         Self {
+            metrics: None,
             masters: Vec::new(),
             name: "service".to_owned(),
             role: "service".to_owned(),
@@ -48,6 +74,8 @@ impl Default for Service {
             cpus: MilliCpu(500),
             memory: Bytes(64 << 20),
             band: Band::default(),
+            spread: Some(Spread { label: NODE.to_owned(), most: 0 }),
+            start_first: true,
             command: Vec::new(),
             partition: Partition::default(),
         }
@@ -60,7 +88,12 @@ impl Service {
     pub fn config(&self) -> Config {
         let mut task = TaskSpec::command(&self.name, &self.command);
         task.run.partition = self.partition;
+        let mut claim = Claim::cpu_milli(self.cpus.0).memory(self.memory).band(self.band);
+        if let Some(spread) = &self.spread {
+            claim = claim.spread(&spread.to_string());
+        }
         Config {
+            start_first: self.start_first,
             masters: self.masters.clone(),
             name: self.name.clone(),
             role: self.role.clone(),
@@ -69,9 +102,7 @@ impl Service {
                 task,
                 name: self.name.clone(),
                 count: self.count,
-                claim: Claim::cpu_milli(self.cpus.0)
-                    .memory(self.memory)
-                    .band(self.band),
+                claim,
             }],
         }
     }
@@ -107,6 +138,7 @@ fn framework() -> Vec<Setting> {
     let span = |time: std::time::Duration| Span::seconds(time.as_secs());
     vec![
         common::masters(|service| &mut service.masters),
+        common::metrics("0.0.0.0:7458", |service| &mut service.metrics),
         common::name("Name of the framework and of its tasks", |service| {
             &mut service.name
         }),
@@ -155,6 +187,22 @@ fn task() -> Vec<Setting> {
             |service| &mut service.band,
         )
         .flag("band", "BAND"),
+        Setting::one(
+            "task.spread",
+            "Spread the tasks over the values of a node label, as evenly as there is room; \
+             LABEL:MAX allows at most MAX per value, and none turns spreading off",
+            SPREAD,
+            |service| &mut service.spread,
+        )
+        .flag("spread", "LABEL"),
+        Setting::one(
+            "task.on_drain",
+            "How a task leaves a draining node: start-first waits until its replacement runs, and \
+             stop-first never runs both; a stop-if-silent time implies stop-first",
+            ON_DRAIN,
+            |service| &mut service.start_first,
+        )
+        .flag("on-drain", "ORDER"),
         Setting::maybe(
             "task.replace_after",
             "Replace a task when its node has been unreachable for this long; by default wait \

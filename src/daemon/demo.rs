@@ -123,6 +123,7 @@ fn services(address: String) -> Outcome<(PoolHandle, impl Future<Output = mete_s
         name: "service".to_owned(),
         role: "service".to_owned(),
         failover_timeout: Span::minutes(1),
+        start_first: true,
         services: vec![Service {
             name: "web".to_owned(),
             count: first.count,

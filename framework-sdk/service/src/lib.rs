@@ -37,6 +37,8 @@ pub struct Config {
     pub role: String,
     /// How long its tasks keep running while it is disconnected.
     pub failover_timeout: Span,
+    /// See [`TaskPool::start_first`].
+    pub start_first: bool,
     /// What to keep running.
     pub services: Vec<Service>,
 }
@@ -82,7 +84,7 @@ fn runner(config: &Config) -> Runner {
 pub fn prepare(config: Config) -> Result<(PoolHandle, impl Future<Output = Result<()>>)> {
     let runner = runner(&config);
     let (handle, pool) = pool(config.services)?;
-    Ok((handle, runner.run(pool)))
+    Ok((handle, runner.run(pool.start_first(config.start_first))))
 }
 
 /// Runs the framework until `shutdown`, then flushes its acknowledgements and leaves its tasks
@@ -92,6 +94,10 @@ pub fn prepare(config: Config) -> Result<(PoolHandle, impl Future<Output = Resul
 /// As [`prepare`], or the error that ended the session.
 pub async fn run(config: Config, shutdown: impl Future<Output = ()> + Send) -> Result<()> {
     let runner = runner(&config);
-    let (_handle, pool) = pool(config.services)?;
-    runner.run_until(pool, shutdown).await
+    let (handle, pool) = pool(config.services)?;
+    let _readiness = mete_common::metrics::readiness(move || {
+        let is_ready = handle.is_connected().then_some(());
+        is_ready.ok_or_else(|| "not connected to a master".to_owned())
+    });
+    runner.run_until(pool.start_first(config.start_first), shutdown).await
 }

@@ -1,16 +1,19 @@
 //! Tracks one kind of pool task: the run at each index and when a vacant index is due. No I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mete_model::{RunId, TaskPhase};
 use tokio::time::Instant;
 
 use super::{GroupStatus, end_text, works};
-use crate::task::TaskUpdate;
+use crate::task::{AgentCondition, RunInfo, TaskUpdate};
 
 /// A run that lasts this long resets the restart backoff.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(30);
+
+/// How long a replacement must run before its predecessor is stopped, in case it fails at startup.
+const MIN_UPTIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 enum IndexState {
@@ -56,6 +59,8 @@ pub(super) struct Group {
     /// Runs that lost their place because they may be replaced, oldest first: they may live, and
     /// come back.
     away: BTreeMap<u32, Vec<RunId>>,
+    /// Runs that continue until another run of their index is up.
+    outgoing: BTreeMap<RunId, u32>,
     restarts: u64,
     last_end: String,
 }
@@ -75,7 +80,58 @@ impl Group {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.places.is_empty() && self.away.is_empty()
+        self.places.is_empty() && self.away.is_empty() && self.outgoing.is_empty()
+    }
+
+    /// Adds a second run of an index; [`Self::hand_over`] decides which one stays.
+    pub(super) fn add_outgoing(&mut self, index: u32, run: RunId) {
+        self.outgoing.insert(run, index);
+        // Leave time for the drain notices that follow a snapshot.
+        if let Some(IndexState::Taken { since, .. }) = self.places.get_mut(&index) {
+            *since = since.map(|_| Instant::now());
+        }
+    }
+
+    /// Vacates the indices of draining runs, and returns the runs whose replacements are up. A run
+    /// that is no longer draining gets its index back if that is still vacant.
+    pub(super) fn hand_over(
+        &mut self,
+        draining: &BTreeSet<&RunId>,
+        live: impl Fn(&RunId) -> Option<RunInfo>,
+        now: Instant,
+    ) -> Vec<RunId> {
+        for run in draining {
+            if let Some(index) = self.by_run.get(*run).copied() {
+                self.not_granted(run);
+                self.outgoing.insert((*run).clone(), index);
+            }
+        }
+        let mut replaced = Vec::new();
+        for (old, index) in std::mem::take(&mut self.outgoing) {
+            let phase = live(&old).map(|it| it.phase);
+            let Some(phase) = phase.filter(|it| !it.is_terminal() && *it != TaskPhase::Finishing) else {
+                continue;
+            };
+            let is_replaced = match self.places.get(&index).filter(|_| index < self.count) {
+                None => true,
+                // A snapshot has given the index back.
+                Some(IndexState::Taken { run, .. }) if *run == old => continue,
+                Some(IndexState::Taken { run, since, .. }) => {
+                    since.is_some_and(|since| now.duration_since(since) >= MIN_UPTIME)
+                        && live(run).is_some_and(|it| {
+                            works(it.phase) && it.agent_condition != AgentCondition::Unreachable
+                        })
+                }
+                Some(IndexState::Empty { .. }) if draining.contains(&old) => false,
+                Some(IndexState::Empty { .. }) => {
+                    self.find(index, &old, phase);
+                    continue;
+                }
+            };
+            replaced.extend(is_replaced.then(|| old.clone()));
+            self.outgoing.insert(old, index);
+        }
+        replaced
     }
 
     /// Runs beyond the count that nobody has asked to stop, or that have not stopped.
@@ -198,8 +254,9 @@ impl Group {
     /// A snapshot has this run at this index.
     pub(super) fn find(&mut self, index: u32, found: &RunId, found_phase: TaskPhase) -> Found {
         match self.places.get_mut(&index) {
-            Some(IndexState::Taken { run, phase, .. }) if run == found => {
+            Some(IndexState::Taken { run, phase, since, .. }) if run == found => {
                 *phase = found_phase;
+                *since = since.or_else(|| works(found_phase).then(Instant::now));
                 Found::Placed
             }
             Some(IndexState::Taken { .. }) => Found::Another,
@@ -291,6 +348,7 @@ impl Group {
         let mut status = GroupStatus {
             name: name.to_owned(),
             wanted,
+            moving: u32::try_from(self.outgoing.len()).unwrap_or(u32::MAX),
             restarts: self.restarts,
             last_end: self.last_end.clone(),
             ..GroupStatus::default()
@@ -384,6 +442,25 @@ mod tests {
         group.resize(1);
         assert_eq!(group.places.len(), 1);
         assert_eq!(group.due(now), 0);
+    }
+
+    #[test]
+    fn a_pool_that_restarts_during_a_handover_stops_the_draining_run() {
+        let (old, new) = (run("old#1"), run("new#1"));
+        let live = |run: &RunId| Some(RunInfo { phase: TaskPhase::Running, ..RunInfo::unknown(run.clone()) });
+        for [first, second] in [[&old, &new], [&new, &old]] {
+            let mut group = Group::default();
+            group.resize(1);
+            let start = Instant::now();
+            group.find(0, first, TaskPhase::Running);
+            group.add_outgoing(0, second.clone());
+            let draining = BTreeSet::from([&old]);
+            assert_eq!(group.hand_over(&BTreeSet::new(), live, start), []);
+            assert_eq!(group.hand_over(&draining, live, start), []);
+            assert_eq!(group.due(start), 0);
+            let later = Instant::now() + MIN_UPTIME;
+            assert_eq!(group.hand_over(&draining, live, later), [run("old#1")]);
+        }
     }
 
     #[test]

@@ -199,9 +199,12 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// The run's shape, if it is movable and has no placement constraints.
+    /// The run's shape, if it is movable and its constraints exclude no node.
     fn elsewhere(&self, run: &Run, quota: Option<&RoleQuota>) -> Option<&'a Shape> {
-        let is_free = quota?.movable && run.terms.constraints.is_empty();
+        let constraints = &run.terms.constraints;
+        let is_soft = (constraints.spread.as_ref())
+            .is_some_and(|it| it.most == 0 && it.label == mete_model::constraints::NODE);
+        let is_free = quota?.movable && constraints.len() == usize::from(is_soft);
         let claim = run.claim.as_ref().filter(|_| is_free)?;
         let record = self.sources.state.claim(run.framework, claim)?;
         Some(&record.claim.shape)
