@@ -1,5 +1,6 @@
 //! The batch framework's settings.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_batch::queue::LostNodes;
@@ -25,10 +26,16 @@ type Setting = super::Setting<Batch>;
 /// The settings of `batch start`.
 #[derive(Clone, Debug)]
 pub struct Batch {
+    /// Where it serves metrics and health checks.
+    pub metrics: Option<String>,
     /// `host:port` of the masters.
     pub masters: Vec<String>,
     /// Where it serves its own API.
     pub listen: String,
+    /// Whether `listen` was given, and is not just the default.
+    pub is_listen_set: bool,
+    /// Whether it waits until no other process with its name is active.
+    pub standby: bool,
     /// The address that clients should dial, if it differs from `listen`.
     pub advertise: Option<String>,
     /// Permits addresses that are not loopback.
@@ -46,8 +53,11 @@ pub struct Batch {
 impl Default for Batch {
     fn default() -> Self {
         Self {
+            metrics: None,
             masters: Vec::new(),
-            listen: "127.0.0.1:0".to_owned(),
+            listen: "127.0.0.1:7445".to_owned(),
+            is_listen_set: false,
+            standby: false,
             advertise: None,
             insecure: false,
             name: "batch".to_owned(),
@@ -67,8 +77,23 @@ impl Batch {
         config.session.name.clone_from(&self.name);
         config.session.failover_timeout = Some(self.failover_timeout);
         config.lost_nodes = self.lost_nodes;
+        config.steps_down = self.standby;
         config
     }
+}
+
+fn listen() -> Setting {
+    let setting: Setting = common::listen(
+        "Listen address of the batch API; port 0 picks a free port, and so does the default if its \
+         port is taken or the framework is not named batch",
+        |batch| &mut batch.listen,
+    );
+    let take = Arc::clone(&setting.take);
+    let take = Arc::new(move |batch: &mut Batch, given: &[String]| {
+        batch.is_listen_set = true;
+        take(batch, given)
+    });
+    Setting { take, ..setting }
 }
 
 impl Daemon for Batch {
@@ -77,12 +102,10 @@ impl Daemon for Batch {
     fn settings() -> Vec<Setting> {
         vec![
             common::masters(|batch| &mut batch.masters),
-            common::listen(
-                "Listen address of the batch API; port 0 picks a free port",
-                |batch| &mut batch.listen,
-            ),
+            listen(),
             common::advertise("batch.example:7445", |batch| &mut batch.advertise),
             common::insecure(|batch| &mut batch.insecure),
+            common::metrics("0.0.0.0:7455", |batch| &mut batch.metrics),
             common::name("Name of the framework", |batch| &mut batch.name),
             Setting::many(
                 "framework.roles",
@@ -92,6 +115,12 @@ impl Daemon for Batch {
                 |batch| &mut batch.roles,
             )
             .flag("role", "NAME"),
+            Setting::switch(
+                "framework.standby",
+                "Stand by, and take over when no other process with this name is active",
+                |batch| &mut batch.standby,
+            )
+            .flag("standby", ""),
             Setting::within(
                 "framework.failover_timeout",
                 "How long tasks keep running while the framework is disconnected",

@@ -1,11 +1,17 @@
 //! `mete batch start`: runs the batch framework.
 
+use std::pin::pin;
+
+use mete_batch::standby::stand_by;
 use mete_client::security::Credentials;
 use mete_client::security::wire::MemberKind;
+use mete_model::Code;
+use mete_sdk::Error;
 use tokio::net::TcpListener;
 
 use super::{address_of, announced, bind, publish, stop_signal, with_published};
 use crate::config::batch::Batch;
+use crate::config::listener_at;
 use crate::error::{CliError, Outcome};
 use crate::output::note;
 
@@ -17,36 +23,63 @@ pub async fn start(settings: &Batch) -> Outcome {
     if let Some(credentials) = Credentials::of_process() {
         super::check_enrolled(&credentials, MemberKind::Framework)?;
     }
-    let listener = bind(&settings.listen, settings.insecure).await?;
-    let address = address_of(&listener);
-    let published = publish(&listener, settings.advertise.as_deref(), &settings.masters).await;
-    let running = Box::pin(serve(settings, listener, &address, &published));
-    let text = with_published(format!("batch listens on {address}"), &address, &published);
-    announced(&address, text, running).await
-}
-
-/// Runs the framework, and restarts it with empty memory after the cluster is restored.
-async fn serve(
-    settings: &Batch,
-    mut listener: TcpListener,
-    address: &str,
-    published: &str,
-) -> Outcome {
     let mut config = settings.config();
     config.credentials = Credentials::of_process();
-    published.clone_into(&mut config.session.service_address);
+    let mut stop = pin!(stop_signal());
     loop {
-        let ended = mete_batch::run(config.clone(), listener, stop_signal()).await;
-        if !is_restored(&ended) {
+        if settings.standby {
+            // Report an unusable address now, not at the takeover.
+            drop(bind_free_port(settings).await?);
+            note("batch stands by: it takes over when no other process with its name is active");
+            tokio::select! {
+                vacant = Box::pin(stand_by(&mut config)) => vacant.map_err(|it| from_sdk(&it))?,
+                () = &mut stop => return Ok(()),
+            }
+            tracing::info!(target: "mete::event", framework = settings.name, "taking over as the active process");
+        }
+        let listener = listen(settings).await?;
+        let address = address_of(&listener);
+        let published = publish(&listener, settings.advertise.as_deref(), &settings.masters).await;
+        let text = with_published(format!("batch listens on {address}"), &address, &published);
+        config.session.service_address = published;
+        let mut ended = Ok(());
+        let running = async {
+            ended = mete_batch::run(config.clone(), listener, &mut stop).await;
+            Ok(())
+        };
+        announced(&address, text, Box::pin(running)).await?;
+        let stands_by = settings.standby && matches!(ended, Err(Error::Superseded | Error::Closed));
+        if !stands_by && !is_restored(&ended) {
             return ended.map_err(|error| from_sdk(&error));
         }
-        listener = bind(address, settings.insecure).await?;
     }
 }
 
+/// Binds the API's listener. Clients get its address from the masters, so a free port can replace
+/// the default one, or the one that a standby's hung predecessor holds.
+async fn listen(settings: &Batch) -> Outcome<TcpListener> {
+    let may_move = settings.advertise.is_none() && (settings.standby || !settings.is_listen_set);
+    if may_move && !settings.is_listen_set && settings.name != Batch::default().name {
+        return bind_free_port(settings).await;
+    }
+    match bind(&settings.listen, settings.insecure).await {
+        Err(error) if may_move && error.is(Code::AddressInUse) => {
+            note(&format!("warning: {}; using a free port", error.message));
+            bind_free_port(settings).await
+        }
+        bound => bound,
+    }
+}
+
+async fn bind_free_port(settings: &Batch) -> Outcome<TcpListener> {
+    let mut address = listener_at(&settings.listen, true)?;
+    address.set_port(0);
+    bind(&address.to_string(), settings.insecure).await
+}
+
 /// Returns whether a framework ended because its cluster was restored, and reports it if so.
-pub fn is_restored(ended: &Result<(), mete_sdk::Error>) -> bool {
-    let restored = matches!(ended, Err(mete_sdk::Error::Restored));
+pub fn is_restored(ended: &Result<(), Error>) -> bool {
+    let restored = matches!(ended, Err(Error::Restored));
     if restored {
         note("the cluster was restored from a backup: restarting from the restored state");
     }
@@ -55,7 +88,7 @@ pub fn is_restored(ended: &Result<(), mete_sdk::Error>) -> bool {
 
 /// Converts an SDK error to a command-line error.
 #[must_use]
-pub fn from_sdk(error: &mete_sdk::Error) -> CliError {
-    let code = error.code().unwrap_or(mete_model::Code::Internal);
+pub fn from_sdk(error: &Error) -> CliError {
+    let code = error.code().unwrap_or(Code::Internal);
     CliError::new(code, error.to_string())
 }

@@ -32,7 +32,7 @@ pub(crate) enum State {
 }
 
 impl State {
-    const ALL: [Self; 11] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Pending,
         Self::Running,
         Self::Cancelling,

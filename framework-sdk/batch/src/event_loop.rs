@@ -405,6 +405,7 @@ impl EventLoop {
         let now = (self.now)();
         match command {
             Command::Executor(run, stream, said) => self.on_executor_event(run, stream, said),
+            Command::Ping(reply) => drop(reply),
             Command::TimeLimit(runs, limit_ms) => {
                 self.shared
                     .change(|queue| queue.time_limit_changed(&runs, limit_ms));

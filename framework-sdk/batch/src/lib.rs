@@ -20,6 +20,7 @@ mod input;
 mod job;
 mod launch;
 mod launcher;
+mod metrics;
 pub mod queue;
 mod records;
 mod redact;
@@ -27,6 +28,7 @@ mod retry;
 mod service;
 mod shared;
 mod signals;
+pub mod standby;
 pub mod submit;
 mod task_records;
 mod task_spec;
@@ -68,6 +70,9 @@ pub struct Config {
     pub lost_nodes: queue::LostNodes,
     /// The framework's credentials in a secure cluster. They replace the session's dialer.
     pub credentials: Option<Credentials>,
+    /// Whether to end with [`Error::Closed`] when this process cannot do its work, so that a
+    /// [`standby`] takes over.
+    pub steps_down: bool,
 }
 
 impl Config {
@@ -84,6 +89,7 @@ impl Config {
             clock: wall_clock,
             lost_nodes: queue::LostNodes::default(),
             credentials: None,
+            steps_down: false,
         }
     }
 }
@@ -184,10 +190,18 @@ where
             None => std::future::pending().await,
         }
     });
+    let registrations = metrics::register(&shared);
+    // The watchdog has its own task, so that a blocked event loop does not block it.
+    let mut watchdog = tokio::task::JoinSet::new();
+    if config.steps_down {
+        watchdog.spawn(standby::watchdog(shared.clone()));
+    }
     let shell = EventLoop::new(session.clone(), shared, config.clock, config.lost_nodes);
     let opened = session.clone();
     let running = async move {
+        let _registrations = registrations;
         let ended = tokio::select! {
+            Some(_) = watchdog.join_next() => Err(Error::Closed),
             result = shell.run(events, commands) => result,
             result = serving => result.map_err(Error::handler),
             never = maintaining => match never {},

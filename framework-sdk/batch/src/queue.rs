@@ -31,7 +31,7 @@ mod tasks;
 mod unreachable;
 mod warnings;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
@@ -124,6 +124,8 @@ pub(crate) struct Queue {
     outbox: outbox::Outbox,
     /// The caller verifies the user of each new job.
     is_secure: bool,
+    /// The elements that have ended since the queue was loaded, by role and state.
+    pub(crate) ended: BTreeMap<(String, crate::element::State), u64>,
 }
 
 impl Queue {

@@ -150,6 +150,10 @@ impl Api {
 
     /// Waits, with a timeout, until the queue has been read from the store.
     pub(crate) async fn loaded(&self) -> Result<(), Status> {
+        // Connections outlive the session in a process that has become a standby.
+        if self.shared.session.closed().is_some() {
+            return Err(stopping());
+        }
         let mut ready = self.shared.ready.subscribe();
         let loaded = tokio::time::timeout(Duration::from_secs(5), ready.wait_for(|is| *is)).await;
         match loaded {

@@ -8,7 +8,7 @@ use mete_client::security::Credentials;
 use mete_client::security::wire::Profile;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
-use mete_sdk::{RunId, Session};
+use mete_sdk::{Connection, RunId, Session};
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -39,6 +39,8 @@ pub(crate) enum Command {
     Executor(RunId, u64, ExecutorEvent),
     /// The agents of these runs enforce this time limit now, in milliseconds.
     TimeLimit(Vec<RunId>, u64),
+    /// The watchdog checks that the loop responds.
+    Ping(oneshot::Sender<()>),
 }
 
 /// A message from an executor, or the end of its stream.
@@ -121,6 +123,16 @@ impl Shared {
     pub(crate) fn ready(&self, framework: String) {
         let _only_once = self.framework.set(framework);
         self.ready.send_replace(true);
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        matches!(*self.session.connection().borrow(), Connection::Connected { .. })
+    }
+
+    /// Waits until the session has ended. The queue is stale from then on.
+    pub(crate) async fn closed(&self) {
+        let mut connection = self.session.connection();
+        drop(connection.wait_for(|_| self.session.closed().is_some()).await);
     }
 
     /// Wakes the watchers if the queue has changed.

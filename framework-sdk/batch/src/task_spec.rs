@@ -6,6 +6,7 @@ use mete_proto::convert::{At, read_group, read_spec, whole, write_spec};
 use mete_proto::types::v1::ContainerGroup;
 use mete_sdk::TaskSpec;
 use mete_sdk::model::TaskSpec as RawTaskSpec;
+use mete_sdk::model::task::USER_LABEL;
 
 use crate::job::{Job, Ownership};
 use crate::{argv, launcher};
@@ -96,6 +97,8 @@ pub(crate) fn task_spec(job: &Job) -> RawTaskSpec {
     let mut run = spec.run;
     if job.ownership == Ownership::Verified {
         run.user.clone_from(&job.spec.user);
+    } else if !job.spec.user.is_empty() {
+        run.labels.insert(USER_LABEL.to_owned(), job.spec.user.clone());
     }
     if let Some(group) = containers(job) {
         // Invalid containers were rejected at submission.

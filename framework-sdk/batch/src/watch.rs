@@ -131,8 +131,12 @@ pub(crate) async fn watch_job(
                 break;
             }
         }
-        if over == Some(true) || changes.changed().await.is_err() {
+        if over == Some(true) {
             return;
+        }
+        tokio::select! {
+            Ok(()) = changes.changed() => {}
+            () = shared.closed() => return drop(sender.send(Err(crate::service::stopping())).await),
         }
     }
 }

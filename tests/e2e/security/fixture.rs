@@ -32,7 +32,7 @@ pub(super) const SMALL: &str = "--cpus 50m --memory 256MiB";
 pub(super) struct Cluster {
     pub(super) site: Site,
     /// Without them, all hosts share the loopback interface.
-    machines: Option<Machines>,
+    pub(super) machines: Option<Machines>,
     pub(super) masters: BTreeMap<&'static str, String>,
     /// Root on a live master's host.
     admin: String,
@@ -188,7 +188,11 @@ impl Cluster {
 
     fn place(&mut self, name: &str, who: &str) {
         let mut all = self.enter(who);
-        if name == "batch" && self.site.path(name).exists() {
+        if kind_of(name) == "batch" && self.machines.is_some() {
+            // A host with its own network can use the default port.
+            all.extend(words("env -u METE_LISTEN"));
+        }
+        if kind_of(name) == "batch" && self.site.path(name).exists() {
             all.push(format!("METE_CREDENTIALS={}", self.site.arg(name)));
         }
         // The site appends the built binary's path, which becomes `$0`.
@@ -235,7 +239,7 @@ impl Cluster {
 
     /// Creates a token with these arguments, and joins with the state directory `name`.
     pub(super) fn enrol(&self, name: &str, token: &str) -> Credentials {
-        let token = self.admin(&format!("mete token create {token}"));
+        let token = self.admin(&format!("mete token create -q {token}"));
         self.sh(
             "root@login",
             &format!("mete join {token} {}", self.join_flags(name)),

@@ -4,5 +4,6 @@ mod clusters;
 mod fixture;
 mod lifecycle;
 mod permissions;
+mod standby;
 mod users;
 mod wire;

@@ -59,6 +59,10 @@ impl Daemon {
         args: Vec<String>,
         starts: u32,
     ) -> Self {
+        // Tests that run in parallel must not inherit the default port from each other.
+        if name == "batch" || args.iter().take(2).eq(["batch", "start"]) {
+            command.env("METE_LISTEN", "127.0.0.1:0");
+        }
         let log = site.path("logs").join(format!("{name}.{starts}"));
         let file = File::create(&log).expect("a log file");
         command.stdin(Stdio::null());

@@ -243,6 +243,11 @@ impl Queue {
             element.attempts = element.attempts.saturating_add(1);
         }
         job.set(at, state);
+        // A session's elements are its executors.
+        if job.spec.session.is_none() {
+            let count = self.ended.entry((job.spec.role.clone(), state)).or_default();
+            *count = count.saturating_add(1);
+        }
         if job.started.is_none() {
             job.started = Some(now);
         }

@@ -43,6 +43,9 @@ const MAX_BATCH_REQUEST_BYTES: usize = 20 << 20;
 /// How long to wait for the batch framework to connect.
 const BATCH_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long to wait for a standby when the registered batch framework cannot be reached.
+const BATCH_FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// A client for one cluster's masters.
 #[derive(Clone, Debug)]
 pub struct Cluster {
@@ -328,16 +331,25 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::batch`].
     pub async fn batch_channel(&self) -> Result<Channel, Error> {
-        let until = tokio::time::Instant::now() + BATCH_CONNECT_TIMEOUT.min(self.timeout);
-        let address = loop {
-            match self.batch_address().await {
-                Err(Error::NoBatchFramework) if tokio::time::Instant::now() < until => {}
-                found => break found?,
+        let start = tokio::time::Instant::now();
+        let mut limit = BATCH_CONNECT_TIMEOUT.min(self.timeout);
+        loop {
+            let error = match self.batch_address().await {
+                Ok(address) => match self.dialer.dial_as(MemberKind::Framework, &address).await {
+                    Ok(channel) => return Ok(channel),
+                    Err(error) => {
+                        limit = BATCH_FAILOVER_TIMEOUT.min(self.timeout / 2);
+                        Error::unreachable("batch framework", &address, &error)
+                    }
+                },
+                Err(error @ Error::NoBatchFramework) => error,
+                Err(error) => return Err(error),
+            };
+            if start.elapsed() >= limit {
+                return Err(error);
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
-        };
-        let channel = self.dialer.dial_as(MemberKind::Framework, &address).await;
-        channel.map_err(|error| Error::unreachable("batch framework", &address, &error))
+        }
     }
 
     async fn batch_address(&self) -> Result<String, Error> {

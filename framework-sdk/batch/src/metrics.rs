@@ -1,0 +1,70 @@
+//! The Prometheus metrics and the readiness check of an active batch framework.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mete_common::metrics::{self, Registration, Samples};
+use mete_proto::batch::v1::JobState;
+
+use crate::element::State;
+use crate::job::wire_state;
+use crate::shared::Shared;
+
+pub(crate) fn register(shared: &Arc<Shared>) -> [Registration; 2] {
+    let (scraped, checked) = (Arc::clone(shared), Arc::clone(shared));
+    [
+        metrics::source(move |samples| collect(&scraped, samples)),
+        metrics::readiness(move || readiness(&checked).map_err(str::to_owned)),
+    ]
+}
+
+pub(crate) fn report_active(samples: &mut Samples, is_active: bool) {
+    let help = "1 if this process schedules jobs; 0 if it stands by or has no master";
+    samples.gauge("batch_active", help, &[], f64::from(is_active));
+}
+
+fn readiness(shared: &Shared) -> Result<(), &'static str> {
+    if !shared.is_connected() {
+        return Err("not connected to a master");
+    }
+    shared.ready.borrow().then_some(()).ok_or("loading the job queue")
+}
+
+#[allow(clippy::cast_precision_loss, reason = "Prometheus samples are floats")]
+fn collect(shared: &Shared, samples: &mut Samples) {
+    let is_active = readiness(shared).is_ok();
+    report_active(samples, is_active);
+    // Another process may have taken over, and sums must count each job once.
+    if !is_active {
+        return;
+    }
+    let mut jobs: BTreeMap<(String, JobState), f64> = BTreeMap::new();
+    let mut ended = shared.read(|queue| {
+        for job in queue.jobs() {
+            *jobs.entry((job.spec.role.clone(), job.state())).or_default() += 1.0;
+        }
+        queue.ended.clone()
+    });
+    // Every series starts at zero, or `rate` would miss its first increment.
+    for role in &shared.roles {
+        for state in State::ALL {
+            jobs.entry((role.clone(), wire_state(state))).or_default();
+            if state.is_final() {
+                ended.entry((role.clone(), state)).or_default();
+            }
+        }
+    }
+    for ((role, state), count) in jobs {
+        let help = "Jobs in the queue, including ended ones that are still kept";
+        samples.gauge("batch_jobs", help, &[("role", &role), ("state", &label(state))], count);
+    }
+    for ((role, state), count) in ended {
+        let outcome = label(wire_state(state));
+        let labels = [("role", role.as_str()), ("outcome", &outcome)];
+        samples.counter("batch_elements_ended", "Job elements that have ended", &labels, count as f64);
+    }
+}
+
+fn label(state: JobState) -> String {
+    state.as_str_name().trim_start_matches("JOB_STATE_").to_lowercase()
+}
