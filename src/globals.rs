@@ -35,7 +35,7 @@ pub struct Globals {
     /// Read one master's own state, which may be stale; works without a leader
     #[arg(long, global = true)]
     pub local: bool,
-    /// Request timeout (30s by default); for `batch wait`, the total time to wait
+    /// Request timeout (30s by default); for `wait` commands and `node drain --wait`, the total time
     #[arg(long, global = true, value_name = "SPAN", value_parser = values::some_time)]
     pub timeout: Option<Span>,
     /// Refresh until Ctrl-C: every SECS, or by default on each change or every 2 seconds

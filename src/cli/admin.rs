@@ -36,7 +36,7 @@ pub enum Command {
     /// Back up and restore the cluster state
     #[command(subcommand)]
     Snapshot(snapshot::Command),
-    /// Prepare a rolling upgrade of the masters
+    /// Check the cluster between the steps of a rolling upgrade
     #[command(subcommand)]
     Upgrade(Upgrade),
     /// Stop starting batch jobs in an open cluster, and wait until it can be secured
@@ -51,6 +51,8 @@ pub enum Command {
 pub enum Upgrade {
     /// Check that it is safe to stop one master; with --check, exit with code 9 if not
     Check,
+    /// Wait until all masters, nodes and frameworks are back; exit with code 7 after --timeout (5m)
+    Wait(upgrade::wait::Wait),
 }
 
 /// `admin debug …`.
@@ -134,6 +136,7 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
         Command::Snapshot(command) => Box::pin(snapshot::run(globals, command)).await,
         Command::PrepareSecure(flags) => Box::pin(secure_check::run(&client()?, flags)).await,
         Command::Upgrade(Upgrade::Check) => upgrade::check(&client()?).await,
+        Command::Upgrade(Upgrade::Wait(flags)) => Box::pin(upgrade::wait::run(client()?, &flags)).await,
         Command::Debug(Debug::Bundle { file, force }) => {
             Box::pin(bundle::write(&client()?, &file, force)).await
         }

@@ -71,7 +71,7 @@ mete node fit --sysroot n7.tar --granted cpus=0-15 --cpus 16 --pinned --check
 mete node capture n7.tar
 mete node deactivate n7 --reason 'failing fan'
 mete node reactivate n7
-mete node drain n7 --deadline 30m
+mete node drain n7 --deadline 30m --wait
 mete node drain n7 --cancel
 mete node rm n7
 mete framework list
@@ -113,6 +113,9 @@ mete quota apply -f roles.toml
 mete quota export > roles.toml
 mete quota history ml --limit 10
 mete quota rm ml/lab
+mete usage report --since 7d --by user
+mete usage report --since 2026-03-01 --until 2026-04-01 --role ml -o csv
+mete usage retention 730d
 mete quota simulate docs/operate/scenarios/licences.toml
 mete admin raft status
 mete admin raft transfer --to m2
@@ -124,6 +127,7 @@ mete admin snapshot save mete.backup
 mete admin snapshot inspect mete.backup
 mete admin snapshot restore mete.backup --state-dir /var/lib/mete/restored
 mete admin upgrade check --check
+mete admin upgrade wait --timeout 10m --ignore n7
 mete admin debug bundle bundle.jsonl
 mete bench launches --agents 1000 --tasks 20000
 mete bench allocator --agents 50000 --roles 1000 --frameworks 1000

@@ -1,6 +1,7 @@
-//! `mete node`: deactivates, drains and removes nodes. Submodules implement the other subcommands.
+//! `mete node`: deactivates and removes nodes. Submodules implement the other subcommands.
 
 pub mod capture;
+mod drain;
 pub(crate) mod fit;
 mod machine;
 pub(crate) mod show;
@@ -11,13 +12,14 @@ use std::path::PathBuf;
 
 use clap::ValueHint::FilePath;
 use clap::{Args, Subcommand};
-use mete_model::{Code, Span};
+use mete_model::Code;
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{
     DeactivateNodeRequest, DrainNodeRequest, Filter, Kind, Node, Object, ReactivateNodeRequest,
     RemoveNodeRequest,
 };
 
+use self::drain::NodeDrain;
 use self::fit::NodeFit;
 use self::machine::MachineSource;
 use super::support::client::Client;
@@ -26,7 +28,7 @@ use super::support::watch;
 use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
-use crate::output::{View, display, view};
+use crate::output::{View, view};
 use crate::values::{self, once};
 
 /// `node …`.
@@ -79,29 +81,12 @@ pub enum Command {
     },
 }
 
-/// `node drain`.
-#[derive(Clone, Debug, Args)]
-pub struct NodeDrain {
-    /// Node name or unique prefix
-    #[arg(value_name = "NODE", add = completions::nodes())]
-    pub node: String,
-    /// Evict tasks that are still running after this time
-    #[arg(long, value_name = "TIME", default_value = "10m")]
-    pub deadline: Span,
-    /// Maximum time from SIGTERM to SIGKILL for evicted tasks
-    #[arg(long, value_name = "TIME", default_value = "10s")]
-    pub grace: Span,
-    /// Cancel the drain: remaining tasks continue and new tasks may start
-    #[arg(long, conflicts_with_all = ["deadline", "grace"])]
-    pub cancel: bool,
-}
-
 /// `node list`.
 #[derive(Clone, Debug, Default, Args)]
 pub struct NodeList {
     /// Only nodes in these states
     #[arg(long = "state", value_name = "STATE", value_delimiter = ',', value_parser = [
-        "ready", "recovering", "draining", "drained", "deactivated", "unreachable", "gone",
+        "ready", "unhealthy", "recovering", "draining", "drained", "deactivated", "unreachable", "gone",
     ])]
     pub states: Vec<String>,
     /// Only nodes with this label; may be repeated
@@ -123,7 +108,7 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
         Command::Capture { file, force } => capture::capture(&file, force, globals),
         Command::Deactivate { node, reason } => deactivate(&client()?, node, reason).await,
         Command::Reactivate { node } => reactivate(&client()?, node).await,
-        Command::Drain(flags) => drain(&client()?, flags).await,
+        Command::Drain(flags) => drain::drain(client()?, flags).await,
         Command::Rm { node } => remove(&client()?, &node).await,
     }
 }
@@ -202,30 +187,6 @@ async fn reactivate(client: &Client, node: String) -> Outcome {
     let text = format!("node {} {would}reactivated", request.node);
     let view = NodeActivityView::new(&request.node, false, dry_run);
     view.print_as("NodeReactivated", &client.style, revision, &text)
-}
-
-async fn drain(client: &Client, flags: NodeDrain) -> Outcome {
-    let request = DrainNodeRequest {
-        node: flags.node,
-        within_ms: flags.deadline.0,
-        kill_grace_ms: flags.grace.0,
-        cancel: flags.cancel,
-        dry_run: client.globals.dry_run,
-    };
-    let call = |channel| async { admin(channel).drain_node(request.clone()).await };
-    let answer = client.cluster.call(call).await?;
-    let would = client.word("", "would be ");
-    let text = if request.cancel {
-        format!("drain of node {} {would}cancelled", request.node)
-    } else {
-        format!(
-            "node {} {would}draining: {} tasks must stop within {}   mete ticket list",
-            request.node,
-            answer.runs,
-            display::span(request.within_ms)
-        )
-    };
-    NodeDrainedView::new(&request, answer.runs).print(&client.style, answer.revision, &text)
 }
 
 async fn remove(client: &Client, name: &str) -> Outcome {

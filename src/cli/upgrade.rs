@@ -2,9 +2,11 @@
 //!
 //! It is run before each master, so a cluster with two releases passes.
 
+pub mod wait;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_proto::admin::v1::{Filter, GetRaftResponse, Kind, Master};
+use mete_proto::admin::v1::{Filter, GetRaftResponse, Kind, Master, Node};
 
 use super::admin::{can_lose, local_statuses, name, raft};
 use super::support::client::Client;
@@ -20,19 +22,23 @@ struct ClusterHealth {
     raft: GetRaftResponse,
     /// Masters that did not answer a direct request, with the errors.
     silent: Vec<String>,
+    /// Masters that report their own disk as full or nearly full.
+    low_on_space: BTreeSet<u64>,
     /// Node counts by release and by state, excluding removed nodes.
     releases: BTreeMap<String, usize>,
     states: BTreeMap<String, usize>,
 }
 
-/// Asks every master, and the leader for its nodes.
-///
-/// # Errors
-/// No master answers, or there is no leader.
-pub async fn check(client: &Client) -> Outcome {
+/// Asks every master, and the leader for its nodes. The counts omit the `ignored` nodes.
+async fn gather(client: &Client, ignored: &[String]) -> Outcome<(u64, ClusterHealth, Vec<Node>)> {
     let raft = raft(client).await?;
     let mut health = ClusterHealth::default();
     for (master, status) in local_statuses(&raft).await {
+        // Only a warning reports this, in older releases too.
+        let is_full = |it: &String| it.starts_with("the disk of this master is") && it.contains(" full");
+        if status.as_ref().is_ok_and(|it| it.warnings.iter().any(is_full)) {
+            health.low_on_space.insert(master.id);
+        }
         if let Err(CliError { message, .. }) = status {
             let silent = format!("{} at {}: {message}", name(master.id), master.address);
             health.silent.push(silent);
@@ -41,10 +47,20 @@ pub async fn check(client: &Client) -> Outcome {
     health.raft = raft;
     let (revision, nodes) = client.cluster.list(Kind::Node, Filter::default()).await?;
     let nodes = nodes.into_iter().filter_map(super::node::of);
-    for node in nodes.filter(|node| node.state != "gone") {
-        *health.releases.entry(node.version).or_default() += 1;
-        *health.states.entry(node.state).or_default() += 1;
+    let nodes: Vec<Node> = nodes.filter(|it| it.state != "gone").collect();
+    for node in nodes.iter().filter(|it| !ignored.contains(&it.name)) {
+        *health.releases.entry(node.version.clone()).or_default() += 1;
+        *health.states.entry(node.state.clone()).or_default() += 1;
     }
+    Ok((revision, health, nodes))
+}
+
+/// Runs the checks once.
+///
+/// # Errors
+/// No master answers, or there is no leader.
+pub async fn check(client: &Client) -> Outcome {
+    let (revision, health, _) = gather(client, &[]).await?;
     let checks = judge(&health);
     let mut listing = checks::listing("UpgradeCheck", &checks);
     listing.revision = Some(revision);
@@ -61,7 +77,7 @@ fn judge(facts: &ClusterHealth) -> Vec<Check> {
         leader(&facts.raft),
         masters(facts),
         quorum(&facts.raft),
-        disks(&facts.raft),
+        disks(facts),
         members(&facts.raft),
         lag(&facts.raft),
         releases(facts),
@@ -127,14 +143,15 @@ fn quorum(raft: &GetRaftResponse) -> Check {
     result("quorum", spare == 0, Found::Fail, fact, fix)
 }
 
-/// Checks for full disks. Such a master answers, but cannot help to commit.
-fn disks(raft: &GetRaftResponse) -> Check {
-    let full = raft.masters.iter().filter(|master| master.takes_no_entries);
+/// Checks for full disks. Such a master answers, but cannot lead, and soon cannot commit.
+fn disks(facts: &ClusterHealth) -> Check {
+    let is_full = |it: &&Master| it.takes_no_entries || facts.low_on_space.contains(&it.id);
+    let full = facts.raft.masters.iter().filter(is_full);
     let full: Vec<String> = full.map(|master| name(master.id)).collect();
     let fact = if full.is_empty() {
         "every master has room for the log".to_owned()
     } else {
-        format!("disk full, accepting no log entries: {}", full.join(", "))
+        format!("disk full or nearly full: {}", full.join(", "))
     };
     let fix = "free space on those masters first";
     result("disks", !full.is_empty(), Found::Fail, fact, fix)
@@ -259,6 +276,7 @@ mod tests {
                 ..GetRaftResponse::default()
             },
             silent: Vec::new(),
+            low_on_space: BTreeSet::new(),
             releases: BTreeMap::from([("0.3.0".to_owned(), 4)]),
             states: BTreeMap::from([("ready".to_owned(), 4)]),
         }

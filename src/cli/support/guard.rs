@@ -9,6 +9,7 @@ use mete_model::Code;
 use crate::cli::node::Command as Node;
 use crate::cli::{Cli, Command};
 use crate::error::{CliError, Outcome};
+use crate::output::Format;
 
 /// A bit set of the constants below.
 type FlagSet = u16;
@@ -47,28 +48,28 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (QUERY | WATCH | CHECK, &["why", "node fit", "agent show"]),
     (QUERY | WATCH | ROWS, &[
         "events", "offer list", "offer history", "ticket list", "quota history",
-        "admin raft status", "admin member list",
+        "admin raft status", "admin member list", "usage report",
     ]),
     (QUERY | WATCH, &[
         "top", "node topo", "offer show", "ticket show", "quota export", "batch stats",
     ]),
     (QUERY | CHECK, &["quota plan"]),
     (QUERY | PROGRESS, &["logs", "batch logs", "task logs"]),
-    (QUERY | PROGRESS | ROWS, &["batch wait"]),
+    (QUERY | PROGRESS | ROWS, &["batch wait", "admin upgrade wait"]),
     (QUERY | ROWS, &["config show", "access list", "access members", "token list"]),
     (QUERY, &["access whoami"]),
     (CLIENT | OUTPUT, &["access export", "token create"]),
     (CHANGE, &[
         "batch hold", "batch release", "batch signal", "batch set", "batch session start",
-        "node drain", "node deactivate", "node reactivate", "framework set", "offer rescind",
+        "node deactivate", "node reactivate", "framework set", "offer rescind",
         "ticket cancel", "quota set", "admin raft transfer", "admin member add",
         "admin member promote", "access grant", "access revoke", "token rm", "admin prepare-secure",
     ]),
     (CHANGE | YES, &[
         "batch cancel", "batch requeue", "batch session stop", "node rm", "framework rm",
-        "task kill", "quota apply", "quota rm", "admin member rm", "access rm",
+        "task kill", "quota apply", "quota rm", "admin member rm", "access rm", "usage retention",
     ]),
-    (CHANGE | PROGRESS, &["run", "submit", "batch run", "batch submit"]),
+    (CHANGE | PROGRESS, &["run", "submit", "batch run", "batch submit", "node drain"]),
     (CLIENT | OUTPUT | PROGRESS | LOCAL, &["admin snapshot save"]),
     (CLIENT | OUTPUT | PROGRESS, &["admin debug bundle"]),
     (CLIENT | OUTPUT, &["batch exec", "task exec", "task attach", "task port-forward", "task cp"]),
@@ -153,6 +154,7 @@ pub fn guard(cli: &Cli) -> Outcome {
     // A cluster node can change; a captured machine cannot.
     let is_static = matches!(&cli.command, Command::Node(Node::Topo(it)) if it.node.is_none())
         || matches!(&cli.command, Command::Node(Node::Fit(fit)) if fit.source.node.is_none());
+    let is_stream = globals.watch.is_some() || cli.path == "events";
     let (flag, why) = if globals.check && lacks(CHECK) {
         ("--check", "this command has no state to check")
     } else if globals.watch.is_some() && (is_static || lacks(WATCH)) {
@@ -167,6 +169,8 @@ pub fn guard(cli: &Cli) -> Outcome {
             "--local",
             "a streaming watch needs the leader; use --watch=5 to poll instead",
         )
+    } else if globals.output == Some(Format::Csv) && (is_stream || lacks(ROWS)) {
+        ("-o csv", "the output is not a single list; use -o json")
     } else if globals.dry_run && lacks(DRY_RUN | READ_ONLY) {
         ("--dry-run", "this command has no dry-run mode")
     } else {

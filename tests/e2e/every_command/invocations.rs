@@ -246,6 +246,8 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
         ("quota show", vec!["ml"], 0, Kind("Role")),
         ("quota export", vec![], 0, Kind("QuotaExport")),
         ("quota history", vec!["ml"], 0, Kind("QuotaHistory")),
+        ("usage report", vec![], 0, Kind("UsageReport")),
+        ("usage retention", vec!["730d"], 0, Kind("UsageRetention")),
         (
             "quota plan",
             vec!["ml", "--guarantee=cpu=1", "--limit=cpu=2"],
@@ -291,6 +293,7 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
             0,
             Kind("DebugBundle"),
         ),
+        ("admin upgrade wait", vec!["--ignore=hoarder"], 0, Kind("UpgradeCheck")),
         ("admin upgrade check", vec![], 0, Kind("UpgradeCheck")),
         (
             "admin snapshot inspect",

@@ -1,0 +1,142 @@
+//! `mete node drain`: starts or cancels a drain, and can wait until the node is empty.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use mete_model::{Code, Span};
+use mete_proto::admin::v1::{DrainNodeRequest, DrainNodeResponse, Kind, Node};
+
+use super::NodeDrainedView;
+use crate::cli::support::client::Client;
+use crate::client::{admin, completions};
+use crate::error::{CliError, Outcome};
+use crate::output::progress::Progress;
+use crate::output::{View, display};
+
+const DEFAULT_DEADLINE: Span = Span::seconds(600);
+const DEFAULT_GRACE: Span = Span::seconds(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// `node drain`.
+#[derive(Clone, Debug, Args)]
+pub struct NodeDrain {
+    /// Node name or unique prefix
+    #[arg(value_name = "NODE", add = completions::nodes())]
+    pub node: String,
+    /// Evict tasks that are still running this long after the drain's start [default: 10m; with
+    /// --wait, a drain in progress keeps its deadline]
+    #[arg(long, value_name = "TIME")]
+    pub deadline: Option<Span>,
+    /// Maximum time from SIGTERM to SIGKILL for evicted tasks [default: 10s]
+    #[arg(long, value_name = "TIME")]
+    pub grace: Option<Span>,
+    /// Cancel the drain: remaining tasks continue and new tasks may start
+    #[arg(long, conflicts_with_all = ["deadline", "grace"])]
+    pub cancel: bool,
+    /// Wait until the node has no tasks; exit with code 6 if the drain is cancelled, 7 after
+    /// --timeout, and 1 if the node is unreachable or removed
+    #[arg(long, conflicts_with = "cancel")]
+    pub wait: bool,
+}
+
+pub(super) async fn drain(client: Client, flags: NodeDrain) -> Outcome {
+    let start = Instant::now();
+    let joined = drain_to_join(&client, &flags).await?;
+    let mut request = DrainNodeRequest {
+        node: flags.node,
+        within_ms: flags.deadline.unwrap_or(DEFAULT_DEADLINE).0,
+        kill_grace_ms: flags.grace.unwrap_or(DEFAULT_GRACE).0,
+        cancel: flags.cancel,
+        dry_run: client.globals.dry_run,
+    };
+    let answer = if let Some((revision, node)) = joined {
+        request.within_ms = node.drain_deadline_ms.unwrap_or(0).saturating_sub(display::now().0);
+        DrainNodeResponse { revision, runs: node.tasks }
+    } else {
+        let call = |channel| async { admin(channel).drain_node(request.clone()).await };
+        client.cluster.call(call).await?
+    };
+    if flags.wait && !request.dry_run {
+        let client = client.with_default_timeout();
+        let limit = client.globals.timeout.map_or(Duration::MAX, Duration::from);
+        let waiting = wait(&client, &request.node, &answer);
+        let ended = tokio::time::timeout(limit.saturating_sub(start.elapsed()), waiting).await;
+        let (revision, node) = ended.unwrap_or_else(|_| Err(timed_out(&request.node)))?;
+        let text = match node.state.as_str() {
+            "drained" => format!("node {} is drained", node.name),
+            state => format!("node {} has no tasks, and is {state}", node.name),
+        };
+        return NodeDrainedView::new(&request, 0).print(&client.style, revision, &text);
+    }
+    let would = client.word("", "would be ");
+    let text = if request.cancel {
+        format!("drain of node {} {would}cancelled", request.node)
+    } else {
+        format!(
+            "node {} {would}draining: {} tasks must stop within {}   mete ticket list",
+            request.node,
+            answer.runs,
+            display::span(request.within_ms)
+        )
+    };
+    NodeDrainedView::new(&request, answer.runs).print(&client.style, answer.revision, &text)
+}
+
+/// The node and its revision, if the command only waits for a drain that is in progress.
+async fn drain_to_join(client: &Client, flags: &NodeDrain) -> Outcome<Option<(u64, Node)>> {
+    if !flags.wait || flags.deadline.is_some() {
+        return Ok(None);
+    }
+    // Refuse the same prefixes as a new drain does.
+    client.cluster.target(Kind::Node, &flags.node).await?;
+    let found = Some(super::get(client, &flags.node).await?);
+    let found = found.filter(|(_, node)| node.drain_deadline_ms.is_some());
+    if found.is_some() && flags.grace.is_some() {
+        return Err(CliError::flag("--grace", "changing a drain in progress also needs --deadline"));
+    }
+    Ok(found)
+}
+
+/// Polls the node until it is empty, and returns it with its revision.
+async fn wait(client: &Client, name: &str, drain: &DrainNodeResponse) -> Outcome<(u64, Node)> {
+    let hint = "Ctrl-C leaves it draining";
+    let mut progress = Progress::new(client.globals.progress, format!("node {name}"), hint);
+    let mut key = name.to_owned();
+    loop {
+        let (revision, node) = super::get(client, &key).await?;
+        // Another node may take the name.
+        key.clone_from(&node.agent_id);
+        if revision >= drain.revision && is_drained(&node)? {
+            return Ok((revision, node));
+        }
+        progress.set_fraction(drain.runs.saturating_sub(node.tasks).into(), drain.runs.into());
+        let deadline = node.drain_deadline_ms.unwrap_or(0).cast_signed();
+        let deadline = jiff::Timestamp::from_millisecond(deadline).unwrap_or(jiff::Timestamp::MAX);
+        progress.say(&format!("is draining: {} of {} tasks left, deadline {deadline:.0}", node.tasks, drain.runs));
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Fails if the drain cannot finish.
+fn is_drained(node: &Node) -> Outcome<bool> {
+    let Node { name, tasks, .. } = node;
+    if node.state == "gone" {
+        let text = format!("node {name} was removed; its tasks may still be running");
+        Err(CliError::new(Code::AgentGone, text))
+    } else if node.drain_deadline_ms.is_none() {
+        Err(CliError::new(Code::Conflict, format!("the drain of node {name} was cancelled")))
+    } else if node.state == "unreachable" && *tasks > 0 {
+        let text = format!("node {name} is unreachable, and {tasks} of its tasks may still be running");
+        Err(CliError::new(Code::NodeUnreachable, text)
+            .fact("the drain continues when its agent returns")
+            .next(format!("mete node rm {name}"), "remove it if the machine is down for good"))
+    } else {
+        Ok(*tasks == 0)
+    }
+}
+
+fn timed_out(name: &str) -> CliError {
+    CliError::new(Code::TimedOut, format!("node {name} is not drained yet; the drain continues"))
+        .next(format!("mete node show {name}"), "list its remaining tasks")
+        .next(format!("mete node drain {name} --cancel"), "cancel the drain")
+}

@@ -1,0 +1,163 @@
+//! Runs the shipped `rolling-upgrade` script. Each daemon stands for a host.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::SHARE;
+use super::maintenance::{assert_each_once, read, spawn, start_service, touch, wait_for_lines};
+use crate::support::command::run_on;
+use crate::support::framework::runtime;
+use crate::support::trio::{MASTERS, Trio};
+use crate::support::{METE, Site, free_port, holds, until, wait_for_file, within};
+
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/package/rolling-upgrade");
+
+/// The operator's command hands each step to the test, which owns the daemons.
+const COMMAND: &str = "touch $1.asked; until [ -e $1.done ]; do sleep 0.05; done";
+
+const ELEMENTS: usize = 200;
+
+fn start_script(site: &mut Site, args: &[&str]) {
+    // The site passes the built binary as the first argument.
+    let way = ["sh", "-c", r#"PATH=${1%/*}:$PATH; shift; exec "$0" "$@""#, SCRIPT];
+    site.place("script", way.map(Into::into).into());
+    site.spawn("script", args);
+}
+
+/// Three masters of the earlier release, which these daemons will run too.
+fn earlier_cluster(earlier: &str, daemons: &[&str]) -> Trio {
+    let mut site = Site::new();
+    for name in daemons.iter().chain(&["client"]) {
+        site.place(name, ["sh", "-c", r#"shift; exec "$0" "$@""#, earlier].map(Into::into).into());
+    }
+    start_masters(site)
+}
+
+fn start_masters(site: Site) -> Trio {
+    let addresses = BTreeMap::from(MASTERS.map(|it| (it, format!("127.0.0.1:{}", free_port()))));
+    let mut trio = Trio::found_at(site, None, addresses.clone(), addresses, runtime());
+    for master in MASTERS {
+        trio.start_master(master);
+    }
+    trio.wait_for_leader();
+    for role in ["batch", "service"] {
+        trio.site.until_done(&["quota", "set", role]);
+    }
+    trio
+}
+
+#[test]
+fn an_upgrade_from_the_last_release_under_load_touches_no_task() {
+    let Ok(earlier) = std::env::var("METE_EARLIER") else {
+        return mete_test_support::skip("METE_EARLIER names no earlier release");
+    };
+    let hosts = ["m1", "m2", "m3", "n1", "n2", "n3", "batch", "web"];
+    let mut trio = earlier_cluster(&earlier, &hosts);
+    let site = &mut trio.site;
+    for name in ["n1", "n2", "n3"] {
+        site.start_agent(name, SHARE);
+    }
+    site.start_batch();
+    start_service(site, "");
+    let submit = |name: &str, flags: &str, script: &str| {
+        let line = format!("submit --cpus 0.1 --no-requeue {flags} -- sh -c");
+        let script = format!("echo $METE_INDEX >> {name}; {script}");
+        let args: Vec<&str> = line.split(' ').chain([script.as_str()]).collect();
+        run_on(site, "client", &args).done()
+    };
+    let (short, last) = ("[ -e end ] || sleep 1", ELEMENTS - 1);
+    let jobs = [
+        submit("long", "--array 0-7", "until [ -e end ]; do sleep 0.5; done"),
+        submit("plain", &format!("--array 0-{last}%2"), short),
+        submit("reuse", &format!("--array 0-{last} --reuse 2"), short),
+    ];
+    spawn(site, "client", "batch wait", &jobs.each_ref().map(String::as_str));
+    wait_for_lines(site, "long", 8);
+
+    start_script(site, &[&["--release", env!("CARGO_PKG_VERSION"), COMMAND], &hosts[..]].concat());
+    for host in hosts {
+        wait_for_file(&site.path(&format!("work/{host}.asked")));
+        for load in ["plain", "reuse"] {
+            wait_for_lines(site, load, ELEMENTS.min(read(site, load).lines().count() + 1));
+        }
+        site.daemon(host).stop();
+        site.place(host, Vec::new());
+        site.restart(host);
+        touch(site, &format!("{host}.done"));
+    }
+    assert!(site.daemon("script").exits(0).contains("upgrade complete"));
+    for host in hosts {
+        let program = std::fs::read(format!("/proc/{}/cmdline", site.daemon(host).pid()));
+        assert!(program.expect(host).starts_with(METE.as_bytes()), "{host}");
+    }
+
+    touch(site, "end");
+    within(Duration::from_secs(300), "the jobs to end", || site.daemon("client").status().ok_or_else(String::new));
+    site.daemon("client").exits(0);
+    for (name, count) in [("long", 8), ("plain", ELEMENTS), ("reuse", ELEMENTS)] {
+        assert_each_once(site, name, count);
+    }
+    assert_eq!(read(site, "replicas"), "+++");
+    until("the feature level to rise", || {
+        let level = trio.raft(1).map(|it| it.level);
+        holds(level >= Some(3), || format!("{level:?}"))
+    });
+}
+
+#[test]
+fn the_script_stops_at_a_step_that_fails() {
+    let mut trio = Trio::start(false);
+    let site = &mut trio.site;
+    site.start_agent("n1", SHARE);
+    site.start_batch();
+    for args in [&["true"][..], &["--timeout"], &["true", "m1", "--ignore=n1"]] {
+        start_script(site, args);
+        assert!(site.daemon("script").exits(2).contains("Usage"));
+    }
+    start_script(site, &["(test $1 = a || exit 42) | cat", "a", "b", "c"]);
+    assert!(site.daemon("script").exits(42).contains("hosts left: b c"));
+
+    // The node's state stays `ready` for longer than this timeout.
+    start_script(site, &["--timeout=12s", COMMAND, "n1", "next"]);
+    wait_for_file(&site.path("work/n1.asked"));
+    site.kill("n1");
+    site.kill("batch");
+    touch(site, "n1.done");
+    let (log, node) = (site.daemon("script").exits(7), site.node("n1"));
+    for text in [&format!("not connected: {node}"), "not connected: batch", "hosts left: n1 next"] {
+        assert!(log.contains(text), "{log}");
+    }
+    assert!(!site.path("work/next.asked").exists());
+
+    let wait = format!("admin upgrade wait --ignore {node},batch");
+    site.cli(&wait).done();
+    spawn(site, "wait", &wait, &["--release=v99.0.0", "--ignore=typo"]);
+    site.wait_for_log("wait", "no node or framework is named typo");
+    site.wait_for_log("wait", "not on 99.0.0: m1, m2, m3");
+    site.kill("m2");
+    site.wait_for_log("wait", "1 of 3 do not answer");
+}
+
+#[test]
+fn an_unhealthy_node_and_a_masters_full_disk_hold_an_upgrade() {
+    let site = Site::new();
+    let Some(disk) = mete_test_support::SmallDisk::mount(&site.path("m3"), 600 << 10) else {
+        return;
+    };
+    let mut trio = start_masters(site);
+    let site = &mut trio.site;
+    site.start_agent("n1", SHARE);
+    site.daemon("n1").args.push("--health-check=/bin/false".to_owned());
+    site.restart("n1");
+    spawn(site, "wait", "admin upgrade wait", &[]);
+    site.wait_for_log("wait", "not healthy: n1");
+    site.until_done(&["admin", "upgrade", "check", "--check"]);
+
+    disk.take_all_but(1 << 20, "other-data");
+    until("the full disk to be found", || {
+        let answer = site.cli("admin upgrade check --check");
+        holds(answer.code == 9 && answer.stdout.contains("nearly full: m3"), || answer.to_string())
+    });
+    // Unmount it before the site is deleted.
+    drop(disk);
+}
