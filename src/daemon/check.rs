@@ -12,6 +12,8 @@ use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{GetRaftRequest, GetRaftResponse, Kind, Node};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
 
 use super::bind;
 use crate::client::{Cluster, admin};
@@ -45,10 +47,21 @@ pub async fn run(flags: &Flags<Agent>, globals: &Globals, style: &Style) -> Outc
     let mut checks: Vec<Check> = host.rows.into_iter().map(of_host).collect();
     let health = host::health(&agent, host.node.as_deref().unwrap_or_default()).await;
     checks.extend(health.map(of_host));
-    checks.push(listener(&settings, host.is_running).await);
+    let holder = match &host.node {
+        Some(node) => holder(&agent.masters, node).await,
+        None => None,
+    };
+    checks.push(if host.is_running {
+        running_api(&settings, holder.as_ref().and_then(Option::as_ref)).await
+    } else {
+        listener(&settings).await
+    });
     checks.extend(masters(&agent.masters).await);
     if let Some(node) = host.node {
-        let holder = holder(&agent.masters, &node).await;
+        if host.is_running && holder.is_none() {
+            let fact = "not checked: no leader answers, or these credentials may not read nodes".to_owned();
+            checks.push(Check::new("registration", Found::Warn, fact, format!("mete why node {node}")));
+        }
         checks.extend(holder.map(|holder| if host.is_running {
             registration_row(&node, holder)
         } else {
@@ -68,16 +81,36 @@ fn of_host(row: host::Row) -> Check {
     Check::new(row.name, found, row.fact, row.fix)
 }
 
-async fn listener(settings: &Agent, is_running: bool) -> Check {
+/// Asks the running agent's gRPC health service.
+async fn running_api(settings: &Agent, node: Option<&Node>) -> Check {
+    let name = "node API";
+    // A configured `advertise` address may be reachable only from outside.
+    let address = node.filter(|_| settings.advertise.is_none()).map_or(&settings.listen, |it| &it.node_address);
+    if address.ends_with(":0") {
+        let fact = "not checked: the running agent's port is unknown".to_owned();
+        return Check::new(name, Found::Warn, fact, "give its address with --listen");
+    }
+    let asked = async {
+        let channel = mete_client::dialer().dial_node(address).await;
+        let mut health = HealthClient::new(channel.map_err(|error| root_cause(&error))?);
+        health.check(HealthCheckRequest::default()).await.map_err(|status| status.message().to_owned())
+    };
+    match timeout(ANSWER_TIMEOUT, asked).await.unwrap_or_else(|_| Err("timed out".to_owned())) {
+        Ok(_) => Check::new(name, Found::Ok, format!("the running agent answers at {address}"), ""),
+        Err(why) => {
+            let fact = format!("the running agent does not answer at {address}: {why}");
+            Check::new(name, Found::Fail, fact, "see its log, and restart it if it hangs")
+        }
+    }
+}
+
+async fn listener(settings: &Agent) -> Check {
     let name = "node API";
     match bind(&settings.listen, settings.insecure).await {
         Ok(free) => match free.local_addr() {
             Ok(bound) => address_row(name, bound, settings).await,
             Err(error) => Check::new(name, Found::Fail, error.to_string(), ""),
         },
-        Err(error) if is_running && error.is(Code::AddressInUse) => {
-            Check::new(name, Found::Ok, format!("{} is in use, and the agent is running", settings.listen), "")
-        }
         Err(error) if error.is(Code::AddressInUse) => {
             let fix = "choose another address with --listen";
             Check::new(name, Found::Warn, error.message, fix)
@@ -192,7 +225,11 @@ fn master(address: &str, answer: &Result<Answer, String>, reached: bool) -> Chec
         Err(why) => {
             // One reachable master is enough to discover the others.
             let found = if reached { Found::Warn } else { Found::Fail };
-            let fix = "check that it is running (mete master start) and that no firewall blocks it";
+            let fix = if why.contains("no credentials") {
+                "run mete join TOKEN here, with a token from: mete token create agent"
+            } else {
+                "check that it is running (mete master start) and that no firewall blocks it"
+            };
             Check::new(name, found, why.clone(), fix)
         }
     }

@@ -33,14 +33,15 @@ pub(super) enum Source {
 /// The node's current problems.
 #[derive(Debug, Default)]
 pub(super) struct Health {
+    node: String,
     by_source: Mutex<BTreeMap<Source, String>>,
     problems: watch::Sender<Vec<String>>,
 }
 
 impl Health {
     /// A node with a health check is unhealthy until that has passed.
-    pub(super) fn new(home: &Path, thresholds: DiskThresholds, check: &HealthCheck) -> Self {
-        let health = Self::default();
+    pub(super) fn new(node: &str, home: &Path, thresholds: DiskThresholds, check: &HealthCheck) -> Self {
+        let health = Self { node: node.to_owned(), ..Self::default() };
         health.set(Source::StateDisk, disk_problem(home, thresholds));
         health.set(Source::Program, check.program.as_ref().map(|_| PENDING.to_owned()));
         health
@@ -59,10 +60,10 @@ impl Health {
         if all.get(&source) == problem.as_ref() {
             return;
         }
-        let previous = all.remove(&source);
+        let (previous, object) = (all.remove(&source), &self.node);
         match (&problem, previous) {
-            (Some(problem), _) if problem != PENDING => tracing::warn!(problem, "this node is unhealthy"),
-            (None, Some(problem)) if problem != PENDING => tracing::info!(target: "mete::event", kind = "problem_resolved", problem, "a health problem is resolved"),
+            (Some(problem), _) if problem != PENDING => tracing::warn!(target: "mete::event", kind = "node_unhealthy", object, "{object}: unhealthy: {problem}"),
+            (None, Some(problem)) if problem != PENDING => tracing::info!(target: "mete::event", kind = "problem_resolved", object, "{object}: resolved: {problem}"),
             _ => {}
         }
         all.extend(problem.map(|problem| (source, problem)));
@@ -92,9 +93,9 @@ impl Health {
         }
     }
 
-    pub(super) async fn watch_program(&self, check: &HealthCheck, node: &str) {
+    pub(super) async fn watch_program(&self, check: &HealthCheck) {
         while let Some(program) = &check.program {
-            self.set(Source::Program, health_check::run(program, check.timeout, node).await);
+            self.set(Source::Program, health_check::run(program, check.timeout, &self.node).await);
             sleep(check.interval.into()).await;
         }
     }

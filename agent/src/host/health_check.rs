@@ -1,6 +1,6 @@
 //! Runs the operator's health-check program once.
 
-use std::io;
+use std::io::{self, Read};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::process::Command;
 
-/// Only the end of the output is kept.
-const MAX_OUTPUT: usize = 4096;
-const MAX_LINE_CHARS: usize = 200;
+/// So many bytes are kept of each end of the output.
+const KEPT_OUTPUT: usize = 4096;
+const MAX_LINE_CHARS: usize = 160;
 
 /// How long to wait for the end of the output, which a detached process may hold open.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,8 +30,27 @@ impl Drop for ProcessGroup {
 /// Returns the problem, or `None` if the check passes.
 pub(super) async fn run(program: &Path, timeout: Span, node: &str) -> Option<String> {
     let failure = execute(program, timeout, node).await;
-    let failure = failure.unwrap_or_else(|error| Some(format!("cannot run: {error}")))?;
+    let failure = failure.unwrap_or_else(|error| Some(format!("cannot run: {}", script_fault(program, &error).unwrap_or(error.to_string()))))?;
     Some(format!("health check {} {failure}", program.display()))
+}
+
+/// Explains the kernel's misleading errors for a script with a bad first line.
+fn script_fault(program: &Path, error: &io::Error) -> Option<String> {
+    match error.raw_os_error()? {
+        libc::ENOEXEC => Some("it is not a binary for this machine and has no valid #! line".to_owned()),
+        libc::ENOENT => {
+            let mut head = Vec::new();
+            std::fs::File::open(program).ok()?.take(256).read_to_end(&mut head).ok()?;
+            let head = String::from_utf8_lossy(&head);
+            let line = head.strip_prefix("#!")?.split('\n').next()?;
+            Some(if line.ends_with('\r') {
+                "it has Windows (CRLF) line endings".to_owned()
+            } else {
+                format!("its interpreter {} does not exist", line.split_whitespace().next()?)
+            })
+        }
+        _ => None,
+    }
 }
 
 async fn execute(program: &Path, timeout: Span, node: &str) -> io::Result<Option<String>> {
@@ -50,7 +69,7 @@ async fn execute(program: &Path, timeout: Span, node: &str) -> io::Result<Option
     let exited = tokio::time::timeout(timeout.into(), async {
         tokio::select! {
             status = child.wait() => status,
-            () = read_tail(&mut reader, &mut output) => child.wait().await,
+            () = read_ends(&mut reader, &mut output) => child.wait().await,
         }
     })
     .await;
@@ -60,15 +79,24 @@ async fn execute(program: &Path, timeout: Span, node: &str) -> io::Result<Option
         Some(status) => format!("failed ({status})"),
         None => format!("timed out after {timeout}"),
     };
-    let _held_open = tokio::time::timeout(OUTPUT_TIMEOUT, read_tail(&mut reader, &mut output)).await;
-    let output = String::from_utf8_lossy(&output);
-    let line = output.trim().lines().next_back().unwrap_or_default().replace(char::is_control, " ");
-    let line: String = line.chars().take(MAX_LINE_CHARS).collect();
-    Ok(Some(if line.is_empty() { failure } else { format!("{failure}: {line}") }))
+    let _held_open = tokio::time::timeout(OUTPUT_TIMEOUT, read_ends(&mut reader, &mut output)).await;
+    let summary = summarize(&String::from_utf8_lossy(&output));
+    Ok(Some(if summary.is_empty() { failure } else { format!("{failure}: {summary}") }))
 }
 
-async fn read_tail(reader: &mut pipe::Receiver, tail: &mut Vec<u8>) {
-    while let Ok(1..) = reader.read_buf(tail).await {
-        tail.drain(..tail.len().saturating_sub(MAX_OUTPUT));
+/// The first and last lines: Nagios plugins print their verdict first, and most scripts last.
+fn summarize(output: &str) -> String {
+    let plain = anstream::adapter::strip_str(output).to_string();
+    let mut lines = plain.trim().lines();
+    let ends = lines.next().into_iter().chain(lines.next_back());
+    let shorten = |line: &str| line.replace(char::is_control, " ").chars().take(MAX_LINE_CHARS).collect();
+    ends.map(shorten).collect::<Vec<String>>().join(" ... ")
+}
+
+async fn read_ends(reader: &mut pipe::Receiver, output: &mut Vec<u8>) {
+    while let Ok(1..) = reader.read_buf(output).await {
+        if output.len() > 2 * KEPT_OUTPUT {
+            output.drain(KEPT_OUTPUT..output.len() - KEPT_OUTPUT);
+        }
     }
 }

@@ -24,7 +24,7 @@ use super::admission::Policy;
 use super::binding::{self, Copied};
 use super::collector::Collector;
 use super::health::Health;
-use super::telemetry::Telemetry;
+use super::telemetry::{Telemetry, log_leader_contact};
 use super::foreign_pages::ForeignPages;
 use super::hardware::Hardware;
 use super::instance::{CONTAINER_RUNS, Instance};
@@ -264,7 +264,7 @@ async fn run_until(
     let (asker, queries) = mpsc::channel(QUEUE);
     let (plugins, containers) = (run_devices::directory(&config), runtimes.containers.clone());
     let devices = run_devices.serve(plugins, &home, asker.clone(), containers.clone());
-    let health = Arc::new(Health::new(&home, config.disk, &config.health_check));
+    let health = Arc::new(Health::new(&instance.name, &home, config.disk, &config.health_check));
     let host = NodeHost::new(
         run_devices,
         (runtimes.clone(), events),
@@ -521,7 +521,7 @@ fn upkeep<'a>(
     state: watch::Receiver<AgentState>,
 ) -> impl Future<Output = ()> + use<'a> {
     let (health, home, thresholds) = (Arc::clone(&host.health), host.state_directory.clone(), config.disk);
-    let telemetry = Telemetry { state, problems: health.subscribe(), queries: queries.clone(), home: home.clone(), thresholds };
+    let telemetry = Telemetry { state: state.clone(), problems: health.subscribe(), queries: queries.clone(), home: home.clone(), thresholds };
     let collector = Collector {
         home,
         keep: config.keep_tasks,
@@ -534,7 +534,8 @@ fn upkeep<'a>(
         let _registered = telemetry.register();
         tokio::join!(
             health.watch_disk(&collector.home, thresholds),
-            health.watch_program(&config.health_check, node),
+            health.watch_program(&config.health_check),
+            log_leader_contact(node, state),
             collector.run(&health),
         );
     }

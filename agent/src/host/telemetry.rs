@@ -32,6 +32,17 @@ pub(super) fn task_ended(key: &RunKey, end: &RunEnd) {
     task_span(key).in_scope(|| tracing::info!(outcome, out_of_memory, "task exited"));
 }
 
+/// Logs each loss of the leader, and each registration after one.
+pub(super) async fn log_leader_contact(object: &str, mut state: watch::Receiver<AgentState>) -> Option<()> {
+    state.wait_for(|it| it.linked).await.ok()?;
+    loop {
+        state.wait_for(|it| !it.linked).await.ok()?;
+        tracing::warn!(target: "mete::event", kind = "leader_lost", object, "{object}: lost the leader; reconnecting");
+        state.wait_for(|it| it.linked).await.ok()?;
+        tracing::info!(target: "mete::event", kind = "leader_found", object, "{object}: reconnected to a leader");
+    }
+}
+
 /// The sources of the metrics.
 pub(super) struct Telemetry {
     pub(super) state: watch::Receiver<AgentState>,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mete_test_support::containers::{IMAGE, Release};
 use mete_test_support::SmallDisk;
+use rustix::process::Signal;
 
 use super::{SHARE, finish_job, start_job};
 use crate::support::command::Answer;
@@ -76,6 +77,10 @@ fn a_full_or_unwritable_disk_makes_the_node_unhealthy_until_it_is_fixed() {
     let (off, metrics) = ("--containers=off", format!("127.0.0.1:{}", free_port()));
     site.start_agent("n1", &[off, "--metrics", &metrics]);
     agent_check(&site, &[off]).done();
+    site.signal("n1", Signal::STOP);
+    let frozen = agent_check(&site, &[off]);
+    site.signal("n1", Signal::CONT);
+    assert_fails(&frozen, "node API", "does not answer");
     assert_fails(&agent_check(&site, &["--containers", &site.arg("none.sock")]), "containers", "none.sock");
 
     disk.take_all_but(1 << 20, "filler");
@@ -107,11 +112,16 @@ fn a_failing_health_check_stops_offers_and_keeps_tasks_running() {
     let (program, metrics) = (site.arg("check"), format!("127.0.0.1:{}", free_port()));
     let script = "#!/bin/sh\n\
         [ -e hang ] && { sleep 1000 & echo $! >> hung; wait; }\n\
-        [ -e sick ] && { seq 100000; echo GPU fell off $METE_NODE_NAME >&2; exit 3; }\nexit 0\n";
+        [ -e sick ] && { echo '\x1b[31mCRITICAL\x1b[0m'; seq 100000; echo GPU fell off $METE_NODE_NAME >&2; exit 3; }\nexit 0\n";
     std::fs::write(&program, script).expect("a script");
     let flags = ["--health-check", &program, "--health-interval=200ms", "--health-timeout=5s", "--containers=off"];
     assert_fails(&agent_check(&site, &flags), "health check", "cannot run");
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("executable");
+    for (broken, cause) in [("#!/bin/sh\r\n", "CRLF"), ("true\n", "no valid #! line"), ("#!/no/sh\n", "interpreter /no/sh")] {
+        std::fs::write(&program, broken).expect("a script");
+        assert_fails(&agent_check(&site, &flags), "health check", cause);
+    }
+    std::fs::write(&program, script).expect("a script");
     site.start_agent("n1", &[&flags, SHARE, &["--metrics", &metrics, "--device=gpu=g0"]].concat());
     site.start_batch();
     let running = start_job(&site, &[]);
@@ -119,7 +129,7 @@ fn a_failing_health_check_stops_offers_and_keeps_tasks_running() {
 
     std::fs::write(site.path("work/sick"), "").expect("a file");
     let node = site.node("n1");
-    let problem = format!("(exit status: 3): GPU fell off {node}");
+    let problem = format!("(exit status: 3): CRITICAL ... GPU fell off {node}");
     wait_for_problem(&site, &problem);
     let waiting = site.cli("submit --cpus=0.1 -- true").done();
     site.wait_for_reason(&waiting, &problem);
@@ -160,7 +170,7 @@ fn a_failing_health_check_stops_offers_and_keeps_tasks_running() {
     }
     site.wait_for_job(&waiting, "state", "COMPLETED");
     finish_job(&site, &running, 1);
-    for line in ["starting task", "task is running", "task exited"] {
+    for line in ["node_unhealthy", "lost the leader", "reconnected to a leader", "starting task", "task is running", "task exited"] {
         site.wait_for_log("n1", line);
     }
 }
