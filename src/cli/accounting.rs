@@ -35,8 +35,8 @@ pub enum Command {
 /// `usage report`.
 #[derive(Clone, Debug, Args)]
 pub struct Report {
-    /// Start of the period: 2026-03-01, 2026-03-01T08:00, or 7d for so long ago [default: the
-    /// oldest record]
+    /// Start of the period: 2026-03, 2026-03-01T08:00, today, yesterday, or 7d for so long ago
+    /// [default: the oldest record]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<u64>,
     /// End of the period, exclusive [default: now]
@@ -157,6 +157,9 @@ fn warnings(request: &GetUsageRequest, report: &GetUsageResponse) -> Vec<String>
         let period = period(report.since_ms, report.until_ms);
         warnings.push(format!("the period is rounded down to whole records: {period}"));
     }
+    if report.rows.is_empty() && (request.user.is_some() || !request.role.is_empty()) {
+        warnings.push("no usage in this period matches --user or --role; check the spelling".to_owned());
+    }
     warnings.extend(report.gap.map(|gap| {
         let period = period(gap.since_ms, gap.until_ms);
         format!("the cluster was restored from a backup, so usage {period} is incomplete")
@@ -202,7 +205,15 @@ async fn set_retention(client: &Client, retention: Span, dry_run: bool) -> Outco
 /// Parses a date or time, local unless it has an offset, or an age, which is rounded down to a
 /// whole hour. Returns milliseconds since the Unix epoch.
 fn parse_time(text: &str) -> Result<u64, String> {
-    let local = |_| TimeZone::system().to_timestamp(text.parse::<DateTime>()?);
+    let today = jiff::Timestamp::now().to_zoned_datetime(TimeZone::system()).date();
+    let civil = match text {
+        // A report never reaches beyond the present.
+        "now" => return Ok(u64::MAX),
+        "today" => Ok(today.into()),
+        "yesterday" => today.yesterday().map(DateTime::from),
+        _ => text.parse().or_else(|_| format!("{text}-01").parse()),
+    };
+    let local = |_| TimeZone::system().to_timestamp(civil?);
     if let Ok(at) = text.parse::<jiff::Timestamp>().or_else(local) {
         return Ok(u64::try_from(at.as_millisecond()).unwrap_or(0));
     }
@@ -219,4 +230,18 @@ fn period(since_ms: u64, until_ms: u64) -> String {
 fn local_time(ms: u64) -> String {
     let at = jiff::Timestamp::from_millisecond(ms.cast_signed()).unwrap_or(jiff::Timestamp::MAX);
     at.to_zoned_datetime(TimeZone::system()).strftime("%F %R %Z").to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn months_and_named_days_are_times() {
+        let at = |text| parse_time(text).expect(text);
+        assert_eq!(at("2026-03"), at("2026-03-01T00:00"));
+        assert!(at("yesterday") < at("today") && at("today") <= display::now().0);
+        assert!(at("now") >= display::now().0);
+        assert!(parse_time("2026-13").is_err());
+    }
 }

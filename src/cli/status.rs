@@ -38,7 +38,7 @@ pub async fn run(client: &Client) -> Outcome {
             nodes.extend(objects.into_iter().filter_map(super::node::of));
         }
         status.warnings.extend(problems::find(client, &nodes).await?);
-        nodes.retain(|it| ["unreachable", "recovering", "deactivated"].contains(&it.state.as_str()));
+        nodes.retain(|it| !["ready", "unhealthy", "gone"].contains(&it.state.as_str()));
         away.extend(nodes.into_iter().map(|node| (node.name, node.state, node.state_since_ms)));
     }
     let (text, problem) = (text(&status, &away), problem(&status));
@@ -94,19 +94,16 @@ async fn ask(cluster: &Cluster, local: bool) -> Outcome<GetStatusResponse> {
 
 /// Why the cluster fails `--check`: a warning, or a node that is neither ready nor removed.
 fn problem(status: &GetStatusResponse) -> String {
-    if let Some(warning) = status.warnings.first() {
-        return warning.clone();
-    }
     let states = status.nodes.iter();
     let away: Vec<String> = states
         .filter(|(state, count)| !matches!(state.as_str(), "ready" | "gone") && **count > 0)
         .map(|(state, count)| format!("{count} {state}"))
         .collect();
-    if away.is_empty() {
-        String::new()
-    } else {
-        format!("has nodes that are not ready: {}", away.join(", "))
+    let mut problems = status.warnings.clone();
+    if !away.is_empty() {
+        problems.push(format!("has nodes that are not ready: {}", away.join(", ")));
     }
+    problems.join(". ")
 }
 
 /// `away` holds the name, state and time of the last state change of each unavailable node.

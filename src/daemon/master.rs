@@ -247,7 +247,11 @@ pub async fn init(directory: &Path, init_mode: InitMode, style: &Style) -> Outco
     for line in notes {
         note(&line);
     }
-    note(&format!("next: mete master start --state-dir {shown}"));
+    if super::join::has_unit("master", directory) {
+        note("next: systemctl enable --now mete-master");
+    } else {
+        note(&format!("next: mete master start --state-dir {shown}"));
+    }
     Ok(())
 }
 

@@ -73,7 +73,7 @@ impl Master {
         };
         let before = self.peers.tell_health(health);
         if health.facts() != before.facts() {
-            log_health(health, flushes);
+            log_health(self.replica.identity().node, health, flushes);
         }
         self.compare_states();
         self.update_offer_stop();
@@ -227,9 +227,10 @@ impl Master {
     }
 }
 
-fn log_health(health: PeerHealth, flushes: FlushTimes) {
+fn log_health(node: u64, health: PeerHealth, flushes: FlushTimes) {
+    let object = format!("master {node}");
     if health.is_well() {
-        tracing::info!("this master is healthy again");
+        tracing::info!(target: "mete::event", kind = "master_healthy", object, "this master is healthy again");
         return;
     }
     let PeerHealth {
@@ -242,6 +243,9 @@ fn log_health(health: PeerHealth, flushes: FlushTimes) {
         checked: _,
     } = health;
     tracing::warn!(
+        target: "mete::event",
+        kind = "master_unhealthy",
+        object,
         space_low,
         takes_no_entries,
         upkeep_fails,

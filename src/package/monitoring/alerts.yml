@@ -10,7 +10,7 @@ groups:
           summary: "The daemon at {{ $labels.instance }} does not answer"
           description: "Read its log on that host."
       - alert: MeteNoLeader
-        expr: max by (job) (mete_raft_is_leader) == 0 or absent(mete_raft_is_leader)
+        expr: count by (job) (up{job=~"mete.*"}) unless on (job) mete_raft_is_leader == 1
         for: 30s
         labels: {severity: critical}
         annotations:
