@@ -62,7 +62,9 @@ fn a_secure_cluster_is_installed_upgraded_under_a_job_and_removed() {
     let job = sh(&format!(
         "{as_ada} submit -- sh -c 'sleep 3601; echo survived'"
     ));
-    let task = sh_until(&format!("pgrep -u ada -xf 'sleep 3601' || {{ mete why job {job}; false; }}"));
+    let task = sh_until(&format!(
+        "pgrep -u ada -xf 'sleep 3601' || {{ mete why job {job}; false; }}"
+    ));
     sh(&format!(
         "grep /mete.slice/mete-tasks.service/ /proc/{task}/cgroup"
     ));

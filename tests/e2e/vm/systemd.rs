@@ -76,7 +76,7 @@ impl Drop for Units {
         }
         let _best_effort = try_sh(&format!(
             "set +e; systemctl stop mete-agent mete.slice; umount --lazy {PROGRAM}
-             rm -r {UNITS}/mete-* {LOG}; systemctl daemon-reload; systemctl reset-failed"
+             rm -r {UNITS}/mete-* {LOG} /run/mete; systemctl daemon-reload; systemctl reset-failed"
         ));
     }
 }
