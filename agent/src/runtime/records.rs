@@ -140,7 +140,12 @@ impl RunDirectory {
     /// # Errors
     /// The lock file is there and cannot be opened.
     pub fn shim_lives(&self) -> io::Result<bool> {
-        let Some(file) = if_found(File::open(self.path.join("alive")))? else {
+        let file = match File::open(self.path.join("alive")) {
+            // The agent keeps plain files beside its runs' directories.
+            Err(error) if error.kind() == io::ErrorKind::NotADirectory => None,
+            opened => if_found(opened)?,
+        };
+        let Some(file) = file else {
             return Ok(false);
         };
         match flock(&file, FlockOperation::NonBlockingLockShared) {
@@ -371,4 +376,16 @@ pub fn now_ms() -> u64 {
     since.map_or(0, |since| {
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plain_file_is_not_a_live_run() -> io::Result<()> {
+        let file = tempfile::NamedTempFile::new()?;
+        assert!(!RunDirectory::at(file.path().to_owned()).shim_lives()?);
+        Ok(())
+    }
 }
