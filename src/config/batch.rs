@@ -1,6 +1,5 @@
 //! The batch framework's settings.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use mete_batch::queue::LostNodes;
@@ -8,7 +7,7 @@ use mete_client::security::Credentials;
 use mete_model::partition::{LEAST_SILENCE, MOST_PATIENCE};
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
-use super::kinds::{DURATION, Kind, ROLE, TIME};
+use super::kinds::{DURATION, Kind, LISTENER, ROLE, TIME};
 use super::{Daemon, common};
 
 /// Whether jobs on a lost node fail.
@@ -31,9 +30,9 @@ pub struct Batch {
     /// `host:port` of the masters.
     pub masters: Vec<String>,
     /// Where it serves its own API.
-    pub listen: String,
-    /// Whether `listen` was given, and is not just the default.
-    pub is_listen_set: bool,
+    pub listen: Option<String>,
+    /// The address that it tries without `listen`.
+    default_listen: String,
     /// Whether it waits until no other process with its name is active.
     pub standby: bool,
     /// The address that clients should dial, if it differs from `listen`.
@@ -55,8 +54,8 @@ impl Default for Batch {
         Self {
             metrics: None,
             masters: Vec::new(),
-            listen: "127.0.0.1:7445".to_owned(),
-            is_listen_set: false,
+            listen: None,
+default_listen: "127.0.0.1:7445".to_owned(),
             standby: false,
             advertise: None,
             insecure: false,
@@ -69,6 +68,12 @@ impl Default for Batch {
 }
 
 impl Batch {
+    /// The configured listen address, or the default.
+    #[must_use]
+    pub fn address(&self) -> &str {
+ self.listen.as_ref().unwrap_or(&self.default_listen)
+}
+
     /// Builds the framework's configuration.
     #[must_use]
     pub fn config(&self) -> mete_batch::Config {
@@ -82,27 +87,14 @@ impl Batch {
     }
 }
 
-fn listen() -> Setting {
-    let setting: Setting = common::listen(
-        "Listen address of the batch API; port 0 picks a free port, and so does the default if its \
-         port is taken or the framework is not named batch",
-        |batch| &mut batch.listen,
-    );
-    let take = Arc::clone(&setting.take);
-    let take = Arc::new(move |batch: &mut Batch, given: &[String]| {
-        batch.is_listen_set = true;
-        take(batch, given)
-    });
-    Setting { take, ..setting }
-}
-
 impl Daemon for Batch {
     const NAME: &'static str = "batch";
 
     fn settings() -> Vec<Setting> {
         vec![
             common::masters(|batch| &mut batch.masters),
-            listen(),
+            Setting::maybe("listen", "Listen address of the batch API; port 0 picks a free port. By default the port is \
+                 7445, or a free one if that is taken or the framework is not named batch", LISTENER, "127.0.0.1:7445", |batch| &mut batch.listen).flag("listen", "ADDR"),
             common::advertise("batch.example:7445", |batch| &mut batch.advertise),
             common::insecure(|batch| &mut batch.insecure),
             common::metrics("0.0.0.0:7455", |batch| &mut batch.metrics),
@@ -149,7 +141,7 @@ impl Daemon for Batch {
     }
 
     fn listens(&self) -> Option<(&str, bool)> {
-        Some((&self.listen, self.insecure))
+        Some((self.address(), self.insecure))
     }
 
     fn credentials(&self, masters: &[String]) -> Option<Credentials> {
@@ -157,7 +149,7 @@ impl Daemon for Batch {
     }
 
     fn public_listener(&mut self) -> Option<&mut String> {
-        Some(&mut self.listen)
+        Some(&mut self.default_listen)
     }
 
     fn faults(&self) -> Vec<(&'static str, String)> {

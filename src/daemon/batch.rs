@@ -58,11 +58,11 @@ pub async fn start(settings: &Batch) -> Outcome {
 /// Binds the API's listener. Clients get its address from the masters, so a free port can replace
 /// the default one, or the one that a standby's hung predecessor holds.
 async fn listen(settings: &Batch) -> Outcome<TcpListener> {
-    let may_move = settings.advertise.is_none() && (settings.standby || !settings.is_listen_set);
-    if may_move && !settings.is_listen_set && settings.name != Batch::default().name {
+    let may_move = settings.advertise.is_none() && (settings.standby || settings.listen.is_none());
+    if may_move && settings.listen.is_none() && settings.name != Batch::default().name {
         return bind_free_port(settings).await;
     }
-    match bind(&settings.listen, settings.insecure).await {
+    match bind(settings.address(), settings.insecure).await {
         Err(error) if may_move && error.is(Code::AddressInUse) => {
             note(&format!("warning: {}; using a free port", error.message));
             bind_free_port(settings).await
@@ -72,7 +72,7 @@ async fn listen(settings: &Batch) -> Outcome<TcpListener> {
 }
 
 async fn bind_free_port(settings: &Batch) -> Outcome<TcpListener> {
-    let mut address = listener_at(&settings.listen, true)?;
+    let mut address = listener_at(settings.address(), true)?;
     address.set_port(0);
     bind(&address.to_string(), settings.insecure).await
 }

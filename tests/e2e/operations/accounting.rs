@@ -26,7 +26,7 @@ fn assert_held(hours: &Value, amount: f64, times: [&Value; 2]) {
         let time: jiff::Timestamp = time.as_str().expect("a time").parse().expect("RFC 3339");
         time.as_millisecond()
     });
-    assert_eq!((number(hours) / amount * 3.6e6).round() as i64, to - from);
+    assert_eq!((number(hours) / amount * 3.6e6).round(), (to - from) as f64);
 }
 
 #[test]
