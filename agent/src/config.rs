@@ -153,7 +153,11 @@ impl Config {
             beacon: Duration::from_secs(3),
             keep_tasks: Span::days(7),
             disk: DiskThresholds::default(),
-            health_check: HealthCheck { program: None, interval: Span::minutes(1), timeout: Span::seconds(30) },
+            health_check: HealthCheck {
+                program: None,
+                interval: Span::minutes(1),
+                timeout: Span::seconds(30),
+            },
             reserved_cpus: None,
             reserved_memory: None,
             reserved_pages: Pages::NONE,

@@ -171,7 +171,10 @@ impl NodeHost {
             }),
             RuntimeEvent::Started { at_ms, .. } => {
                 telemetry::task_span(&key).in_scope(|| tracing::info!("task is running"));
-                Some(Event::Started { key, at: Timestamp(*at_ms) })
+                Some(Event::Started {
+                    key,
+                    at: Timestamp(*at_ms),
+                })
             }
             RuntimeEvent::Stuck {
                 processes, total, ..

@@ -246,7 +246,13 @@ async fn stream(
     from_driver: &mut mpsc::Receiver<ToLink>,
 ) -> StreamOutcome {
     let address = target.address;
-    let opening = open(identity, target.connector.dial(address), address, &mut target.problems, to_driver);
+    let opening = open(
+        identity,
+        target.connector.dial(address),
+        address,
+        &mut target.problems,
+        to_driver,
+    );
     let opened = discarding(from_driver, tokio::time::timeout(WELCOME_TIMEOUT, opening)).await;
     let end = match opened {
         Some(Ok(Ok(opened))) => {
@@ -334,7 +340,12 @@ async fn exchange(
             }
         }
     };
-    if matches!(end, End::Closed) && sender.send_timeout(wire::goodbye(), SEND_TIMEOUT).await.is_ok() {
+    if matches!(end, End::Closed)
+        && sender
+            .send_timeout(wire::goodbye(), SEND_TIMEOUT)
+            .await
+            .is_ok()
+    {
         drop(sender);
         // The master closes its side once it has read everything.
         let closed = async { while let Some(Ok(_)) = incoming.next().await {} };

@@ -25,10 +25,15 @@ struct Reader {
 }
 
 impl Reader {
-    fn read<T: Send + 'static>(&self, query: impl FnOnce(&Master) -> T + Send + 'static) -> Option<T> {
+    fn read<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&Master) -> T + Send + 'static,
+    ) -> Option<T> {
         // A task, so that a runtime that shuts down ends the wait without a panic.
         let handle = self.handle.clone();
-        let answer = self.runtime.spawn(async move { tokio::time::timeout(LOOP_TIMEOUT, handle.read(query)).await });
+        let answer = self
+            .runtime
+            .spawn(async move { tokio::time::timeout(LOOP_TIMEOUT, handle.read(query)).await });
         self.runtime.block_on(answer).ok()?.ok()?.ok()
     }
 }
@@ -41,11 +46,21 @@ pub(crate) fn register(handle: &Handle, feed: Arc<Feed>) -> [Registration; 2] {
     });
     let cluster = Mutex::new(ClusterMetrics::default());
     let source = metrics::source(move |samples| {
-        let (own, leads) = scraper.read(|it| (of_master(it), it.leader().is_some())).unwrap_or_default();
+        let (own, leads) = scraper
+            .read(|it| (of_master(it), it.leader().is_some()))
+            .unwrap_or_default();
         samples.extend(own);
-        samples.gauge("raft_is_leader", "Whether this master leads", &[], leads.into());
+        samples.gauge(
+            "raft_is_leader",
+            "Whether this master leads",
+            &[],
+            leads.into(),
+        );
         for cause in Cause::ALL {
-            let (help, count) = ("Preemptions that this master began", feed.tickets_opened(cause));
+            let (help, count) = (
+                "Preemptions that this master began",
+                feed.tickets_opened(cause),
+            );
             samples.counter("reclaims", help, &[("cause", cause.name())], count as f64);
         }
         if leads {
@@ -60,7 +75,9 @@ pub(crate) fn register(handle: &Handle, feed: Arc<Feed>) -> [Registration; 2] {
             Some(_) if master.replica().space_low() => Err("the disk is nearly full"),
             Some(_) => Ok(()),
         });
-        problem.unwrap_or(Err("the event loop does not answer")).map_err(str::to_owned)
+        problem
+            .unwrap_or(Err("the event loop does not answer"))
+            .map_err(str::to_owned)
     });
     [source, check]
 }
@@ -68,9 +85,19 @@ pub(crate) fn register(handle: &Handle, feed: Arc<Feed>) -> [Registration; 2] {
 fn of_master(master: &Master) -> Samples {
     let (mut samples, replica) = (Samples::default(), master.replica());
     let changes = master.counters().leader_changes as f64;
-    samples.counter("raft_leader_changes", "Leaders that this master has seen", &[], changes);
+    samples.counter(
+        "raft_leader_changes",
+        "Leaders that this master has seen",
+        &[],
+        changes,
+    );
     let size = replica.disk_bytes() as f64;
-    samples.gauge("store_size_bytes", "Size of the Raft log and snapshots", &[], size);
+    samples.gauge(
+        "store_size_bytes",
+        "Size of the Raft log and snapshots",
+        &[],
+        size,
+    );
     let help = "Whether the master's disk is too full for new writes";
     samples.gauge("store_disk_pressure", help, &[], replica.space_low().into());
     let Some(leader) = master.leader() else {
@@ -91,8 +118,18 @@ fn of_master(master: &Master) -> Samples {
         ("rescinded", offers.rescinded),
         ("expired", offers.expired),
     ] {
-        samples.counter("offers", "Offers that ended", &[("outcome", outcome)], count as f64);
+        samples.counter(
+            "offers",
+            "Offers that ended",
+            &[("outcome", outcome)],
+            count as f64,
+        );
     }
-    samples.counter("launches", "Tasks launched", &[], leader.counters().launches as f64);
+    samples.counter(
+        "launches",
+        "Tasks launched",
+        &[],
+        leader.counters().launches as f64,
+    );
     samples
 }

@@ -241,7 +241,9 @@ impl TaskPool {
             session.kill(&kill, None, "task pool scaled down").await?;
         }
         if !replaced.is_empty() {
-            session.kill(&replaced, None, "replaced by another task").await?;
+            session
+                .kill(&replaced, None, "replaced by another task")
+                .await?;
         }
         self.groups
             .retain(|name, group| wanted.contains_key(name) || !group.is_empty());
@@ -406,7 +408,8 @@ impl Framework for TaskPool {
             notice.cause == Cause::Drain && session.run(run).is_some_and(|it| self.may_overlap(&it))
         });
         self.drains.insert(notice.ticket, waiting);
-        self.drains.retain(|_, runs| runs.iter().any(|run| session.run(run).is_some()));
+        self.drains
+            .retain(|_, runs| runs.iter().any(|run| session.run(run).is_some()));
         if !kill.is_empty() {
             let reason = format!("makes room for {}", notice.because);
             session.kill(&kill, None, &reason).await?;

@@ -43,7 +43,13 @@ pub struct Report {
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     until: Option<u64>,
     /// What to group by
-    #[arg(long, value_name = "A,B", value_enum, value_delimiter = ',', default_value = "user,role")]
+    #[arg(
+        long,
+        value_name = "A,B",
+        value_enum,
+        value_delimiter = ',',
+        default_value = "user,role"
+    )]
     by: Vec<Group>,
     /// Only this user
     #[arg(long, value_name = "NAME", value_parser = values::some_text)]
@@ -126,7 +132,11 @@ async fn report(client: &Client, flags: Report) -> Outcome {
         table = table.column("ROLE", |row| &row.role);
     }
     let mut footer = period(report.since_ms, report.until_ms);
-    if let Some(total) = report.total.as_ref().filter(|_| client.style.filter.is_empty()) {
+    if let Some(total) = report
+        .total
+        .as_ref()
+        .filter(|_| client.style.filter.is_empty())
+    {
         footer += &format!(
             ": {:.3} CPU hours, {:.3} GiB hours, {:.3} GPU hours",
             total.cpu_hours, total.memory_gib_hours, total.gpu_hours
@@ -134,7 +144,9 @@ async fn report(client: &Client, flags: Report) -> Outcome {
     }
     let mut listing = table
         .column("CPU HOURS", |row| format!("{:.3}", row.cpu_hours))
-        .column("MEMORY GIB HOURS", |row| format!("{:.3}", row.memory_gib_hours))
+        .column("MEMORY GIB HOURS", |row| {
+            format!("{:.3}", row.memory_gib_hours)
+        })
         .column("GPU HOURS", |row| format!("{:.3}", row.gpu_hours))
         .footer(footer)
         .finish(None);
@@ -155,10 +167,14 @@ fn warnings(request: &GetUsageRequest, report: &GetUsageResponse) -> Vec<String>
     }
     if request.since_ms > Some(report.since_ms) || request.until_ms > Some(report.until_ms) {
         let period = period(report.since_ms, report.until_ms);
-        warnings.push(format!("the period is rounded down to whole records: {period}"));
+        warnings.push(format!(
+            "the period is rounded down to whole records: {period}"
+        ));
     }
     if report.rows.is_empty() && (request.user.is_some() || !request.role.is_empty()) {
-        warnings.push("no usage in this period matches --user or --role; check the spelling".to_owned());
+        warnings.push(
+            "no usage in this period matches --user or --role; check the spelling".to_owned(),
+        );
     }
     warnings.extend(report.gap.map(|gap| {
         let period = period(gap.since_ms, gap.until_ms);
@@ -175,7 +191,12 @@ async fn retention(client: &Client, new: Option<Span>) -> Outcome {
         if new < old {
             // Only a valid request is worth a prompt.
             set_retention(client, new, true).await?;
-            confirm(client, &[format!("delete usage older than {new}; the retention is {old}")])?;
+            confirm(
+                client,
+                &[format!(
+                    "delete usage older than {new}; the retention is {old}"
+                )],
+            )?;
         }
         revision = Some(set_retention(client, new, dry_run).await?);
         report = fetch(client, &request).await?;
@@ -184,10 +205,16 @@ async fn retention(client: &Client, new: Option<Span>) -> Outcome {
     let text = if dry_run && new.is_some() {
         format!("usage would be kept for {retention}")
     } else {
-        format!("usage is kept for {retention}; records begin at {}", local_time(since))
+        format!(
+            "usage is kept for {retention}; records begin at {}",
+            local_time(since)
+        )
     };
-    UsageRetentionView::new(retention.to_string(), retention.0, Time(since), dry_run)
-        .print(&client.style, revision, &text)
+    UsageRetentionView::new(retention.to_string(), retention.0, Time(since), dry_run).print(
+        &client.style,
+        revision,
+        &text,
+    )
 }
 
 async fn set_retention(client: &Client, retention: Span, dry_run: bool) -> Outcome<u64> {
@@ -205,7 +232,9 @@ async fn set_retention(client: &Client, retention: Span, dry_run: bool) -> Outco
 /// Parses a date or time, local unless it has an offset, or an age, which is rounded down to a
 /// whole hour. Returns milliseconds since the Unix epoch.
 fn parse_time(text: &str) -> Result<u64, String> {
-    let today = jiff::Timestamp::now().to_zoned_datetime(TimeZone::system()).date();
+    let today = jiff::Timestamp::now()
+        .to_zoned_datetime(TimeZone::system())
+        .date();
     let civil = match text {
         // A report never reaches beyond the present.
         "now" => return Ok(u64::MAX),
@@ -229,7 +258,9 @@ fn period(since_ms: u64, until_ms: u64) -> String {
 
 fn local_time(ms: u64) -> String {
     let at = jiff::Timestamp::from_millisecond(ms.cast_signed()).unwrap_or(jiff::Timestamp::MAX);
-    at.to_zoned_datetime(TimeZone::system()).strftime("%F %R %Z").to_string()
+    at.to_zoned_datetime(TimeZone::system())
+        .strftime("%F %R %Z")
+        .to_string()
 }
 
 #[cfg(test)]

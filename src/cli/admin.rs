@@ -136,7 +136,9 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
         Command::Snapshot(command) => Box::pin(snapshot::run(globals, command)).await,
         Command::PrepareSecure(flags) => Box::pin(secure_check::run(&client()?, flags)).await,
         Command::Upgrade(Upgrade::Check) => upgrade::check(&client()?).await,
-        Command::Upgrade(Upgrade::Wait(flags)) => Box::pin(upgrade::wait::run(client()?, &flags)).await,
+        Command::Upgrade(Upgrade::Wait(flags)) => {
+            Box::pin(upgrade::wait::run(client()?, &flags)).await
+        }
         Command::Debug(Debug::Bundle { file, force }) => {
             Box::pin(bundle::write(&client()?, &file, force)).await
         }

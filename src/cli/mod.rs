@@ -376,7 +376,10 @@ async fn run(cli: Cli) -> Outcome<u8> {
     let client = || Client::new(globals);
     let done = |()| 0;
     if has_log(&cli.command) {
-        let is_interactive = matches!(cli.command, Command::Dev(_) | Command::Demo(_) | Command::Bench(_));
+        let is_interactive = matches!(
+            cli.command,
+            Command::Dev(_) | Command::Demo(_) | Command::Bench(_)
+        );
         daemon::start_log(globals.verbose, !is_interactive)?;
     }
     match cli.command {
@@ -393,7 +396,9 @@ async fn run(cli: Cli) -> Outcome<u8> {
             quota::scenario::simulate(&file, &globals.style()).map(done)
         }
         Command::Quota(command) => quota::run(&client()?, command).await.map(done),
-        Command::Usage(command) => Box::pin(accounting::run(&client()?, command)).await.map(done),
+        Command::Usage(command) => Box::pin(accounting::run(&client()?, command))
+            .await
+            .map(done),
         Command::Access(command) => Box::pin(access::run(&client()?, command)).await.map(done),
         Command::Token(command) => Box::pin(token::run(&client()?, command)).await.map(done),
         Command::Join(flags) => Box::pin(join::run(flags, &globals.style())).await.map(done),
@@ -417,14 +422,26 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Master(flags) => master::run(flags, &globals.style()).await.map(done),
         Command::Agent(agent::Command::Start(flags)) => {
             let settings = load(&flags, globals)?.settings;
-            daemon::supervised("agent", settings.metrics.as_deref(), Box::pin(daemon::agent::start(&settings))).await.map(done)
+            daemon::supervised(
+                "agent",
+                settings.metrics.as_deref(),
+                Box::pin(daemon::agent::start(&settings)),
+            )
+            .await
+            .map(done)
         }
         Command::Agent(agent::Command::Check(flags)) => {
             daemon::check::run(&flags, globals, &globals.style()).await
         }
         Command::Service(service::Command::Start(flags)) => {
             let settings = load(&flags, globals)?.settings;
-            daemon::supervised("service", settings.metrics.as_deref(), Box::pin(service::start(&settings))).await.map(done)
+            daemon::supervised(
+                "service",
+                settings.metrics.as_deref(),
+                Box::pin(service::start(&settings)),
+            )
+            .await
+            .map(done)
         }
         Command::Kube(command) => kube::run(command, globals, &globals.style()).await,
         Command::Bench(flags) => bench::run(flags, &globals.style()).await.map(done),

@@ -22,7 +22,10 @@ const FOR_FRAMEWORKS: &str = "GroupService";
 /// Each RPC, and a command line that calls it.
 const REACHED: [(&str, &str); 48] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
-    ("AccountingService.SetUsageRetention", "mete usage retention 90d"),
+    (
+        "AccountingService.SetUsageRetention",
+        "mete usage retention 90d",
+    ),
     ("AdminService.GetStatus", "mete status"),
     ("AdminService.List", "mete node list"),
     ("AdminService.Get", "mete node show n1"),

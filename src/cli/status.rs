@@ -37,9 +37,15 @@ pub async fn run(client: &Client) -> Outcome {
             let (_, objects) = client.cluster.list(Kind::Node, Filter::default()).await?;
             nodes.extend(objects.into_iter().filter_map(super::node::of));
         }
-        status.warnings.extend(problems::find(client, &nodes).await?);
+        status
+            .warnings
+            .extend(problems::find(client, &nodes).await?);
         nodes.retain(|it| !["ready", "unhealthy", "gone"].contains(&it.state.as_str()));
-        away.extend(nodes.into_iter().map(|node| (node.name, node.state, node.state_since_ms)));
+        away.extend(
+            nodes
+                .into_iter()
+                .map(|node| (node.name, node.state, node.state_since_ms)),
+        );
     }
     let (text, problem) = (text(&status, &away), problem(&status));
     StatusView::new(&status).print_checked(&client.style, status.revision, &text, &problem)

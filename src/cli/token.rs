@@ -119,7 +119,11 @@ async fn create(client: &Client, flags: Create) -> Outcome {
     let token = create_token(&client.cluster, profile, flags.ttl.into(), flags.uses).await?;
     let (id, text) = (format!("{:.12}", token.id()), token.to_string());
     // The secret is shown only once, so `-q` must print it instead of the id.
-    let name = if client.style.format == crate::output::Format::Name { &text } else { &id };
+    let name = if client.style.format == crate::output::Format::Name {
+        &text
+    } else {
+        &id
+    };
     TokenCreatedView::new(name, &text).print(&client.style, None, &text)?;
     let uses = display::count(flags.uses, "use");
     note(&format!(

@@ -35,8 +35,12 @@ async fn gather(client: &Client, ignored: &[String]) -> Outcome<(u64, ClusterHea
     let mut health = ClusterHealth::default();
     for (master, status) in local_statuses(&raft).await {
         // Only a warning reports this, in older releases too.
-        let is_full = |it: &String| it.starts_with("the disk of this master is") && it.contains(" full");
-        if status.as_ref().is_ok_and(|it| it.warnings.iter().any(is_full)) {
+        let is_full =
+            |it: &String| it.starts_with("the disk of this master is") && it.contains(" full");
+        if status
+            .as_ref()
+            .is_ok_and(|it| it.warnings.iter().any(is_full))
+        {
             health.low_on_space.insert(master.id);
         }
         if let Err(CliError { message, .. }) = status {

@@ -274,8 +274,17 @@ impl Daemon for Agent {
         let settings = self.device_settings().err();
         let disk = self.agent.disk.collect_below.zip(self.agent.disk.min_free);
         let disk = disk.filter(|(collect_below, min_free)| (1..*min_free).contains(collect_below));
-        let disk = disk.map(|_| ("disk.collect_below", "must be 0 or at least disk.min_free".to_owned()));
-        part.into_iter().chain(devices).chain(settings).chain(disk).collect()
+        let disk = disk.map(|_| {
+            (
+                "disk.collect_below",
+                "must be 0 or at least disk.min_free".to_owned(),
+            )
+        });
+        part.into_iter()
+            .chain(devices)
+            .chain(settings)
+            .chain(disk)
+            .collect()
     }
 
     fn masters(&mut self) -> Option<&mut Vec<String>> {

@@ -55,7 +55,7 @@ impl Default for Batch {
             metrics: None,
             masters: Vec::new(),
             listen: None,
-default_listen: "127.0.0.1:7445".to_owned(),
+            default_listen: "127.0.0.1:7445".to_owned(),
             standby: false,
             advertise: None,
             insecure: false,
@@ -71,8 +71,8 @@ impl Batch {
     /// The configured listen address, or the default.
     #[must_use]
     pub fn address(&self) -> &str {
- self.listen.as_ref().unwrap_or(&self.default_listen)
-}
+        self.listen.as_ref().unwrap_or(&self.default_listen)
+    }
 
     /// Builds the framework's configuration.
     #[must_use]
@@ -93,8 +93,15 @@ impl Daemon for Batch {
     fn settings() -> Vec<Setting> {
         vec![
             common::masters(|batch| &mut batch.masters),
-            Setting::maybe("listen", "Listen address of the batch API; port 0 picks a free port. By default the port is \
-                 7445, or a free one if that is taken or the framework is not named batch", LISTENER, "127.0.0.1:7445", |batch| &mut batch.listen).flag("listen", "ADDR"),
+            Setting::maybe(
+                "listen",
+                "Listen address of the batch API; port 0 picks a free port. By default the port is \
+                 7445, or a free one if that is taken or the framework is not named batch",
+                LISTENER,
+                "127.0.0.1:7445",
+                |batch| &mut batch.listen,
+            )
+            .flag("listen", "ADDR"),
             common::advertise("batch.example:7445", |batch| &mut batch.advertise),
             common::insecure(|batch| &mut batch.insecure),
             common::metrics("0.0.0.0:7455", |batch| &mut batch.metrics),

@@ -14,9 +14,16 @@ use super::{Daemon, common};
 const SPREAD: Kind<Option<Spread>> = Kind {
     read: |text| match text {
         "none" => Ok(None),
-        _ => text.parse::<Spread>().map(Some).map_err(|bad| bad.to_string()),
+        _ => text
+            .parse::<Spread>()
+            .map(Some)
+            .map_err(|bad| bad.to_string()),
     },
-    show: |spread| spread.as_ref().map_or_else(|| "none".to_owned(), Spread::to_string),
+    show: |spread| {
+        spread
+            .as_ref()
+            .map_or_else(|| "none".to_owned(), Spread::to_string)
+    },
 };
 
 /// Whether the replacement starts first.
@@ -74,7 +81,10 @@ impl Default for Service {
             cpus: MilliCpu(500),
             memory: Bytes(64 << 20),
             band: Band::default(),
-            spread: Some(Spread { label: NODE.to_owned(), most: 0 }),
+            spread: Some(Spread {
+                label: NODE.to_owned(),
+                most: 0,
+            }),
             start_first: true,
             command: Vec::new(),
             partition: Partition::default(),
@@ -88,7 +98,9 @@ impl Service {
     pub fn config(&self) -> Config {
         let mut task = TaskSpec::command(&self.name, &self.command);
         task.run.partition = self.partition;
-        let mut claim = Claim::cpu_milli(self.cpus.0).memory(self.memory).band(self.band);
+        let mut claim = Claim::cpu_milli(self.cpus.0)
+            .memory(self.memory)
+            .band(self.band);
         if let Some(spread) = &self.spread {
             claim = claim.spread(&spread.to_string());
         }

@@ -56,7 +56,16 @@ fn other<S: Daemon>(setting: &Setting<S>) -> Vec<String> {
             one("127.0.0.1:1")
         }
         (Some(_), Form::One) => {
-            let tries = ["/other", "oldest", "host", "spill", "fail", "stop-first", "7", "7MiB"];
+            let tries = [
+                "/other",
+                "oldest",
+                "host",
+                "spill",
+                "fail",
+                "stop-first",
+                "7",
+                "7MiB",
+            ];
             let taken = |text: &&&str| {
                 let mut settings = S::default();
                 setting.take(&mut settings, &one(text)).is_ok()

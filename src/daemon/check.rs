@@ -59,13 +59,21 @@ pub async fn run(flags: &Flags<Agent>, globals: &Globals, style: &Style) -> Outc
     checks.extend(masters(&agent.masters).await);
     if let Some(node) = host.node {
         if host.is_running && holder.is_none() {
-            let fact = "not checked: no leader answers, or these credentials may not read nodes".to_owned();
-            checks.push(Check::new("registration", Found::Warn, fact, format!("mete why node {node}")));
+            let fact = "not checked: no leader answers, or these credentials may not read nodes"
+                .to_owned();
+            checks.push(Check::new(
+                "registration",
+                Found::Warn,
+                fact,
+                format!("mete why node {node}"),
+            ));
         }
-        checks.extend(holder.map(|holder| if host.is_running {
-            registration_row(&node, holder)
-        } else {
-            name_row(&node, host.registered.as_deref(), &holder)
+        checks.extend(holder.map(|holder| {
+            if host.is_running {
+                registration_row(&node, holder)
+            } else {
+                name_row(&node, host.registered.as_deref(), &holder)
+            }
         }));
     }
     listing("AgentCheck", &checks).print(style)?;
@@ -85,7 +93,9 @@ fn of_host(row: host::Row) -> Check {
 async fn running_api(settings: &Agent, node: Option<&Node>) -> Check {
     let name = "node API";
     // A configured `advertise` address may be reachable only from outside.
-    let address = node.filter(|_| settings.advertise.is_none()).map_or(&settings.listen, |it| &it.node_address);
+    let address = node
+        .filter(|_| settings.advertise.is_none())
+        .map_or(&settings.listen, |it| &it.node_address);
     if address.ends_with(":0") {
         let fact = "not checked: the running agent's port is unknown".to_owned();
         return Check::new(name, Found::Warn, fact, "give its address with --listen");
@@ -93,13 +103,29 @@ async fn running_api(settings: &Agent, node: Option<&Node>) -> Check {
     let asked = async {
         let channel = mete_client::dialer().dial_node(address).await;
         let mut health = HealthClient::new(channel.map_err(|error| root_cause(&error))?);
-        health.check(HealthCheckRequest::default()).await.map_err(|status| status.message().to_owned())
+        health
+            .check(HealthCheckRequest::default())
+            .await
+            .map_err(|status| status.message().to_owned())
     };
-    match timeout(ANSWER_TIMEOUT, asked).await.unwrap_or_else(|_| Err("timed out".to_owned())) {
-        Ok(_) => Check::new(name, Found::Ok, format!("the running agent answers at {address}"), ""),
+    match timeout(ANSWER_TIMEOUT, asked)
+        .await
+        .unwrap_or_else(|_| Err("timed out".to_owned()))
+    {
+        Ok(_) => Check::new(
+            name,
+            Found::Ok,
+            format!("the running agent answers at {address}"),
+            "",
+        ),
         Err(why) => {
             let fact = format!("the running agent does not answer at {address}: {why}");
-            Check::new(name, Found::Fail, fact, "see its log, and restart it if it hangs")
+            Check::new(
+                name,
+                Found::Fail,
+                fact,
+                "see its log, and restart it if it hangs",
+            )
         }
     }
 }
@@ -255,14 +281,28 @@ async fn holder(masters: &[String], name: &str) -> Option<Option<Node>> {
 /// The leader's view of a running agent.
 fn registration_row(name: &str, node: Option<Node>) -> Check {
     let row = |found, fact: String, fix: &str| Check::new("registration", found, fact, fix);
-    let is_connected = |it: &Node| it.connected.unwrap_or(!["unreachable", "gone"].contains(&it.state.as_str()));
+    let is_connected = |it: &Node| {
+        it.connected
+            .unwrap_or(!["unreachable", "gone"].contains(&it.state.as_str()))
+    };
     let Some(node) = node.filter(is_connected) else {
         let fact = format!("the agent is running, but is not connected to the leader as {name}");
-        return row(Found::Fail, fact, "see the agent's log, and give this check the same settings");
+        return row(
+            Found::Fail,
+            fact,
+            "see the agent's log, and give this check the same settings",
+        );
     };
-    let (fact, fix) = (format!("{name} is {}", node.state), format!("mete why node {name}"));
+    let (fact, fix) = (
+        format!("{name} is {}", node.state),
+        format!("mete why node {name}"),
+    );
     if !node.problems.is_empty() {
-        row(Found::Fail, format!("{fact}: {}", node.problems.join("; ")), &fix)
+        row(
+            Found::Fail,
+            format!("{fact}: {}", node.problems.join("; ")),
+            &fix,
+        )
     } else if node.state == "ready" {
         row(Found::Ok, fact, "")
     } else {

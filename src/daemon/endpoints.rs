@@ -25,7 +25,12 @@ pub(super) async fn serve(daemon: &'static str, listener: TcpListener) -> Infall
         let labels = [("daemon", daemon), ("version", env!("CARGO_PKG_VERSION"))];
         samples.gauge("build_info", "The daemon and its release", &labels, 1.0);
         let dropped = mete_broker::DROPPED_LOG_LINES.load(Ordering::Relaxed) as f64;
-        samples.counter("log_lines_dropped", "Lines that stderr did not take", &[], dropped);
+        samples.counter(
+            "log_lines_dropped",
+            "Lines that stderr did not take",
+            &[],
+            dropped,
+        );
         mete_client::metrics::collect(samples);
     });
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
@@ -43,7 +48,10 @@ pub(super) async fn serve(daemon: &'static str, listener: TcpListener) -> Infall
                 answer(&request)
             })
         });
-        let connection = http1::Builder::new().keep_alive(false).half_close(true).serve_connection(TokioIo::new(stream), service);
+        let connection = http1::Builder::new()
+            .keep_alive(false)
+            .half_close(true)
+            .serve_connection(TokioIo::new(stream), service);
         tokio::spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection));
     }
 }
@@ -51,7 +59,9 @@ pub(super) async fn serve(daemon: &'static str, listener: TcpListener) -> Infall
 fn answer(request: &Request<hyper::body::Incoming>) -> Response<String> {
     let line = |status, text: &str| (status, "text/plain; charset=utf-8", format!("{text}\n"));
     let (status, content_type, body) = match request.uri().path() {
-        _ if ![Method::GET, Method::HEAD].contains(request.method()) => line(StatusCode::METHOD_NOT_ALLOWED, "use GET"),
+        _ if ![Method::GET, Method::HEAD].contains(request.method()) => {
+            line(StatusCode::METHOD_NOT_ALLOWED, "use GET")
+        }
         "/metrics" => (StatusCode::OK, metrics::CONTENT_TYPE, metrics::render()),
         "/healthz" => line(StatusCode::OK, "ok"),
         "/readyz" => match metrics::check_ready() {
@@ -60,6 +70,8 @@ fn answer(request: &Request<hyper::body::Incoming>) -> Response<String> {
         },
         _ => line(StatusCode::NOT_FOUND, "try /metrics, /healthz or /readyz"),
     };
-    let response = Response::builder().status(status).header(CONTENT_TYPE, content_type);
+    let response = Response::builder()
+        .status(status)
+        .header(CONTENT_TYPE, content_type);
     response.body(body).expect("the header is valid")
 }

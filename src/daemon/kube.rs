@@ -78,7 +78,13 @@ pub async fn run(flags: Command, globals: &Globals, style: &Style) -> Outcome<u8
     match flags {
         Command::Start(flags) => {
             let told = load(&flags, globals)?;
-            super::supervised("kube", told.settings.metrics.as_deref(), Box::pin(start(&told.settings))).await.map(|()| 0)
+            super::supervised(
+                "kube",
+                told.settings.metrics.as_deref(),
+                Box::pin(start(&told.settings)),
+            )
+            .await
+            .map(|()| 0)
         }
         Command::Manifests(flags) => manifests(&flags, globals, style).await.map(|()| 0),
         Command::Check(flags) => {

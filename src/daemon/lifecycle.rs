@@ -72,7 +72,12 @@ async fn notify_systemd(socket: String) -> Infallible {
             }
             reported = Some(ready);
         }
-        tokio::time::sleep(reported.as_ref().map_or(START_POLL_INTERVAL, |_| STATUS_INTERVAL)).await;
+        tokio::time::sleep(
+            reported
+                .as_ref()
+                .map_or(START_POLL_INTERVAL, |_| STATUS_INTERVAL),
+        )
+        .await;
     }
 }
 

@@ -47,7 +47,11 @@ pub fn start_log(verbose: u8, with_events: bool) -> Outcome {
         .log_internal_errors(false);
     // A second start in one process (tests) keeps the first.
     let _ = if is_text {
-        let builder = if is_terminal { builder } else { builder.with_ansi(false) };
+        let builder = if is_terminal {
+            builder
+        } else {
+            builder.with_ansi(false)
+        };
         builder.with_target(false).try_init()
     } else {
         builder.json().try_init()

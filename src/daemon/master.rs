@@ -96,9 +96,14 @@ pub async fn run(flags: Command, style: &Style) -> Outcome {
             init(&directory, init_mode(flags)?, style).await
         }
         Command::Start(flags) => {
-let settings = secure::prepare_start(load_local(&flags)?)?;
-super::supervised("master", settings.metrics.as_deref(), Box::pin(start(&settings))).await
-}
+            let settings = secure::prepare_start(load_local(&flags)?)?;
+            super::supervised(
+                "master",
+                settings.metrics.as_deref(),
+                Box::pin(start(&settings)),
+            )
+            .await
+        }
         Command::Secure(flags) => {
             secure::convert(&state_directory(flags.state_dir.as_deref())?, &flags, style)
         }

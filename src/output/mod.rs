@@ -50,7 +50,10 @@ impl Format {
     /// environment.
     #[must_use]
     pub fn is_machine(self) -> bool {
-        matches!(self, Self::Json | Self::Jsonl | Self::Yaml | Self::Csv | Self::Name)
+        matches!(
+            self,
+            Self::Json | Self::Jsonl | Self::Yaml | Self::Csv | Self::Name
+        )
     }
 }
 
@@ -251,7 +254,11 @@ impl Listing {
 
     fn csv(&self, style: &Style) -> String {
         let all = self.field_names();
-        let fields = if style.fields.is_empty() { &all } else { &style.fields };
+        let fields = if style.fields.is_empty() {
+            &all
+        } else {
+            &style.fields
+        };
         let mut text = csv::record(fields.iter().map(|field| field.as_str().into()));
         for row in &self.rows {
             let values = fields.iter().map(|field| find(&row.facts, field).cloned());
@@ -309,9 +316,12 @@ impl Listing {
         let (heads, cells): (Vec<String>, Vec<Vec<String>>) = if style.fields.is_empty() {
             let width = match style.format {
                 Format::Wide => self.columns.len(),
-                Format::Table | Format::Json | Format::Jsonl | Format::Yaml | Format::Csv | Format::Name => {
-                    self.narrow
-                }
+                Format::Table
+                | Format::Json
+                | Format::Jsonl
+                | Format::Yaml
+                | Format::Csv
+                | Format::Name => self.narrow,
             };
             let heads = self
                 .columns

@@ -36,7 +36,9 @@ use crate::driver::{self, LedgerSnapshot, Query};
 use crate::link::read_key;
 use crate::runtime::logs::{self, Begin, LogReader, Position};
 use crate::runtime::{RunName, Sessions};
-use crate::task_dir::{COLLECTED_FILE, END_FILE, log_directory, owner_name, read_owner, run_name, task_directory};
+use crate::task_dir::{
+    COLLECTED_FILE, END_FILE, log_directory, owner_name, read_owner, run_name, task_directory,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -79,7 +81,9 @@ impl NodeApi {
     }
 
     fn is_collected(&self, run: &RunName) -> bool {
-        task_directory(&self.state_directory, run).join(COLLECTED_FILE).exists()
+        task_directory(&self.state_directory, run)
+            .join(COLLECTED_FILE)
+            .exists()
     }
 
     /// Checks that the caller may access a run, which may have ended or not have started.
@@ -449,7 +453,10 @@ impl Follower {
     fn end(&self, over: bool) -> LogEnd {
         match (over, self.end_file()) {
             (true, end) if self.api.is_collected(&self.run) => LogEnd {
-                incomplete: format!("node {} collected it to free disk space", self.api.node_name),
+                incomplete: format!(
+                    "node {} collected it to free disk space",
+                    self.api.node_name
+                ),
                 ..end.unwrap_or_default()
             },
             (true, Some(mut end)) => {

@@ -20,10 +20,11 @@ use super::api::runtime_service_client::RuntimeServiceClient;
 use super::api::{
     AttachRequest, AuthConfig, CgroupDriver, Container, ContainerConfig, ContainerFilter,
     ContainerStats, ContainerStatsFilter, ContainerStatus, ContainerStatusRequest,
-    CreateContainerRequest, ExecRequest, ExecSyncRequest, ExecSyncResponse, Image, ImageSpec,
-    ImageFsInfoRequest, RemoveImageRequest, ImageStatusRequest, LinuxContainerResources, ListContainerStatsRequest, ListContainersRequest,
-    ListPodSandboxRequest, PodSandbox, PodSandboxConfig, PodSandboxFilter, PodSandboxStatus,
-    PodSandboxStatusRequest, PortForwardRequest, PullImageRequest, RemoveContainerRequest,
+    CreateContainerRequest, ExecRequest, ExecSyncRequest, ExecSyncResponse, Image,
+    ImageFsInfoRequest, ImageSpec, ImageStatusRequest, LinuxContainerResources,
+    ListContainerStatsRequest, ListContainersRequest, ListPodSandboxRequest, PodSandbox,
+    PodSandboxConfig, PodSandboxFilter, PodSandboxStatus, PodSandboxStatusRequest,
+    PortForwardRequest, PullImageRequest, RemoveContainerRequest, RemoveImageRequest,
     RemovePodSandboxRequest, ReopenContainerLogRequest, RunPodSandboxRequest, RuntimeConfigRequest,
     StartContainerRequest, StatusRequest, StopContainerRequest, StopPodSandboxRequest,
     UpdateContainerResourcesRequest, VersionRequest,
@@ -246,16 +247,24 @@ impl Client {
 
     /// Removes an image with all of its names.
     pub(super) async fn remove_image(&self, id: &str) -> Result<(), CriError> {
-        let image = Some(ImageSpec { image: id.to_owned() });
+        let image = Some(ImageSpec {
+            image: id.to_owned(),
+        });
         let mut line = self.images.clone();
-        ignore_missing(self.slow_call(line.remove_image(RemoveImageRequest { image })).await)
+        ignore_missing(
+            self.slow_call(line.remove_image(RemoveImageRequest { image }))
+                .await,
+        )
     }
 
     /// A directory on the file system that holds the images.
     pub(super) async fn image_directory(&self) -> Result<Option<String>, CriError> {
         let mut line = self.images.clone();
         let info = within(QUICK_TIMEOUT, line.image_fs_info(ImageFsInfoRequest {})).await?;
-        Ok(info.image_filesystems.into_iter().find_map(|it| Some(it.fs_id?.mountpoint)))
+        Ok(info
+            .image_filesystems
+            .into_iter()
+            .find_map(|it| Some(it.fs_id?.mountpoint)))
     }
 
     /// Pulls an image and returns its id. Has no timeout: drop the future to cancel.

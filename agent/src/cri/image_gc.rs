@@ -25,11 +25,18 @@ pub(super) async fn find(cx: &RunContext, name: &str) -> Result<Option<String>, 
 }
 
 /// Pulls an image. It can be collected after the run, unless the node already had it.
-pub(super) async fn pull(cx: &RunContext, name: &str, login: Option<AuthConfig>) -> Result<String, CriError> {
+pub(super) async fn pull(
+    cx: &RunContext,
+    name: &str,
+    login: Option<AuthConfig>,
+) -> Result<String, CriError> {
     let before = find(cx, name).await?;
     let pulled = cx.client.pull(name, login, &cx.sandbox).await?;
     // Some runtimes answer a pull with a digest instead of the id.
-    if let Some(id) = find(cx, name).await?.filter(|id| before.as_ref() != Some(id)) {
+    if let Some(id) = find(cx, name)
+        .await?
+        .filter(|id| before.as_ref() != Some(id))
+    {
         cx.shared.images.add(&id, name, &cx.desk);
     }
     Ok(pulled)
@@ -43,13 +50,21 @@ impl CriRuntime {
     /// A directory on the images' file system; `None` if no runtime answers.
     pub(crate) async fn image_directory(&self) -> Option<PathBuf> {
         self.answering().borrow().as_ref()?;
-        self.shared().client.as_ref()?.image_directory().await.ok()?.map(PathBuf::from)
+        self.shared()
+            .client
+            .as_ref()?
+            .image_directory()
+            .await
+            .ok()?
+            .map(PathBuf::from)
     }
 
     /// Removes one image that no run has asked for within `min_idle`. False if none was removed.
     pub(crate) async fn collect_image(&self, min_idle: Span) -> bool {
         let removed = remove_one(self.shared(), min_idle).await;
-        removed.inspect_err(|error| tracing::warn!(%error, "cannot collect images")).unwrap_or(false)
+        removed
+            .inspect_err(|error| tracing::warn!(%error, "cannot collect images"))
+            .unwrap_or(false)
     }
 }
 
@@ -76,15 +91,23 @@ async fn remove_one(shared: &Shared, min_idle: Span) -> Result<bool, CriError> {
 }
 
 fn may_remove(image: &Image, pulled_as: &BTreeSet<String>, containers: &[Container]) -> bool {
-    let is_own = |tag: &String| pulled_as.iter().any(|name| short_name(name) == short_name(tag));
+    let is_own = |tag: &String| {
+        pulled_as
+            .iter()
+            .any(|name| short_name(name) == short_name(tag))
+    };
     let is_image = |name: &String| *name == image.id || image.repo_digests.contains(name);
-    let prevents = |it: &Container| is_image(&it.image_ref) || is_image(&it.image_id) || it.labels.contains_key(KUBELET_LABEL);
+    let prevents = |it: &Container| {
+        is_image(&it.image_ref) || is_image(&it.image_id) || it.labels.contains_key(KUBELET_LABEL)
+    };
     !image.pinned && image.repo_tags.iter().all(is_own) && !containers.iter().any(prevents)
 }
 
 /// An image's name without the defaults that the runtime adds.
 fn short_name(name: &str) -> &str {
-    name.trim_start_matches("docker.io/").trim_start_matches("library/").trim_end_matches(":latest")
+    name.trim_start_matches("docker.io/")
+        .trim_start_matches("library/")
+        .trim_end_matches(":latest")
 }
 
 #[cfg(test)]
@@ -94,15 +117,38 @@ mod tests {
     #[test]
     fn keeps_images_that_are_pinned_used_or_shared_with_a_kubelet() {
         let names = BTreeSet::from(["busybox".to_owned()]);
-        let image = Image { id: "sha256:1".into(), repo_tags: vec!["docker.io/library/busybox:latest".into()], ..Image::default() };
+        let image = Image {
+            id: "sha256:1".into(),
+            repo_tags: vec!["docker.io/library/busybox:latest".into()],
+            ..Image::default()
+        };
         let container = |image: &str, label: &str| Container {
             image_ref: image.into(),
             labels: [(label.into(), String::new())].into(),
             ..Container::default()
         };
-        assert!(may_remove(&image, &names, &[container("sha256:2", "other")]));
-        assert!(!may_remove(&image, &names, &[container("sha256:1", "other")]));
-        assert!(!may_remove(&image, &names, &[container("sha256:2", KUBELET_LABEL)]));
-        assert!(!may_remove(&Image { pinned: true, ..image }, &names, &[]));
+        assert!(may_remove(
+            &image,
+            &names,
+            &[container("sha256:2", "other")]
+        ));
+        assert!(!may_remove(
+            &image,
+            &names,
+            &[container("sha256:1", "other")]
+        ));
+        assert!(!may_remove(
+            &image,
+            &names,
+            &[container("sha256:2", KUBELET_LABEL)]
+        ));
+        assert!(!may_remove(
+            &Image {
+                pinned: true,
+                ..image
+            },
+            &names,
+            &[]
+        ));
     }
 }

@@ -28,7 +28,8 @@ struct PulledImage {
 impl PulledImage {
     fn add_user(&mut self, run: &Arc<Mailbox>) {
         let run = Arc::downgrade(run);
-        self.users.retain(|user| user.strong_count() > 0 && !user.ptr_eq(&run));
+        self.users
+            .retain(|user| user.strong_count() > 0 && !user.ptr_eq(&run));
         self.users.push(run);
         self.used_ms = now_ms();
     }
@@ -78,7 +79,10 @@ impl PulledImages {
             .filter(|(_, it)| now_ms().abs_diff(it.used_ms) >= min_idle.0)
             .collect();
         unused.sort_by_key(|(_, it)| it.used_ms);
-        unused.into_iter().map(|(id, it)| (id.clone(), it.names.clone())).collect()
+        unused
+            .into_iter()
+            .map(|(id, it)| (id.clone(), it.names.clone()))
+            .collect()
     }
 
     fn save(&self, all: &BTreeMap<String, PulledImage>) {

@@ -111,7 +111,11 @@ pub fn run(config: &Config) -> Checked {
         }
     }
     let node = checked.node.as_deref().unwrap_or("agent");
-    let directories = [state_directory(home, held), disk_space(config), run_directory(config, node)];
+    let directories = [
+        state_directory(home, held),
+        disk_space(config),
+        run_directory(config, node),
+    ];
     checked.rows.extend(directories);
     if let Err(copied) = binding::Host::read(&config.roots).check(home) {
         checked.rows.push(refused("identity", &copied.into()));
@@ -126,10 +130,22 @@ pub fn run(config: &Config) -> Checked {
 /// Runs the operator's health check, if there is one.
 pub async fn health(config: &Config, node: &str) -> Option<Row> {
     let (name, program) = ("health check", config.health_check.program.as_ref()?);
-    Some(match health_check::run(program, config.health_check.timeout, node).await {
-        None => Row::new(name, Outcome::Ok, format!("{} passes", program.display()), ""),
-        Some(problem) => Row::new(name, Outcome::Fail, problem, "fix the problem, or correct health.program"),
-    })
+    Some(
+        match health_check::run(program, config.health_check.timeout, node).await {
+            None => Row::new(
+                name,
+                Outcome::Ok,
+                format!("{} passes", program.display()),
+                "",
+            ),
+            Some(problem) => Row::new(
+                name,
+                Outcome::Fail,
+                problem,
+                "fix the problem, or correct health.program",
+            ),
+        },
+    )
 }
 
 fn disk_space(config: &Config) -> Row {
@@ -143,7 +159,10 @@ fn disk_space(config: &Config) -> Row {
     match space.problem(path) {
         Some(problem) => Row::new(name, Outcome::Fail, problem, fix),
         None if space.needs_collection() => {
-            let fact = format!("{fact}: finished tasks' logs are deleted below {}, or when inodes run out", Bytes(space.collect_below));
+            let fact = format!(
+                "{fact}: finished tasks' logs are deleted below {}, or when inodes run out",
+                Bytes(space.collect_below)
+            );
             Row::new(name, Outcome::Warn, fact, fix)
         }
         None => Row::new(name, Outcome::Ok, fact, ""),
@@ -198,7 +217,16 @@ fn containers(config: &Config) -> Row {
                 "start containerd, give its socket with --containers, or use --containers off";
             // The default socket may belong to a containerd that only serves Docker.
             let is_chosen = matches!(config.containers, cri::Socket::At(_));
-            Row::new(name, if is_chosen { Outcome::Fail } else { Outcome::Warn }, fact, fix)
+            Row::new(
+                name,
+                if is_chosen {
+                    Outcome::Fail
+                } else {
+                    Outcome::Warn
+                },
+                fact,
+                fix,
+            )
         }
     }
 }

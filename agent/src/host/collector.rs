@@ -41,23 +41,36 @@ pub(super) struct Collector {
 impl Collector {
     /// Never returns.
     pub(super) async fn run(&self, health: &Health) {
-        tokio::join!(self.expire_tasks(), self.collect_tasks(), self.collect_images(health));
+        tokio::join!(
+            self.expire_tasks(),
+            self.collect_tasks(),
+            self.collect_images(health)
+        );
     }
 
     async fn known_runs(&self) -> Option<BTreeSet<String>> {
         let rows = driver::ledger(&self.queries).await?.rows;
-        Some(rows.iter().map(|row| run_name(&row.key).as_str().to_owned()).collect())
+        Some(
+            rows.iter()
+                .map(|row| run_name(&row.key).as_str().to_owned())
+                .collect(),
+        )
     }
 
     async fn space(&self, path: &Path) -> Option<DiskSpace> {
         let (path, thresholds) = (path.to_owned(), self.thresholds);
-        spawn_blocking(move || DiskSpace::read(&path, thresholds)).await.ok()?.ok()
+        spawn_blocking(move || DiskSpace::read(&path, thresholds))
+            .await
+            .ok()?
+            .ok()
     }
 
     async fn expire_tasks(&self) {
         while let Some(known) = self.known_runs().await {
             let (home, keep) = (self.home.clone(), self.keep);
-            if let Ok(removed @ 1..) = spawn_blocking(move || sweep::sweep(&home, keep, &known)).await {
+            if let Ok(removed @ 1..) =
+                spawn_blocking(move || sweep::sweep(&home, keep, &known)).await
+            {
                 tracing::info!(removed, "removed old task directories");
             }
             sleep(SWEEP_INTERVAL).await;
@@ -67,14 +80,23 @@ impl Collector {
     async fn collect_tasks(&self) {
         loop {
             let _elapsed = timeout(TASK_INTERVAL, self.released.notified()).await;
-            if !self.space(&self.home).await.is_some_and(|it| it.needs_collection()) {
+            if !self
+                .space(&self.home)
+                .await
+                .is_some_and(|it| it.needs_collection())
+            {
                 continue;
             }
             // The loop may itself be waiting for space. End files alone then tell what has finished.
-            let known = timeout(LEDGER_TIMEOUT, self.known_runs()).await.ok().flatten();
+            let known = timeout(LEDGER_TIMEOUT, self.known_runs())
+                .await
+                .ok()
+                .flatten();
             let (home, thresholds, began) = (self.home.clone(), self.thresholds, Instant::now());
             match spawn_blocking(move || sweep::collect(&home, thresholds, known.as_ref())).await {
-                Ok(tasks @ 1..) => tracing::info!(target: "mete::event", kind = "tasks_collected", tasks, "disk pressure: collected the data of finished tasks"),
+                Ok(tasks @ 1..) => {
+                    tracing::info!(target: "mete::event", kind = "tasks_collected", tasks, "disk pressure: collected the data of finished tasks")
+                }
                 // Limits the cost of scanning while other data causes the pressure.
                 _ => sleep(began.elapsed() * 10).await,
             }
@@ -93,10 +115,16 @@ impl Collector {
         let path = self.containers.image_directory().await?;
         loop {
             let space = self.space(&path).await?;
-            let min_idle = if space.is_full() { Span::ZERO } else { MIN_IMAGE_IDLE };
+            let min_idle = if space.is_full() {
+                Span::ZERO
+            } else {
+                MIN_IMAGE_IDLE
+            };
             if !space.needs_collection() || !self.containers.collect_image(min_idle).await {
                 let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
-                return space.problem(&path).filter(|_| device(&path) != device(&self.home));
+                return space
+                    .problem(&path)
+                    .filter(|_| device(&path) != device(&self.home));
             }
         }
     }

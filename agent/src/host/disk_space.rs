@@ -35,10 +35,20 @@ impl DiskSpace {
     }
 
     fn new(size: u64, free: u64, thresholds: DiskThresholds) -> Self {
-        let min_free = thresholds.min_free.unwrap_or(DEFAULT_MIN_FREE.min(size / 10));
-        let default = DEFAULT_COLLECT_BELOW.min(size / 2).max(min_free.saturating_mul(2));
+        let min_free = thresholds
+            .min_free
+            .unwrap_or(DEFAULT_MIN_FREE.min(size / 10));
+        let default = DEFAULT_COLLECT_BELOW
+            .min(size / 2)
+            .max(min_free.saturating_mul(2));
         let collect_below = thresholds.collect_below.unwrap_or(default);
-        Self { size, free, collect_below, min_free, lacks_inodes: false }
+        Self {
+            size,
+            free,
+            collect_below,
+            min_free,
+            lacks_inodes: false,
+        }
     }
 
     pub(super) fn needs_collection(&self) -> bool {
@@ -52,7 +62,8 @@ impl DiskSpace {
     /// The text omits the free space, because every change of it would be sent to the leader.
     pub(super) fn problem(&self, path: &Path) -> Option<String> {
         let (path, min_free) = (path.display(), Bytes(self.min_free));
-        self.is_full().then(|| format!("the disk of {path} is full (less than {min_free} free)"))
+        self.is_full()
+            .then(|| format!("the disk of {path} is full (less than {min_free} free)"))
     }
 }
 
@@ -70,7 +81,11 @@ mod tests {
             (500_000, 1_000, (true, false)),
         ] {
             let space = DiskSpace::new(size_mib << 20, free_mib << 20, DiskThresholds::default());
-            assert_eq!((space.needs_collection(), space.is_full()), expected, "{space:?}");
+            assert_eq!(
+                (space.needs_collection(), space.is_full()),
+                expected,
+                "{space:?}"
+            );
         }
     }
 }

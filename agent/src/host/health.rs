@@ -40,10 +40,21 @@ pub(super) struct Health {
 
 impl Health {
     /// A node with a health check is unhealthy until that has passed.
-    pub(super) fn new(node: &str, home: &Path, thresholds: DiskThresholds, check: &HealthCheck) -> Self {
-        let health = Self { node: node.to_owned(), ..Self::default() };
+    pub(super) fn new(
+        node: &str,
+        home: &Path,
+        thresholds: DiskThresholds,
+        check: &HealthCheck,
+    ) -> Self {
+        let health = Self {
+            node: node.to_owned(),
+            ..Self::default()
+        };
         health.set(Source::StateDisk, disk_problem(home, thresholds));
-        health.set(Source::Program, check.program.as_ref().map(|_| PENDING.to_owned()));
+        health.set(
+            Source::Program,
+            check.program.as_ref().map(|_| PENDING.to_owned()),
+        );
         health
     }
 
@@ -62,8 +73,12 @@ impl Health {
         }
         let (previous, object) = (all.remove(&source), &self.node);
         match (&problem, previous) {
-            (Some(problem), _) if problem != PENDING => tracing::warn!(target: "mete::event", kind = "node_unhealthy", object, "{object}: unhealthy: {problem}"),
-            (None, Some(problem)) if problem != PENDING => tracing::info!(target: "mete::event", kind = "problem_resolved", object, "{object}: resolved: {problem}"),
+            (Some(problem), _) if problem != PENDING => {
+                tracing::warn!(target: "mete::event", kind = "node_unhealthy", object, "{object}: unhealthy: {problem}")
+            }
+            (None, Some(problem)) if problem != PENDING => {
+                tracing::info!(target: "mete::event", kind = "problem_resolved", object, "{object}: resolved: {problem}")
+            }
             _ => {}
         }
         all.extend(problem.map(|problem| (source, problem)));
@@ -85,7 +100,10 @@ impl Health {
             let problem = match timeout(DISK_TIMEOUT, &mut probe).await {
                 Ok(problem) => problem,
                 Err(_hung) => {
-                    self.set(Source::StateDisk, Some(format!("the disk of {} does not respond", home.display())));
+                    self.set(
+                        Source::StateDisk,
+                        Some(format!("the disk of {} does not respond", home.display())),
+                    );
                     probe.await
                 }
             };
@@ -95,7 +113,10 @@ impl Health {
 
     pub(super) async fn watch_program(&self, check: &HealthCheck) {
         while let Some(program) = &check.program {
-            self.set(Source::Program, health_check::run(program, check.timeout, &self.node).await);
+            self.set(
+                Source::Program,
+                health_check::run(program, check.timeout, &self.node).await,
+            );
             sleep(check.interval.into()).await;
         }
     }

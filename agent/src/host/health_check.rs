@@ -30,23 +30,37 @@ impl Drop for ProcessGroup {
 /// Returns the problem, or `None` if the check passes.
 pub(super) async fn run(program: &Path, timeout: Span, node: &str) -> Option<String> {
     let failure = execute(program, timeout, node).await;
-    let failure = failure.unwrap_or_else(|error| Some(format!("cannot run: {}", script_fault(program, &error).unwrap_or(error.to_string()))))?;
+    let failure = failure.unwrap_or_else(|error| {
+        Some(format!(
+            "cannot run: {}",
+            script_fault(program, &error).unwrap_or(error.to_string())
+        ))
+    })?;
     Some(format!("health check {} {failure}", program.display()))
 }
 
 /// Explains the kernel's misleading errors for a script with a bad first line.
 fn script_fault(program: &Path, error: &io::Error) -> Option<String> {
     match error.raw_os_error()? {
-        libc::ENOEXEC => Some("it is not a binary for this machine and has no valid #! line".to_owned()),
+        libc::ENOEXEC => {
+            Some("it is not a binary for this machine and has no valid #! line".to_owned())
+        }
         libc::ENOENT => {
             let mut head = Vec::new();
-            std::fs::File::open(program).ok()?.take(256).read_to_end(&mut head).ok()?;
+            std::fs::File::open(program)
+                .ok()?
+                .take(256)
+                .read_to_end(&mut head)
+                .ok()?;
             let head = String::from_utf8_lossy(&head);
             let line = head.strip_prefix("#!")?.split('\n').next()?;
             Some(if line.ends_with('\r') {
                 "it has Windows (CRLF) line endings".to_owned()
             } else {
-                format!("its interpreter {} does not exist", line.split_whitespace().next()?)
+                format!(
+                    "its interpreter {} does not exist",
+                    line.split_whitespace().next()?
+                )
             })
         }
         _ => None,
@@ -64,7 +78,10 @@ async fn execute(program: &Path, timeout: Span, node: &str) -> io::Result<Option
         .stderr(writer)
         .process_group(0)
         .spawn()?;
-    let group = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)).map(ProcessGroup);
+    let group = child
+        .id()
+        .and_then(|id| Pid::from_raw(id.try_into().ok()?))
+        .map(ProcessGroup);
     let (mut reader, mut output) = (reader, Vec::new());
     let exited = tokio::time::timeout(timeout.into(), async {
         tokio::select! {
@@ -79,9 +96,14 @@ async fn execute(program: &Path, timeout: Span, node: &str) -> io::Result<Option
         Some(status) => format!("failed ({status})"),
         None => format!("timed out after {timeout}"),
     };
-    let _held_open = tokio::time::timeout(OUTPUT_TIMEOUT, read_ends(&mut reader, &mut output)).await;
+    let _held_open =
+        tokio::time::timeout(OUTPUT_TIMEOUT, read_ends(&mut reader, &mut output)).await;
     let summary = summarize(&String::from_utf8_lossy(&output));
-    Ok(Some(if summary.is_empty() { failure } else { format!("{failure}: {summary}") }))
+    Ok(Some(if summary.is_empty() {
+        failure
+    } else {
+        format!("{failure}: {summary}")
+    }))
 }
 
 /// The first and last lines: Nagios plugins print their verdict first, and most scripts last.
@@ -89,7 +111,12 @@ fn summarize(output: &str) -> String {
     let plain = anstream::adapter::strip_str(output).to_string();
     let mut lines = plain.trim().lines();
     let ends = lines.next().into_iter().chain(lines.next_back());
-    let shorten = |line: &str| line.replace(char::is_control, " ").chars().take(MAX_LINE_CHARS).collect();
+    let shorten = |line: &str| {
+        line.replace(char::is_control, " ")
+            .chars()
+            .take(MAX_LINE_CHARS)
+            .collect()
+    };
     ends.map(shorten).collect::<Vec<String>>().join(" ... ")
 }
 

@@ -23,18 +23,16 @@ use uuid::Uuid;
 use super::admission::Policy;
 use super::binding::{self, Copied};
 use super::collector::Collector;
-use super::health::Health;
-use super::telemetry::{Telemetry, log_leader_contact};
 use super::foreign_pages::ForeignPages;
 use super::hardware::Hardware;
+use super::health::Health;
 use super::instance::{CONTAINER_RUNS, Instance};
 use super::inventory::ReserveError;
 use super::run_devices::RunDevices;
 use super::runtimes::Runtimes;
 use super::store::{SharedStore, Store};
-use super::{
-    NodeHost, cgroups, identity_socket, launch, private_state, run_devices, state_dir,
-};
+use super::telemetry::{Telemetry, log_leader_contact};
+use super::{NodeHost, cgroups, identity_socket, launch, private_state, run_devices, state_dir};
 use crate::api::node_api::{NodeApi, routes};
 use crate::cgroup::{
     Controller, Enforcement, EnforcementLevel, Interrupts, Isolation, PartLimits, disk_enforcement,
@@ -264,7 +262,12 @@ async fn run_until(
     let (asker, queries) = mpsc::channel(QUEUE);
     let (plugins, containers) = (run_devices::directory(&config), runtimes.containers.clone());
     let devices = run_devices.serve(plugins, &home, asker.clone(), containers.clone());
-    let health = Arc::new(Health::new(&instance.name, &home, config.disk, &config.health_check));
+    let health = Arc::new(Health::new(
+        &instance.name,
+        &home,
+        config.disk,
+        &config.health_check,
+    ));
     let host = NodeHost::new(
         run_devices,
         (runtimes.clone(), events),
@@ -273,7 +276,13 @@ async fn run_until(
         ContactFile::below(&instance.runs, instance.machine.boot_id.clone()),
         Arc::clone(&health),
     );
-    let upkeep = Box::pin(upkeep(&config, &instance.name, &host, asker.clone(), changes.subscribe()));
+    let upkeep = Box::pin(upkeep(
+        &config,
+        &instance.name,
+        &host,
+        asker.clone(),
+        changes.subscribe(),
+    ));
     let first = core.restore(recorded, found, rebooted, host.now());
     let (registered, name) = (changes.subscribe(), instance.name.clone());
     let (to_link, from_driver) = mpsc::channel(QUEUE);
@@ -520,8 +529,18 @@ fn upkeep<'a>(
     queries: mpsc::Sender<crate::driver::Query>,
     state: watch::Receiver<AgentState>,
 ) -> impl Future<Output = ()> + use<'a> {
-    let (health, home, thresholds) = (Arc::clone(&host.health), host.state_directory.clone(), config.disk);
-    let telemetry = Telemetry { state: state.clone(), problems: health.subscribe(), queries: queries.clone(), home: home.clone(), thresholds };
+    let (health, home, thresholds) = (
+        Arc::clone(&host.health),
+        host.state_directory.clone(),
+        config.disk,
+    );
+    let telemetry = Telemetry {
+        state: state.clone(),
+        problems: health.subscribe(),
+        queries: queries.clone(),
+        home: home.clone(),
+        thresholds,
+    };
     let collector = Collector {
         home,
         keep: config.keep_tasks,

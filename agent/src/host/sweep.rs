@@ -28,13 +28,20 @@ const URGENT_BELOW: u64 = 512 << 20;
 const DISK_PER_COLLECTED_TASK: u64 = 1 << 20;
 
 /// The directories of finished tasks with the times of their ends, oldest first.
-fn finished(state_directory: &Path, known: Option<&BTreeSet<String>>) -> Vec<(SystemTime, PathBuf)> {
-    let entries = std::fs::read_dir(state_directory.join("tasks")).into_iter().flatten();
+fn finished(
+    state_directory: &Path,
+    known: Option<&BTreeSet<String>>,
+) -> Vec<(SystemTime, PathBuf)> {
+    let entries = std::fs::read_dir(state_directory.join("tasks"))
+        .into_iter()
+        .flatten();
     let modified = |path: &Path| path.metadata().and_then(|found| found.modified()).ok();
     let boot = SystemTime::now() - Duration::from_millis(contact::now().0);
     let mut ended: Vec<_> = entries
         .flatten()
-        .filter(|entry| known.is_none_or(|it| !it.contains(entry.file_name().to_string_lossy().as_ref())))
+        .filter(|entry| {
+            known.is_none_or(|it| !it.contains(entry.file_name().to_string_lossy().as_ref()))
+        })
         .filter_map(|entry| {
             // A directory without an end file may be in use, unless a reboot ended its task.
             let path = entry.path();
@@ -47,11 +54,18 @@ fn finished(state_directory: &Path, known: Option<&BTreeSet<String>>) -> Vec<(Sy
 }
 
 /// Deletes finished tasks' data, oldest first, until the pressure ends. Returns how many tasks.
-pub(super) fn collect(state_directory: &Path, thresholds: DiskThresholds, known: Option<&BTreeSet<String>>) -> usize {
+pub(super) fn collect(
+    state_directory: &Path,
+    thresholds: DiskThresholds,
+    known: Option<&BTreeSet<String>>,
+) -> usize {
     let ended = finished(state_directory, known);
     let mut collected = 0;
     for (index, (when, path)) in ended.iter().enumerate() {
-        let Some(space) = DiskSpace::read(state_directory, thresholds).ok().filter(DiskSpace::needs_collection) else {
+        let Some(space) = DiskSpace::read(state_directory, thresholds)
+            .ok()
+            .filter(DiskSpace::needs_collection)
+        else {
             break;
         };
         let is_recent = when.elapsed().is_ok_and(|age| age < RECENT);
@@ -69,7 +83,9 @@ pub(super) fn collect(state_directory: &Path, thresholds: DiskThresholds, known:
         };
         match removed {
             Ok(()) => collected += 1,
-            Err(error) => tracing::debug!(path = %path.display(), %error, "cannot collect a task's data"),
+            Err(error) => {
+                tracing::debug!(path = %path.display(), %error, "cannot collect a task's data")
+            }
         }
     }
     collected
@@ -78,16 +94,31 @@ pub(super) fn collect(state_directory: &Path, thresholds: DiskThresholds, known:
 /// Keeps only who owned the task and how it ended. Returns whether there was anything else.
 fn remove_data(task: &Path) -> io::Result<bool> {
     let (log, marker) = (task.join("log"), task.join(COLLECTED_FILE));
-    let kept = [&log, &marker, &task.join(END_FILE), &task.join(OWNER_FILE), &last_state(&log)];
-    let entries = std::fs::read_dir(&log).into_iter().flatten().chain(std::fs::read_dir(task)?);
-    let data: Vec<_> = entries.flatten().map(|it| it.path()).filter(|it| !kept.contains(&it)).collect();
+    let kept = [
+        &log,
+        &marker,
+        &task.join(END_FILE),
+        &task.join(OWNER_FILE),
+        &last_state(&log),
+    ];
+    let entries = std::fs::read_dir(&log)
+        .into_iter()
+        .flatten()
+        .chain(std::fs::read_dir(task)?);
+    let data: Vec<_> = entries
+        .flatten()
+        .map(|it| it.path())
+        .filter(|it| !kept.contains(&it))
+        .collect();
     if data.is_empty() {
         return Ok(false);
     }
     // Readers must see the marker first, but a full disk may have room for it only afterwards.
     let marked = private_dir::write(&marker, &[]);
     data.iter().try_for_each(|path| removal::remove_all(path))?;
-    marked.or_else(|_| private_dir::write(&marker, &[])).map(|()| true)
+    marked
+        .or_else(|_| private_dir::write(&marker, &[]))
+        .map(|()| true)
 }
 
 /// Removes what is old, except the runs that are still known. Returns how many are gone.
@@ -124,14 +155,27 @@ mod tests {
             std::fs::create_dir_all(task(name).join("work"))?;
         }
         for (name, age) in [("old", 2), ("known", 2), ("recent", 0)] {
-            std::fs::File::create(task(name).join(END_FILE))?.set_modified(SystemTime::now() - RECENT * age)?;
+            std::fs::File::create(task(name).join(END_FILE))?
+                .set_modified(SystemTime::now() - RECENT * age)?;
         }
         std::fs::File::open(task("rebooted"))?.set_modified(SystemTime::UNIX_EPOCH)?;
         let known = BTreeSet::from(["known".to_owned()]);
-        let below = |bytes| collect(state.path(), DiskThresholds { collect_below: Some(bytes), min_free: None }, Some(&known));
+        let below = |bytes| {
+            collect(
+                state.path(),
+                DiskThresholds {
+                    collect_below: Some(bytes),
+                    min_free: None,
+                },
+                Some(&known),
+            )
+        };
 
         assert_eq!([0, u64::MAX, u64::MAX].map(below), [0, 2, 0]);
-        assert_eq!(names.map(|name| task(name).join("work").exists()), [false, false, true, true, true]);
+        assert_eq!(
+            names.map(|name| task(name).join("work").exists()),
+            [false, false, true, true, true]
+        );
         assert!(task("old").join(COLLECTED_FILE).exists());
         Ok(())
     }

@@ -26,14 +26,21 @@ pub(super) fn task_span(key: &RunKey) -> tracing::Span {
 pub(super) fn task_ended(key: &RunKey, end: &RunEnd) {
     // The text of any other ending can quote the task's command, which is private.
     let has_status = matches!(end.ending, Ending::Code(_) | Ending::Signal(_));
-    let outcome = if has_status { end.ending.to_string() } else { "see mete task show".to_owned() };
+    let outcome = if has_status {
+        end.ending.to_string()
+    } else {
+        "see mete task show".to_owned()
+    };
     let out_of_memory = end.out_of_memory.is_some();
     OOM_KILLS.fetch_add(out_of_memory.into(), Ordering::Relaxed);
     task_span(key).in_scope(|| tracing::info!(outcome, out_of_memory, "task exited"));
 }
 
 /// Logs each loss of the leader, and each registration after one.
-pub(super) async fn log_leader_contact(object: &str, mut state: watch::Receiver<AgentState>) -> Option<()> {
+pub(super) async fn log_leader_contact(
+    object: &str,
+    mut state: watch::Receiver<AgentState>,
+) -> Option<()> {
     state.wait_for(|it| it.linked).await.ok()?;
     loop {
         state.wait_for(|it| !it.linked).await.ok()?;
@@ -54,29 +61,63 @@ pub(super) struct Telemetry {
 
 impl Telemetry {
     pub(super) fn register(self) -> [Registration; 2] {
-        let (state, problems, runtime) = (self.state.clone(), self.problems.clone(), Handle::current());
+        let (state, problems, runtime) =
+            (self.state.clone(), self.problems.clone(), Handle::current());
         let readiness = metrics::readiness(move || {
             let mut problems = problems.borrow().clone();
             if !state.borrow().linked {
                 problems.push("not registered with a leader".to_owned());
             }
-            if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
+            if problems.is_empty() {
+                Ok(())
+            } else {
+                Err(problems.join("; "))
+            }
         });
-        [readiness, metrics::source(move |samples| self.sample(samples, &runtime))]
+        [
+            readiness,
+            metrics::source(move |samples| self.sample(samples, &runtime)),
+        ]
     }
 
     fn sample(&self, samples: &mut Samples, runtime: &Handle) {
         let mut gauge = |name, help, value: f64| samples.gauge(name, help, &[], value);
-        gauge("agent_registered", "Whether the agent is registered with a leader", self.state.borrow().linked.into());
-        gauge("agent_healthy", "Whether the node passes its health checks", self.problems.borrow().is_empty().into());
+        gauge(
+            "agent_registered",
+            "Whether the agent is registered with a leader",
+            self.state.borrow().linked.into(),
+        );
+        gauge(
+            "agent_healthy",
+            "Whether the node passes its health checks",
+            self.problems.borrow().is_empty().into(),
+        );
         if let Ok(disk) = DiskSpace::read(&self.home, self.thresholds) {
-            gauge("agent_disk_size_bytes", "Size of the state directory's disk", disk.size as f64);
-            gauge("agent_disk_free_bytes", "Free space on the state directory's disk", disk.free as f64);
+            gauge(
+                "agent_disk_size_bytes",
+                "Size of the state directory's disk",
+                disk.size as f64,
+            );
+            gauge(
+                "agent_disk_free_bytes",
+                "Free space on the state directory's disk",
+                disk.free as f64,
+            );
             let is_low = disk.needs_collection() || disk.is_full();
-            gauge("agent_disk_pressure", "Whether the state directory's disk is low on space or inodes", is_low.into());
+            gauge(
+                "agent_disk_pressure",
+                "Whether the state directory's disk is low on space or inodes",
+                is_low.into(),
+            );
         }
-        samples.counter("agent_oom_kills", "Tasks that the OOM killer ended", &[], OOM_KILLS.load(Ordering::Relaxed).into());
-        let ledger = async { tokio::time::timeout(LEDGER_TIMEOUT, driver::ledger(&self.queries)).await };
+        samples.counter(
+            "agent_oom_kills",
+            "Tasks that the OOM killer ended",
+            &[],
+            OOM_KILLS.load(Ordering::Relaxed).into(),
+        );
+        let ledger =
+            async { tokio::time::timeout(LEDGER_TIMEOUT, driver::ledger(&self.queries)).await };
         if let Ok(Some(ledger)) = runtime.block_on(ledger) {
             sample_ledger(samples, &ledger);
         }
@@ -86,15 +127,28 @@ impl Telemetry {
 fn sample_ledger(samples: &mut Samples, ledger: &LedgerSnapshot) {
     for phase in TaskPhase::ALL.into_iter().filter(|it| !it.is_terminal()) {
         let count = ledger.rows.iter().filter(|row| row.phase == phase).count();
-        samples.gauge("agent_tasks", "Tasks on this node", &[("phase", phase.word())], count as f64);
+        samples.gauge(
+            "agent_tasks",
+            "Tasks on this node",
+            &[("phase", phase.word())],
+            count as f64,
+        );
     }
     let devices = &ledger.inventory.devices;
     let classes: std::collections::BTreeSet<_> = devices.iter().map(|it| &it.class).collect();
     for class in classes {
         for (healthy, health) in [(true, "healthy"), (false, "unhealthy")] {
-            let count = devices.iter().filter(|it| it.class == *class && it.healthy == healthy).count();
+            let count = devices
+                .iter()
+                .filter(|it| it.class == *class && it.healthy == healthy)
+                .count();
             let labels = [("class", class.as_str()), ("health", health)];
-            samples.gauge("agent_devices", "Devices of this node", &labels, count as f64);
+            samples.gauge(
+                "agent_devices",
+                "Devices of this node",
+                &labels,
+                count as f64,
+            );
         }
     }
 }

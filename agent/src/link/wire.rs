@@ -17,7 +17,11 @@ use crate::core::{Event, HeldRun, KillTask, ResizeTask, RunKey, StartTask};
 pub(super) const RUNS_PER_MESSAGE: usize = 5_000;
 
 /// The messages that open a stream: pages of held runs, then the hello with the last page.
-pub(super) fn opening(identity: &Identity, hello: &Hello, problems: Vec<String>) -> Vec<wire::AgentMessage> {
+pub(super) fn opening(
+    identity: &Identity,
+    hello: &Hello,
+    problems: Vec<String>,
+) -> Vec<wire::AgentMessage> {
     let mut pages: Vec<Vec<wire::HeldRun>> = hello
         .held
         .chunks(RUNS_PER_MESSAGE)

@@ -213,7 +213,12 @@ impl Truth {
                 )));
             }
             Some(agent_message::Message::Inventory(inventory)) => self.look_at(&inventory),
-            Some(agent_message::Message::HeldRuns(_) | agent_message::Message::Health(_) | agent_message::Message::Goodbye(_)) | None => {}
+            Some(
+                agent_message::Message::HeldRuns(_)
+                | agent_message::Message::Health(_)
+                | agent_message::Message::Goodbye(_),
+            )
+            | None => {}
         }
     }
 

@@ -188,11 +188,17 @@ fn counters(master: &Master) -> BTreeMap<String, u64> {
 }
 
 /// The states of these nodes that only the leader's memory has. They replace `ready`.
-pub(crate) fn not_ready(master: &Master, agents: impl IntoIterator<Item = AgentId>) -> BTreeMap<AgentId, &'static str> {
+pub(crate) fn not_ready(
+    master: &Master,
+    agents: impl IntoIterator<Item = AgentId>,
+) -> BTreeMap<AgentId, &'static str> {
     let state_of = |id| {
         let leader = master.leader()?;
         let recovering = leader.agent_is_recovering(id).then_some("recovering");
-        Some((id, recovering.or_else(|| leader.agent_unhealthy(id).map(|_| "unhealthy"))?))
+        Some((
+            id,
+            recovering.or_else(|| leader.agent_unhealthy(id).map(|_| "unhealthy"))?,
+        ))
     };
     agents.into_iter().filter_map(state_of).collect()
 }

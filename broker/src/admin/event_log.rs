@@ -12,7 +12,8 @@ const MAX_VICTIMS: usize = 10;
 
 impl Names for State {
     fn node(&self, id: AgentId) -> String {
-        self.agent(id).map_or_else(|| id.to_string(), |it| it.node_name.clone())
+        self.agent(id)
+            .map_or_else(|| id.to_string(), |it| it.node_name.clone())
     }
 
     fn framework(&self, id: FrameworkId) -> String {
@@ -20,7 +21,10 @@ impl Names for State {
     }
 }
 
-#[expect(clippy::wildcard_enum_match_arm, reason = "a new event is logged by default")]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "a new event is logged by default"
+)]
 pub(super) fn log(event: &ClusterEvent, state: &State) {
     match &event.what {
         EventKind::TaskLaunched(framework, run, _)
@@ -29,10 +33,14 @@ pub(super) fn log(event: &ClusterEvent, state: &State) {
             let span = tracing::info_span!(target: "mete::task", "task", %framework, %run);
             if !span.is_disabled() {
                 let (kind, object, text, _) = event.texts(state);
-                span.in_scope(|| tracing::info!(target: "mete::task", kind, object, "{object}: {text}"));
+                span.in_scope(
+                    || tracing::info!(target: "mete::task", kind, object, "{object}: {text}"),
+                );
             }
         }
-        EventKind::DemandChanged(..) | EventKind::RolesSuppressed(..) | EventKind::RolesRevived(..) => {}
+        EventKind::DemandChanged(..)
+        | EventKind::RolesSuppressed(..)
+        | EventKind::RolesRevived(..) => {}
         EventKind::NodeUnreachable(_) | EventKind::NodeDeactivated(..) => {
             let (kind, object, text, _) = event.texts(state);
             tracing::warn!(target: "mete::event", kind, object, "{object}: {text}");

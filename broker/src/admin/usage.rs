@@ -44,7 +44,8 @@ pub async fn report(
     let mut total = Amounts::default();
     for (account, used) in report.accounts {
         let (user, role) = (&*account.user, account.role.as_str());
-        if request.user.as_ref().is_none_or(|it| it == user) && is_at_or_below(role, &request.role) {
+        if request.user.as_ref().is_none_or(|it| it == user) && is_at_or_below(role, &request.role)
+        {
             let user = if request.by_user { user } else { "" };
             let role = if request.by_role { role } else { "" };
             groups.entry((user, role)).or_default().add_scaled(used, 1);
@@ -63,7 +64,10 @@ pub async fn report(
         until_ms: period.end.0,
         kept_since_ms: window.since.0,
         retention_ms: window.retention.0,
-        rows: groups.into_iter().map(|(key, used)| row(key, used)).collect(),
+        rows: groups
+            .into_iter()
+            .map(|(key, used)| row(key, used))
+            .collect(),
         total: Some(row(("", ""), total)),
         gap,
     })

@@ -325,7 +325,9 @@ fn helps(
         ];
     }
     if code == Code::NoAgents {
-        let has_nodes = state.agents().any(|it| it.condition != mete_state::AgentCondition::Gone);
+        let has_nodes = state
+            .agents()
+            .any(|it| it.condition != mete_state::AgentCondition::Gone);
         return vec![if has_nodes {
             help("admin", "see why no node accepts tasks", "mete node list")
         } else {

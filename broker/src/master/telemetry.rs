@@ -46,7 +46,10 @@ impl Telemetry {
 
 impl Master {
     pub(super) fn log_leader(&mut self, status: RaftStatus) {
-        let (before, term) = (std::mem::replace(&mut self.telemetry.leader, status.leader), status.term);
+        let (before, term) = (
+            std::mem::replace(&mut self.telemetry.leader, status.leader),
+            status.term,
+        );
         if let Some(leader) = status.leader.filter(|it| Some(*it) != before) {
             self.counters.leader_changes = self.counters.leader_changes.saturating_add(1);
             let object = self.master_name(leader);

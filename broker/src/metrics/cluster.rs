@@ -22,11 +22,25 @@ const REUSE_FACTOR: u32 = 100;
 /// The limit for that reuse.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
-const NODE_STATES: [&str; 8] =
-    ["ready", "unhealthy", "recovering", "draining", "drained", "deactivated", "unreachable", "gone"];
+const NODE_STATES: [&str; 8] = [
+    "ready",
+    "unhealthy",
+    "recovering",
+    "draining",
+    "drained",
+    "deactivated",
+    "unreachable",
+    "gone",
+];
 
 /// A claim that waits for one of these reasons would not start with more resources either.
-const NOT_SHORT: [Code; 5] = [Code::Infeasible, Code::FrameworkAway, Code::Offered, Code::Declined, Code::QuotaLimit];
+const NOT_SHORT: [Code; 5] = [
+    Code::Infeasible,
+    Code::FrameworkAway,
+    Code::Offered,
+    Code::Declined,
+    Code::QuotaLimit,
+];
 
 /// The last result, and the counters that are sampled with it.
 #[derive(Default)]
@@ -57,7 +71,10 @@ impl ClusterMetrics {
 
     fn guarantees(&mut self, roles: &ByRole, unmet: &BTreeSet<&str>, now: Instant) {
         self.unmet.retain(|role, _| roles.contains_key(role));
-        for (role, _) in roles.iter().filter(|(_, kinds)| kinds.values().any(|it| it.guarantee > 0)) {
+        for (role, _) in roles
+            .iter()
+            .filter(|(_, kinds)| kinds.values().any(|it| it.guarantee > 0))
+        {
             let (labels, is_unmet) = ([("role", role.as_str())], unmet.contains(role.as_str()));
             let (seconds, since) = self.unmet.entry(role.clone()).or_default();
             if let Some(since) = since.filter(|_| is_unmet) {
@@ -65,9 +82,11 @@ impl ClusterMetrics {
             }
             *since = is_unmet.then_some(now);
             let help = "Whether work waits that would fit within the role's guarantee";
-            self.samples.gauge("quota_guarantee_unmet", help, &labels, is_unmet.into());
+            self.samples
+                .gauge("quota_guarantee_unmet", help, &labels, is_unmet.into());
             let help = "Time between scrapes that found the guarantee unmet";
-            self.samples.counter("quota_guarantee_unmet_seconds", help, &labels, *seconds);
+            self.samples
+                .counter("quota_guarantee_unmet_seconds", help, &labels, *seconds);
         }
     }
 }
@@ -98,7 +117,11 @@ impl LeaderView {
             capacity: leader.view().capacity(),
             offered,
             not_ready: master.read_state(|state| not_ready(master, state.agents().map(|it| it.id))),
-            waiting: leader.reasons().iter().map(|it| (it.framework, it.claim.clone(), it.reason)).collect(),
+            waiting: leader
+                .reasons()
+                .iter()
+                .map(|it| (it.framework, it.claim.clone(), it.reason))
+                .collect(),
         })
     }
 
@@ -115,38 +138,75 @@ impl LeaderView {
             *nodes.entry(word).or_default() += 1.0;
             if agent.condition == AgentCondition::Ready {
                 total.add(&Charge::of(&agent.inventory.total));
-                let all = [("total", Some(&agent.inventory.total)), ("granted", state.granted(agent.id))];
+                let all = [
+                    ("total", Some(&agent.inventory.total)),
+                    ("granted", state.granted(agent.id)),
+                ];
                 for (word, resources) in all {
                     for (memory, count) in resources.iter().flat_map(|it| it.local.iter()) {
                         if let Some(size) = memory.page {
-                            *pages.entry((size, word)).or_default() += count.saturating_mul(size.0) as f64;
+                            *pages.entry((size, word)).or_default() +=
+                                count.saturating_mul(size.0) as f64;
                         }
                     }
                 }
             }
         }
-        total.add(&state.counted_total().iter().map(|(name, count)| (Kind::Counted(name.clone()), count)).collect());
+        total.add(
+            &state
+                .counted_total()
+                .iter()
+                .map(|(name, count)| (Kind::Counted(name.clone()), count))
+                .collect(),
+        );
         for (word, count) in nodes {
             samples.gauge("nodes", "Nodes by state", &[("state", word)], count);
         }
         let help = "Resources of the reachable nodes, and what is granted and offered";
         let granted = state.used_in_all();
-        let kinds: BTreeSet<&Kind> = total.iter().chain(granted.iter()).map(|(kind, _)| kind).collect();
-        for (word, charge) in [("total", &total), ("granted", granted), ("offered", &self.offered)] {
+        let kinds: BTreeSet<&Kind> = total
+            .iter()
+            .chain(granted.iter())
+            .map(|(kind, _)| kind)
+            .collect();
+        for (word, charge) in [
+            ("total", &total),
+            ("granted", granted),
+            ("offered", &self.offered),
+        ] {
             for kind in &kinds {
-                resource(samples, ("cluster", help), ("state", word), kind, charge.get(kind));
+                resource(
+                    samples,
+                    ("cluster", help),
+                    ("state", word),
+                    kind,
+                    charge.get(kind),
+                );
             }
         }
         for ((size, word), bytes) in pages {
-            samples.gauge("cluster_hugepages_bytes", help, &[("state", word), ("size", &size.to_string())], bytes);
+            samples.gauge(
+                "cluster_hugepages_bytes",
+                help,
+                &[("state", word), ("size", &size.to_string())],
+                bytes,
+            );
         }
     }
 
     fn tasks(&self, samples: &mut Samples) {
         let mut ids = self.state.frameworks_with_runs();
         for framework in self.state.frameworks() {
-            let (help, is_connected) = ("Whether the framework is connected", framework.away.is_none());
-            samples.gauge("framework_connected", help, &[("framework", &framework.name)], is_connected.into());
+            let (help, is_connected) = (
+                "Whether the framework is connected",
+                framework.away.is_none(),
+            );
+            samples.gauge(
+                "framework_connected",
+                help,
+                &[("framework", &framework.name)],
+                is_connected.into(),
+            );
             ids.insert(framework.id);
         }
         for id in ids {
@@ -158,14 +218,22 @@ impl LeaderView {
             }
             let name = framework_name(&self.state, id);
             for (phase, count) in counts.into_iter().filter(|(phase, _)| !phase.is_terminal()) {
-                samples.gauge("tasks", "Live tasks", &[("framework", &name), ("phase", phase.word())], count);
+                samples.gauge(
+                    "tasks",
+                    "Live tasks",
+                    &[("framework", &name), ("phase", phase.word())],
+                    count,
+                );
             }
         }
     }
 
     /// Reports the waiting claims, and returns the roles whose guarantee would cover one.
     fn claims(&self, roles: &ByRole, samples: &mut Samples) -> BTreeSet<&str> {
-        let roles: BTreeMap<&str, _> = roles.iter().map(|(role, kinds)| (role.as_str(), kinds)).collect();
+        let roles: BTreeMap<&str, _> = roles
+            .iter()
+            .map(|(role, kinds)| (role.as_str(), kinds))
+            .collect();
         let mut unmet = BTreeSet::new();
         for (framework, claim, reason) in &self.waiting {
             let Some(record) = self.state.claim(*framework, claim) else {
@@ -173,9 +241,18 @@ impl LeaderView {
             };
             let role = &record.claim.role;
             let labels = [("role", role.as_str()), ("reason", reason.as_str())];
-            samples.gauge("claims_waiting", "Claims that wait for resources", &labels, 1.0);
+            samples.gauge(
+                "claims_waiting",
+                "Claims that wait for resources",
+                &labels,
+                1.0,
+            );
             if !NOT_SHORT.contains(reason) {
-                let covers = |path: &&str| roles.get(path).is_some_and(|it| self.is_guaranteed(record, it));
+                let covers = |path: &&str| {
+                    roles
+                        .get(path)
+                        .is_some_and(|it| self.is_guaranteed(record, it))
+                };
                 unmet.extend(role.with_ancestors().filter(covers));
             }
         }
@@ -184,10 +261,16 @@ impl LeaderView {
 
     /// Whether the claim's next start needs a guaranteed kind, and stays within all of them.
     fn is_guaranteed(&self, record: &ClaimRecord, role: &BTreeMap<Kind, Numbers>) -> bool {
-        let (task, tasks) = (Charge::of_shape(&record.claim.shape), self.state.start_together(record).max(1));
+        let (task, tasks) = (
+            Charge::of_shape(&record.claim.shape),
+            self.state.start_together(record).max(1),
+        );
         let mut fits = task.iter().filter_map(|(kind, amount)| {
             let numbers = role.get(kind).filter(|it| it.guarantee > 0)?;
-            Some(amount.saturating_mul(tasks.into()) <= numbers.guarantee.saturating_sub(numbers.used))
+            Some(
+                amount.saturating_mul(tasks.into())
+                    <= numbers.guarantee.saturating_sub(numbers.used),
+            )
         });
         fits.next() == Some(true) && fits.all(|it| it)
     }
@@ -197,10 +280,26 @@ fn quota(roles: &ByRole, samples: &mut Samples) {
     for (role, kinds) in roles {
         for (kind, numbers) in kinds {
             for (name, help, amount) in [
-                ("quota_guarantee", "The role's guarantee", Some(numbers.guarantee)),
-                ("quota_used", "Granted to the role and its descendants", Some(numbers.used)),
-                ("quota_borrowed", "Usage above the guarantee", Some(numbers.borrowed)),
-                ("quota_lent", "Idle guarantee that other roles use", Some(numbers.lent)),
+                (
+                    "quota_guarantee",
+                    "The role's guarantee",
+                    Some(numbers.guarantee),
+                ),
+                (
+                    "quota_used",
+                    "Granted to the role and its descendants",
+                    Some(numbers.used),
+                ),
+                (
+                    "quota_borrowed",
+                    "Usage above the guarantee",
+                    Some(numbers.borrowed),
+                ),
+                (
+                    "quota_lent",
+                    "Idle guarantee that other roles use",
+                    Some(numbers.lent),
+                ),
                 ("quota_limit", "The role's limit", numbers.limit),
             ] {
                 if let Some(amount) = amount {
@@ -212,7 +311,13 @@ fn quota(roles: &ByRole, samples: &mut Samples) {
 }
 
 /// Reports an amount under a name that ends in its unit.
-fn resource(samples: &mut Samples, (prefix, help): (&str, &'static str), label: (&'static str, &str), kind: &Kind, amount: u64) {
+fn resource(
+    samples: &mut Samples,
+    (prefix, help): (&str, &'static str),
+    label: (&'static str, &str),
+    kind: &Kind,
+    amount: u64,
+) {
     let (unit, scale, more) = match kind {
         Kind::Cpu => ("cpu_cores", 1000.0, None),
         Kind::PinnedCpu => ("exclusive_cores", 1.0, None),
@@ -222,5 +327,10 @@ fn resource(samples: &mut Samples, (prefix, help): (&str, &'static str), label: 
         Kind::Counted(name) => ("licences", 1.0, Some(("name", name.as_str()))),
     };
     let labels: Vec<_> = [label].into_iter().chain(more).collect();
-    samples.gauge(&format!("{prefix}_{unit}"), help, &labels, amount as f64 / scale);
+    samples.gauge(
+        &format!("{prefix}_{unit}"),
+        help,
+        &labels,
+        amount as f64 / scale,
+    );
 }

@@ -74,7 +74,9 @@ impl AgentService for Agents {
         let outbox = Outbox::new(AgentQueue::new(OUTBOX_BYTES));
         let (link, listener) = self.handle.new_link();
         let reader = outbox.reader(listener);
-        self.handle.attach_agent(link, hello, problems, Arc::clone(&outbox)).await?;
+        self.handle
+            .attach_agent(link, hello, problems, Arc::clone(&outbox))
+            .await?;
         drop(turn);
         let handle = self.handle.clone();
         Ok(Response::new(Box::pin(AgentStream {
@@ -125,7 +127,14 @@ async fn receive_hello(
                     return Err(status::invalid_field("held_runs", fault));
                 }
             }
-            Some(Message::Statuses(_) | Message::Beacon(_) | Message::Inventory(_) | Message::Health(_) | Message::Goodbye(_)) | None => {
+            Some(
+                Message::Statuses(_)
+                | Message::Beacon(_)
+                | Message::Inventory(_)
+                | Message::Health(_)
+                | Message::Goodbye(_),
+            )
+            | None => {
                 let fault = "the first message of the stream must be a hello, after pages of \
                              held runs if there are any";
                 return Err(status::invalid_field("hello", fault));
@@ -148,7 +157,10 @@ async fn take_in(
         };
         let Some(event) = read_message(link, message)? else {
             // A stream that the master ends does not count as flapping.
-            end_outbox(&outbox, &Refusal::new(Code::AgentUnavailable, "the agent is shutting down"));
+            end_outbox(
+                &outbox,
+                &Refusal::new(Code::AgentUnavailable, "the agent is shutting down"),
+            );
             break;
         };
         handle.send_patiently(event).await?;
@@ -157,7 +169,10 @@ async fn take_in(
 }
 
 /// `None` for the agent's goodbye.
-fn read_message(link: LinkId, message: wire::agent_message::Message) -> Result<Option<Event>, Status> {
+fn read_message(
+    link: LinkId,
+    message: wire::agent_message::Message,
+) -> Result<Option<Event>, Status> {
     use wire::agent_message::Message;
     let invalid = |faults: Faults| status::invalid(&faults);
     Ok(Some(match message {
@@ -199,7 +214,12 @@ fn read_message(link: LinkId, message: wire::agent_message::Message) -> Result<O
 
 /// Truncates instead of refusing, so that a long report cannot disconnect a node.
 fn read_problems(problems: &[String]) -> Vec<String> {
-    let printable = |text: &String| text.chars().filter(|it| !it.is_control()).take(MAX_PROBLEM_CHARS).collect();
+    let printable = |text: &String| {
+        text.chars()
+            .filter(|it| !it.is_control())
+            .take(MAX_PROBLEM_CHARS)
+            .collect()
+    };
     problems.iter().take(MAX_PROBLEMS).map(printable).collect()
 }
 

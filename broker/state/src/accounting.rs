@@ -55,7 +55,11 @@ impl Amounts {
         let gpus = (resources.devices.iter())
             .filter(|share| share.class.as_str().split('/').next() == Some("gpu"))
             .map(|share| i128::from(share.milli));
-        Self([resources.cpu.0.into(), resources.memory.0.into(), gpus.sum()])
+        Self([
+            resources.cpu.0.into(),
+            resources.memory.0.into(),
+            gpus.sum(),
+        ])
     }
 
     /// Adds `other * factor`. Wrapping keeps a sum exact even if its terms overflow.
@@ -244,11 +248,12 @@ impl Accounting {
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = UsageRecord> {
-        self.entries().map(|(bucket, account, changes)| UsageRecord {
-            bucket,
-            account: account.clone(),
-            changes,
-        })
+        self.entries()
+            .map(|(bucket, account, changes)| UsageRecord {
+                bucket,
+                account: account.clone(),
+                changes,
+            })
     }
 }
 
@@ -256,7 +261,11 @@ fn pop_before(
     buckets: &mut CowMap<(Timestamp, Account), Changes>,
     boundary: Timestamp,
 ) -> Option<((Timestamp, Account), Changes)> {
-    let key = buckets.first().filter(|(key, _)| key.0 < boundary)?.0.clone();
+    let key = buckets
+        .first()
+        .filter(|(key, _)| key.0 < boundary)?
+        .0
+        .clone();
     buckets.remove(&key).map(|changes| (key, changes))
 }
 
@@ -285,7 +294,11 @@ impl State {
         let window = self.accounting.window?;
         let first = window.bucket(period.start);
         let now = now.max(self.meta.clock);
-        let end = if period.end < now { window.bucket(period.end) } else { now };
+        let end = if period.end < now {
+            window.bucket(period.end)
+        } else {
+            now
+        };
         let limit = |at: Timestamp| at.min(now).max(window.since);
         let period = limit(first)..limit(end.max(first));
         let mut accounts = BTreeMap::<_, Amounts>::new();

@@ -74,7 +74,7 @@ impl Master {
             ..types::Resources::default()
         };
         let hello = Says::Hello(agent::Hello {
-problems: Vec::new(),
+            problems: Vec::new(),
             node_key: key.to_owned(),
             node_name: "n1".to_owned(),
             inventory: Some(types::Inventory {

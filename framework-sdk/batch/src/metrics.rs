@@ -27,7 +27,11 @@ fn readiness(shared: &Shared) -> Result<(), &'static str> {
     if !shared.is_connected() {
         return Err("not connected to a master");
     }
-    shared.ready.borrow().then_some(()).ok_or("loading the job queue")
+    shared
+        .ready
+        .borrow()
+        .then_some(())
+        .ok_or("loading the job queue")
 }
 
 #[allow(clippy::cast_precision_loss, reason = "Prometheus samples are floats")]
@@ -41,7 +45,9 @@ fn collect(shared: &Shared, samples: &mut Samples) {
     let mut jobs: BTreeMap<(String, JobState), f64> = BTreeMap::new();
     let mut ended = shared.read(|queue| {
         for job in queue.jobs() {
-            *jobs.entry((job.spec.role.clone(), job.state())).or_default() += 1.0;
+            *jobs
+                .entry((job.spec.role.clone(), job.state()))
+                .or_default() += 1.0;
         }
         queue.ended.clone()
     });
@@ -56,15 +62,28 @@ fn collect(shared: &Shared, samples: &mut Samples) {
     }
     for ((role, state), count) in jobs {
         let help = "Jobs in the queue, including ended ones that are still kept";
-        samples.gauge("batch_jobs", help, &[("role", &role), ("state", &label(state))], count);
+        samples.gauge(
+            "batch_jobs",
+            help,
+            &[("role", &role), ("state", &label(state))],
+            count,
+        );
     }
     for ((role, state), count) in ended {
         let outcome = label(wire_state(state));
         let labels = [("role", role.as_str()), ("outcome", &outcome)];
-        samples.counter("batch_elements_ended", "Job elements that have ended", &labels, count as f64);
+        samples.counter(
+            "batch_elements_ended",
+            "Job elements that have ended",
+            &labels,
+            count as f64,
+        );
     }
 }
 
 fn label(state: JobState) -> String {
-    state.as_str_name().trim_start_matches("JOB_STATE_").to_lowercase()
+    state
+        .as_str_name()
+        .trim_start_matches("JOB_STATE_")
+        .to_lowercase()
 }

@@ -126,13 +126,20 @@ impl Shared {
     }
 
     pub(crate) fn is_connected(&self) -> bool {
-        matches!(*self.session.connection().borrow(), Connection::Connected { .. })
+        matches!(
+            *self.session.connection().borrow(),
+            Connection::Connected { .. }
+        )
     }
 
     /// Waits until the session has ended. The queue is stale from then on.
     pub(crate) async fn closed(&self) {
         let mut connection = self.session.connection();
-        drop(connection.wait_for(|_| self.session.closed().is_some()).await);
+        drop(
+            connection
+                .wait_for(|_| self.session.closed().is_some())
+                .await,
+        );
     }
 
     /// Wakes the watchers if the queue has changed.

@@ -56,8 +56,13 @@ async fn until_vacant(config: &mut Config) -> Result<(), Error> {
     let (mut is_known, mut vacant_since) = (false, None);
     loop {
         let found = find(&mut cluster, config).await;
-        let state = found.as_ref().map(drop).map_err(|error| format!("not connected to a master: {error}"));
-        if readiness.send_replace(state.clone()) != state && let Err(why) = state {
+        let state = found
+            .as_ref()
+            .map(drop)
+            .map_err(|error| format!("not connected to a master: {error}"));
+        if readiness.send_replace(state.clone()) != state
+            && let Err(why) = state
+        {
             tracing::warn!(why, "the standby cannot watch the active process");
         }
         match found {
@@ -66,12 +71,16 @@ async fn until_vacant(config: &mut Config) -> Result<(), Error> {
             Ok(Some(row)) => {
                 let roles = &config.session.roles;
                 if !is_known && let Some(role) = row.roles.iter().find(|it| !roles.contains(it)) {
-                    tracing::warn!(role, "the framework has a role that this standby would not serve");
+                    tracing::warn!(
+                        role,
+                        "the framework has a role that this standby would not serve"
+                    );
                 }
                 is_known = true;
                 if row.state == "connected" {
                     vacant_since = None;
-                } else if vacant_since.get_or_insert_with(Instant::now).elapsed() >= TAKEOVER_DELAY {
+                } else if vacant_since.get_or_insert_with(Instant::now).elapsed() >= TAKEOVER_DELAY
+                {
                     return Ok(());
                 }
             }
@@ -90,7 +99,10 @@ fn client(config: &Config) -> Cluster {
 }
 
 /// Refreshes the list of masters, and reads the framework's record from the leader.
-async fn find(cluster: &mut Cluster, config: &mut Config) -> Result<Option<Framework>, admin::Error> {
+async fn find(
+    cluster: &mut Cluster,
+    config: &mut Config,
+) -> Result<Option<Framework>, admin::Error> {
     for master in cluster.raft().await?.masters {
         if !master.address.is_empty() && !config.session.masters.contains(&master.address) {
             config.session.masters.push(master.address);
@@ -98,7 +110,10 @@ async fn find(cluster: &mut Cluster, config: &mut Config) -> Result<Option<Frame
         }
     }
     let name = &config.session.name;
-    let filter = Filter { name: name.clone(), ..Filter::default() };
+    let filter = Filter {
+        name: name.clone(),
+        ..Filter::default()
+    };
     let (_, objects) = cluster.list(Kind::Framework, filter).await?;
     Ok(objects.into_iter().find_map(|object| {
         let Object::Framework(row) = object.object? else {
@@ -122,7 +137,13 @@ pub(crate) async fn watchdog(shared: Arc<Shared>) {
         }
     };
     let stalled = async {
-        drop(shared.ready.subscribe().wait_for(|is_loaded| *is_loaded).await);
+        drop(
+            shared
+                .ready
+                .subscribe()
+                .wait_for(|is_loaded| *is_loaded)
+                .await,
+        );
         while timeout(STALL_TIMEOUT, ping(&shared)).await.is_ok() {
             sleep(MAINTAIN_INTERVAL).await;
         }

@@ -99,5 +99,7 @@ pub async fn run(config: Config, shutdown: impl Future<Output = ()> + Send) -> R
         let is_ready = handle.is_connected().then_some(());
         is_ready.ok_or_else(|| "not connected to a master".to_owned())
     });
-    runner.run_until(pool.start_first(config.start_first), shutdown).await
+    runner
+        .run_until(pool.start_first(config.start_first), shutdown)
+        .await
 }

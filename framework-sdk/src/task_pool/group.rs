@@ -109,7 +109,8 @@ impl Group {
         let mut replaced = Vec::new();
         for (old, index) in std::mem::take(&mut self.outgoing) {
             let phase = live(&old).map(|it| it.phase);
-            let Some(phase) = phase.filter(|it| !it.is_terminal() && *it != TaskPhase::Finishing) else {
+            let Some(phase) = phase.filter(|it| !it.is_terminal() && *it != TaskPhase::Finishing)
+            else {
                 continue;
             };
             let is_replaced = match self.places.get(&index).filter(|_| index < self.count) {
@@ -254,7 +255,9 @@ impl Group {
     /// A snapshot has this run at this index.
     pub(super) fn find(&mut self, index: u32, found: &RunId, found_phase: TaskPhase) -> Found {
         match self.places.get_mut(&index) {
-            Some(IndexState::Taken { run, phase, since, .. }) if run == found => {
+            Some(IndexState::Taken {
+                run, phase, since, ..
+            }) if run == found => {
                 *phase = found_phase;
                 *since = since.or_else(|| works(found_phase).then(Instant::now));
                 Found::Placed
@@ -447,7 +450,12 @@ mod tests {
     #[test]
     fn a_pool_that_restarts_during_a_handover_stops_the_draining_run() {
         let (old, new) = (run("old#1"), run("new#1"));
-        let live = |run: &RunId| Some(RunInfo { phase: TaskPhase::Running, ..RunInfo::unknown(run.clone()) });
+        let live = |run: &RunId| {
+            Some(RunInfo {
+                phase: TaskPhase::Running,
+                ..RunInfo::unknown(run.clone())
+            })
+        };
         for [first, second] in [[&old, &new], [&new, &old]] {
             let mut group = Group::default();
             group.resize(1);

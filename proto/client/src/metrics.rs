@@ -22,13 +22,20 @@ pub(crate) static REFUSALS: AtomicU64 = AtomicU64::new(0);
 /// Reports the security metrics of this process. Call it on a blocking thread of the runtime.
 pub fn collect(samples: &mut Samples) {
     let refusals = REFUSALS.load(Ordering::Relaxed) as f64;
-    samples.counter("auth_refusals", "Calls refused for lack of a permission", &[], refusals);
+    samples.counter(
+        "auth_refusals",
+        "Calls refused for lack of a permission",
+        &[],
+        refusals,
+    );
     if let Some(credentials) = Credentials::of_process() {
         samples.gauge(
             "certificate_expiry_timestamp_seconds",
             "When this daemon's certificate expires; 0 if it cannot be read",
             &[],
-            tokio::runtime::Handle::current().block_on(credentials.expiry()).unwrap_or(0) as f64,
+            tokio::runtime::Handle::current()
+                .block_on(credentials.expiry())
+                .unwrap_or(0) as f64,
         );
     }
 }
@@ -39,7 +46,12 @@ pub(crate) struct Timed<S>(pub(crate) S);
 
 impl<S> Service<Request<Body>> for Timed<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>,
+    S: Service<
+            Request<Body>,
+            Response = Response<Body>,
+            Error = Infallible,
+            Future: Send + 'static,
+        >,
 {
     type Response = Response<Body>;
     type Error = Infallible;
@@ -60,7 +72,10 @@ where
                 let status = response.headers().get(Status::GRPC_STATUS);
                 let code = status.map_or(Code::Ok, |it| Code::from_bytes(it.as_bytes()));
                 let code = format!("{code:?}");
-                RPC_DURATION.observe(&[("method", known.unwrap_or("unknown")), ("code", &code)], start.elapsed());
+                RPC_DURATION.observe(
+                    &[("method", known.unwrap_or("unknown")), ("code", &code)],
+                    start.elapsed(),
+                );
             }
             Ok(response)
         })

@@ -87,7 +87,9 @@ impl Server {
                 .await;
         }
         let server = self.transport.layer(InterceptorLayer::new(check_owner));
-        server.serve_with_incoming(Timed(self.routes.prepare()), incoming).await
+        server
+            .serve_with_incoming(Timed(self.routes.prepare()), incoming)
+            .await
     }
 
     /// Serves the connections from `incoming` until `shutdown`, then waits for open calls to end.
@@ -167,7 +169,10 @@ impl Server {
         let connections = ReceiverStream::new(connections)
             .map(Gathered::new)
             .map(std::io::Result::Ok);
-        let (routes, never) = (Timed(Guarded(self.routes.prepare())), std::future::pending());
+        let (routes, never) = (
+            Timed(Guarded(self.routes.prepare())),
+            std::future::pending(),
+        );
         Box::pin(
             self.transport
                 .serve_with_incoming_shutdown(routes, connections, never),

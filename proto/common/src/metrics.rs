@@ -50,11 +50,16 @@ impl fmt::Debug for Registration {
     }
 }
 
-fn register<T: ?Sized + Send + Sync + 'static>(list: &Mutex<Vec<Weak<T>>>, closure: Arc<T>) -> Registration {
+fn register<T: ?Sized + Send + Sync + 'static>(
+    list: &Mutex<Vec<Weak<T>>>,
+    closure: Arc<T>,
+) -> Registration {
     let mut list = list.lock();
     list.retain(|it| it.strong_count() > 0);
     list.push(Arc::downgrade(&closure));
-    Registration { _closure: Box::new(closure) }
+    Registration {
+        _closure: Box::new(closure),
+    }
 }
 
 fn registered<T: ?Sized>(list: &Mutex<Vec<Weak<T>>>) -> Vec<Arc<T>> {
@@ -114,13 +119,31 @@ struct Metric {
 
 impl Samples {
     /// Reports `mete_NAME`.
-    pub fn gauge(&mut self, name: &str, help: &'static str, labels: &[(&'static str, &str)], value: f64) {
-        *self.series(name, help, MetricType::Gauge).entry(owned(labels)).or_default() += value;
+    pub fn gauge(
+        &mut self,
+        name: &str,
+        help: &'static str,
+        labels: &[(&'static str, &str)],
+        value: f64,
+    ) {
+        *self
+            .series(name, help, MetricType::Gauge)
+            .entry(owned(labels))
+            .or_default() += value;
     }
 
     /// Reports `mete_NAME_total`.
-    pub fn counter(&mut self, name: &str, help: &'static str, labels: &[(&'static str, &str)], value: f64) {
-        *self.series(name, help, MetricType::Counter).entry(owned(labels)).or_default() += value;
+    pub fn counter(
+        &mut self,
+        name: &str,
+        help: &'static str,
+        labels: &[(&'static str, &str)],
+        value: f64,
+    ) {
+        *self
+            .series(name, help, MetricType::Counter)
+            .entry(owned(labels))
+            .or_default() += value;
     }
 
     /// Takes over the metrics of `other`, which replace those of the same name.
@@ -128,14 +151,26 @@ impl Samples {
         self.0.extend(other.0);
     }
 
-    fn series(&mut self, name: &str, help: &'static str, kind: MetricType) -> &mut BTreeMap<Labels, f64> {
+    fn series(
+        &mut self,
+        name: &str,
+        help: &'static str,
+        kind: MetricType,
+    ) -> &mut BTreeMap<Labels, f64> {
         let series = BTreeMap::new();
-        &mut self.0.entry(name.to_owned()).or_insert(Metric { help, kind, series }).series
+        &mut self
+            .0
+            .entry(name.to_owned())
+            .or_insert(Metric { help, kind, series })
+            .series
     }
 }
 
 fn owned(labels: &[(&'static str, &str)]) -> Labels {
-    labels.iter().map(|(key, value)| (*key, (*value).to_owned())).collect()
+    labels
+        .iter()
+        .map(|(key, value)| (*key, (*value).to_owned()))
+        .collect()
 }
 
 impl Collector for Samples {
@@ -175,20 +210,32 @@ impl Histogram {
     #[must_use]
     pub const fn latency(name: &'static str, help: &'static str) -> Self {
         let buckets = || histogram::Histogram::new(exponential_buckets(0.000_25, 2.0, 16));
-        Self { name, help, buckets, series: OnceLock::new() }
+        Self {
+            name,
+            help,
+            buckets,
+            series: OnceLock::new(),
+        }
     }
 
     /// For queues: buckets from 0.25 s to three days.
     #[must_use]
     pub const fn waiting(name: &'static str, help: &'static str) -> Self {
         let buckets = || histogram::Histogram::new(exponential_buckets(0.25, 4.0, 11));
-        Self { name, help, buckets, series: OnceLock::new() }
+        Self {
+            name,
+            help,
+            buckets,
+            series: OnceLock::new(),
+        }
     }
 
     /// Records a duration.
     pub fn observe(&'static self, labels: &[(&'static str, &str)], duration: Duration) {
         if ENABLED.load(Ordering::Relaxed) {
-            self.series().get_or_create(&owned(labels)).observe(duration.as_secs_f64());
+            self.series()
+                .get_or_create(&owned(labels))
+                .observe(duration.as_secs_f64());
         }
     }
 
@@ -212,7 +259,10 @@ mod tests {
             }
         });
         let text = render();
-        assert!(text.contains(r#"mete_things_total{name="a\"} 1\nb\\"} 3"#), "{text}");
+        assert!(
+            text.contains(r#"mete_things_total{name="a\"} 1\nb\\"} 3"#),
+            "{text}"
+        );
         drop(registration);
         assert_eq!(render(), "");
     }

@@ -341,7 +341,7 @@ fn of_frameworks() -> Vec<Sample> {
     };
     let hello = agent::v1::AgentMessage {
         message: Some(agent::v1::agent_message::Message::Hello(agent::v1::Hello {
-problems: Vec::new(),
+            problems: Vec::new(),
             node_key: rng.uuid().to_string(),
             node_name: "n07".to_owned(),
             inventory: Some(inventory.clone()),

@@ -108,7 +108,13 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
         Batch::Start(flags) => {
             let told = crate::config::sources::load(&flags, globals)?;
             crate::daemon::start_log(globals.verbose, true)?;
-            crate::daemon::supervised("batch", told.settings.metrics.as_deref(), Box::pin(crate::daemon::batch::start(&told.settings))).await.map(done)
+            crate::daemon::supervised(
+                "batch",
+                told.settings.metrics.as_deref(),
+                Box::pin(crate::daemon::batch::start(&told.settings)),
+            )
+            .await
+            .map(done)
         }
         Batch::Submit(flags) => submit::submit(&client()?, flags).await,
         Batch::Run(flags) => Box::pin(run::run(&runner()?, flags)).await,

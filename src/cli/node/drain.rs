@@ -50,8 +50,14 @@ pub(super) async fn drain(client: Client, flags: NodeDrain) -> Outcome {
         dry_run: client.globals.dry_run,
     };
     let answer = if let Some((revision, node)) = joined {
-        request.within_ms = node.drain_deadline_ms.unwrap_or(0).saturating_sub(display::now().0);
-        DrainNodeResponse { revision, runs: node.tasks }
+        request.within_ms = node
+            .drain_deadline_ms
+            .unwrap_or(0)
+            .saturating_sub(display::now().0);
+        DrainNodeResponse {
+            revision,
+            runs: node.tasks,
+        }
     } else {
         let call = |channel| async { admin(channel).drain_node(request.clone()).await };
         client.cluster.call(call).await?
@@ -92,7 +98,10 @@ async fn drain_to_join(client: &Client, flags: &NodeDrain) -> Outcome<Option<(u6
     let found = Some(super::get(client, &flags.node).await?);
     let found = found.filter(|(_, node)| node.drain_deadline_ms.is_some());
     if found.is_some() && flags.grace.is_some() {
-        return Err(CliError::flag("--grace", "changing a drain in progress also needs --deadline"));
+        return Err(CliError::flag(
+            "--grace",
+            "changing a drain in progress also needs --deadline",
+        ));
     }
     Ok(found)
 }
@@ -109,10 +118,16 @@ async fn wait(client: &Client, name: &str, drain: &DrainNodeResponse) -> Outcome
         if revision >= drain.revision && is_drained(&node)? {
             return Ok((revision, node));
         }
-        progress.set_fraction(drain.runs.saturating_sub(node.tasks).into(), drain.runs.into());
+        progress.set_fraction(
+            drain.runs.saturating_sub(node.tasks).into(),
+            drain.runs.into(),
+        );
         let deadline = node.drain_deadline_ms.unwrap_or(0).cast_signed();
         let deadline = jiff::Timestamp::from_millisecond(deadline).unwrap_or(jiff::Timestamp::MAX);
-        progress.say(&format!("is draining: {} of {} tasks left, deadline {deadline:.0}", node.tasks, drain.runs));
+        progress.say(&format!(
+            "is draining: {} of {} tasks left, deadline {deadline:.0}",
+            node.tasks, drain.runs
+        ));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -124,19 +139,32 @@ fn is_drained(node: &Node) -> Outcome<bool> {
         let text = format!("node {name} was removed; its tasks may still be running");
         Err(CliError::new(Code::AgentGone, text))
     } else if node.drain_deadline_ms.is_none() {
-        Err(CliError::new(Code::Conflict, format!("the drain of node {name} was cancelled")))
+        Err(CliError::new(
+            Code::Conflict,
+            format!("the drain of node {name} was cancelled"),
+        ))
     } else if node.state == "unreachable" && *tasks > 0 {
-        let text = format!("node {name} is unreachable, and {tasks} of its tasks may still be running");
+        let text =
+            format!("node {name} is unreachable, and {tasks} of its tasks may still be running");
         Err(CliError::new(Code::NodeUnreachable, text)
             .fact("the drain continues when its agent returns")
-            .next(format!("mete node rm {name}"), "remove it if the machine is down for good"))
+            .next(
+                format!("mete node rm {name}"),
+                "remove it if the machine is down for good",
+            ))
     } else {
         Ok(*tasks == 0)
     }
 }
 
 fn timed_out(name: &str) -> CliError {
-    CliError::new(Code::TimedOut, format!("node {name} is not drained yet; the drain continues"))
-        .next(format!("mete node show {name}"), "list its remaining tasks")
-        .next(format!("mete node drain {name} --cancel"), "cancel the drain")
+    CliError::new(
+        Code::TimedOut,
+        format!("node {name} is not drained yet; the drain continues"),
+    )
+    .next(format!("mete node show {name}"), "list its remaining tasks")
+    .next(
+        format!("mete node drain {name} --cancel"),
+        "cancel the drain",
+    )
 }

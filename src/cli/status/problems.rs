@@ -17,7 +17,10 @@ const PARALLEL_CONNECTS: usize = 256;
 /// One warning for each of the first few problems.
 pub(super) async fn find(client: &Client, nodes: &[Node]) -> Outcome<Vec<String>> {
     let (mut problems, mut servers) = (Vec::new(), Vec::new());
-    let (_, objects) = client.cluster.list(Kind::Framework, Filter::default()).await?;
+    let (_, objects) = client
+        .cluster
+        .list(Kind::Framework, Filter::default())
+        .await?;
     for framework in objects.into_iter().filter_map(crate::cli::framework::of) {
         let name = &framework.name;
         match framework.state.as_str() {
@@ -30,7 +33,11 @@ pub(super) async fn find(client: &Client, nodes: &[Node]) -> Outcome<Vec<String>
     }
     for node in nodes {
         if !node.problems.is_empty() {
-            problems.push(format!("node {} is unhealthy: {}", node.name, node.problems.join("; ")));
+            problems.push(format!(
+                "node {} is unhealthy: {}",
+                node.name,
+                node.problems.join("; ")
+            ));
         } else if node.state == "ready" && node.connected == Some(false) {
             problems.push(format!("the agent of node {} is not connected", node.name));
         } else if node.state == "ready" {
@@ -40,7 +47,10 @@ pub(super) async fn find(client: &Client, nodes: &[Node]) -> Outcome<Vec<String>
     if client.globals.check {
         // A framework may publish any text as its address.
         servers.retain(|(_, address)| crate::values::host_port(address).is_ok());
-        let failures = stream::iter(servers).map(probe).buffered(PARALLEL_CONNECTS).filter_map(std::future::ready);
+        let failures = stream::iter(servers)
+            .map(probe)
+            .buffered(PARALLEL_CONNECTS)
+            .filter_map(std::future::ready);
         problems.extend(failures.take(MAX_NAMED_NODES + 1).collect::<Vec<_>>().await);
     }
     if problems.len() > MAX_NAMED_NODES {
@@ -55,5 +65,7 @@ async fn probe((name, address): (String, String)) -> Option<String> {
         Ok(connected) => connected.err()?.to_string(),
         Err(_) => "timed out".to_owned(),
     };
-    Some(format!("this machine cannot connect to {name} at {address}: {why}; check its listen and advertise settings"))
+    Some(format!(
+        "this machine cannot connect to {name} at {address}: {why}; check its listen and advertise settings"
+    ))
 }

@@ -38,20 +38,33 @@ pub struct Wait {
 /// # Errors
 /// `TIMED_OUT` with the checks that fail, or a refusal that waiting cannot change.
 pub async fn run(client: Client, flags: &Wait) -> Outcome {
-    let limit = client.globals.timeout.map_or(DEFAULT_TIMEOUT, Duration::from);
+    let limit = client
+        .globals
+        .timeout
+        .map_or(DEFAULT_TIMEOUT, Duration::from);
     let client = client.with_default_timeout();
     let mut pending = vec!["no leader has answered".to_owned()];
     let waited = tokio::time::timeout(limit, until_stable(&client, flags, &mut pending)).await;
     let Ok(checks) = waited else {
-        let mut error = CliError::new(Code::TimedOut, format!("the cluster is not ready after {limit:?}"));
+        let mut error = CliError::new(
+            Code::TimedOut,
+            format!("the cluster is not ready after {limit:?}"),
+        );
         error.facts = pending;
-        return Err(error.next("--ignore NAME", "leave out a node or framework that is known to be down"));
+        return Err(error.next(
+            "--ignore NAME",
+            "leave out a node or framework that is known to be down",
+        ));
     };
     checks::listing("UpgradeCheck", &checks?).print(&client.style)
 }
 
 /// Keeps `pending` set to what it is waiting for.
-async fn until_stable(client: &Client, flags: &Wait, pending: &mut Vec<String>) -> Outcome<Vec<Check>> {
+async fn until_stable(
+    client: &Client,
+    flags: &Wait,
+    pending: &mut Vec<String>,
+) -> Outcome<Vec<Check>> {
     let mut progress = Progress::new(client.globals.progress, "waiting:", "Ctrl-C stops waiting");
     let (mut passing_since, mut has_warned) = (None, false);
     loop {
@@ -66,7 +79,9 @@ async fn until_stable(client: &Client, flags: &Wait, pending: &mut Vec<String>) 
             has_warned = true;
         }
         let failed = checks.iter().filter(|it| it.found == Found::Fail);
-        *pending = failed.map(|it| format!("{}: {}", it.name, it.fact)).collect();
+        *pending = failed
+            .map(|it| format!("{}: {}", it.name, it.fact))
+            .collect();
         if let Some(first) = pending.first() {
             progress.say(first);
             passing_since = None;
@@ -81,12 +96,19 @@ async fn until_stable(client: &Client, flags: &Wait, pending: &mut Vec<String>) 
 
 async fn inspect(client: &Client, flags: &Wait) -> Outcome<Vec<Check>> {
     let (_, health, mut nodes) = gather(client, &flags.ignore).await?;
-    let (_, frameworks) = client.cluster.list(Kind::Framework, Filter::default()).await?;
+    let (_, frameworks) = client
+        .cluster
+        .list(Kind::Framework, Filter::default())
+        .await?;
     let frameworks: Vec<_> = frameworks.into_iter().filter_map(framework::of).collect();
     let mut unknown = flags.ignore.clone();
-    unknown.retain(|name| nodes.iter().all(|it| it.name != *name) && frameworks.iter().all(|it| it.name != *name));
+    unknown.retain(|name| {
+        nodes.iter().all(|it| it.name != *name) && frameworks.iter().all(|it| it.name != *name)
+    });
     nodes.retain(|it| !flags.ignore.contains(&it.name));
-    let unhealthy = nodes.iter().filter_map(|it| Some(format!("{} ({})", it.name, it.problems.first()?)));
+    let unhealthy = nodes
+        .iter()
+        .filter_map(|it| Some(format!("{} ({})", it.name, it.problems.first()?)));
     let raft = &health.raft;
     let mut quorum = quorum(raft);
     if raft.answering < raft.voters {
@@ -100,7 +122,8 @@ async fn inspect(client: &Client, flags: &Wait) -> Outcome<Vec<Check>> {
         connected == Some(false) || ["recovering", "unreachable", "disconnected"].contains(&state)
     };
     let down_nodes = nodes.iter().filter(|it| is_down(&it.state, it.connected));
-    let down_frameworks = frameworks.into_iter()
+    let down_frameworks = frameworks
+        .into_iter()
         .filter(|it| it.state != "torn_down" && !flags.ignore.contains(&it.name))
         .filter(|it| is_down(&it.state, it.connected));
     let mut checks = vec![
@@ -117,11 +140,19 @@ async fn inspect(client: &Client, flags: &Wait) -> Outcome<Vec<Check>> {
     ];
     if !unknown.is_empty() {
         let fact = format!("no node or framework is named {}", unknown.join(", "));
-        checks.push(Check::new("--ignore", Found::Warn, fact, "give the full name"));
+        checks.push(Check::new(
+            "--ignore",
+            Found::Warn,
+            fact,
+            "give the full name",
+        ));
     }
     if let Some(release) = &flags.release {
         let release = release.trim_start_matches('v');
-        let masters = raft.masters.iter().map(|it| (admin::name(it.id), &it.version));
+        let masters = raft
+            .masters
+            .iter()
+            .map(|it| (admin::name(it.id), &it.version));
         let all = masters.chain(nodes.iter().map(|it| (it.name.clone(), &it.version)));
         let others = all.filter_map(|(name, version)| (version != release).then_some(name));
         checks.push(all_are("target", &format!("on {release}"), others));

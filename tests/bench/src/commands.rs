@@ -87,7 +87,7 @@ async fn dispatch(bench: Bench, stop: Stop) -> Outcome<Report> {
                 masters: flags.master_count,
                 readers: flags.readers,
                 secure: flags.secure,
-scrape: flags.scrape,
+                scrape: flags.scrape,
             };
             Report::Figures("BenchLaunches", launches::run(size).await?)
         }

@@ -140,7 +140,10 @@ struct Site {
 impl Site {
     async fn start(size: &Size, home: &Path) -> Outcome<Self> {
         let count = usize::try_from(size.masters).unwrap_or(usize::MAX);
-        let masters = Masters::start(home, count, size.scrape).await?.add_role("dev").await?;
+        let masters = Masters::start(home, count, size.scrape)
+            .await?
+            .add_role("dev")
+            .await?;
         let began = Instant::now();
         // Until they are killed: what is measured is launching, not ending.
         let fakes = Fakes::start(&masters, size.agents, FakeTask::default()).await?;
@@ -166,22 +169,22 @@ async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
     let mut latencies = Vec::new();
     let mut left = size.tasks;
     let launching = Box::pin(async {
-    // One claim after another where one cannot ask for all.
-    for number in 0.. {
-        let count = left.min(TASKS_OF_A_CLAIM);
-        if count == 0 {
-            break;
+        // One claim after another where one cannot ask for all.
+        for number in 0.. {
+            let count = left.min(TASKS_OF_A_CLAIM);
+            if count == 0 {
+                break;
+            }
+            left -= count;
+            let claim = format!("tasks-{number}");
+            let wanted = Claim::cpu_milli(100).memory_mib(64).count(count);
+            subject.want(&claim, wanted).await?;
+            let count = usize::try_from(count).unwrap_or(usize::MAX);
+            latencies.append(&mut subject.run_all(&claim, count, &spec).await?);
         }
-        left -= count;
-        let claim = format!("tasks-{number}");
-        let wanted = Claim::cpu_milli(100).memory_mib(64).count(count);
-        subject.want(&claim, wanted).await?;
-        let count = usize::try_from(count).unwrap_or(usize::MAX);
-        latencies.append(&mut subject.run_all(&claim, count, &spec).await?);
-    }
-Ok(began.elapsed().as_secs_f64())
-});
-let (seconds, scrapes) = scraper::during(&site.masters.metrics, launching).await?;
+        Ok(began.elapsed().as_secs_f64())
+    });
+    let (seconds, scrapes) = scraper::during(&site.masters.metrics, launching).await?;
     let rss = site.masters.resident_mib();
     let after = flushes(&site).await?;
     let mut probes = probe(&mut subject, PROBES).await?;

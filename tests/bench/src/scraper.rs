@@ -8,7 +8,10 @@ use tokio::net::TcpStream;
 use crate::error::{BenchError, Outcome};
 
 /// Runs `work` while scraping `addresses`. Returns its result and the number of scrapes.
-pub(super) async fn during<T>(addresses: &[String], work: impl Future<Output = Outcome<T>>) -> Outcome<(T, u64)> {
+pub(super) async fn during<T>(
+    addresses: &[String],
+    work: impl Future<Output = Outcome<T>>,
+) -> Outcome<(T, u64)> {
     let mut scrapes = 0;
     let scraping = async {
         let mut ticks = tokio::time::interval(Duration::from_secs(1));
@@ -35,7 +38,9 @@ async fn scrape(address: &str) -> std::io::Result<()> {
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await?;
     if !answer.contains("mete_store_size_bytes") {
-        return Err(std::io::Error::other("the answer lacks the master's metrics"));
+        return Err(std::io::Error::other(
+            "the answer lacks the master's metrics",
+        ));
     }
     Ok(())
 }

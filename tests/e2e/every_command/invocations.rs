@@ -293,7 +293,12 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
             0,
             Kind("DebugBundle"),
         ),
-        ("admin upgrade wait", vec!["--ignore=hoarder"], 0, Kind("UpgradeCheck")),
+        (
+            "admin upgrade wait",
+            vec!["--ignore=hoarder"],
+            0,
+            Kind("UpgradeCheck"),
+        ),
         ("admin upgrade check", vec![], 0, Kind("UpgradeCheck")),
         (
             "admin snapshot inspect",

@@ -8,7 +8,14 @@ use crate::support::trio::{MASTERS, Trio};
 use crate::support::{Site, command, holds, until};
 
 fn run_as(site: &Site, user: &str) {
-    let args = ["run", "--cpus=0.25", "--memory=128MiB", "--", "sleep", "0.05"];
+    let args = [
+        "run",
+        "--cpus=0.25",
+        "--memory=128MiB",
+        "--",
+        "sleep",
+        "0.05",
+    ];
     command::run(site, &args, &[("USER", user)]).done();
 }
 
@@ -35,9 +42,14 @@ fn usage_survives_failover_restart_and_restore() {
     trio.site.start_agent("n1", &[]);
     trio.site.start_batch();
     run_as(&trio.site, "ada");
-    let ended = trio.site.json(&["task", "list", "--state=finished"]).one().clone();
+    let ended = trio
+        .site
+        .json(&["task", "list", "--state=finished"])
+        .one()
+        .clone();
     let service = "service start --name web --count 1 --cpus 0.1 -- sleep 1000";
-    trio.site.spawn("web", &service.split(' ').collect::<Vec<_>>());
+    trio.site
+        .spawn("web", &service.split(' ').collect::<Vec<_>>());
     let live = until("the service to run", || {
         let tasks = trio.site.json(&["task", "list", "--state", "running"]);
         tasks.find("role", "service").cloned()
@@ -46,11 +58,18 @@ fn usage_survives_failover_restart_and_restore() {
     let check = |site: &Site| {
         site.until_done(&["usage", "retention"]);
         assert_eq!(site.cli("usage retention -q").done(), "30d");
-        let (ada, times) = (report(site, &["--user=ada"]), [&ended["launched"], &ended["ended"]]);
+        let (ada, times) = (
+            report(site, &["--user=ada"]),
+            [&ended["launched"], &ended["ended"]],
+        );
         assert_held(&ada.one()["cpu_hours"], 0.25, times);
         assert_held(&ada.one()["memory_gib_hours"], 0.125, times);
         let web = report(site, &["--role=service"]);
-        assert_held(&web.one()["cpu_hours"], 0.1, [&live["launched"], &web.one()["until"]]);
+        assert_held(
+            &web.one()["cpu_hours"],
+            0.1,
+            [&live["launched"], &web.one()["until"]],
+        );
     };
     check(&trio.site);
 
@@ -66,8 +85,19 @@ fn usage_survives_failover_restart_and_restore() {
     trio.site.mete(&["admin", "snapshot", "save", &file]).done();
     MASTERS.into_iter().for_each(|master| trio.kill(master));
     let (site, address) = (&mut trio.site, &trio.listens[&1]);
-    site.mete(&["admin", "snapshot", "restore", &file, "--state-dir", &state]).done();
-    site.spawn("m4", &["master", "start", "--state-dir", &state, "--listen", address]);
+    site.mete(&["admin", "snapshot", "restore", &file, "--state-dir", &state])
+        .done();
+    site.spawn(
+        "m4",
+        &[
+            "master",
+            "start",
+            "--state-dir",
+            &state,
+            "--listen",
+            address,
+        ],
+    );
     site.until_done(&["node", "list"]);
     site.wait_for_node("n1", "ready");
     check(site);
@@ -101,7 +131,10 @@ fn csv_cells_are_neither_formulas_nor_terminal_commands() {
     let json = report(&site, &[]);
     assert_eq!((rows.len(), json.items().len()), (users.len(), users.len()));
     for ((row, item), (user, cell)) in rows.iter().zip(json.items()).zip(users) {
-        assert_eq!([&item["user"], &row["user"], &row["role"]], [user, cell, "batch"]);
+        assert_eq!(
+            [&item["user"], &row["user"], &row["role"]],
+            [user, cell, "batch"]
+        );
         assert!((number(&row["cpu_hours"]) - number(&item["cpu_hours"])).abs() < 1e-12);
     }
 
@@ -117,11 +150,20 @@ fn warns_of_missing_records_and_refuses_bad_input() {
     let site = Site::with_master();
     until("recording to begin", || {
         let answer = site.cli("usage report");
-        holds(answer.code == 0 && answer.stderr.is_empty(), || answer.to_string())
+        holds(answer.code == 0 && answer.stderr.is_empty(), || {
+            answer.to_string()
+        })
     });
-    for flag in ["--since=7d", "--since=2020-01-01", "--until=2020-01-01T08:00Z"] {
+    for flag in [
+        "--since=7d",
+        "--since=2020-01-01",
+        "--until=2020-01-01T08:00Z",
+    ] {
         let warnings = report(&site, &[flag]).0["warnings"].to_string();
-        assert!(warnings.contains("no usage is kept from before"), "{warnings}");
+        assert!(
+            warnings.contains("no usage is kept from before"),
+            "{warnings}"
+        );
     }
     for line in [
         "usage report --since 2020-02-30",

@@ -13,7 +13,10 @@ const REPLICA: &str = "cd \"$0\"; if [ -e broken ]; then echo >> failures; exit 
                        while :; do sleep 600 & wait; done";
 
 pub(super) fn spawn(site: &mut Site, name: &str, line: &str, rest: &[&str]) {
-    let args: Vec<&str> = line.split_whitespace().chain(rest.iter().copied()).collect();
+    let args: Vec<&str> = line
+        .split_whitespace()
+        .chain(rest.iter().copied())
+        .collect();
     site.spawn(name, &args);
 }
 
@@ -34,7 +37,10 @@ pub(super) fn wait_for_lines(site: &Site, file: &str, count: usize) {
 
 /// Asserts that a file has each number below `count` once.
 pub(super) fn assert_each_once(site: &Site, file: &str, count: usize) {
-    let mut ran: Vec<usize> = read(site, file).lines().map(|it| it.parse().expect(it)).collect();
+    let mut ran: Vec<usize> = read(site, file)
+        .lines()
+        .map(|it| it.parse().expect(it))
+        .collect();
     ran.sort_unstable();
     assert_eq!(ran, Vec::from_iter(0..count), "{file}");
 }
@@ -62,7 +68,12 @@ fn a_drain_never_takes_a_service_below_three_replicas() {
     let mut site = Site::with_agents(&["n1", "n2", "n3"], SHARE);
     start_service(&mut site, "");
     let tasks = site.json(&["task", "list"]);
-    assert_eq!(BTreeSet::from_iter(tasks.texts("node")).len(), 3, "{}", tasks.0);
+    assert_eq!(
+        BTreeSet::from_iter(tasks.texts("node")).len(),
+        3,
+        "{}",
+        tasks.0
+    );
 
     assert!(drain(&site, "n1", "--wait").done().ends_with("is drained"));
     assert_eq!(read(&site, "replicas"), "++++-");
@@ -105,11 +116,17 @@ fn replicas_outlast_failing_replacements_a_cancelled_drain_and_a_framework_resta
     assert_eq!(read(&site, "replicas"), "+++");
 
     std::fs::remove_file(site.path("work/broken")).expect("a file");
-    until("a replacement", || holds(read(&site, "replicas").len() > 3, String::new));
+    until("a replacement", || {
+        holds(read(&site, "replicas").len() > 3, String::new)
+    });
     site.restart("web");
     drain(&site, "n1", "--deadline 1h --wait").done();
     let history = read(&site, "replicas");
-    assert_eq!(['+', '-'].map(|it| history.matches(it).count()), [6, 3], "{history}");
+    assert_eq!(
+        ['+', '-'].map(|it| history.matches(it).count()),
+        [6, 3],
+        "{history}"
+    );
 }
 
 #[test]
@@ -131,7 +148,11 @@ fn a_waiting_drain_succeeds_only_when_the_node_is_empty() {
         spawn(site, "drain", "node drain --wait", &[&node]);
         site.wait_for_log("drain", "1 of 1 tasks left");
     };
-    assert!(drain(&site, "n1", "--wait --dry-run").done().contains("would"));
+    assert!(
+        drain(&site, "n1", "--wait --dry-run")
+            .done()
+            .contains("would")
+    );
     drain(&site, "n1", "--deadline 48h").done();
     let tickets = site.cli("ticket list -q").done();
     drain(&site, "n1", "--wait --grace 1s").refused(2, "USAGE");
@@ -169,7 +190,8 @@ fn a_standby_takes_over_from_a_hung_and_from_a_dead_batch_framework() {
     site.start_agent("n1", &["--share", "1,1GiB"]);
     let [listen, first, second] = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
     let start = format!("batch start --standby --listen {listen} --metrics");
-    let wait_for = |address, path, text| super::monitoring::wait_for_answer(address, path, 200, text);
+    let wait_for =
+        |address, path, text| super::monitoring::wait_for_answer(address, path, 200, text);
     spawn(&mut site, "first", &start, &[&first]);
     wait_for(&first, "/metrics", "mete_batch_active 1");
     spawn(&mut site, "second", &start, &[&second]);
@@ -178,14 +200,29 @@ fn a_standby_takes_over_from_a_hung_and_from_a_dead_batch_framework() {
 
     // Each ten elements wait for their own file.
     let script = "echo $METE_INDEX >> $0; until [ -e go.$((METE_INDEX / 10)) ]; do sleep 0.1; done";
-    for (name, flags) in [("plain", "run --array 0-29%2"), ("reuse", "submit --wait --array 0-29 --reuse 2")] {
-        spawn(&mut site, name, &format!("{flags} --cpus 0.1 -- sh -c"), &[script, name]);
+    for (name, flags) in [
+        ("plain", "run --array 0-29%2"),
+        ("reuse", "submit --wait --array 0-29 --reuse 2"),
+    ] {
+        spawn(
+            &mut site,
+            name,
+            &format!("{flags} --cpus 0.1 -- sh -c"),
+            &[script, name],
+        );
         wait_for_lines(&site, name, 2);
     }
-    wait_for(&first, "/metrics", r#"mete_batch_jobs{role="batch",state="running"} 3"#);
+    wait_for(
+        &first,
+        "/metrics",
+        r#"mete_batch_jobs{role="batch",state="running"} 3"#,
+    );
     let advance = |site: &Site, step: usize| {
         touch(site, &format!("go.{step}"));
-        assert_eq!(site.cli("run --cpus 0.1 --timeout 90s -- echo new").done(), "new");
+        assert_eq!(
+            site.cli("run --cpus 0.1 --timeout 90s -- echo new").done(),
+            "new"
+        );
         for name in ["plain", "reuse"] {
             wait_for_lines(site, name, step * 10 + 12);
         }
@@ -213,8 +250,15 @@ fn a_standby_takes_over_from_a_hung_and_from_a_dead_batch_framework() {
     site.daemon("batch").stop();
     wait_for(&first, "/metrics", "mete_batch_active 1");
     assert_eq!(site.cli("run --cpus 0.1 -- false").code, 1);
-    wait_for(&first, "/metrics", r#"mete_batch_elements_ended_total{role="batch",outcome="failed"} 1"#);
-    assert_eq!(site.json(&["framework", "show", "batch"]).one()["incarnation"], 5);
+    wait_for(
+        &first,
+        "/metrics",
+        r#"mete_batch_elements_ended_total{role="batch",outcome="failed"} 1"#,
+    );
+    assert_eq!(
+        site.json(&["framework", "show", "batch"]).one()["incarnation"],
+        5
+    );
 
     site.restart("second");
     wait_for(&second, "/readyz", "");
@@ -240,11 +284,17 @@ fn of_several_standbys_one_ends_up_active() {
     finish_job(&site, &job, 1);
     until("one active process", || {
         let logs = names.map(|name| site.daemon(name).said());
-        let active = logs.iter().filter(|it| it.rfind("taking over") > it.rfind("stands by"));
+        let active = logs
+            .iter()
+            .filter(|it| it.rfind("taking over") > it.rfind("stands by"));
         holds(active.count() == 1, || logs.join("\n"))
     });
     let shown = site.json(&["framework", "show", "batch"]);
-    assert!(shown.one()["incarnation"].as_u64() <= Some(4), "{}", shown.0);
+    assert!(
+        shown.one()["incarnation"].as_u64() <= Some(4),
+        "{}",
+        shown.0
+    );
     for name in names {
         site.daemon(name).stop();
     }

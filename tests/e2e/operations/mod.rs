@@ -1,15 +1,15 @@
 //! Operator mistakes and host failures must not lose, repeat or misreport work.
 
-mod rolling_upgrade;
-mod node_health;
-mod monitoring;
-mod maintenance;
 mod accounting;
 mod clones;
 mod logging;
 mod lost_nodes;
+mod maintenance;
+mod monitoring;
 mod names;
+mod node_health;
 mod output;
+mod rolling_upgrade;
 
 use serde_json::Value;
 

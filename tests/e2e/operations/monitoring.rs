@@ -28,14 +28,22 @@ fn get(address: &str, path: &str) -> Result<(u16, String), String> {
 pub(super) fn wait_for_answer(address: &str, path: &str, status: u16, text: &str) {
     until(&format!("{path} to answer {status} with {text}"), || {
         let answer = get(address, path)?;
-        holds(answer.0 == status && answer.1.contains(text), || format!("{answer:?}"))
+        holds(answer.0 == status && answer.1.contains(text), || {
+            format!("{answer:?}")
+        })
     });
 }
 
 /// Makes a daemon serve metrics and log JSON at the default level. Returns the address.
 fn monitor(site: &mut Site, daemon: &str) -> String {
     let address = format!("127.0.0.1:{}", free_port());
-    let env = ["env", "-u", "METE_LOG", "METE_LOG_FORMAT=json", &format!("METE_METRICS={address}")];
+    let env = [
+        "env",
+        "-u",
+        "METE_LOG",
+        "METE_LOG_FORMAT=json",
+        &format!("METE_METRICS={address}"),
+    ];
     site.place(daemon, env.map(Into::into).into());
     address
 }
@@ -44,7 +52,10 @@ fn monitor(site: &mut Site, daemon: &str) -> String {
 fn wait_for_event(site: &mut Site, daemons: &[&str], kind: &str, object: &str) -> Value {
     until(&format!("{kind} of {object} to be logged"), || {
         let logs: Vec<String> = daemons.iter().map(|it| site.daemon(it).said()).collect();
-        let lines = logs.iter().flat_map(|it| it.split_inclusive('\n')).filter(|it| it.ends_with('\n'));
+        let lines = logs
+            .iter()
+            .flat_map(|it| it.split_inclusive('\n'))
+            .filter(|it| it.ends_with('\n'));
         lines
             .map(|line| serde_json::from_str::<Value>(line).expect(line)["fields"].take())
             .find(|it| it["kind"] == kind && it["object"].to_string().contains(object))
@@ -55,7 +66,9 @@ fn wait_for_event(site: &mut Site, daemons: &[&str], kind: &str, object: &str) -
 fn wait_for_check(site: &Site, code: i32, text: &str) {
     until(&format!("the check to exit with {code}: {text}"), || {
         let answer = site.cli("status --check");
-        holds(answer.code == code && answer.stdout.contains(text), || answer.to_string())
+        holds(answer.code == code && answer.stdout.contains(text), || {
+            answer.to_string()
+        })
     });
 }
 
@@ -72,7 +85,11 @@ fn the_check_finds_a_dead_framework_and_a_node_that_cannot_be_dialled() {
 
     let closed = format!("127.0.0.1:{}", free_port());
     site.start_agent("n2", &[super::SHARE, &["--advertise", &closed]].concat());
-    wait_for_check(&site, 9, &format!("cannot connect to node {} at {closed}", site.node("n2")));
+    wait_for_check(
+        &site,
+        9,
+        &format!("cannot connect to node {} at {closed}", site.node("n2")),
+    );
 }
 
 #[test]
@@ -81,7 +98,13 @@ fn a_master_on_its_own_file_system_notifies_systemd_and_survives_sighup() {
     std::fs::create_dir_all(site.path("master/lost+found")).expect("a directory");
     let systemd = UnixDatagram::bind(site.path("notify")).expect("a socket");
     systemd.set_read_timeout(Some(DEADLINE)).expect("a timeout");
-    site.place("master", vec!["env".into(), format!("NOTIFY_SOCKET={}", site.arg("notify"))]);
+    site.place(
+        "master",
+        vec![
+            "env".into(),
+            format!("NOTIFY_SOCKET={}", site.arg("notify")),
+        ],
+    );
     site.start_master();
     until("the notification", || {
         let mut buffer = [0; 256];
@@ -104,8 +127,12 @@ fn one_span_follows_a_task_from_its_offer_to_its_exit() {
     site.wait_for_log("master", "task_ended");
     let [master, agent] = ["master", "n1"].map(|daemon| {
         let log = site.daemon(daemon).said();
-        let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        lines.filter(|it| it["span"]["name"] == "task").collect::<Vec<_>>()
+        let lines = log
+            .lines()
+            .filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        lines
+            .filter(|it| it["span"]["name"] == "task")
+            .collect::<Vec<_>>()
     });
     let mut kinds: Vec<&Value> = master.iter().map(|it| &it["fields"]["kind"]).collect();
     kinds.dedup();
@@ -123,14 +150,26 @@ fn a_preemption_and_a_lost_node_are_logged_by_name_and_counted() {
     site.start_master();
     site.start_agent("n1", super::SHARE);
     site.start_batch();
-    site.cli("quota set service --guarantee cpu=0.5 --grace 1s").done();
+    site.cli("quota set service --guarantee cpu=0.5 --grace 1s")
+        .done();
     let job = site.cli("submit --cpus=0.5 -- sleep 600").done();
-    wait_for_answer(&address, "/metrics", 200, "mete_quota_lent_cpu_cores{role=\"service\"} 0.5\n");
+    wait_for_answer(
+        &address,
+        "/metrics",
+        200,
+        "mete_quota_lent_cpu_cores{role=\"service\"} 0.5\n",
+    );
 
     site.spawn("web", &["service", "start", "--", "sleep", "600"]);
-    let (event, node) = (wait_for_event(&mut site, &["master"], "ticket_opened", ""), site.node("n1"));
+    let (event, node) = (
+        wait_for_event(&mut site, &["master"], "ticket_opened", ""),
+        site.node("n1"),
+    );
     let victims = event["victims"].to_string();
-    assert!(event["role"] == "service" && victims.contains(&job) && victims.contains(&node), "{event}");
+    assert!(
+        event["role"] == "service" && victims.contains(&job) && victims.contains(&node),
+        "{event}"
+    );
     for line in [
         "mete_reclaims_total{cause=\"guarantee\"} 1",
         "mete_tasks{framework=\"service\",phase=\"running\"} 1",
@@ -141,7 +180,12 @@ fn a_preemption_and_a_lost_node_are_logged_by_name_and_counted() {
     }
     site.kill("n1");
     wait_for_event(&mut site, &["master"], "node_unreachable", &node);
-    wait_for_answer(&address, "/metrics", 200, "mete_nodes{state=\"unreachable\"} 1");
+    wait_for_answer(
+        &address,
+        "/metrics",
+        200,
+        "mete_nodes{state=\"unreachable\"} 1",
+    );
 
     let second = site.cli(&format!("batch start --name other --metrics {address}"));
     second.says("ADDRESS_IN_USE").says("--metrics");

@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use mete_test_support::containers::{IMAGE, Release};
 use mete_test_support::SmallDisk;
+use mete_test_support::containers::{IMAGE, Release};
 use rustix::process::Signal;
 
 use super::{SHARE, finish_job, start_job};
@@ -15,13 +15,26 @@ use crate::support::{Site, free_port, holds, until, within};
 
 fn agent_check(site: &Site, flags: &[&str]) -> Answer {
     let (state, run, node) = (site.arg("n1"), site.arg("run"), site.node("n1"));
-    let check = ["agent", "check", "--state-dir", &state, "--run-dir", &run, "--name", &node, "--listen=127.0.0.1:0"];
+    let check = [
+        "agent",
+        "check",
+        "--state-dir",
+        &state,
+        "--run-dir",
+        &run,
+        "--name",
+        &node,
+        "--listen=127.0.0.1:0",
+    ];
     site.mete(&[&check, flags].concat())
 }
 
 #[track_caller]
 fn assert_fails(check: &Answer, row: &str, text: &str) {
-    let found = check.stdout.lines().any(|it| [" fail ", row, text].iter().all(|part| it.contains(part)));
+    let found = check
+        .stdout
+        .lines()
+        .any(|it| [" fail ", row, text].iter().all(|part| it.contains(part)));
     assert!(found && check.code == 1, "{check}");
 }
 
@@ -29,7 +42,10 @@ fn wait_for_problem(site: &Site, text: &str) {
     until(text, || {
         let shown = site.json(&["node", "show", &site.node("n1")]);
         let node = shown.one();
-        holds(node["state"] == "unhealthy" && node["problems"].to_string().contains(text), || node.to_string())
+        holds(
+            node["state"] == "unhealthy" && node["problems"].to_string().contains(text),
+            || node.to_string(),
+        )
     });
 }
 
@@ -55,7 +71,9 @@ fn a_600_mb_disk_runs_100_jobs_that_each_log_45_mb() {
     site.start_agent("n1", &["--share", "1,1GiB", "--containers=off"]);
     site.start_batch();
     let script = "yes $(printf %08999d 0) | head -c 45000000";
-    let jobs: Vec<_> = (0..100).map(|_| site.sh("submit --cpus=0.25 --no-requeue", script).done()).collect();
+    let jobs: Vec<_> = (0..100)
+        .map(|_| site.sh("submit --cpus=0.25 --no-requeue", script).done())
+        .collect();
     for job in &jobs {
         within(Duration::from_secs(180), "the job to complete", || {
             let row = site.find_job(job)?;
@@ -63,7 +81,9 @@ fn a_600_mb_disk_runs_100_jobs_that_each_log_45_mb() {
         });
     }
 
-    site.mete(&["logs", &jobs[0]]).refused(1, "LOG_INCOMPLETE").says("collected it to free disk space");
+    site.mete(&["logs", &jobs[0]])
+        .refused(1, "LOG_INCOMPLETE")
+        .says("collected it to free disk space");
     assert_eq!(site.mete(&["logs", &jobs[99]]).stdout.len(), 45_000_000);
     site.wait_for_node("n1", "ready");
 }
@@ -81,17 +101,31 @@ fn a_full_or_unwritable_disk_makes_the_node_unhealthy_until_it_is_fixed() {
     let frozen = agent_check(&site, &[off]);
     site.signal("n1", Signal::CONT);
     assert_fails(&frozen, "node API", "does not answer");
-    assert_fails(&agent_check(&site, &["--containers", &site.arg("none.sock")]), "containers", "none.sock");
+    assert_fails(
+        &agent_check(&site, &["--containers", &site.arg("none.sock")]),
+        "containers",
+        "none.sock",
+    );
 
     disk.take_all_but(1 << 20, "filler");
     wait_for_problem(&site, "is full");
     assert_fails(&agent_check(&site, &[off]), "disk space", "is full");
-    wait_for_page(&metrics, "/metrics", &["mete_agent_disk_pressure 1", "mete_agent_disk_size_bytes 104857600"]);
+    wait_for_page(
+        &metrics,
+        "/metrics",
+        &[
+            "mete_agent_disk_pressure 1",
+            "mete_agent_disk_size_bytes 104857600",
+        ],
+    );
     disk.give_back("filler");
     site.wait_for_node("n1", "ready");
 
     let remount = |options: &str| {
-        let mount = std::process::Command::new("mount").args(["-o", options]).arg(disk.path()).status();
+        let mount = std::process::Command::new("mount")
+            .args(["-o", options])
+            .arg(disk.path())
+            .status();
         assert!(mount.expect("mount runs").success());
     };
     remount("remount,nr_inodes=100");
@@ -114,15 +148,28 @@ fn a_failing_health_check_stops_offers_and_keeps_tasks_running() {
         [ -e hang ] && { sleep 1000 & echo $! >> hung; wait; }\n\
         [ -e sick ] && { echo '\x1b[31mCRITICAL\x1b[0m'; seq 100000; echo GPU fell off $METE_NODE_NAME >&2; exit 3; }\nexit 0\n";
     std::fs::write(&program, script).expect("a script");
-    let flags = ["--health-check", &program, "--health-interval=200ms", "--health-timeout=5s", "--containers=off"];
+    let flags = [
+        "--health-check",
+        &program,
+        "--health-interval=200ms",
+        "--health-timeout=5s",
+        "--containers=off",
+    ];
     assert_fails(&agent_check(&site, &flags), "health check", "cannot run");
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("executable");
-    for (broken, cause) in [("#!/bin/sh\r\n", "CRLF"), ("true\n", "no valid #! line"), ("#!/no/sh\n", "interpreter /no/sh")] {
+    for (broken, cause) in [
+        ("#!/bin/sh\r\n", "CRLF"),
+        ("true\n", "no valid #! line"),
+        ("#!/no/sh\n", "interpreter /no/sh"),
+    ] {
         std::fs::write(&program, broken).expect("a script");
         assert_fails(&agent_check(&site, &flags), "health check", cause);
     }
     std::fs::write(&program, script).expect("a script");
-    site.start_agent("n1", &[&flags, SHARE, &["--metrics", &metrics, "--device=gpu=g0"]].concat());
+    site.start_agent(
+        "n1",
+        &[&flags, SHARE, &["--metrics", &metrics, "--device=gpu=g0"]].concat(),
+    );
     site.start_batch();
     let running = start_job(&site, &[]);
     wait_for_page(&metrics, "/readyz", &["200 OK"]);
@@ -133,22 +180,34 @@ fn a_failing_health_check_stops_offers_and_keeps_tasks_running() {
     wait_for_problem(&site, &problem);
     let waiting = site.cli("submit --cpus=0.1 -- true").done();
     site.wait_for_reason(&waiting, &problem);
-    for command in ["node list --state unhealthy".to_owned(), format!("node show {node}"), format!("why node {node}")] {
+    for command in [
+        "node list --state unhealthy".to_owned(),
+        format!("node show {node}"),
+        format!("why node {node}"),
+    ] {
         let text = site.cli(&command).done();
         assert!(text.contains(&problem), "{text}");
     }
     site.wait_for_log("master", &problem);
     site.wait_for_log("n1", &problem);
     assert_fails(&agent_check(&site, &flags), "health check", &problem);
-    assert_fails(&agent_check(&site, &["--containers=off"]), "registration", &problem);
+    assert_fails(
+        &agent_check(&site, &["--containers=off"]),
+        "registration",
+        &problem,
+    );
     wait_for_page(&metrics, "/readyz", &["503", &problem]);
-    wait_for_page(&metrics, "/metrics", &[
-        "mete_agent_healthy 0",
-        "mete_agent_registered 1",
-        "mete_agent_oom_kills_total 0",
-        r#"mete_agent_tasks{phase="running"} 1"#,
-        r#"mete_agent_devices{class="gpu",health="healthy"} 1"#,
-    ]);
+    wait_for_page(
+        &metrics,
+        "/metrics",
+        &[
+            "mete_agent_healthy 0",
+            "mete_agent_registered 1",
+            "mete_agent_oom_kills_total 0",
+            r#"mete_agent_tasks{phase="running"} 1"#,
+            r#"mete_agent_devices{class="gpu",health="healthy"} 1"#,
+        ],
+    );
 
     for daemon in ["n1", "master"] {
         site.restart(daemon);
@@ -170,7 +229,14 @@ fn a_failing_health_check_stops_offers_and_keeps_tasks_running() {
     }
     site.wait_for_job(&waiting, "state", "COMPLETED");
     finish_job(&site, &running, 1);
-    for line in ["node_unhealthy", "lost the leader", "reconnected to a leader", "starting task", "task is running", "task exited"] {
+    for line in [
+        "node_unhealthy",
+        "lost the leader",
+        "reconnected to a leader",
+        "starting task",
+        "task is running",
+        "task exited",
+    ] {
         site.wait_for_log("n1", line);
     }
 }
@@ -178,7 +244,11 @@ fn a_failing_health_check_stops_offers_and_keeps_tasks_running() {
 #[test]
 fn crashes_count_as_flapping_and_clean_restarts_do_not() {
     let mut site = Site::new();
-    let settings = ["env", "METE_LIVENESS__FLAP_LOSSES=3", "METE_LIVENESS__FLAP_PAUSE=1h"];
+    let settings = [
+        "env",
+        "METE_LIVENESS__FLAP_LOSSES=3",
+        "METE_LIVENESS__FLAP_PAUSE=1h",
+    ];
     site.place("master", settings.map(str::to_owned).into());
     site.start_master();
     site.start_agent("n1", &["--containers=off"]);
@@ -210,9 +280,15 @@ fn disk_pressure_removes_only_unused_images_that_the_agent_pulled() {
     let Some(containerd) = site.start_with_containers(Release::Packaged) else {
         return;
     };
-    let [used, tagged, local, unused] = ["used", "tagged", "local", "unused"].map(|it| containerd.serve_image(it));
-    let run = |site: &Site, image: &str| site.cli(&format!("run --cpus=0.1 --image {image} -- true")).done();
-    let job = site.cli(&format!("submit --cpus=0.1 --image {used} -- sleep 1000")).done();
+    let [used, tagged, local, unused] =
+        ["used", "tagged", "local", "unused"].map(|it| containerd.serve_image(it));
+    let run = |site: &Site, image: &str| {
+        site.cli(&format!("run --cpus=0.1 --image {image} -- true"))
+            .done()
+    };
+    let job = site
+        .cli(&format!("submit --cpus=0.1 --image {used} -- sleep 1000"))
+        .done();
     for image in [IMAGE, &tagged, &local, &unused] {
         run(&site, image);
     }
@@ -232,7 +308,9 @@ fn disk_pressure_removes_only_unused_images_that_the_agent_pulled() {
     assert_eq!(site.job(&job)["state"], "RUNNING");
 
     site.mete(&["batch", "cancel", &job]).done();
-    until("the cancelled job's image to be collected", || holds(!containerd.has_taken_in(&[&used]), String::new));
+    until("the cancelled job's image to be collected", || {
+        holds(!containerd.has_taken_in(&[&used]), String::new)
+    });
     disk.give_back("filler");
     run(&site, &unused);
 }

@@ -19,7 +19,12 @@ const ELEMENTS: usize = 200;
 
 fn start_script(site: &mut Site, args: &[&str]) {
     // The site passes the built binary as the first argument.
-    let way = ["sh", "-c", r#"PATH=${1%/*}:$PATH; shift; exec "$0" "$@""#, SCRIPT];
+    let way = [
+        "sh",
+        "-c",
+        r#"PATH=${1%/*}:$PATH; shift; exec "$0" "$@""#,
+        SCRIPT,
+    ];
     site.place("script", way.map(Into::into).into());
     site.spawn("script", args);
 }
@@ -28,7 +33,12 @@ fn start_script(site: &mut Site, args: &[&str]) {
 fn earlier_cluster(earlier: &str, daemons: &[&str]) -> Trio {
     let mut site = Site::new();
     for name in daemons.iter().chain(&["client"]) {
-        site.place(name, ["sh", "-c", r#"shift; exec "$0" "$@""#, earlier].map(Into::into).into());
+        site.place(
+            name,
+            ["sh", "-c", r#"shift; exec "$0" "$@""#, earlier]
+                .map(Into::into)
+                .into(),
+        );
     }
     start_masters(site)
 }
@@ -67,18 +77,38 @@ fn an_upgrade_from_the_last_release_under_load_touches_no_task() {
     };
     let (short, last) = ("[ -e end ] || sleep 1", ELEMENTS - 1);
     let jobs = [
-        submit("long", "--array 0-7", "until [ -e end ]; do sleep 0.5; done"),
+        submit(
+            "long",
+            "--array 0-7",
+            "until [ -e end ]; do sleep 0.5; done",
+        ),
         submit("plain", &format!("--array 0-{last}%2"), short),
         submit("reuse", &format!("--array 0-{last} --reuse 2"), short),
     ];
-    spawn(site, "client", "batch wait", &jobs.each_ref().map(String::as_str));
+    spawn(
+        site,
+        "client",
+        "batch wait",
+        &jobs.each_ref().map(String::as_str),
+    );
     wait_for_lines(site, "long", 8);
 
-    start_script(site, &[&["--release", env!("CARGO_PKG_VERSION"), COMMAND], &hosts[..]].concat());
+    start_script(
+        site,
+        &[
+            &["--release", env!("CARGO_PKG_VERSION"), COMMAND],
+            &hosts[..],
+        ]
+        .concat(),
+    );
     for host in hosts {
         wait_for_file(&site.path(&format!("work/{host}.asked")));
         for load in ["plain", "reuse"] {
-            wait_for_lines(site, load, ELEMENTS.min(read(site, load).lines().count() + 1));
+            wait_for_lines(
+                site,
+                load,
+                ELEMENTS.min(read(site, load).lines().count() + 1),
+            );
         }
         site.daemon(host).stop();
         site.place(host, Vec::new());
@@ -92,7 +122,9 @@ fn an_upgrade_from_the_last_release_under_load_touches_no_task() {
     }
 
     touch(site, "end");
-    within(Duration::from_secs(300), "the jobs to end", || site.daemon("client").status().ok_or_else(String::new));
+    within(Duration::from_secs(300), "the jobs to end", || {
+        site.daemon("client").status().ok_or_else(String::new)
+    });
     site.daemon("client").exits(0);
     for (name, count) in [("long", 8), ("plain", ELEMENTS), ("reuse", ELEMENTS)] {
         assert_each_once(site, name, count);
@@ -110,7 +142,11 @@ fn the_script_stops_at_a_step_that_fails() {
     let site = &mut trio.site;
     site.start_agent("n1", SHARE);
     site.start_batch();
-    for args in [&["true"][..], &["--timeout"], &["true", "m1", "--ignore=n1"]] {
+    for args in [
+        &["true"][..],
+        &["--timeout"],
+        &["true", "m1", "--ignore=n1"],
+    ] {
         start_script(site, args);
         assert!(site.daemon("script").exits(2).contains("Usage"));
     }
@@ -124,7 +160,11 @@ fn the_script_stops_at_a_step_that_fails() {
     site.kill("batch");
     touch(site, "n1.done");
     let (log, node) = (site.daemon("script").exits(7), site.node("n1"));
-    for text in [&format!("not connected: {node}"), "not connected: batch", "hosts left: n1 next"] {
+    for text in [
+        &format!("not connected: {node}"),
+        "not connected: batch",
+        "hosts left: n1 next",
+    ] {
         assert!(log.contains(text), "{log}");
     }
     assert!(!site.path("work/next.asked").exists());
@@ -147,7 +187,9 @@ fn an_unhealthy_node_and_a_masters_full_disk_hold_an_upgrade() {
     let mut trio = start_masters(site);
     let site = &mut trio.site;
     site.start_agent("n1", SHARE);
-    site.daemon("n1").args.push("--health-check=/bin/false".to_owned());
+    site.daemon("n1")
+        .args
+        .push("--health-check=/bin/false".to_owned());
     site.restart("n1");
     spawn(site, "wait", "admin upgrade wait", &[]);
     site.wait_for_log("wait", "not healthy: n1");
@@ -156,7 +198,10 @@ fn an_unhealthy_node_and_a_masters_full_disk_hold_an_upgrade() {
     disk.take_all_but(1 << 20, "other-data");
     until("the full disk to be found", || {
         let answer = site.cli("admin upgrade check --check");
-        holds(answer.code == 9 && answer.stdout.contains("nearly full: m3"), || answer.to_string())
+        holds(
+            answer.code == 9 && answer.stdout.contains("nearly full: m3"),
+            || answer.to_string(),
+        )
     });
     // Unmount it before the site is deleted.
     drop(disk);

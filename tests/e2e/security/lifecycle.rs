@@ -14,10 +14,19 @@ fn agent_check_passes_on_a_member_and_tells_other_nodes_to_join() {
         return;
     };
     cluster.bootstrap(&["n1"]);
-    let check = |name: &str| format!("mete agent check --containers=off --name {name} --state-dir {}", cluster.site.arg(name));
+    let check = |name: &str| {
+        format!(
+            "mete agent check --containers=off --name {name} --state-dir {}",
+            cluster.site.arg(name)
+        )
+    };
     let member = cluster.sh("root@n1", &check("n1")).done();
     assert!(member.contains("the running agent answers"), "{member}");
-    let stranger = format!("{} --listen=127.0.0.1:0 --master {}", check("n2"), cluster.masters["m1"]);
+    let stranger = format!(
+        "{} --listen=127.0.0.1:0 --master {}",
+        check("n2"),
+        cluster.masters["m1"]
+    );
     cluster.fails("root@n2", &stranger, "run mete join TOKEN here");
 }
 

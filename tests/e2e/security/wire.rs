@@ -87,7 +87,7 @@ async fn an_agent_acts_neither_as_a_master_nor_for_another_node() {
 
     let hello = |name: &str| AgentMessage {
         message: Some(agent_message::Message::Hello(Hello {
-problems: Vec::new(),
+            problems: Vec::new(),
             node_key: uuid::Uuid::new_v4().to_string(),
             node_name: name.to_owned(),
             inventory: Some(write_inventory(&mete_agent::fake::simulated_node(1))),

@@ -39,7 +39,9 @@ impl SmallDisk {
     pub fn ext4(at: &Path, bytes: u64) -> Option<Self> {
         std::fs::create_dir_all(at).expect("a mount point");
         let image = at.with_extension("image");
-        File::create(&image).and_then(|file| file.set_len(bytes)).expect("an image");
+        File::create(&image)
+            .and_then(|file| file.set_len(bytes))
+            .expect("an image");
         let succeeds = |command: &mut Command| command.output().is_ok_and(|it| it.status.success());
         if succeeds(Command::new("mkfs.ext4").arg("-q").arg(&image))
             && succeeds(Command::new("mount").arg("-oloop").args([&image, at]))

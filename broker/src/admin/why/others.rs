@@ -296,8 +296,15 @@ pub(super) async fn node(
             let recovering = recovering.map(|leader| leader.began().at);
             let unhealthy = leader.and_then(|leader| Some(leader.agent_unhealthy(id)?.since));
             let now = master.now().at;
-            let obstacles = master.read_state(|state| Some(obstacles(state.agent(id)?, leader?, now)));
-            (offered.unwrap_or_default(), waiting, recovering, unhealthy, obstacles)
+            let obstacles =
+                master.read_state(|state| Some(obstacles(state.agent(id)?, leader?, now)));
+            (
+                offered.unwrap_or_default(),
+                waiting,
+                recovering,
+                unhealthy,
+                obstacles,
+            )
         })
         .await?;
     let now = present(handle).await?;
@@ -344,7 +351,11 @@ pub(super) async fn node(
             let text = "allow new tasks on the node";
             help("admin", text, format!("mete node reactivate {name}"))
         } else if unhealthy.is_some() {
-            help("admin", "fix the problem on the node, which then recovers by itself", "mete agent check")
+            help(
+                "admin",
+                "fix the problem on the node, which then recovers by itself",
+                "mete agent check",
+            )
         } else {
             help(
                 "wait",
@@ -367,18 +378,36 @@ fn obstacles(agent: &Agent, leader: &LeaderTerm, now: Timestamp) -> Vec<wire::Re
     let mut all = Vec::from_iter(not_ready(agent, leader.agent_is_recovering(agent.id), now));
     if let Some(unhealthy) = leader.agent_unhealthy(agent.id) {
         let text = format!("unhealthy: {}", unhealthy.problems.join("; "));
-        all.push(wire::Reason { since_ms: unhealthy.since.0, ..reason(Code::NotReady.as_str(), "node", text) });
+        all.push(wire::Reason {
+            since_ms: unhealthy.since.0,
+            ..reason(Code::NotReady.as_str(), "node", text)
+        });
     } else if all.is_empty() && !leader.agent_is_here(agent.id) {
-        all.push(reason(Code::NotReady.as_str(), "node", "its agent is not connected"));
+        all.push(reason(
+            Code::NotReady.as_str(),
+            "node",
+            "its agent is not connected",
+        ));
     }
     all
 }
 
 /// Names the first few nodes that get no new tasks, with the reasons.
-pub(super) fn unavailable_nodes(state: &State, leader: &LeaderTerm, now: Timestamp) -> Vec<wire::Reason> {
-    let agents = state.agents().filter(|agent| agent.condition != AgentCondition::Gone);
+pub(super) fn unavailable_nodes(
+    state: &State,
+    leader: &LeaderTerm,
+    now: Timestamp,
+) -> Vec<wire::Reason> {
+    let agents = state
+        .agents()
+        .filter(|agent| agent.condition != AgentCondition::Gone);
     let named = agents.flat_map(|agent| {
-        obstacles(agent, leader, now).into_iter().map(|it| wire::Reason { detail: format!("node {}: {}", agent.node_name, it.detail), ..it })
+        obstacles(agent, leader, now)
+            .into_iter()
+            .map(|it| wire::Reason {
+                detail: format!("node {}: {}", agent.node_name, it.detail),
+                ..it
+            })
     });
     named.take(MAX_NAMED_NODES).collect()
 }

@@ -20,7 +20,10 @@ pub struct Unhealthy {
 
 impl Agents {
     pub(crate) fn unhealthy(&self, agent: AgentId) -> Option<&Unhealthy> {
-        self.links.get(&self.presence.link(agent)?)?.unhealthy.as_ref()
+        self.links
+            .get(&self.presence.link(agent)?)?
+            .unhealthy
+            .as_ref()
     }
 
     /// Whether the agent is connected and healthy.
@@ -29,17 +32,27 @@ impl Agents {
     }
 
     /// Stores a report. Returns the link's agent if it is admitted and became healthy or unhealthy.
-    pub(crate) fn set_problems(&mut self, link: LinkId, problems: Vec<String>, now: Now) -> Option<AgentId> {
+    pub(crate) fn set_problems(
+        &mut self,
+        link: LinkId,
+        problems: Vec<String>,
+        now: Now,
+    ) -> Option<AgentId> {
         let entry = self.links.get_mut(&link)?;
         let since = entry.unhealthy.as_ref().map(|it| it.since);
-        entry.unhealthy = (!problems.is_empty()).then(|| Unhealthy { since: since.unwrap_or(now.at), problems });
+        entry.unhealthy = (!problems.is_empty()).then(|| Unhealthy {
+            since: since.unwrap_or(now.at),
+            problems,
+        });
         let object = &entry.hello.node_name;
         match (since, &entry.unhealthy) {
             (None, Some(unhealthy)) => {
                 let problems = unhealthy.problems.join("; ");
                 tracing::warn!(target: "mete::event", kind = "node_unhealthy", object, "{object}: unhealthy, so it gets no offers: {problems}");
             }
-            (Some(_), None) => tracing::info!(target: "mete::event", kind = "node_healthy", object, "{object}: healthy again"),
+            (Some(_), None) => {
+                tracing::info!(target: "mete::event", kind = "node_healthy", object, "{object}: healthy again")
+            }
             _ => return None,
         }
         self.presence.agent(link)

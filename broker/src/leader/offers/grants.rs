@@ -260,7 +260,8 @@ impl Offers {
         cx: Context<'_>,
     ) -> Result<(), LaunchVerdict> {
         if !cx.agents.is_available(agent) {
-            let detail = format!("agent {agent} is not connected or is unhealthy; read the view again");
+            let detail =
+                format!("agent {agent} is not connected or is unhealthy; read the view again");
             return Err(refusal(Code::AgentUnavailable, detail));
         }
         let Err(shortage) = here.left.subtract(&launch.resources) else {

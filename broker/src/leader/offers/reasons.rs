@@ -14,7 +14,10 @@ use mete_model::{ClaimId, Code, FrameworkId, Timestamp};
 /// Earlier decisions kept, over all claims.
 const MAX_HISTORY: usize = 20_000;
 
-static WAIT_DURATION: Histogram = Histogram::waiting("claim_wait_duration_seconds", "Time that a claim waited under one leader, until it was served or withdrawn");
+static WAIT_DURATION: Histogram = Histogram::waiting(
+    "claim_wait_duration_seconds",
+    "Time that a claim waited under one leader, until it was served or withdrawn",
+);
 
 /// Why a claim waits, as decided in one round.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,9 +62,10 @@ impl Reasons {
                 at
             }
             None => {
-self.timers.extend(start_timer().map(|start| (key.clone(), start)));
-at
-}
+                self.timers
+                    .extend(start_timer().map(|start| (key.clone(), start)));
+                at
+            }
         };
         let record = Record {
             framework: waiting.framework,

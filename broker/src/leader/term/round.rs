@@ -10,7 +10,10 @@ use crate::leader::offers::round::RoundEnd;
 use crate::leader::pending::Waiting;
 use crate::leader::preemption;
 
-static ROUND_DURATION: Histogram = Histogram::latency("allocator_round_duration_seconds", "Time of one allocation round");
+static ROUND_DURATION: Histogram = Histogram::latency(
+    "allocator_round_duration_seconds",
+    "Time of one allocation round",
+);
 
 impl LeaderTerm {
     /// Updates the view and makes offers. Returns whether another round should follow at once.
@@ -27,8 +30,8 @@ impl LeaderTerm {
             &mut self.counters,
         );
         if let Some(start) = timer.filter(|_| self.counters.rounds > rounds) {
- ROUND_DURATION.observe(&[], start.elapsed());
-}
+            ROUND_DURATION.observe(&[], start.elapsed());
+        }
         match end {
             RoundEnd::Partial => {}
             RoundEnd::Full => self.plan_preemption(state, now),

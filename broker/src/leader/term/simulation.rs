@@ -30,7 +30,12 @@ impl LeaderTerm {
             state: state.clone(),
             term: self.term,
             timing: self.timing,
-            agents: self.agents.presence().connected_agents().filter(|id| self.agents.is_available(*id)).collect(),
+            agents: self
+                .agents
+                .presence()
+                .connected_agents()
+                .filter(|id| self.agents.is_available(*id))
+                .collect(),
             frameworks: frameworks
                 .filter(|id| self.frameworks.is_connected(*id))
                 .collect(),

@@ -22,7 +22,7 @@ fn an_agent_that_got_past_the_door_just_before_the_leader_was_lost_is_sent_away_
     });
     let outbox = Outbox::new(AgentQueue::new(OUTBOX_BYTES));
     let hello = Event::AgentHello {
-problems: Vec::new(),
+        problems: Vec::new(),
         link: LinkId(1),
         hello: Box::new(AdmitAgent {
             agent: AgentId(Uuid::nil()),

@@ -54,7 +54,7 @@ impl Stream {
             held: Vec::new(),
         };
         Event::AgentHello {
-problems: Vec::new(),
+            problems: Vec::new(),
             link: self.link,
             hello: Box::new(hello),
             outbox: self.outbox.clone(),

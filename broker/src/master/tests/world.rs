@@ -389,7 +389,7 @@ impl World {
             held,
         };
         let event = Event::AgentHello {
-problems: Vec::new(),
+            problems: Vec::new(),
             link,
             hello: Box::new(hello),
             outbox: Arc::clone(&outbox),

@@ -1,9 +1,9 @@
 //! [`State::apply`] and [`State::check`], which dispatch each command to its rules.
 
 use super::{
-    ApplyContext, Plan, access, accounting, acknowledge, agents, answer, calls, deactivate, demand, drain,
-    frameworks, kill, launch, masters, replace, resize, roles, settle, status, store, teardown,
-    tick, tickets, time_limit,
+    ApplyContext, Plan, access, accounting, acknowledge, agents, answer, calls, deactivate, demand,
+    drain, frameworks, kill, launch, masters, replace, resize, roles, settle, status, store,
+    teardown, tick, tickets, time_limit,
 };
 use crate::command::{Command, Stamped};
 use crate::effect::Outcome;

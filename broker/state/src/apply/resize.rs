@@ -107,7 +107,13 @@ impl Plan for Resize<'_> {
 
 /// Handles the agent's confirmation of resize `number`. Only the latest resize frees resources,
 /// because the agent may still apply any that came after an earlier one.
-pub(super) fn confirm(ledger: &mut Ledger, accounting: &mut Accounting, ctx: &mut ApplyContext, run: &mut Run, number: u64) {
+pub(super) fn confirm(
+    ledger: &mut Ledger,
+    accounting: &mut Accounting,
+    ctx: &mut ApplyContext,
+    run: &mut Run,
+    number: u64,
+) {
     if let Some((_, size)) = run.resizing.get().filter(|(last, _)| *last == number) {
         let grant = size.grant(&run.resources);
         regrant(ledger, accounting, ctx, run, grant);
@@ -115,7 +121,13 @@ pub(super) fn confirm(ledger: &mut Ledger, accounting: &mut Accounting, ctx: &mu
     }
 }
 
-fn regrant(ledger: &mut Ledger, accounting: &mut Accounting, ctx: &mut ApplyContext, run: &mut Run, grant: Resources) {
+fn regrant(
+    ledger: &mut Ledger,
+    accounting: &mut Accounting,
+    ctx: &mut ApplyContext,
+    run: &mut Run,
+    grant: Resources,
+) {
     ledger.pass_gate(run, Stage::of(run), None);
     ledger.release(run);
     accounting.stop(run, ctx.at);

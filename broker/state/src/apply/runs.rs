@@ -31,8 +31,16 @@ pub(crate) fn record(
     };
     let (id, sequence) = (run.id.clone(), status.sequence);
     let run = Arc::make_mut(run);
-    let until = state.accounting.charged_until(run, &status, state.meta.restored, ctx.at);
-    resize::confirm(&mut state.ledger, &mut state.accounting, ctx, run, status.resized);
+    let until = state
+        .accounting
+        .charged_until(run, &status, state.meta.restored, ctx.at);
+    resize::confirm(
+        &mut state.ledger,
+        &mut state.accounting,
+        ctx,
+        run,
+        status.resized,
+    );
     let before = Stage::of(run);
     let over = note(run, ctx, status);
     state.ledger.pass_gate(run, before, Stage::of(run));

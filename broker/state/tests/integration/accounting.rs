@@ -48,7 +48,8 @@ fn launch(run: &str, resources: Resources) -> Command {
     contain(&mut task);
     let spec = Arc::make_mut(&mut task.spec);
     spec.user = task.run.task.to_string();
-    spec.labels.insert(USER_LABEL.to_owned(), "other".to_owned());
+    spec.labels
+        .insert(USER_LABEL.to_owned(), "other".to_owned());
     Command::Launch(Launch {
         caller: unnumbered(framework_id(1), 1),
         role: role("a"),
@@ -75,7 +76,9 @@ fn retain(days: u64) -> Command {
 fn used(state: &State, period: Range<u64>, now: u64) -> Vec<(&str, [i128; 3])> {
     let report = state.usage(time(period.start)..time(period.end), time(now));
     let accounts = report.expect("a report").accounts.into_iter();
-    accounts.map(|(account, sum)| (&*account.user, sum.0.map(|it| it / 60_000))).collect()
+    accounts
+        .map(|(account, sum)| (&*account.user, sum.0.map(|it| it / 60_000)))
+        .collect()
 }
 
 #[test]
@@ -99,7 +102,11 @@ fn runs_are_split_at_the_edges_of_the_period() {
         (0..DAY, vec![ada(150), bob(240)]),
         (600..DAY, vec![]),
     ] {
-        assert_eq!(used(&cluster.state, period.clone(), 310), expected, "{period:?}");
+        assert_eq!(
+            used(&cluster.state, period.clone(), 310),
+            expected,
+            "{period:?}"
+        );
     }
 }
 
@@ -120,7 +127,10 @@ fn growth_is_charged_at_once_and_shrinking_when_confirmed() {
     }
     at(cluster, 45, end("ada#1"));
     let expected = 1000 * 10 + 3000 * 15 + 500 * 20;
-    assert_eq!(used(&cluster.state, 0..DAY, DAY), [("ada", [expected, 0, 0])]);
+    assert_eq!(
+        used(&cluster.state, 0..DAY, DAY),
+        [("ada", [expected, 0, 0])]
+    );
 }
 
 #[test]
@@ -130,7 +140,10 @@ fn recording_begins_at_its_feature_level_and_includes_live_runs() {
     at(cluster, 0, launch("ada#1", cpu(1000)));
     at(cluster, 0, launch("bob#1", cpu(1000)));
     at(cluster, 5, end("bob#1"));
-    assert_eq!(cluster.step(retain(1)).expect_err("a rejection").code, Code::Unsupported);
+    assert_eq!(
+        cluster.step(retain(1)).expect_err("a rejection").code,
+        Code::Unsupported
+    );
     let is_usage = |part| matches!(part, Part::Usage(_) | Part::UsageWindow(_));
     assert!(!cluster.state.to_parts().any(is_usage));
     at(cluster, 90, Command::RaiseLevel { level });
@@ -145,14 +158,22 @@ fn expiry_deletes_old_usage_and_keeps_charging_live_runs() {
     at(cluster, 0, launch("bob#1", cpu(1000)));
     at(cluster, 90, end("bob#1"));
     for days in [0, 3654] {
-        assert_eq!(cluster.step(retain(days)).expect_err("a rejection").code, Code::Invalid);
+        assert_eq!(
+            cluster.step(retain(days)).expect_err("a rejection").code,
+            Code::Invalid
+        );
     }
     at(cluster, 5 * DAY + 10, retain(1));
     let kept = used(&cluster.state, 0..9 * DAY, 0);
     assert_eq!(kept, [("ada", [1000 * 1450, 0, 0])]);
     at(cluster, 6 * DAY, end("ada#1"));
     at(cluster, 8 * DAY, Command::Tick);
-    assert!(!cluster.state.to_parts().any(|it| matches!(it, Part::Usage(_))));
+    assert!(
+        !cluster
+            .state
+            .to_parts()
+            .any(|it| matches!(it, Part::Usage(_)))
+    );
 }
 
 #[test]
@@ -203,6 +224,11 @@ fn the_size_limit_merges_hours_into_days_before_it_deletes_days() {
         assert_eq!(report.period, time(first_day * DAY)..at);
         let sums: Vec<_> = report.accounts.into_values().collect();
         assert_eq!(sums, [Amounts([kept * 60_000; 3]); 1000]);
-        assert_eq!(State::from_parts(state.to_parts()).expect("valid parts").digest(), state.digest());
+        assert_eq!(
+            State::from_parts(state.to_parts())
+                .expect("valid parts")
+                .digest(),
+            state.digest()
+        );
     }
 }

@@ -111,7 +111,7 @@ pub(crate) async fn cluster(
 async fn join(master: &Master, name: &str, cpu_milli: u64) -> mpsc::Sender<agent::AgentMessage> {
     let (sender, receiver) = mpsc::channel(8);
     let hello = agent::Hello {
-problems: Vec::new(),
+        problems: Vec::new(),
         node_key: uuid::Uuid::new_v4().to_string(),
         node_name: name.to_owned(),
         inventory: Some(types::Inventory {

@@ -245,7 +245,10 @@ impl Queue {
         job.set(at, state);
         // A session's elements are its executors.
         if job.spec.session.is_none() {
-            let count = self.ended.entry((job.spec.role.clone(), state)).or_default();
+            let count = self
+                .ended
+                .entry((job.spec.role.clone(), state))
+                .or_default();
             *count = count.saturating_add(1);
         }
         if job.started.is_none() {

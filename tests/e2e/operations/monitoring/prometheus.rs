@@ -37,11 +37,18 @@ impl Prometheus {
         std::fs::write(site.path("prometheus.yml"), config.to_string()).expect("a file");
         let address = format!("127.0.0.1:{}", free_port());
         let server = Command::new("prometheus")
-            .args(["--config.file", &site.arg("prometheus.yml"), "--web.listen-address", &address])
+            .args([
+                "--config.file",
+                &site.arg("prometheus.yml"),
+                "--web.listen-address",
+                &address,
+            ])
             .args(["--storage.tsdb.path", &site.arg("tsdb"), "--log.level=warn"])
             .stdout(Stdio::null())
             .spawn();
-        let server = server.map_err(|error| skip(format!("prometheus: {error}"))).ok()?;
+        let server = server
+            .map_err(|error| skip(format!("prometheus: {error}")))
+            .ok()?;
         let prometheus = Self { server, address };
         for target in targets {
             wait_for_answer(target, "/readyz", 200, "ok");
@@ -58,11 +65,17 @@ impl Prometheus {
     }
 
     fn wait_for(&self, query: &str) {
-        until(query, || holds(!self.query(query)?.is_empty(), || format!("{:?}", self.query("ALERTS"))));
+        until(query, || {
+            holds(!self.query(query)?.is_empty(), || {
+                format!("{:?}", self.query("ALERTS"))
+            })
+        });
     }
 
     fn wait_for_alert(&self, name: &str, labels: &str) {
-        self.wait_for(&format!("ALERTS{{alertstate='firing',alertname='{name}',{labels}}}"));
+        self.wait_for(&format!(
+            "ALERTS{{alertstate='firing',alertname='{name}',{labels}}}"
+        ));
     }
 }
 
@@ -75,13 +88,22 @@ impl Drop for Prometheus {
 fn promtool(site: &Site, args: &[&str], input: &str) {
     std::fs::write(site.path("input"), input).expect("a file");
     let input = File::open(site.path("input")).expect("it was written");
-    let output = Command::new("promtool").arg("check").args(args).stdin(input).output().expect("it runs");
+    let output = Command::new("promtool")
+        .arg("check")
+        .args(args)
+        .stdin(input)
+        .output()
+        .expect("it runs");
     assert!(output.status.success(), "{output:?}");
 }
 
 fn lint(site: &Site, targets: &[String]) {
     for target in targets {
-        promtool(site, &["metrics"], &get(target, "/metrics").expect("an answer").1);
+        promtool(
+            site,
+            &["metrics"],
+            &get(target, "/metrics").expect("an answer").1,
+        );
     }
 }
 
@@ -101,10 +123,14 @@ fn alerts_fire_for_a_full_disk_an_unmet_guarantee_and_a_killed_leader() {
     site.cli("quota set batch").done();
     site.cli("quota set service").done();
     site.start_agent("n1", SHARE);
-    site.cli("quota set batch --guarantee cpu=0.3 --grace 1h").done();
+    site.cli("quota set batch --guarantee cpu=0.3 --grace 1h")
+        .done();
     site.start_batch();
     site.cli("run --cpus=0.1 -- true").done();
-    site.spawn("web", &["service", "start", "--cpus=0.4", "--", "sleep", "600"]);
+    site.spawn(
+        "web",
+        &["service", "start", "--cpus=0.4", "--", "sleep", "600"],
+    );
     let Some(prometheus) = Prometheus::start(site, &targets) else {
         return;
     };
@@ -132,7 +158,9 @@ fn alerts_fire_for_a_full_disk_an_unmet_guarantee_and_a_killed_leader() {
     for panel in dashboard["panels"].as_array().expect("panels") {
         for target in panel["targets"].as_array().expect("targets") {
             let query = target["expr"].as_str().expect("a query");
-            let query = query.replace("$job", "mete").replace("$__rate_interval", "1m");
+            let query = query
+                .replace("$job", "mete")
+                .replace("$__rate_interval", "1m");
             // This cluster has no devices.
             prometheus.wait_for(&query.replace("_devices", "_cpu_cores"));
         }
@@ -142,10 +170,18 @@ fn alerts_fire_for_a_full_disk_an_unmet_guarantee_and_a_killed_leader() {
 
     let first = trio.wait_for_leader();
     trio.kill(first);
-    prometheus.wait_for_alert("MeteDaemonDown", &format!("instance='{}'", target_of(first)));
+    prometheus.wait_for_alert(
+        "MeteDaemonDown",
+        &format!("instance='{}'", target_of(first)),
+    );
     let second = trio.wait_for_leader_but(first);
     for (kind, master) in [("leader_elected", second), ("master_unreachable", first)] {
-        wait_for_event(&mut trio.site, &["m1", "m2", "m3"], kind, &trio.dialled[&master]);
+        wait_for_event(
+            &mut trio.site,
+            &["m1", "m2", "m3"],
+            kind,
+            &trio.dialled[&master],
+        );
     }
     trio.kill(second);
     prometheus.wait_for_alert("MeteNoLeader", "");
@@ -172,18 +208,43 @@ fn secure_daemons_report_their_certificates_and_refusals() {
     let mut site = Site::new();
     let targets = ["master", "login"].map(|it| monitor(&mut site, it));
     let (state, address) = (site.arg("master"), format!("127.0.0.1:{}", free_port()));
-    let founded = site.json(&["master", "init", "--secure", "--state-dir", &state, "--advertise", &address]);
-    site.spawn("master", &["master", "start", "--state-dir", &state, "--listen", &address]);
+    let founded = site.json(&[
+        "master",
+        "init",
+        "--secure",
+        "--state-dir",
+        &state,
+        "--advertise",
+        &address,
+    ]);
+    site.spawn(
+        "master",
+        &[
+            "master",
+            "start",
+            "--state-dir",
+            &state,
+            "--listen",
+            &address,
+        ],
+    );
     wait_for_answer(&targets[0], "/readyz", 200, "ok");
     let token = founded.one()["tokens"]["login"].as_str().expect("a token");
-    site.spawn("login", &["join", "--start", token, "--state-dir", &site.arg("login")]);
+    site.spawn(
+        "login",
+        &["join", "--start", token, "--state-dir", &site.arg("login")],
+    );
     let Some(prometheus) = Prometheus::start(&site, &targets) else {
         return;
     };
-    prometheus.wait_for("count((mete_certificate_expiry_timestamp_seconds - time()) / 86400 > 29 < 31) == 2");
+    prometheus.wait_for(
+        "count((mete_certificate_expiry_timestamp_seconds - time()) / 86400 > 29 < 31) == 2",
+    );
     let stranger = [("METE_SOCKET_DIR", "none"), ("METE_MASTER", &address)];
     crate::support::command::run(&site, &["node", "list"], &stranger).says("DENIED");
     prometheus.wait_for("mete_auth_refusals_total > 0");
-    prometheus.wait_for("mete_rpc_duration_seconds_count{method='AdminService/List',code='PermissionDenied'}");
+    prometheus.wait_for(
+        "mete_rpc_duration_seconds_count{method='AdminService/List',code='PermissionDenied'}",
+    );
     lint(&site, &targets);
 }

@@ -76,7 +76,7 @@ impl Machine {
         let outbox = Outbox::new(AgentQueue::new(OUTBOX_BYTES));
         self.line = Some((link, Arc::clone(&outbox)));
         event::Event::AgentHello {
-problems: Vec::new(),
+            problems: Vec::new(),
             link,
             hello: Box::new(hello),
             outbox,

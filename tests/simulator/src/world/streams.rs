@@ -188,7 +188,7 @@ impl World {
         let link = LinkId(id);
         let event = match (what, &stream.outbox) {
             (Up::Hello(hello), Outbox::Agent(outbox)) => Event::AgentHello {
-problems: Vec::new(),
+                problems: Vec::new(),
                 link,
                 hello,
                 outbox: Arc::clone(outbox),
