@@ -211,6 +211,7 @@ impl NodeHost {
         let path = task_directory(&self.state_directory, run).join(END_FILE);
         if let Err(error) = crate::private_dir::write(&path, &record.encode_to_vec()) {
             tracing::debug!(path = %path.display(), %error, "cannot write the file that records how a task ended");
+            drop(sweep::backdate(&task_directory(&self.state_directory, run)));
         }
     }
 
@@ -274,7 +275,9 @@ impl NodeHost {
 
     /// Ends the runs that have no CPU left, and reports changes of NUMA bindings.
     fn check_isolation(&mut self) {
-        let faults = self.isolation.faults();
+        let Some(faults) = self.isolation.faults() else {
+            return;
+        };
         let key_of = |cgroup: &str| {
             let run = RunName::parse(cgroup.split('/').next()?)?;
             self.keys.get(&run).cloned()

@@ -90,14 +90,17 @@ impl Isolation {
         done
     }
 
-    /// The grants that cannot be enforced now.
+    /// The grants that cannot be enforced now. `None` during a slow change, such as one that waits
+    /// for systemd, which must not hold up the heartbeats.
     #[must_use]
-    pub fn faults(&self) -> Faults {
-        let registry = self.registry.lock();
-        Faults {
+    pub fn faults(&self) -> Option<Faults> {
+        let registry = self
+            .registry
+            .try_lock_for(std::time::Duration::from_millis(200))?;
+        Some(Faults {
             without_cpu: registry.without_cpu.clone(),
             widened: registry.numa.widened.clone(),
-        }
+        })
     }
 
     /// Removes the empty cgroups that a killed agent left behind. Call it after all runs are

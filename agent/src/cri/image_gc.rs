@@ -78,6 +78,8 @@ async fn remove_one(shared: &Shared, min_idle: Span) -> Result<bool, CriError> {
     for (id, names) in unused {
         match client.image(&id).await? {
             Some(image) if may_remove(&image, &names, &containers) => {
+                // If this fails, the next attempt starts with another image.
+                shared.images.touch(&id);
                 client.remove_image(&id).await?;
                 shared.images.forget(&id);
                 tracing::info!(target: "mete::event", kind = "image_collected", object = names.first(), "disk pressure: collected an unused image");

@@ -63,6 +63,12 @@ impl PulledImages {
         }
     }
 
+    pub(super) fn touch(&self, id: &str) {
+        if let Some(image) = self.by_id.lock().get_mut(id) {
+            image.used_ms = now_ms();
+        }
+    }
+
     pub(super) fn forget(&self, id: &str) {
         let mut all = self.by_id.lock();
         if all.remove(id).is_some() {

@@ -27,6 +27,19 @@ const URGENT_BELOW: u64 = 512 << 20;
 /// A collected task keeps about 16 KiB. One per MiB of disk limits that to under 2 %.
 const DISK_PER_COLLECTED_TASK: u64 = 1 << 20;
 
+/// When a task ended. A directory without an end file may be in use, unless it predates the boot.
+fn end_time(task: &Path, known: Option<&BTreeSet<String>>) -> Option<SystemTime> {
+    let modified = |path: &Path| path.metadata().and_then(|found| found.modified()).ok();
+    let boot = SystemTime::now() - Duration::from_millis(contact::now().0);
+    modified(&task.join(END_FILE))
+        .or_else(|| (known.is_some() && modified(task)? < boot).then_some(boot))
+}
+
+/// Marks a task as ended on a disk that has no inode left for its end file.
+pub(super) fn backdate(task: &Path) -> io::Result<()> {
+    std::fs::File::open(task)?.set_modified(SystemTime::UNIX_EPOCH)
+}
+
 /// The directories of finished tasks with the times of their ends, oldest first.
 fn finished(
     state_directory: &Path,
@@ -35,19 +48,12 @@ fn finished(
     let entries = std::fs::read_dir(state_directory.join("tasks"))
         .into_iter()
         .flatten();
-    let modified = |path: &Path| path.metadata().and_then(|found| found.modified()).ok();
-    let boot = SystemTime::now() - Duration::from_millis(contact::now().0);
     let mut ended: Vec<_> = entries
         .flatten()
         .filter(|entry| {
             known.is_none_or(|it| !it.contains(entry.file_name().to_string_lossy().as_ref()))
         })
-        .filter_map(|entry| {
-            // A directory without an end file may be in use, unless a reboot ended its task.
-            let path = entry.path();
-            let rebooted = || (known.is_some() && modified(&path)? < boot).then_some(boot);
-            Some((modified(&path.join(END_FILE)).or_else(rebooted)?, path))
-        })
+        .filter_map(|entry| Some((end_time(&entry.path(), known)?, entry.path())))
         .collect();
     ended.sort();
     ended
@@ -61,7 +67,11 @@ pub(super) fn collect(
 ) -> usize {
     let ended = finished(state_directory, known);
     let mut collected = 0;
-    for (index, (when, path)) in ended.iter().enumerate() {
+    for (index, (_, path)) in ended.iter().enumerate() {
+        // The name may have been launched again since the listing.
+        let Some(when) = end_time(path, known) else {
+            continue;
+        };
         let Some(space) = DiskSpace::read(state_directory, thresholds)
             .ok()
             .filter(DiskSpace::needs_collection)

@@ -101,7 +101,10 @@ impl Group {
         now: Instant,
     ) -> Vec<RunId> {
         for run in draining {
-            if let Some(index) = self.by_run.get(*run).copied() {
+            // A run that cannot be stopped is replaced only under its partition policy.
+            let is_reachable =
+                live(run).is_some_and(|it| it.agent_condition != AgentCondition::Unreachable);
+            if let Some(index) = self.by_run.get(*run).copied().filter(|_| is_reachable) {
                 self.not_granted(run);
                 self.outgoing.insert((*run).clone(), index);
             }

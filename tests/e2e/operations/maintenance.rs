@@ -130,6 +130,23 @@ fn replicas_outlast_failing_replacements_a_cancelled_drain_and_a_framework_resta
 }
 
 #[test]
+fn a_drain_does_not_double_the_replicas_of_an_unreachable_node() {
+    let mut site = Site::with_agents(&["n1"], SHARE);
+    start_service(&mut site, "");
+    site.kill("n1");
+    site.wait_for_node("n1", "unreachable");
+    drain(&site, "n1", "--deadline 1h").done();
+    // By the end of this job, the service could have used the new node too.
+    site.start_agent("n2", SHARE);
+    site.cli("run --cpus=0.1 -- true").done();
+    assert_eq!(read(&site, "replicas"), "+++");
+
+    site.restart("n1");
+    site.wait_for_node("n1", "drained");
+    wait_for_replicas(&site, "++++++---");
+}
+
+#[test]
 fn replicas_that_must_not_overlap_stop_first() {
     for flags in ["--on-drain stop-first", "--stop-if-silent 5m"] {
         let mut site = Site::with_agents(&["n1"], SHARE);

@@ -89,6 +89,29 @@ fn a_600_mb_disk_runs_100_jobs_that_each_log_45_mb() {
 }
 
 #[test]
+fn a_job_that_takes_every_inode_is_collected() {
+    let mut site = Site::with_master();
+    let Some(disk) = SmallDisk::mount(&site.path("n1"), 100 << 10) else {
+        return;
+    };
+    let limited = std::process::Command::new("mount")
+        .arg("-oremount,nr_inodes=2000")
+        .arg(disk.path())
+        .status();
+    assert!(limited.expect("mount runs").success());
+    site.start_agent("n1", &["--containers=off"]);
+    site.start_batch();
+    let script = format!(
+        "cd {}/tasks/*/ && mkdir many && cd many && ! seq 3000 | xargs touch 2>&-",
+        site.arg("n1")
+    );
+    let job = site.sh("submit --cpus=0.1", &script).done();
+    site.wait_for_job(&job, "state", "COMPLETED");
+    site.wait_for_log("n1", "tasks_collected");
+    site.cli("run --cpus=0.1 -- true").done();
+}
+
+#[test]
 fn a_full_or_unwritable_disk_makes_the_node_unhealthy_until_it_is_fixed() {
     let mut site = Site::with_master();
     let Some(disk) = SmallDisk::mount(&site.path("n1"), 100 << 10) else {

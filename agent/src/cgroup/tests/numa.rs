@@ -98,7 +98,7 @@ fn a_container_group_counts_with_its_grant_and_a_resize_can_widen_a_binding() {
         };
         let pod = isolation.create_pod(NAME, &granted(50)).expect("room");
         assert_eq!(mems(&fake, &pod.cgroup), "1");
-        assert_eq!(isolation.faults(), Faults::default());
+        assert_eq!(isolation.faults().expect("idle"), Faults::default());
 
         isolation.change(&pod.cgroup, &granted(120)).expect("room");
         assert_eq!(
@@ -106,7 +106,7 @@ fn a_container_group_counts_with_its_grant_and_a_resize_can_widen_a_binding() {
             ["0-1"; 2]
         );
         let widened = [("aligned/main".to_owned(), [0, 1].into())].into();
-        assert_eq!(isolation.faults().widened, widened);
+        assert_eq!(isolation.faults().expect("idle").widened, widened);
     }
 }
 
