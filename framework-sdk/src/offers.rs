@@ -189,7 +189,7 @@ impl Offers {
     /// Packs a task of this claim's shape into the first plain offer that has room.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the claim is invalid.
+    /// [`crate::Error::Invalid`] if the claim is invalid.
     pub fn fit(&mut self, claim: &Claim) -> Result<Option<Slot>> {
         self.fit_by(claim, &Strategy::First)
     }
@@ -197,7 +197,7 @@ impl Offers {
     /// Packs a task of this claim's shape into a plain offer, chosen by `strategy`.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the claim is invalid.
+    /// [`crate::Error::Invalid`] if the claim is invalid.
     pub fn fit_by(&mut self, claim: &Claim, strategy: &Strategy) -> Result<Option<Slot>> {
         let shape = claim.shape()?;
         let now = Instant::now();
@@ -226,7 +226,7 @@ impl Offers {
     /// Explains why a task of this claim's shape does not fit, with one entry per such offer.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the claim is invalid.
+    /// [`crate::Error::Invalid`] if the claim is invalid.
     pub fn explain(&self, claim: &Claim) -> Result<Vec<Miss>> {
         let shape = claim.shape()?;
         let misses = self.open.iter().filter_map(|open| {

@@ -1,7 +1,7 @@
 //! The leader's connections to agents (links): registration, heartbeats, status reports and
 //! disconnection.
 //!
-//! [`Agents`] decides what to send and when an agent has failed, but proposes nothing itself.
+//! `Agents` decides what to send and when an agent has failed, but proposes nothing itself.
 
 mod fencing;
 pub mod flapping;

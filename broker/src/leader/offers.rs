@@ -1,6 +1,6 @@
 //! Decides which framework is offered which resources, and tracks each offer until it ends.
 //!
-//! [`Offers`] keeps the allocator's view up to date, runs allocation rounds, and validates accepts,
+//! `Offers` keeps the allocator's view up to date, runs allocation rounds, and validates accepts,
 //! declines and direct grants. It reads the connections of agents and frameworks and sends offers
 //! to frameworks, but proposes no commands itself. None of it is replicated.
 

@@ -113,5 +113,7 @@ fn run_clippy(selection: &str) -> Result<Tally> {
 }
 
 fn rustdoc() -> Result<Tally> {
-    check(cargo("doc --locked --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings"))
+    check(
+        cargo("doc --locked --workspace --no-deps --keep-going").env("RUSTDOCFLAGS", "-D warnings"),
+    )
 }
