@@ -303,18 +303,20 @@ fn replica(asking: &Runtime, address: &str) -> Result<Replica, String> {
     Ok(all)
 }
 
-/// One object in full, without what is the leader's alone: offers that are out, targets, and why
-/// claims wait.
+/// One object in full, without what only the leader knows: connections, outstanding offers,
+/// targets, and why claims wait.
 /// Its own revision is left out too: what a master remembers of changes that are no part of the
 /// state begins with its process.
 fn told(kind: admin::Kind, object: admin::Object) -> ((i32, String), String) {
     let (key, text) = match object.object {
         Some(Object::Node(mut node)) => {
             node.offered = None;
+            node.connected = None;
             (node.name.clone(), format!("{node:?}"))
         }
         Some(Object::Framework(mut row)) => {
             row.offers = 0;
+            row.connected = None;
             row.offer_counts = None;
             row.launches_on_offers = None;
             row.direct_grants = None;
