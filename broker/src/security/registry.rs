@@ -59,6 +59,11 @@ impl Registry {
                 let detail = "the masters have not agreed on the feature level yet; all must run this release";
                 return Err(Refusal::new(Code::NoLeader, detail));
             }
+            // Join tokens and credentials carry the masters' addresses.
+            if state.masters().next().is_none() {
+                let detail = "the leader has not recorded its own address yet";
+                return Err(Refusal::new(Code::NoLeader, detail));
+            }
             let grants = Grants {
                 grants: records::grants(&state),
             };

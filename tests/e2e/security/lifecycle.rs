@@ -31,6 +31,20 @@ fn agent_check_passes_on_a_member_and_tells_other_nodes_to_join() {
 }
 
 #[test]
+fn a_token_created_while_the_first_master_starts_has_its_address() {
+    let Some(mut cluster) = Cluster::new() else {
+        return;
+    };
+    let (state, address) = (cluster.site.arg("m1"), cluster.masters["m1"].clone());
+    cluster.admin(&format!(
+        "mete master init --secure --state-dir {state} --advertise {address}"
+    ));
+    cluster.start("m1");
+    let token = cluster.until_admin("mete token create -q agent");
+    assert!(token.contains(&address), "{token}");
+}
+
+#[test]
 fn a_first_start_on_all_interfaces_is_secure() {
     let Some(mut cluster) = Cluster::on_network() else {
         return;
