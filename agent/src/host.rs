@@ -171,6 +171,7 @@ impl NodeHost {
             }),
             RuntimeEvent::Started { at_ms, .. } => {
                 telemetry::task_span(&key).in_scope(|| tracing::info!("task is running"));
+                self.run_devices.started(&key);
                 Some(Event::Started {
                     key,
                     at: Timestamp(*at_ms),
@@ -218,6 +219,10 @@ impl NodeHost {
     fn launch(&mut self, start: &StartTask, run_as: RunAs, edits: Edits) {
         let home = &self.state_directory;
         let mut launch = launch::launch(home, start, &self.defaults, run_as.user, edits);
+        let devices = self.run_devices.devices();
+        if let Err(text) = devices.finish_launch(&start.resources.devices, &mut launch) {
+            return self.fail(start.key.clone(), Ending::PrepareFailed(text));
+        }
         if let Some(admitted) = run_as.admitted {
             if let Err(error) = private_state::create_task(home, start, admitted.account.uid) {
                 let text = format!("cannot create the task's directory: {error}");

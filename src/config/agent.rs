@@ -12,7 +12,7 @@ use mete_model::{Bytes, ClassPath, Code, Counters, Counts, Device, DeviceId};
 
 use super::kinds::{
     ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNT_U32, COUNTER, CPU_SET, DEVICE, DEVICE_PART,
-    DIRECTORY, DRAW, Kind, NODE, PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
+    DIRECTORY, DRAW, GPU, GPUS, Kind, NODE, PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
 };
 use super::{Daemon, common};
 use crate::error::{CliError, Outcome};
@@ -409,8 +409,34 @@ fn reserved() -> Vec<Setting> {
     ]
 }
 
+const DEVICE_NODES: Kind<PathBuf> = Kind {
+    read: |text| {
+        let stem = text.strip_suffix('*').unwrap_or(text);
+        if stem.starts_with("/dev/") && !stem.contains(['*', '?', '[']) && !stem.contains("..") {
+            return Ok(text.into());
+        }
+        Err("expected a path below /dev, optionally ending in *".to_owned())
+    },
+    show: |path| path.display().to_string(),
+};
+
 fn devices() -> Vec<Setting> {
     vec![
+        Setting::one(
+            "devices.gpus",
+            "Discovered GPUs to offer: all, off, or a list of indexes, UUIDs or PCI addresses such \
+             as 0,1; auto offers all if the agent has the whole machine and there is no kubelet",
+            GPUS,
+            |agent| &mut agent.agent.device_settings.gpus.offer,
+        )
+        .flag("gpus", "WHICH"),
+        Setting::many(
+            "devices.exclude_gpus",
+            "GPUs that are never offered, by index, UUID or PCI address",
+            GPU,
+            &["0000:07:00.0"],
+            |agent| &mut agent.agent.device_settings.gpus.exclude,
+        ),
         Setting::one(
             "devices.plugins",
             "Directory where Kubernetes device plugins register, created if missing; off disables \
@@ -433,6 +459,14 @@ fn devices() -> Vec<Setting> {
             DEVICE_PART,
             &["GPU-7f3a=/dev/nvidia0", "GPU-7f3a=nvidia.com/gpu=0"],
             |agent| &mut agent.device_parts,
+        ),
+        Setting::many(
+            "devices.common",
+            "Device nodes that every task except a pod gets without a grant, if they exist; a \
+             directory or a trailing * names several",
+            DEVICE_NODES,
+            &["/dev/fuse", "/dev/kvm"],
+            |agent| &mut agent.agent.device_settings.common,
         ),
         Setting::many(
             "devices.counters",
@@ -600,6 +634,21 @@ fn tasks() -> Vec<Setting> {
             |agent| &mut agent.agent.containers,
         )
         .flag("containers", "SOCKET"),
+        Setting::one(
+            "tasks.registry_auth",
+            "File with registry logins for all users of this node, in the format of Docker's config.json",
+            DIRECTORY,
+            |agent| &mut agent.agent.registry_auth,
+        )
+        .flag("registry-auth", "FILE"),
+        Setting::maybe(
+            "tasks.resolv_conf",
+            "File with the DNS settings of containers; by default the node's, without servers that they cannot reach",
+            DIRECTORY,
+            "/etc/mete/resolv.conf",
+            |agent| &mut agent.agent.resolv_conf,
+        )
+        .flag("resolv-conf", "FILE"),
         Setting::switch(
             "security.allow_privileged",
             "In a secure cluster, let privileged frameworks run tasks as root and unconfined containers",

@@ -9,6 +9,7 @@ use mete_proto::internal::v1::DeviceAllocation;
 use prost::Message;
 use tokio::time::Instant;
 
+use super::access::{gpu_nodes, nvidia_plugin};
 use super::edits::{Edits, MountEdit, NodeEdit};
 use super::names::of_plugin;
 use super::plugin::PluginConnection;
@@ -92,13 +93,13 @@ impl Devices {
         for allocation in allocations {
             self.pre_start(allocation, until).await?;
             let reply = ContainerAllocateResponse::decode(allocation.reply.as_ref());
-            let reply = reply.map_err(|error| {
+            let mut reply = reply.map_err(|error| {
                 let resource = &allocation.resource;
                 NotReady::Refused(format!(
                     "cannot decode the Allocate reply of the {resource} device plugin: {error}"
                 ))
             })?;
-            named.extend(reply.cdi_devices.iter().map(|device| device.name.clone()));
+            named.extend(take_cdi_names(&mut reply));
             add(&mut edits, reply);
         }
         let parts = shares
@@ -107,17 +108,26 @@ impl Devices {
         for part in parts.flatten() {
             named.extend(part.add_to(&mut edits).map_err(NotReady::Refused)?);
         }
-        if !named.is_empty() {
-            let directories = self.0.settings.cdi.clone();
-            let found =
-                tokio::task::spawn_blocking(move || cdi::resolve(&directories, &named)).await;
-            let found = found.map_err(|error| NotReady::Refused(error.to_string()))?;
-            merge(
-                &mut edits,
-                found.map_err(|bad| NotReady::Refused(bad.to_string()))?,
-            );
-        }
-        Ok(edits)
+        let granted = shares.iter().flat_map(|share| self.gpus_of(&share.id));
+        let mut granted: Vec<_> = granted.collect();
+        let (directories, machine) = (self.0.settings.cdi.clone(), self.gpus());
+        let resolved = tokio::task::spawn_blocking(move || {
+            if granted.is_empty() {
+                granted = nvidia_plugin::named_gpus(&edits, &machine);
+            }
+            if !named.is_empty() {
+                let found = cdi::resolve(&directories, &named);
+                merge(&mut edits, found.map_err(|bad| bad.to_string())?);
+            }
+            gpu_nodes::add(&mut edits, granted, &machine)?;
+            nvidia_plugin::apply(&mut edits);
+            Ok(edits)
+        });
+        tokio::time::timeout_at(until, resolved)
+            .await
+            .map_err(|_| NotReady::Late("looking up its device nodes".to_owned()))?
+            .unwrap_or_else(|error| Err(error.to_string()))
+            .map_err(NotReady::Refused)
     }
 
     /// Runs the configured clean-up programs on the devices of a task that has ended.
@@ -254,6 +264,22 @@ impl Devices {
             Err(_) => Err(NotReady::Late(format!("{what} timed out"))),
         }
     }
+}
+
+/// Takes the CDI names out of a reply's own field and its CDI annotations.
+fn take_cdi_names(reply: &mut ContainerAllocateResponse) -> Vec<String> {
+    let mut names: Vec<String> = reply.cdi_devices.drain(..).map(|it| it.name).collect();
+    reply.annotations.retain(|key, list| {
+        // NVIDIA's plugin can be configured to use any prefix.
+        let is_cdi = key.starts_with("cdi.k8s.io/") || key.contains("nvidia-device-plugin_");
+        for name in list.split(',').filter(|_| is_cdi).map(str::to_owned) {
+            if !names.contains(&name) {
+                names.push(name);
+            }
+        }
+        !is_cdi
+    });
+    names
 }
 
 fn add(edits: &mut Edits, reply: ContainerAllocateResponse) {

@@ -2,9 +2,10 @@
 //! CDI's container edits.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::Slice;
+use super::access::GpuAccess;
 
 /// A device node that a task may open.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,6 +16,16 @@ pub struct NodeEdit {
     pub task: PathBuf,
     /// Any of `r`, `w` and `m` (mknod).
     pub access: String,
+}
+
+impl NodeEdit {
+    pub(super) fn read_write(path: PathBuf) -> Self {
+        Self {
+            host: path.clone(),
+            task: path,
+            access: "rw".to_owned(),
+        }
+    }
 }
 
 /// A file or directory of the host that a task sees.
@@ -35,6 +46,9 @@ pub struct Edits {
     pub environment: BTreeMap<String, String>,
     /// Device nodes.
     pub nodes: Vec<NodeEdit>,
+    /// Nodes that a process gets without a grant. They keep the host's owner and mode.
+    pub(crate) common: Vec<NodeEdit>,
+    pub(crate) gpus: GpuAccess,
     /// Mounts, in order.
     pub mounts: Vec<MountEdit>,
     /// Exclusive cache and memory bandwidth allocations.
@@ -48,6 +62,17 @@ pub struct Edits {
 }
 
 impl Edits {
+    pub(crate) fn has_node(&self, path: &Path) -> bool {
+        self.nodes.iter().any(|node| node.task == path)
+    }
+
+    /// Adds a node unless the task has one at that path.
+    pub(super) fn add_node(&mut self, node: NodeEdit) {
+        if !self.has_node(&node.task) {
+            self.nodes.push(node);
+        }
+    }
+
     pub(crate) fn of(&self, container: &str) -> &Self {
         self.containers.get(container).unwrap_or(self)
     }

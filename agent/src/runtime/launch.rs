@@ -18,9 +18,10 @@ use super::mailbox::Mailbox;
 use super::records::{MAX_BYTES, RunDirectory, cgroup_to_wire, limits_to_wire};
 use super::{Gate, GrantFile, Launch, exec, view};
 use crate::cgroup::{
-    CgroupName, Controller, DeviceRule, Isolation, Limits, MIN_MEMORY, TaskCgroup, limit_disk,
+    CgroupName, Controller, DeviceRule, EnforcementLevel, Isolation, Limits, MIN_MEMORY, TaskCgroup, limit_disk,
     resctrl,
 };
+use crate::device::access::{GpuIsolation, RDMA_DEVICES, gpu_nodes};
 use crate::device::slice;
 use crate::private_dir::inherited_mode;
 
@@ -28,7 +29,6 @@ use crate::private_dir::inherited_mode;
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The variable that holds the path of a task's grant file.
 pub(crate) const GRANT_FILE: &str = "METE_GRANT_FILE";
-const RDMA_DEVICES: &str = "/dev/infiniband";
 /// A pseudo resource limit that makes the shim drop the capability to exceed disk quotas.
 pub(crate) const DISK: &str = "disk";
 /// The allowance for a spec's small fields: names, limits, cgroups and lengths.
@@ -238,7 +238,7 @@ pub(crate) fn clear(spec: Option<&ShimSpec>) {
 /// The launch's limits, plus rules for its device nodes with their current numbers.
 fn held(launch: &Launch) -> io::Result<Limits> {
     let mut limits = launch.limits.clone();
-    for node in &launch.edits.nodes {
+    for node in launch.edits.nodes.iter().chain(&launch.edits.common) {
         let rule = DeviceRule::of_node(&node.host, &node.access).map_err(|error| {
             io::Error::new(error.kind(), format!("{}: {error}", node.host.display()))
         })?;
@@ -285,6 +285,10 @@ fn spec(
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let mut environment: BTreeMap<String, String> = launch.edits.environment.clone();
     environment.extend(launch.environment.clone());
+    environment.extend(gpu_variables(context, isolation, launch));
+    // The nodes in a task's own /dev belong to its user.
+    let host_nodes = launch.edits.nodes.iter().filter(|_| !context.own_view);
+    let gpu_groups = host_nodes.filter_map(|node| gpu_nodes::required_group(&node.host));
     environment
         .entry("PATH".to_owned())
         .or_insert_with(|| PATH.to_owned());
@@ -315,7 +319,7 @@ fn spec(
         user: launch.user.as_ref().map(|user| ShimUser {
             uid: user.uid,
             gid: user.gid,
-            groups: user.groups.clone(),
+            groups: user.groups.iter().copied().chain(gpu_groups).collect(),
         }),
         limits: limits(launch),
         cores: launch.cores.clone(),
@@ -351,6 +355,29 @@ fn spec(
     }
 }
 
+/// The GPU visibility variables. A task's own values count only if they cannot select the GPUs of
+/// others.
+fn gpu_variables(
+    context: &LaunchContext,
+    isolation: &Isolation,
+    launch: &Launch,
+) -> BTreeMap<String, String> {
+    let gpus = &launch.edits.gpus;
+    if gpus.is_empty() {
+        return BTreeMap::new();
+    }
+    let mut rows = isolation.enforcement().into_iter();
+    if rows.any(|row| row.kind == "devices" && row.level == EnforcementLevel::Enforced) {
+        let mut variables = gpus.variables(GpuIsolation::Enforced);
+        variables.retain(|name, _| !launch.environment.contains_key(name));
+        variables
+    } else if context.own_view {
+        gpus.variables(GpuIsolation::Hidden)
+    } else {
+        gpus.variables(GpuIsolation::None)
+    }
+}
+
 /// The task's rlimits, which do not depend on the agent's own.
 fn limits(launch: &Launch) -> Vec<ShimLimit> {
     const DEFAULTS: [(&str, u64, u64); 14] = [
@@ -374,7 +401,7 @@ fn limits(launch: &Launch) -> Vec<ShimLimit> {
         .map(|(name, soft, hard)| (name, (soft, hard)))
         .collect();
     // Huge pages and RDMA need locked memory.
-    let mut nodes = launch.edits.nodes.iter();
+    let mut nodes = launch.edits.nodes.iter().chain(&launch.edits.common);
     if !launch.limits.pages.is_empty() || nodes.any(|node| node.host.starts_with(RDMA_DEVICES)) {
         limits.insert("memlock", (u64::MAX, u64::MAX));
     }

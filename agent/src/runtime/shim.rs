@@ -24,6 +24,7 @@ mod fork_server;
 mod init;
 mod lease;
 mod log;
+mod mount_points;
 mod processes;
 mod sessions;
 mod supervisor;

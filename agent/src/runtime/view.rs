@@ -15,6 +15,7 @@ use mete_proto::internal::v1::{ShimMount, ShimSpec, ShimView};
 use super::Launch;
 use super::spawn::can_create_namespaces;
 use crate::cgroup::{Enforcement, EnforcementLevel};
+use crate::device::NodeEdit;
 use crate::removal;
 
 /// What tasks of an agent see.
@@ -64,12 +65,16 @@ pub(crate) fn own(launch: &Launch) -> io::Result<ShimView> {
     if let Some(tmp) = &launch.tmp {
         make_tmp(tmp)?;
     }
-    let nodes = launch.edits.nodes.iter().map(|node| ShimMount {
+    let node = |node: &NodeEdit| ShimMount {
         host: text(&node.host),
         task: text(&node.task),
         read_only: false,
         no_follow: false,
-    });
+    };
+    let nodes = launch.edits.nodes.iter().map(node);
+    // Bind mounts keep the host's permissions.
+    let common = launch.edits.common.iter();
+    let common = common.filter(|it| !launch.edits.has_node(&it.task)).map(node);
     let named = launch.edits.mounts.iter().map(|mount| ShimMount {
         host: text(&mount.host),
         task: text(&mount.task),
@@ -85,7 +90,7 @@ pub(crate) fn own(launch: &Launch) -> io::Result<ShimView> {
     Ok(ShimView {
         tmp: launch.tmp.as_deref().map(text).unwrap_or_default(),
         nodes: nodes.collect(),
-        mounts: kept.chain(named).collect(),
+        mounts: kept.chain(common).chain(named).collect(),
         uid: launch.user.as_ref().map_or(0, |user| user.uid),
         gid: launch.user.as_ref().map_or(0, |user| user.gid),
         pages: launch.limits.pages.clone(),
@@ -103,6 +108,8 @@ pub(crate) fn missing(launch: &Launch) -> Option<String> {
         .edits
         .mounts
         .iter()
+        // Vulkan's loader also finds the driver's files where the host has them.
+        .filter(|it| !(it.host.starts_with("/usr/share/vulkan") && it.task.starts_with("/etc/vulkan")))
         .map(|mount| (&mount.host, &mount.task));
     let (host, task) = nodes.chain(mounts).find(|(host, task)| host != task)?;
     let (host, task) = (host.display(), task.display());

@@ -21,6 +21,7 @@ use rustix::mount::{
 use rustix::process::{PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal};
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 
+use super::mount_points::MountPoints;
 use super::system;
 use crate::runtime::spawn::{self, Forked, fork_in_namespaces};
 
@@ -182,14 +183,19 @@ fn make(view: &ShimView) -> Result<(), Failed> {
     for (node, kind, number) in numbers {
         make_node(view, node, kind, number)?;
     }
+    let mut mount_points = MountPoints::default();
     for (mount, tree) in &mounts {
-        make_room(mount, tree)?;
+        let mode = rustix::fs::fstat(tree).map_err(at(&mount.host))?.st_mode;
+        mount_points
+            .create(mount.task.as_ref(), FileType::from_raw_mode(mode).is_dir())
+            .map_err(at(format!("create the mount point {}", mount.task)))?;
         put(tree, &mount.task)?;
         if mount.read_only {
             let flags = MountFlags::BIND | MountFlags::RDONLY;
             mount_remount(&*mount.task, flags, "").map_err(at(&mount.task))?;
         }
     }
+    mount_points.seal().map_err(at("make the mount points read-only"))?;
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount("proc", "/proc", "proc", flags, None).map_err(at("mount /proc"))
 }
@@ -294,22 +300,4 @@ fn make_node(
     }
     node(&wanted.task, kind, number)?;
     std::os::unix::fs::chown(path, Some(view.uid), Some(view.gid)).map_err(at(&wanted.task))
-}
-
-/// Creates a mount point, but only in the task's own `/dev` or `/tmp`, never among the host's
-/// files.
-fn make_room(mount: &ShimMount, tree: &OwnedFd) -> Result<(), Failed> {
-    let path = Path::new(&mount.task);
-    let is_own = path.starts_with("/dev") || path.starts_with("/tmp");
-    if path.exists() || !is_own {
-        return Ok(());
-    }
-    let kind = rustix::fs::fstat(tree).map_err(at(&mount.task))?.st_mode;
-    if FileType::from_raw_mode(kind).is_dir() {
-        return std::fs::create_dir_all(path).map_err(at(&mount.task));
-    }
-    if let Some(parent) = path.parent() {
-        std::fs::create_dir_all(parent).map_err(at(&mount.task))?;
-    }
-    File::create(path).map(drop).map_err(at(&mount.task))
 }

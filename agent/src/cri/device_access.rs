@@ -1,0 +1,133 @@
+//! Makes a container's device nodes usable: adds the GPU driver's files and groups, lifts the
+//! locked-memory limit for RDMA, and keeps NVIDIA's container runtime from adding other GPUs.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+
+use super::api::{CdiDevice, ContainerConfig, KeyValue, Mount};
+use super::run::{Halt, Run, at};
+use crate::device::access::gpu_nodes::{NVIDIA_CONTROL, required_group};
+use crate::device::access::nvidia_plugin::MARKERS;
+use crate::device::access::{
+    DELEGATED_GPUS, NO_GPUS, NVIDIA_VISIBLE_DEVICES, RDMA_DEVICES, driver_files,
+};
+use crate::runtime::identity::ProcessStat;
+
+/// Completes a configuration that already has all of its devices, mounts and variables.
+pub(super) async fn complete(run: &mut Run, wanted: &mut ContainerConfig) -> Result<(), Halt> {
+    let linux = wanted.linux.get_or_insert_default();
+    let security = linux.security_context.get_or_insert_default();
+    let nodes = || wanted.devices.iter();
+    let groups = nodes().filter_map(|it| required_group(it.host_path.as_ref()));
+    security.supplemental_groups.extend(groups.map(i64::from));
+    let has_nvidia = nodes().any(|it| it.container_path == NVIDIA_CONTROL);
+    let has_rdma = nodes().any(|it| it.host_path.starts_with(RDMA_DEVICES));
+
+    // Device plugins and metrics exporters need all GPUs, and are granted none.
+    let is_kubelets = |it: &Mount| Path::new(&it.container_path).starts_with("/var/lib/kubelet");
+    let is_trusted = run.state.asked().confinement.is_none();
+    let manages_node = security.privileged || is_trusted && wanted.mounts.iter().any(is_kubelets);
+    if has_nvidia || !manages_node && Path::new("/proc/driver/nvidia").exists() {
+        restrict_nvidia_runtime(wanted);
+    }
+    if has_nvidia {
+        add_driver(run, wanted).await?;
+    }
+    if has_rdma {
+        let cx = Arc::clone(&run.cx);
+        let lifted = run.blocking(move || {
+            let processes = cx.shared.isolation.processes(&cx.nest.cgroup);
+            lift_memlock(&processes.ok().flatten().unwrap_or_default());
+        });
+        lifted.await.ok_or(None)?;
+    }
+    Ok(())
+}
+
+/// Overrides the device list of the image and of the task. CUDA images ask for `all`.
+fn restrict_nvidia_runtime(wanted: &mut ContainerConfig) {
+    let list = wanted.annotations.get(DELEGATED_GPUS);
+    let list = list.map_or(NO_GPUS, String::as_str);
+    wanted.mounts.retain(|mount| {
+        let marker = Path::new(&mount.container_path).strip_prefix(MARKERS).ok();
+        marker.is_none_or(|name| list.split(',').any(|own| name == Path::new(own)))
+    });
+    wanted.envs.retain(|it| it.key != NVIDIA_VISIBLE_DEVICES);
+    wanted.envs.push(KeyValue {
+        key: NVIDIA_VISIBLE_DEVICES.to_owned(),
+        value: list.into(),
+    });
+}
+
+/// Mounts the driver's files, unless the runtime applies a CDI spec that has them.
+async fn add_driver(run: &mut Run, wanted: &mut ContainerConfig) -> Result<(), Halt> {
+    let is_nvidias = |it: &CdiDevice| it.name.contains("nvidia.com/");
+    if wanted.cdi_devices.iter().any(is_nvidias) {
+        let about = run.query(|cx| async move { cx.client.about().await });
+        if about.await?.has_cdi {
+            return Ok(());
+        }
+        // The mounts below replace the spec's hooks, which link the libraries.
+        wanted.cdi_devices.retain(|it| !is_nvidias(it));
+    }
+    let given: Vec<_> = wanted
+        .mounts
+        .iter()
+        .map(|it| it.host_path.clone())
+        .collect();
+    let found = run.blocking(move || {
+        let is_given = || given.iter().any(|it| driver_files::has_driver(it.as_ref()));
+        driver_files::mounts().or_else(|| is_given().then(Vec::new))
+    });
+    let missing = "libcuda.so.1 is not in the node's linker cache; install the NVIDIA driver's \
+                   libraries and run ldconfig";
+    let found = found.await.ok_or(None)?.ok_or(missing);
+    for mount in found.map_err(at("add the GPU driver to the container"))? {
+        // A mount point must not be created in a directory of the host.
+        let covers = |it: &Mount| mount.task.starts_with(&it.container_path);
+        if !wanted.mounts.iter().any(covers) {
+            wanted.mounts.push(Mount {
+                container_path: mount.task.display().to_string(),
+                host_path: mount.host.display().to_string(),
+                readonly: mount.read_only,
+                ..Mount::default()
+            });
+        }
+    }
+    Ok(())
+}
+
+/// CRI has no rlimits. A container inherits them from its sandbox's shim, the parent of the
+/// sandbox's process, so the limit is raised there before the container exists.
+fn lift_memlock(processes: &[u32]) {
+    let stat = |pid| ProcessStat::read(Path::new("/proc"), pid);
+    let shim = processes
+        .iter()
+        .filter_map(|pid| Some(stat(*pid)?.parent))
+        .filter(|parent| !processes.contains(parent))
+        .find(|parent| stat(*parent).is_some_and(|it| it.command == "containerd-shim"))
+        .and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
+    let set = |maximum| {
+        let current = maximum;
+        prlimit(Some(shim?), Resource::Memlock, Rlimit { current, maximum }).ok()
+    };
+    if set(None).is_none() {
+        let bytes = shim
+            .and_then(hard_memlock)
+            .filter(|it| set(Some(*it)).is_some());
+        tracing::warn!(
+            bytes,
+            "a container's locked memory stays limited, which RDMA may exceed; raise the container \
+             runtime's memlock limit"
+        );
+    }
+}
+
+/// A process's finite hard limit, which only `CAP_SYS_RESOURCE` can raise.
+fn hard_memlock(pid: Pid) -> Option<u64> {
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", pid.as_raw_nonzero())).ok()?;
+    let (_, values) = limits.split_once("Max locked memory")?;
+    values.split_whitespace().nth(1)?.parse().ok()
+}

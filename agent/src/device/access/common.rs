@@ -1,0 +1,51 @@
+//! Finds the device nodes that tasks get without a grant, such as FUSE and InfiniBand.
+
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, access};
+
+use crate::device::gpu::Gpu;
+use crate::device::{NodeEdit, Part, Settings};
+
+/// The configured common nodes that exist now, except those of GPUs and static devices.
+pub(super) fn nodes(settings: &Settings, gpus: &[Gpu]) -> Vec<NodeEdit> {
+    let parts = settings.parts.values().flatten();
+    let parts = parts.filter_map(|part| match part {
+        Part::Path { path, .. } => Some(path),
+        Part::Cdi(_) | Part::Slice(_) => None,
+    });
+    let managed = parts.chain(gpus.iter().flat_map(|gpu| &gpu.nodes));
+    let managed: Vec<_> = managed.filter_map(|path| identity(path)).collect();
+    let paths = settings.common.iter().flat_map(|pattern| expand(pattern));
+    paths
+        .filter(|path| identity(path).is_some_and(|it| !managed.contains(&it)))
+        // This also checks the agent's own device cgroup, which a task's cannot exceed.
+        .filter(|path| access(path, Access::READ_OK | Access::WRITE_OK).is_ok())
+        .map(NodeEdit::read_write)
+        .collect()
+}
+
+/// Whether a node is a block device, and its number.
+fn identity(path: &Path) -> Option<(bool, u64)> {
+    let found = path.metadata().ok()?;
+    let is_block = found.file_type().is_block_device();
+    (is_block || found.file_type().is_char_device()).then(|| (is_block, found.rdev()))
+}
+
+/// The existing paths that `pattern` names: itself, a directory's entries, or those that match a
+/// trailing `*`.
+pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
+    let name = pattern.file_name().and_then(|name| name.to_str());
+    let prefix = name.and_then(|name| name.strip_suffix('*'));
+    let (directory, prefix) = match pattern.parent().zip(prefix) {
+        Some(split) => split,
+        None if pattern.is_dir() => (pattern, ""),
+        None => return Vec::from_iter(pattern.exists().then(|| pattern.to_owned())),
+    };
+    let entries = directory.read_dir().into_iter().flatten().flatten();
+    entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix))
+        .map(|entry| entry.path())
+        .collect()
+}

@@ -1,0 +1,101 @@
+//! Finds the user-space half of NVIDIA's driver. It must match the kernel module, so images leave
+//! it out and containers get the host's.
+//!
+//! Each library is mounted under its soname in the dynamic linker's default directories. That needs
+//! neither `ldconfig` in the container nor a change to its `LD_LIBRARY_PATH`.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::device::MountEdit;
+
+const LIBCUDA: &str = "libcuda.so.1";
+
+/// Mounted at the same path, if the host has them.
+const OTHER_FILES: [&str; 11] = [
+    "/usr/bin/nvidia-smi",
+    "/usr/bin/nvidia-debugdump",
+    "/usr/bin/nvidia-cuda-mps-control",
+    "/usr/bin/nvidia-cuda-mps-server",
+    "/run/nvidia-persistenced/socket",
+    "/run/nvidia-fabricmanager/socket",
+    "/etc/OpenCL/vendors/nvidia.icd",
+    "/etc/vulkan/icd.d/nvidia_icd.json",
+    "/usr/share/vulkan/icd.d/nvidia_icd.json",
+    "/usr/share/glvnd/egl_vendor.d/10_nvidia.json",
+    "/usr/share/nvidia/nvoptix.bin",
+];
+
+/// The mounts that give a container the driver, or `None` if the host lacks `libcuda`. Blocks.
+pub(crate) fn mounts() -> Option<Vec<MountEdit>> {
+    let libraries = host_libraries();
+    let cuda = libraries.get(LIBCUDA)?.file_name()?.to_str()?;
+    let version = cuda.strip_prefix("libcuda")?;
+    let multiarch = format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
+    let mut all: Vec<(PathBuf, PathBuf)> = Vec::new();
+    for (name, file) in &libraries {
+        if file.to_string_lossy().ends_with(version) || name.starts_with("libnvidia-nvvm") {
+            let directories = [multiarch.as_str(), "/usr/lib64"];
+            all.extend(directories.map(|it| (file.clone(), Path::new(it).join(name))));
+        }
+        // CUDA images have this directory in LD_LIBRARY_PATH, which JIT compilers search.
+        if name.starts_with("libcuda.so") {
+            let path = Path::new("/usr/local/nvidia/lib64").join(name);
+            all.push((file.clone(), path));
+        }
+    }
+    let others = OTHER_FILES.iter().filter(|it| Path::new(it).exists());
+    all.extend(others.map(|path| (path.into(), path.into())));
+    let mounts = all.into_iter().map(|(host, task)| MountEdit {
+        host,
+        task,
+        read_only: true,
+    });
+    Some(mounts.collect())
+}
+
+/// NVIDIA's 64-bit libraries in the linker cache: the real file of each name.
+fn host_libraries() -> BTreeMap<String, PathBuf> {
+    let listed = ["/sbin/ldconfig", "ldconfig"]
+        .iter()
+        .find_map(|program| Command::new(program).arg("-p").output().ok());
+    let listed = listed.map(|it| it.stdout).unwrap_or_default();
+    let parse = |line: &str| {
+        let (name, rest) = line.trim().split_once(" (")?;
+        let (abi, path) = rest.split_once(") => ")?;
+        let is_nvidias = ["libcuda", "libnv", "_nvidia"]
+            .iter()
+            .any(|it| name.contains(it));
+        let path = (is_nvidias && abi.contains("64")).then_some(path)?;
+        Some((name.to_owned(), std::fs::canonicalize(path).ok()?))
+    };
+    // Reversed, so that the first entry of a name wins as it does for the linker.
+    let text = String::from_utf8_lossy(&listed);
+    text.lines().rev().filter_map(parse).collect()
+}
+
+/// Whether mounting `host` supplies the driver.
+pub(crate) fn has_driver(host: &Path) -> bool {
+    let below = ["", "lib", "lib64"];
+    host.ends_with(LIBCUDA) || below.iter().any(|it| host.join(it).join(LIBCUDA).exists())
+}
+
+/// Mounts relocated libraries under their sonames too. A CDI spec leaves those links to a hook,
+/// which does not run for a process.
+pub(super) fn add_soname_mounts(mounts: &mut Vec<MountEdit>) {
+    for mount in mounts.clone().iter().filter(|it| it.host != it.task) {
+        let name = mount.host.file_name().and_then(|name| name.to_str());
+        let Some((stem, _)) = name.and_then(|name| name.split_once(".so.")) else {
+            continue;
+        };
+        for soname in (0..10).map(|major| format!("{stem}.so.{major}")) {
+            if mount.host.with_file_name(&soname).is_symlink() {
+                mounts.push(MountEdit {
+                    task: mount.task.with_file_name(soname),
+                    ..mount.clone()
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Makes devices usable inside a task, beyond what their plugin, CDI spec or settings list.
+
+mod common;
+pub(crate) mod driver_files;
+pub(crate) mod gpu_nodes;
+pub(crate) mod nvidia_plugin;
+mod visibility;
+
+use mete_model::DeviceShare;
+use mete_model::container::GroupEnd;
+
+pub(crate) use self::visibility::{GpuAccess, GpuIsolation, NO_GPUS, NVIDIA_VISIBLE_DEVICES};
+use super::Devices;
+use crate::runtime::Launch;
+
+/// Marks a container whose GPUs only NVIDIA's container runtime can resolve. The value is their
+/// list.
+pub(crate) const DELEGATED_GPUS: &str = "mete/nvidia-visible-devices";
+
+/// The directory of the RDMA device nodes. Their users need locked memory.
+pub(crate) const RDMA_DEVICES: &str = "/dev/infiniband";
+
+impl Devices {
+    /// Adds what depends on the kind of task: the common devices and the GPU visibility.
+    ///
+    /// # Errors
+    /// The task would start without a GPU that it was granted.
+    pub(crate) fn finish_launch(
+        &self,
+        granted: &[DeviceShare],
+        launch: &mut Launch,
+    ) -> Result<(), String> {
+        let gpus = self.gpus();
+        let common = common::nodes(&self.0.settings, &gpus);
+        let Some(group) = &launch.containers else {
+            let edits = &mut launch.edits;
+            if let Some(list) = nvidia_plugin::unresolved(edits) {
+                return Err(nvidia_plugin::not_found(&list));
+            }
+            edits.common = common;
+            driver_files::add_soname_mounts(&mut edits.mounts);
+            // A device that the agent knows only by name may be any of the GPUs.
+            let is_gpu = |it: &DeviceShare| it.class.as_str().split('/').next() == Some("gpu");
+            let is_opaque = edits.gpus.granted.is_empty() && granted.iter().any(is_gpu);
+            if !gpus.is_empty() && !is_opaque {
+                let offered = self.list().into_iter();
+                let offered = offered.flat_map(|it| self.gpus_of(&it.device.id));
+                edits.gpus.managed = offered.map(|gpu| gpu.vendor).collect();
+            }
+            return Ok(());
+        };
+        for container in group.all() {
+            let edits = launch.edits.containers.entry(container.name.clone());
+            let edits = edits.or_default();
+            if let Some(list) = nvidia_plugin::unresolved(edits) {
+                if group.handler.is_empty() && !nvidia_plugin::has_runtime() {
+                    return Err(nvidia_plugin::not_found(&list));
+                }
+                edits.annotations.insert(DELEGATED_GPUS.to_owned(), list);
+            }
+            let isolation = if container.security.privileged {
+                GpuIsolation::None
+            } else {
+                GpuIsolation::Enforced
+            };
+            edits.environment.extend(edits.gpus.variables(isolation));
+            // A pod gets only what a kubelet would give it.
+            if group.end != GroupEnd::All {
+                common.iter().cloned().for_each(|node| edits.add_node(node));
+            }
+        }
+        Ok(())
+    }
+}
