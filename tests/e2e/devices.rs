@@ -306,7 +306,7 @@ fn a_device_that_has_moved_to_another_number_is_the_same_one() {
     let settings = format!("[devices]\nparts = [\"SN-7={link}\"]\n");
     start_with(&mut site, &settings, &["--device=card=SN-7"]);
     // Neither opens for a task that was not granted it.
-    for node in ["/dev/fuse", "/dev/loop-control"] {
+    for node in ["/dev/net/tun", "/dev/loop-control"] {
         if File::open(node).is_err() {
             return mete_test_support::skip(format!("a device that moves: {node} does not open"));
         }

@@ -44,6 +44,7 @@ impl Tool {
     pub(super) const LONG: &[Self] = &[
         Self::Go("go"),
         Self::Go("crictl"),
+        Self::Go("nvidia"),
         Self::Go("conformance"),
         Self::SemverChecks,
         Self::LastRelease,
@@ -160,11 +161,13 @@ fn go_build(module: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     let build = read(&module.join("build"))?;
     let (flags, packages): (Vec<_>, Vec<_>) = build.lines().partition(|it| it.starts_with('-'));
+    // Only a module that passes flags to the C linker uses cgo.
+    let cgo = if build.contains("-extldflags") { "1" } else { "0" };
     let go = |subcommand: &[&str], packages: &[&str]| {
         let mut go = command("go");
         go.args(subcommand).arg("-o").arg(to.join(""));
         go.args(&flags).args(packages);
-        run(go.env("CGO_ENABLED", "0").current_dir(module))
+        run(go.env("CGO_ENABLED", cgo).current_dir(module))
     };
     let programs = packages.iter().filter(|it| !it.ends_with(".test"));
     go(&["build"], &programs.copied().collect::<Vec<_>>())?;
