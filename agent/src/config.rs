@@ -120,6 +120,10 @@ pub struct Config {
     pub variables: BTreeMap<String, String>,
     /// The container runtime's socket.
     pub containers: cri::Socket,
+    /// Registry logins for all users, in Docker's format. The file may be missing.
+    pub registry_auth: PathBuf,
+    /// The DNS settings of containers; `None` = derived from the node's.
+    pub resolv_conf: Option<PathBuf>,
     /// The agent's credentials in a secure cluster, which `dial` must present too. The fields below
     /// apply only with them.
     pub credentials: Option<Credentials>,
@@ -170,6 +174,8 @@ impl Config {
             quiet_cores: false,
             variables: BTreeMap::new(),
             containers: cri::Socket::Usual,
+            registry_auth: "/etc/mete/registry-auth.json".into(),
+            resolv_conf: None,
             credentials: None,
             shared: false,
             allow_privileged: false,

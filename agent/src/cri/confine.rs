@@ -126,14 +126,7 @@ pub(super) fn host_path(group: &ContainerGroup, mount: &Mount) -> Option<PathBuf
 /// Opens a host path as the user, if the node allows it, and says whether the user may write it.
 /// Mount the descriptor, because the user can redirect the path afterwards.
 pub(super) fn open(path: &Path, to: &Confinement) -> io::Result<(File, bool)> {
-    let as_user = || -> io::Result<(File, bool)> {
-        if rustix::process::geteuid().as_raw() != to.uid {
-            // The real ids stay, so that the user cannot signal the agent.
-            let groups: Vec<Gid> = to.groups.iter().copied().map(Gid::from_raw).collect();
-            set_thread_groups(&groups)?;
-            set_thread_res_gid(None::<Gid>, Gid::from_raw(to.gid), None::<Gid>)?;
-            set_thread_res_uid(None::<Uid>, Uid::from_raw(to.uid), None::<Uid>)?;
-        }
+    as_user(to.uid, to.gid, &to.groups, || {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let file = File::from(openat2(
             CWD,
@@ -160,13 +153,28 @@ pub(super) fn open(path: &Path, to: &Confinement) -> io::Result<(File, bool)> {
         may(Access::READ_OK)?;
         let is_writable = may(Access::WRITE_OK).is_ok();
         Ok((file, is_writable))
-    };
-    // The kernel keeps ids per thread, so use a throwaway thread.
+    })
+}
+
+/// Runs `work` with a user's file permissions.
+pub(super) fn as_user<T: Send>(uid: u32, gid: u32, groups: &[u32], work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    on_own_thread(|| {
+        if rustix::process::geteuid().as_raw() != uid {
+            // The real ids stay, so that the user cannot signal the agent.
+            let groups: Vec<Gid> = groups.iter().copied().map(Gid::from_raw).collect();
+            set_thread_groups(&groups)?;
+            set_thread_res_gid(None::<Gid>, Gid::from_raw(gid), None::<Gid>)?;
+            set_thread_res_uid(None::<Uid>, Uid::from_raw(uid), None::<Uid>)?;
+        }
+        work()
+    })
+}
+
+/// Runs `work` on a throwaway thread, because the kernel keeps ids and namespaces per thread.
+pub(super) fn on_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
-        let joined = std::thread::Builder::new()
-            .spawn_scoped(scope, as_user)?
-            .join();
-        joined.unwrap_or_else(|_| Err(io::Error::other("the check panicked")))
+        let joined = std::thread::Builder::new().spawn_scoped(scope, work)?.join();
+        joined.unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
     })
 }
 

@@ -85,10 +85,11 @@ async fn end(run: &mut Run, halt: Halt) -> Ended {
         None => None,
     };
     let facts = run.cx.shared.isolation.facts(&run.cx.nest.cgroup);
-    let ended = Ended {
+    let mut ended = Ended {
         forced,
         ..judge(run, halt, task.is_some(), status.as_ref(), facts)
     };
+    run.state.sample_memory().await.apply(&mut ended.facts);
     run.state.record_end(&ended).await;
     run.state.publish_last().await;
     ended

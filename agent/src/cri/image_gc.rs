@@ -12,16 +12,17 @@ use mete_model::Span;
 use super::api::{AuthConfig, Container, Image};
 use super::client::CriError;
 use super::context::RunContext;
+use super::image_name::ImageName;
 use super::runtime::{CriRuntime, Shared};
 
 /// A kubelet sets this label on its containers.
 const KUBELET_LABEL: &str = "io.kubernetes.pod.uid";
 
-/// The id of a local image, which then stays until the run ends.
-pub(super) async fn find(cx: &RunContext, name: &str) -> Result<Option<String>, CriError> {
+/// A local image, which then stays until the run ends.
+pub(super) async fn find(cx: &RunContext, name: &str) -> Result<Option<Image>, CriError> {
     let _no_removal = cx.shared.images.removal.read().await;
-    let id = cx.client.image(name).await?.map(|image| image.id);
-    Ok(id.inspect(|id| cx.shared.images.mark_used(id, &cx.desk)))
+    let image = cx.client.image(name).await?;
+    Ok(image.inspect(|it| cx.shared.images.mark_used(&it.id, &cx.desk)))
 }
 
 /// Pulls an image. It can be collected after the run, unless the node already had it.
@@ -30,11 +31,12 @@ pub(super) async fn pull(
     name: &str,
     login: Option<AuthConfig>,
 ) -> Result<String, CriError> {
-    let before = find(cx, name).await?;
+    let before = find(cx, name).await?.map(|image| image.id);
     let pulled = cx.client.pull(name, login, &cx.sandbox).await?;
     // Some runtimes answer a pull with a digest instead of the id.
     if let Some(id) = find(cx, name)
         .await?
+        .map(|image| image.id)
         .filter(|id| before.as_ref() != Some(id))
     {
         cx.shared.images.add(&id, name, &cx.desk);
@@ -96,20 +98,13 @@ fn may_remove(image: &Image, pulled_as: &BTreeSet<String>, containers: &[Contain
     let is_own = |tag: &String| {
         pulled_as
             .iter()
-            .any(|name| short_name(name) == short_name(tag))
+            .any(|name| ImageName::parse(name).to_string() == *tag)
     };
     let is_image = |name: &String| *name == image.id || image.repo_digests.contains(name);
     let prevents = |it: &Container| {
         is_image(&it.image_ref) || is_image(&it.image_id) || it.labels.contains_key(KUBELET_LABEL)
     };
     !image.pinned && image.repo_tags.iter().all(is_own) && !containers.iter().any(prevents)
-}
-
-/// An image's name without the defaults that the runtime adds.
-fn short_name(name: &str) -> &str {
-    name.trim_start_matches("docker.io/")
-        .trim_start_matches("library/")
-        .trim_end_matches(":latest")
 }
 
 #[cfg(test)]

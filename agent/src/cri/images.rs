@@ -5,42 +5,18 @@ use std::sync::Arc;
 
 use mete_model::container::GroupEnd;
 use mete_proto::internal::v1::{ContainerPull, ContainerStep};
-use mete_proto::node::v1::RegistryLogin;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::api::{AuthConfig, ContainerState};
+use super::api::ContainerState;
 use super::client::CriError;
+use super::logins::Requester;
 use super::progress::ProgressFile;
 use super::retry::{back_off, is_temporary};
 use super::run::{Halt, RETRY_INTERVAL, Run, at};
-use super::{image_gc, watchdog};
+use super::{pull, watchdog};
 use crate::runtime::Ending;
-
-/// The login with the longest prefix of the image's name.
-fn login_for(image: &str, logins: &[RegistryLogin]) -> Option<AuthConfig> {
-    let first = image.split('/').next().unwrap_or_default();
-    let has_host = image.contains('/') && first.contains(['.', ':']) || first == "localhost";
-    let image = if has_host {
-        image.to_owned()
-    } else {
-        format!("docker.io/{image}")
-    };
-    let is_for = |login: &&RegistryLogin| {
-        let rest = image.strip_prefix(login.registry.trim_end_matches('/'));
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', ':', '@']))
-    };
-    let best = logins.iter().filter(is_for);
-    let best = best.max_by_key(|login| login.registry.trim_end_matches('/').len())?;
-    Some(AuthConfig {
-        username: best.username.clone(),
-        password: best.password.clone(),
-        // containerd takes it for a URL, and drops the login unless that is the very host it calls.
-        server_address: String::new(),
-        identity_token: best.identity_token.clone(),
-    })
-}
 
 /// A background pull. Dropping it cancels the pull.
 struct BackgroundPull {
@@ -130,14 +106,13 @@ impl Images {
     }
 
     async fn fetch(&mut self, run: &Run, image: &str) -> Result<(), Halt> {
-        let supplies = run.supplies().await?.unwrap_or_default();
-        let login = login_for(image, &supplies.logins);
+        let who = Requester::of(run, image).await?;
         let (name, cx) = (image.to_owned(), Arc::clone(&run.cx));
         let (tell, fetched) = oneshot::channel();
         let mut task = JoinSet::new();
         task.spawn(async move {
             // Nobody may want it any more.
-            drop(tell.send(image_gc::pull(&cx, &name, login).await));
+            drop(tell.send(pull::with_logins(&cx, &name, &who).await));
             // Wake the run.
             cx.desk.supply();
         });
@@ -154,7 +129,8 @@ impl Images {
 async fn known_image(run: &mut Run, step: &ContainerStep) -> Result<Option<String>, Halt> {
     let name = step.image.as_str();
     run.set_stage(format!("find the image {name}"));
-    let known = run.query(|cx| async move { image_gc::find(&cx, name).await });
+    let who = &Requester::of(run, name).await?;
+    let known = run.query(|cx| async move { pull::cached(&cx, name, who).await });
     let known = known.await?;
     if let (Some(id), ContainerPull::Never) = (&known, step.pull()) {
         // Such tasks could not pull it again.
@@ -169,8 +145,8 @@ async fn known_image(run: &mut Run, step: &ContainerStep) -> Result<Option<Strin
         }
         (None, ContainerPull::Never) => Err(Some(Ending::PrepareFailed {
             stage: run.stage().to_owned(),
-            text: "the image is not on this node and its pull policy is never; import the \
-                   image or change the policy"
+            text: "the image is not on this node, or is private to another user, and its pull \
+                   policy is never; import the image or change the policy"
                 .to_owned(),
         })),
         (None | Some(_), _) => Ok(None),
@@ -182,15 +158,14 @@ async fn pull(run: &mut Run, name: &str) -> Result<String, Halt> {
     run.set_stage(format!("pull the image {name}"));
     let cx = Arc::clone(&run.cx);
     let mut progress = ProgressFile::new(run.stage(), run.state.asked().log_directory.as_ref());
-    let supplies = run.supplies().await?.unwrap_or_default();
-    let login = login_for(name, &supplies.logins);
+    let who = Requester::of(run, name).await?;
     let mut failures = 0_u32;
     loop {
         let task_left = task_left(run);
         // A cancelled pull leaves layers that the next one reuses.
         let pulled = run.interruptible(Box::pin(async {
             tokio::select! {
-                pulled = image_gc::pull(&cx, name, login.clone()) => Some(pulled),
+                pulled = pull::with_logins(&cx, name, &who) => Some(pulled),
                 () = task_left => None,
                 () = progress.follow(&cx.client) => None,
             }
@@ -242,30 +217,5 @@ async fn has_task_ended(run: &mut Run) -> Result<bool, Halt> {
     match task(run) {
         Some(task) => run.has_ended(&task).await,
         None => Ok(false),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_image_gets_the_login_that_knows_the_most_of_its_name() {
-        let login = |registry: &str| RegistryLogin {
-            registry: registry.to_owned(),
-            username: registry.to_owned(),
-            ..RegistryLogin::default()
-        };
-        let all = ["docker.io", "reg.example:5000", "reg.example:5000/team/"].map(login);
-        for (image, wanted) in [
-            ("busybox:1", Some("docker.io")),
-            ("library/busybox", Some("docker.io")),
-            ("reg.example:5000/team/a:1", Some("reg.example:5000/team/")),
-            ("reg.example:5000/teams/a", Some("reg.example:5000")),
-            ("reg.example/team/a", None),
-        ] {
-            let found = login_for(image, &all).map(|login| login.username);
-            assert_eq!(found.as_deref(), wanted, "{image}");
-        }
     }
 }

@@ -7,17 +7,19 @@
 //!
 //! ```text
 //! runtime      the entry point; sessions, group_api, time_limit: its node API calls
-//! plan         translates a launch into CRI configs; cores: divides exclusive cores
+//! plan         translates a launch into CRI configs; cores: divides exclusive cores; dns
 //! confine      restricts unprivileged containers
 //! record       a run's files, for recovery
 //! supervisor   one async task per run; composes the parts below
 //! run          a run's requests and deadlines; context: its fixed handles
 //! start        creates the sandbox and containers; prepare, images, dra, retry: their inputs
+//! device_access  GPU driver files and RDMA limits
 //! containers   restarts and hooks; probes, actions, tls: health checks
 //! ephemeral    ephemeral containers; resize: in-place resize; logs: rotation
 //! finish       stops a run and cleans up
 //! state        spec, progress and container states; status_cache, progress: for watchers
 //! volumes      volumes and mounts; supplies: projected files
+//! pull         pulls with logins; image_access: who may use an image; image_name: references
 //! image_gc     removes unused images; pulled_images: those that it may remove
 //! listing      polls all containers; processes: finds them through cgroups
 //! helpers      spawns the deadline watchdog and the connection holder
@@ -32,21 +34,27 @@ pub(crate) mod connection;
 mod containers;
 mod context;
 mod cores;
+mod dns;
+mod device_access;
 mod dra;
 mod ephemeral;
 mod finish;
 mod group_api;
 mod helpers;
+mod image_access;
 mod image_gc;
+mod image_name;
 mod images;
 mod keyed_lock;
 mod listing;
+mod logins;
 mod logs;
 mod plan;
 mod prepare;
 mod probes;
 mod processes;
 mod progress;
+mod pull;
 mod pulled_images;
 mod record;
 mod resize;
@@ -69,7 +77,7 @@ use std::path::{Path, PathBuf};
 
 pub use self::group_api::Uses;
 pub use self::listing::{RuntimeHealth, look};
-pub use self::runtime::{CriConfig, CriRuntime};
+pub use self::runtime::{CriConfig, CriRuntime, NodeFiles};
 pub use self::status_cache::{Entry, StatusCache, last_state};
 
 const DEFAULT_SOCKET: &str = "/run/containerd/containerd.sock";

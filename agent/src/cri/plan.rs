@@ -1,12 +1,12 @@
 //! Translates a launch into CRI configs: one sandbox and its containers.
 //!
-//! Apart from checking host paths and reading `/etc/resolv.conf`, it does no I/O.
+//! Apart from checking host paths, it does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use mete_model::container::{GroupNetwork, HostPort, Propagation, PullImage, Resolver, Restart};
+use mete_model::container::{GroupNetwork, HostPort, Propagation, PullImage, Restart};
 use mete_model::{Container, ContainerGroup, GroupSize};
 use mete_proto::convert::{At, read_group, whole, write_group};
 use mete_proto::internal::v1::{ContainerPull, ContainerRestart, ContainerRun, ContainerStep};
@@ -86,6 +86,7 @@ pub(super) fn plan(
     boot_id: &str,
     launch: &Launch,
     group: &ContainerGroup,
+    dns: Option<DnsConfig>,
     booted_ms: u64,
 ) -> Result<ContainerRun, String> {
     if let Some((place, rule)) = group.faults().first() {
@@ -98,7 +99,7 @@ pub(super) fn plan(
         return Err("cache ways are supported only for process tasks".to_owned());
     }
     let cores = divide(&launch.cores, launch.limits.cpu_milli, group, &Cores::new())?;
-    let sandbox = sandbox(agent, launch, group);
+    let sandbox = sandbox(agent, launch, group, dns);
 
     let first = group.containers.first().map(|first| &first.name);
     let step = |container: &Container| {
@@ -136,6 +137,7 @@ pub(super) fn plan(
         booted_ms,
         guests: Vec::new(),
         secure: launch.secure,
+        uid: launch.user.as_ref().map(|user| user.uid),
         confinement: launch.confinement.clone(),
     })
 }
@@ -260,7 +262,7 @@ fn own(cores: &Cores, container: &Container) -> Vec<u32> {
         .collect()
 }
 
-fn sandbox(agent: &str, launch: &Launch, group: &ContainerGroup) -> PodSandboxConfig {
+fn sandbox(agent: &str, launch: &Launch, group: &ContainerGroup, dns_config: Option<DnsConfig>) -> PodSandboxConfig {
     let run = launch.run.as_str();
     PodSandboxConfig {
         // The runtime detects a repeated call by name, uid and attempt.
@@ -276,7 +278,7 @@ fn sandbox(agent: &str, launch: &Launch, group: &ContainerGroup) -> PodSandboxCo
             GroupNetwork::Own => group.hostname.clone(),
         },
         log_directory: text(&launch.log_directory),
-        dns_config: group.resolver.as_ref().map(dns_config),
+        dns_config,
         port_mappings: group.ports.iter().map(port).collect(),
         labels: labels_of_run(agent, run),
         linux: Some(LinuxPodSandboxConfig {
@@ -302,30 +304,6 @@ fn port(port: &HostPort) -> PortMapping {
         host_port: port.host_port.into(),
         host_ip: port.host_address.clone(),
     }
-}
-
-/// The pod's DNS config. Without servers of its own it uses the node's.
-fn dns_config(resolver: &Resolver) -> DnsConfig {
-    let mut wanted = DnsConfig {
-        servers: resolver.servers.clone(),
-        searches: resolver.searches.clone(),
-        options: resolver.options.clone(),
-    };
-    if wanted.servers.is_empty() {
-        let own = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-        let all = |word: &str| {
-            let lines = own
-                .lines()
-                .filter_map(|line| line.trim().strip_prefix(word));
-            let words = lines.flat_map(str::split_whitespace);
-            words.map(str::to_owned).collect::<Vec<_>>()
-        };
-        wanted.servers = all("nameserver ");
-        if wanted.searches.is_empty() {
-            wanted.searches = all("search ");
-        }
-    }
-    wanted
 }
 
 fn namespaces(group: &ContainerGroup) -> NamespaceOption {

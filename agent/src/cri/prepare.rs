@@ -72,6 +72,10 @@ pub(super) async fn add_mounts(
             mount.path.clone_from(path);
         }
     }
+    // NVIDIA's MPS works only with the `/dev/shm` that its device plugin mounts.
+    if wanted.mounts.iter().any(|it| it.container_path == "/dev/shm") {
+        container.mounts.retain(|it| it.target != "/dev/shm");
+    }
     let mounts = run.blocking(move || files.mounts(&group, &container)).await;
     let mounts = mounts
         .ok_or(None)?

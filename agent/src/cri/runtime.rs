@@ -15,6 +15,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use super::client::Client;
 use super::connection::HeldConnector;
 use super::helpers::HelperSpawner;
+use super::image_access::ImageAccess;
 use super::keyed_lock::KeyedLock;
 use super::listing::{self, Listing, RuntimeHealth};
 use super::pulled_images::PulledImages;
@@ -52,6 +53,19 @@ pub struct CriConfig {
     pub shim: (PathBuf, Vec<OsString>),
     /// The DRA drivers.
     pub drivers: Drivers,
+    /// The node's files.
+    pub files: NodeFiles,
+}
+
+/// Optional files that apply to all containers of a node.
+#[derive(Debug, Clone, Default)]
+pub struct NodeFiles {
+    /// Registry logins for all users.
+    pub registry_auth: Option<PathBuf>,
+    /// Replaces the node's DNS settings.
+    pub resolv_conf: Option<PathBuf>,
+    /// Where the agent records who may use private images.
+    pub image_access: Option<PathBuf>,
 }
 
 /// What all runs share.
@@ -81,6 +95,8 @@ pub(super) struct Shared {
     events: mpsc::Sender<RuntimeEvent>,
     pub(super) desks: Mailboxes,
     pub(super) images: PulledImages,
+    pub(super) image_access: ImageAccess,
+    pub(super) files: NodeFiles,
 }
 
 impl Shared {
@@ -251,6 +267,8 @@ impl CriRuntime {
             events,
             desks: Mailboxes::default(),
             images: PulledImages::default(),
+            image_access: ImageAccess::load(config.files.image_access.clone()),
+            files: config.files,
         });
         if let Some(client) = client {
             let weak = Arc::downgrade(&shared);

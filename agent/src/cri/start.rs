@@ -34,7 +34,7 @@ use super::retry::{back_off, is_temporary};
 use super::run::{Halt, RETRY_INTERVAL, Run, at};
 use super::runtime::Shared;
 use super::state::NOT_STARTED;
-use super::watchdog;
+use super::{dns, watchdog};
 use crate::cgroup::{CgroupName, ContainerCpus, limit_disk};
 use crate::private_dir::inherited_mode;
 use crate::runtime::launch::write_grant;
@@ -103,11 +103,13 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
     if let Some(to) = &launch.confinement {
         confine(&mut group, to).map_err(invalid)?;
     }
+    let dns = dns::config(&group, shared.files.resolv_conf.as_deref());
     let planned = plan(
         &shared.agent,
         &shared.boot_id,
         launch,
         &group,
+        dns.map_err(at("read tasks.resolv_conf"))?,
         watchdog::booted_ms(),
     );
     let mut asked = planned.map_err(invalid)?;
@@ -441,6 +443,7 @@ async fn create(
     }
     add_mounts(run, &step.name, supplied.paths, &mut wanted).await?;
     add_claims(run, &step.name, supplies.claims, &mut wanted).await?;
+    super::device_access::complete(run, &mut wanted).await?;
     check_cdi(run, &wanted).await?;
     join_pid_namespace(run, step, &mut wanted);
     if let Some(directory) = Path::new(&wanted.log_path).parent() {

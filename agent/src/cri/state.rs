@@ -23,6 +23,7 @@ use super::processes::{HeldProcess, Processes};
 use super::record::{end_to_wire, shares_processes};
 use super::status_cache::last_state;
 use super::watchdog;
+use crate::cgroup::MemoryPeak;
 use crate::runtime::Ended;
 use crate::runtime::logs::{Begin, CONTAINERS, LogReader};
 use crate::runtime::records::now_ms;
@@ -215,6 +216,21 @@ impl RunState {
             }
             None => false,
         }
+    }
+
+    /// Samples the run's memory. The maxima are recorded, so they survive an agent restart.
+    pub(super) async fn sample_memory(&mut self) -> MemoryPeak {
+        let before = MemoryPeak {
+            held: self.progress.max_held_bytes,
+            cache: self.progress.max_cache_bytes,
+        };
+        let mut peak = before;
+        peak.sample(&self.cx.shared.isolation, &self.cx.nest.cgroup);
+        if peak != before {
+            (self.progress.max_held_bytes, self.progress.max_cache_bytes) = (peak.held, peak.cache);
+            self.save().await;
+        }
+        peak
     }
 
     pub(super) async fn record_sandbox_attempt(&mut self) -> bool {

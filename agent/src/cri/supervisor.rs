@@ -29,7 +29,7 @@ use super::{dra, prepare, start};
 use crate::runtime::mailbox::Mailbox;
 use crate::runtime::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent};
 
-/// Interval between checks of log sizes and device health.
+/// Interval between checks of log sizes, memory usage and device health.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs a new launch to its end.
@@ -260,6 +260,7 @@ impl Supervisor {
     async fn next_turn(&mut self) -> Result<(), Halt> {
         if self.logs_at <= Instant::now() {
             rotate_logs(&self.run).await;
+            self.run.state.sample_memory().await;
             // The health of DRA devices may have changed.
             if self.run.cx.shared.drivers.serves(self.run.cx.name.as_str()) {
                 self.run.state.publish();

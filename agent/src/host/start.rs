@@ -475,6 +475,11 @@ fn runtimes(
     let boot_id = instance.machine.boot_id.clone();
     drivers.remember(&instance.home);
     let settings = CriConfig {
+        files: crate::cri::NodeFiles {
+            registry_auth: Some(config.registry_auth.clone()),
+            resolv_conf: config.resolv_conf.clone(),
+            image_access: Some(instance.home.join(state_dir::IMAGE_ACCESS)),
+        },
         drivers: drivers.clone(),
         run_directory: instance.runs.join(CONTAINER_RUNS),
         contact: ContactFile::below(&instance.runs, boot_id.clone()),

@@ -13,7 +13,7 @@ use crate::driver::AgentState;
 use crate::private_dir;
 
 /// The entries that an agent creates, and those that file systems put at their roots.
-const KNOWN_ENTRIES: [&str; 10] = [
+const KNOWN_ENTRIES: [&str; 11] = [
     mete_client::security::files::DIRECTORY,
     "lock",
     "tasks",
@@ -22,6 +22,7 @@ const KNOWN_ENTRIES: [&str; 10] = [
     REGISTERED,
     IDENTITY,
     IMAGES,
+    IMAGE_ACCESS,
     PROBE,
     "lost+found",
 ];
@@ -36,6 +37,9 @@ const DISK: &str = "disk";
 
 /// The container images that this agent has pulled.
 pub(super) const IMAGES: &str = "images";
+
+/// Who may use each private image.
+pub(super) const IMAGE_ACCESS: &str = "image-access";
 
 /// Written and removed to test the disk.
 pub(super) const PROBE: &str = "probe";

@@ -98,6 +98,7 @@ fn containers(texts: &[String]) {
     let isolation = Isolation::probe("/proc".as_ref(), None, agent, PartLimits::default());
     let (sender, mut events) = tokio::sync::mpsc::channel(64);
     let config = CriConfig {
+        files: mete_agent::cri::NodeFiles::default(),
         drivers: mete_agent::device::Drivers::default(),
         run_directory: directory.join("runs"),
         boot_id: "boot".to_owned(),

@@ -215,6 +215,38 @@ impl ContainerGroup {
         }
     }
 
+    /// Gives the containers that the group has so far a shared `/dev/shm` of this size, instead of
+    /// the runtime's 64 MiB. Its contents count as the task's memory.
+    ///
+    /// ```
+    /// use mete_model::{Bytes, Container, ContainerGroup};
+    ///
+    /// let group = ContainerGroup::single(Container::default()).with_shm_size(Bytes(8 << 30));
+    /// assert_eq!(group.containers[0].mounts[0].target, "/dev/shm");
+    /// ```
+    #[must_use]
+    pub fn with_shm_size(mut self, size: Bytes) -> Self {
+        let mount = Mount {
+            target: "/dev/shm".to_owned(),
+            volume: "dev-shm".to_owned(),
+            ..Mount::default()
+        };
+        for container in self.init.iter_mut().chain(&mut self.containers) {
+            container.mounts.retain(|it| it.target != mount.target);
+            container.mounts.push(mount.clone());
+        }
+        self.volumes.retain(|it| it.name != mount.volume);
+        self.volumes.push(Volume {
+            name: mount.volume,
+            source: Source::Empty {
+                memory: true,
+                size,
+                page: Bytes(0),
+            },
+        });
+        self
+    }
+
     /// All containers, init containers first.
     pub fn all(&self) -> impl Iterator<Item = &Container> {
         self.init.iter().chain(&self.containers)

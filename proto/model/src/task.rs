@@ -101,7 +101,7 @@ pub enum Exit {
 pub struct Usage {
     /// CPU time in milliseconds.
     pub cpu_ms: u64,
-    /// Peak memory; zero = unknown.
+    /// Peak memory without the page cache; zero = unknown.
     pub memory_peak: Bytes,
     /// From start to end in milliseconds.
     pub wall_ms: u64,

@@ -160,6 +160,7 @@ pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, 
         ),
         ("--time", flags.time.is_some()),
         ("--image", flags.image.is_some()),
+        ("--shm-size", flags.shm_size.is_some()),
     ];
     if let Some((what, _)) = of_jobs.iter().find(|(_, is_given)| *is_given) {
         let sentence =

@@ -1,6 +1,7 @@
 //! Secure clusters with real daemons and Unix users. All of these tests need root.
 
 mod clusters;
+mod containers;
 mod fixture;
 mod lifecycle;
 mod permissions;

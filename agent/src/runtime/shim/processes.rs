@@ -8,7 +8,7 @@ use std::path::Path;
 
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 
-use crate::cgroup::{Isolation, TaskCgroup};
+use crate::cgroup::{MemoryPeak, Isolation, TaskCgroup};
 use crate::runtime::identity::{self, ProcessStat};
 
 /// A bound on one walk: more processes than any pids limit lets a task have.
@@ -19,6 +19,7 @@ const MAX_PROCESSES: usize = 100_000;
 pub(super) struct Processes {
     isolation: Isolation,
     cgroup: TaskCgroup,
+    peak: MemoryPeak,
     /// The namespace's init process, which does not count as part of the run.
     init: Option<u32>,
 }
@@ -28,6 +29,7 @@ impl Processes {
         Self {
             isolation: Isolation::detached(),
             cgroup,
+            peak: MemoryPeak::default(),
             init: None,
         }
     }
@@ -37,8 +39,15 @@ impl Processes {
         self.init = Some(init);
     }
 
-    pub(super) fn facts(&self) -> crate::cgroup::CgroupStats {
-        self.isolation.facts(&self.cgroup)
+    pub(super) fn sample_memory(&mut self) {
+        self.peak.sample(&self.isolation, &self.cgroup);
+    }
+
+    pub(super) fn facts(&mut self) -> crate::cgroup::CgroupStats {
+        let mut facts = self.isolation.facts(&self.cgroup);
+        self.sample_memory();
+        self.peak.apply(&mut facts);
+        facts
     }
 
     /// Whether anything is left, once the main process has been waited for.

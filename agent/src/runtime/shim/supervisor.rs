@@ -43,6 +43,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_millis(20);
 /// The same once something is stuck.
 const SLOW_TICK: Duration = Duration::from_secs(1);
+const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_NAMED: usize = 32;
 /// A child that was not started yet gets this long to see that its gate is closed.
 const GATE_GRACE: Duration = Duration::from_secs(1);
@@ -93,6 +94,7 @@ pub(super) struct Supervisor {
     started_at: Option<Instant>,
     lease: Option<LeaseTimer>,
     tick_at: Option<Instant>,
+    sample_at: Instant,
     stuck: Vec<u32>,
     sessions: Sessions,
     /// The events to replay to an agent that connects.
@@ -150,6 +152,7 @@ impl Supervisor {
             started_at: None,
             lease,
             tick_at: None,
+            sample_at: Instant::now() + MEMORY_SAMPLE_INTERVAL,
             stuck: Vec::new(),
             sessions: Sessions::default(),
             so_far: Vec::new(),
@@ -487,6 +490,10 @@ impl Supervisor {
 
     fn timers(&mut self) {
         let now = Instant::now();
+        if self.sample_at <= now {
+            self.processes.sample_memory();
+            self.sample_at = now + MEMORY_SAMPLE_INTERVAL;
+        }
         if self.time_limit_at.is_some_and(|at| at <= now) {
             self.time_limit_at = None;
             if !self.ending.stop_asked {
@@ -548,6 +555,7 @@ impl Supervisor {
             self.tick_at,
             self.force_at.filter(|_| self.tick_at.is_none()),
             self.sessions.next(),
+            (self.stage == Stage::Running).then_some(self.sample_at),
         ];
         let next = timers.into_iter().flatten().min();
         let timeout = next.map(|at| at.saturating_duration_since(Instant::now()));

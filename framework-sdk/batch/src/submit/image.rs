@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use mete_proto::types::v1::{Container, ContainerGroup, GroupNetwork, Mount, PullImage, Restart};
-use mete_sdk::model::Bytes;
+use mete_proto::convert::write_group;
+use mete_sdk::model::{self, Bytes, Code};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::values;
+use super::{Outcome, SubmitError, values};
 
 /// The name of the job's main container.
 const MAIN_CONTAINER: &str = "main";
@@ -89,6 +90,52 @@ impl TryFrom<String> for Size {
     }
 }
 
+/// A size in the syntax of `--shm-size`.
+#[derive(Debug, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct ShmSize(Bytes);
+
+impl TryFrom<String> for ShmSize {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        shm_size(&text).map(Self)
+    }
+}
+
+pub(super) fn shm_size(text: &str) -> Result<Bytes, String> {
+    match values::bytes(text)? {
+        Bytes(0) => Err("must be greater than zero, such as 8GiB".to_owned()),
+        size => Ok(size),
+    }
+}
+
+/// Mounts a memory volume at `/dev/shm` in all containers. A job has no other volumes.
+pub(super) fn set_shm_size(group: &mut ContainerGroup, size: Bytes) {
+    let sized = model::ContainerGroup::single(model::Container::default()).with_shm_size(size);
+    let sized = write_group(&sized);
+    for container in group.init.iter_mut().chain(&mut group.containers) {
+        container.mounts.retain(|mount| mount.volume.is_empty());
+        container.mounts.extend(sized.containers.iter().flat_map(|it| it.mounts.clone()));
+    }
+    group.volumes = sized.volumes;
+}
+
+/// Rejects a size for `/dev/shm` that would have no effect.
+pub(super) fn check_shm_size(group: &ContainerGroup) -> Outcome {
+    let mut mounts = group.init.iter().chain(&group.containers).flat_map(|it| &it.mounts);
+    let why = if group.volumes.is_empty() {
+        return Ok(());
+    } else if group.containers.first().is_some_and(|it| it.image.is_empty()) {
+        "needs an image; a process can use its --memory for /dev/shm without it"
+    } else if mounts.any(|it| it.volume.is_empty() && it.target.trim_end_matches('/') == "/dev/shm") {
+        "cannot be combined with a mount at /dev/shm"
+    } else {
+        return Ok(());
+    };
+    Err(SubmitError::new(Code::Usage, format!("--shm-size (run.shm_size) {why}")))
+}
+
 /// A mount in the syntax of `--mount`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(try_from = "String")]
@@ -113,6 +160,7 @@ pub(super) struct ContainerSettings {
     pub(super) entrypoint: Vec<String>,
     /// The main container's mounts.
     pub(super) mounts: Vec<MountText>,
+    pub(super) shm_size: Option<ShmSize>,
     /// The network that all containers share.
     pub(super) network: Network,
     /// Init containers, which run in order before the main container.
@@ -126,7 +174,7 @@ impl ContainerSettings {
     /// launch.
     #[must_use]
     pub(super) fn group(self) -> Option<ContainerGroup> {
-        if self.image.is_empty() && self.init.is_empty() && self.beside.is_empty() {
+        if self.image.is_empty() && self.init.is_empty() && self.beside.is_empty() && self.shm_size.is_none() {
             return None;
         }
         let mut task = single(self.image, Vec::new());
@@ -142,12 +190,16 @@ impl ContainerSettings {
         };
         let init = self.init.into_iter().enumerate().map(named("init"));
         let beside = self.beside.into_iter().enumerate().map(named("beside"));
-        Some(ContainerGroup {
+        let mut group = ContainerGroup {
             init: init.collect(),
             containers: std::iter::once(task).chain(beside).collect(),
             network: network.into(),
             ..ContainerGroup::default()
-        })
+        };
+        if let Some(size) = self.shm_size {
+            set_shm_size(&mut group, size.0);
+        }
+        Some(group)
     }
 }
 

@@ -26,7 +26,12 @@ pub(super) fn serve(archive: PathBuf) -> String {
 }
 
 fn answer(mut client: TcpStream, archive: &Path) -> Result<()> {
-    let mut lines = BufReader::new(client.try_clone()?).lines();
+    let mut reader = BufReader::new(client.try_clone()?);
+    // containerd 2 tries TLS first, and falls back only if the reply is HTTP.
+    if reader.fill_buf()?.starts_with(&[0x16]) {
+        return client.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n");
+    }
+    let mut lines = reader.lines();
     let request = lines.next().transpose()?.unwrap_or_default();
     let heads = lines
         .map_while(Result::ok)
