@@ -30,6 +30,7 @@ pub mod dial;
 pub mod exec;
 pub mod freshness;
 pub mod gathered;
+pub mod gpu_usage;
 pub mod masters;
 #[cfg(feature = "serve")]
 pub mod standard;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use mete_model::{Bytes, Code, MilliCpu, Span};
+use mete_proto::gpu_usage::GpuUsage;
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, KillTasksRequest, Kind, Object, Task};
 use mete_proto::types::v1 as types;
@@ -188,6 +189,12 @@ pub(super) fn of(object: Object) -> Option<Task> {
 }
 
 view! {
+    struct GpuUsageView(usage: &GpuUsage) {
+        peak_percent: Option<u64> = usage.percent.map(|it| it.0),
+        mean_percent: Option<u64> = usage.percent.map(|it| it.1),
+        memory_peak_bytes: u64 = usage.memory_mib.0 << 20,
+        memory_mean_bytes: u64 = usage.memory_mib.1 << 20,
+    }
     struct TaskView(task: &Task) as "Task" | "TaskList"
     where run = task.run.clone().unwrap_or_default();
     {
@@ -225,6 +232,7 @@ view! {
         replaces: Option<String> = task.replaces.as_ref().map(display::run),
         replaced_by: Option<String> = task.replaced_by.as_ref().map(display::run),
         usage: UsageView,
+        gpu_usage: Option<GpuUsageView> = GpuUsage::from_message(&task.message).as_ref().map(GpuUsageView::new),
     }
 }
 
@@ -454,7 +462,8 @@ async fn follow(client: &Client, flags: TaskLogs) -> Outcome {
     let label = run_name(&task);
     let source = Source::new(&label, Some(&reference(&task)), &task.node_address)?;
     if !task.message.is_empty() && task.ended_ms != 0 {
-        note(&format!("-- {label} {}: {} --", task.reason, task.message));
+        let subject = format!("{label} {}", task.reason);
+        note(&format!("-- {}: {} --", subject.trim_end(), task.message));
     }
     let follow = flags.reading.follow;
     let options = CopyOptions::new(client, flags.reading);

@@ -282,6 +282,12 @@ fn counted(text: &str, between: char) -> Result<(CountedName, u64), String> {
 /// A class of devices.
 pub const CLASS: Kind<ClassPath> = parsed();
 
+/// The discovered GPUs to offer.
+pub const GPUS: Kind<mete_agent::device::gpu::Selector> = parsed();
+
+/// A GPU's index, UUID or PCI address.
+pub const GPU: Kind<mete_agent::device::gpu::GpuName> = parsed();
+
 /// Where device plugins are served.
 pub const PLUGINS: Kind<Plugins> = Kind {
     read: |text| match text {

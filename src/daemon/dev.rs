@@ -342,6 +342,9 @@ impl DevCluster {
             config.credentials = enrol(&self.client(READY_TIMEOUT), profile, home).await?;
             config.dial = mete_client::Dialer::new(config.credentials.clone()).shared();
             config.node_name = Some(name);
+            if number == 1 && settings.nodes > 1 {
+                config.device_settings.gpus.offer = mete_agent::device::gpu::Selector::All;
+            }
             config.part = part;
             // The same with and without root.
             config.view = View::Host;

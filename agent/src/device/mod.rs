@@ -1,18 +1,19 @@
 //! The device manager: lists the node's devices and prepares them for tasks.
 //!
-//! Devices come from the configuration or from unmodified kubelet device plugins. [`Devices`] lists
-//! them and signals changes. Before a task starts, [`Devices::allocate`] calls the plugins and
+//! Devices come from GPU discovery, the configuration or unmodified kubelet device plugins.
+//! [`Devices`] lists them and signals changes. Before a task starts, [`Devices::allocate`] calls the plugins and
 //! [`Devices::edits`] returns the [`Edits`] that the runtime applies. Every plugin call has a
 //! deadline and holds no lock.
 //!
-//! The module does not track which run has which device. The caller stores the plugins' replies and
-//! passes them back.
+//! The caller stores the plugins' replies and passes them back.
 
+pub(crate) mod access;
 mod allocate;
 mod cdi;
 pub(crate) mod dra;
 mod edits;
 mod fixed;
+pub mod gpu;
 mod listen;
 mod names;
 mod plugin;
@@ -69,6 +70,10 @@ pub enum Plugins {
 pub struct Settings {
     /// Where plugins are served.
     pub plugins: Plugins,
+    /// Which discovered GPUs are offered.
+    pub gpus: gpu::Selection,
+    /// Device nodes that tasks get without a grant.
+    pub common: Vec<PathBuf>,
     /// Explicit classes of plugin resources.
     pub classes: Classes,
     /// Configured device attributes.
@@ -95,6 +100,8 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             plugins: Plugins::default(),
+            gpus: gpu::Selection::default(),
+            common: ["/dev/fuse", "/dev/infiniband/uverbs*", "/dev/infiniband/rdma_cm"].map(PathBuf::from).into(),
             classes: Classes::default(),
             attributes: Vec::new(),
             rules: Vec::new(),
@@ -126,6 +133,7 @@ pub struct Devices(Arc<Shared>);
 struct Shared {
     settings: Settings,
     drivers: Drivers,
+    discovery: gpu::Discovery,
     /// The configured devices.
     fixed: Vec<Listed>,
     /// The missing path of each unhealthy configured device.
@@ -144,10 +152,16 @@ impl Devices {
     /// stay unavailable until their plugins connect.
     #[must_use]
     pub fn new(settings: Settings, fixed: Vec<Listed>, known: &[KnownDevice]) -> Self {
+        Self::with_gpus(settings, fixed, known, gpu::Discovery::default())
+    }
+
+    /// Like [`Self::new`], with discovered GPUs.
+    pub(crate) fn with_gpus(settings: Settings, fixed: Vec<Listed>, known: &[KnownDevice], discovery: gpu::Discovery) -> Self {
         let mut registry = Registry::new(settings.classes.clone(), settings.grace);
         registry.remember(known, Instant::now());
-        Self(Arc::new(Shared {
-            drivers: Drivers::new(settings.cdi.clone()),
+        Self(Arc::new_cyclic(|devices| Shared {
+            drivers: Drivers::new(settings.cdi.clone(), devices.clone()),
+            discovery,
             lacking: watch::Sender::new(lacking(&settings.parts)),
             settings,
             fixed,
@@ -192,29 +206,35 @@ impl Devices {
     /// The present list, in order of their ids.
     #[must_use]
     pub fn list(&self) -> Vec<Listed> {
+        let mut all = self.merged().listed;
+        if all.len() > MAX_DEVICES {
+            let total = all.len();
+            tracing::warn!(total, "too many devices; reporting only {MAX_DEVICES}");
+            // The longest lists lose most, so that none hides the others.
+            let mut counts = BTreeMap::<Option<String>, usize>::new();
+            all.sort_by_cached_key(|it| {
+                let count = counts.entry(it.device.attributes.get(RESOURCE).cloned()).or_default();
+                *count += 1;
+                *count
+            });
+            all.truncate(MAX_DEVICES);
+        }
+        for listed in &mut all {
+            self.0.settings.describe(&mut listed.device);
+        }
+        all.sort_by(|a, b| a.device.id.cmp(&b.device.id));
+        all
+    }
+
+    /// The devices of plugins and of the configuration.
+    fn declared(&self) -> Vec<Listed> {
         let mut lists = self.0.registry.lock().list();
         let mut fixed = self.0.fixed.clone();
         for Listed { device, .. } in &mut fixed {
             device.healthy &= !self.0.lacking.borrow().contains_key(&device.id);
         }
         lists.push(fixed);
-        let all = lists
-            .into_iter()
-            .flat_map(|list| list.into_iter().enumerate());
-        let mut all: Vec<(usize, Listed)> = all.collect();
-        if all.len() > MAX_DEVICES {
-            let total = all.len();
-            tracing::warn!(total, "too many devices; reporting only {MAX_DEVICES}");
-            // The longest lists lose most, so that none hides the others.
-            all.sort_by_key(|(place, _)| *place);
-            all.truncate(MAX_DEVICES);
-        }
-        let mut all: Vec<Listed> = all.into_iter().map(|(_, listed)| listed).collect();
-        for listed in &mut all {
-            self.0.settings.describe(&mut listed.device);
-        }
-        all.sort_by(|a, b| a.device.id.cmp(&b.device.id));
-        all
+        lists.into_iter().flatten().collect()
     }
 
     /// The plugin devices, for the checkpoint.
@@ -235,6 +255,7 @@ impl Devices {
         let registry = self.0.registry.lock();
         let has_failed = |id: &&DeviceId| {
             self.0.lacking.borrow().contains_key(id)
+                || of_plugin(id).is_none() && self.gpus_of(id).iter().any(|it| it.fault.is_some())
                 || of_plugin(id).is_some()
                     && match registry.availability(id) {
                         Availability::Failed | Availability::Gone => true,

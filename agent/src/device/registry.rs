@@ -14,7 +14,7 @@ use super::Listed;
 use super::names::{Classes, device_id, of_plugin};
 
 /// The attribute that says why a device is not offered.
-const FAULT: &str = "fault";
+pub(super) const FAULT: &str = "fault";
 /// The attribute that holds the plugin's resource name.
 pub(crate) const RESOURCE: &str = "resource";
 /// The attribute that groups devices which are best allocated together.

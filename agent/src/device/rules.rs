@@ -122,12 +122,14 @@ impl Settings {
             .map(|it| format!("a class rule compares '{it}', but its value is not a whole number"))
     }
 
-    /// The ids in attribute settings that can only refer to configured devices, not to plugins.
+    /// The ids in attribute settings that can only refer to configured devices, not to plugins or
+    /// discovered GPUs.
     pub fn described(&self) -> impl Iterator<Item = &DeviceId> {
         self.attributes
             .iter()
             .map(|it| &it.of)
             .filter(|it| !it.as_str().contains('/'))
+            .filter(|it| self.gpus.is_off() || !super::gpu::is_full_uuid(it.as_str()))
     }
 
     /// Applies the configured attributes and the first matching class rule. A device's own

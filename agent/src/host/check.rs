@@ -4,6 +4,8 @@
 //! Startup failures are found by running the startup code itself. The checks change nothing and are
 //! safe while an agent is running.
 
+mod gpus;
+
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
@@ -123,6 +125,7 @@ pub fn run(config: &Config) -> Checked {
     checked.rows.extend(kernel());
     checked.rows.extend(cgroups(config));
     checked.rows.push(containers(config));
+    checked.rows.extend(gpus::rows(config));
     checked.rows.extend(unmet(config));
     checked
 }

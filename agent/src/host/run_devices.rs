@@ -16,6 +16,7 @@ use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{Instant, timeout_at};
 
 use super::admission::{Policy, RunAs};
+use super::instance;
 use super::store::SharedStore;
 use crate::api::{podlogs, podresources};
 use crate::checkpoint::Entry;
@@ -23,6 +24,7 @@ use crate::checkpoint::records::{Folded, given_devices};
 use crate::config::Config;
 use crate::core::{Ending, Event, Found, KillTask, RunEnd, RunKey, StartTask};
 use crate::cri::CriRuntime;
+use crate::device::gpu::{Discovery, Hold, Locks};
 use crate::device::{self, Devices, Edits, Listed, NotReady, Plugins};
 use crate::discover::part::Part;
 use crate::driver::Query;
@@ -50,7 +52,7 @@ pub(super) struct RunDevices {
     /// Set in a secure cluster.
     policy: Option<Arc<Policy>>,
     /// The devices of live runs.
-    held: BTreeMap<RunKey, Vec<DeviceShare>>,
+    held: BTreeMap<RunKey, Arc<Hold>>,
     /// The runs that end when any of their devices fails.
     fragile: BTreeSet<RunKey>,
     /// The failed devices that were reported to the core.
@@ -88,8 +90,16 @@ impl RunDevices {
             updates,
         };
         let starts = found.iter().filter_map(|found| found.start.as_ref());
-        starts.for_each(|start| run_devices.holds(start));
+        for start in starts {
+            if let Some(hold) = run_devices.holds(start) {
+                run_devices.devices.adopt(&hold);
+            }
+        }
         run_devices
+    }
+
+    pub(super) fn devices(&self) -> &Devices {
+        &self.devices
     }
 
     pub(super) fn store(&self) -> SharedStore {
@@ -111,7 +121,14 @@ impl RunDevices {
         Box::pin(async move {
             // Also without a plugin directory, so that runs waiting for a driver get an error.
             let drivers = devices.drivers().serve();
-            let always = async { tokio::join!(telling, drivers, devices.watch_parts()) };
+            let always = async {
+                tokio::join!(
+                    telling,
+                    drivers,
+                    devices.watch_parts(),
+                    devices.watch_gpus()
+                )
+            };
             let Some(directory) = directory else {
                 always.await;
                 return;
@@ -129,13 +146,23 @@ impl RunDevices {
         })
     }
 
-    fn holds(&mut self, start: &StartTask) {
+    fn holds(&mut self, start: &StartTask) -> Option<Arc<Hold>> {
         let shares = &start.resources.devices;
-        if !shares.is_empty() {
-            self.held.insert(start.key.clone(), shares.clone());
-            if start.spec.end_with_device {
-                self.fragile.insert(start.key.clone());
-            }
+        if shares.is_empty() {
+            return None;
+        }
+        if start.spec.end_with_device {
+            self.fragile.insert(start.key.clone());
+        }
+        let hold = self.devices.new_hold(&start.key, shares.clone());
+        self.held.insert(start.key.clone(), Arc::clone(&hold));
+        Some(hold)
+    }
+
+    /// Starts measuring a run's GPU usage.
+    pub(super) fn started(&self, key: &RunKey) {
+        if let Some(hold) = self.held.get(key) {
+            hold.start();
         }
     }
 
@@ -146,7 +173,7 @@ impl RunDevices {
         {
             return Some(start);
         }
-        self.holds(&start);
+        let hold = self.holds(&start);
         // A device can fail while the launch is on its way here.
         let failures = self.failed();
         self.pending.extend(failures);
@@ -159,7 +186,7 @@ impl RunDevices {
             let until = Instant::now() + Duration::from(limit);
             let allocated = match find_user(start.clone(), policy, until).await {
                 Ok(user) => {
-                    let edits = ask(&devices, cleaned, &store, &start, until).await;
+                    let edits = ask(&devices, hold, cleaned, &store, &start, until).await;
                     edits.map(|edits| (user, edits))
                 }
                 Err(ending) => Err(ending),
@@ -209,10 +236,27 @@ impl RunDevices {
     }
 
     /// Returns a run's end event, or defers it until its devices are cleaned up.
-    pub(super) fn ended(&mut self, key: RunKey, end: RunEnd) -> Option<Event> {
-        let mut shares = self.held.remove(&key).unwrap_or_default();
+    pub(super) fn ended(&mut self, key: RunKey, mut end: RunEnd) -> Option<Event> {
+        // A run that never got its devices must not clean them up under another run.
+        let Some(hold) = self
+            .held
+            .remove(&key)
+            .filter(|it| self.devices.is_acquired(it))
+        else {
+            return Some(Event::Ended { key, end });
+        };
+        if let Some(usage) = hold.usage() {
+            let separator = if end.note.is_empty() { "" } else { "; " };
+            end.note += &format!("{separator}{usage}");
+        }
+        let mut shares = hold.shares.clone();
         // A device that others have a share of is in use.
-        let is_held = |id: &DeviceId| self.held.values().flatten().any(|share| share.id == *id);
+        let is_held = |id: &DeviceId| {
+            self.held
+                .values()
+                .flat_map(|it| &it.shares)
+                .any(|share| share.id == *id)
+        };
         shares.retain(|share| !is_held(&share.id));
         let ended = Event::Ended { key, end };
         if !self.devices.cleans_up(&shares) {
@@ -224,6 +268,7 @@ impl RunDevices {
         cleaned.send_modify(|cleaned| cleaned.extend(ids.iter().cloned()));
         tokio::spawn(async move {
             devices.released(&shares).await;
+            drop(hold);
             cleaned.send_modify(|cleaned| cleaned.retain(|id| !ids.contains(id)));
             let _gone = to_loop.send(DeviceEvent::Happened(ended)).await;
         });
@@ -240,7 +285,8 @@ impl RunDevices {
     pub(super) fn failed(&mut self) -> Vec<Event> {
         let mut events = Vec::new();
         self.failed.retain(|key, _| self.held.contains_key(key));
-        for (key, shares) in &self.held {
+        for (key, hold) in &self.held {
+            let shares = &hold.shares;
             let failed = self.devices.failed(shares.iter().map(|share| &share.id));
             let key = key.clone();
             let ends = |it: &&DeviceShare| {
@@ -301,21 +347,26 @@ async fn find_user(
 /// Allocates a run's devices. Plugin replies are checkpointed before they are used.
 async fn ask(
     devices: &Devices,
+    hold: Option<Arc<Hold>>,
     mut cleaned: watch::Receiver<BTreeSet<DeviceId>>,
     store: &SharedStore,
     start: &StartTask,
     until: Instant,
 ) -> Result<Edits, Ending> {
     let shares = &start.resources.devices;
-    if shares.is_empty() {
+    let Some(hold) = hold else {
         return Ok(Edits::default());
-    }
+    };
     let are_clean =
         cleaned.wait_for(|cleaned| !shares.iter().any(|share| cleaned.contains(&share.id)));
     if timeout_at(until, are_clean).await.is_err() {
         let stage = "waiting for its devices to be cleaned up";
         return Err(Ending::LaunchTimeout(stage.to_owned()));
     }
+    devices
+        .acquire(&hold, until)
+        .await
+        .map_err(|why| Ending::PrepareFailed(why.to_string()))?;
     let Some(group) = &start.spec.containers else {
         return edits_of(devices, store, (&start.key, shares), until).await;
     };
@@ -368,7 +419,26 @@ pub(super) fn devices(config: &Config, folded: &Folded) -> Devices {
     let fixed = device::placed(&config.devices, &settings.parts, &config.roots.sysfs);
     // Without plugins nothing is waited for.
     let known = directory(config).map(|_| folded.devices().devices);
-    Devices::new(settings, fixed, &known.unwrap_or_default())
+    let hostname = || {
+        rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .into_owned()
+    };
+    // An agent with the whole machine already excludes all others.
+    let locks = (config.part != Part::Whole).then(|| Locks {
+        directory: instance::shared_directory(config).join(".gpus"),
+        agent: config.node_name.clone().unwrap_or_else(hostname),
+        config: config.clone(),
+        has_tasks: instance::has_tasks,
+        held: parking_lot::Mutex::default(),
+    });
+    Devices::with_gpus(
+        settings,
+        fixed,
+        &known.unwrap_or_default(),
+        Discovery::start(config, locks),
+    )
 }
 
 /// Where plugins are served; `None` = nowhere.
@@ -575,7 +645,8 @@ mod tests {
         };
         let mut run_devices = run_devices(&home, settings);
         let run = start(Span::minutes(1));
-        run_devices.holds(&run);
+        let hold = run_devices.holds(&run).expect("it has a device");
+        run_devices.devices.adopt(&hold);
         let told = run_devices.ended(run.key, RunEnd::bare(Ending::Code(0)));
         assert!(told.is_none(), "not yet: {told:?}");
         end(&mut run_devices).await;

@@ -4,6 +4,7 @@
 use mete_batch::submit::values::exact_size;
 use mete_model::{Bytes, MilliCpu};
 use mete_proto::batch::v1::{Element, JobSpec};
+use mete_proto::gpu_usage::GpuUsage;
 use mete_proto::types::v1::{Shape, Usage};
 
 use super::show::{self, JobDetails, PastAttemptView};
@@ -66,15 +67,51 @@ fn measure(spec: &JobSpec, elements: &[Element]) -> Vec<Stat> {
     let usages = elements.iter().filter_map(|element| element.usage);
     let usages: Vec<Usage> = usages.collect();
     let shape = spec.shape.clone().unwrap_or_default();
-    vec![
+    let mut stats = vec![
         cpu(&shape, &usages),
         memory(&shape, &usages),
         time(spec, &usages),
-    ]
+    ];
+    stats.extend(gpu(elements));
+    stats
+}
+
+/// The rows for GPU utilization and memory, as far as they were measured.
+fn gpu(elements: &[Element]) -> impl Iterator<Item = Stat> {
+    let usages = elements
+        .iter()
+        .filter_map(|it| GpuUsage::from_message(&it.message));
+    let stat = |what, asked, pairs: Vec<(u64, u64)>, show: fn(u64) -> String| {
+        (!pairs.is_empty()).then(|| Stat {
+            what,
+            asked,
+            peak: peak_and_mean(&pairs, |it| it.0).0,
+            mean: peak_and_mean(&pairs, |it| it.1).1,
+            advice: String::new(),
+            show,
+        })
+    };
+    let percents = usages.clone().filter_map(|it| it.percent).collect();
+    let mut busy = stat("gpu", 100, percents, |percent| format!("{percent}%"));
+    if let Some(idle) = busy.as_mut().filter(|it| it.peak == 0) {
+        idle.advice = "the GPUs were idle".to_owned();
+    }
+    let capacity = usages
+        .clone()
+        .map(|it| it.capacity_mib << 20)
+        .max()
+        .unwrap_or(0);
+    let memory = usages
+        .map(|it| (it.memory_mib.0 << 20, it.memory_mib.1 << 20))
+        .collect();
+    busy.into_iter()
+        .chain(stat("gpu_mem", capacity, memory, |bytes| {
+            Bytes(bytes).to_string()
+        }))
 }
 
 /// The maximum and the mean over all elements.
-fn peak_and_mean(usages: &[Usage], read: fn(&Usage) -> u64) -> (u64, u64) {
+fn peak_and_mean<T>(usages: &[T], read: fn(&T) -> u64) -> (u64, u64) {
     let count = u64::try_from(usages.len()).unwrap_or(u64::MAX).max(1);
     let sum = usages.iter().map(read).fold(0, u64::saturating_add);
     (usages.iter().map(read).max().unwrap_or(0), sum / count)

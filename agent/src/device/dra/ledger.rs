@@ -106,6 +106,10 @@ impl Ledger {
         Ok(Self::of(kept))
     }
 
+    pub(super) fn has_claims_of(&self, driver: &str) -> bool {
+        self.0.keys().any(|key| key.driver == driver)
+    }
+
     fn of(kept: IssuedClaims) -> Self {
         let entries = kept.claims.into_iter().map(|claim| {
             let stage = match claim.reply.map(Prepared::decode) {

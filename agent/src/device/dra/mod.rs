@@ -12,7 +12,7 @@ mod ledger;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mete_common::fs;
@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use self::driver::{Driver, DriverConnection};
 use self::ledger::{Call, Key, Ledger};
 use super::allocate::merge;
-use super::{Edits, cdi};
+use super::{Devices, Edits, cdi};
 use crate::kubelet::pluginregistration::PluginInfo;
 
 pub(crate) const FILE: &str = "resource-claims";
@@ -41,6 +41,7 @@ pub struct Drivers(Arc<Shared>);
 struct Shared {
     /// Where CDI specs are.
     cdi: Vec<PathBuf>,
+    devices: Weak<super::Shared>,
     ledger: watch::Sender<Ledger>,
     /// Where the ledger is kept; locked while it is written.
     file: Mutex<Option<PathBuf>>,
@@ -49,9 +50,10 @@ struct Shared {
 }
 
 impl Drivers {
-    pub(super) fn new(cdi: Vec<PathBuf>) -> Self {
+    pub(super) fn new(cdi: Vec<PathBuf>, devices: Weak<super::Shared>) -> Self {
         Self(Arc::new(Shared {
             cdi,
+            devices,
             ..Shared::default()
         }))
     }
@@ -159,6 +161,11 @@ impl Drivers {
             .retain(|driver| is_there(&driver.found_at));
     }
 
+    /// Whether a driver is registered or still has claims.
+    pub(super) fn is_active(&self, driver: &str) -> bool {
+        !self.named(driver).is_empty() || self.0.ledger.borrow().has_claims_of(driver)
+    }
+
     /// The newest first.
     fn named(&self, name: &str) -> Vec<Arc<Driver>> {
         let all = self.0.registered.lock();
@@ -203,6 +210,16 @@ impl Drivers {
         let ledger = &self.0.ledger;
         match call {
             Call::Prepare => {
+                if self
+                    .0
+                    .devices
+                    .upgrade()
+                    .is_some_and(|it| Devices(it).blocks_driver(&key.driver))
+                {
+                    return Err(
+                        "waiting for tasks that got GPUs before the driver registered".to_owned(),
+                    );
+                }
                 let connection = self.reach(&key.driver).await?;
                 let mut is_wanted = Ok(false);
                 ledger.send_modify(|ledger| is_wanted = ledger.issue(key));

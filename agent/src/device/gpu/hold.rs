@@ -1,0 +1,252 @@
+//! Tracks the GPUs of live runs, and accumulates their usage.
+
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use mete_model::DeviceShare;
+use mete_proto::gpu_usage::GpuUsage;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::Gpu;
+use super::claim::Source;
+use super::monitor::{POLL_INTERVAL, Sample};
+use crate::core::RunKey;
+use crate::device::{Devices, NotReady};
+use crate::task_dir::{run_name, task_directory};
+
+/// How long a launch waits for a GPU that is no longer offered. By then the masters have the new
+/// list, so the next attempt gets another GPU.
+const CONFLICT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The totals are saved for the next agent once in this many samples.
+const SAVE_EVERY: u64 = 10;
+
+/// The devices of one run. Dropping it releases them.
+#[derive(Debug)]
+pub(crate) struct Hold {
+    pub(crate) shares: Vec<DeviceShare>,
+    file: PathBuf,
+    started: OnceLock<Instant>,
+    totals: Mutex<Totals>,
+}
+
+/// Sums and maxima over samples. Utilization is the mean of the run's GPUs, and memory is that of
+/// the fullest one.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct Totals {
+    percent: Series,
+    memory_mib: Series,
+    capacity_mib: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct Series {
+    count: u64,
+    sum: u64,
+    peak: u64,
+}
+
+impl Series {
+    fn add(&mut self, value: u64) {
+        self.count = self.count.saturating_add(1);
+        self.sum = self.sum.saturating_add(value);
+        self.peak = self.peak.max(value);
+    }
+
+    fn peak_and_mean(self) -> Option<(u64, u64)> {
+        Some((self.peak, self.sum.checked_div(self.count)?))
+    }
+}
+
+impl Hold {
+    /// Starts measuring.
+    pub(crate) fn start(&self) {
+        self.started.get_or_init(Instant::now);
+    }
+
+    /// `None` if there was no sample.
+    pub(crate) fn usage(&self) -> Option<GpuUsage> {
+        let totals = self.totals.lock();
+        Some(GpuUsage::new(
+            totals.percent.peak_and_mean(),
+            totals.memory_mib.peak_and_mean()?,
+            totals.capacity_mib,
+        ))
+    }
+
+    fn record(&self, gpus: &[Gpu], (at, loads): &Sample) {
+        let loads = gpus
+            .iter()
+            .filter_map(|gpu| Some((gpu, loads.get(&gpu.uuid)?)));
+        let fullest = loads.clone().max_by_key(|(_, load)| load.memory_bytes);
+        let Some((gpu, load)) = fullest.filter(|_| self.started.get().is_some_and(|it| it < at))
+        else {
+            return;
+        };
+        let mut percent = Series::default();
+        loads
+            .filter_map(|(_, load)| load.percent)
+            .for_each(|it| percent.add(it));
+        let mut totals = *self.totals.lock();
+        if let Some((_, mean)) = percent.peak_and_mean() {
+            totals.percent.add(mean);
+        }
+        totals.memory_mib.add(load.memory_bytes >> 20);
+        totals.capacity_mib = totals.capacity_mib.max(gpu.memory_bytes >> 20);
+        *self.totals.lock() = totals;
+        if totals.memory_mib.count % SAVE_EVERY == 1
+            && let Ok(bytes) = serde_json::to_vec(&totals)
+            && let Err(error) = crate::private_dir::write(&self.file, &bytes)
+        {
+            tracing::debug!(%error, "cannot save a task's GPU usage");
+        }
+    }
+}
+
+impl Devices {
+    /// A hold that takes effect with [`Self::acquire`] or [`Self::adopt`].
+    pub(crate) fn new_hold(&self, run: &RunKey, shares: Vec<DeviceShare>) -> Arc<Hold> {
+        Arc::new(Hold {
+            shares,
+            file: task_directory(&self.0.discovery.state_directory, &run_name(run))
+                .join("gpu-usage"),
+            started: OnceLock::new(),
+            totals: Mutex::default(),
+        })
+    }
+
+    /// Registers a run that an earlier agent started.
+    pub(crate) fn adopt(&self, hold: &Arc<Hold>) {
+        let saved = std::fs::read(&hold.file).unwrap_or_default();
+        *hold.totals.lock() = serde_json::from_slice(&saved).unwrap_or_default();
+        hold.start();
+        self.0.discovery.holds.lock().push(Arc::downgrade(hold));
+    }
+
+    /// Registers a new run, unless its grant comes from an outdated device list.
+    pub(crate) async fn acquire(
+        &self,
+        hold: &Arc<Hold>,
+        until: tokio::time::Instant,
+    ) -> Result<(), NotReady> {
+        let until = until.min(tokio::time::Instant::now() + CONFLICT_TIMEOUT);
+        while let Err(reason) = self.try_acquire(hold) {
+            if tokio::time::Instant::now() >= until {
+                return Err(NotReady::Refused(reason));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    fn try_acquire(&self, hold: &Arc<Hold>) -> Result<(), String> {
+        let (hang, all) = (self.0.discovery.monitor.hang(), self.gpus());
+        let mut holds = self.0.discovery.holds.lock();
+        let live: Vec<_> = holds.iter().filter_map(Weak::upgrade).collect();
+        for claim in hold
+            .shares
+            .iter()
+            .filter_map(|it| self.claim(&it.id, &it.class, &all))
+        {
+            let shares = live.iter().flat_map(|it| &it.shares);
+            let rival = shares
+                .filter_map(|it| self.claim(&it.id, &it.class, &all))
+                .find(|it| it.conflicts_with(&claim));
+            let fault = match (claim.source, claim.gpus.first()) {
+                (Source::Discovered, None) => Some("the driver does not report it".to_owned()),
+                (Source::Discovered, Some(gpu)) => gpu.fault.clone(),
+                (Source::Static | Source::Plugin, _) => None,
+            };
+            let rival = rival.map(|it| format!("another task holds it as {}", it.id));
+            if let Some(reason) = hang
+                .clone()
+                .or(rival)
+                .or(fault)
+                .or_else(|| self.withheld(&claim, &all))
+            {
+                return Err(format!("cannot use {}: {reason}", claim.id));
+            }
+        }
+        holds.push(Arc::downgrade(hold));
+        Ok(())
+    }
+
+    pub(crate) fn is_acquired(&self, hold: &Arc<Hold>) -> bool {
+        self.live_holds().iter().any(|it| Arc::ptr_eq(it, hold))
+    }
+
+    pub(super) fn live_holds(&self) -> Vec<Arc<Hold>> {
+        let mut holds = self.0.discovery.holds.lock();
+        holds.retain(|it| it.strong_count() > 0);
+        holds.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    fn gpus_in(&self, hold: &Hold) -> Vec<Gpu> {
+        hold.shares
+            .iter()
+            .flat_map(|it| self.gpus_of(&it.id))
+            .collect()
+    }
+
+    /// Whether a run holds a GPU that this DRA driver could also assign.
+    pub(in crate::device) fn blocks_driver(&self, driver: &str) -> bool {
+        let holds = self.live_holds();
+        holds
+            .iter()
+            .flat_map(|it| self.gpus_in(it))
+            .any(|gpu| gpu.vendor.dra_driver() == driver)
+    }
+
+    /// Adds the newest sample to each run. It writes files.
+    pub(super) fn measure(&self) {
+        let holds = self.live_holds();
+        let gpus: Vec<Vec<Gpu>> = holds.iter().map(|it| self.gpus_in(it)).collect();
+        if let Some(sample) = self.0.discovery.monitor.sample(gpus.concat()) {
+            for (hold, gpus) in holds.iter().zip(&gpus) {
+                hold.record(gpus, &sample);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::device::Settings;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_launch_is_refused_while_its_gpu_is_held_under_another_id() {
+        let uuid = "GPU-003a5c1e-9b2d-4f60-8a17-c4e0d2b6f839";
+        let devices = Devices::new(Settings::default(), Vec::new(), &[]);
+        devices.0.discovery.monitor.set_gpus(vec![Gpu {
+            uuid: uuid.to_owned(),
+            ..Gpu::default()
+        }]);
+        let [first, second] = [uuid, "nvidia.com/gpu/0"].map(|id| {
+            let share = DeviceShare {
+                id: id.parse().expect("an id"),
+                class: "gpu".parse().expect("a class"),
+                milli: 1000,
+            };
+            devices.new_hold(&crate::task_dir::test_key(), vec![share])
+        });
+        let until = tokio::time::Instant::now() + Duration::from_secs(60);
+        assert!(!devices.blocks_driver("gpu.nvidia.com"));
+        devices.acquire(&first, until).await.expect("it is free");
+        assert!(devices.blocks_driver("gpu.nvidia.com") && !devices.blocks_driver("gpu.amd.com"));
+        let error = devices
+            .acquire(&second, until)
+            .await
+            .expect_err("it is held");
+        assert!(
+            error.to_string().contains(uuid) && !devices.is_acquired(&second),
+            "{error}"
+        );
+        drop(first);
+        devices
+            .acquire(&second, until)
+            .await
+            .expect("it is free again");
+    }
+}

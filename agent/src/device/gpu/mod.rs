@@ -1,0 +1,194 @@
+//! GPU discovery: NVIDIA through NVML, AMD through the kernel's KFD topology in sysfs.
+//!
+//! `monitor` polls the drivers, `claim` finds the GPUs behind a device id, `merge` decides under
+//! which id each GPU is offered, and `hold` tracks and measures the GPUs of live runs.
+//!
+//! Promise: a GPU is never given to two runs under ids from different sources.
+
+mod amd;
+mod claim;
+mod hold;
+mod locks;
+mod merge;
+mod model;
+mod monitor;
+mod nvidia;
+mod selection;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Weak;
+
+use parking_lot::Mutex;
+
+pub(crate) use self::hold::Hold;
+pub(crate) use self::locks::Locks;
+use self::monitor::Monitor;
+pub use self::selection::{GpuName, Selection, Selector};
+use crate::config::Config;
+use crate::discover::part::Part;
+
+/// A GPU vendor.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Vendor {
+    /// NVIDIA.
+    #[default]
+    Nvidia,
+    /// AMD.
+    Amd,
+}
+
+impl Vendor {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Nvidia => "nvidia",
+            Self::Amd => "amd",
+        }
+    }
+
+    fn dra_driver(self) -> &'static str {
+        match self {
+            Self::Nvidia => "gpu.nvidia.com",
+            Self::Amd => "gpu.amd.com",
+        }
+    }
+}
+
+/// A GPU, a MIG instance or a partition of an AMD GPU.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Gpu {
+    /// `GPU-…` or `MIG-…`. For AMD it is not always a name that ROCm knows.
+    pub uuid: String,
+    /// Its vendor.
+    pub vendor: Vendor,
+    /// Its NVML index, or its position among KFD's GPUs. A MIG instance has its parent's.
+    pub index: u32,
+    /// Its PCI address as sysfs writes it.
+    pub pci: String,
+    /// The UUID of the GPU that a MIG instance is part of.
+    pub parent: Option<String>,
+    /// Its device nodes, without those that all GPUs of the driver share.
+    pub nodes: Vec<PathBuf>,
+    /// Another name: `0:1` for a MIG instance, the sysfs device for AMD.
+    pub alias: Option<String>,
+    /// The full product name.
+    pub product: String,
+    /// The short name in its class.
+    pub model: String,
+    /// Its total memory.
+    pub memory_bytes: u64,
+    /// The NUMA node of its PCI slot.
+    pub numa_node: Option<u32>,
+    /// Its row of the link matrix, in the notation of `nvidia-smi topo -m`.
+    pub links: Vec<String>,
+    /// Whether MIG is enabled, so that only its instances are usable.
+    pub is_split: bool,
+    /// Why it is unhealthy.
+    pub fault: Option<String>,
+}
+
+impl Gpu {
+    /// Whether `name` is its UUID, index, alias or PCI address. A replica suffix is ignored.
+    #[must_use]
+    pub fn is_named(&self, name: &str) -> bool {
+        let name = without_replica(name);
+        self.has_uuid(name)
+            || self.alias.as_deref() == Some(name)
+            || self.parent.is_none() && name.parse() == Ok(self.index)
+            || self.alias.is_none() && pci_address(name).as_ref() == Some(&self.pci)
+    }
+
+    /// NVIDIA's UUIDs may be abbreviated, as in CUDA, or embedded in the id of a sharing plugin.
+    fn has_uuid(&self, name: &str) -> bool {
+        match self.vendor {
+            Vendor::Nvidia => {
+                name.contains(&self.uuid) || name.len() >= 8 && self.uuid.starts_with(name)
+            }
+            Vendor::Amd => name == self.uuid,
+        }
+    }
+
+    fn attributes(&self) -> BTreeMap<String, String> {
+        let all = [
+            ("vendor", Some(self.vendor.name().to_owned())),
+            ("model", Some(self.model.clone())),
+            ("product", Some(self.product.clone())),
+            ("memory_mib", Some((self.memory_bytes >> 20).to_string())),
+            ("index", Some(self.index.to_string())),
+            ("pci", Some(self.pci.clone())),
+            ("numa_node", self.numa_node.map(|node| node.to_string())),
+            (
+                "links",
+                (self.links.len() > 1).then(|| self.links.join(" ")),
+            ),
+        ];
+        all.into_iter()
+            .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+            .collect()
+    }
+}
+
+/// One sample of a GPU's activity.
+#[derive(Clone, Copy, Debug)]
+struct Load {
+    /// MIG instances report none.
+    percent: Option<u64>,
+    memory_bytes: u64,
+}
+
+/// The device manager's GPU state. The default discovers nothing.
+#[derive(Debug, Default)]
+pub(crate) struct Discovery {
+    monitor: Monitor,
+    has_whole_machine: bool,
+    state_directory: PathBuf,
+    locks: Option<Locks>,
+    holds: Mutex<Vec<Weak<Hold>>>,
+}
+
+impl Discovery {
+    /// Starts polling the drivers, and blocks for a few seconds at most until the first result.
+    pub(crate) fn start(config: &Config, locks: Option<Locks>) -> Self {
+        if config.device_settings.gpus.is_off() || !config.roots.live() {
+            return Self::default();
+        }
+        Self {
+            monitor: Monitor::start(config.roots.clone()),
+            has_whole_machine: config.part == Part::Whole,
+            state_directory: config.state_directory.clone(),
+            locks,
+            holds: Mutex::default(),
+        }
+    }
+}
+
+/// Whether a discovered GPU could have this id.
+pub(super) fn is_full_uuid(id: &str) -> bool {
+    matches!(id.split_once('-'), Some(("GPU" | "MIG", rest)) if rest.len() >= 12)
+}
+
+/// NVIDIA's plugin names the time-sliced replicas of a GPU `ID::N`.
+fn without_replica(name: &str) -> &str {
+    name.split_once("::").map_or(name, |(name, _)| name)
+}
+
+/// Normalizes a PCI address. NVML writes upper case and eight digits for the domain.
+fn pci_address(text: &str) -> Option<String> {
+    let numbers = text
+        .split([':', '.'])
+        .map(|it| u32::from_str_radix(it, 16).ok());
+    let [domain, bus, slot, function] = numbers.collect::<Option<Vec<_>>>()?[..] else {
+        return None;
+    };
+    Some(format!("{domain:04x}:{bus:02x}:{slot:02x}.{function:x}"))
+}
+
+fn pci_directory(sysfs: &Path, address: &str) -> PathBuf {
+    sysfs.join("bus/pci/devices").join(address)
+}
+
+/// Parses a sysfs file with one value.
+fn read_value<T: std::str::FromStr>(path: PathBuf) -> Option<T> {
+    let text = std::fs::read_to_string(path).ok()?;
+    text.trim_matches(['\n', '\0', ' ']).parse().ok()
+}
