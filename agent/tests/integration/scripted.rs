@@ -244,13 +244,18 @@ struct Waiting {
 
 impl Found {
     pub(crate) fn begin(socket: &Path, kind: &str, endpoint: &str) -> Self {
+        let info = PluginInfo {
+            r#type: kind.to_owned(),
+            name: "a.com/gpu".to_owned(),
+            endpoint: endpoint.to_owned(),
+            supported_versions: vec!["v1".to_owned(), "v1beta1".to_owned()],
+        };
+        Self::with_info(socket, info)
+    }
+
+    pub(crate) fn with_info(socket: &Path, info: PluginInfo) -> Self {
         let waiting = Arc::new(Waiting {
-            info: PluginInfo {
-                r#type: kind.to_owned(),
-                name: "a.com/gpu".to_owned(),
-                endpoint: endpoint.to_owned(),
-                supported_versions: vec!["v1".to_owned(), "v1beta1".to_owned()],
-            },
+            info,
             told: Mutex::default(),
         });
         let listener = UnixListener::bind(socket).expect("a socket");

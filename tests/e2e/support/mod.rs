@@ -10,6 +10,7 @@ pub(crate) mod command;
 pub(crate) mod control_plane;
 pub(crate) mod daemon;
 pub(crate) mod framework;
+pub(crate) mod gpus;
 pub(crate) mod kube;
 pub(crate) mod reap;
 pub(crate) mod relay;

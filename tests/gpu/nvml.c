@@ -1,0 +1,258 @@
+// A stand-in for libnvidia-ml.so.1 with eight A100s. Like the real library, it lists only the GPUs
+// whose device nodes the caller may open.
+//
+// Each call reads files in the directory STATE that hold one number each. N is a GPU's index.
+//   init     the error of nvmlInit: 9 = no driver, 18 = version mismatch
+//   hang     calls block while it is 1
+//   bridges  1 = NVLink bridges between pairs, instead of NVSwitches
+//   N.mig    its number of 1g.10gb instances    N.lost   1 = it has fallen off the bus
+//   N.xid    each new value is one Xid event    N.remap  1 = row remapping has failed
+//   N.util   utilization in percent             N.used   used memory in MiB
+#include <errno.h>
+#include <fcntl.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "abi.h"
+
+enum { GPUS = 8, SLOTS = 7, LINKS = 12, FIRST_GI = 7, MIG_MIB = 9728 };
+static const unsigned MINORS[GPUS] = {2, 3, 0, 1, 6, 7, 4, 5};
+static const unsigned BUSES[GPUS] = {0x07, 0x0f, 0x47, 0x4e, 0x87, 0x90, 0xb7, 0xbd};
+
+// `mig` is 0 for a whole GPU, else the instance's slot plus one.
+struct nvmlDevice_st { unsigned gpu, mig; };
+struct nvmlEventSet_st { unsigned watched[GPUS], last[GPUS]; };
+
+static nvmlDevice_t handle(unsigned gpu, unsigned mig) {
+  static struct nvmlDevice_st all[GPUS][SLOTS + 1];
+  all[gpu][mig] = (struct nvmlDevice_st){gpu, mig};
+  return &all[gpu][mig];
+}
+
+static unsigned state(const char *name) {
+  char path[4096];
+  unsigned value = 0;
+  snprintf(path, sizeof path, "%s/%s", STATE, name);
+  FILE *file = fopen(path, "re");
+  if (!file) return 0;
+  if (fscanf(file, "%u", &value) != 1) value = 0;
+  fclose(file);
+  return value;
+}
+
+static unsigned gpu_state(unsigned gpu, const char *name) {
+  char key[32];
+  snprintf(key, sizeof key, "%u.%s", gpu, name);
+  return state(key);
+}
+
+// No driver is behind the nodes, so a permitted open fails with ENXIO.
+static int may_open(const char *path) {
+  int fd = open(path, O_RDWR | O_CLOEXEC);
+  return fd < 0 ? errno == ENXIO : !close(fd);
+}
+
+static int is_visible(unsigned gpu) {
+  char path[32];
+  snprintf(path, sizeof path, "/dev/nvidia%u", MINORS[gpu]);
+  return may_open(path);
+}
+
+static unsigned visible_below(unsigned end) {
+  unsigned count = 0;
+  for (unsigned gpu = 0; gpu < end; gpu++) count += is_visible(gpu);
+  return count;
+}
+
+static void hang(void) {
+  while (state("hang")) usleep(50000);
+}
+
+static nvmlReturn_t check(nvmlDevice_t d) {
+  hang();
+  if (!d) return NVML_ERROR_INVALID_ARGUMENT;
+  return gpu_state(d->gpu, "lost") ? NVML_ERROR_GPU_IS_LOST : NVML_SUCCESS;
+}
+
+#define NEED(condition, error) if (!(condition)) return NVML_ERROR_##error
+#define CHECK() for (nvmlReturn_t error = check(d); error;) return error
+#define WHOLE() CHECK(); NEED(!d->mig, INVALID_ARGUMENT)
+#define MIG() CHECK(); NEED(d->mig, NOT_SUPPORTED)
+#define LINK() WHOLE(); NEED(link < LINKS, INVALID_ARGUMENT)
+#define GIVE(...) return *out = (__VA_ARGS__), NVML_SUCCESS
+#define TEXT(...) \
+  return (unsigned)snprintf(out, size, __VA_ARGS__) < size ? NVML_SUCCESS : NVML_ERROR_INSUFFICIENT_SIZE
+
+nvmlReturn_t nvmlInit_v2(void) {
+  hang();
+  NEED(may_open("/dev/nvidiactl"), DRIVER_NOT_LOADED);
+  return state("init");
+}
+nvmlReturn_t nvmlInitWithFlags(unsigned flags) { return nvmlInit_v2(); }
+nvmlReturn_t nvmlShutdown(void) { return NVML_SUCCESS; }
+const char *nvmlErrorString(nvmlReturn_t error) { return error ? "simulated NVML error" : "Success"; }
+nvmlReturn_t nvmlSystemGetDriverVersion(char *out, unsigned size) { TEXT(DRIVER); }
+nvmlReturn_t nvmlSystemGetCudaDriverVersion(int *out) { GIVE(12040); }
+nvmlReturn_t nvmlDeviceGetCount_v2(unsigned *out) { GIVE(visible_below(GPUS)); }
+
+// Identity
+
+nvmlReturn_t nvmlDeviceGetHandleByIndex_v2(unsigned index, nvmlDevice_t *out) {
+  for (unsigned gpu = 0; gpu < GPUS; gpu++)
+    if (is_visible(gpu) && !index--) return check(*out = handle(gpu, 0));
+  return NVML_ERROR_INVALID_ARGUMENT;
+}
+nvmlReturn_t nvmlDeviceGetUUID(nvmlDevice_t d, char *out, unsigned size) {
+  CHECK();
+  TEXT("%s-%u%u3a5c1e-9b2d-4f60-8a17-c4e0d2b6f839", d->mig ? "MIG" : "GPU", d->gpu * 5 % GPUS, d->mig);
+}
+nvmlReturn_t nvmlDeviceGetHandleByUUID(const char *uuid, nvmlDevice_t *out) {
+  char own[96];
+  for (unsigned gpu = 0; gpu < GPUS; gpu++)
+    for (unsigned mig = 0; is_visible(gpu) && mig <= SLOTS && mig <= gpu_state(gpu, "mig"); mig++)
+      if (!nvmlDeviceGetUUID(handle(gpu, mig), own, sizeof own) && !strcmp(own, uuid)) GIVE(handle(gpu, mig));
+  return NVML_ERROR_NOT_FOUND;
+}
+nvmlReturn_t nvmlDeviceGetName(nvmlDevice_t d, char *out, unsigned size) {
+  CHECK();
+  TEXT("NVIDIA A100-SXM4-80GB%s", d->mig ? " MIG 1g.10gb" : "");
+}
+nvmlReturn_t nvmlDeviceGetIndex(nvmlDevice_t d, unsigned *out) {
+  CHECK();
+  GIVE(d->mig ? d->mig - 1 : visible_below(d->gpu));
+}
+nvmlReturn_t nvmlDeviceGetMinorNumber(nvmlDevice_t d, unsigned *out) { WHOLE(); GIVE(MINORS[d->gpu]); }
+nvmlReturn_t nvmlDeviceGetBrand(nvmlDevice_t d, nvmlBrandType_t *out) { GIVE(NVML_BRAND_NVIDIA); }
+nvmlReturn_t nvmlDeviceGetArchitecture(nvmlDevice_t d, unsigned *out) { GIVE(NVML_DEVICE_ARCH_AMPERE); }
+nvmlReturn_t nvmlDeviceGetCudaComputeCapability(nvmlDevice_t d, int *out, int *minor) { *minor = 0; GIVE(8); }
+
+// Memory and load
+
+nvmlReturn_t nvmlDeviceGetMemoryInfo(nvmlDevice_t d, nvmlMemory_t *out) {
+  CHECK();
+  unsigned long long total = d->mig ? MIG_MIB : 81920, used = gpu_state(d->gpu, "used");
+  GIVE((nvmlMemory_t){.total = total << 20, .free = (total - used) << 20, .used = used << 20});
+}
+nvmlReturn_t nvmlDeviceGetMemoryInfo_v2(nvmlDevice_t d, nvmlMemory_v2_t *out) {
+  nvmlMemory_t v1;
+  NEED(out->version == nvmlMemory_v2, ARGUMENT_VERSION_MISMATCH);
+  NEED(!nvmlDeviceGetMemoryInfo(d, &v1), GPU_IS_LOST);
+  GIVE((nvmlMemory_v2_t){.version = nvmlMemory_v2, .total = v1.total, .free = v1.free, .used = v1.used});
+}
+nvmlReturn_t nvmlDeviceGetUtilizationRates(nvmlDevice_t d, nvmlUtilization_t *out) {
+  WHOLE();
+  NEED(!gpu_state(d->gpu, "mig"), NOT_SUPPORTED);
+  GIVE((nvmlUtilization_t){.gpu = gpu_state(d->gpu, "util")});
+}
+
+// PCI and NVLink
+
+static nvmlPciInfo_t pci(unsigned bus) {
+  nvmlPciInfo_t info = {.bus = bus, .pciDeviceId = 0x20b210de};
+  snprintf(info.busIdLegacy, sizeof info.busIdLegacy, "0000:%02X:00.0", bus & 0xff);
+  snprintf(info.busId, sizeof info.busId, "00000000:%02X:00.0", bus);
+  return info;
+}
+nvmlReturn_t nvmlDeviceGetPciInfo_v3(nvmlDevice_t d, nvmlPciInfo_t *out) { WHOLE(); GIVE(pci(BUSES[d->gpu])); }
+nvmlReturn_t nvmlDeviceGetTopologyCommonAncestor(nvmlDevice_t d, nvmlDevice_t peer, nvmlGpuTopologyLevel_t *out) {
+  WHOLE();
+  unsigned distance = d->gpu ^ peer->gpu;
+  GIVE(distance < 2 ? NVML_TOPOLOGY_MULTIPLE : distance < 4 ? NVML_TOPOLOGY_NODE : NVML_TOPOLOGY_SYSTEM);
+}
+nvmlReturn_t nvmlDeviceGetNvLinkState(nvmlDevice_t d, unsigned link, nvmlEnableState_t *out) {
+  LINK();
+  GIVE(!gpu_state(d->gpu, "mig"));
+}
+nvmlReturn_t nvmlDeviceGetNvLinkRemotePciInfo_v2(nvmlDevice_t d, unsigned link, nvmlPciInfo_t *out) {
+  LINK();
+  GIVE(pci(state("bridges") ? BUSES[d->gpu ^ 1] : 0xc4 + link / 2));
+}
+nvmlReturn_t nvmlDeviceGetNvLinkRemoteDeviceType(nvmlDevice_t d, unsigned link, nvmlIntNvLinkDeviceType_t *out) {
+  LINK();
+  GIVE(state("bridges") ? NVML_NVLINK_DEVICE_TYPE_GPU : NVML_NVLINK_DEVICE_TYPE_SWITCH);
+}
+
+// MIG. A GPU instance and its only compute instance share the handle of their MIG device.
+
+nvmlReturn_t nvmlDeviceGetMigMode(nvmlDevice_t d, unsigned *out, unsigned *pending) {
+  WHOLE();
+  GIVE(*pending = gpu_state(d->gpu, "mig") > 0);
+}
+nvmlReturn_t nvmlDeviceGetMaxMigDeviceCount(nvmlDevice_t d, unsigned *out) { WHOLE(); GIVE(SLOTS); }
+nvmlReturn_t nvmlDeviceGetMigDeviceHandleByIndex(nvmlDevice_t d, unsigned slot, nvmlDevice_t *out) {
+  WHOLE();
+  NEED(slot < SLOTS, INVALID_ARGUMENT);
+  NEED(slot < gpu_state(d->gpu, "mig"), NOT_FOUND);
+  GIVE(handle(d->gpu, slot + 1));
+}
+nvmlReturn_t nvmlDeviceIsMigDeviceHandle(nvmlDevice_t d, unsigned *out) { CHECK(); GIVE(d->mig > 0); }
+nvmlReturn_t nvmlDeviceGetDeviceHandleFromMigDeviceHandle(nvmlDevice_t d, nvmlDevice_t *out) {
+  MIG();
+  GIVE(handle(d->gpu, 0));
+}
+nvmlReturn_t nvmlDeviceGetGpuInstanceId(nvmlDevice_t d, unsigned *out) { MIG(); GIVE(FIRST_GI + d->mig - 1); }
+nvmlReturn_t nvmlDeviceGetComputeInstanceId(nvmlDevice_t d, unsigned *out) { MIG(); GIVE(0); }
+nvmlReturn_t nvmlDeviceGetAttributes_v2(nvmlDevice_t d, nvmlDeviceAttributes_t *out) {
+  MIG();
+  GIVE((nvmlDeviceAttributes_t){.gpuInstanceSliceCount = 1, .computeInstanceSliceCount = 1, .memorySizeMB = MIG_MIB});
+}
+nvmlReturn_t nvmlDeviceGetGpuInstanceById(nvmlDevice_t d, unsigned id, nvmlGpuInstance_t *out) {
+  return nvmlDeviceGetMigDeviceHandleByIndex(d, id - FIRST_GI, (nvmlDevice_t *)out);
+}
+nvmlReturn_t nvmlGpuInstanceGetComputeInstanceById(nvmlGpuInstance_t gi, unsigned id, nvmlComputeInstance_t *out) {
+  NEED(!id, NOT_FOUND);
+  GIVE((nvmlComputeInstance_t)gi);
+}
+nvmlReturn_t nvmlGpuInstanceGetInfo(nvmlGpuInstance_t gi, nvmlGpuInstanceInfo_t *out) {
+  nvmlDevice_t d = (nvmlDevice_t)gi;
+  GIVE((nvmlGpuInstanceInfo_t){.device = handle(d->gpu, 0), .id = FIRST_GI + d->mig - 1});
+}
+nvmlReturn_t nvmlComputeInstanceGetInfo_v2(nvmlComputeInstance_t ci, nvmlComputeInstanceInfo_t *out) {
+  nvmlDevice_t d = (nvmlDevice_t)ci;
+  GIVE((nvmlComputeInstanceInfo_t){.device = handle(d->gpu, 0), .gpuInstance = (nvmlGpuInstance_t)ci});
+}
+nvmlReturn_t nvmlDeviceGetGpuInstanceProfileInfo(nvmlDevice_t d, unsigned profile, nvmlGpuInstanceProfileInfo_t *out) {
+  NEED(!profile, NOT_SUPPORTED);
+  GIVE((nvmlGpuInstanceProfileInfo_t){.sliceCount = 1, .memorySizeMB = MIG_MIB});
+}
+nvmlReturn_t nvmlGpuInstanceGetComputeInstanceProfileInfo(nvmlGpuInstance_t gi, unsigned profile, unsigned engine,
+                                                          nvmlComputeInstanceProfileInfo_t *out) {
+  NEED(!profile && !engine, NOT_SUPPORTED);
+  GIVE((nvmlComputeInstanceProfileInfo_t){.sliceCount = 1});
+}
+
+// Health
+
+nvmlReturn_t nvmlDeviceGetRemappedRows(nvmlDevice_t d, unsigned *correctable, unsigned *uncorrectable,
+                                       unsigned *pending, unsigned *out) {
+  WHOLE();
+  *correctable = *uncorrectable = *pending = 0;
+  GIVE(gpu_state(d->gpu, "remap"));
+}
+nvmlReturn_t nvmlDeviceGetSupportedEventTypes(nvmlDevice_t d, unsigned long long *out) {
+  WHOLE();
+  GIVE(nvmlEventTypeXidCriticalError);
+}
+nvmlReturn_t nvmlEventSetCreate(nvmlEventSet_t *out) { GIVE(calloc(1, sizeof **out)); }
+nvmlReturn_t nvmlEventSetFree(nvmlEventSet_t set) { return free(set), NVML_SUCCESS; }
+nvmlReturn_t nvmlDeviceRegisterEvents(nvmlDevice_t d, unsigned long long types, nvmlEventSet_t set) {
+  WHOLE();
+  set->watched[d->gpu] = types & nvmlEventTypeXidCriticalError;
+  set->last[d->gpu] = gpu_state(d->gpu, "xid");
+  return NVML_SUCCESS;
+}
+nvmlReturn_t nvmlEventSetWait_v2(nvmlEventSet_t set, nvmlEventData_t *out, unsigned timeout_ms) {
+  for (;; timeout_ms -= 50, usleep(50000)) {
+    hang();
+    for (unsigned gpu = 0; gpu < GPUS; gpu++) {
+      unsigned xid = set->watched[gpu] ? gpu_state(gpu, "xid") : 0;
+      if (!xid || xid == set->last[gpu]) continue;
+      set->last[gpu] = xid;
+      GIVE((nvmlEventData_t){.device = handle(gpu, 0), .eventType = nvmlEventTypeXidCriticalError,
+                             .eventData = xid, .gpuInstanceId = ~0u, .computeInstanceId = ~0u});
+    }
+    NEED(timeout_ms >= 50, TIMEOUT);
+  }
+}
