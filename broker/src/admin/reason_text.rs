@@ -21,6 +21,12 @@ pub(super) fn amount(kind: &str, value: u64) -> String {
     }
 }
 
+/// Describes a node that lacks the topology for a required alignment.
+pub(super) fn unknown_topology(short: &Short) -> Option<String> {
+    let level = short.kind.strip_prefix("topology/")?;
+    Some(format!("its {level} topology is unknown"))
+}
+
 /// `1 task`, `3 tasks`.
 pub(super) fn tasks(count: usize) -> String {
     format!("{count} {}", if count == 1 { "task" } else { "tasks" })
@@ -41,10 +47,13 @@ pub(super) fn detail_of(record: &Record) -> String {
     sentence(record.reason, record.short.as_ref(), behind.as_deref())
 }
 
-/// The sentence for a shortage of gang members, nodes or counted resources.
+/// The sentence for a shortage of gang members, nodes, topology or counted resources.
 fn about_places(code: Code, short: &Short) -> Option<String> {
     let (want, have) = (short.want, short.have);
     let never = code == Code::Infeasible;
+    if let Some(unknown) = unknown_topology(short) {
+        return Some(format!("cannot be aligned on the closest node: {unknown}"));
+    }
     match short.kind.as_str() {
         "sets" => Some(format!(
             "{want} sets of its super-gang must start together, but only {have} are declared and fit"

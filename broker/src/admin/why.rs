@@ -149,6 +149,9 @@ fn less(short: &Short) -> String {
     if short.kind == "tasks" || short.kind == "sets" {
         return "use a smaller gang, or relax its constraints".to_owned();
     }
+    if let Some(level) = short.kind.strip_prefix("topology/") {
+        return format!("make the alignment a preference with --align '{level}?'");
+    }
     if short.have == 0 {
         let none = short.kind.strip_prefix("dev/").unwrap_or(&short.kind);
         return format!("change the request: no node has {none}");

@@ -105,13 +105,13 @@ pub enum CoreKind {
 pub struct Core {
     /// Its online logical CPUs; never empty.
     pub threads: CpuSet,
-    /// Physical package.
+    /// Physical package, or [`Self::UNKNOWN`].
     pub socket: u32,
     /// Die in the package.
     pub die: u32,
     /// The kernel's number of the core, unique only within its die.
     pub core: u32,
-    /// Last-level cache: the lowest CPU, online or not, that shares it.
+    /// Last-level cache: the lowest CPU, online or not, that shares it, or [`Self::UNKNOWN`].
     pub cache: u32,
     /// NUMA node; `None` where the kernel names none.
     pub node: Option<u32>,
@@ -119,6 +119,11 @@ pub struct Core {
     pub kind: CoreKind,
     /// On the kernel's list of isolated CPUs: no shared task runs there.
     pub isolated: bool,
+}
+
+impl Core {
+    /// The id of a socket or cache that the kernel does not describe.
+    pub const UNKNOWN: u32 = u32::MAX;
 }
 
 /// One NUMA node.
@@ -132,7 +137,7 @@ pub struct Node {
     pub distances: Vec<u32>,
 }
 
-/// The hardware topology of a machine. An empty one means a single domain.
+/// The hardware topology of a machine. An empty one is unknown at every level.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Topology {
     /// All physical cores with an online CPU, offered or not, by their lowest CPU.
@@ -145,7 +150,9 @@ pub struct Topology {
     pub reserved: CpuSet,
     /// CPUs that the machine has and that are not online.
     pub offline: CpuSet,
-    /// Pairs of devices that work best together, by the advice of their plugin.
+    /// Pairs of devices that work best together. An agent reports disjoint pairs. In a
+    /// [linked topology](crate::Inventory::linked_topology), each pair is repeated as often as its
+    /// weight, and the heaviest comes first, at least twice.
     #[serde(default)]
     pub links: Vec<[DeviceId; 2]>,
     /// Its disks, by name.
@@ -167,6 +174,27 @@ pub struct BlockDevice {
 }
 
 impl Topology {
+    /// Whether the domain of every core at this level is known, so that tasks can be aligned to it.
+    #[must_use]
+    pub fn knows(&self, level: Level) -> bool {
+        let Some(first) = self.cores.first() else {
+            return !self.nodes.is_empty();
+        };
+        let knows_node = |core: &Core| {
+            // A single socket needs no NUMA support in the kernel.
+            let is_one_socket = core.socket == first.socket && core.socket != Core::UNKNOWN;
+            core.node.is_some() || self.nodes.is_empty() && is_one_socket
+        };
+        self.cores.iter().all(|core| match level {
+            Level::Numa => knows_node(core),
+            // Alignment at any level binds memory to the NUMA nodes of the cores.
+            _ if self.nodes.len() > 1 && core.node.is_none() => false,
+            Level::Core => true,
+            Level::Cache => core.cache != Core::UNKNOWN,
+            Level::Socket => core.socket != Core::UNKNOWN,
+        })
+    }
+
     /// CPUs on which no shared task runs: the kernel isolates them or a sibling thread.
     #[must_use]
     pub fn isolated(&self) -> CpuSet {

@@ -340,12 +340,13 @@ fn add_nodes(answer: &mut wire::ExplainResponse, explanation: &Explanation, stat
                 let how = if tainted { "has the taint" } else { "fails" };
                 format!("{how} {because}")
             }
-            (Some((agent, short)), _) => format!(
-                "closest is {}: wants {}, has {}",
-                name(*agent),
-                super::amount(&short.kind, short.want),
-                super::amount(&short.kind, short.have)
-            ),
+            (Some((agent, short)), _) => {
+                let lack = crate::admin::reason_text::unknown_topology(short).unwrap_or_else(|| {
+                    let amount = |value| super::amount(&short.kind, value);
+                    format!("wants {}, has {}", amount(short.want), amount(short.have))
+                });
+                format!("closest is {}: {lack}", name(*agent))
+            }
             (None, None) => "has room for one task now".to_owned(),
             (None, Some(code)) => node_word(code).to_owned(),
         };

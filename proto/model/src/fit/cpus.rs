@@ -1,8 +1,8 @@
 //! Picks a task's exclusive CPUs from the free ones in one topology domain.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::Miss;
+use super::{Miss, Rules, spread};
 use crate::cpu_set::CpuSet;
 use crate::quantity::MilliCpu;
 use crate::topology::{Core, CoreKind, Layout, Level, Topology};
@@ -23,7 +23,7 @@ pub(super) struct FreeCore<'a> {
 impl FreeCore<'_> {
     /// The sort key for handing out cores: isolated cores first, then performance cores before
     /// efficiency cores.
-    fn sort(&self) -> (bool, bool) {
+    pub(super) fn sort(&self) -> (bool, bool) {
         let is_thrifty = self.core.kind == CoreKind::Efficient;
         (!self.core.isolated, is_thrifty)
     }
@@ -50,6 +50,7 @@ pub(super) fn rooms<'a>(free: &CpuSet, topology: &'a Topology) -> Vec<FreeCore<'
 /// fullest domain that fits. The remainder comes from partly used cores nearby. At most
 /// `most_shared` CPUs may come from the shared pool; the others must be isolated.
 pub(super) fn pick(
+    rules: Rules,
     count: u32,
     rooms: &[&FreeCore<'_>],
     layout: Layout,
@@ -67,10 +68,17 @@ pub(super) fn pick(
             Miss::Cores { want: count, have }
         });
     }
+    if rules > Rules::Level2
+        && let Some(picked) = spread::pick(count, &rooms, layout, most_shared)
+    {
+        return Ok(picked);
+    }
     let rooms = in_order(rooms, count, layout.spread);
     let picked = by_core(&rooms, count, layout)?;
     if shared_in(&rooms, &picked) <= most_shared {
-        return Ok(picked);
+        let is_compact = rules > Rules::Level2 && layout.spread.is_none();
+        let closer = is_compact.then(|| closer_whole_cores(&rooms, &picked));
+        return Ok(closer.flatten().unwrap_or(picked));
     }
     // Whole cores of the rest were taken before threads that do no shared work.
     let isolated = rooms.iter().filter(|room| room.core.isolated);
@@ -88,6 +96,24 @@ pub(super) fn pick(
         want: milli(count),
         have: milli(have.min(count)),
     })
+}
+
+/// An alternative to `picked` that spans fewer domains. The free threads of partly used cores can
+/// make a domain look large enough although its whole cores are too few.
+fn closer_whole_cores(rooms: &[&FreeCore<'_>], picked: &CpuSet) -> Option<CpuSet> {
+    let count = picked.len();
+    if count < 2 || rooms.iter().all(|room| room.is_whole) {
+        return None;
+    }
+    let span = |cpus: &CpuSet| {
+        let used = rooms.iter().filter(|room| room.free.iter().any(|cpu| cpus.contains(cpu)));
+        let used: Vec<&Core> = used.map(|room| room.core).collect();
+        COMPACT.map(|level| BTreeSet::from_iter(used.iter().map(|core| place_of(core, level))).len())
+    };
+    let whole = rooms.iter().copied().filter(|room| room.is_whole).collect();
+    let other = by_core(&in_order(whole, count, None), count, Layout::default()).ok()?;
+    let is_closer = other.len() == count && span(&other) < span(picked);
+    (is_closer && shared_in(rooms, &other) <= shared_in(rooms, picked)).then_some(other)
 }
 
 /// How many of these CPUs belong to the shared pool when they are free.
@@ -121,7 +147,7 @@ fn by_core(rooms: &[&FreeCore<'_>], count: u32, layout: Layout) -> Result<CpuSet
     Ok(cpus)
 }
 
-fn free_in(rooms: &[&FreeCore<'_>]) -> u32 {
+pub(super) fn free_in(rooms: &[&FreeCore<'_>]) -> u32 {
     let widths = rooms.iter().map(|room| room.width);
     widths.fold(0, u32::saturating_add)
 }
@@ -183,7 +209,7 @@ fn gather<'a>(
     }
 }
 
-fn by_place<'a>(
+pub(super) fn by_place<'a>(
     rooms: Vec<&'a FreeCore<'a>>,
     level: Level,
 ) -> BTreeMap<u32, Vec<&'a FreeCore<'a>>> {

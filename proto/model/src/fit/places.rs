@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::cpus::{self, FreeCore, place_of};
-use super::{Miss, pick_devices, task};
+use super::{Miss, Rules, pick_devices, task};
 use crate::cpu_set::CpuSet;
 use crate::demand::Shape;
 use crate::device::DeviceShare;
@@ -20,6 +20,7 @@ const MAX_SETS: usize = 64;
 
 /// A machine with what is free of it, and what a task wants there.
 struct Search<'a> {
+    rules: Rules,
     shape: &'a Shape,
     free: &'a Resources,
     topology: &'a Topology,
@@ -41,6 +42,7 @@ struct Domain<'a> {
 
 /// Picks the domain, and the task's resources in it.
 pub(super) fn pick(
+    rules: Rules,
     shape: &Shape,
     free: &Resources,
     topology: &Topology,
@@ -51,6 +53,7 @@ pub(super) fn pick(
         .0
         / 1000;
     let search = Search {
+        rules,
         shape,
         free,
         topology,
@@ -66,8 +69,14 @@ pub(super) fn pick(
         None if is_mixed && shape.layout.spread.is_none() => Level::Numa,
         None => return Ok(apart),
     };
-    let places = search.places(level, &rooms);
     let is_required = align.is_some_and(|align| align.required);
+    let is_known = |level| rules == Rules::Level2 || topology.knows(level);
+    if is_required && !is_known(level) {
+        let closest = Box::new(Miss::NO_DOMAIN);
+        return Err(Miss::Apart { level, closest });
+    }
+    let domains = |level| if is_known(level) { search.places(level, &rooms) } else { Vec::new() };
+    let places = domains(level);
     match search.best(&places) {
         Ok(found) => Ok(found),
         Err(closest) if is_required => Err(Miss::Apart {
@@ -75,7 +84,7 @@ pub(super) fn pick(
             closest: Box::new(closest),
         }),
         Err(_) if level < Level::Numa => {
-            let wider = search.places(Level::Numa, &rooms);
+            let wider = domains(Level::Numa);
             let found = search.best(&wider).ok();
             Ok(found.or_else(|| search.together(&wider)).unwrap_or(apart))
         }
@@ -89,7 +98,7 @@ impl<'a> Search<'a> {
         let (shape, free) = (self.shape, self.free);
         let cores = match shape.cores {
             0 => CpuSet::new(),
-            count => cpus::pick(count, &place.rooms, shape.layout, self.most_shared)?,
+            count => cpus::pick(self.rules, count, &place.rooms, shape.layout, self.most_shared)?,
         };
         let is_near = |device: &DeviceShare| {
             let nodes = self.topology.devices.get(&device.id);

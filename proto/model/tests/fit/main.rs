@@ -1,6 +1,8 @@
 //! Tests topology-aware fitting with worked cases and properties.
 
 mod counters;
+mod layout;
+mod links;
 mod machine;
 mod properties;
 

@@ -69,7 +69,7 @@ fn shapes() -> impl Strategy<Value = Shape> {
     })
 }
 
-fn number_in(core: &Core, level: Level) -> u32 {
+pub(crate) fn number_in(core: &Core, level: Level) -> u32 {
     match level {
         Level::Core => core.threads.iter().next().expect("a thread"),
         Level::Cache => core.cache,
