@@ -29,6 +29,17 @@ pub fn parse_list(text: &str) -> Result<BTreeSet<u32>, String> {
     Ok(numbers)
 }
 
+/// Parses a kernel CPU mask such as `ff,00000001`: 32-bit words, the highest first.
+#[must_use]
+pub fn parse_mask(text: &str) -> Option<BTreeSet<u32>> {
+    let mut numbers = BTreeSet::new();
+    for (word, first) in text.trim().rsplit(',').zip((0..MAX_CPUS).step_by(32)) {
+        let word = u32::from_str_radix(word, 16).ok()?;
+        numbers.extend((0..32).filter(|bit| (word >> bit) & 1 == 1).map(|bit| first | bit));
+    }
+    Some(numbers)
+}
+
 /// The shortest kernel list of these numbers.
 #[must_use]
 pub fn format_list<'a>(numbers: impl IntoIterator<Item = &'a u32>) -> String {

@@ -1,20 +1,31 @@
 //! Reads the CPU topology from sysfs. It enumerates every CPU and assumes no symmetry.
+//! What the kernel does not describe is reported as unknown.
+
+mod kind;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use mete_model::topology::CoreKind;
+use mete_model::topology::{self, CoreKind};
 
 use super::files::Files;
 use super::{Core, DiscoverError};
 use crate::cgroup::{Controller, Hierarchies, own_threads};
-use crate::cpu_list::{format_list, parse_list};
+use crate::cpu_list::{format_list, parse_list, parse_mask};
 
 const FOLDER: &str = "sys/devices/system/cpu";
 
-pub(super) const ONLINE: &str = "sys/devices/system/cpu/online";
+const ONLINE: &str = "sys/devices/system/cpu/online";
 
-pub(super) const NODES: &str = "sys/devices/system/node/online";
+const NODES: &str = "sys/devices/system/node";
+
+/// The names that kernels have for one set of CPUs, each as a list and as a mask.
+type SetFiles = &'static [(&'static str, &'static str)];
+
+const CORE_CPUS: SetFiles = &[("thread_siblings_list", "thread_siblings"), ("core_cpus_list", "core_cpus")];
+const PACKAGE_CPUS: SetFiles = &[("core_siblings_list", "core_siblings"), ("package_cpus_list", "package_cpus")];
+const CACHE_CPUS: SetFiles = &[("shared_cpu_list", "shared_cpu_map")];
+const NODE_CPUS: SetFiles = &[("cpulist", "cpumap")];
 
 /// The online CPUs of a machine and those of them that may be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,18 +43,14 @@ pub struct Cpus {
 /// # Errors
 /// The list of online CPUs is missing or invalid, or none of them is allowed.
 pub fn read(files: &Files, allowed: Option<&BTreeSet<u32>>) -> Result<Cpus, DiscoverError> {
-    let online = required_list(files, ONLINE)?;
+    let online = online(files)?;
     // Some machines lack this file; online CPUs are always present.
     let mut present = optional_list(files, &format!("{FOLDER}/present"));
     present.extend(&online);
     let known = Known {
         isolated: optional_list(files, &format!("{FOLDER}/isolated")),
         nodes: numa_nodes(files),
-        performance: optional_list(files, "sys/devices/cpu_core/cpus"),
-        efficient: ["cpu_atom", "cpu_lowpower"]
-            .iter()
-            .flat_map(|kind| optional_list(files, &format!("sys/devices/{kind}/cpus")))
-            .collect(),
+        kinds: kind::read(files, &online),
         online,
     };
     let usable = |cpu: &&u32| allowed.is_none_or(|allowed| allowed.contains(cpu));
@@ -68,37 +75,28 @@ struct Known {
     online: BTreeSet<u32>,
     isolated: BTreeSet<u32>,
     nodes: BTreeMap<u32, u32>,
-    performance: BTreeSet<u32>,
-    efficient: BTreeSet<u32>,
+    kinds: BTreeMap<u32, CoreKind>,
 }
 
 fn core(files: &Files, cpu: u32, known: &Known) -> Core {
     let folder = format!("{FOLDER}/cpu{cpu}");
     let number = |file: &str| files.number(&format!("{folder}/topology/{file}"));
-    let list = |file: &str| optional_list(files, &format!("{folder}/topology/{file}"));
-    let mut siblings = list("thread_siblings_list");
-    if siblings.is_empty() {
-        siblings = list("core_cpus_list");
-    }
+    let set = |names| cpu_set(files, &format!("{folder}/topology"), names);
+    // Some architectures have no package ids, and only list the CPUs of each package.
+    let package = number("physical_package_id").or_else(|| set(PACKAGE_CPUS).first().copied());
+    let mut siblings = set(CORE_CPUS);
     siblings.retain(|sibling| known.online.contains(sibling));
     siblings.insert(cpu);
     Core {
         cpu,
         numa_node: known.nodes.get(&cpu).copied(),
-        package: number("physical_package_id").unwrap_or(0),
+        package: package.unwrap_or(topology::Core::UNKNOWN),
         die: number("die_id").unwrap_or(0),
         // Without a core id each CPU is a core of its own.
         core: number("core_id").unwrap_or(cpu),
         siblings: siblings.into_iter().collect(),
         cache: last_cache(files, &folder),
-        kind: match (
-            known.performance.contains(&cpu),
-            known.efficient.contains(&cpu),
-        ) {
-            (true, _) => CoreKind::Performance,
-            (false, true) => CoreKind::Efficient,
-            (false, false) => CoreKind::Plain,
-        },
+        kind: known.kinds.get(&cpu).copied().unwrap_or_default(),
         isolated: known.isolated.contains(&cpu),
     }
 }
@@ -115,18 +113,14 @@ fn last_cache(files: &Files, folder: &str) -> Option<u32> {
     let last = caches
         .filter_map(|name| Some((level(&name)?, name)))
         .max()?;
-    let shared = optional_list(files, &format!("{folder}/cache/{}/shared_cpu_list", last.1));
+    let shared = cpu_set(files, &format!("{folder}/cache/{}", last.1), CACHE_CPUS);
     shared.first().copied()
 }
 
-/// Fills gaps in the cache data: the threads of a core share a cache, and where sysfs lists no
-/// cache, a die shares one.
+/// Puts all threads of a core into one cache, even if sysfs omits some of them.
 fn fill_caches(cores: &mut [Core]) {
     let mut by_core: BTreeMap<Vec<u32>, u32> = BTreeMap::new();
-    let mut by_die: BTreeMap<(u32, u32), u32> = BTreeMap::new();
-    for core in cores.iter() {
-        let die = by_die.entry((core.package, core.die)).or_insert(core.cpu);
-        let cache = core.cache.unwrap_or(*die);
+    for (core, cache) in cores.iter().filter_map(|core| Some((core, core.cache?))) {
         let lowest = by_core.entry(core.siblings.clone()).or_insert(cache);
         *lowest = cache.min(*lowest);
     }
@@ -138,26 +132,56 @@ fn fill_caches(cores: &mut [Core]) {
 /// CPU → NUMA node. Ids may have holes; nodes without CPUs are simply not in it.
 fn numa_nodes(files: &Files) -> BTreeMap<u32, u32> {
     let mut nodes = BTreeMap::new();
-    for node in optional_list(files, NODES) {
-        for cpu in optional_list(
-            files,
-            &format!("sys/devices/system/node/node{node}/cpulist"),
-        ) {
-            nodes.insert(cpu, node);
+    for node in node_ids(files) {
+        for cpu in node_cpus(files, node) {
+            // Faulty firmware and NUMA emulation put a CPU on several nodes.
+            nodes.entry(cpu).or_insert(node);
         }
     }
     nodes
 }
 
-fn required_list(files: &Files, name: &str) -> Result<BTreeSet<u32>, DiscoverError> {
-    let text = files.read(name);
-    let text = text.map_err(|source| files.unreadable(name, source))?;
+/// The online NUMA nodes, from the kernel's list or else from their folders.
+pub(super) fn node_ids(files: &Files) -> BTreeSet<u32> {
+    let listed = optional_list(files, &format!("{NODES}/online"));
+    if listed.is_empty() { files.numbered(NODES, "node") } else { listed }
+}
+
+pub(super) fn node_cpus(files: &Files, node: u32) -> BTreeSet<u32> {
+    cpu_set(files, &format!("{NODES}/node{node}"), NODE_CPUS)
+}
+
+/// The online CPUs, from the kernel's list or else from their folders.
+pub(super) fn online(files: &Files) -> Result<BTreeSet<u32>, DiscoverError> {
     let expected = "a list of CPUs such as 0-3,8";
-    parse_list(&text).map_err(|piece| files.strange(name, &piece, expected))
+    match files.read(ONLINE) {
+        Ok(text) => parse_list(&text).map_err(|piece| files.strange(ONLINE, &piece, expected)),
+        Err(source) => {
+            let mut cpus = files.numbered(FOLDER, "cpu");
+            cpus.retain(|cpu| files.number(&format!("{FOLDER}/cpu{cpu}/online")) != Some(0_u8));
+            if cpus.is_empty() {
+                return Err(files.unreadable(ONLINE, source));
+            }
+            Ok(cpus)
+        }
+    }
+}
+
+/// Reads a set of CPUs from the first of these files that names any.
+fn cpu_set(files: &Files, folder: &str, names: SetFiles) -> BTreeSet<u32> {
+    let mut sets = names.iter().filter_map(|(list, mask)| {
+        let listed = optional_list(files, &format!("{folder}/{list}"));
+        if listed.is_empty() {
+            parse_mask(&files.read(&format!("{folder}/{mask}")).ok()?)
+        } else {
+            Some(listed)
+        }
+    });
+    sets.find(|cpus| !cpus.is_empty()).unwrap_or_default()
 }
 
 /// Reads a list, treating a missing or invalid file as empty.
-pub(super) fn optional_list(files: &Files, name: &str) -> BTreeSet<u32> {
+fn optional_list(files: &Files, name: &str) -> BTreeSet<u32> {
     let text = files.read(name).ok();
     text.and_then(|text| parse_list(&text).ok())
         .unwrap_or_default()

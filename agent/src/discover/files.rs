@@ -3,7 +3,7 @@
 //! A capture holds exactly the files that a discovery read, so discovery can be replayed from it.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 
@@ -72,8 +72,8 @@ impl Files {
     }
 
     pub(super) fn read(&self, name: &str) -> io::Result<String> {
-        let text = match &self.source {
-            Source::Roots(_) => std::fs::read_to_string(self.path(name))?,
+        let mut text = match &self.source {
+            Source::Roots(_) => String::from_utf8_lossy(&std::fs::read(self.path(name))?).into_owned(),
             Source::Captured(files) => {
                 let file = files.get(name).cloned();
                 file.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?
@@ -82,6 +82,8 @@ impl Files {
         if text.len() > MAX_BYTES {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
+        // Some kernels include the terminator of a C string, and whatever follows it.
+        text.truncate(text.find('\0').unwrap_or(text.len()));
         if let Some(seen) = &self.seen {
             seen.borrow_mut().insert(name.to_owned(), text.clone());
         }
@@ -108,6 +110,12 @@ impl Files {
         names.sort_unstable();
         names.dedup();
         names
+    }
+
+    /// The numbers of a folder's entries such as `cpu0` and `cpu1`.
+    pub(super) fn numbered(&self, folder: &str, prefix: &str) -> BTreeSet<u32> {
+        let names = self.names(folder).into_iter();
+        names.filter_map(|name| name.strip_prefix(prefix)?.parse().ok()).collect()
     }
 
     /// The number in a file, or `None` if it is missing or invalid. The kernel writes -1 for

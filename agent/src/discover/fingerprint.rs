@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use mete_model::topology::BlockDevice;
 
-use super::cpu::{self, ONLINE, optional_list};
 use super::files::Files;
-use super::{Inventory, Memory, PagePool, Roots, disk, kubelet, memory};
+use super::{Inventory, Memory, PagePool, Roots, cpu, disk, kubelet, memory};
 
 /// Smaller changes in memory size are ignored: the kernel's own share varies between boots, and
 /// hypervisors adjust it constantly.
@@ -37,7 +36,7 @@ impl Fingerprint {
     #[must_use]
     pub fn read(roots: &Roots) -> Self {
         let files = Files::below(roots);
-        let online = optional_list(&files, ONLINE);
+        let online = cpu::online(&files).unwrap_or_default();
         let allowed = roots.live().then(|| cpu::allowed(&files)).flatten();
         let usable = |cpu: &&u32| allowed.as_ref().is_none_or(|allowed| allowed.contains(cpu));
         Self {

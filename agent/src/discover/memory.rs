@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::cpu::{NODES, optional_list};
+use super::cpu::{node_cpus, node_ids};
 use super::files::Files;
 use super::{DiscoverError, Memory, NumaNode, PagePool};
 use crate::cgroup::{Controller, Hierarchies};
@@ -92,7 +92,7 @@ fn total(meminfo: &str) -> Option<u64> {
 }
 
 fn nodes(files: &Files) -> Vec<NumaNode> {
-    let ids = optional_list(files, NODES).into_iter();
+    let ids = node_ids(files).into_iter();
     ids.map(|node| {
         let folder = folder(node);
         let read = |file: &str| files.read(&format!("{folder}/{file}")).unwrap_or_default();
@@ -105,7 +105,7 @@ fn nodes(files: &Files) -> Vec<NumaNode> {
         };
         NumaNode {
             node,
-            has_cpus: !optional_list(files, &format!("{folder}/cpulist")).is_empty()
+            has_cpus: !node_cpus(files, node).is_empty()
                 || files.names(&folder).iter().any(is_offline_cpu),
             total_bytes: total(&read("meminfo")).unwrap_or(0),
             distances: distances.collect::<Result<_, _>>().unwrap_or_default(),
@@ -120,7 +120,7 @@ fn folder(node: u32) -> String {
 
 /// Pools of huge pages: by NUMA node, or all on node 0 where the kernel names none.
 pub(super) fn pools(files: &Files) -> Vec<PagePool> {
-    let nodes = optional_list(files, NODES);
+    let nodes = node_ids(files);
     let folders: Vec<(u32, String)> = if nodes.is_empty() {
         vec![(0, "sys/kernel/mm/hugepages".to_owned())]
     } else {

@@ -16,8 +16,9 @@ use crate::discover::{Inventory, NumaNode};
 /// The attribute of a device that says to which NUMA nodes it is close, such as `0` or `0-1`.
 const NODE_ATTRIBUTE: &str = "numa_node";
 
-/// The topology, where `named` is the CPUs that can be granted exclusively. A fractional share has
-/// none, because its tasks may run on any CPU.
+/// The topology, where `named` is the CPUs that can be granted exclusively. The tasks of a
+/// fractional share may run on any CPU, so on a NUMA machine its topology is empty, which refuses
+/// alignment.
 pub(super) fn topology(
     part: &Part,
     machine: &Inventory,
@@ -27,7 +28,7 @@ pub(super) fn topology(
     let cores = match part {
         Part::Whole => cores(machine, |_| true),
         Part::Set { cpus, .. } => cores(machine, |cpu| cpus.contains(&cpu)),
-        Part::Share { .. } => return None,
+        Part::Share { .. } => return (machine.memory.nodes.len() > 1).then(Topology::default),
     };
     let is_whole = *part == Part::Whole;
     let here: BTreeSet<u32> = cores.iter().filter_map(|core| core.node).collect();
@@ -64,7 +65,7 @@ fn cores(machine: &Inventory, is_ours: impl Fn(u32) -> bool) -> Vec<Core> {
             socket: cpu.package,
             die: cpu.die,
             core: cpu.core,
-            cache: cpu.cache.unwrap_or(0),
+            cache: cpu.cache.unwrap_or(Core::UNKNOWN),
             node: cpu.numa_node,
             kind: cpu.kind,
             isolated: false,

@@ -1,5 +1,7 @@
 //! Tests the inventory and the grants of agents on machines with various topologies.
 
+mod sysfs;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
@@ -384,7 +386,8 @@ fn an_agent_that_was_given_a_part_describes_that_part() {
         memory_bytes,
     };
     let told = offered(&config, &machine.look()).expect("an offer");
-    assert_eq!((told.topology, told.total.local.is_empty()), (None, true));
+    assert!(topology(&told).cores.is_empty() && told.total.local.is_empty());
+    assert_eq!(sysfs::refused_levels(&told), "core cache numa socket");
 }
 
 #[test]

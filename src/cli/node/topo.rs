@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::topology::{BlockDevice, Core, CoreKind, Node};
+use mete_model::topology::{BlockDevice, Core, CoreKind, Level, Node};
 use mete_model::{Bytes, CpuSet, DeviceShare, NodeMemory};
 
 use super::machine::{Machine, MachineSource};
@@ -92,8 +92,13 @@ fn diagram(machine: &Machine, states: &States) -> String {
         count(topology.cores.len(), "core"),
         count(threads, "CPU"),
     );
+    let unknown = Level::ALL.into_iter().filter(|level| !topology.knows(*level));
+    let unknown: Vec<&str> = unknown.map(Level::word).collect();
+    if !unknown.is_empty() {
+        text += &format!("unknown topology: {}\n", unknown.join(", "));
+    }
     for (socket, nodes) in &sockets {
-        text += &format!("socket {socket}\n");
+        text += &format!("socket {}\n", domain(*socket));
         for (node, cores) in nodes {
             let head = node.map_or("  all".to_owned(), |node| format!("  NUMA {node}"));
             let mut lines = signs(cores, states).into_iter();
@@ -244,18 +249,22 @@ fn most_free(machine: &Machine) -> Option<(u32, u32)> {
 fn core_table(machine: &Machine) -> String {
     let mut text = "\nCPUS          SOCKET  DIE  CORE  CACHE  NUMA  KIND\n".to_owned();
     for core in &machine.topology.cores {
-        let node = core.node.map_or("-".to_owned(), |node| node.to_string());
+        let node = domain(core.node.unwrap_or(Core::UNKNOWN));
         text += &format!(
             "{:<12}  {:<6}  {:<3}  {:<4}  {:<5}  {node:<4}  {}\n",
             core.threads.to_string(),
-            core.socket,
+            domain(core.socket),
             core.die,
             core.core,
-            core.cache,
+            domain(core.cache),
             kind(core).to_lowercase()
         );
     }
     text
+}
+
+fn domain(id: u32) -> String {
+    if id == Core::UNKNOWN { "-".to_owned() } else { id.to_string() }
 }
 
 fn kind(core: &Core) -> &'static str {
