@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use mete_model::constraints::DevicePredicate;
 use mete_model::quantity::LARGEST;
 use mete_model::quota::{Band, CountedName, HUNDRED_PERCENT, Insist, Kind, ReclaimPolicy};
 use mete_model::text::BadText;
@@ -124,9 +125,23 @@ impl DeviceCount {
 pub fn gpus(text: &str) -> Result<DeviceCount, String> {
     match text.split_once(':') {
         Some((_, "")) => Err("the model after ':' is missing, such as 2:a100".to_owned()),
+        Some((_, models)) if models.contains([',', '|']) => Err(
+            "only one model may follow ':'; for several, use --gpu-model v100,t4 or a list of models"
+                .to_owned(),
+        ),
         Some((count, model)) => DeviceCount::read(format!("gpu/{model}"), count),
         None => DeviceCount::read("gpu".to_owned(), text),
     }
+}
+
+/// `v100,t4`: the acceptable GPU models.
+pub fn gpu_models(text: &str) -> Result<DevicePredicate, String> {
+    DevicePredicate::gpu_models(text).map_err(|bad| format!("expected {}", bad.rule))
+}
+
+/// `40GB`: the minimum memory of each GPU.
+pub fn gpu_memory(text: &str) -> Result<DevicePredicate, String> {
+    DevicePredicate::gpu_memory(bytes(text)?).map_err(|bad| format!("expected {}", bad.rule))
 }
 
 /// `CLASS=N`.

@@ -4,14 +4,17 @@
 //! Each has one text form, shared by the command line, job files and JSON. Node constraints look
 //! only at labels; the label `node` holds the node's name.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::device::{ClassPath, Device};
-use crate::text::BadText;
+use crate::device::{ClassPath, Device, DeviceShare};
+use crate::quantity::Bytes;
+use crate::resources::Resources;
+use crate::text::{BadText, is_word};
 
 /// The label that every node has: its name.
 pub const NODE: &str = "node";
@@ -162,6 +165,56 @@ pub struct DevicePredicate {
     pub class: ClassPath,
     /// The test of the device's attributes.
     pub attribute: Predicate,
+}
+
+const MODEL: &str = "model";
+const MEMORY_MIB: &str = "memory_mib";
+
+impl DevicePredicate {
+    /// Requires each GPU to be one of these models, which are separated by `,` or `|`.
+    ///
+    /// # Errors
+    /// A model is empty or is not a single word.
+    pub fn gpu_models(list: &str) -> Result<Self, BadText> {
+        let models: Vec<&str> = list.split([',', '|']).map(str::trim).collect();
+        if !models.iter().all(|model| is_word(model, 63)) {
+            let rule = "short names separated by commas, such as v100,t4";
+            return Err(BadText::new("list of GPU models", list, rule));
+        }
+        format!("dev/gpu:{MODEL}={}", models.join("|")).parse()
+    }
+
+    /// Requires each GPU to have at least this much memory.
+    ///
+    /// # Errors
+    /// The size is less than 1 MiB.
+    pub fn gpu_memory(min: Bytes) -> Result<Self, BadText> {
+        if min.0 < 1 << 20 {
+            let rule = "at least 1MiB, such as 40GB";
+            return Err(BadText::new("GPU memory size", &min.to_string(), rule));
+        }
+        format!("dev/gpu:{MEMORY_MIB}>={}", min.0.div_ceil(1 << 20)).parse()
+    }
+
+    /// Whether a device of the class passes. For devices that are configured by hand, the subclass
+    /// also counts as the `model`, in any case, and `memory_gib` stands in for `memory_mib`.
+    fn holds(&self, class: &ClassPath, attributes: &BTreeMap<String, String>) -> bool {
+        let Predicate { label, test } = &self.attribute;
+        let value = attributes.get(label).map(String::as_str);
+        let is_one_of = |models: &[String]| {
+            let mut names = value.into_iter().chain(class.as_str().split('/').nth(1));
+            names.any(|name| models.iter().any(|model| model.eq_ignore_ascii_case(name)))
+        };
+        match (label.as_str(), test) {
+            (MODEL, Test::In(models)) => is_one_of(models),
+            (MODEL, Test::NotIn(models)) => !is_one_of(models),
+            (MEMORY_MIB, Test::AtLeast(min)) if value.is_none() => {
+                let gib = attributes.get("memory_gib").and_then(|it| it.parse::<i64>().ok());
+                gib.is_some_and(|gib| gib.saturating_mul(1024) >= *min)
+            }
+            _ => test.holds(value),
+        }
+    }
 }
 
 impl FromStr for DevicePredicate {
@@ -413,12 +466,33 @@ impl Constraints {
         taints.all(|tolerated| tolerated)
     }
 
-    /// Whether every device satisfies the conditions on its class.
+    /// Whether every device satisfies the conditions on its class by its attributes alone.
     #[must_use]
     pub fn admit_all_devices(&self, devices: &[Device]) -> bool {
-        let mut devices = devices.iter();
+        self.devices.iter().all(|test| {
+            let mut about = devices.iter().filter(|it| it.class.is_within(&test.class));
+            about.all(|device| test.attribute.holds(&device.attributes))
+        })
+    }
+
+    /// Free resources of a node with these `devices`, without those that the constraints exclude.
+    #[must_use]
+    pub fn suitable<'a>(&self, free: &'a Resources, devices: &[Device]) -> Cow<'a, Resources> {
+        let mut free = Cow::Borrowed(free);
+        if !self.devices.is_empty() {
+            free.to_mut().devices.retain(|share| self.admit_share(share, devices));
+        }
+        free
+    }
+
+    /// Whether a share of one of a node's `devices` satisfies the constraints.
+    #[must_use]
+    pub fn admit_share(&self, share: &DeviceShare, devices: &[Device]) -> bool {
         self.devices.is_empty()
-            || devices.all(|device| self.admit_device(&device.class, &device.attributes))
+            || match devices.iter().find(|device| device.id == share.id) {
+                Some(device) => self.admit_device(&device.class, &device.attributes),
+                None => self.admit_device(&share.class, &BTreeMap::new()),
+            }
     }
 
     /// Whether a device with this class and these attributes satisfies the constraints.
@@ -428,7 +502,7 @@ impl Constraints {
             .devices
             .iter()
             .filter(|one| class.is_within(&one.class));
-        about.all(|one| one.attribute.holds(attributes))
+        about.all(|one| one.holds(class, attributes))
     }
 }
 

@@ -7,12 +7,16 @@
 //!
 //! [`fit`] ignores the machine's topology; [`fit_on`] takes it into account.
 
+mod connected;
 mod cpus;
 mod places;
+mod rules;
+mod spread;
 
 use std::cmp::Reverse;
 use std::fmt;
 
+pub use self::rules::Rules;
 use crate::counters::Drawing;
 use crate::cpu_set::CpuSet;
 use crate::demand::{DeviceWant, Shape};
@@ -82,7 +86,7 @@ pub enum Miss {
         /// Free.
         have: u64,
     },
-    /// Everything is free, but not within one topology domain.
+    /// Everything is free, but not within one topology domain, or the domains are unknown.
     Apart {
         /// The required level of alignment.
         level: Level,
@@ -92,6 +96,9 @@ pub enum Miss {
 }
 
 impl Miss {
+    /// What [`Self::Apart`] lacks on a machine whose domains are unknown.
+    const NO_DOMAIN: Self = Self::Cores { want: 0, have: 0 };
+
     /// The stable code, as nodes are grouped by it.
     #[must_use]
     pub fn code(&self) -> Code {
@@ -120,6 +127,9 @@ impl Miss {
                 class, want, have, ..
             } => (format!("dev/{class}"), u64::from(*want), u64::from(*have)),
             Self::Pages { size, want, have } => (format!("pages/{}", size.0), *want, *have),
+            Self::Apart { level, closest } if **closest == Self::NO_DOMAIN => {
+                (format!("topology/{level}"), 1, 0)
+            }
             Self::Apart { closest, .. } => closest.amounts(),
         }
     }
@@ -155,6 +165,9 @@ impl fmt::Display for Miss {
             Self::Pages { size, want, have } => {
                 write!(f, "want {want} huge pages of {size}, have {have}")
             }
+            Self::Apart { level, closest } if **closest == Self::NO_DOMAIN => {
+                write!(f, "cannot align: the node's {level} topology is unknown")
+            }
             Self::Apart { level, closest } => write!(f, "not in one {level}: {closest}"),
         }
     }
@@ -175,7 +188,7 @@ pub fn fit(shape: &Shape, free: &Resources) -> Result<Resources, Miss> {
 /// - Cores follow the shape's layout. Whole cores come before single threads, from as few sockets,
 ///   NUMA nodes and caches as possible, from the fullest domain that fits, and near the task's
 ///   devices and pages.
-/// - Whole devices must be unused, and the lowest id comes first.
+/// - Whole devices must be unused. The best-connected ones come first, then the lowest ids.
 /// - A device share comes from the fullest device that fits, which keeps whole devices free.
 /// - Shared CPU never comes from isolated CPUs.
 ///
@@ -186,9 +199,20 @@ pub fn fit_on(
     free: &Resources,
     topology: Option<&Topology>,
 ) -> Result<Resources, Miss> {
+    fit_under(Rules::Current, shape, free, topology)
+}
+
+fn fit_under(
+    rules: Rules,
+    shape: &Shape,
+    free: &Resources,
+    topology: Option<&Topology>,
+) -> Result<Resources, Miss> {
     amounts(shape, free, topology)?;
-    if let Some(topology) = topology.filter(|_| minds_places(shape)) {
-        return places::pick(shape, free, topology);
+    let has_only_links = |it: &Topology| it.cores.is_empty() && it.nodes.len() == 1 && !it.links.is_empty();
+    if let Some(topology) = topology.filter(|it| minds_places(shape) && !has_only_links(it)) {
+        let place = |shape: &Shape, free: &Resources| places::pick(rules, shape, free, topology);
+        return connected::place_by_links(shape, free, topology, place);
     }
     let count = shape.cores;
     let cores = free.cores.lowest(count).ok_or(Miss::Cores {
@@ -312,6 +336,9 @@ fn by_links<'a>(
     links: &[[DeviceId; 2]],
     needed: usize,
 ) -> Vec<&'a DeviceShare> {
+    if connected::is_weighted(links) {
+        return connected::best_first(single, links, needed);
+    }
     let mut paired = Vec::new();
     for pair in links {
         if pair
@@ -378,6 +405,16 @@ pub fn carve_on(
     topology: Option<&Topology>,
     most: u32,
 ) -> (Resources, u32) {
+    carve_under(Rules::Current, shape, free, topology, most)
+}
+
+fn carve_under(
+    rules: Rules,
+    shape: &Shape,
+    free: &Resources,
+    topology: Option<&Topology>,
+    most: u32,
+) -> (Resources, u32) {
     let has_places = !shape.pages.is_empty() || topology.is_some() && minds_places(shape);
     // What one task takes may be in the way of other devices.
     let are_alone = free.counters.is_empty() && links(topology).is_empty();
@@ -388,11 +425,11 @@ pub fn carve_on(
     // Where only CPUs are to lie together, all of them can be picked at once.
     let count = by_amount(shape, free, topology, most);
     let sum =
-        (count > 0 && shape.is_numbers()).then(|| fit_on(&times(shape, count), free, topology));
+        (count > 0 && shape.is_numbers()).then(|| rules.fit_on(&times(shape, count), free, topology));
     match sum {
         Some(Ok(sum)) => (sum, count),
         // Where a task lies matters to the next one.
-        Some(Err(_)) | None => carve_one_by_one(shape, free, topology, most),
+        Some(Err(_)) | None => carve_one_by_one(rules, shape, free, topology, most),
     }
 }
 
@@ -437,6 +474,7 @@ fn carve_at_once(
 }
 
 fn carve_one_by_one(
+    rules: Rules,
     shape: &Shape,
     free: &Resources,
     topology: Option<&Topology>,
@@ -446,7 +484,7 @@ fn carve_one_by_one(
     let mut sum = Resources::default();
     let mut count: u32 = 0;
     while count < most {
-        let Ok(task) = fit_on(shape, &left, topology) else {
+        let Ok(task) = rules.fit_on(shape, &left, topology) else {
             break;
         };
         if left.subtract(&task).is_err() {

@@ -18,6 +18,7 @@ pub mod device;
 pub mod fit;
 pub mod fraction;
 pub mod ids;
+mod interconnect;
 pub mod offer;
 pub mod partition;
 pub mod quantity;

@@ -2,11 +2,13 @@
 
 use mete_model::{Inventory, Offer, Timestamp};
 
+use super::device::write_device;
 use super::ids::write_offer_id;
 use super::inventory::write_enforcement;
 use super::resources::write_resources;
 use super::topology::write_topology;
 use crate::framework::v1 as wire;
+use crate::types::v1::Topology;
 
 /// Writes an offer. `node` and `inventory` describe its agent, the remaining lifetime counts from
 /// `now`, and `bundled` is the number of offers in its bundle.
@@ -18,8 +20,9 @@ pub fn write_offer(
     now: Timestamp,
     bundled: u32,
 ) -> wire::Offer {
-    let has_places = !offer.resources.cores.is_empty() || !offer.resources.local.is_empty();
-    let topology = inventory.topology.as_deref().filter(|_| has_places);
+    let described = inventory.devices.iter().filter(|device| {
+        offer.claim.is_none() && offer.resources.devices.iter().any(|it| it.id == device.id)
+    });
     wire::Offer {
         id: Some(write_offer_id(offer.id)),
         role: offer.role.as_str().to_owned(),
@@ -40,6 +43,19 @@ pub fn write_offer(
         bundle: offer.bundle.map(write_offer_id),
         bundle_offers: bundled,
         longest_ms: None,
-        topology: topology.map(write_topology),
+        topology: topology(offer, inventory),
+        devices: described.map(write_device).collect(),
     }
+}
+
+/// The topology, if a framework needs it to divide the offer among its tasks.
+fn topology(offer: &Offer, inventory: &Inventory) -> Option<Topology> {
+    let resources = &offer.resources;
+    let has_places = !resources.cores.is_empty() || !resources.local.is_empty();
+    let has_choice = offer.slots != 1 && resources.devices.len() > (offer.slots as usize).max(1);
+    if !has_choice {
+        return inventory.topology.as_deref().filter(|_| has_places).map(write_topology);
+    }
+    let linked = inventory.linked_topology()?;
+    (has_places || !linked.links.is_empty()).then(|| write_topology(&linked))
 }

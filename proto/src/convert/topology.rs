@@ -144,11 +144,13 @@ pub fn read_topology(
     let Some(topology) = topology else {
         return Some(None);
     };
+    let weight = |link: &wire::DeviceLink| link.weight.max(1) as usize;
+    let total_weight = topology.links.iter().map(weight).sum();
     let lists = [
         (topology.cores.len(), MAX_CORES, "cores"),
         (topology.nodes.len(), MAX_NODES, "nodes"),
         (topology.devices.len(), MOST_DEVICES, "devices"),
-        (topology.links.len(), MOST_DEVICES, "links"),
+        (total_weight, 2 * MOST_DEVICES, "links"),
         (topology.disks.len(), MOST_DEVICES, "disks"),
     ];
     for (count, most, name) in lists {
@@ -178,13 +180,13 @@ pub fn read_topology(
     }
     let mut id = |id: &str| parsed(DeviceId::new(id), at.field("links"), faults);
     let links = topology.links.iter();
-    let links: Option<_> = links
-        .map(|it| Some([id(&it.one)?, id(&it.other)?]))
+    let links: Option<Vec<_>> = links
+        .map(|it| Some(vec![[id(&it.one)?, id(&it.other)?]; weight(it)]))
         .collect();
     let disk = |disk| read_disk(disk, at.field("disks"), faults);
     let disks: Option<_> = topology.disks.into_iter().map(disk).collect();
     Some(Some(Arc::new(Topology {
-        links: links?,
+        links: links?.concat(),
         disks: disks?,
         cores: cores?,
         nodes: nodes?,
@@ -269,9 +271,10 @@ pub fn write_topology(topology: &Topology) -> wire::Topology {
         id: id.as_str().to_owned(),
         nodes: nodes.clone(),
     };
-    let link = |[one, other]: &[DeviceId; 2]| wire::DeviceLink {
-        one: one.to_string(),
-        other: other.to_string(),
+    let link = |repeats: &[[DeviceId; 2]]| wire::DeviceLink {
+        one: repeats[0][0].to_string(),
+        other: repeats[0][1].to_string(),
+        weight: u32::try_from(repeats.len()).ok().filter(|it| *it > 1).unwrap_or(0),
     };
     let disk = |disk: &BlockDevice| wire::BlockDevice {
         name: disk.name.clone(),
@@ -280,7 +283,7 @@ pub fn write_topology(topology: &Topology) -> wire::Topology {
         node: disk.node,
     };
     wire::Topology {
-        links: topology.links.iter().map(link).collect(),
+        links: topology.links.chunk_by(PartialEq::eq).map(link).collect(),
         disks: topology.disks.iter().map(disk).collect(),
         cores: topology.cores.iter().map(core).collect(),
         nodes: topology.nodes.iter().map(node).collect(),
