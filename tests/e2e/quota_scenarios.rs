@@ -25,6 +25,11 @@ fn preemption_takes_what_is_needed_and_no_more() {
     simulate_all("tests/e2e/scenarios/preemption", 20);
 }
 
+#[test]
+fn requests_for_several_gpu_models_respect_the_quota_of_each() {
+    simulate_all("tests/e2e/scenarios/models", 10);
+}
+
 fn simulate_all(directory: &str, at_least: usize) {
     let site = Site::new();
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);

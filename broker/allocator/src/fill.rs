@@ -42,6 +42,8 @@ pub(crate) struct ExaminedClaim<'a> {
     pub(crate) apart: Option<GangShortfall>,
     /// It would fit, but the room is reserved for others.
     pub(crate) kept: bool,
+    /// It would fit, but for the quota of a device subclass.
+    pub(crate) over_budget: bool,
     /// What was placed for it starts together or not at all.
     pub(crate) bundle: bool,
     /// The framework is disconnected or suppressed.
@@ -344,6 +346,7 @@ impl<'a> Fill<'a> {
             capped: false,
             apart: None,
             kept: false,
+            over_budget: false,
             bundle: false,
             away,
             done: away,

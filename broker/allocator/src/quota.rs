@@ -3,6 +3,7 @@
 //! Offer order, the preemption planner and the figures shown to users all come from this one
 //! computation; see [`targets()`].
 
+mod budget;
 mod classes;
 pub(crate) mod companions;
 mod divide;
@@ -15,6 +16,7 @@ use std::collections::BTreeMap;
 use mete_model::RolePath;
 use mete_model::quota::{Charge, Kind};
 
+pub(crate) use budget::{Budget, subclass_of};
 pub(crate) use classes::Classes;
 pub(crate) use pass_bounds::{Allowance, PassKey};
 pub(crate) use role_table::RoleTable;

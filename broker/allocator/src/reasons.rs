@@ -3,11 +3,13 @@
 use std::borrow::Cow;
 use std::ops::ControlFlow;
 
+use mete_model::quota::Kind;
 use mete_model::{ClaimId, Code, FrameworkId, Miss, Resources, fit_on};
 
 use crate::fill::{ExaminedClaim, Fill};
 use crate::nearest::nearest_when_empty;
 use crate::place;
+use crate::quota::Budget;
 use crate::round::{Pass, Short, Waiting};
 use crate::scratch::{Exclusions, Refused, Scratch, ShapeState};
 use crate::view::{View, fits, runs_when_empty};
@@ -71,6 +73,9 @@ impl<'a> Fill<'a> {
                 (entry.short, entry.behind) = (None, Some(first));
             }
             self.add_quota(looked, shape, verdict.fits, &mut entry);
+            if verdict.fits && (lacks_room(entry.reason) || entry.reason == Code::Order) {
+                self.add_budget(number, &mut entry);
+            }
             waiting.push(entry);
         }
         waiting
@@ -149,6 +154,39 @@ impl Fill<'_> {
         entry.reason = code;
         (entry.short, entry.behind) = (None, None);
         entry.bound = tight.and_then(|tight| role_table.bound(view, tight.times(least)));
+    }
+
+    /// Names the limit or reserve of a device subclass, if it keeps the claim off idle devices.
+    fn add_budget(&mut self, number: usize, entry: &mut Waiting) -> Option<()> {
+        let (view, budget) = (self.view, self.budget(number)?);
+        let looked = self.looked.get(number)?;
+        let shape = self.shapes.get(looked.shape)?;
+        let within = Exclusions { budget: Some(&budget), ..Exclusions::NOTHING };
+        if !looked.over_budget && self.scratch.search(shape, within).is_some() {
+            return None;
+        }
+        let found = self.scratch.search(shape, Exclusions::NOTHING)?;
+        let idle = self.scratch.suitable(shape, &found.entry)?;
+        let least = u64::from(least_of(view, looked));
+        let exceeded = budget.0.iter().filter_map(|(class, left)| {
+            let wants = shape.shape.devices.iter().filter(|it| class.is_within(&it.class));
+            let each = wants.map(|it| u64::from(it.count).saturating_mul(it.milli.into()));
+            let want = each.sum::<u64>().saturating_mul(least);
+            (want > *left).then_some((class, want, *left))
+        });
+        let (class, want, left) = exceeded.max_by_key(|it| Budget::amount(&idle, it.0))?;
+        let kind = Kind::Device(class.clone());
+        let (_, role) = view.role_entries.find(&looked.claim.role)?;
+        let role_table = self.role_table.as_ref()?;
+        let room = role_table.room(role, &[(view.number(&kind)?, want)], Pass::Spill);
+        let limit = room.tight.filter(|_| room.tasks == 0);
+        entry.bound = limit.and_then(|limit| role_table.bound(view, limit));
+        entry.behind = None;
+        (entry.reason, entry.short) = match limit {
+            Some(_) => (Code::QuotaLimit, None),
+            None => (Code::NoCapacity, Some(Short::of(&kind, want, left))),
+        };
+        Some(())
     }
 
     /// The first kind of which `least` tasks need more than is left.

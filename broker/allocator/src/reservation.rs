@@ -12,10 +12,10 @@ mod sets;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::fit::carve_on;
 use mete_model::quota::{Charge, Kind, RoleQuota};
 use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, Timestamp};
 
+use crate::quota::{Budget, subclass_of};
 use crate::place::{self, PlacementRequest};
 use crate::quota::Targets;
 use crate::scratch::{Exclusions, Scratch, ShapeState};
@@ -507,8 +507,30 @@ impl<'a> Reserver<'a> {
         }
         let free = std::borrow::Cow::Owned(free);
         let free = view.suitable(&head.claim.terms, agent, free);
-        let (_, tasks) = carve_on(&head.claim.shape, &free, view.topology(agent), head.least);
+        let topology = view.topology_to_count(&head.claim.shape, agent);
+        let mut budget = self.budget(view, head, agent, &free);
+        let (_, tasks) = budget.carve(&head.claim.shape, (&free, topology), head.least);
         (tasks > 0).then_some(tasks)
+    }
+
+    /// What the limits of device subclasses may leave to a claim once `then` is free on an agent.
+    /// The devices that are released until then may be the role's own.
+    fn budget(&self, view: &View, head: &Head<'_>, agent: AgentId, then: &Resources) -> Budget {
+        let mut budget = Budget::default();
+        if head.claim.shape.devices.is_empty() {
+            return budget;
+        }
+        for (_, role, entry) in above(view, &head.claim.role) {
+            let limits = entry.promise.iter().flat_map(|promise| &promise.limit);
+            budget.0.extend(limits.filter_map(|(kind, limit)| {
+                let class = subclass_of(&head.claim.shape, view.kind_name(*kind)?)?;
+                let idle = Budget::amount(&view.agent(agent)?.free, class);
+                let released = Budget::amount(then, class).saturating_sub(idle);
+                let held = self.held_by(role, *kind).saturating_sub(released);
+                Some((class.clone(), limit.saturating_sub(held)))
+            }));
+        }
+        budget
     }
 
     /// Whether the quota lets the tasks start: no limit is passed, and no role on the path has

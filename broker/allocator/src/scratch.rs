@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use mete_model::device::WHOLE;
-use mete_model::fit::{carve_on, fit_on};
+use mete_model::fit::fit_on;
 use mete_model::{AgentId, ClassPath, Resources, Shape};
 
 use crate::exhausted::Exhausted;
-use crate::quota::Classes;
+use crate::quota::{Budget, Classes};
 use crate::slot_map::SlotMap;
 use crate::view::agent_tree::{Entry, Key, Tree};
 use crate::view::free::Free;
@@ -23,22 +23,25 @@ const TENTH: i64 = 100;
 /// What a framework refused in a role.
 pub(crate) type Refused<'a> = Option<&'a BTreeMap<AgentId, RefusalView>>;
 
-/// What excludes a claim from agents where it fits: declines and backfill reservations.
+/// What excludes a claim from agents where it fits: declines, backfill reservations and the quota
+/// of device subclasses.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Exclusions<'a> {
     pub(crate) refused: Refused<'a>,
     /// Who asks, where something is kept for others.
     pub(crate) requester: Option<Requester<'a>>,
+    pub(crate) budget: Option<&'a Budget>,
 }
 
 impl Exclusions<'_> {
     pub(crate) const NOTHING: Exclusions<'static> = Exclusions {
         refused: None,
         requester: None,
+        budget: None,
     };
 
     pub(crate) fn is_nothing(&self) -> bool {
-        self.refused.is_none() && self.requester.is_none()
+        self.refused.is_none() && self.requester.is_none() && self.budget.is_none()
     }
 }
 
@@ -261,7 +264,8 @@ impl<'a> Scratch<'a> {
             return Some((stranded, unused, left));
         }
         let now = self.suitable(shape, entry)?;
-        let task = fit_on(shape.shape, &now, self.view.topology(entry.agent)).ok()?;
+        let topology = self.view.topology_to_count(shape.shape, entry.agent);
+        let task = fit_on(shape.shape, &now, topology).ok()?;
         if shape.shape.devices.is_empty() {
             return Some((stranded, free.devices, left));
         }
@@ -314,8 +318,8 @@ impl<'a> Scratch<'a> {
         Some(refusal.hides(Some(shape.shape), now.as_ref(), topology))
     }
 
-    /// How many tasks, up to `most`, fit on an agent without delaying its reservations. Returns
-    /// `most` if it has none.
+    /// How many tasks, up to `most`, fit on an agent within the budget and without delaying its
+    /// reservations. Returns `most` if there are neither.
     pub(crate) fn beside(
         &self,
         shape: &ShapeState<'_>,
@@ -324,9 +328,10 @@ impl<'a> Scratch<'a> {
         most: u32,
     ) -> u32 {
         let has_reservation_on = |_: &Requester<'_>| self.view.has_reservation_on(entry.agent);
-        let Some(requester) = hidden.requester.filter(has_reservation_on) else {
+        let requester = hidden.requester.filter(has_reservation_on);
+        if requester.is_none() && hidden.budget.is_none() {
             return most;
-        };
+        }
         let Some(now) = self.resources(entry) else {
             return 0;
         };
@@ -334,9 +339,16 @@ impl<'a> Scratch<'a> {
         let free = Cow::Borrowed(&*now);
         let free = self.view.suitable(terms, entry.agent, free);
         let topology = self.view.topology(entry.agent);
-        let (_, all) = carve_on(shape.shape, &free, topology, most);
+        let carve = |tasks| {
+            let mut budget = hidden.budget.cloned().unwrap_or_default();
+            budget.carve(shape.shape, (&free, topology), tasks)
+        };
+        let (_, all) = carve(most);
+        let Some(requester) = requester else {
+            return all;
+        };
         let leaves_room = |tasks: u32| {
-            let taken = carve_on(shape.shape, &free, topology, tasks).0;
+            let taken = carve(tasks).0;
             let mut left = Resources::clone(&now);
             left.saturating_subtract(&taken);
             let other = self.view.in_the_way_of(&requester, entry.agent, &left);
@@ -439,7 +451,7 @@ impl<'a> Scratch<'a> {
         found: Found,
         shape: &ShapeState<'_>,
         (to, most): (usize, u32),
-        classes: Option<Classes>,
+        (classes, budget): (Option<Classes>, Option<Budget>),
     ) -> (u32, Option<Vec<(usize, u64)>>) {
         if !shape.has_names() {
             let mut after = found.entry.free;
@@ -455,9 +467,10 @@ impl<'a> Scratch<'a> {
             self.view
                 .suitable(&shape.want.terms, found.entry.agent, Cow::Borrowed(&*now));
         let topology = self.view.topology(found.entry.agent);
+        let mut budget = budget.unwrap_or_default();
         let (sum, count) = match classes {
-            Some(classes) => classes.carve(shape.shape, (&suitable, topology), most),
-            None => carve_on(shape.shape, &suitable, topology, most),
+            Some(classes) => classes.carve(shape.shape, (&suitable, topology), (most, &mut budget)),
+            None => budget.carve(shape.shape, (&suitable, topology), most),
         };
         let mut left = now.into_owned();
         if count == 0 || left.subtract(&sum).is_err() {

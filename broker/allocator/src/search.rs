@@ -231,8 +231,8 @@ mod tests {
                 let Some((next, other)) = next.zip(other) else {
                     break;
                 };
-                let (tasks, _) = going_on.book(next, &shape, (turn, left), None);
-                assert_eq!(anew.book(other, &shape, (turn, left), None).0, tasks);
+                let (tasks, _) = going_on.book(next, &shape, (turn, left), (None, None));
+                assert_eq!(anew.book(other, &shape, (turn, left), (None, None)).0, tasks);
                 anew.move_agents();
                 left -= tasks;
                 found += 1;

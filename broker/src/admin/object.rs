@@ -58,8 +58,9 @@ pub async fn get(
         {
             let topology = state
                 .agent(*id)
-                .and_then(|agent| agent.inventory.topology.as_deref());
-            node.topology = topology.map(write_topology);
+                .filter(|agent| agent.inventory.topology.is_some())
+                .and_then(|agent| agent.inventory.linked_topology());
+            node.topology = topology.as_deref().map(write_topology);
         }
         (change, object, state.revision())
     };

@@ -217,6 +217,8 @@ impl Preemption {
             }
             // At its own limit, a role gains nothing from what others give up.
             let bound = waiting.bound.as_ref().filter(|_| is_limited);
+            // A limit on one model leaves the others to a claim that accepts several.
+            let bound = bound.filter(|it| task.get(&it.kind) > 0);
             let is_full = bound.is_some_and(|it| {
                 it.role == claim.role && !targets.own_work.contains_key(&it.role)
             });

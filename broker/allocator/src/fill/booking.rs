@@ -3,6 +3,7 @@
 use super::{ExaminedClaim, Fill};
 use crate::contend::{Domain, Occupancy, add_times};
 use crate::place::{self, GangShortfall, PlacementRequest};
+use crate::quota::Budget;
 use crate::round::Pass;
 use crate::scratch::{Exclusions, Found, ShapeState};
 use crate::view::{Requester, View};
@@ -27,11 +28,20 @@ impl<'a> ExaminedClaim<'a> {
         Exclusions {
             refused: view.refusals_of(self.framework, &self.claim.role),
             requester: view.has_reservations().then_some(requester),
+            budget: None,
         }
     }
 }
 
 impl Fill<'_> {
+    /// What an examined claim may still take of each device subclass.
+    pub(crate) fn budget(&self, head: usize) -> Option<Budget> {
+        let (role_table, claim) = (self.role_table.as_ref()?, self.looked.get(head)?.claim);
+        claim.shape.devices.first()?;
+        let (_, role) = self.view.role_entries.find(&claim.role)?;
+        role_table.budget((self.view, &self.scratch.taken), (role, &claim.shape), self.pass)
+    }
+
     /// Books up to `most` tasks, agent after agent: how many, and whether there was no room for the
     /// next.
     pub(super) fn place_some(&mut self, number: usize, head: usize, most: u32) -> (u32, bool) {
@@ -45,11 +55,14 @@ impl Fill<'_> {
         // What a role may have now can lie elsewhere than what has changed.
         let everywhere = looked.domain == Domain::All || self.role_table.is_some();
         // What is kept for others is looked at task after task.
-        let is_simple = everywhere && hidden.requester.is_none();
+        let has_budget = self.budget(head).is_some();
+        let is_simple = everywhere && hidden.requester.is_none() && !has_budget;
         let mut search = std::mem::take(&mut self.search);
         search.begin(&self.scratch, (&shape, hidden));
         let mut is_full = false;
         while placed < most && !is_full && !self.is_over() {
+            let budget = has_budget.then(|| self.budget(head)).flatten();
+            let hidden = Exclusions { budget: budget.as_ref(), ..hidden };
             let found = if is_simple {
                 search.next(&mut self.scratch, (&shape, hidden))
             } else {
@@ -122,7 +135,7 @@ impl Fill<'_> {
         if is_kept {
             let stay = Occupancy::of(looked.claim);
             contender.failed.insert(looked.shape, stay);
-        } else if hidden.refused.is_some() {
+        } else if hidden.refused.is_some() || hidden.budget.is_some() {
             contender.failed.insert(looked.shape, Occupancy::NONE);
         } else {
             shape.dead_dirty = true;
@@ -137,6 +150,8 @@ impl Fill<'_> {
         (found, hidden): (Found, Exclusions<'_>),
         most: u32,
     ) -> u32 {
+        let budget = hidden.budget.and_then(|_| self.budget(head));
+        let hidden = Exclusions { budget: budget.as_ref(), ..hidden };
         let (Some(contender), Some(looked)) =
             (self.contenders.get(number), self.looked.get_mut(head))
         else {
@@ -149,7 +164,9 @@ impl Fill<'_> {
         let role_table = self.role_table.as_ref();
         let role = contender.queue.role;
         let classes = role_table.and_then(|it| it.classes(self.view, role, shape.shape));
-        let (count, named) = self.scratch.book(found, shape, (head, most), classes);
+        // A bundle must get the devices with which it was found to be within the budget.
+        let classes = classes.filter(|_| budget.is_none() || !looked.bundle);
+        let (count, named) = self.scratch.book(found, shape, (head, most), (classes, budget));
         looked.placed = looked.placed.saturating_add(count);
         if self.view.reservation(looked.framework, looked.id).is_some() {
             self.served.push((looked.framework, looked.id));
@@ -189,6 +206,7 @@ impl Fill<'_> {
     pub(super) fn place_together(&mut self, number: usize, head: usize, part: Part) {
         let due = self.due(number, head);
         let due = self.after_reservations(number, head, due);
+        let budget = self.budget(head);
         let (Some(contender), Some(looked)) =
             (self.contenders.get_mut(number), self.looked.get_mut(head))
         else {
@@ -213,7 +231,7 @@ impl Fill<'_> {
         if looked.capped || due < least {
             return;
         }
-        let hidden = looked.hidden(view, self.pass);
+        let hidden = Exclusions { budget: budget.as_ref(), ..looked.hidden(view, self.pass) };
         let mut asked = PlacementRequest {
             shape,
             hidden,
@@ -227,6 +245,9 @@ impl Fill<'_> {
                 looked.apart = Some(apart);
                 if asked.hidden.requester.take().is_some() {
                     looked.kept = place::choose(&mut self.scratch, &asked).is_ok();
+                }
+                if !looked.kept && asked.hidden.budget.take().is_some() {
+                    looked.over_budget = place::choose(&mut self.scratch, &asked).is_ok();
                 }
                 return;
             }

@@ -4,6 +4,7 @@
 //! widest, and within a level the tightest domain that fits wins, which preserves the largest free
 //! one. The chosen agents are sorted by zone, rack and node, so consecutive ranks are neighbours.
 
+mod budgeted;
 mod pack;
 
 use std::collections::BTreeMap;
@@ -120,7 +121,7 @@ pub(crate) fn choose(
                 fit::carve_on(
                     shape.shape,
                     &free,
-                    scratch.view.topology(entry.agent),
+                    scratch.view.topology_to_count(shape.shape, entry.agent),
                     asked.most,
                 )
                 .1
@@ -131,10 +132,13 @@ pub(crate) fn choose(
         };
         let trees = trees.map(|(group, _, tree)| (group, tree));
         let (rooms, examined) = rooms(trees, shape, tasks);
-        let chosen = among(scratch.view, asked, &rooms);
+        let chosen = match asked.hidden.budget {
+            Some(budget) => budgeted::choose(scratch, asked, &rooms, budget),
+            None => among(scratch.view, asked, &rooms).map(|it| in_order(scratch.view, it)),
+        };
         scratch.examined = scratch.examined.saturating_add(examined);
         match chosen {
-            Ok(chosen) => return Ok(in_order(scratch.view, chosen)),
+            Ok(chosen) => return Ok(chosen),
             Err(have) => apart.have = apart.have.max(have),
         }
     }
@@ -186,7 +190,8 @@ pub(crate) fn starts_when_empty(view: &View, shape: &ShapeState<'_>) -> Result<(
         }
         let total = std::borrow::Cow::Borrowed(&agent.total);
         let total = view.suitable(&shape.want.terms, entry.agent, total);
-        Some(fit::carve_on(shape.shape, &total, view.topology(entry.agent), least).1)
+        let topology = view.topology_to_count(shape.shape, entry.agent);
+        Some(fit::carve_on(shape.shape, &total, topology, least).1)
     };
     let trees = view.groups.values().enumerate();
     let trees = trees.filter(|(at, _)| shape.groups.contains(at));

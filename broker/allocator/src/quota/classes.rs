@@ -6,9 +6,10 @@
 use std::cmp::Reverse;
 
 use mete_model::quota::Kind;
-use mete_model::{ClassPath, Resources, Shape, Topology, fit_on};
+use mete_model::{ClassPath, Resources, Shape, Topology};
 
 use super::RoleTable;
+use super::budget::{Budget, carve_with};
 use crate::view::View;
 
 /// One narrower class, in thousandths of devices.
@@ -82,20 +83,9 @@ impl Classes {
         mut self,
         shape: &Shape,
         (free, topology): (&Resources, Option<&Topology>),
-        most: u32,
+        (most, budget): (u32, &mut Budget),
     ) -> (Resources, u32) {
-        let (mut left, mut sum, mut count) = (free.clone(), Resources::default(), 0_u32);
-        while count < most {
-            let Some(task) = self.fit(shape, &left, topology) else {
-                break;
-            };
-            if left.subtract(&task).is_err() {
-                break;
-            }
-            sum.add(&task);
-            count = count.saturating_add(1);
-        }
-        (sum, count)
+        carve_with(free, most, |left| self.fit(shape, left, topology, budget))
     }
 
     fn fit(
@@ -103,19 +93,20 @@ impl Classes {
         shape: &Shape,
         free: &Resources,
         topology: Option<&Topology>,
+        budget: &mut Budget,
     ) -> Option<Resources> {
         // Stable: equals stay in the order of their names.
         self.narrow.sort_by_key(|narrow| Reverse(narrow.headroom));
-        let only = |class: &ClassPath| {
+        let mut only = |class: &ClassPath| {
             let mut part = free.clone();
             part.devices.retain(|device| {
                 !device.class.is_within(&self.want) || device.class.is_within(class)
             });
-            fit_on(shape, &part, topology).ok()
+            budget.fit(shape, &part, topology)
         };
         let mut narrow = self.narrow.iter();
         let found = narrow.find_map(|narrow| only(&narrow.class));
-        let task = found.or_else(|| fit_on(shape, free, topology).ok())?;
+        let task = found.or_else(|| budget.fit(shape, free, topology))?;
         for narrow in &mut self.narrow {
             let devices = task.devices.iter();
             let devices = devices.filter(|device| device.class.is_within(&narrow.class));

@@ -56,13 +56,15 @@ pub(super) struct AgentSearch<'a> {
 pub(super) fn fill(judge: &Judge<'_>, agents: &[usize]) -> Trial {
     let mut trial = Trial::new(judge);
     let most = judge.claim.most().min(judge.within_limits());
+    let mut budget = judge.budget([].iter());
     for &agent in agents {
         let rest = most.saturating_sub(trial.placed);
         if rest == 0 {
             break;
         }
         let free = judge.planner.free(agent, judge.claim.grace);
-        let count = judge.count(agent, &free, rest.min(trial.allowed_on(judge, agent)));
+        let most = rest.min(trial.allowed_on(judge, agent));
+        let (_, count) = judge.carve_within(&mut budget, agent, (&judge.claim.shape, &free), most);
         if count > 0 {
             trial.set_tasks(judge, agent, count);
         }
@@ -401,9 +403,10 @@ pub(super) fn answer(judge: &Judge<'_>, trial: &Trial) -> Plan {
         tasks: trial.placed,
         ..Plan::default()
     };
+    let mut budget = judge.budget(trial.taken.iter());
     for (&agent, &tasks) in &trial.tasks {
         let free = trial.free(judge, agent);
-        let (resources, _) = judge.carve(agent, (shape, &free), tasks);
+        let (resources, _) = judge.carve_within(&mut budget, agent, (shape, &free), tasks);
         let endings = judge.planner.cluster().agents[agent].ending.iter();
         let counted: Vec<_> = endings
             .filter(|ending| ending.within <= judge.claim.grace)
@@ -423,6 +426,11 @@ pub(super) fn answer(judge: &Judge<'_>, trial: &Trial) -> Plan {
             tasks,
             resources,
         });
+    }
+    for kind in judge.exceeded_subclasses(plan.places.iter().map(|place| &place.resources)) {
+        if let Err(at) = plan.frees_quota.binary_search(&kind) {
+            plan.frees_quota.insert(at, kind);
+        }
     }
     plan
 }

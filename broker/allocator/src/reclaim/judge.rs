@@ -7,14 +7,16 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use mete_model::fit::{Miss, carve_on, fit_on};
+use mete_model::fit::{Miss, fit_on};
 use mete_model::quota::{Charge, Kind};
 use mete_model::{Resources, Shape};
 
 use super::outcome::{Bound, IndivisibleLoss, NoPlan};
 use super::planner::Planner;
 use super::problem::{Claimant, Role};
+use super::subclasses::SubclassBound;
 use super::trial::Trial;
+use crate::quota::Budget;
 use crate::quota::companions::{brings, rank};
 use crate::quota::reserves::beside_reserves;
 
@@ -109,6 +111,7 @@ pub(super) struct Judge<'a> {
     pub(super) path: Vec<usize>,
     /// By role: the lowest level that contains it.
     pub(super) meets: Vec<usize>,
+    pub(super) subclass_bounds: Vec<SubclassBound>,
 }
 
 /// Idle reserves below roles after a trial, where it changes them: by role and kind.
@@ -175,6 +178,7 @@ impl<'a> Judge<'a> {
             }),
             limit: Grid::new(roles.len(), &kinds, |role, kind| planner.limit(role, kind)),
             reserved: Grid::default(),
+            subclass_bounds: Vec::new(),
             path,
             meets,
             shape,
@@ -183,6 +187,7 @@ impl<'a> Judge<'a> {
         if planner.has_reserves() {
             judge.add_up_reserves();
         }
+        judge.subclass_bounds = judge.find_subclass_bounds();
         Ok(judge)
     }
 
@@ -377,8 +382,21 @@ impl<'a> Judge<'a> {
         kinds.map(|kind| self.kinds[kind].clone()).collect()
     }
 
-    /// Resources of an agent without the devices that the claim's constraints rule out.
+    /// Resources of an agent without the devices that constraints or subclass quotas rule out.
     pub(super) fn suitable<'r>(&self, agent: usize, free: &'r Resources) -> Cow<'r, Resources> {
+        self.budget_on(agent, free).trim(&self.claim.shape, self.admitted(agent, free))
+    }
+
+    /// Whether the claim's constraints let it use any of what a unit holds of a kind.
+    pub(super) fn is_usable(&self, unit: usize, kind: usize) -> bool {
+        let unit = self.planner.unit(unit);
+        !matches!(self.kinds[kind], Kind::Device(_))
+            // An unsuitable partition may block a suitable device.
+            || !unit.resources.counters.is_empty()
+            || !self.admitted(unit.agent, &unit.resources).devices.is_empty()
+    }
+
+    fn admitted<'r>(&self, agent: usize, free: &'r Resources) -> Cow<'r, Resources> {
         let mut free = Cow::Borrowed(free);
         if let Some(unsuitable) = self.claim.unsuitable.get(&agent) {
             let devices = &mut free.to_mut().devices;
@@ -394,8 +412,19 @@ impl<'a> Judge<'a> {
         (shape, free): (&Shape, &Resources),
         most: u32,
     ) -> (Resources, u32) {
+        self.carve_within(&mut self.budget_on(agent, free), agent, (shape, free), most)
+    }
+
+    /// The same, charged to a budget that several agents share.
+    pub(super) fn carve_within(
+        &self,
+        budget: &mut Budget,
+        agent: usize,
+        (shape, free): (&Shape, &Resources),
+        most: u32,
+    ) -> (Resources, u32) {
         let topology = self.planner.cluster().agents[agent].topology.as_deref();
-        carve_on(shape, &self.suitable(agent, free), topology, most)
+        budget.carve(shape, (&self.admitted(agent, free), topology), most)
     }
 
     /// How many of the claim's tasks fit in what is free on an agent, up to `most`.

@@ -31,6 +31,7 @@ mod planner;
 mod problem;
 pub mod reference;
 mod shortage;
+mod subclasses;
 mod trial;
 mod victim_rules;
 mod victim_search;

@@ -222,6 +222,7 @@ impl Trial {
         self.gangs_hold(judge)
             && judge.may_take(self).is_ok()
             && judge.may_be_taken(self).is_ok()
+            && judge.is_within_budget(self)
             && (self.placed < judge.claim.least() || judge.is_fairer(self))
     }
 

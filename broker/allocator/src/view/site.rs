@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use mete_model::constraints::{NODE, TAINT};
 use mete_model::{
-    AgentId, ClaimId, ClaimTerms, DeviceId, FrameworkId, Inventory, Resources, Shape, Terms,
+    AgentId, ClaimId, ClaimTerms, DeviceId, DeviceShare, FrameworkId, Inventory, Resources, Shape, Terms,
     Topology,
 };
 
@@ -27,6 +27,8 @@ pub struct Site {
     pub devices: BTreeMap<DeviceId, Attributes>,
     /// The hardware topology, if known.
     pub topology: Option<Arc<Topology>>,
+    /// The same with weighted links between the GPUs.
+    pub linked: Option<Arc<Topology>>,
 }
 
 impl Site {
@@ -41,7 +43,14 @@ impl Site {
             labels,
             devices: devices.collect(),
             topology: inventory.topology.clone(),
+            linked: inventory.linked_topology(),
         }
+    }
+
+    /// The topology by which cores and devices are picked.
+    #[must_use]
+    pub fn for_picking(&self) -> Option<&Arc<Topology>> {
+        self.linked.as_ref().or(self.topology.as_ref())
     }
 
     /// Whether it is still the site of a node, without building that anew.
@@ -108,7 +117,18 @@ members {members:?}
         self.sites.get(&agent)
     }
 
-    pub(crate) fn topology(&self, agent: AgentId) -> Option<&Topology> {
+    /// The topology by which an agent's cores and devices are picked.
+    #[must_use]
+    pub fn topology(&self, agent: AgentId) -> Option<&Topology> {
+        self.sites.get(&agent)?.for_picking().map(Arc::as_ref)
+    }
+
+    /// The topology for counting the tasks that fit. It has no weighted links if they cannot change
+    /// the count, so that only the agent that gets a task pays for the search among its GPUs.
+    pub(crate) fn topology_to_count(&self, shape: &Shape, agent: AgentId) -> Option<&Topology> {
+        if shape.devices.len() > 1 || !shape.layout.is_any() || self.minds_counters(shape) {
+            return self.topology(agent);
+        }
         self.sites.get(&agent)?.topology.as_deref()
     }
 
@@ -198,12 +218,16 @@ members {members:?}
             return resources;
         }
         let site = self.sites.get(&agent);
-        let mut suitable = resources.into_owned();
-        suitable.devices.retain(|share| {
+        let is_admitted = |share: &DeviceShare| {
             let known = site.and_then(|site| site.devices.get(&share.id));
             let constraints = &terms.constraints;
             constraints.admit_device(&share.class, known.unwrap_or(&NONE))
-        });
+        };
+        if resources.devices.iter().all(is_admitted) {
+            return resources;
+        }
+        let mut suitable = resources.into_owned();
+        suitable.devices.retain(is_admitted);
         Cow::Owned(suitable)
     }
 

@@ -119,6 +119,20 @@ fn agent_of(launch: &AcceptLaunch) -> AgentId {
     launch.agent.unwrap_or(AgentId(uuid::Uuid::nil()))
 }
 
+/// Refuses a launch that names a device which its claim's constraints exclude.
+fn unsuitable_device(
+    framework: FrameworkId,
+    launch: &AcceptLaunch,
+    state: &State,
+) -> Option<LaunchVerdict> {
+    let claim = &state.claim(framework, launch.claim.as_ref()?)?.claim;
+    let devices = &state.agent(launch.agent?)?.inventory.devices;
+    let mut shares = launch.resources.devices.iter();
+    let share = shares.find(|share| !claim.terms.constraints.admit_share(share, devices))?;
+    let detail = format!("device {} does not match the constraints of claim {}", share.id, claim.id);
+    Some(refusal(Code::Invalid, detail))
+}
+
 /// An agent's resources after the earlier launches of the same call.
 struct AgentCapacity {
     /// Free, or offered to the calling framework.
@@ -185,7 +199,8 @@ impl Offers {
             let agent = agent_of(launch);
             let found = here.entry(agent);
             let here = found.or_insert_with(|| self.free_for(caller.framework, agent, cx.state));
-            self.place(launch, agent, here, cx).err()
+            unsuitable_device(caller.framework, launch, cx.state)
+                .or_else(|| self.place(launch, agent, here, cx).err())
         });
         let mut refused: Vec<Option<LaunchVerdict>> = placed.collect();
         let launches = &grant.launches;

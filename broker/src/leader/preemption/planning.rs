@@ -194,7 +194,7 @@ impl<'a> Planning<'a> {
                 free: seen.free.clone(),
                 ending,
                 away: !seen.schedulable,
-                topology: agent.inventory.topology.clone(),
+                topology: view.site(agent.id).and_then(|site| site.for_picking().cloned()),
             });
         }
     }
@@ -475,7 +475,7 @@ impl<'a> Planning<'a> {
             if !together && !from_anywhere && !places.contains_key(agent) {
                 continue;
             }
-            let topology = topology(self.sources.state, *agent);
+            let topology = self.sources.view.topology(*agent);
             let slots = split(shape, (&place.resources, topology), place.tasks);
             let entry = places.entry(*agent).or_insert_with(|| empty(*agent));
             entry.slots = slots;
@@ -491,14 +491,14 @@ impl<'a> Planning<'a> {
         (shape, mut owned): (&Shape, u32),
         (least, grace): (u32, Span),
     ) -> Vec<PlacePlan> {
-        let Sources { state, view, .. } = self.sources;
+        let view = self.sources.view;
         let (mut places, mut given) = (Vec::new(), BTreeSet::new());
         for place in &plan.places {
             let agent = self.agents.get(place.agent);
             let Some((agent, seen)) = agent.and_then(|id| Some((*id, view.agent(*id)?))) else {
                 continue;
             };
-            let topology = topology(state, agent);
+            let topology = view.topology(agent);
             let slots = split(shape, (&place.resources, topology), place.tasks.min(owned));
             let mut need = Resources::default();
             slots.iter().for_each(|slot| need.add(slot));
@@ -619,10 +619,6 @@ impl<'a> Planning<'a> {
         }
         tickets
     }
-}
-
-fn topology(state: &State, agent: AgentId) -> Option<&Topology> {
-    state.agent(agent)?.inventory.topology.as_deref()
 }
 
 /// Splits a placement's resources into those of each task.

@@ -4,12 +4,13 @@
 //! still gets what it needs. Otherwise the original victims stand.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use mete_model::constraints::NODE;
-use mete_model::fit::{carve_on, fit_on};
-use mete_model::quota::{Charge, TicketId};
+use mete_model::fit::Rules;
+use mete_model::quota::{Charge, Kind, TicketId};
 use mete_model::{
-    AgentId, Code, Constraints, FrameworkId, Resources, RolePath, RunId, Shape, Topology,
+    AgentId, Code, Constraints, DeviceShare, FrameworkId, Resources, RolePath, RunId, Shape, Topology,
 };
 
 use super::freed_quota::shortfall;
@@ -23,6 +24,9 @@ use crate::record::Run;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 use crate::ticket::{Answer, AnswerKind, Place, Ticket, Victim, VictimEnd};
+
+/// The feature level from which answers respect device constraints, links and subclass limits.
+const DEVICES_LEVEL: u32 = 3;
 
 /// A validated answer, with the ticket's new places.
 #[derive(Debug)]
@@ -55,7 +59,7 @@ pub(crate) fn answer(
     }
     faults.result()?;
     let ticket = state.tickets.open.get(&id);
-    let own = |ticket: &&std::sync::Arc<Ticket>| {
+    let own = |ticket: &&Arc<Ticket>| {
         let mut live = ticket.live();
         live.any(|(_, victim)| victim.framework == framework)
     };
@@ -102,6 +106,26 @@ fn admits(state: &State, constraints: &Constraints, agent: AgentId) -> bool {
         labels.insert(NODE.to_owned(), known.node_name.clone());
         constraints.admit(&labels) && constraints.admit_all_devices(&known.inventory.devices)
     })
+}
+
+/// Removes the devices that the ticket's claim may not get: those that its constraints exclude, and
+/// those of a limited class that the leader did not plan with.
+fn keep_suitable(state: &State, ticket: &Ticket, agent: AgentId, pool: &mut Resources) {
+    let known = constraints_of(state, ticket).zip(state.agent(agent));
+    let Some((constraints, agent)) = known.filter(|_| state.level() >= DEVICES_LEVEL) else {
+        return;
+    };
+    let roles = ticket.role.iter().flat_map(|role| state.roles_above(role));
+    let slots = || ticket.places.iter().flat_map(|place| &place.slots);
+    for kind in roles.flat_map(|role| role.quota.limit.keys()) {
+        if let Kind::Device(class) = kind {
+            let is_limited = |share: &DeviceShare| share.class.is_within(class);
+            if !slots().any(|slot| slot.devices.iter().any(is_limited)) {
+                pool.devices.retain(|share| !is_limited(share));
+            }
+        }
+    }
+    pool.devices.retain(|share| constraints.admit_share(share, &agent.inventory.devices));
 }
 
 /// Checks that a run may be a victim: it is live, in no other ticket, and in a role being
@@ -187,7 +211,7 @@ fn chosen(
         place.victims.extend(victims(&here));
         let after = state.held_by_live(place);
         match shape.filter(|_| !place.slots.is_empty()) {
-            Some(shape) => refit(state, ticket.id, place, (shape, &after))?,
+            Some(shape) => refit(state, ticket, place, (shape, &after))?,
             None => as_much(place.agent, &before, &after)?,
         }
     }
@@ -201,15 +225,16 @@ fn chosen(
 /// Fits the place's slots again into what will be free once the new victims have ended.
 fn refit(
     state: &State,
-    ticket: TicketId,
+    ticket: &Ticket,
     place: &mut Place,
     (shape, held): (&Shape, &Resources),
 ) -> Result<(), Rejection> {
-    let mut pool = state.available_to(ticket, place.agent);
+    let mut pool = state.available_to(ticket.id, place.agent);
     let topology = topology(state, place.agent);
     pool.add(held);
+    keep_suitable(state, ticket, place.agent, &mut pool);
     for slot in &mut place.slots {
-        let found = fit_on(shape, &pool, topology).map_err(|miss| {
+        let found = rules(state).fit_on(shape, &pool, topology.as_deref()).map_err(|miss| {
             let fault = format!("free too little on agent {}: {miss}", place.agent);
             Rejection::field("victims", fault)
         })?;
@@ -219,8 +244,13 @@ fn refit(
     Ok(())
 }
 
-fn topology(state: &State, agent: AgentId) -> Option<&Topology> {
-    state.agent(agent)?.inventory.topology.as_deref()
+fn rules(state: &State) -> Rules {
+    Rules::at_level(state.level())
+}
+
+fn topology(state: &State, agent: AgentId) -> Option<Arc<Topology>> {
+    let inventory = &state.agent(agent)?.inventory;
+    if state.level() >= DEVICES_LEVEL { inventory.linked_topology() } else { inventory.topology.clone() }
 }
 
 /// Without a claim to serve, at least as much must be given back.
@@ -268,7 +298,7 @@ fn elsewhere(
             .filter(|agent| !taken.contains(agent) && admits(state, constraints, **agent));
         let slots = place.slots.len();
         let other = there.copied().find_map(|agent| {
-            room_on(state, ticket.id, (framework, agent), &roles, (shape, slots))
+            room_on(state, ticket, (framework, agent), &roles, (shape, slots))
         });
         if let Some(other) = other {
             taken.insert(other.agent);
@@ -288,7 +318,7 @@ fn elsewhere(
 /// Plans `slots` tasks on one agent by preempting the framework's newest runs there.
 fn room_on(
     state: &State,
-    ticket: TicketId,
+    ticket: &Ticket,
     (framework, agent): (FrameworkId, AgentId),
     roles: &BTreeSet<&RolePath>,
     (shape, slots): (&Shape, usize),
@@ -300,15 +330,17 @@ fn room_on(
     let mut own: Vec<&Run> = state
         .runs_on(agent)
         .filter(|run| run.framework == framework && run.kill.is_none())
-        .filter(|run| eligible(state, (framework, &run.id), ticket, roles).is_ok())
+        .filter(|run| eligible(state, (framework, &run.id), ticket.id, roles).is_ok())
         .collect();
     own.sort_by_key(|run| (run.launched_at, run.grant));
-    let mut pool = state.available_to(ticket, agent);
+    let mut pool = state.available_to(ticket.id, agent);
+    keep_suitable(state, ticket, agent, &mut pool);
     let topology = topology(state, agent);
     let mut ending: Vec<(FrameworkId, RunId)> = Vec::new();
-    while carve_on(shape, &pool, topology, wanted).1 < wanted {
+    while rules(state).carve_on(shape, &pool, topology.as_deref(), wanted).1 < wanted {
         let run = own.pop()?;
         pool.add(&run.resources);
+        keep_suitable(state, ticket, agent, &mut pool);
         ending.push((framework, run.id.clone()));
     }
     let mut places = Place {
@@ -318,7 +350,7 @@ fn room_on(
         freed: Resources::default(),
     };
     for _ in 0..slots {
-        let slot = fit_on(shape, &pool, topology).ok()?;
+        let slot = rules(state).fit_on(shape, &pool, topology.as_deref()).ok()?;
         pool.saturating_subtract(&slot);
         places.slots.push(slot);
     }

@@ -1,0 +1,122 @@
+//! Keeps a task that accepts several device subclasses within the limits and reserves of each.
+//!
+//! A request for any `gpu` is charged to `gpu/a100` only once it has its devices, so the bounds of
+//! subclasses are applied while the devices are picked.
+
+use std::borrow::Cow;
+
+use mete_model::quota::Kind;
+use mete_model::{ClassPath, Resources, Shape, Topology, fit_on};
+
+use super::RoleTable;
+use crate::round::Pass;
+use crate::view::View;
+use crate::view::kinds::Sums;
+
+/// The thousandths of devices that a role may still take, by subclass. Every entry must hold.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Budget(pub(crate) Vec<(ClassPath, u64)>);
+
+/// The class of a kind, if it is narrower than one that the shape asks for.
+pub(crate) fn subclass_of<'a>(shape: &Shape, kind: &'a Kind) -> Option<&'a ClassPath> {
+    let Kind::Device(class) = kind else {
+        return None;
+    };
+    let mut wants = shape.devices.iter();
+    wants.any(|want| *class != want.class && class.is_within(&want.class)).then_some(class)
+}
+
+impl RoleTable {
+    /// A role's budget for a shape; `None` if it may take all that is free.
+    pub(crate) fn budget(
+        &self,
+        (view, taken): (&View, &Sums),
+        (role, shape): (usize, &Shape),
+        pass: Pass,
+    ) -> Option<Budget> {
+        shape.devices.first()?;
+        let bounds = view.numbered_kinds().filter_map(|(kind, number)| {
+            let class = subclass_of(shape, kind)?;
+            let below_limits = self.room(role, &[(number, 1)], Pass::Spill).tasks;
+            let left = self.unreserved(view, taken, (role, number), pass).min(below_limits.into());
+            (left < view.free.get(number)).then(|| (class.clone(), left))
+        });
+        Some(Budget(bounds.collect())).filter(|budget| !budget.0.is_empty())
+    }
+}
+
+impl Budget {
+    /// The thousandths of a class in some resources.
+    pub(crate) fn amount(resources: &Resources, class: &ClassPath) -> u64 {
+        let shares = resources.devices.iter().filter(|it| it.class.is_within(class));
+        shares.map(|share| u64::from(share.milli)).sum()
+    }
+
+    /// The free resources without the devices that exceed the budget.
+    pub(crate) fn trim<'r>(&self, shape: &Shape, mut free: Cow<'r, Resources>) -> Cow<'r, Resources> {
+        for (class, left) in &self.0 {
+            let wants = shape.devices.iter().filter(|want| class.is_within(&want.class));
+            let each = wants.map(|want| want.milli).min().unwrap_or(0);
+            let mut shares = left.checked_div(each.into()).unwrap_or(0);
+            free.to_mut().devices.retain(|device| {
+                if !device.class.is_within(class) || device.milli < each {
+                    return true;
+                }
+                let is_kept = shares > 0;
+                shares = shares.saturating_sub(1);
+                is_kept
+            });
+        }
+        free
+    }
+
+    /// Like [`fit_on`], and charges the task to the budget.
+    pub(crate) fn fit(
+        &mut self,
+        shape: &Shape,
+        free: &Resources,
+        topology: Option<&Topology>,
+    ) -> Option<Resources> {
+        let is_covered =
+            |task: &Resources| self.0.iter().all(|(class, left)| Self::amount(task, class) <= *left);
+        let mut task = fit_on(shape, free, topology).ok()?;
+        if !is_covered(&task) {
+            let trimmed = self.trim(shape, Cow::Borrowed(free));
+            task = fit_on(shape, &trimmed, topology).ok().filter(is_covered)?;
+        }
+        for (class, left) in &mut self.0 {
+            *left = left.saturating_sub(Self::amount(&task, class));
+        }
+        Some(task)
+    }
+
+    /// Like [`mete_model::fit::carve_on`], and charges the tasks to the budget.
+    pub(crate) fn carve(
+        &mut self,
+        shape: &Shape,
+        (free, topology): (&Resources, Option<&Topology>),
+        most: u32,
+    ) -> (Resources, u32) {
+        if self.0.is_empty() {
+            return mete_model::fit::carve_on(shape, free, topology, most);
+        }
+        carve_with(free, most, |left| self.fit(shape, left, topology))
+    }
+}
+
+/// Takes up to `most` tasks that `fit` picks one by one. Returns their sum and number.
+pub(super) fn carve_with(
+    free: &Resources,
+    most: u32,
+    mut fit: impl FnMut(&Resources) -> Option<Resources>,
+) -> (Resources, u32) {
+    let (mut left, mut sum, mut count) = (free.clone(), Resources::default(), 0_u32);
+    while count < most
+        && let Some(task) = fit(&left)
+        && left.subtract(&task).is_ok()
+    {
+        sum.add(&task);
+        count = count.saturating_add(1);
+    }
+    (sum, count)
+}
