@@ -41,7 +41,7 @@ impl FreeCapacity {
 
     /// The GPUs that a task would get, the fullest first; `None` if it does not fit.
     fn gpus_for(&self, pod: &Pod) -> Option<Vec<usize>> {
-        let is_right = pod.gpus == 0 || pod.model.as_ref().is_none_or(|it| *it == self.model);
+        let is_right = pod.gpus == 0 || pod.models.is_empty() || pod.models.contains(&self.model);
         if !is_right || self.cpu_milli < pod.cpu_milli || self.memory_bytes < pod.memory.0 {
             return None;
         }

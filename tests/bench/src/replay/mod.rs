@@ -7,6 +7,7 @@
 
 mod baseline;
 mod framework;
+mod table;
 mod trace;
 
 use std::path::PathBuf;
@@ -54,10 +55,11 @@ pub enum ReplayMode {
 /// `bench replay`.
 #[derive(Clone, Debug, Args)]
 pub struct Replay {
-    /// CSV file of nodes
+    /// CSV file of nodes, with the columns sn, cpu_milli, memory_mib, gpu and optionally model
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub nodes: PathBuf,
-    /// CSV file of tasks
+    /// CSV file of tasks, with the columns name, cpu_milli, memory_mib, num_gpu and optionally
+    /// gpu_milli, gpu_spec (models joined by |), qos, creation_time and deletion_time
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub pods: PathBuf,
     /// How tasks are submitted
@@ -96,7 +98,7 @@ fn internal(what: impl Into<String>) -> BenchError {
 
 async fn play(flags: &Replay) -> Outcome<Figures> {
     let mut nodes = trace::nodes(&flags.nodes)?;
-    let mut pods = trace::pods(&flags.pods)?;
+    let mut pods = trace::pods(&flags.pods, flags.mode == ReplayMode::Live)?;
     if flags.mode == ReplayMode::Live {
         nodes = trace::sample(nodes, flags.sample.unwrap_or(SAMPLE), flags.seed);
         pods.sort_by_key(|pod| pod.created);

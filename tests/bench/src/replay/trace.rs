@@ -1,12 +1,17 @@
-//! Strict parser for the trace's two CSV files, nodes and pods. Errors name the line.
+//! The nodes and pods of a trace in the format of Alibaba's `cluster-trace-gpu-v2023`.
 
 use std::path::Path;
 
-use mete_model::{Bytes, Code};
+use mete_model::text::{check_node_name, is_word};
+use mete_model::{Bytes, ClaimId, TaskId};
 use mete_sdk::Claim;
 use mete_testing::NodeBuilder;
 
-use crate::error::{BenchError, Outcome};
+use super::table::{self, Row};
+use crate::error::Outcome;
+
+/// The most devices that a master accepts of one node or task.
+const MAX_GPUS: u32 = 4096;
 
 /// One node.
 #[derive(Clone, Debug)]
@@ -26,8 +31,8 @@ impl Node {
             .cpus(self.cpus)
             .memory(self.memory)
             .tasks_run(std::time::Duration::ZERO, 0);
-        if self.gpus == 0 {
-            built
+        if self.model.is_empty() {
+            built.devices(self.gpus, "gpu")
         } else {
             built.gpus(self.gpus, &self.model)
         }
@@ -42,7 +47,8 @@ pub(super) struct Pod {
     pub(super) memory: Bytes,
     pub(super) gpus: u32,
     gpu_milli: u32,
-    pub(super) model: Option<String>,
+    /// The acceptable GPU models; empty for any.
+    pub(super) models: Vec<String>,
     /// `BE`: of role `batch`; everything else is of role `service`.
     pub(super) best_effort: bool,
     /// Seconds from the start of the trace.
@@ -65,14 +71,15 @@ impl Pod {
         let claim = Claim::cpu_milli(self.cpu_milli)
             .memory(self.memory)
             .count(1);
-        let class = self
-            .model
-            .as_ref()
-            .map_or("gpu".to_owned(), |model| format!("gpu/{model}"));
-        match (self.gpus, self.of_each_gpu()) {
-            (0, _) => claim,
-            (count, 1000) => claim.device(&class, count),
-            (_, milli) => claim.device_milli(&class, milli),
+        let claim = match (self.gpus, self.of_each_gpu()) {
+            (0, _) => return claim,
+            (count, 1000) => claim.gpus(count),
+            (_, milli) => claim.device_milli("gpu", milli),
+        };
+        match self.models.as_slice() {
+            [] => claim,
+            [model] => claim.model(model),
+            models => claim.gpu_models(models),
         }
     }
 
@@ -85,7 +92,7 @@ impl Pod {
             memory: Bytes(1),
             gpus,
             gpu_milli,
-            model: None,
+            models: Vec::new(),
             best_effort: false,
             created: 0,
             ended: 0,
@@ -93,126 +100,67 @@ impl Pod {
     }
 }
 
-/// Lines of a CSV file with this head, each split into its columns.
-fn rows(path: &Path, head: &str) -> Outcome<Vec<(usize, Vec<String>)>> {
-    let text =
-        std::fs::read_to_string(path).map_err(|error| BenchError::file("read", path, &error))?;
-    let mut lines = text.lines();
-    let found = lines.next().unwrap_or_default();
-    if found.trim() != head {
-        return Err(BenchError::new(
-            Code::Usage,
-            format!(
-                "{} is not the expected trace: its first line is '{found}'",
-                path.display()
-            ),
-        )
-        .fact(format!("expected '{head}'")));
-    }
-    let columns = head.split(',').count();
-    let mut rows = Vec::new();
-    for (index, line) in lines
-        .enumerate()
-        .filter(|(_, line)| !line.trim().is_empty())
-    {
-        let cells: Vec<String> = line.split(',').map(|cell| cell.trim().to_owned()).collect();
-        if cells.len() != columns {
-            return Err(bad(
-                path,
-                index,
-                &format!("expected {columns} columns, found {}", cells.len()),
-            ));
-        }
-        rows.push((index, cells));
-    }
-    Ok(rows)
+fn memory(row: &Row<'_>) -> Result<Bytes, String> {
+    Ok(Bytes(u64::from(row.number::<u32>("memory_mib")?) << 20))
 }
 
-fn bad(path: &Path, index: usize, what: &str) -> BenchError {
-    BenchError::new(
-        Code::Usage,
-        format!("{}, line {}: {what}", path.display(), index + 2),
-    )
+fn gpus(row: &Row<'_>, column: &str) -> Result<u32, String> {
+    let count = Some(row.number::<u32>(column)?).filter(|count| *count <= MAX_GPUS);
+    count.ok_or_else(|| format!("{column} must be at most {MAX_GPUS}"))
 }
 
-/// Reads numbers of one row.
-struct Cells<'a> {
-    path: &'a Path,
-    index: usize,
-    cells: Vec<String>,
-}
-
-impl Cells<'_> {
-    fn text(&self, at: usize) -> &str {
-        self.cells.get(at).map_or("", String::as_str)
-    }
-
-    fn number<T: std::str::FromStr>(&self, at: usize) -> Outcome<T> {
-        let text = self.text(at);
-        let wrong = format!("'{text}' in column {} is not a valid number", at + 1);
-        text.parse().map_err(|_| bad(self.path, self.index, &wrong))
-    }
-
-    fn number_or<T: std::str::FromStr>(&self, at: usize, unsaid: T) -> Outcome<T> {
-        if self.text(at).is_empty() {
-            Ok(unsaid)
-        } else {
-            self.number(at)
-        }
+/// A model in lower case; empty if the cell is, or holds a tool's word for a missing value.
+fn model(text: &str) -> Result<String, String> {
+    match text.trim().to_lowercase().as_str() {
+        "" | "-" | "na" | "n/a" | "nan" | "none" | "null" => Ok(String::new()),
+        model if is_word(model, 63) => Ok(model.to_owned()),
+        _ => Err(format!("'{text}' is not a GPU model; use one word, such as V100")),
     }
 }
 
 /// The nodes, in file order.
 pub(super) fn nodes(path: &Path) -> Outcome<Vec<Node>> {
-    let rows = rows(path, "sn,cpu_milli,memory_mib,gpu,model")?;
-    rows.into_iter()
-        .map(|(index, cells)| {
-            let cells = Cells { path, index, cells };
-            let milli: u32 = cells.number(1)?;
-            let mib: u64 = cells.number(2)?;
-            Ok(Node {
-                name: cells.text(0).to_owned(),
-                cpus: milli / 1000,
-                memory: Bytes(mib << 20),
-                gpus: cells.number(3)?,
-                model: cells.text(4).to_owned(),
-            })
+    table::read(path, &["sn", "cpu_milli", "memory_mib", "gpu"], |row| {
+        check_node_name(row.text("sn")).map_err(|bad| bad.to_string())?;
+        Ok(Node {
+            name: row.text("sn").to_owned(),
+            cpus: row.number::<u32>("cpu_milli")? / 1000,
+            memory: memory(row)?,
+            gpus: gpus(row, "gpu")?,
+            model: model(row.text("model"))?,
         })
-        .collect()
+    })
 }
 
-/// The pods, in file order.
-pub(super) fn pods(path: &Path) -> Outcome<Vec<Pod>> {
-    let head = "name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec,qos,pod_phase,\
-                creation_time,deletion_time,scheduled_time";
-    let rows = rows(path, head)?;
-    rows.into_iter()
-        .map(|(index, cells)| {
-            let cells = Cells { path, index, cells };
-            let mib: u64 = cells.number(2)?;
-            let created = cells.number(8)?;
-            let model = match cells.text(5) {
-                "" => None,
-                several if several.contains('|') => {
-                    let what = "the pod accepts several GPU models; only one model or any model is \
-                         supported";
-                    return Err(bad(path, index, what));
-                }
-                one => Some(one.to_owned()),
-            };
-            Ok(Pod {
-                name: cells.text(0).to_owned(),
-                cpu_milli: cells.number(1)?,
-                memory: Bytes(mib << 20),
-                gpus: cells.number(3)?,
-                gpu_milli: cells.number_or(4, 1000)?,
-                model,
-                best_effort: cells.text(6) == "BE",
-                created,
-                ended: cells.number_or(9, created)?,
-            })
+/// The pods, in file order. Their times are read only `with_times`.
+pub(super) fn pods(path: &Path, with_times: bool) -> Outcome<Vec<Pod>> {
+    let mut required = vec!["name", "cpu_milli", "memory_mib", "num_gpu"];
+    if with_times {
+        required.extend(["creation_time", "deletion_time"]);
+    }
+    table::read(path, &required, |row| {
+        let name = row.text("name");
+        TaskId::new(name).and(ClaimId::new(name)).map_err(|bad| bad.to_string())?;
+        let models = row.text("gpu_spec").split('|').map(model);
+        let mut models = models.collect::<Result<Vec<_>, _>>()?;
+        models.retain(|model| !model.is_empty());
+        let (created, ended) = if with_times {
+            (row.number("creation_time")?, row.optional("deletion_time")?)
+        } else {
+            (0, None)
+        };
+        Ok(Pod {
+            name: name.to_owned(),
+            cpu_milli: row.number("cpu_milli")?,
+            memory: memory(row)?,
+            gpus: gpus(row, "num_gpu")?,
+            gpu_milli: row.optional("gpu_milli")?.unwrap_or(1000),
+            models,
+            best_effort: row.text("qos").eq_ignore_ascii_case("BE"),
+            created,
+            ended: ended.unwrap_or(created),
         })
-        .collect()
+    })
 }
 
 /// Nodes with GPUs until there are about so many of them, chosen by the seed, every model in turn.
@@ -224,7 +172,7 @@ pub(super) fn sample(nodes: Vec<Node>, gpus: u32, seed: u64) -> Vec<Node> {
     with.rotate_left(start);
     let mut chosen = Vec::new();
     let mut sum = 0;
-    for at in 0..length {
+    for at in 0..with.len() {
         let node = &with[(at * 211) % length];
         if sum + node.gpus <= gpus && !chosen.iter().any(|other: &Node| other.name == node.name) {
             sum += node.gpus;
