@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mete_model::constraints::DevicePredicate;
 use mete_model::device::WHOLE;
 use mete_model::quota::{Band, CountedName};
 use mete_model::{
@@ -45,6 +46,8 @@ enum Kind {
     Together,
     Spread,
     Set,
+    GpuModels,
+    GpuMemory(Bytes),
 }
 
 impl Default for Claim {
@@ -184,6 +187,22 @@ impl Claim {
         if let Some((class, ..)) = self.devices.last_mut() {
             *class = format!("{class}/{model}");
         }
+        self
+    }
+
+    /// Accepts only GPUs of these models: `gpus(2).gpu_models(["v100", "t4"])`. To draw on a
+    /// guarantee for one model, use [`Claim::model`] instead.
+    #[must_use]
+    pub fn gpu_models(mut self, models: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let models: Vec<String> = models.into_iter().map(Into::into).collect();
+        self.written.push((Kind::GpuModels, models.join(",")));
+        self
+    }
+
+    /// Accepts only GPUs that have at least this much memory each.
+    #[must_use]
+    pub fn gpu_memory(mut self, min: Bytes) -> Self {
+        self.written.push((Kind::GpuMemory(min), String::new()));
         self
     }
 
@@ -337,7 +356,7 @@ impl Claim {
         self
     }
 
-    fn terms(&self) -> Result<Terms> {
+    pub(crate) fn terms(&self) -> Result<Terms> {
         let mut terms = self.terms.clone();
         let constraints = &mut terms.constraints;
         for (kind, text) in &self.written {
@@ -346,6 +365,8 @@ impl Claim {
                 Kind::Tolerates => constraints.tolerates.push(text.parse()?),
                 Kind::Together => constraints.together.push(text.parse()?),
                 Kind::Spread => constraints.spread = Some(text.parse()?),
+                Kind::GpuModels => constraints.devices.push(DevicePredicate::gpu_models(text)?),
+                Kind::GpuMemory(min) => constraints.devices.push(DevicePredicate::gpu_memory(*min)?),
                 Kind::Set => {
                     if let Some(sets) = &mut terms.sets {
                         sets.claims.insert(ClaimId::new(text)?);

@@ -25,11 +25,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mete_model::{AgentId, ClaimId, Code, Device, Resources, RolePath, RunId, Shape, Topology};
+use mete_model::{AgentId, ClaimId, Code, Constraints, Device, Resources, RolePath, RunId, Shape, Topology};
 use mete_proto::framework::v1 as fw;
 
 use crate::accept::{Accepting, LaunchVerdict, Mode, Place, Placed};
 use crate::calls::ask;
+use crate::claims::Claim;
 use crate::error::{Error, Result};
 use crate::session::Session;
 use crate::task::Launch;
@@ -103,8 +104,21 @@ impl FreeView {
     /// Returns `None` if it does not fit. [`FreeView::put_back`] undoes this; [`Session::refresh`]
     /// does so only if the master sends that agent again.
     pub fn take(&mut self, agent: AgentId, shape: &Shape) -> Option<Spot> {
+        self.take_suitable(agent, shape, &Constraints::default())
+    }
+
+    /// Like [`FreeView::take`], with devices that match the claim's device constraints.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the claim is invalid.
+    pub fn take_for(&mut self, agent: AgentId, claim: &Claim) -> Result<Option<Spot>> {
+        Ok(self.take_suitable(agent, &claim.shape()?, &claim.terms()?.constraints))
+    }
+
+    fn take_suitable(&mut self, agent: AgentId, shape: &Shape, constraints: &Constraints) -> Option<Spot> {
         let here = self.agents.get_mut(&agent)?;
-        let resources = mete_model::fit_on(shape, &here.free, here.topology.as_deref()).ok()?;
+        let suitable = constraints.suitable(&here.free, &here.devices);
+        let resources = mete_model::fit_on(shape, &suitable, here.topology.as_deref()).ok()?;
         here.free.subtract(&resources).ok()?;
         Some(Spot {
             agent,

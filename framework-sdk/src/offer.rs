@@ -41,6 +41,8 @@ pub struct Offer {
     pub labels: BTreeMap<String, String>,
     /// How the agent enforces each kind of resource.
     pub enforcement: BTreeMap<String, Enforcement>,
+    /// The devices of a plain offer, with their attributes.
+    pub(crate) devices: Vec<mete_model::Device>,
     pub(crate) deadline: Instant,
 }
 

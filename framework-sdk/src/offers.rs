@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mete_model::{AgentId, ClaimId, Code, OfferId, Resources, RolePath, RunId, Shape};
+use mete_model::{Constraints, AgentId, ClaimId, Code, OfferId, Resources, RolePath, RunId, Shape};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -170,7 +170,7 @@ impl Offers {
                 .open
                 .get_mut(at)
                 .filter(|open| open.slots_left > 0 && open.offer.deadline > now)
-                .and_then(|open| shapes.iter().find_map(|shape| open.take(at, shape)));
+                .and_then(|open| shapes.iter().find_map(|shape| open.take(at, shape, &Constraints::default())));
             match slot {
                 Some(slot) => return Some(slot),
                 None => {
@@ -186,7 +186,8 @@ impl Offers {
         std::iter::from_fn(|| self.take(claim)).collect()
     }
 
-    /// Packs a task of this claim's shape into the first plain offer that has room.
+    /// Packs a task of this claim's shape into the first plain offer that has room. Its devices
+    /// match the claim's device constraints.
     ///
     /// # Errors
     /// [`crate::Error::Invalid`] if the claim is invalid.
@@ -199,10 +200,10 @@ impl Offers {
     /// # Errors
     /// [`crate::Error::Invalid`] if the claim is invalid.
     pub fn fit_by(&mut self, claim: &Claim, strategy: &Strategy) -> Result<Option<Slot>> {
-        let shape = claim.shape()?;
+        let (shape, terms) = (claim.shape()?, claim.terms()?);
         let now = Instant::now();
         let candidates = self.open.iter().enumerate().filter(|(_, open)| {
-            open.offer.claim.is_none() && open.offer.deadline > now && open.fit(&shape).is_ok()
+            open.offer.claim.is_none() && open.offer.deadline > now && open.fit(&shape, &terms.constraints).is_ok()
         });
         let chosen = match strategy {
             Strategy::First => candidates.map(|(at, _)| at).next(),
@@ -220,7 +221,7 @@ impl Offers {
         if let Strategy::Spread(label) = strategy {
             *self.spread.entry(spread_key(label, open)).or_default() += 1;
         }
-        Ok(open.take(at, &shape))
+        Ok(open.take(at, &shape, &terms.constraints))
     }
 
     /// Explains why a task of this claim's shape does not fit, with one entry per such offer.
@@ -228,9 +229,9 @@ impl Offers {
     /// # Errors
     /// [`crate::Error::Invalid`] if the claim is invalid.
     pub fn explain(&self, claim: &Claim) -> Result<Vec<Miss>> {
-        let shape = claim.shape()?;
+        let (shape, terms) = (claim.shape()?, claim.terms()?);
         let misses = self.open.iter().filter_map(|open| {
-            let miss = open.fit(&shape).err()?;
+            let miss = open.fit(&shape, &terms.constraints).err()?;
             let (kind, want, have) = miss.amounts();
             Some(Miss {
                 node: open.offer.node.clone(),
@@ -443,12 +444,13 @@ impl Open {
     }
 
     /// The names of one more task, or what is short.
-    fn fit(&self, shape: &Shape) -> std::result::Result<Resources, mete_model::Miss> {
-        mete_model::fit_on(shape, &self.left, self.offer.topology.as_deref())
+    fn fit(&self, shape: &Shape, constraints: &Constraints) -> std::result::Result<Resources, mete_model::Miss> {
+        let suitable = constraints.suitable(&self.left, &self.offer.devices);
+        mete_model::fit_on(shape, &suitable, self.offer.topology.as_deref())
     }
 
-    fn take(&mut self, at: usize, shape: &Shape) -> Option<Slot> {
-        let resources = self.fit(shape).ok()?;
+    fn take(&mut self, at: usize, shape: &Shape, constraints: &Constraints) -> Option<Slot> {
+        let resources = self.fit(shape, constraints).ok()?;
         self.left.subtract(&resources).ok()?;
         self.slots_left = self.slots_left.saturating_sub(1);
         Some(Slot {

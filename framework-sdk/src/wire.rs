@@ -241,6 +241,7 @@ pub(crate) fn offer_from(wire: fw::Offer, now: Instant) -> Result<Offer> {
         topology_epoch: wire.topology_epoch,
         resources: resources_from(wire.resources)?,
         topology: topology_from(wire.topology),
+        devices: devices_from(wire.devices),
         labels: wire.labels,
         enforcement: enforcement_from(&wire.enforcement),
         deadline: now + Duration::from_millis(wire.expires_in_ms),

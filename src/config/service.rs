@@ -3,13 +3,36 @@
 use mete_client::security::Credentials;
 use mete_model::constraints::{NODE, Spread};
 use mete_model::quota::Band;
-use mete_model::{Bytes, MilliCpu, Partition, Span};
+use mete_model::{Bytes, ClassPath, MilliCpu, Partition, Span};
 use mete_sdk::{Claim, TaskSpec};
 use mete_service::Config;
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
 use super::kinds::{BAND, BYTES, COUNT_U32, CPUS, KEEP, Kind, ROLE, TEXT, TIME};
 use super::{Daemon, common};
+use crate::values::{self, DeviceCount};
+
+const GPUS: Kind<DeviceCount> = Kind {
+    read: |text| {
+        let gpus = values::gpus(text)?;
+        ClassPath::new(&gpus.class).map_err(|bad| bad.to_string())?;
+        Ok(gpus)
+    },
+    show: |gpus| match gpus.class.split_once('/') {
+        Some((_, model)) => format!("{}:{model}", MilliCpu(gpus.milli)),
+        None => MilliCpu(gpus.milli).to_string(),
+    },
+};
+
+const GPU_MODELS: Kind<String> = Kind {
+    read: |text| values::gpu_models(text).map(|_| text.to_owned()),
+    show: Clone::clone,
+};
+
+const GPU_MEMORY: Kind<Bytes> = Kind {
+    read: |text| values::gpu_memory(text).and_then(|_| values::bytes(text)),
+    show: BYTES.show,
+};
 
 const SPREAD: Kind<Option<Spread>> = Kind {
     read: |text| match text {
@@ -57,6 +80,12 @@ pub struct Service {
     pub cpus: MilliCpu,
     /// Memory of each.
     pub memory: Bytes,
+    /// GPUs of each.
+    pub gpus: Option<DeviceCount>,
+    /// The acceptable GPU models; empty for any.
+    pub gpu_models: Vec<String>,
+    /// Minimum memory of each GPU.
+    pub gpu_memory: Option<Bytes>,
     /// The band of their claim.
     pub band: Band,
     /// The node label that the tasks are spread over.
@@ -80,6 +109,9 @@ impl Default for Service {
             count: 1,
             cpus: MilliCpu(500),
             memory: Bytes(64 << 20),
+            gpus: None,
+            gpu_models: Vec::new(),
+            gpu_memory: None,
             band: Band::default(),
             spread: Some(Spread {
                 label: NODE.to_owned(),
@@ -114,8 +146,23 @@ impl Service {
                 task,
                 name: self.name.clone(),
                 count: self.count,
-                claim,
+                claim: self.with_gpus(claim),
             }],
+        }
+    }
+
+    fn with_gpus(&self, mut claim: Claim) -> Claim {
+        if !self.gpu_models.is_empty() {
+            claim = claim.gpu_models(&self.gpu_models);
+        }
+        if let Some(min) = self.gpu_memory {
+            claim = claim.gpu_memory(min);
+        }
+        match self.gpus.as_ref().map(|it| (&it.class, it.count_and_milli())) {
+            Some((class, (1, milli))) => claim.device_milli(class, milli),
+            Some((class, (count, _))) => claim.device(class, count),
+            None if self.gpu_models.is_empty() && self.gpu_memory.is_none() => claim,
+            None => claim.gpus(1),
         }
     }
 }
@@ -192,6 +239,12 @@ fn task() -> Vec<Setting> {
             &mut service.memory
         })
         .flag("memory", "SIZE"),
+        Setting::maybe("task.gpus", "GPUs of each task, such as 1, 0.5 or 2:a100", GPUS, "1", |service| &mut service.gpus)
+        .flag("gpus", "N[:MODEL]"),
+        Setting::many("task.gpu_model", "Accept any of these GPU models; without a GPU count, asks for one GPU", GPU_MODELS, &["v100", "t4"], |service| &mut service.gpu_models)
+        .flag("gpu-model", "MODEL,…"),
+        Setting::maybe("task.gpu_memory", "Minimum memory of each GPU; without a GPU count, asks for one GPU", GPU_MEMORY, "40GB", |service| &mut service.gpu_memory)
+        .flag("gpu-memory", "SIZE"),
         Setting::one(
             "task.band",
             "Priority across roles: spill, batch, production or system, up to the role's max_band",

@@ -116,7 +116,7 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
             .await
             .map(done)
         }
-        Batch::Submit(flags) => submit::submit(&client()?, flags).await,
+        Batch::Submit(flags) => Box::pin(submit::submit(&client()?, flags)).await,
         Batch::Run(flags) => Box::pin(run::run(&runner()?, flags)).await,
         Batch::Exec(flags) => exec::exec(&runner()?, flags).await,
         Batch::Remote(flags) => remote::remote(&runner()?, &flags.words).await,

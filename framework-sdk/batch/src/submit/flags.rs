@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mete_proto::types::v1::Mount;
+use mete_sdk::model::constraints::DevicePredicate;
 use mete_sdk::model::quota::{Band, CountedName};
 use mete_sdk::model::{Align, Bytes, Level, MilliCpu, Span};
 
@@ -47,6 +48,12 @@ pub struct Needs {
     /// GPUs per element, such as 1, 0.5 or 2:a100
     #[arg(long, value_name = "N[:MODEL]", value_parser = values::gpus)]
     pub gpus: Option<DeviceCount>,
+    /// Accept any of these GPU models, such as v100,t4; without --gpus, asks for one GPU
+    #[arg(long, value_name = "MODEL,…", value_parser = values::gpu_models)]
+    pub gpu_model: Option<DevicePredicate>,
+    /// Minimum memory of each GPU, such as 40GB; without --gpus, asks for one GPU
+    #[arg(long, value_name = "SIZE", value_parser = values::gpu_memory)]
+    pub gpu_memory: Option<DevicePredicate>,
     /// Devices per element; may be repeated
     #[arg(long = "device", value_name = "CLASS=N", value_parser = values::device_count)]
     pub devices: Vec<DeviceCount>,
@@ -148,6 +155,9 @@ pub struct JobFlags {
     /// repeated
     #[arg(long = "mount", value_name = "DIR[:TARGET][:ro]", value_parser = values::mount)]
     pub mounts: Vec<Mount>,
+    /// Size of the container's /dev/shm, whose contents count as memory [default: 64MiB]
+    #[arg(long, value_name = "SIZE", value_parser = super::image::shm_size)]
+    pub shm_size: Option<Bytes>,
     /// Dependencies, holds and start times.
     #[command(flatten)]
     pub when: rules::When,

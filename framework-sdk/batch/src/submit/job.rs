@@ -11,7 +11,7 @@ use mete_sdk::model::{Bytes, Code, MilliCpu};
 
 use super::flags::JobFlags;
 use super::values::{DeviceCount, once};
-use super::{Outcome, SubmitError, Submitter, absolute, image, job_file, rules};
+use super::{Outcome, SubmitError, Submitter, absolute, gpus, image, job_file, rules};
 
 const DEFAULT_CPUS: MilliCpu = MilliCpu(500);
 
@@ -48,6 +48,7 @@ pub fn spec(
             .next("mete submit job.toml", "or put it in a job file"));
     }
     apply(flags, &mut spec);
+    spec.containers.iter().try_for_each(image::check_shm_size)?;
     fill_defaults(&mut spec);
     add_submitter_context(flags, &mut spec)?;
     Ok(spec)
@@ -55,7 +56,7 @@ pub fn spec(
 
 /// `--image` replaces the file's main image and keeps its other container settings.
 fn apply_image(flags: &JobFlags, spec: &mut JobSpec) {
-    if flags.image.is_none() && flags.mounts.is_empty() {
+    if flags.image.is_none() && flags.mounts.is_empty() && flags.shm_size.is_none() {
         return;
     }
     let group = spec.containers.get_or_insert_default();
@@ -69,6 +70,9 @@ fn apply_image(flags: &JobFlags, spec: &mut JobSpec) {
             task.image.clone_from(image);
         }
         task.mounts.extend(flags.mounts.clone());
+    }
+    if let Some(size) = flags.shm_size {
+        image::set_shm_size(group, size);
     }
 }
 
@@ -136,6 +140,7 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
     if let Some(band) = flags.needs.band {
         spec.set_band(write_band(band));
     }
+    gpus::apply(&flags.needs, spec);
     let rules = (&flags.when, &flags.ends, &flags.files, &flags.places);
     rules::apply(rules, spec);
 }

@@ -16,10 +16,11 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Deserialize;
 
-use super::image::{ContainerSettings, ExtraContainer, MountText, Network, Pull};
+use super::flags::Needs;
+use super::image::{ContainerSettings, ExtraContainer, MountText, Network, Pull, ShmSize};
 use super::rules::{self, Ends, Files, Places, When};
 use super::values::{self, DeviceCount};
-use super::{Outcome, SubmitError, Submitter, job, script, text_file};
+use super::{Outcome, SubmitError, Submitter, gpus, job, script, text_file};
 
 /// The only supported schema version.
 const SCHEMA: &str = "mete.job/v1";
@@ -72,6 +73,9 @@ struct Run {
     /// Directories of the node to mount in the container, such as `/data` or `/srv/out:/out:ro`
     #[schemars(with = "Vec<String>")]
     mounts: Vec<MountText>,
+    /// Size of the containers' shared `/dev/shm`, whose contents count as memory; by default `64MiB`
+    #[schemars(with = "String")]
+    shm_size: Option<ShmSize>,
     /// Whether the containers use the node's network (the default) or get their own address
     network: Network,
     /// Init containers, which run in order before the main container and must exit with 0
@@ -114,8 +118,9 @@ struct Task {
     memory: Option<Spanned<Amount>>,
     /// Disk space
     disk: Option<Spanned<Amount>>,
-    /// GPUs, such as 1, 0.5 or `{ count = 2, model = "a100" }`. In the table, `same_numa = true`
-    /// means `align = "numa"`
+    /// GPUs, such as 1, 0.5 or `{ count = 2, model = "a100" }`. In the table,
+    /// `model = ["v100", "t4"]` accepts any of several, `memory = "40GB"` is the minimum of each
+    /// GPU, and `same_numa = true` means `align = "numa"`
     gpus: Option<Spanned<Gpus>>,
     /// Devices by class, such as `{ fpga = 1 }`
     devices: BTreeMap<String, Spanned<Amount>>,
@@ -198,7 +203,7 @@ impl Amount {
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
-#[serde(untagged)]
+#[serde(untagged, expecting = "expected a number, or a table with `count` and optionally `model`, `memory` and `same_numa`")]
 enum Gpus {
     Amount(Amount),
     Table(GpuTable),
@@ -208,8 +213,16 @@ enum Gpus {
 #[serde(deny_unknown_fields)]
 struct GpuTable {
     count: Amount,
-    model: Option<String>,
+    model: Option<Models>,
+    memory: Option<Amount>,
     same_numa: Option<bool>,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(untagged)]
+enum Models {
+    One(String),
+    AnyOf(Vec<String>),
 }
 
 /// The JSON Schema of a job file's supported keys, without references.
@@ -263,6 +276,7 @@ impl Reader<'_> {
             pull: file.run.pull,
             entrypoint: file.run.entrypoint,
             mounts: file.run.mounts,
+            shm_size: file.run.shm_size,
             network: file.run.network,
             init: file.run.init,
             beside: file.run.beside,
@@ -296,6 +310,7 @@ impl Reader<'_> {
                 .map_err(|fault| self.wrong(text, format!("task.band: {fault}")))?;
             spec.set_band(write_band(band));
         }
+        gpus::apply(&self.gpu_constraints(&file.task)?, &mut spec);
         let rules = (&file.when, &file.ends, &file.files, &file.places);
         rules::apply(rules, &mut spec);
         Ok(spec)
@@ -447,15 +462,29 @@ impl Reader<'_> {
     fn gpus(&self, gpus: &Spanned<Gpus>) -> Outcome<DeviceCount> {
         let text = match gpus.get_ref() {
             Gpus::Amount(amount) => amount.text(),
-            Gpus::Table(table) => {
-                let model = table
-                    .model
-                    .as_ref()
-                    .map_or_else(String::new, |model| format!(":{model}"));
-                format!("{}{model}", table.count.text())
-            }
+            Gpus::Table(table) => match &table.model {
+                Some(Models::One(model)) => format!("{}:{model}", table.count.text()),
+                Some(Models::AnyOf(_)) | None => table.count.text(),
+            },
         };
         values::gpus(&text).map_err(|fault| self.wrong(gpus, fault))
+    }
+
+    /// The list of models and the memory in `task.gpus`.
+    fn gpu_constraints(&self, task: &Task) -> Outcome<Needs> {
+        let mut needs = Needs::default();
+        if let Some(gpus) = &task.gpus
+            && let Gpus::Table(table) = gpus.get_ref()
+        {
+            let wrong = |key: &str, fault: String| self.wrong(gpus, format!("task.gpus.{key}: {fault}"));
+            if let Some(Models::AnyOf(models)) = &table.model {
+                let models = values::gpu_models(&models.join(","));
+                needs.gpu_model = Some(models.map_err(|fault| wrong("model", fault))?);
+            }
+            let memory = table.memory.as_ref().map(|it| values::gpu_memory(&it.text()));
+            needs.gpu_memory = memory.transpose().map_err(|fault| wrong("memory", fault))?;
+        }
+        Ok(needs)
     }
 
     fn line(&self, place: &Spanned<impl Sized>) -> usize {

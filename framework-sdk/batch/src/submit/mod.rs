@@ -5,6 +5,7 @@
 //! prints; the caller sends the result and reports warnings and errors.
 
 pub mod flags;
+mod gpus;
 mod image;
 pub mod job;
 pub mod job_file;

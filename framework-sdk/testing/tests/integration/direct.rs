@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mete_sdk::model::ClaimId;
 use mete_sdk::{
-    Claim, Code, Connected, Framework, FreeView, Grant, Launch, Offers, Result, RunId, Session,
+    Claim, Code, Connected, Event, Framework, FreeView, Grant, Launch, Offers, Result, RunId, Session,
     SessionConfig, Shape, Spot, TaskId, TaskSpec, TaskUpdate,
 };
 use mete_testing::{Expect, TestBroker, broker, conformance};
@@ -130,4 +130,44 @@ async fn of_two_that_choose_the_same_one_is_refused_and_finds_another_place() {
     assert!(granted[0].outcome.is_ok(), "{granted:?}");
     second.refresh(view).await.expect("what has changed");
     assert!(most_room(view, &shape).is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_direct_grant_must_match_the_gpu_models_of_its_claim() {
+    let broker = TestBroker::builder().node("n", |node| node.cpus(4).gpus(1, "a100").gpus(1, "t4"));
+    let broker = broker.start().await;
+    let session = open(&broker, "first").await;
+    let mut view = session.free().await.expect("a view");
+    let agent = view.agents().next().expect("an agent").agent;
+    let claim = Claim::cpus(1).gpus(1).gpu_models(["v100", "t4"]);
+    session.want("work", claim.clone()).await.expect("a claim");
+
+    let t4 = view.take_for(agent, &claim).expect("a valid claim");
+    assert_eq!(view.take_for(agent, &claim).expect("a valid claim"), None);
+    let a100 = view.take(agent, &claim.shape().expect("a shape"));
+    for (spot, refusal) in [(a100, Some(Code::Invalid)), (t4, None)] {
+        let grant = Grant::new("dev").expect("a role");
+        let grant = grant.launch(spot.expect("room"), ClaimId::new("work").ok(), launch("t"));
+        let outcome = session.grant(grant).await.expect("verdicts").remove(0).outcome;
+        assert_eq!(outcome.err().and_then(|it| it.known_code()), refusal);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn packing_a_plain_offer_respects_gpu_models() {
+    // The offer cap is a share of the cluster, and must cover a whole node.
+    let broker = TestBroker::builder().nodes("n", 16, |node| node.cpus(4).gpus(1, "a100").gpus(1, "t4"));
+    let broker = broker.start().await;
+    let mut config = SessionConfig::new(vec![broker::ADDRESS.to_owned()], "plain", "dev");
+    (config.dial, config.plain_offers) = (broker.dial(), true);
+    let (session, mut events) = Session::open(config).expect("a good configuration");
+    let mut offers = loop {
+        if let Event::Offers(list) = events.next().await.expect("an event") {
+            break Offers::new(&session, list);
+        }
+    };
+    let claim = Claim::cpus(1).gpus(1).gpu_models(["v100", "t4"]);
+    let slots = std::iter::from_fn(|| offers.fit(&claim).expect("a valid claim"));
+    let classes: BTreeSet<_> = slots.map(|it| it.resources.devices[0].class.to_string()).collect();
+    assert_eq!(Vec::from_iter(classes), ["gpu/t4"]);
 }

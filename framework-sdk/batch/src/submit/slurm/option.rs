@@ -36,6 +36,7 @@ pub(super) enum JobOption {
     Disk(Bytes),
     /// The count and the model, which may be empty.
     Gpus(u32, String),
+    GpuModels(String),
     Gang(u32),
     SpreadOverNodes,
     OnePerNode,
@@ -83,6 +84,7 @@ impl JobOption {
             Self::Disk(size) => ("disk", exact_size(size.0)),
             Self::Gpus(count, model) if model.is_empty() => ("gpus", count.to_string()),
             Self::Gpus(count, model) => ("gpus", format!("{count}:{model}")),
+            Self::GpuModels(text) => ("gpu-model", text.clone()),
             Self::Gang(count) => ("gang", count.to_string()),
             Self::SpreadOverNodes => ("spread", "node".to_owned()),
             Self::OnePerNode => ("spread", "node:1".to_owned()),
@@ -146,6 +148,7 @@ impl JobOption {
                 let milli = u64::from(*count) * 1000;
                 job.needs.gpus = Some(DeviceCount { class, milli });
             }
+            Self::GpuModels(text) => job.needs.gpu_model = Some(values::gpu_models(text)?),
             Self::Gang(count) => job.gang = Some(*count),
             Self::SpreadOverNodes | Self::OnePerNode => job.places.spread = self.flag().1,
             Self::Launcher => job.launcher = true,

@@ -113,11 +113,16 @@ pub(super) fn signal(asked: &mut SbatchRequest, text: &str) -> Result<(), String
 }
 
 /// Maps Slurm features to node labels: `a&b` requires both, and `cpu=a|b` either value.
+/// Alternatives that all name GPUs, such as `v100|t4`, are the acceptable GPU models.
 pub(super) fn features(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
+    if text.contains('|') && text.split('|').all(is_gpu_model) {
+        asked.set(JobOption::GpuModels(text.replace('|', ",")));
+        return Ok(());
+    }
     if text.contains(['[', '(', '*']) || (text.contains('|') && !text.contains('=')) {
         return Err(
             "only features joined by & are supported; for alternatives, use mete submit \
-             --constraint LABEL=a|b"
+             --constraint LABEL=a|b or --gpu-model a,b"
                 .to_owned(),
         );
     }
@@ -125,6 +130,15 @@ pub(super) fn features(asked: &mut SbatchRequest, text: &str) -> Result<(), Stri
         asked.set(JobOption::Constraint(feature.to_owned()));
     }
     Ok(())
+}
+
+/// Whether a feature is an NVIDIA or AMD product series followed by a number.
+fn is_gpu_model(feature: &str) -> bool {
+    const SERIES: [&str; 14] =
+        ["a", "b", "gb", "gh", "gtx", "h", "k", "l", "mi", "p", "rtx", "rtxa", "t", "v"];
+    let series = feature.split_once(|c: char| c.is_ascii_digit());
+    feature.chars().all(|c| c.is_ascii_alphanumeric())
+        && series.is_some_and(|(series, _)| SERIES.contains(&series.to_lowercase().as_str()))
 }
 
 /// `gpu:a100:2`, `gpu:2`, `gpu`; several with commas.

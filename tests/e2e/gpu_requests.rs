@@ -1,0 +1,122 @@
+//! Requests for GPUs by model and memory, the choice among linked GPUs, and trace replay.
+
+use std::collections::BTreeSet;
+
+use crate::support::{Site, holds, until};
+
+/// Two A100s of different sizes, a T4, and four V100s that are bridged crosswise.
+const SETTINGS: &str = r#"
+[node]
+devices = ["gpu/a100=a40", "gpu/a100=a80", "gpu/t4=t", "gpu/v100=v0", "gpu/v100=v1", "gpu/v100=v2", "gpu/v100=v3"]
+[devices]
+attributes = [
+  "a40=memory_mib:40960", "a80=memory_gib:80", "t=memory_mib:15360",
+  "v0=links:X/PIX/NV2/SYS", "v1=links:PIX/X/SYS/NV4", "v2=links:NV2/SYS/X/PIX", "v3=links:SYS/NV4/PIX/X",
+]
+"#;
+
+fn write(site: &Site, name: &str, text: &str) -> String {
+    std::fs::write(site.path(name), text).expect("a file");
+    site.arg(name)
+}
+
+fn cluster() -> Site {
+    let mut site = Site::new();
+    let settings = write(&site, "agent.toml", SETTINGS);
+    site.start_master();
+    site.start_agent("n1", &["--config", &settings]);
+    site.start_batch();
+    site
+}
+
+fn line_in(site: &Site, name: &str) -> String {
+    until("the task's devices", || {
+        let text = std::fs::read_to_string(site.path(name)).unwrap_or_default();
+        text.strip_suffix('\n').map(str::to_owned).ok_or(text)
+    })
+}
+
+#[test]
+fn jobs_and_services_get_gpus_of_the_requested_models_and_memory() {
+    let mut site = cluster();
+    let devices = |flags: &str| site.cli(&format!("run {flags} -- printenv METE_DEVICES")).done();
+    assert_eq!(devices("--gpu-model L4,T4"), "t");
+    assert_eq!(devices("--gpus 3 --gpu-model t4,a100"), "a40,a80,t");
+    assert_eq!(devices("--gpus 0.5:a100 --gpu-memory 80GB"), "a80");
+
+    let table = "[task]\ngpus = { count = 1, model = ['h100', 'a100'], memory = '48GB' }";
+    let file = write(&site, "job.toml", table);
+    assert_eq!(devices(&format!("-f {file}")), "a80");
+    assert_eq!(devices(&format!("-f {file} --gpus 1:t4 --gpu-memory 16GB")), "t");
+    let script = "#!/bin/sh\n#SBATCH --gres=gpu:1 -C 'p100|t4'\n#BATCH --cpus 0.1\n\"$@\"\n";
+    assert_eq!(devices(&format!("-f {}", write(&site, "job.sh", script))), "t");
+
+    let job = site.cli("submit --gpu-model h100,l4 -- true").done();
+    until("the constraint as the reason", || {
+        let why = site.mete(&["why", "job", &job]).to_string();
+        holds(why.contains("no node matches the constraint `dev/gpu:model=h100|l4`"), || why)
+    });
+
+    site.cli("quota set service --weight 1").done();
+    let script = format!("echo $METE_DEVICES > {}; exec sleep 1000", site.arg("replica"));
+    let start = "service start --cpus 0.1 --gpu-model t4,a100 --gpu-memory 48GB -- sh -c";
+    let start: Vec<&str> = start.split(' ').chain([script.as_str()]).collect();
+    site.spawn("service", &start);
+    assert_eq!(line_in(&site, "replica"), "a80");
+}
+
+#[test]
+fn each_task_gets_the_best_connected_gpus() {
+    let site = cluster();
+    assert_eq!(site.cli("run --gpus 2 -- printenv METE_DEVICES").done(), "v1,v3");
+    // The framework divides one offer between the two ranks.
+    let script = format!("echo $METE_DEVICES > {}$METE_RANK", site.arg("rank"));
+    site.sh("submit --gang 2 --align numa --cpus 0.1 --gpus 2", &script).done();
+    let pairs = BTreeSet::from(["rank0", "rank1"].map(|rank| line_in(&site, rank)));
+    assert_eq!(Vec::from_iter(pairs), ["v0,v2", "v1,v3"]);
+}
+
+#[test]
+fn invalid_gpu_requests_are_refused() {
+    let site = cluster();
+    let file = |name, text| format!("-f {}", write(&site, name, text));
+    for (flags, message) in [
+        ("--gpus 2:v100,t4", "--gpu-model v100,t4"),
+        ("--gpu-model v100,", "separated by commas"),
+        ("--gpu-memory 40", "the unit is missing"),
+        ("--gpu-memory 0", "at least 1MiB"),
+        (&file("a.toml", "[task]\ngpus = { count = 1, model = [] }"), "line 2: task.gpus.model"),
+        (&file("b.toml", "[task]\ngpus = { count = 1, mem = '1GB' }"), "`memory`"),
+        (&file("c.sh", "#!/bin/sh\n#SBATCH -C v100|t4\n"), "no GPU is requested"),
+        (&file("d.sh", "#!/bin/sh\n#SBATCH -G 1 -C intel|amd\n"), "for alternatives"),
+    ] {
+        let answer = site.cli(&format!("submit {flags} -- true"));
+        assert_eq!(answer.says(message).code, 2, "{answer}");
+    }
+}
+
+#[test]
+fn replay_reads_columns_by_name_and_lists_of_models() {
+    let site = Site::new();
+    let nodes = "\u{feff}Model;SN;GPU;CPU milli;memory_mib\r\nT4;a;1;8000;999\r\nV100;b;1;8000;999\r\nP100;c;2;8000;999\r\n";
+    let nodes = write(&site, "nodes.csv", nodes);
+    let pods = site.arg("pods.csv");
+    let replay = ["bench", "replay", "--nodes", &nodes, "--pods", &pods];
+    let header = "num_gpu,name,cpu_milli,memory_mib";
+    for (column, cell, placed) in [("", "", 3), (",gpu_spec", ",\"V100|T4\"", 2)] {
+        let rows = ["p", "q", "r"].map(|name| format!("1,{name},1000,1{cell}\n"));
+        write(&site, "pods.csv", &format!("{header}{column}\n{}", rows.concat()));
+        assert_eq!(site.json(&replay).one()["placed"], placed);
+    }
+    let live = site.mete(&[&replay[..], &["--mode", "live"]].concat());
+    live.refused(2, "USAGE").says("no column 'creation_time'");
+    for (rows, message) in [
+        ("\r\n1,p,1.000,1", "line 3: cpu_milli '1.000'"),
+        ("1,p,1e3,1.0\n1,Total,1000,1", "line 3: remove this row of totals"),
+        ("1,p,1,000,1", "line 2: expected 4 columns, found 5"),
+        ("1,p,1,1\n1,p,1,1", "line 3: 'p' is listed twice"),
+    ] {
+        write(&site, "pods.csv", &format!("{header}\r\n{rows}"));
+        site.mete(&replay).refused(2, "USAGE").says(message);
+    }
+}
