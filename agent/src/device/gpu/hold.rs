@@ -218,7 +218,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_launch_is_refused_while_its_gpu_is_held_under_another_id() {
         let uuid = "GPU-003a5c1e-9b2d-4f60-8a17-c4e0d2b6f839";
-        let devices = Devices::new(Settings::default(), Vec::new(), &[]);
+        let mut settings = Settings::default();
+        settings.gpus.offer = crate::device::gpu::Selector::All;
+        let devices = Devices::new(settings, Vec::new(), &[]);
         devices.0.discovery.monitor.set_gpus(vec![Gpu {
             uuid: uuid.to_owned(),
             ..Gpu::default()
