@@ -31,7 +31,10 @@ const GPU_MODELS: Kind<String> = Kind {
 
 const GPU_MEMORY: Kind<Bytes> = Kind {
     read: |text| values::gpu_memory(text).and_then(|_| values::bytes(text)),
-    show: BYTES.show,
+    show: |size| match size.0 % 1_000_000_000 {
+        0 => format!("{}GB", size.0 / 1_000_000_000),
+        _ => (BYTES.show)(size),
+    },
 };
 
 const SPREAD: Kind<Option<Spread>> = Kind {

@@ -73,6 +73,7 @@ fn other<S: Daemon>(setting: &Setting<S>) -> Vec<String> {
             };
             one(tries.iter().find(taken).expect(setting.key))
         }
+        (Some(_), Form::Many) if setting.key == "devices.common" => one("/dev/other"),
         (Some(_), Form::Many | Form::Pairs) => one("other"),
         (None, _) => setting.example.clone(),
     }
