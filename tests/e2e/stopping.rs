@@ -204,7 +204,7 @@ fn a_time_limit_that_cannot_be_delivered_is_an_error() {
 }
 
 #[test]
-fn limits_and_signals_reach_an_agent_on_a_new_port() {
+fn limits_signals_and_exec_reach_an_agent_on_a_new_port() {
     let mut site = Site::cluster();
     let script = "trap 'exit 0' USR1; touch ready; while :; do sleep 0.05; done";
     let job = submit(&site, &[], "--time=1h", script);
@@ -212,6 +212,7 @@ fn limits_and_signals_reach_an_agent_on_a_new_port() {
     site.restart("n1");
     site.wait_for_agent("n1");
     site.mete(&["batch", "set", &job, "--time=2h"]).done();
+    site.mete(&["batch", "exec", &job, "--", "true"]).done();
     site.mete(&["batch", "signal", "USR1", &job]).done();
     assert_eq!(end_of(&site, &job).0, "COMPLETED");
 }

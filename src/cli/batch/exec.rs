@@ -10,7 +10,7 @@ use super::{list, show};
 use crate::cli::sessions;
 use crate::cli::sessions::exec::{EXEC_HELP, ExecOptions};
 use crate::cli::support::client::Client;
-use crate::cli::support::logs::Source;
+use crate::cli::support::logs::{Source, refresh_source};
 use crate::client::completions;
 use crate::error::{CliError, Outcome};
 
@@ -38,7 +38,9 @@ pub struct BatchExec {
 /// Exit code 125 if mete could not start the command.
 pub async fn exec(client: &Client, flags: BatchExec) -> Outcome<u8> {
     let place = place(client, &flags.job).await;
-    let place = place.map_err(CliError::with_mete_exit_code)?;
+    let mut place = place.map_err(CliError::with_mete_exit_code)?;
+    // The job's record has the agent's address at the time of the launch.
+    refresh_source(&client.cluster, &mut place).await;
     sessions::exec::exec(client, &place, flags.beside, flags.command).await
 }
 

@@ -229,9 +229,9 @@ fn open(source: &Source, how: &CopyOptions, since_ms: Option<u64>, resume: Vec<u
     node.logs(&source.framework_id, &source.run, options)
 }
 
-/// Asks the masters about a task whose log cannot be read, and updates its agent's address. Returns
-/// what became of the task if there is no reason to wait for it any longer.
-async fn refresh_source(cluster: &Cluster, source: &mut Source) -> Option<String> {
+/// Asks the masters about a task, and updates its agent's address. Returns what became of the task
+/// if there is no reason to wait for it any longer.
+pub async fn refresh_source(cluster: &Cluster, source: &mut Source) -> Option<String> {
     let name = format!("{}/{}", source.framework_id, source.run);
     let task = match cluster.get(Kind::Task, &name).await {
         Ok((_, object)) => match object.object {
