@@ -4,11 +4,12 @@
 //! returns or on [`Offers::submit`], as concurrent accepts, one per agent or bundle. Unused offers
 //! are declined with the framework's reason. Fitting uses `mete_model::fit`, as the allocator does.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mete_model::{Constraints, AgentId, ClaimId, Code, OfferId, Resources, RolePath, RunId, Shape};
+use mete_model::{AgentId, ClaimId, Code, Constraints, OfferId, Resources, RolePath, RunId, Shape};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -170,7 +171,11 @@ impl Offers {
                 .open
                 .get_mut(at)
                 .filter(|open| open.slots_left > 0 && open.offer.deadline > now)
-                .and_then(|open| shapes.iter().find_map(|shape| open.take(at, shape, &Constraints::default())));
+                .and_then(|open| {
+                    shapes
+                        .iter()
+                        .find_map(|shape| open.take(at, shape, &Constraints::default()))
+                });
             match slot {
                 Some(slot) => return Some(slot),
                 None => {
@@ -187,7 +192,7 @@ impl Offers {
     }
 
     /// Packs a task of this claim's shape into the first plain offer that has room. Its devices
-    /// match the claim's device constraints.
+    /// match the claim's device constraints, unless the master is too old to describe them.
     ///
     /// # Errors
     /// [`crate::Error::Invalid`] if the claim is invalid.
@@ -203,7 +208,9 @@ impl Offers {
         let (shape, terms) = (claim.shape()?, claim.terms()?);
         let now = Instant::now();
         let candidates = self.open.iter().enumerate().filter(|(_, open)| {
-            open.offer.claim.is_none() && open.offer.deadline > now && open.fit(&shape, &terms.constraints).is_ok()
+            open.offer.claim.is_none()
+                && open.offer.deadline > now
+                && open.fit(&shape, &terms.constraints).is_ok()
         });
         let chosen = match strategy {
             Strategy::First => candidates.map(|(at, _)| at).next(),
@@ -444,8 +451,16 @@ impl Open {
     }
 
     /// The names of one more task, or what is short.
-    fn fit(&self, shape: &Shape, constraints: &Constraints) -> std::result::Result<Resources, mete_model::Miss> {
-        let suitable = constraints.suitable(&self.left, &self.offer.devices);
+    fn fit(
+        &self,
+        shape: &Shape,
+        constraints: &Constraints,
+    ) -> std::result::Result<Resources, mete_model::Miss> {
+        let suitable = match &self.offer.devices[..] {
+            // Offers for a claim, and those of older masters, do not describe their devices.
+            [] => Cow::Borrowed(&self.left),
+            devices => constraints.suitable(&self.left, devices),
+        };
         mete_model::fit_on(shape, &suitable, self.offer.topology.as_deref())
     }
 
