@@ -35,7 +35,11 @@ pub fn parse_mask(text: &str) -> Option<BTreeSet<u32>> {
     let mut numbers = BTreeSet::new();
     for (word, first) in text.trim().rsplit(',').zip((0..MAX_CPUS).step_by(32)) {
         let word = u32::from_str_radix(word, 16).ok()?;
-        numbers.extend((0..32).filter(|bit| (word >> bit) & 1 == 1).map(|bit| first | bit));
+        numbers.extend(
+            (0..32)
+                .filter(|bit| (word >> bit) & 1 == 1)
+                .map(|bit| first | bit),
+        );
     }
     Some(numbers)
 }

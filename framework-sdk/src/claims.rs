@@ -366,7 +366,9 @@ impl Claim {
                 Kind::Together => constraints.together.push(text.parse()?),
                 Kind::Spread => constraints.spread = Some(text.parse()?),
                 Kind::GpuModels => constraints.devices.push(DevicePredicate::gpu_models(text)?),
-                Kind::GpuMemory(min) => constraints.devices.push(DevicePredicate::gpu_memory(*min)?),
+                Kind::GpuMemory(min) => {
+                    constraints.devices.push(DevicePredicate::gpu_memory(*min)?)
+                }
                 Kind::Set => {
                     if let Some(sets) = &mut terms.sets {
                         sets.claims.insert(ClaimId::new(text)?);

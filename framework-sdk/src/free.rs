@@ -25,7 +25,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mete_model::{AgentId, ClaimId, Code, Constraints, Device, Resources, RolePath, RunId, Shape, Topology};
+use mete_model::{
+    AgentId, ClaimId, Code, Constraints, Device, Resources, RolePath, RunId, Shape, Topology,
+};
 use mete_proto::framework::v1 as fw;
 
 use crate::accept::{Accepting, LaunchVerdict, Mode, Place, Placed};
@@ -115,7 +117,12 @@ impl FreeView {
         Ok(self.take_suitable(agent, &claim.shape()?, &claim.terms()?.constraints))
     }
 
-    fn take_suitable(&mut self, agent: AgentId, shape: &Shape, constraints: &Constraints) -> Option<Spot> {
+    fn take_suitable(
+        &mut self,
+        agent: AgentId,
+        shape: &Shape,
+        constraints: &Constraints,
+    ) -> Option<Spot> {
         let here = self.agents.get_mut(&agent)?;
         let suitable = constraints.suitable(&here.free, &here.devices);
         let resources = mete_model::fit_on(shape, &suitable, here.topology.as_deref()).ok()?;

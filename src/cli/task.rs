@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use mete_model::{Bytes, Code, MilliCpu, Span};
-use mete_proto::gpu_usage::GpuUsage;
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, KillTasksRequest, Kind, Object, Task};
+use mete_proto::gpu_usage::GpuUsage;
 use mete_proto::types::v1 as types;
 
 use super::sessions::attach::TaskAttach;

@@ -161,7 +161,11 @@ impl Service {
         if let Some(min) = self.gpu_memory {
             claim = claim.gpu_memory(min);
         }
-        match self.gpus.as_ref().map(|it| (&it.class, it.count_and_milli())) {
+        match self
+            .gpus
+            .as_ref()
+            .map(|it| (&it.class, it.count_and_milli()))
+        {
             Some((class, (1, milli))) => claim.device_milli(class, milli),
             Some((class, (count, _))) => claim.device(class, count),
             None if self.gpu_models.is_empty() && self.gpu_memory.is_none() => claim,
@@ -242,11 +246,29 @@ fn task() -> Vec<Setting> {
             &mut service.memory
         })
         .flag("memory", "SIZE"),
-        Setting::maybe("task.gpus", "GPUs of each task, such as 1, 0.5 or 2:a100", GPUS, "1", |service| &mut service.gpus)
+        Setting::maybe(
+            "task.gpus",
+            "GPUs of each task, such as 1, 0.5 or 2:a100",
+            GPUS,
+            "1",
+            |service| &mut service.gpus,
+        )
         .flag("gpus", "N[:MODEL]"),
-        Setting::many("task.gpu_model", "Accept any of these GPU models; without a GPU count, asks for one GPU", GPU_MODELS, &["v100", "t4"], |service| &mut service.gpu_models)
+        Setting::many(
+            "task.gpu_model",
+            "Accept any of these GPU models; without a GPU count, asks for one GPU",
+            GPU_MODELS,
+            &["v100", "t4"],
+            |service| &mut service.gpu_models,
+        )
         .flag("gpu-model", "MODEL,…"),
-        Setting::maybe("task.gpu_memory", "Minimum memory of each GPU; without a GPU count, asks for one GPU", GPU_MEMORY, "40GB", |service| &mut service.gpu_memory)
+        Setting::maybe(
+            "task.gpu_memory",
+            "Minimum memory of each GPU; without a GPU count, asks for one GPU",
+            GPU_MEMORY,
+            "40GB",
+            |service| &mut service.gpu_memory,
+        )
         .flag("gpu-memory", "SIZE"),
         Setting::one(
             "task.band",

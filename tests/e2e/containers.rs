@@ -138,7 +138,8 @@ fn shm_size_sets_the_size_of_a_dev_shm_that_containers_share() {
          command = ['sh', '-c', ': > /dev/shm/init']"
     );
     std::fs::write(site.path("work/job.toml"), job).expect("a file");
-    let fill = "rm /dev/shm/init || exit; cat /dev/zero > /dev/shm/f; busybox stat -c %s /dev/shm/f";
+    let fill =
+        "rm /dev/shm/init || exit; cat /dev/zero > /dev/shm/f; busybox stat -c %s /dev/shm/f";
     for (flag, mib) in [("", 80_u64), (" --shm-size 96MiB", 96)] {
         let size = site.sh(&format!("run --memory 256MiB -f job.toml{flag}"), fill);
         assert_eq!(size.done(), (mib << 20).to_string());
@@ -146,7 +147,10 @@ fn shm_size_sets_the_size_of_a_dev_shm_that_containers_share() {
     for (flags, why) in [
         ("1GiB", "needs an image"),
         ("0 -f job.toml", "greater than zero"),
-        ("1GiB -f job.toml --mount /tmp:/dev/shm", "cannot be combined"),
+        (
+            "1GiB -f job.toml --mount /tmp:/dev/shm",
+            "cannot be combined",
+        ),
     ] {
         let answer = site.sh(&format!("submit --shm-size {flags}"), "true");
         assert!(answer.code != 0 && answer.stderr.contains(why), "{answer}");
@@ -163,9 +167,14 @@ fn peak_memory_counts_a_short_spike_but_not_the_page_cache() {
     if rustix::fs::statfs(&work).is_ok_and(|it| it.f_type == 0x0102_1994) {
         return mete_test_support::skip("peak memory: temporary files are on a tmpfs");
     }
-    for (name, flags) in [("process", String::new()), ("container", format!(" --image {IMAGE} --mount {work}"))] {
+    for (name, flags) in [
+        ("process", String::new()),
+        ("container", format!(" --image {IMAGE} --mount {work}")),
+    ] {
         let script = format!("dd if=/dev/zero of={work}/{name} bs=40M count=5");
-        let job = site.sh(&format!("submit --memory 512MiB{flags}"), &script).done();
+        let job = site
+            .sh(&format!("submit --memory 512MiB{flags}"), &script)
+            .done();
         site.cli(&format!("batch wait {job}")).done();
         let stats = site.json(&["batch", "stats", &job]);
         let mib = stats.one()["rows"][1]["peak"].as_u64().expect("a peak") >> 20;

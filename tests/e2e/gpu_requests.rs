@@ -39,7 +39,10 @@ fn line_in(site: &Site, name: &str) -> String {
 #[test]
 fn jobs_and_services_get_gpus_of_the_requested_models_and_memory() {
     let mut site = cluster();
-    let devices = |flags: &str| site.cli(&format!("run {flags} -- printenv METE_DEVICES")).done();
+    let devices = |flags: &str| {
+        site.cli(&format!("run {flags} -- printenv METE_DEVICES"))
+            .done()
+    };
     assert_eq!(devices("--gpu-model L4,T4"), "t");
     assert_eq!(devices("--gpus 3 --gpu-model t4,a100"), "a40,a80,t");
     assert_eq!(devices("--gpus 0.5:a100 --gpu-memory 80GB"), "a80");
@@ -47,18 +50,30 @@ fn jobs_and_services_get_gpus_of_the_requested_models_and_memory() {
     let table = "[task]\ngpus = { count = 1, model = ['h100', 'a100'], memory = '48GB' }";
     let file = write(&site, "job.toml", table);
     assert_eq!(devices(&format!("-f {file}")), "a80");
-    assert_eq!(devices(&format!("-f {file} --gpus 1:t4 --gpu-memory 16GB")), "t");
+    assert_eq!(
+        devices(&format!("-f {file} --gpus 1:t4 --gpu-memory 16GB")),
+        "t"
+    );
     let script = "#!/bin/sh\n#SBATCH --gres=gpu:1 -C 'p100|t4'\n#BATCH --cpus 0.1\n\"$@\"\n";
-    assert_eq!(devices(&format!("-f {}", write(&site, "job.sh", script))), "t");
+    assert_eq!(
+        devices(&format!("-f {}", write(&site, "job.sh", script))),
+        "t"
+    );
 
     let job = site.cli("submit --gpu-model h100,l4 -- true").done();
     until("the constraint as the reason", || {
         let why = site.mete(&["why", "job", &job]).to_string();
-        holds(why.contains("no node matches the constraint `dev/gpu:model=h100|l4`"), || why)
+        holds(
+            why.contains("no node matches the constraint `dev/gpu:model=h100|l4`"),
+            || why,
+        )
     });
 
     site.cli("quota set service --weight 1").done();
-    let script = format!("echo $METE_DEVICES > {}; exec sleep 1000", site.arg("replica"));
+    let script = format!(
+        "echo $METE_DEVICES > {}; exec sleep 1000",
+        site.arg("replica")
+    );
     let start = "service start --cpus 0.1 --gpu-model t4,a100 --gpu-memory 48GB -- sh -c";
     let start: Vec<&str> = start.split(' ').chain([script.as_str()]).collect();
     site.spawn("service", &start);
@@ -68,10 +83,14 @@ fn jobs_and_services_get_gpus_of_the_requested_models_and_memory() {
 #[test]
 fn each_task_gets_the_best_connected_gpus() {
     let site = cluster();
-    assert_eq!(site.cli("run --gpus 2 -- printenv METE_DEVICES").done(), "v1,v3");
+    assert_eq!(
+        site.cli("run --gpus 2 -- printenv METE_DEVICES").done(),
+        "v1,v3"
+    );
     // The framework divides one offer between the two ranks.
     let script = format!("echo $METE_DEVICES > {}$METE_RANK", site.arg("rank"));
-    site.sh("submit --gang 2 --align numa --cpus 0.1 --gpus 2", &script).done();
+    site.sh("submit --gang 2 --align numa --cpus 0.1 --gpus 2", &script)
+        .done();
     let pairs = BTreeSet::from(["rank0", "rank1"].map(|rank| line_in(&site, rank)));
     assert_eq!(Vec::from_iter(pairs), ["v0,v2", "v1,v3"]);
 }
@@ -85,10 +104,22 @@ fn invalid_gpu_requests_are_refused() {
         ("--gpu-model v100,", "separated by commas"),
         ("--gpu-memory 40", "the unit is missing"),
         ("--gpu-memory 0", "at least 1MiB"),
-        (&file("a.toml", "[task]\ngpus = { count = 1, model = [] }"), "line 2: task.gpus.model"),
-        (&file("b.toml", "[task]\ngpus = { count = 1, mem = '1GB' }"), "`memory`"),
-        (&file("c.sh", "#!/bin/sh\n#SBATCH -C v100|t4\n"), "no GPU is requested"),
-        (&file("d.sh", "#!/bin/sh\n#SBATCH -G 1 -C intel|amd\n"), "for alternatives"),
+        (
+            &file("a.toml", "[task]\ngpus = { count = 1, model = [] }"),
+            "line 2: task.gpus.model",
+        ),
+        (
+            &file("b.toml", "[task]\ngpus = { count = 1, mem = '1GB' }"),
+            "`memory`",
+        ),
+        (
+            &file("c.sh", "#!/bin/sh\n#SBATCH -C v100|t4\n"),
+            "no GPU is requested",
+        ),
+        (
+            &file("d.sh", "#!/bin/sh\n#SBATCH -G 1 -C intel|amd\n"),
+            "for alternatives",
+        ),
     ] {
         let answer = site.cli(&format!("submit {flags} -- true"));
         assert_eq!(answer.says(message).code, 2, "{answer}");
@@ -105,14 +136,21 @@ fn replay_reads_columns_by_name_and_lists_of_models() {
     let header = "num_gpu,name,cpu_milli,memory_mib";
     for (column, cell, placed) in [("", "", 3), (",gpu_spec", ",\"V100|T4\"", 2)] {
         let rows = ["p", "q", "r"].map(|name| format!("1,{name},1000,1{cell}\n"));
-        write(&site, "pods.csv", &format!("{header}{column}\n{}", rows.concat()));
+        write(
+            &site,
+            "pods.csv",
+            &format!("{header}{column}\n{}", rows.concat()),
+        );
         assert_eq!(site.json(&replay).one()["placed"], placed);
     }
     let live = site.mete(&[&replay[..], &["--mode", "live"]].concat());
     live.refused(2, "USAGE").says("no column 'creation_time'");
     for (rows, message) in [
         ("\r\n1,p,1.000,1", "line 3: cpu_milli '1.000'"),
-        ("1,p,1e3,1.0\n1,Total,1000,1", "line 3: remove this row of totals"),
+        (
+            "1,p,1e3,1.0\n1,Total,1000,1",
+            "line 3: remove this row of totals",
+        ),
         ("1,p,1,000,1", "line 2: expected 4 columns, found 5"),
         ("1,p,1,1\n1,p,1,1", "line 3: 'p' is listed twice"),
     ] {

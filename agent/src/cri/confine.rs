@@ -157,7 +157,12 @@ pub(super) fn open(path: &Path, to: &Confinement) -> io::Result<(File, bool)> {
 }
 
 /// Runs `work` with a user's file permissions.
-pub(super) fn as_user<T: Send>(uid: u32, gid: u32, groups: &[u32], work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub(super) fn as_user<T: Send>(
+    uid: u32,
+    gid: u32,
+    groups: &[u32],
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
     on_own_thread(|| {
         if rustix::process::geteuid().as_raw() != uid {
             // The real ids stay, so that the user cannot signal the agent.
@@ -173,7 +178,9 @@ pub(super) fn as_user<T: Send>(uid: u32, gid: u32, groups: &[u32], work: impl Fn
 /// Runs `work` on a throwaway thread, because the kernel keeps ids and namespaces per thread.
 pub(super) fn on_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
-        let joined = std::thread::Builder::new().spawn_scoped(scope, work)?.join();
+        let joined = std::thread::Builder::new()
+            .spawn_scoped(scope, work)?
+            .join();
         joined.unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
     })
 }

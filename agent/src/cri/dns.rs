@@ -21,11 +21,16 @@ const UPSTREAM_FILES: [&str; 3] = [
 
 /// The group's settings, completed from `file` or the node's if it names no server. With `None`,
 /// the runtime copies the node's file.
-pub(super) fn config(group: &ContainerGroup, file: Option<&Path>) -> Result<Option<DnsConfig>, String> {
+pub(super) fn config(
+    group: &ContainerGroup,
+    file: Option<&Path>,
+) -> Result<Option<DnsConfig>, String> {
     let own = group.resolver.clone().unwrap_or_default();
     let node = match (file, group.network) {
         _ if !own.servers.is_empty() => DnsConfig::default(),
-        (Some(file), _) => parse(&mete_common::text_file::read(file, "resolv.conf").map_err(|it| it.message)?),
+        (Some(file), _) => {
+            parse(&mete_common::text_file::read(file, "resolv.conf").map_err(|it| it.message)?)
+        }
         (None, GroupNetwork::Host) if group.resolver.is_none() => return Ok(None),
         (None, GroupNetwork::Host) => read(RESOLV_CONF),
         (None, GroupNetwork::Own) => without_loopback(),
@@ -42,7 +47,9 @@ pub(super) fn config(group: &ContainerGroup, file: Option<&Path>) -> Result<Opti
 fn without_loopback() -> DnsConfig {
     // An address with a zone, such as `fe80::1%eth0`, does not parse and is unreachable too.
     let is_reachable = |server: &String| {
-        server.parse().is_ok_and(|it: IpAddr| !it.is_loopback() && !it.is_unspecified())
+        server
+            .parse()
+            .is_ok_and(|it: IpAddr| !it.is_loopback() && !it.is_unspecified())
     };
     let node = read(RESOLV_CONF);
     for mut found in std::iter::once(node.clone()).chain(UPSTREAM_FILES.into_iter().map(read)) {
@@ -54,17 +61,24 @@ fn without_loopback() -> DnsConfig {
             return found;
         }
     }
-    tracing::warn!("containers with their own network cannot reach any name server of {RESOLV_CONF}; set tasks.resolv_conf");
+    tracing::warn!(
+        "containers with their own network cannot reach any name server of {RESOLV_CONF}; set tasks.resolv_conf"
+    );
     node
 }
 
 fn read(path: &str) -> DnsConfig {
-    parse(&String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()))
+    parse(&String::from_utf8_lossy(
+        &std::fs::read(path).unwrap_or_default(),
+    ))
 }
 
 fn parse(text: &str) -> DnsConfig {
     let mut config = DnsConfig::default();
-    for line in text.lines().filter_map(|line| line.split(['#', ';']).next()) {
+    for line in text
+        .lines()
+        .filter_map(|line| line.split(['#', ';']).next())
+    {
         let mut words = line.split_whitespace().map(str::to_owned);
         match words.next().as_deref() {
             Some("nameserver") => config.servers.extend(words.next()),
@@ -82,7 +96,9 @@ mod tests {
 
     #[test]
     fn parses_comments_tabs_and_repeated_keywords() {
-        let config = parse("#nameserver ::1\nnameserver\t10.0.0.1 # lab\r\ndomain a\nsearch b .\noptions ndots:2\noptions rotate");
+        let config = parse(
+            "#nameserver ::1\nnameserver\t10.0.0.1 # lab\r\ndomain a\nsearch b .\noptions ndots:2\noptions rotate",
+        );
         assert_eq!(config.servers, ["10.0.0.1"]);
         assert_eq!(config.searches, ["b"]);
         assert_eq!(config.options, ["ndots:2", "rotate"]);

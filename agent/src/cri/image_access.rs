@@ -36,11 +36,17 @@ struct Records {
 impl Records {
     fn is_private(&self, image: &Image) -> bool {
         let is_pending = |name: &String| {
-            self.intents.get(name).is_some_and(|it| it.public.as_ref() != Some(&image.id))
+            self.intents
+                .get(name)
+                .is_some_and(|it| it.public.as_ref() != Some(&image.id))
         };
         // A tag without an intent shows that the image also came another way, such as an import.
         let is_new = image.repo_tags.iter().all(is_pending)
-            && image.repo_tags.iter().chain(&image.repo_digests).any(is_pending);
+            && image
+                .repo_tags
+                .iter()
+                .chain(&image.repo_digests)
+                .any(is_pending);
         self.incomplete || is_new || self.private.contains_key(&image.id)
     }
 }
@@ -61,19 +67,30 @@ impl ImageAccess {
                 Some(Records { incomplete: true, ..Records::default() })
             })
         });
-        Self { records: Mutex::new(records.unwrap_or_default()), file }
+        Self {
+            records: Mutex::new(records.unwrap_or_default()),
+            file,
+        }
     }
 
     pub(super) fn allows(&self, image: &Image, identity: &str) -> bool {
         let records = self.records.lock();
-        !records.is_private(image) || records.private.get(&image.id).is_some_and(|it| it.contains(identity))
+        !records.is_private(image)
+            || records
+                .private
+                .get(&image.id)
+                .is_some_and(|it| it.contains(identity))
     }
 
     /// Call this before a pull with a personal login. `cached` is the image that has the name now.
     pub(super) fn begin(&self, name: &str, cached: Option<Image>) -> io::Result<()> {
         self.update(|records| {
             let public = cached.filter(|it| !records.is_private(it)).map(|it| it.id);
-            records.intents.entry(name.to_owned()).or_insert(Intent { pulls: 0, public }).pulls += 1;
+            records
+                .intents
+                .entry(name.to_owned())
+                .or_insert(Intent { pulls: 0, public })
+                .pulls += 1;
         })
     }
 
@@ -81,7 +98,11 @@ impl ImageAccess {
     pub(super) fn allow(&self, image: &Image, identity: &str) -> io::Result<()> {
         self.update(|records| {
             if records.is_private(image) {
-                records.private.entry(image.id.clone()).or_default().insert(identity.to_owned());
+                records
+                    .private
+                    .entry(image.id.clone())
+                    .or_default()
+                    .insert(identity.to_owned());
             }
         })
     }
@@ -99,9 +120,15 @@ impl ImageAccess {
         let mut next = records.clone();
         change(&mut next);
         // The counts need not be saved: no later agent process ends these pulls.
-        let is_same = next.private == records.private && next.intents.len() == records.intents.len();
+        let is_same =
+            next.private == records.private && next.intents.len() == records.intents.len();
         if let Some(file) = self.file.as_ref().filter(|_| !is_same) {
-            replace(file, &serde_json::to_vec(&next)?, 0o600, Sync::FileAndDirectory)?;
+            replace(
+                file,
+                &serde_json::to_vec(&next)?,
+                0o600,
+                Sync::FileAndDirectory,
+            )?;
         }
         *records = next;
         Ok(())

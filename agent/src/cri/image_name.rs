@@ -17,7 +17,9 @@ impl ImageName {
         let is_host = |it: &str| it.contains(['.', ':']) || it == "localhost";
         let (host, rest) = match name.split_once('/') {
             Some(("index.docker.io", rest)) => (DOCKER_HUB, rest),
-            Some((host, rest)) if is_host(host) || host.contains(char::is_uppercase) => (host, rest),
+            Some((host, rest)) if is_host(host) || host.contains(char::is_uppercase) => {
+                (host, rest)
+            }
             _ => (DOCKER_HUB, name),
         };
         let (tagged, digest) = rest.split_at(rest.find('@').unwrap_or(rest.len()));
@@ -25,14 +27,24 @@ impl ImageName {
         let is_official = host == DOCKER_HUB && !path.contains('/');
         Self {
             host: host.to_owned(),
-            path: if is_official { format!("library/{path}") } else { path.to_owned() },
-            version: if digest.is_empty() { format!(":{tag}") } else { digest.to_owned() },
+            path: if is_official {
+                format!("library/{path}")
+            } else {
+                path.to_owned()
+            },
+            version: if digest.is_empty() {
+                format!(":{tag}")
+            } else {
+                digest.to_owned()
+            },
         }
     }
 
     /// The values whose registry key covers this image, most specific first.
     pub(super) fn select<'a, T>(&self, all: impl IntoIterator<Item = (&'a String, T)>) -> Vec<T> {
-        let ranked = all.into_iter().filter_map(|(key, value)| Some((self.rank(key)?, value)));
+        let ranked = all
+            .into_iter()
+            .filter_map(|(key, value)| Some((self.rank(key)?, value)));
         let mut ranked: Vec<_> = ranked.collect();
         ranked.sort_by_key(|(rank, _)| std::cmp::Reverse(*rank));
         ranked.into_iter().map(|(_, value)| value).collect()
@@ -49,7 +61,11 @@ impl ImageName {
         };
         parts.next_if(|part| matches!(*part, "v1" | "v2"));
         let namespace: Vec<&str> = parts.collect();
-        let is_below = self.path.split('/').collect::<Vec<_>>().starts_with(&namespace);
+        let is_below = self
+            .path
+            .split('/')
+            .collect::<Vec<_>>()
+            .starts_with(&namespace);
         (is_below && host_matches(pattern, &self.host.to_lowercase()))
             .then(|| (namespace.len(), !pattern.contains('*')))
     }
@@ -59,7 +75,9 @@ fn host_matches(pattern: &str, host: &str) -> bool {
     let [(pattern, wanted_port), (host, port)] =
         [pattern, host].map(|it| it.split_once(':').unwrap_or((it, "")));
     let label_matches = |(pattern, label): (&str, &str)| match pattern.split_once('*') {
-        Some((start, end)) => label.strip_prefix(start).is_some_and(|it| it.ends_with(end)),
+        Some((start, end)) => label
+            .strip_prefix(start)
+            .is_some_and(|it| it.ends_with(end)),
         None => pattern == label,
     };
     wanted_port == port
@@ -96,7 +114,10 @@ mod tests {
         for (image, expected) in [
             ("busybox:1", &[hub][..]),
             ("library/busybox", &[hub]),
-            ("r.test:5000/team/a:1", &["r.test:5000/team/", "r.test:5000"]),
+            (
+                "r.test:5000/team/a:1",
+                &["r.test:5000/team/", "r.test:5000"],
+            ),
             ("r.test:5000/teams/a", &["r.test:5000"]),
             ("r.test/team/a", &["r.test", "*.test"]),
             ("r.test:6000/a", &[]),

@@ -6,9 +6,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use mete_proto::node::v1::RegistryLogin;
 use ring::digest::{SHA256, digest};
-use base64::prelude::{BASE64_STANDARD, Engine};
 
 use self::config::LoginFile;
 use super::api::AuthConfig;
@@ -62,9 +62,13 @@ impl Requester {
     /// Requesters with the same identity share private images. Pods differ only by their logins.
     /// `None` in an open cluster.
     pub(super) fn identity(&self) -> Option<String> {
-        let logins = self.supplied.iter().flat_map(prost::Message::encode_length_delimited_to_vec);
+        let logins = self
+            .supplied
+            .iter()
+            .flat_map(prost::Message::encode_length_delimited_to_vec);
         let logins = BASE64_STANDARD.encode(digest(&SHA256, &logins.collect::<Vec<u8>>()));
-        self.is_secure.then(|| format!("{}:{logins}", self.uid.unwrap_or(0)))
+        self.is_secure
+            .then(|| format!("{}:{logins}", self.uid.unwrap_or(0)))
     }
 
     pub(super) async fn logins(&self, node_file: Option<&Path>) -> Logins {
@@ -76,16 +80,23 @@ impl Requester {
         match blocking(move || user::lookup(&uid).map_err(|error| error.to_string())).await {
             Ok(user) => {
                 for path in files_of(user.as_ref()) {
-                    found.add_file(&path, user.as_ref(), &self.image, true).await;
+                    found
+                        .add_file(&path, user.as_ref(), &self.image, true)
+                        .await;
                 }
             }
-            Err(why) => found.notes.push(format!("cannot find the user's logins: {why}")),
+            Err(why) => found
+                .notes
+                .push(format!("cannot find the user's logins: {why}")),
         }
         if let Some(path) = node_file {
             found.add_file(path, None, &self.image, false).await;
         }
         if found.notes.is_empty() {
-            found.notes.push(format!("found no login for {} on this node", self.image.host));
+            found.notes.push(format!(
+                "found no login for {} on this node",
+                self.image.host
+            ));
         }
         found
     }
@@ -104,14 +115,24 @@ impl Logins {
         }
     }
 
-    async fn add_file(&mut self, path: &Path, user: Option<&TaskUser>, image: &ImageName, is_personal: bool) {
+    async fn add_file(
+        &mut self,
+        path: &Path,
+        user: Option<&TaskUser>,
+        image: &ImageName,
+        is_personal: bool,
+    ) {
         let (source, path, reader) = (path.display().to_string(), path.to_owned(), user.cloned());
         let file = match blocking(move || LoginFile::read(&path, reader.as_ref())).await {
             Ok(file) => file,
             Err(why) => return self.add(Err(why), &source, is_personal),
         };
         if let Some(program) = file.helper(image) {
-            self.add(helper::get(&program, &image.host, user).await, &program, is_personal);
+            self.add(
+                helper::get(&program, &image.host, user).await,
+                &program,
+                is_personal,
+            );
         }
         for auth in file.logins(image) {
             self.add(auth, &source, is_personal);
@@ -133,7 +154,9 @@ fn files_of(user: Option<&TaskUser>) -> Vec<PathBuf> {
     let files = [
         variable("REGISTRY_AUTH_FILE").or(podman(variable("XDG_RUNTIME_DIR").or(runtime))),
         podman(variable("XDG_CONFIG_HOME").or(in_home(".config"))),
-        variable("DOCKER_CONFIG").or(in_home(".docker")).map(|it| it.join("config.json")),
+        variable("DOCKER_CONFIG")
+            .or(in_home(".docker"))
+            .map(|it| it.join("config.json")),
     ];
     files.into_iter().flatten().collect()
 }
@@ -155,5 +178,6 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
     let done = tokio::time::timeout(TIMEOUT, tokio::task::spawn_blocking(work)).await;
-    done.map_err(|_| "timed out")?.map_err(|error| error.to_string())?
+    done.map_err(|_| "timed out")?
+        .map_err(|error| error.to_string())?
 }

@@ -262,7 +262,12 @@ fn own(cores: &Cores, container: &Container) -> Vec<u32> {
         .collect()
 }
 
-fn sandbox(agent: &str, launch: &Launch, group: &ContainerGroup, dns_config: Option<DnsConfig>) -> PodSandboxConfig {
+fn sandbox(
+    agent: &str,
+    launch: &Launch,
+    group: &ContainerGroup,
+    dns_config: Option<DnsConfig>,
+) -> PodSandboxConfig {
     let run = launch.run.as_str();
     PodSandboxConfig {
         // The runtime detects a repeated call by name, uid and attempt.

@@ -73,7 +73,11 @@ pub(super) async fn add_mounts(
         }
     }
     // NVIDIA's MPS works only with the `/dev/shm` that its device plugin mounts.
-    if wanted.mounts.iter().any(|it| it.container_path == "/dev/shm") {
+    if wanted
+        .mounts
+        .iter()
+        .any(|it| it.container_path == "/dev/shm")
+    {
         container.mounts.retain(|it| it.target != "/dev/shm");
     }
     let mounts = run.blocking(move || files.mounts(&group, &container)).await;

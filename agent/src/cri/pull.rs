@@ -11,17 +11,28 @@ use super::logins::{Login, Requester};
 use super::retry::is_temporary;
 
 /// The id of a local image that the requester may use.
-pub(super) async fn cached(cx: &RunContext, name: &str, who: &Requester) -> Result<Option<String>, CriError> {
+pub(super) async fn cached(
+    cx: &RunContext,
+    name: &str,
+    who: &Requester,
+) -> Result<Option<String>, CriError> {
     match (image_gc::find(cx, name).await?, who.identity()) {
         (Some(image), Some(identity)) => {
-            access(cx, move |it| Ok(it.allows(&image, &identity).then_some(image.id))).await
+            access(cx, move |it| {
+                Ok(it.allows(&image, &identity).then_some(image.id))
+            })
+            .await
         }
         (image, _) => Ok(image.map(|image| image.id)),
     }
 }
 
 /// Tries each login and then none, so that an expired login does not block a public image.
-pub(super) async fn with_logins(cx: &RunContext, name: &str, who: &Requester) -> Result<String, CriError> {
+pub(super) async fn with_logins(
+    cx: &RunContext,
+    name: &str,
+    who: &Requester,
+) -> Result<String, CriError> {
     let logins = who.logins(cx.shared.files.registry_auth.as_deref()).await;
     let mut first = None;
     for login in logins.all.into_iter().map(Some).chain([None]) {
@@ -37,8 +48,16 @@ pub(super) async fn with_logins(cx: &RunContext, name: &str, who: &Requester) ->
     Err(CriError::Refused(format!("({notes}) {error}")))
 }
 
-async fn attempt(cx: &RunContext, name: &str, who: &Requester, login: Option<Login>) -> Result<String, CriError> {
-    let intent = login.as_ref().filter(|it| it.is_personal).map(|_| who.image.to_string());
+async fn attempt(
+    cx: &RunContext,
+    name: &str,
+    who: &Requester,
+    login: Option<Login>,
+) -> Result<String, CriError> {
+    let intent = login
+        .as_ref()
+        .filter(|it| it.is_personal)
+        .map(|_| who.image.to_string());
     let pull = image_gc::pull(cx, name, login.map(|it| it.auth));
     let Some(identity) = who.identity() else {
         return pull.await;
@@ -69,5 +88,7 @@ async fn access<T: Send + 'static>(
     let shared = Arc::clone(&cx.shared);
     let done = cx.shared.blocking(move || work(&shared.image_access)).await;
     done.ok_or_else(|| CriError::Unavailable("the agent is stopping".to_owned()))?
-        .map_err(|error| CriError::Refused(format!("cannot save the list of private images: {error}")))
+        .map_err(|error| {
+            CriError::Refused(format!("cannot save the list of private images: {error}"))
+        })
 }

@@ -101,7 +101,13 @@ impl Default for Settings {
         Self {
             plugins: Plugins::default(),
             gpus: gpu::Selection::default(),
-            common: ["/dev/fuse", "/dev/infiniband/uverbs*", "/dev/infiniband/rdma_cm"].map(PathBuf::from).into(),
+            common: [
+                "/dev/fuse",
+                "/dev/infiniband/uverbs*",
+                "/dev/infiniband/rdma_cm",
+            ]
+            .map(PathBuf::from)
+            .into(),
             classes: Classes::default(),
             attributes: Vec::new(),
             rules: Vec::new(),
@@ -156,7 +162,12 @@ impl Devices {
     }
 
     /// Like [`Self::new`], with discovered GPUs.
-    pub(crate) fn with_gpus(settings: Settings, fixed: Vec<Listed>, known: &[KnownDevice], discovery: gpu::Discovery) -> Self {
+    pub(crate) fn with_gpus(
+        settings: Settings,
+        fixed: Vec<Listed>,
+        known: &[KnownDevice],
+        discovery: gpu::Discovery,
+    ) -> Self {
         let mut registry = Registry::new(settings.classes.clone(), settings.grace);
         registry.remember(known, Instant::now());
         Self(Arc::new_cyclic(|devices| Shared {
@@ -213,7 +224,9 @@ impl Devices {
             // The longest lists lose most, so that none hides the others.
             let mut counts = BTreeMap::<Option<String>, usize>::new();
             all.sort_by_cached_key(|it| {
-                let count = counts.entry(it.device.attributes.get(RESOURCE).cloned()).or_default();
+                let count = counts
+                    .entry(it.device.attributes.get(RESOURCE).cloned())
+                    .or_default();
                 *count += 1;
                 *count
             });

@@ -22,8 +22,14 @@ const NODES: &str = "sys/devices/system/node";
 /// The names that kernels have for one set of CPUs, each as a list and as a mask.
 type SetFiles = &'static [(&'static str, &'static str)];
 
-const CORE_CPUS: SetFiles = &[("thread_siblings_list", "thread_siblings"), ("core_cpus_list", "core_cpus")];
-const PACKAGE_CPUS: SetFiles = &[("core_siblings_list", "core_siblings"), ("package_cpus_list", "package_cpus")];
+const CORE_CPUS: SetFiles = &[
+    ("thread_siblings_list", "thread_siblings"),
+    ("core_cpus_list", "core_cpus"),
+];
+const PACKAGE_CPUS: SetFiles = &[
+    ("core_siblings_list", "core_siblings"),
+    ("package_cpus_list", "package_cpus"),
+];
 const CACHE_CPUS: SetFiles = &[("shared_cpu_list", "shared_cpu_map")];
 const NODE_CPUS: SetFiles = &[("cpulist", "cpumap")];
 
@@ -144,7 +150,11 @@ fn numa_nodes(files: &Files) -> BTreeMap<u32, u32> {
 /// The online NUMA nodes, from the kernel's list or else from their folders.
 pub(super) fn node_ids(files: &Files) -> BTreeSet<u32> {
     let listed = optional_list(files, &format!("{NODES}/online"));
-    if listed.is_empty() { files.numbered(NODES, "node") } else { listed }
+    if listed.is_empty() {
+        files.numbered(NODES, "node")
+    } else {
+        listed
+    }
 }
 
 pub(super) fn node_cpus(files: &Files, node: u32) -> BTreeSet<u32> {

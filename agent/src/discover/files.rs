@@ -73,7 +73,9 @@ impl Files {
 
     pub(super) fn read(&self, name: &str) -> io::Result<String> {
         let mut text = match &self.source {
-            Source::Roots(_) => String::from_utf8_lossy(&std::fs::read(self.path(name))?).into_owned(),
+            Source::Roots(_) => {
+                String::from_utf8_lossy(&std::fs::read(self.path(name))?).into_owned()
+            }
             Source::Captured(files) => {
                 let file = files.get(name).cloned();
                 file.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?
@@ -115,7 +117,9 @@ impl Files {
     /// The numbers of a folder's entries such as `cpu0` and `cpu1`.
     pub(super) fn numbered(&self, folder: &str, prefix: &str) -> BTreeSet<u32> {
         let names = self.names(folder).into_iter();
-        names.filter_map(|name| name.strip_prefix(prefix)?.parse().ok()).collect()
+        names
+            .filter_map(|name| name.strip_prefix(prefix)?.parse().ok())
+            .collect()
     }
 
     /// The number in a file, or `None` if it is missing or invalid. The kernel writes -1 for

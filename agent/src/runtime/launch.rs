@@ -18,8 +18,8 @@ use super::mailbox::Mailbox;
 use super::records::{MAX_BYTES, RunDirectory, cgroup_to_wire, limits_to_wire};
 use super::{Gate, GrantFile, Launch, exec, view};
 use crate::cgroup::{
-    CgroupName, Controller, DeviceRule, EnforcementLevel, Isolation, Limits, MIN_MEMORY, TaskCgroup, limit_disk,
-    resctrl,
+    CgroupName, Controller, DeviceRule, EnforcementLevel, Isolation, Limits, MIN_MEMORY,
+    TaskCgroup, limit_disk, resctrl,
 };
 use crate::device::access::{GpuIsolation, RDMA_DEVICES, gpu_nodes};
 use crate::device::slice;

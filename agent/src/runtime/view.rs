@@ -74,7 +74,9 @@ pub(crate) fn own(launch: &Launch) -> io::Result<ShimView> {
     let nodes = launch.edits.nodes.iter().map(node);
     // Bind mounts keep the host's permissions.
     let common = launch.edits.common.iter();
-    let common = common.filter(|it| !launch.edits.has_node(&it.task)).map(node);
+    let common = common
+        .filter(|it| !launch.edits.has_node(&it.task))
+        .map(node);
     let named = launch.edits.mounts.iter().map(|mount| ShimMount {
         host: text(&mount.host),
         task: text(&mount.task),
@@ -109,7 +111,9 @@ pub(crate) fn missing(launch: &Launch) -> Option<String> {
         .mounts
         .iter()
         // Vulkan's loader also finds the driver's files where the host has them.
-        .filter(|it| !(it.host.starts_with("/usr/share/vulkan") && it.task.starts_with("/etc/vulkan")))
+        .filter(|it| {
+            !(it.host.starts_with("/usr/share/vulkan") && it.task.starts_with("/etc/vulkan"))
+        })
         .map(|mount| (&mount.host, &mount.task));
     let (host, task) = nodes.chain(mounts).find(|(host, task)| host != task)?;
     let (host, task) = (host.display(), task.display());

@@ -161,7 +161,10 @@ impl Fill<'_> {
         let (view, budget) = (self.view, self.budget(number)?);
         let looked = self.looked.get(number)?;
         let shape = self.shapes.get(looked.shape)?;
-        let within = Exclusions { budget: Some(&budget), ..Exclusions::NOTHING };
+        let within = Exclusions {
+            budget: Some(&budget),
+            ..Exclusions::NOTHING
+        };
         if !looked.over_budget && self.scratch.search(shape, within).is_some() {
             return None;
         }
@@ -169,7 +172,11 @@ impl Fill<'_> {
         let idle = self.scratch.suitable(shape, &found.entry)?;
         let least = u64::from(least_of(view, looked));
         let exceeded = budget.0.iter().filter_map(|(class, left)| {
-            let wants = shape.shape.devices.iter().filter(|it| class.is_within(&it.class));
+            let wants = shape
+                .shape
+                .devices
+                .iter()
+                .filter(|it| class.is_within(&it.class));
             let each = wants.map(|it| u64::from(it.count).saturating_mul(it.milli.into()));
             let want = each.sum::<u64>().saturating_mul(least);
             (want > *left).then_some((class, want, *left))

@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::quota::{Charge, Kind, RoleQuota};
 use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, Timestamp};
 
-use crate::quota::{Budget, subclass_of};
 use crate::place::{self, PlacementRequest};
 use crate::quota::Targets;
+use crate::quota::{Budget, subclass_of};
 use crate::scratch::{Exclusions, Scratch, ShapeState};
 use crate::view::free::Free;
 use crate::view::kinds::{Amounts, add, amount};

@@ -232,7 +232,10 @@ mod tests {
                     break;
                 };
                 let (tasks, _) = going_on.book(next, &shape, (turn, left), (None, None));
-                assert_eq!(anew.book(other, &shape, (turn, left), (None, None)).0, tasks);
+                assert_eq!(
+                    anew.book(other, &shape, (turn, left), (None, None)).0,
+                    tasks
+                );
                 anew.move_agents();
                 left -= tasks;
                 found += 1;

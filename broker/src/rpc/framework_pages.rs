@@ -65,7 +65,11 @@ pub(super) fn free(state: &State, page: Page) -> wire::ViewResponse {
                 total: Some(write_resources(&agent.inventory.total)),
                 labels: agent.inventory.labels.clone(),
                 node_address: agent.inventory.node_address.clone(),
-                topology: agent.inventory.linked_topology().as_deref().map(write_topology),
+                topology: agent
+                    .inventory
+                    .linked_topology()
+                    .as_deref()
+                    .map(write_topology),
                 devices: agent.inventory.devices.iter().map(write_device).collect(),
             }),
             None => view.gone.push(id.to_string()),

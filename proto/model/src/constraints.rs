@@ -209,7 +209,9 @@ impl DevicePredicate {
             (MODEL, Test::In(models)) => is_one_of(models),
             (MODEL, Test::NotIn(models)) => !is_one_of(models),
             (MEMORY_MIB, Test::AtLeast(min)) if value.is_none() => {
-                let gib = attributes.get("memory_gib").and_then(|it| it.parse::<i64>().ok());
+                let gib = attributes
+                    .get("memory_gib")
+                    .and_then(|it| it.parse::<i64>().ok());
                 gib.is_some_and(|gib| gib.saturating_mul(1024) >= *min)
             }
             _ => test.holds(value),
@@ -480,7 +482,9 @@ impl Constraints {
     pub fn suitable<'a>(&self, free: &'a Resources, devices: &[Device]) -> Cow<'a, Resources> {
         let mut free = Cow::Borrowed(free);
         if !self.devices.is_empty() {
-            free.to_mut().devices.retain(|share| self.admit_share(share, devices));
+            free.to_mut()
+                .devices
+                .retain(|share| self.admit_share(share, devices));
         }
         free
     }

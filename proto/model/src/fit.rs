@@ -209,7 +209,8 @@ fn fit_under(
     topology: Option<&Topology>,
 ) -> Result<Resources, Miss> {
     amounts(shape, free, topology)?;
-    let has_only_links = |it: &Topology| it.cores.is_empty() && it.nodes.len() == 1 && !it.links.is_empty();
+    let has_only_links =
+        |it: &Topology| it.cores.is_empty() && it.nodes.len() == 1 && !it.links.is_empty();
     if let Some(topology) = topology.filter(|it| minds_places(shape) && !has_only_links(it)) {
         let place = |shape: &Shape, free: &Resources| places::pick(rules, shape, free, topology);
         return connected::place_by_links(shape, free, topology, place);
@@ -424,8 +425,8 @@ fn carve_under(
     }
     // Where only CPUs are to lie together, all of them can be picked at once.
     let count = by_amount(shape, free, topology, most);
-    let sum =
-        (count > 0 && shape.is_numbers()).then(|| rules.fit_on(&times(shape, count), free, topology));
+    let sum = (count > 0 && shape.is_numbers())
+        .then(|| rules.fit_on(&times(shape, count), free, topology));
     match sum {
         Some(Ok(sum)) => (sum, count),
         // Where a task lies matters to the next one.

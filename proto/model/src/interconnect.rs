@@ -60,12 +60,17 @@ impl<'a> Gpu<'a> {
             && is_same("link_group")
             && is_same("resource");
         let direct = parts().find_map(direct_links).unwrap_or(is_grouped.into());
-        usize::from(direct).saturating_mul(DIRECT_LINK).saturating_add(path)
+        usize::from(direct)
+            .saturating_mul(DIRECT_LINK)
+            .saturating_add(path)
     }
 }
 
 fn direct_links(part: &str) -> Option<u8> {
-    match part.strip_prefix("NV").or_else(|| part.strip_prefix("XGMI"))? {
+    match part
+        .strip_prefix("NV")
+        .or_else(|| part.strip_prefix("XGMI"))?
+    {
         "" => Some(1),
         count => count.parse().ok(),
     }
@@ -92,7 +97,10 @@ impl Inventory {
             return self.topology.clone();
         }
         // A machine that reports no topology is a single domain.
-        let flat = || Topology { nodes: vec![Node::default()], ..Topology::default() };
+        let flat = || Topology {
+            nodes: vec![Node::default()],
+            ..Topology::default()
+        };
         let mut topology = reported.cloned().unwrap_or_else(flat);
         let is_scored = |pair: &[DeviceId; 2]| gpus.iter().any(|gpu| pair.contains(&gpu.device.id));
         links.extend(topology.links.into_iter().filter(|pair| !is_scored(pair)));
@@ -119,5 +127,7 @@ fn weighted(gpus: &[Gpu<'_>], min_weight: usize) -> Vec<[DeviceId; 2]> {
     let is_flat = pairs.first().is_some_and(|(score, _)| scaled(*score) == 1);
     let times = |score| scaled(score).saturating_mul(if is_flat { 2 } else { 1 });
     let pairs = pairs.into_iter();
-    pairs.flat_map(|(score, pair)| std::iter::repeat_n(pair, times(score))).collect()
+    pairs
+        .flat_map(|(score, pair)| std::iter::repeat_n(pair, times(score)))
+        .collect()
 }

@@ -54,7 +54,11 @@ fn topology(offer: &Offer, inventory: &Inventory) -> Option<Topology> {
     let has_places = !resources.cores.is_empty() || !resources.local.is_empty();
     let has_choice = offer.slots != 1 && resources.devices.len() > (offer.slots as usize).max(1);
     if !has_choice {
-        return inventory.topology.as_deref().filter(|_| has_places).map(write_topology);
+        return inventory
+            .topology
+            .as_deref()
+            .filter(|_| has_places)
+            .map(write_topology);
     }
     let linked = inventory.linked_topology()?;
     (has_places || !linked.links.is_empty()).then(|| write_topology(&linked))

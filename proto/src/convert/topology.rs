@@ -274,7 +274,10 @@ pub fn write_topology(topology: &Topology) -> wire::Topology {
     let link = |repeats: &[[DeviceId; 2]]| wire::DeviceLink {
         one: repeats[0][0].to_string(),
         other: repeats[0][1].to_string(),
-        weight: u32::try_from(repeats.len()).ok().filter(|it| *it > 1).unwrap_or(0),
+        weight: u32::try_from(repeats.len())
+            .ok()
+            .filter(|it| *it > 1)
+            .unwrap_or(0),
     };
     let disk = |disk: &BlockDevice| wire::BlockDevice {
         name: disk.name.clone(),

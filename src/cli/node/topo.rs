@@ -92,7 +92,9 @@ fn diagram(machine: &Machine, states: &States) -> String {
         count(topology.cores.len(), "core"),
         count(threads, "CPU"),
     );
-    let unknown = Level::ALL.into_iter().filter(|level| !topology.knows(*level));
+    let unknown = Level::ALL
+        .into_iter()
+        .filter(|level| !topology.knows(*level));
     let unknown: Vec<&str> = unknown.map(Level::word).collect();
     if !unknown.is_empty() {
         text += &format!("unknown topology: {}\n", unknown.join(", "));
@@ -264,7 +266,11 @@ fn core_table(machine: &Machine) -> String {
 }
 
 fn domain(id: u32) -> String {
-    if id == Core::UNKNOWN { "-".to_owned() } else { id.to_string() }
+    if id == Core::UNKNOWN {
+        "-".to_owned()
+    } else {
+        id.to_string()
+    }
 }
 
 fn kind(core: &Core) -> &'static str {

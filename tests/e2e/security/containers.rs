@@ -27,7 +27,8 @@ fn restart_agent(cluster: &mut Cluster, flag: &str) {
 }
 
 fn write(cluster: &Cluster, who: &str, file: &str, content: &Value) {
-    let script = format!("umask 077; mkdir -p $(dirname {file}); rm -f {file}; echo '{content}' > {file}");
+    let script =
+        format!("umask 077; mkdir -p $(dirname {file}); rm -f {file}; echo '{content}' > {file}");
     cluster.sh(who, &script).done();
 }
 
@@ -35,7 +36,9 @@ fn write(cluster: &Cluster, who: &str, file: &str, content: &Value) {
 fn is_refused(cluster: &Cluster, who: &str, job: &str, reason: &str) {
     let job = cluster.submit(who, job);
     until(reason, || {
-        let shown = cluster.sh(who, &format!("mete batch show {job} -o json")).done();
+        let shown = cluster
+            .sh(who, &format!("mete batch show {job} -o json"))
+            .done();
         holds(shown.contains(reason), || shown)
     });
     cluster.sh(who, &format!("mete batch cancel --yes {job}"));
@@ -56,22 +59,39 @@ fn private_image(release: Release) {
     let run = format!("--image {image} -- cat /etc/issue");
     let login = json!({"auths": {host: {"auth": AUTH}}});
 
-    write(&cluster, U1, PODMAN, &json!({"auths": {host: {"username": "ada", "password": "old"}}}));
+    write(
+        &cluster,
+        U1,
+        PODMAN,
+        &json!({"auths": {host: {"username": "ada", "password": "old"}}}),
+    );
     write(&cluster, U1, DOCKER, &login);
     assert_eq!(cluster.run(U1, &run), "private");
     is_refused(&cluster, U2, &run, "found no login");
 
     restart_agent(&mut cluster, "--registry-auth=/run/auth.json");
-    cluster.sh(U2, &format!("mkdir .docker; ln -s ../../u1/{DOCKER} {DOCKER}")).done();
+    cluster
+        .sh(
+            U2,
+            &format!("mkdir .docker; ln -s ../../u1/{DOCKER} {DOCKER}"),
+        )
+        .done();
     is_refused(&cluster, U2, &run, "Permission denied");
     let id = cluster.admin("grep -o 'sha256:[0-9a-f]*' ../../n1/image-access");
-    cluster.admin(&format!("umask 022; echo 'run.image = {id:?}\nrun.pull = \"never\"' > ../job.toml"));
+    cluster.admin(&format!(
+        "umask 022; echo 'run.image = {id:?}\nrun.pull = \"never\"' > ../job.toml"
+    ));
     let never = "-f ../job.toml -- true";
     is_refused(&cluster, U2, never, "private to another user");
     cluster.run(U1, never);
 
     write(&cluster, U2, DOCKER, &json!({"auths": {host: AUTH}}));
-    is_refused(&cluster, U2, &run, "config.json: unexpected value at line 1");
+    is_refused(
+        &cluster,
+        U2,
+        &run,
+        "config.json: unexpected value at line 1",
+    );
     write(&cluster, "root@n1", "/run/auth.json", &login);
     assert_eq!(cluster.run(U2, &run), "private");
     let search = format!("cd ../..; grep -rlF {AUTH} m1 n1 batch logs || [ $? = 1 ]");
@@ -88,20 +108,43 @@ fn a_credential_helper_runs_as_the_user() {
     let host = image.split('/').next().expect("a host");
     let run = format!("--image {image} -- cat /etc/issue");
     write(&cluster, U1, DOCKER, &json!({"credsStore": "test"}));
-    is_refused(&cluster, U1, &run, "docker-credential-test: it is not in the agent's PATH");
+    is_refused(
+        &cluster,
+        U1,
+        &run,
+        "docker-credential-test: it is not in the agent's PATH",
+    );
 
     // The child would keep the helper's output open if it survived.
     let helper = "#!/bin/sh\nsleep 600 &\necho $1 $(cat) $(id -Gn) > ~/asked\ncat ~/reply";
-    cluster.admin(&format!("echo '{helper}' | install /dev/stdin /run/bin/docker-credential-test"));
+    cluster.admin(&format!(
+        "echo '{helper}' | install /dev/stdin /run/bin/docker-credential-test"
+    ));
     is_refused(&cluster, U1, &run, "it failed with exit status: 1");
-    write(&cluster, U1, "reply", &json!({"Username": "ada", "Secret": "secret"}));
-    write(&cluster, U1, DOCKER, &json!({"credsStore": "other", "credHelpers": {host: "test"}}));
+    write(
+        &cluster,
+        U1,
+        "reply",
+        &json!({"Username": "ada", "Secret": "secret"}),
+    );
+    write(
+        &cluster,
+        U1,
+        DOCKER,
+        &json!({"credsStore": "other", "credHelpers": {host: "test"}}),
+    );
     assert_eq!(cluster.run(U1, &run), "private");
-    assert_eq!(cluster.read("work/u1/asked"), format!("get {host} u1 lab\n"));
+    assert_eq!(
+        cluster.read("work/u1/asked"),
+        format!("get {host} u1 lab\n")
+    );
 
     // A public image stays usable for others, although it was pulled with a login.
     write(&cluster, U1, DOCKER, &json!({"credsStore": "test"}));
-    let public = format!("--image {} -- cat /etc/issue", containerd.serve_image("public"));
+    let public = format!(
+        "--image {} -- cat /etc/issue",
+        containerd.serve_image("public")
+    );
     assert_eq!([U1, U2].map(|who| cluster.run(who, &public)), ["public"; 2]);
 }
 
@@ -113,7 +156,9 @@ fn names_resolve_on_a_node_with_a_loopback_resolver() {
     if unshared.is_err() || !std::path::Path::new("/usr/sbin/dnsmasq").exists() {
         return mete_test_support::skip("DNS: needs a network namespace and dnsmasq");
     }
-    let up = std::process::Command::new("ip").args(["link", "set", "lo", "up"]).status();
+    let up = std::process::Command::new("ip")
+        .args(["link", "set", "lo", "up"])
+        .status();
     assert!(up.expect("ip runs").success());
     let Some((mut cluster, containerd)) = start(Release::Packaged) else {
         return;
@@ -128,15 +173,26 @@ fn names_resolve_on_a_node_with_a_loopback_resolver() {
          echo nameserver 192.0.2.2 > NetworkManager/no-stub-resolv.conf
          echo 'nameserver 192.0.2.3\nsearch lab.test' > own.conf",
     );
-    let dnsmasq = "exec /usr/sbin/dnsmasq -d -C /dev/null -R -h --host-record=db.lab.test,192.0.2.77";
-    cluster.site.place("dns", ["sh", "-c", dnsmasq].map(String::from).into());
+    let dnsmasq =
+        "exec /usr/sbin/dnsmasq -d -C /dev/null -R -h --host-record=db.lab.test,192.0.2.77";
+    cluster
+        .site
+        .place("dns", ["sh", "-c", dnsmasq].map(String::from).into());
     cluster.site.spawn("dns", &["unused"]);
     cluster.site.wait_for_log("dns", "started");
     cluster.bootstrap(&["n1", "login", "batch"]);
     let resolves = |cluster: &Cluster, network: &str, server: &str| {
-        cluster.sh(U1, &format!("echo 'run.image = {IMAGE:?}\nrun.network = {network:?}' > job.toml")).done();
+        cluster
+            .sh(
+                U1,
+                &format!("echo 'run.image = {IMAGE:?}\nrun.network = {network:?}' > job.toml"),
+            )
+            .done();
         let output = cluster.run(U1, "-f job.toml -- busybox nslookup -type=a db");
-        assert!(output.contains("192.0.2.77") && output.contains(server), "{output}");
+        assert!(
+            output.contains("192.0.2.77") && output.contains(server),
+            "{output}"
+        );
     };
     resolves(&cluster, "host", "127.0.0.53");
     resolves(&cluster, "own", "192.0.2.1");

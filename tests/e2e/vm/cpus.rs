@@ -70,7 +70,9 @@ struct Hidden(String);
 impl Hidden {
     fn new(folder: &str) -> Self {
         let path = format!("/sys/devices/system/{folder}");
-        let status = Command::new("mount").args(["-t", "tmpfs", "none", &path]).status();
+        let status = Command::new("mount")
+            .args(["-t", "tmpfs", "none", &path])
+            .status();
         assert!(status.expect("mount").success());
         Self(path)
     }
@@ -97,7 +99,9 @@ fn jobs_survive_an_upgrade_that_finds_another_topology() {
     let aligned = cluster.site.mete(&aligned).done();
     until("the alignment to be refused", || {
         let why = cluster.site.mete(&["why", "job", &aligned]);
-        holds(why.stdout.contains("numa topology is unknown"), || why.to_string())
+        holds(why.stdout.contains("numa topology is unknown"), || {
+            why.to_string()
+        })
     });
 
     cluster.site.kill(AGENT);

@@ -46,13 +46,19 @@ impl LoginFile {
             let file = File::from(open(path, flags, Mode::empty())?);
             let (found, mut bytes) = (file.metadata()?, Vec::new());
             if !found.is_file() || found.len() > MAX_FILE_BYTES {
-                return Err(io::Error::other("it is not a regular file of at most 1 MiB"));
+                return Err(io::Error::other(
+                    "it is not a regular file of at most 1 MiB",
+                ));
             }
             file.take(found.len()).read_to_end(&mut bytes)?;
             Ok(bytes)
         };
         let bytes = user.map_or_else(read, |it| as_user(it.uid, it.gid, &it.groups, read));
-        Self::parse(&if_found(bytes).map_err(|error| error.to_string())?.unwrap_or_default())
+        Self::parse(
+            &if_found(bytes)
+                .map_err(|error| error.to_string())?
+                .unwrap_or_default(),
+        )
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, String> {
@@ -63,7 +69,11 @@ impl LoginFile {
         }
         // serde's own message may quote a secret.
         serde_json::from_str(text).map_err(|error| {
-            let what = if error.is_data() { "unexpected value" } else { "invalid JSON" };
+            let what = if error.is_data() {
+                "unexpected value"
+            } else {
+                "invalid JSON"
+            };
             format!("{what} at line {}, column {}", error.line(), error.column())
         })
     }
@@ -76,15 +86,24 @@ impl LoginFile {
     }
 
     pub(super) fn logins(&self, image: &ImageName) -> Vec<Result<AuthConfig, String>> {
-        image.select(self.auths.iter().flatten().map(|(key, entry)| (key, entry.decode())))
+        image.select(
+            self.auths
+                .iter()
+                .flatten()
+                .map(|(key, entry)| (key, entry.decode())),
+        )
     }
 }
 
 impl Entry {
     fn decode(&self) -> Result<AuthConfig, String> {
-        let [encoded, username, password, token] =
-            [&self.auth, &self.username, &self.password, &self.identitytoken]
-                .map(|it| it.as_deref().unwrap_or_default());
+        let [encoded, username, password, token] = [
+            &self.auth,
+            &self.username,
+            &self.password,
+            &self.identitytoken,
+        ]
+        .map(|it| it.as_deref().unwrap_or_default());
         if encoded.is_empty() {
             return Ok(auth(username, password, token));
         }
@@ -103,7 +122,9 @@ mod tests {
 
     fn login(entry: &str) -> Result<[String; 3], String> {
         let text = format!("\u{feff}{{\"auths\":\r\n{{\"r.test\":{entry}}},\"credsStore\":null}}");
-        let it = LoginFile::parse(text.as_bytes())?.logins(&ImageName::parse("r.test/a")).remove(0)?;
+        let it = LoginFile::parse(text.as_bytes())?
+            .logins(&ImageName::parse("r.test/a"))
+            .remove(0)?;
         Ok([it.username, it.password, it.identity_token])
     }
 
@@ -112,7 +133,10 @@ mod tests {
         for (entry, expected) in [
             (r#"{"auth":"YTpiOmM="}"#, ["a", "b:c", ""]),
             (r#"{"auth":"YTpiCg"}"#, ["a", "b", ""]),
-            (r#"{"username":"a","password":"b","email":null}"#, ["a", "b", ""]),
+            (
+                r#"{"username":"a","password":"b","email":null}"#,
+                ["a", "b", ""],
+            ),
             (r#"{"auth":"YTo=","identitytoken":"t"}"#, ["", "", "t"]),
         ] {
             assert_eq!(login(entry).expect(entry), expected);

@@ -31,11 +31,19 @@ struct Reply {
 }
 
 /// Runs `program get` as `user`. The login is empty if the helper has none for `host`.
-pub(super) async fn get(program: &str, host: &str, user: Option<&TaskUser>) -> Result<AuthConfig, String> {
+pub(super) async fn get(
+    program: &str,
+    host: &str,
+    user: Option<&TaskUser>,
+) -> Result<AuthConfig, String> {
     if program.contains('/') {
         return Err("a helper's name must not contain '/'".to_owned());
     }
-    let server = if host == DOCKER_HUB { DOCKER_HUB_KEY } else { host };
+    let server = if host == DOCKER_HUB {
+        DOCKER_HUB_KEY
+    } else {
+        host
+    };
     match tokio::time::timeout(TIMEOUT, ask(program, server, user)).await {
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
             Err("it is not in the agent's PATH".to_owned())
@@ -47,8 +55,15 @@ pub(super) async fn get(program: &str, host: &str, user: Option<&TaskUser>) -> R
 
 async fn ask(program: &str, server: &str, user: Option<&TaskUser>) -> io::Result<AuthConfig> {
     let mut command = Command::new(program);
-    command.arg("get").current_dir("/").env_remove("NOTIFY_SOCKET").kill_on_drop(true);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+    command
+        .arg("get")
+        .current_dir("/")
+        .env_remove("NOTIFY_SOCKET")
+        .kill_on_drop(true);
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
     let mut child = match user {
         Some(user) => spawn_as(command, user)?,
         None => command.spawn()?,
@@ -58,7 +73,10 @@ async fn ask(program: &str, server: &str, user: Option<&TaskUser>) -> io::Result
         let _may_not_read = stdin.write_all(server.as_bytes()).await;
     }
     if let Some(stdout) = child.stdout.take() {
-        stdout.take(MAX_OUTPUT_BYTES).read_to_end(&mut output).await?;
+        stdout
+            .take(MAX_OUTPUT_BYTES)
+            .read_to_end(&mut output)
+            .await?;
     }
     let status = child.wait().await?;
     match serde_json::from_slice::<Reply>(&output) {
@@ -66,13 +84,18 @@ async fn ask(program: &str, server: &str, user: Option<&TaskUser>) -> io::Result
         _ if !status.success() => Err(io::Error::other(format!("it failed with {status}"))),
         Ok(reply) if reply.username == "<token>" => Ok(auth("", "", &reply.secret)),
         Ok(reply) => Ok(auth(&reply.username, &reply.secret, "")),
-        Err(_) => Err(io::Error::other("it printed no JSON with Username and Secret")),
+        Err(_) => Err(io::Error::other(
+            "it printed no JSON with Username and Secret",
+        )),
     }
 }
 
 /// A helper may run commands from the user's own settings. It is the first process of a new PID
 /// namespace, so none of them outlives it.
-#[expect(unsafe_code, reason = "Command cannot set supplementary groups or namespaces")]
+#[expect(
+    unsafe_code,
+    reason = "Command cannot set supplementary groups or namespaces"
+)]
 fn spawn_as(mut command: Command, user: &TaskUser) -> io::Result<Child> {
     command.env_clear().env("HOME", &user.home);
     command.env("XDG_RUNTIME_DIR", format!("/run/user/{}", user.uid));

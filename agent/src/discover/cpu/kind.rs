@@ -16,7 +16,11 @@ const INTEL_PMUS: [(&str, CoreKind); 3] = [
 ];
 
 /// Measures of a CPU's speed, the most reliable first.
-const SPEEDS: [&str; 3] = ["cpu_capacity", "cpufreq/base_frequency", "cpufreq/cpuinfo_max_freq"];
+const SPEEDS: [&str; 3] = [
+    "cpu_capacity",
+    "cpufreq/base_frequency",
+    "cpufreq/cpuinfo_max_freq",
+];
 
 /// Cores of one design differ in speed by up to this much, since the best ones boost higher.
 const TOLERANCE_PERCENT: u64 = 10;
@@ -43,11 +47,17 @@ pub(super) fn read(files: &Files, online: &BTreeSet<u32>) -> BTreeMap<u32, CoreK
             None => split(&speeds, TOLERANCE_PERCENT),
         }
     });
-    online.iter().copied().zip(by_speed.unwrap_or_default()).collect()
+    online
+        .iter()
+        .copied()
+        .zip(by_speed.unwrap_or_default())
+        .collect()
 }
 
 fn arm_design(files: &Files, cpu: u32) -> Option<u64> {
-    let text = files.read(&format!("{FOLDER}/cpu{cpu}/regs/identification/midr_el1")).ok()?;
+    let text = files
+        .read(&format!("{FOLDER}/cpu{cpu}/regs/identification/midr_el1"))
+        .ok()?;
     let midr = u64::from_str_radix(text.trim().trim_start_matches("0x"), 16).ok()?;
     Some(midr & MIDR_DESIGN)
 }
@@ -55,7 +65,10 @@ fn arm_design(files: &Files, cpu: u32) -> Option<u64> {
 /// Gives all CPUs of one design the same speed, so that they are of one kind.
 fn slowest_of_design(designs: &[u64], speeds: &[u64]) -> Vec<u64> {
     let slowest = |design| {
-        let alike = designs.iter().zip(speeds).filter(|(other, _)| *other == design);
+        let alike = designs
+            .iter()
+            .zip(speeds)
+            .filter(|(other, _)| *other == design);
         alike.map(|(_, speed)| *speed).min()
     };
     designs.iter().filter_map(slowest).collect()
@@ -64,10 +77,24 @@ fn slowest_of_design(designs: &[u64], speeds: &[u64]) -> Vec<u64> {
 /// The kind for each speed, or `None` if no gap exceeds the tolerance.
 fn split(speeds: &[u64], tolerance_percent: u64) -> Option<Vec<CoreKind>> {
     let steps: BTreeSet<u64> = speeds.iter().copied().collect();
-    let gaps = steps.iter().zip(steps.iter().skip(1)).filter_map(|(slow, fast)| {
-        Some((fast.abs_diff(*slow).saturating_mul(100).checked_div(*slow)?, *fast))
-    });
+    let gaps = steps
+        .iter()
+        .zip(steps.iter().skip(1))
+        .filter_map(|(slow, fast)| {
+            Some((
+                fast.abs_diff(*slow)
+                    .saturating_mul(100)
+                    .checked_div(*slow)?,
+                *fast,
+            ))
+        });
     let (_, fast) = gaps.max().filter(|(gap, _)| *gap > tolerance_percent)?;
-    let kind = |speed: &u64| if *speed < fast { CoreKind::Efficient } else { CoreKind::Performance };
+    let kind = |speed: &u64| {
+        if *speed < fast {
+            CoreKind::Efficient
+        } else {
+            CoreKind::Performance
+        }
+    };
     Some(speeds.iter().map(kind).collect())
 }

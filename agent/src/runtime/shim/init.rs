@@ -195,7 +195,9 @@ fn make(view: &ShimView) -> Result<(), Failed> {
             mount_remount(&*mount.task, flags, "").map_err(at(&mount.task))?;
         }
     }
-    mount_points.seal().map_err(at("make the mount points read-only"))?;
+    mount_points
+        .seal()
+        .map_err(at("make the mount points read-only"))?;
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount("proc", "/proc", "proc", flags, None).map_err(at("mount /proc"))
 }

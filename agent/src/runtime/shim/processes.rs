@@ -8,7 +8,7 @@ use std::path::Path;
 
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 
-use crate::cgroup::{MemoryPeak, Isolation, TaskCgroup};
+use crate::cgroup::{Isolation, MemoryPeak, TaskCgroup};
 use crate::runtime::identity::{self, ProcessStat};
 
 /// A bound on one walk: more processes than any pids limit lets a task have.

@@ -80,7 +80,7 @@ impl Node {
         let isolation = Arc::new(Isolation::probe("/proc".as_ref(), None, &agent, part));
         let (sender, events) = mpsc::channel(1024);
         let config = CriConfig {
-        files: mete_agent::cri::NodeFiles::default(),
+            files: mete_agent::cri::NodeFiles::default(),
             drivers: mete_agent::device::Drivers::default(),
             run_directory: directory.join("runs"),
             boot_id: BOOT.to_owned(),

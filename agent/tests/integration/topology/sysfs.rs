@@ -9,7 +9,10 @@ use super::{Machine, TWO_SOCKETS, topology};
 
 fn files_below(path: &Path) -> Vec<PathBuf> {
     match std::fs::read_dir(path) {
-        Ok(entries) => entries.flatten().flat_map(|entry| files_below(&entry.path())).collect(),
+        Ok(entries) => entries
+            .flatten()
+            .flat_map(|entry| files_below(&entry.path()))
+            .collect(),
         Err(_) => vec![path.to_owned()],
     }
 }
@@ -19,7 +22,10 @@ impl Machine {
     fn without(self, parts: &[&str]) -> Self {
         let sysfs = self.roots().sysfs;
         for file in files_below(&sysfs) {
-            let name = file.strip_prefix(&sysfs).expect("in sysfs").to_string_lossy();
+            let name = file
+                .strip_prefix(&sysfs)
+                .expect("in sysfs")
+                .to_string_lossy();
             if parts.iter().any(|part| name.contains(part)) {
                 std::fs::remove_file(&file).expect("writable");
             }
@@ -30,7 +36,10 @@ impl Machine {
     /// Writes one word to this file of each CPU.
     fn set_per_cpu(&self, file: &str, words: &str) {
         for (cpu, word) in words.split(' ').enumerate() {
-            let path = self.roots().sysfs.join(format!("devices/system/cpu/cpu{cpu}/{file}"));
+            let path = self
+                .roots()
+                .sysfs
+                .join(format!("devices/system/cpu/cpu{cpu}/{file}"));
             std::fs::create_dir_all(path.parent().expect("a folder")).expect("writable");
             std::fs::write(path, word).expect("writable");
         }
@@ -47,7 +56,10 @@ pub(super) fn refused_levels(inventory: &Inventory) -> String {
     let refused = Level::ALL.into_iter().filter_map(|level| {
         fit(level, false).expect("only a preference");
         let reason = fit(level, true).err()?.to_string();
-        assert!(reason.ends_with(&format!("{level} topology is unknown")), "{reason}");
+        assert!(
+            reason.ends_with(&format!("{level} topology is unknown")),
+            "{reason}"
+        );
         Some(level.word())
     });
     refused.collect::<Vec<_>>().join(" ")
@@ -94,7 +106,11 @@ fn refuses_alignment_to_unknown_levels() {
         (TWO_SOCKETS, &["node1/cpu"], "core cache numa socket"),
     ] {
         let inventory = Machine::new(description).without(missing).offered();
-        assert_eq!(refused_levels(&inventory), refused, "{description} without {missing:?}");
+        assert_eq!(
+            refused_levels(&inventory),
+            refused,
+            "{description} without {missing:?}"
+        );
     }
 }
 
@@ -108,7 +124,13 @@ fn tells_big_cores_from_little_ones() {
         (&[(capacity, "400 1024 410 870")][..], "EPEP"),
         (&[(capacity, "800 800 1024 1024"), one_design], "...."),
         (&[(capacity, "950 990 1000 1024"), two_designs], "EEPP"),
-        (&[(capacity, "1024 1024 1024 1024"), (base, "2100 2100 1500 1500")], "PPEE"),
+        (
+            &[
+                (capacity, "1024 1024 1024 1024"),
+                (base, "2100 2100 1500 1500"),
+            ],
+            "PPEE",
+        ),
         (&[(max, "5100 4900 3300 3300")], "PPEE"),
         (&[(max, "5100 4900 4900 4700")], "...."),
         (&[(max, "5100 3300")], "...."),
@@ -118,11 +140,15 @@ fn tells_big_cores_from_little_ones() {
         for (file, words) in files {
             machine.set_per_cpu(file, words);
         }
-        let kinds = machine.look().cores.into_iter().map(|core| match core.kind {
-            CoreKind::Plain => '.',
-            CoreKind::Performance => 'P',
-            CoreKind::Efficient => 'E',
-        });
+        let kinds = machine
+            .look()
+            .cores
+            .into_iter()
+            .map(|core| match core.kind {
+                CoreKind::Plain => '.',
+                CoreKind::Performance => 'P',
+                CoreKind::Efficient => 'E',
+            });
         assert_eq!(String::from_iter(kinds), expected, "{files:?}");
     }
 }

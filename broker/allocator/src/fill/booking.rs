@@ -39,7 +39,11 @@ impl Fill<'_> {
         let (role_table, claim) = (self.role_table.as_ref()?, self.looked.get(head)?.claim);
         claim.shape.devices.first()?;
         let (_, role) = self.view.role_entries.find(&claim.role)?;
-        role_table.budget((self.view, &self.scratch.taken), (role, &claim.shape), self.pass)
+        role_table.budget(
+            (self.view, &self.scratch.taken),
+            (role, &claim.shape),
+            self.pass,
+        )
     }
 
     /// Books up to `most` tasks, agent after agent: how many, and whether there was no room for the
@@ -62,7 +66,10 @@ impl Fill<'_> {
         let mut is_full = false;
         while placed < most && !is_full && !self.is_over() {
             let budget = has_budget.then(|| self.budget(head)).flatten();
-            let hidden = Exclusions { budget: budget.as_ref(), ..hidden };
+            let hidden = Exclusions {
+                budget: budget.as_ref(),
+                ..hidden
+            };
             let found = if is_simple {
                 search.next(&mut self.scratch, (&shape, hidden))
             } else {
@@ -151,7 +158,10 @@ impl Fill<'_> {
         most: u32,
     ) -> u32 {
         let budget = hidden.budget.and_then(|_| self.budget(head));
-        let hidden = Exclusions { budget: budget.as_ref(), ..hidden };
+        let hidden = Exclusions {
+            budget: budget.as_ref(),
+            ..hidden
+        };
         let (Some(contender), Some(looked)) =
             (self.contenders.get(number), self.looked.get_mut(head))
         else {
@@ -166,7 +176,9 @@ impl Fill<'_> {
         let classes = role_table.and_then(|it| it.classes(self.view, role, shape.shape));
         // A bundle must get the devices with which it was found to be within the budget.
         let classes = classes.filter(|_| budget.is_none() || !looked.bundle);
-        let (count, named) = self.scratch.book(found, shape, (head, most), (classes, budget));
+        let (count, named) = self
+            .scratch
+            .book(found, shape, (head, most), (classes, budget));
         looked.placed = looked.placed.saturating_add(count);
         if self.view.reservation(looked.framework, looked.id).is_some() {
             self.served.push((looked.framework, looked.id));
@@ -231,7 +243,10 @@ impl Fill<'_> {
         if looked.capped || due < least {
             return;
         }
-        let hidden = Exclusions { budget: budget.as_ref(), ..looked.hidden(view, self.pass) };
+        let hidden = Exclusions {
+            budget: budget.as_ref(),
+            ..looked.hidden(view, self.pass)
+        };
         let mut asked = PlacementRequest {
             shape,
             hidden,

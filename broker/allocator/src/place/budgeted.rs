@@ -20,11 +20,15 @@ pub(super) fn choose(
     let charge = |budget: &mut Budget, found: &Found, tasks: u32| {
         let topology = view.topology(found.entry.agent);
         let free = scratch.suitable(asked.shape, &found.entry);
-        free.map_or(0, |free| budget.carve(asked.shape.shape, (&free, topology), tasks).1)
+        free.map_or(0, |free| {
+            budget.carve(asked.shape.shape, (&free, topology), tasks).1
+        })
     };
     let attempt = |rooms: &[Room]| -> Result<Vec<(Found, u32)>, u32> {
         let (chosen, mut left) = (in_order(view, among(view, asked, rooms)?), budget.clone());
-        let fits = chosen.iter().all(|(found, tasks)| charge(&mut left, found, *tasks) == *tasks);
+        let fits = chosen
+            .iter()
+            .all(|(found, tasks)| charge(&mut left, found, *tasks) == *tasks);
         fits.then_some(chosen).ok_or(0)
     };
     let constraints = &asked.shape.want.terms.constraints;
@@ -42,7 +46,13 @@ pub(super) fn choose(
         });
         rooms.filter(|room| room.tasks > 0).collect()
     };
-    let nothing = Budget(budget.0.iter().map(|(class, _)| (class.clone(), 0)).collect());
+    let nothing = Budget(
+        budget
+            .0
+            .iter()
+            .map(|(class, _)| (class.clone(), 0))
+            .collect(),
+    );
     attempt(rooms)
         .or_else(|_| attempt(&handed_out(budget)))
         .or_else(|have| attempt(&handed_out(&nothing)).map_err(|other| have.max(other)))

@@ -23,7 +23,9 @@ pub(crate) fn subclass_of<'a>(shape: &Shape, kind: &'a Kind) -> Option<&'a Class
         return None;
     };
     let mut wants = shape.devices.iter();
-    wants.any(|want| *class != want.class && class.is_within(&want.class)).then_some(class)
+    wants
+        .any(|want| *class != want.class && class.is_within(&want.class))
+        .then_some(class)
 }
 
 impl RoleTable {
@@ -38,7 +40,9 @@ impl RoleTable {
         let bounds = view.numbered_kinds().filter_map(|(kind, number)| {
             let class = subclass_of(shape, kind)?;
             let below_limits = self.room(role, &[(number, 1)], Pass::Spill).tasks;
-            let left = self.unreserved(view, taken, (role, number), pass).min(below_limits.into());
+            let left = self
+                .unreserved(view, taken, (role, number), pass)
+                .min(below_limits.into());
             (left < view.free.get(number)).then(|| (class.clone(), left))
         });
         Some(Budget(bounds.collect())).filter(|budget| !budget.0.is_empty())
@@ -48,14 +52,24 @@ impl RoleTable {
 impl Budget {
     /// The thousandths of a class in some resources.
     pub(crate) fn amount(resources: &Resources, class: &ClassPath) -> u64 {
-        let shares = resources.devices.iter().filter(|it| it.class.is_within(class));
+        let shares = resources
+            .devices
+            .iter()
+            .filter(|it| it.class.is_within(class));
         shares.map(|share| u64::from(share.milli)).sum()
     }
 
     /// The free resources without the devices that exceed the budget.
-    pub(crate) fn trim<'r>(&self, shape: &Shape, mut free: Cow<'r, Resources>) -> Cow<'r, Resources> {
+    pub(crate) fn trim<'r>(
+        &self,
+        shape: &Shape,
+        mut free: Cow<'r, Resources>,
+    ) -> Cow<'r, Resources> {
         for (class, left) in &self.0 {
-            let wants = shape.devices.iter().filter(|want| class.is_within(&want.class));
+            let wants = shape
+                .devices
+                .iter()
+                .filter(|want| class.is_within(&want.class));
             let each = wants.map(|want| want.milli).min().unwrap_or(0);
             let mut shares = left.checked_div(each.into()).unwrap_or(0);
             free.to_mut().devices.retain(|device| {
@@ -77,8 +91,11 @@ impl Budget {
         free: &Resources,
         topology: Option<&Topology>,
     ) -> Option<Resources> {
-        let is_covered =
-            |task: &Resources| self.0.iter().all(|(class, left)| Self::amount(task, class) <= *left);
+        let is_covered = |task: &Resources| {
+            self.0
+                .iter()
+                .all(|(class, left)| Self::amount(task, class) <= *left)
+        };
         let mut task = fit_on(shape, free, topology).ok()?;
         if !is_covered(&task) {
             let trimmed = self.trim(shape, Cow::Borrowed(free));

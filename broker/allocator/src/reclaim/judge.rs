@@ -384,7 +384,8 @@ impl<'a> Judge<'a> {
 
     /// Resources of an agent without the devices that constraints or subclass quotas rule out.
     pub(super) fn suitable<'r>(&self, agent: usize, free: &'r Resources) -> Cow<'r, Resources> {
-        self.budget_on(agent, free).trim(&self.claim.shape, self.admitted(agent, free))
+        self.budget_on(agent, free)
+            .trim(&self.claim.shape, self.admitted(agent, free))
     }
 
     /// Whether the claim's constraints let it use any of what a unit holds of a kind.

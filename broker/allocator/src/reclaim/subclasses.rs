@@ -27,18 +27,36 @@ impl Judge<'_> {
         for (level, role) in levels.filter(|(_, role)| !planner.is_root(*role)) {
             bounds.extend(roles[role].limit.keys().filter_map(|kind| {
                 let class = subclass_of(shape, kind)?.clone();
-                let held = [planner.used(role), &roles[role].offered, &roles[role].promised];
+                let held = [
+                    planner.used(role),
+                    &roles[role].offered,
+                    &roles[role].promised,
+                ];
                 let used = held.iter().map(|charge| charge.get(kind)).sum();
                 let max = planner.limit(role, kind);
-                Some(SubclassBound { class, level, used, max })
+                Some(SubclassBound {
+                    class,
+                    level,
+                    used,
+                    max,
+                })
             }));
         }
-        let reserved = planner.cluster().managed.iter().filter(|_| planner.has_reserves());
+        let reserved = planner
+            .cluster()
+            .managed
+            .iter()
+            .filter(|_| planner.has_reserves());
         bounds.extend(reserved.filter_map(|kind| {
             let class = subclass_of(shape, kind)?.clone();
             let used = Some(self.reserved_by_others(kind)).filter(|idle| *idle > 0)?;
             let (level, max) = (usize::MAX, planner.idle(kind));
-            Some(SubclassBound { class, level, used, max })
+            Some(SubclassBound {
+                class,
+                level,
+                used,
+                max,
+            })
         }));
         bounds
     }
@@ -49,8 +67,16 @@ impl Judge<'_> {
         let mut below = vec![0_u64; roles.len()];
         for (place, role) in roles.iter().enumerate().rev() {
             if let Some(parent) = role.parent.filter(|_| !self.is_on_path(place)) {
-                let held = self.planner.used(place).get(kind).saturating_add(role.offered.get(kind));
-                let idle = role.reserve.get(kind).saturating_sub(held).max(below[place]);
+                let held = self
+                    .planner
+                    .used(place)
+                    .get(kind)
+                    .saturating_add(role.offered.get(kind));
+                let idle = role
+                    .reserve
+                    .get(kind)
+                    .saturating_sub(held)
+                    .max(below[place]);
                 below[parent] = below[parent].saturating_add(idle);
             }
         }
@@ -62,8 +88,13 @@ impl Judge<'_> {
         let left = |bound: &SubclassBound| {
             let units = victims.clone().map(|unit| self.planner.unit(*unit));
             let units = units.filter(|unit| self.meets[unit.role] <= bound.level);
-            let freed = units.map(|unit| Budget::amount(&unit.resources, &bound.class)).sum();
-            (bound.class.clone(), bound.max.saturating_add(freed).saturating_sub(bound.used))
+            let freed = units
+                .map(|unit| Budget::amount(&unit.resources, &bound.class))
+                .sum();
+            (
+                bound.class.clone(),
+                bound.max.saturating_add(freed).saturating_sub(bound.used),
+            )
         };
         Budget(self.subclass_bounds.iter().map(left).collect())
     }
@@ -71,7 +102,9 @@ impl Judge<'_> {
     /// The budget on one agent, where the units whose devices are in `free` have left.
     pub(super) fn budget_on(&self, agent: usize, free: &Resources) -> Budget {
         let is_free = |held: &DeviceShare| {
-            free.devices.iter().any(|it| it.id == held.id && it.milli >= held.milli)
+            free.devices
+                .iter()
+                .any(|it| it.id == held.id && it.milli >= held.milli)
         };
         self.budget(self.planner.on_agent[agent].iter().filter(|unit| {
             let unit = self.planner.unit(**unit);
@@ -85,7 +118,9 @@ impl Judge<'_> {
         budget.0.is_empty()
             || trial.tasks.iter().all(|(&agent, &tasks)| {
                 let free = trial.free(self, agent);
-                self.carve_within(&mut budget, agent, (&self.claim.shape, &free), tasks).1 == tasks
+                self.carve_within(&mut budget, agent, (&self.claim.shape, &free), tasks)
+                    .1
+                    == tasks
             })
     }
 
@@ -94,9 +129,17 @@ impl Judge<'_> {
         &self,
         taken: impl Iterator<Item = &'r Resources> + Clone,
     ) -> Vec<Kind> {
-        let exceeded = self.budget([].iter()).0.into_iter().filter(|(class, left)| {
-            taken.clone().map(|it| Budget::amount(it, class)).sum::<u64>() > *left
-        });
+        let exceeded = self
+            .budget([].iter())
+            .0
+            .into_iter()
+            .filter(|(class, left)| {
+                taken
+                    .clone()
+                    .map(|it| Budget::amount(it, class))
+                    .sum::<u64>()
+                    > *left
+            });
         exceeded.map(|(class, _)| Kind::Device(class)).collect()
     }
 }

@@ -172,7 +172,10 @@ impl<'a> VictimSearch<'a> {
             };
             let mut kinds = (0..judge.shape.len()).filter(is_wanted);
             !trial.taken.contains(unit)
-                && kinds.any(|kind| judge.amount(*unit, kind) > 0 && (need.place.is_err() || judge.is_usable(*unit, kind)))
+                && kinds.any(|kind| {
+                    judge.amount(*unit, kind) > 0
+                        && (need.place.is_err() || judge.is_usable(*unit, kind))
+                })
                 && !excluded
                     .iter()
                     .any(|other| are_alike(judge, agents, *unit, *other))

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use mete_model::constraints::{NODE, TAINT};
 use mete_model::{
-    AgentId, ClaimId, ClaimTerms, DeviceId, DeviceShare, FrameworkId, Inventory, Resources, Shape, Terms,
-    Topology,
+    AgentId, ClaimId, ClaimTerms, DeviceId, DeviceShare, FrameworkId, Inventory, Resources, Shape,
+    Terms, Topology,
 };
 
 use super::{Change, ClaimView, View};

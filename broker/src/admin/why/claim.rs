@@ -341,10 +341,11 @@ fn add_nodes(answer: &mut wire::ExplainResponse, explanation: &Explanation, stat
                 format!("{how} {because}")
             }
             (Some((agent, short)), _) => {
-                let lack = crate::admin::reason_text::unknown_topology(short).unwrap_or_else(|| {
-                    let amount = |value| super::amount(&short.kind, value);
-                    format!("wants {}, has {}", amount(short.want), amount(short.have))
-                });
+                let lack =
+                    crate::admin::reason_text::unknown_topology(short).unwrap_or_else(|| {
+                        let amount = |value| super::amount(&short.kind, value);
+                        format!("wants {}, has {}", amount(short.want), amount(short.have))
+                    });
                 format!("closest is {}: {lack}", name(*agent))
             }
             (None, None) => "has room for one task now".to_owned(),

@@ -129,7 +129,10 @@ fn unsuitable_device(
     let devices = &state.agent(launch.agent?)?.inventory.devices;
     let mut shares = launch.resources.devices.iter();
     let share = shares.find(|share| !claim.terms.constraints.admit_share(share, devices))?;
-    let detail = format!("device {} does not match the constraints of claim {}", share.id, claim.id);
+    let detail = format!(
+        "device {} does not match the constraints of claim {}",
+        share.id, claim.id
+    );
     Some(refusal(Code::Invalid, detail))
 }
 

@@ -194,7 +194,9 @@ impl<'a> Planning<'a> {
                 free: seen.free.clone(),
                 ending,
                 away: !seen.schedulable,
-                topology: view.site(agent.id).and_then(|site| site.for_picking().cloned()),
+                topology: view
+                    .site(agent.id)
+                    .and_then(|site| site.for_picking().cloned()),
             });
         }
     }

@@ -10,7 +10,8 @@ use mete_model::constraints::NODE;
 use mete_model::fit::Rules;
 use mete_model::quota::{Charge, Kind, TicketId};
 use mete_model::{
-    AgentId, Code, Constraints, DeviceShare, FrameworkId, Resources, RolePath, RunId, Shape, Topology,
+    AgentId, Code, Constraints, DeviceShare, FrameworkId, Resources, RolePath, RunId, Shape,
+    Topology,
 };
 
 use super::freed_quota::shortfall;
@@ -125,7 +126,8 @@ fn keep_suitable(state: &State, ticket: &Ticket, agent: AgentId, pool: &mut Reso
             }
         }
     }
-    pool.devices.retain(|share| constraints.admit_share(share, &agent.inventory.devices));
+    pool.devices
+        .retain(|share| constraints.admit_share(share, &agent.inventory.devices));
 }
 
 /// Checks that a run may be a victim: it is live, in no other ticket, and in a role being
@@ -234,10 +236,12 @@ fn refit(
     pool.add(held);
     keep_suitable(state, ticket, place.agent, &mut pool);
     for slot in &mut place.slots {
-        let found = rules(state).fit_on(shape, &pool, topology.as_deref()).map_err(|miss| {
-            let fault = format!("free too little on agent {}: {miss}", place.agent);
-            Rejection::field("victims", fault)
-        })?;
+        let found = rules(state)
+            .fit_on(shape, &pool, topology.as_deref())
+            .map_err(|miss| {
+                let fault = format!("free too little on agent {}: {miss}", place.agent);
+                Rejection::field("victims", fault)
+            })?;
         pool.saturating_subtract(&found);
         *slot = found;
     }
@@ -250,7 +254,11 @@ fn rules(state: &State) -> Rules {
 
 fn topology(state: &State, agent: AgentId) -> Option<Arc<Topology>> {
     let inventory = &state.agent(agent)?.inventory;
-    if state.level() >= DEVICES_LEVEL { inventory.linked_topology() } else { inventory.topology.clone() }
+    if state.level() >= DEVICES_LEVEL {
+        inventory.linked_topology()
+    } else {
+        inventory.topology.clone()
+    }
 }
 
 /// Without a claim to serve, at least as much must be given back.
@@ -297,9 +305,9 @@ fn elsewhere(
             .iter()
             .filter(|agent| !taken.contains(agent) && admits(state, constraints, **agent));
         let slots = place.slots.len();
-        let other = there.copied().find_map(|agent| {
-            room_on(state, ticket, (framework, agent), &roles, (shape, slots))
-        });
+        let other = there
+            .copied()
+            .find_map(|agent| room_on(state, ticket, (framework, agent), &roles, (shape, slots)));
         if let Some(other) = other {
             taken.insert(other.agent);
             found.push(other);
@@ -337,7 +345,11 @@ fn room_on(
     keep_suitable(state, ticket, agent, &mut pool);
     let topology = topology(state, agent);
     let mut ending: Vec<(FrameworkId, RunId)> = Vec::new();
-    while rules(state).carve_on(shape, &pool, topology.as_deref(), wanted).1 < wanted {
+    while rules(state)
+        .carve_on(shape, &pool, topology.as_deref(), wanted)
+        .1
+        < wanted
+    {
         let run = own.pop()?;
         pool.add(&run.resources);
         keep_suitable(state, ticket, agent, &mut pool);
@@ -350,7 +362,9 @@ fn room_on(
         freed: Resources::default(),
     };
     for _ in 0..slots {
-        let slot = rules(state).fit_on(shape, &pool, topology.as_deref()).ok()?;
+        let slot = rules(state)
+            .fit_on(shape, &pool, topology.as_deref())
+            .ok()?;
         pool.saturating_subtract(&slot);
         places.slots.push(slot);
     }

@@ -18,7 +18,10 @@ pub(super) fn apply(needs: &Needs, spec: &mut JobSpec) {
         });
     }
     for test in needs.gpu_model.iter().chain(&needs.gpu_memory) {
-        spec.constraints.get_or_insert_default().devices.push(test.to_string());
+        spec.constraints
+            .get_or_insert_default()
+            .devices
+            .push(test.to_string());
         let devices = &mut spec.shape.get_or_insert_default().devices;
         let is_gpu = |want: &&mut DeviceWant| want.class.split('/').next() == Some("gpu");
         match devices.iter_mut().find(is_gpu) {
@@ -26,7 +29,11 @@ pub(super) fn apply(needs: &Needs, spec: &mut JobSpec) {
                 want.class = "gpu".to_owned();
             }
             Some(_) => {}
-            None => devices.push(DeviceWant { class: "gpu".to_owned(), count: 1, milli: WHOLE }),
+            None => devices.push(DeviceWant {
+                class: "gpu".to_owned(),
+                count: 1,
+                milli: WHOLE,
+            }),
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use mete_proto::types::v1::{Container, ContainerGroup, GroupNetwork, Mount, PullImage, Restart};
 use mete_proto::convert::write_group;
+use mete_proto::types::v1::{Container, ContainerGroup, GroupNetwork, Mount, PullImage, Restart};
 use mete_sdk::model::{self, Bytes, Code};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -116,24 +116,38 @@ pub(super) fn set_shm_size(group: &mut ContainerGroup, size: Bytes) {
     let sized = write_group(&sized);
     for container in group.init.iter_mut().chain(&mut group.containers) {
         container.mounts.retain(|mount| mount.volume.is_empty());
-        container.mounts.extend(sized.containers.iter().flat_map(|it| it.mounts.clone()));
+        container
+            .mounts
+            .extend(sized.containers.iter().flat_map(|it| it.mounts.clone()));
     }
     group.volumes = sized.volumes;
 }
 
 /// Rejects a size for `/dev/shm` that would have no effect.
 pub(super) fn check_shm_size(group: &ContainerGroup) -> Outcome {
-    let mut mounts = group.init.iter().chain(&group.containers).flat_map(|it| &it.mounts);
+    let mut mounts = group
+        .init
+        .iter()
+        .chain(&group.containers)
+        .flat_map(|it| &it.mounts);
     let why = if group.volumes.is_empty() {
         return Ok(());
-    } else if group.containers.first().is_some_and(|it| it.image.is_empty()) {
+    } else if group
+        .containers
+        .first()
+        .is_some_and(|it| it.image.is_empty())
+    {
         "needs an image; a process can use its --memory for /dev/shm without it"
-    } else if mounts.any(|it| it.volume.is_empty() && it.target.trim_end_matches('/') == "/dev/shm") {
+    } else if mounts.any(|it| it.volume.is_empty() && it.target.trim_end_matches('/') == "/dev/shm")
+    {
         "cannot be combined with a mount at /dev/shm"
     } else {
         return Ok(());
     };
-    Err(SubmitError::new(Code::Usage, format!("--shm-size (run.shm_size) {why}")))
+    Err(SubmitError::new(
+        Code::Usage,
+        format!("--shm-size (run.shm_size) {why}"),
+    ))
 }
 
 /// A mount in the syntax of `--mount`.
@@ -174,7 +188,11 @@ impl ContainerSettings {
     /// launch.
     #[must_use]
     pub(super) fn group(self) -> Option<ContainerGroup> {
-        if self.image.is_empty() && self.init.is_empty() && self.beside.is_empty() && self.shm_size.is_none() {
+        if self.image.is_empty()
+            && self.init.is_empty()
+            && self.beside.is_empty()
+            && self.shm_size.is_none()
+        {
             return None;
         }
         let mut task = single(self.image, Vec::new());

@@ -203,7 +203,10 @@ impl Amount {
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "expected a number, or a table with `count` and optionally `model`, `memory` and `same_numa`")]
+#[serde(
+    untagged,
+    expecting = "expected a number, or a table with `count` and optionally `model`, `memory` and `same_numa`"
+)]
 enum Gpus {
     Amount(Amount),
     Table(GpuTable),
@@ -476,12 +479,16 @@ impl Reader<'_> {
         if let Some(gpus) = &task.gpus
             && let Gpus::Table(table) = gpus.get_ref()
         {
-            let wrong = |key: &str, fault: String| self.wrong(gpus, format!("task.gpus.{key}: {fault}"));
+            let wrong =
+                |key: &str, fault: String| self.wrong(gpus, format!("task.gpus.{key}: {fault}"));
             if let Some(Models::AnyOf(models)) = &table.model {
                 let models = values::gpu_models(&models.join(","));
                 needs.gpu_model = Some(models.map_err(|fault| wrong("model", fault))?);
             }
-            let memory = table.memory.as_ref().map(|it| values::gpu_memory(&it.text()));
+            let memory = table
+                .memory
+                .as_ref()
+                .map(|it| values::gpu_memory(&it.text()));
             needs.gpu_memory = memory.transpose().map_err(|fault| wrong("memory", fault))?;
         }
         Ok(needs)

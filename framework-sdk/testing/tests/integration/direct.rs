@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use mete_sdk::model::ClaimId;
 use mete_sdk::{
-    Claim, Code, Connected, Event, Framework, FreeView, Grant, Launch, Offers, Result, RunId, Session,
-    SessionConfig, Shape, Spot, TaskId, TaskSpec, TaskUpdate,
+    Claim, Code, Connected, Event, Framework, FreeView, Grant, Launch, Offers, Result, RunId,
+    Session, SessionConfig, Shape, Spot, TaskId, TaskSpec, TaskUpdate,
 };
 use mete_testing::{Expect, TestBroker, broker, conformance};
 
@@ -148,7 +148,12 @@ async fn a_direct_grant_must_match_the_gpu_models_of_its_claim() {
     for (spot, refusal) in [(a100, Some(Code::Invalid)), (t4, None)] {
         let grant = Grant::new("dev").expect("a role");
         let grant = grant.launch(spot.expect("room"), ClaimId::new("work").ok(), launch("t"));
-        let outcome = session.grant(grant).await.expect("verdicts").remove(0).outcome;
+        let outcome = session
+            .grant(grant)
+            .await
+            .expect("verdicts")
+            .remove(0)
+            .outcome;
         assert_eq!(outcome.err().and_then(|it| it.known_code()), refusal);
     }
 }
@@ -156,7 +161,8 @@ async fn a_direct_grant_must_match_the_gpu_models_of_its_claim() {
 #[tokio::test(start_paused = true)]
 async fn packing_a_plain_offer_respects_gpu_models() {
     // The offer cap is a share of the cluster, and must cover a whole node.
-    let broker = TestBroker::builder().nodes("n", 16, |node| node.cpus(4).gpus(1, "a100").gpus(1, "t4"));
+    let broker =
+        TestBroker::builder().nodes("n", 16, |node| node.cpus(4).gpus(1, "a100").gpus(1, "t4"));
     let broker = broker.start().await;
     let mut config = SessionConfig::new(vec![broker::ADDRESS.to_owned()], "plain", "dev");
     (config.dial, config.plain_offers) = (broker.dial(), true);
@@ -168,6 +174,8 @@ async fn packing_a_plain_offer_respects_gpu_models() {
     };
     let claim = Claim::cpus(1).gpus(1).gpu_models(["v100", "t4"]);
     let slots = std::iter::from_fn(|| offers.fit(&claim).expect("a valid claim"));
-    let classes: BTreeSet<_> = slots.map(|it| it.resources.devices[0].class.to_string()).collect();
+    let classes: BTreeSet<_> = slots
+        .map(|it| it.resources.devices[0].class.to_string())
+        .collect();
     assert_eq!(Vec::from_iter(classes), ["gpu/t4"]);
 }

@@ -72,7 +72,9 @@ pub(super) fn best_first<'a>(
 }
 
 fn is_enumerable(size: usize, needed: usize) -> bool {
-    let mut factors = (1..=size).rev().zip(1..=needed.min(size.saturating_sub(needed)));
+    let mut factors = (1..=size)
+        .rev()
+        .zip(1..=needed.min(size.saturating_sub(needed)));
     let combinations = factors.try_fold(1_usize, |product, (above, below)| {
         let product = product.checked_mul(above)?.checked_div(below)?;
         (product <= MAX_COMBINATIONS).then_some(product)
@@ -102,7 +104,10 @@ impl Graph {
     /// The score of a set with one more device.
     fn with(&self, set: &[usize], (within, Reverse(all)): Score, next: usize) -> Score {
         let gained = set.iter().map(|member| self.weights[next][*member]).sum();
-        (within.saturating_add(gained), Reverse(all.saturating_add(self.degrees[next])))
+        (
+            within.saturating_add(gained),
+            Reverse(all.saturating_add(self.degrees[next])),
+        )
     }
 
     fn enumerate(
@@ -139,7 +144,9 @@ impl Graph {
                 *gain = gain.saturating_add(self.weights[device][*other]);
                 *other != device
             });
-            let best = others.iter().min_by_key(|(gain, it)| (Reverse(*gain), self.degrees[*it]));
+            let best = others
+                .iter()
+                .min_by_key(|(gain, it)| (Reverse(*gain), self.degrees[*it]));
             next = best.map(|(_, other)| *other);
         }
         (score, set)
@@ -172,7 +179,8 @@ pub(super) fn place_by_links(
             && weight_within(&devices, links) > weight_within(&best.devices, links)
         {
             let mut only = free.clone();
-            only.devices.retain(|device| devices.iter().any(|it| it.id == device.id));
+            only.devices
+                .retain(|device| devices.iter().any(|it| it.id == device.id));
             best = place(&strict, &only).unwrap_or(best);
         }
     }

@@ -106,9 +106,12 @@ fn closer_whole_cores(rooms: &[&FreeCore<'_>], picked: &CpuSet) -> Option<CpuSet
         return None;
     }
     let span = |cpus: &CpuSet| {
-        let used = rooms.iter().filter(|room| room.free.iter().any(|cpu| cpus.contains(cpu)));
+        let used = rooms
+            .iter()
+            .filter(|room| room.free.iter().any(|cpu| cpus.contains(cpu)));
         let used: Vec<&Core> = used.map(|room| room.core).collect();
-        COMPACT.map(|level| BTreeSet::from_iter(used.iter().map(|core| place_of(core, level))).len())
+        COMPACT
+            .map(|level| BTreeSet::from_iter(used.iter().map(|core| place_of(core, level))).len())
     };
     let whole = rooms.iter().copied().filter(|room| room.is_whole).collect();
     let other = by_core(&in_order(whole, count, None), count, Layout::default()).ok()?;

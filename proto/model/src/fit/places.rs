@@ -75,7 +75,13 @@ pub(super) fn pick(
         let closest = Box::new(Miss::NO_DOMAIN);
         return Err(Miss::Apart { level, closest });
     }
-    let domains = |level| if is_known(level) { search.places(level, &rooms) } else { Vec::new() };
+    let domains = |level| {
+        if is_known(level) {
+            search.places(level, &rooms)
+        } else {
+            Vec::new()
+        }
+    };
     let places = domains(level);
     match search.best(&places) {
         Ok(found) => Ok(found),
@@ -98,7 +104,13 @@ impl<'a> Search<'a> {
         let (shape, free) = (self.shape, self.free);
         let cores = match shape.cores {
             0 => CpuSet::new(),
-            count => cpus::pick(self.rules, count, &place.rooms, shape.layout, self.most_shared)?,
+            count => cpus::pick(
+                self.rules,
+                count,
+                &place.rooms,
+                shape.layout,
+                self.most_shared,
+            )?,
         };
         let is_near = |device: &DeviceShare| {
             let nodes = self.topology.devices.get(&device.id);

@@ -21,7 +21,11 @@ impl Rules {
     /// The rules at a feature level of the masters' state.
     #[must_use]
     pub fn at_level(level: u32) -> Self {
-        if level <= 2 { Self::Level2 } else { Self::Current }
+        if level <= 2 {
+            Self::Level2
+        } else {
+            Self::Current
+        }
     }
 
     /// [`super::fit_on`] under these rules.

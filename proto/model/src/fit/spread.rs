@@ -41,11 +41,16 @@ pub(super) fn pick(
     let mut shares: BTreeMap<u32, (u32, u32)> = BTreeMap::new();
     for unit in units(&domains, layout.whole_cores) {
         let shared = if unit.is_isolated { 0 } else { unit.width };
-        let after = left.checked_sub(unit.width).zip(shared_left.checked_sub(shared));
+        let after = left
+            .checked_sub(unit.width)
+            .zip(shared_left.checked_sub(shared));
         if let Some(after) = after {
             (left, shared_left) = after;
             let share = shares.entry(unit.domain).or_default();
-            *share = (share.0.saturating_add(unit.width), share.1.saturating_add(shared));
+            *share = (
+                share.0.saturating_add(unit.width),
+                share.1.saturating_add(shared),
+            );
         }
     }
     if left > 0 {
@@ -64,7 +69,11 @@ fn units(domains: &BTreeMap<u32, Vec<&FreeCore<'_>>>, whole_cores: bool) -> Vec<
     for (domain, cores) in domains {
         let (mut depth, free) = (0_u32, Reverse(free_in(cores)));
         for core in cores {
-            let (count, width) = if whole_cores { (1, core.width) } else { (core.width, 1) };
+            let (count, width) = if whole_cores {
+                (1, core.width)
+            } else {
+                (core.width, 1)
+            };
             for _ in 0..count {
                 units.push(Unit {
                     depth,

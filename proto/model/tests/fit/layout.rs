@@ -39,13 +39,22 @@ fn half_used_cores_do_not_split_a_task_from_feature_level_3() {
 }
 
 fn subset(cpus: &CpuSet, bits: u32) -> CpuSet {
-    let chosen = cpus.iter().enumerate().filter(|(index, _)| bits & (1 << index) != 0);
+    let chosen = cpus
+        .iter()
+        .enumerate()
+        .filter(|(index, _)| bits & (1 << index) != 0);
     chosen.map(|(_, cpu)| cpu).collect()
 }
 
 /// Up to 12 CPUs, some of them taken, isolated, slow or needed by shared tasks.
 fn machines() -> impl Strategy<Value = Machine> {
-    let sizes = vec![(2, 1, 3, 2), (3, 2, 1, 2), (2, 2, 1, 3), (3, 1, 1, 4), (2, 2, 3, 1)];
+    let sizes = vec![
+        (2, 1, 3, 2),
+        (3, 2, 1, 2),
+        (2, 2, 1, 3),
+        (3, 1, 1, 4),
+        (2, 2, 3, 1),
+    ];
     let parts = (prop::sample::select(sizes), any::<[u32; 4]>(), 0_u32..4);
     parts.prop_map(|((sockets, caches, cores, threads), bits, busy)| {
         let mut machine = Machine::new(sockets, caches, cores, threads);
@@ -70,12 +79,18 @@ fn unevenness(machine: &Machine, shape: &Shape, cpus: &CpuSet) -> Option<u32> {
         if shape.layout.whole_cores && !taken.is_empty() && taken != core.threads {
             return None;
         }
-        *domains.entry(number_in(core, shape.layout.spread?)).or_default() += taken.len();
+        *domains
+            .entry(number_in(core, shape.layout.spread?))
+            .or_default() += taken.len();
     }
     let free = &machine.free;
     let busy = u64::from(free.cores.len()) - free.cpu.0 / 1000;
-    let shared = free.cores.difference(cpus).difference(&machine.topology.isolated());
-    let is_valid = cpus.len() == shape.cores && free.cores.includes(cpus) && u64::from(shared.len()) >= busy;
+    let shared = free
+        .cores
+        .difference(cpus)
+        .difference(&machine.topology.isolated());
+    let is_valid =
+        cpus.len() == shape.cores && free.cores.includes(cpus) && u64::from(shared.len()) >= busy;
     is_valid.then(|| domains.values().map(|count| count * count).sum())
 }
 

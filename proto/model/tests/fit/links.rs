@@ -10,13 +10,26 @@ use crate::machine::{Machine, gpu, pinned};
 type Fabric = fn(usize, usize) -> usize;
 
 fn dgx1(a: usize, b: usize) -> usize {
-    let rows = [b"01122000", b"10210200", b"12020010", b"21200001", b"20000112", b"02001021", b"00101202", b"00012120"];
+    let rows = [
+        b"01122000",
+        b"10210200",
+        b"12020010",
+        b"21200001",
+        b"20000112",
+        b"02001021",
+        b"00101202",
+        b"00012120",
+    ];
     usize::from(rows[a][b] - b'0')
 }
 
 /// The two dies of a package have four links, and the packages form a ring.
 fn xgmi(a: usize, b: usize) -> usize {
-    if a / 2 == b / 2 { 4 } else { usize::from(matches!(a.abs_diff(b), 2 | 6)) }
+    if a / 2 == b / 2 {
+        4
+    } else {
+        usize::from(matches!(a.abs_diff(b), 2 | 6))
+    }
 }
 
 /// A node with two sockets, and two GPUs on each PCIe switch.
@@ -63,7 +76,11 @@ impl Server {
         }
         inventory.topology = Some(Arc::new(machine.topology));
         machine.topology = Arc::unwrap_or_clone(inventory.linked_topology().expect("a topology"));
-        Self { gpus, fabric, machine }
+        Self {
+            gpus,
+            fabric,
+            machine,
+        }
     }
 
     fn slots(&self, set: u64) -> impl Iterator<Item = usize> {
@@ -71,16 +88,23 @@ impl Server {
     }
 
     fn score(&self, set: u64) -> usize {
-        let pairs = self.slots(set).flat_map(|a| self.slots(set).map(move |b| (a, b)));
+        let pairs = self
+            .slots(set)
+            .flat_map(|a| self.slots(set).map(move |b| (a, b)));
         let pairs = pairs.filter(|(a, b)| a < b);
-        pairs.map(|(a, b)| 100 * (self.fabric)(a, b) + path(self.gpus, a, b).1).sum()
+        pairs
+            .map(|(a, b)| 100 * (self.fabric)(a, b) + path(self.gpus, a, b).1)
+            .sum()
     }
 
     fn pick(&self, free: u64, count: u32, shape: &Shape) -> Option<u64> {
         let ids: Vec<String> = self.slots(free).map(id).collect();
         let mut left: Resources = self.machine.free.clone();
         left.devices.retain(|it| ids.contains(&it.id.to_string()));
-        let shape = Shape { devices: vec![gpu(count)], ..shape.clone() };
+        let shape = Shape {
+            devices: vec![gpu(count)],
+            ..shape.clone()
+        };
         let task = fit_on(&shape, &left, Some(&self.machine.topology)).ok()?;
         let has = |slot: &usize| task.devices.iter().any(|it| it.id.as_str() == id(*slot));
         Some(self.slots(free).filter(has).map(|slot| 1 << slot).sum())
@@ -99,12 +123,25 @@ fn picks_the_best_set_of_every_size_from_every_set_of_free_gpus() {
     for (name, kind, fabric) in servers {
         let server = Server::new(8, Some(kind), fabric);
         let scores: Vec<(u64, usize)> = (0..256).map(|set| (set, server.score(set))).collect();
-        for (free, count) in (0..256_u64).flat_map(|free| (2..=free.count_ones()).map(move |n| (free, n))) {
-            let sets = scores.iter().filter(|(set, _)| set & free == *set && set.count_ones() == count);
+        for (free, count) in
+            (0..256_u64).flat_map(|free| (2..=free.count_ones()).map(move |n| (free, n)))
+        {
+            let sets = scores
+                .iter()
+                .filter(|(set, _)| set & free == *set && set.count_ones() == count);
             let best = sets.clone().map(|it| it.1).max();
-            let aligned = sets.filter(|(set, _)| *set < 16 || set.is_multiple_of(16)).map(|it| it.1).max();
-            for (shape, best) in [(Shape::default(), best), (pinned(2, ""), best), (pinned(2, "numa"), aligned)] {
-                let picked = server.pick(free, count, &shape).map(|set| server.score(set));
+            let aligned = sets
+                .filter(|(set, _)| *set < 16 || set.is_multiple_of(16))
+                .map(|it| it.1)
+                .max();
+            for (shape, best) in [
+                (Shape::default(), best),
+                (pinned(2, ""), best),
+                (pinned(2, "numa"), aligned),
+            ] {
+                let picked = server
+                    .pick(free, count, &shape)
+                    .map(|set| server.score(set));
                 assert_eq!(picked, best, "{name}: {count} of {free:08b}, {shape:?}");
             }
         }
@@ -120,7 +157,10 @@ fn a_single_gpu_does_not_split_a_linked_pair() {
 #[test]
 fn gpus_without_links_come_from_one_numa_node() {
     let server = Server::new(8, None, |_, _| 0);
-    assert_eq!(server.pick(0b0111_0011, 3, &Shape::default()), Some(0b0111_0000));
+    assert_eq!(
+        server.pick(0b0111_0011, 3, &Shape::default()),
+        Some(0b0111_0000)
+    );
 }
 
 #[test]

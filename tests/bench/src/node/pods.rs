@@ -85,7 +85,7 @@ impl AgentRuntime {
         let records = side.home.join("containers");
         let boot_id = Uuid::nil().to_string();
         let config = CriConfig {
-        files: mete_agent::cri::NodeFiles::default(),
+            files: mete_agent::cri::NodeFiles::default(),
             drivers: mete_agent::device::Drivers::default(),
             contact: ContactFile::below(&records, boot_id.clone()),
             run_directory: records,

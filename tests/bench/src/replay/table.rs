@@ -26,7 +26,8 @@ impl Row<'_> {
     }
 
     pub(super) fn number<T: FromStr>(&self, column: &str) -> Result<T, String> {
-        self.optional(column)?.ok_or_else(|| format!("{column} is empty"))
+        self.optional(column)?
+            .ok_or_else(|| format!("{column} is empty"))
     }
 
     pub(super) fn optional<T: FromStr>(&self, column: &str) -> Result<Option<T>, String> {
@@ -36,18 +37,30 @@ impl Row<'_> {
         }
         // pandas writes `1000.0` and R writes `1e+05`. `12.000` is ambiguous.
         let is_float = text.ends_with(".0") || text.contains(['e', 'E']);
-        let float = text.parse::<f64>().ok().filter(|_| is_float).map(|it| it.to_string());
+        let float = text
+            .parse::<f64>()
+            .ok()
+            .filter(|_| is_float)
+            .map(|it| it.to_string());
         let number = float.as_deref().unwrap_or(text).parse().map(Some);
-        number.map_err(|_| format!("{column} '{text}' is not a plain whole number, or is too large"))
+        number
+            .map_err(|_| format!("{column} '{text}' is not a plain whole number, or is too large"))
     }
 }
 
 /// The rows that are not blank.
 fn records(text: &str, delimiter: u8) -> impl Iterator<Item = StringRecord> {
     let mut builder = ReaderBuilder::new();
-    builder.delimiter(delimiter).has_headers(false).flexible(true).trim(Trim::All);
+    builder
+        .delimiter(delimiter)
+        .has_headers(false)
+        .flexible(true)
+        .trim(Trim::All);
     // A flexible reader cannot fail on a string.
-    let records = builder.from_reader(text.as_bytes()).into_records().flatten();
+    let records = builder
+        .from_reader(text.as_bytes())
+        .into_records()
+        .flatten();
     records.filter(|cells| cells.iter().any(|cell| !cell.is_empty()))
 }
 
@@ -57,7 +70,8 @@ pub(super) fn read<T>(
     required: &[&str],
     parse: impl Fn(&Row<'_>) -> Result<T, String>,
 ) -> Outcome<Vec<T>> {
-    let invalid = |what: &dyn Display| BenchError::new(Code::Usage, format!("{}{what}", path.display()));
+    let invalid =
+        |what: &dyn Display| BenchError::new(Code::Usage, format!("{}{what}", path.display()));
     let bytes = std::fs::read(path).map_err(|error| BenchError::file("read", path, &error))?;
     if bytes.contains(&0) {
         return Err(invalid(&" is UTF-16 or binary; save it as CSV in UTF-8"));
@@ -66,12 +80,18 @@ pub(super) fn read<T>(
     let headers = b",;\t".iter().flat_map(|&delimiter| {
         let rows = records(&text, delimiter).take(MAX_HEADER_ROW).enumerate();
         rows.map(move |(row, cells)| {
-            let names = cells.iter().map(|name| name.to_lowercase().replace([' ', '-'], "_"));
+            let names = cells
+                .iter()
+                .map(|name| name.to_lowercase().replace([' ', '-'], "_"));
             (delimiter, row, names.collect::<Vec<_>>())
         })
     });
     let missing = |header: &[String]| -> Vec<&str> {
-        required.iter().copied().filter(|name| !header.iter().any(|it| it == name)).collect()
+        required
+            .iter()
+            .copied()
+            .filter(|name| !header.iter().any(|it| it == name))
+            .collect()
     };
     let best = headers.min_by_key(|(.., header)| missing(header).len());
     let (delimiter, header_row, header) = best.unwrap_or_default();
@@ -80,16 +100,26 @@ pub(super) fn read<T>(
         return Err(invalid(&format!(" has no column '{name}'")).fact(columns));
     }
     let mut names = BTreeSet::new();
-    if let Some(name) = header.iter().find(|name| !name.is_empty() && !names.insert(*name)) {
+    if let Some(name) = header
+        .iter()
+        .find(|name| !name.is_empty() && !names.insert(*name))
+    {
         return Err(invalid(&format!(" has the column '{name}' twice")));
     }
     let mut keys = BTreeSet::new();
     let rows = records(&text, delimiter).skip(header_row + 1).map(|cells| {
-        let row = Row { header: &header, cells: &cells };
+        let row = Row {
+            header: &header,
+            cells: &cells,
+        };
         let key = row.text(required[0]);
         let has_extra = cells.iter().skip(header.len()).any(|cell| !cell.is_empty());
         let parsed = if has_extra || cells.len() < names.len() {
-            Err(format!("expected {} columns, found {}", header.len(), cells.len()))
+            Err(format!(
+                "expected {} columns, found {}",
+                header.len(),
+                cells.len()
+            ))
         } else if key.eq_ignore_ascii_case("total") {
             Err("remove this row of totals".to_owned())
         } else if keys.insert(key.to_owned()) {
@@ -105,8 +135,12 @@ pub(super) fn read<T>(
 
 /// A record's position precedes the line breaks that the reader skipped to reach it.
 fn line_of(text: &str, cells: &StringRecord) -> usize {
-    let start = cells.position().and_then(|it| usize::try_from(it.byte()).ok());
-    let rest = start.and_then(|start| text.get(start..)).unwrap_or_default();
+    let start = cells
+        .position()
+        .and_then(|it| usize::try_from(it.byte()).ok());
+    let rest = start
+        .and_then(|start| text.get(start..))
+        .unwrap_or_default();
     let before = &text[..text.len() - rest.trim_start_matches(['\r', '\n']).len()];
     before.matches('\n').count() + 1
 }

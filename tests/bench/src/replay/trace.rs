@@ -114,7 +114,9 @@ fn model(text: &str) -> Result<String, String> {
     match text.trim().to_lowercase().as_str() {
         "" | "-" | "na" | "n/a" | "nan" | "none" | "null" => Ok(String::new()),
         model if is_word(model, 63) => Ok(model.to_owned()),
-        _ => Err(format!("'{text}' is not a GPU model; use one word, such as V100")),
+        _ => Err(format!(
+            "'{text}' is not a GPU model; use one word, such as V100"
+        )),
     }
 }
 
@@ -140,7 +142,9 @@ pub(super) fn pods(path: &Path, with_times: bool) -> Outcome<Vec<Pod>> {
     }
     table::read(path, &required, |row| {
         let name = row.text("name");
-        TaskId::new(name).and(ClaimId::new(name)).map_err(|bad| bad.to_string())?;
+        TaskId::new(name)
+            .and(ClaimId::new(name))
+            .map_err(|bad| bad.to_string())?;
         let models = row.text("gpu_spec").split('|').map(model);
         let mut models = models.collect::<Result<Vec<_>, _>>()?;
         models.retain(|model| !model.is_empty());

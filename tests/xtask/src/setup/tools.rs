@@ -162,7 +162,11 @@ fn go_build(module: &Path, to: &Path) -> Result<()> {
     let build = read(&module.join("build"))?;
     let (flags, packages): (Vec<_>, Vec<_>) = build.lines().partition(|it| it.starts_with('-'));
     // Only a module that passes flags to the C linker uses cgo.
-    let cgo = if build.contains("-extldflags") { "1" } else { "0" };
+    let cgo = if build.contains("-extldflags") {
+        "1"
+    } else {
+        "0"
+    };
     let go = |subcommand: &[&str], packages: &[&str]| {
         let mut go = command("go");
         go.args(subcommand).arg("-o").arg(to.join(""));

@@ -140,12 +140,14 @@ pub(crate) fn admit_agent(args: &Args) -> Command {
             .map(gpu)
             .collect();
     }
-    inventory.devices.extend(args.all("large").map(gpu).map(|share| mete_model::Device {
-        id: share.id,
-        class: share.class,
-        attributes: [("large".to_owned(), String::new())].into(),
-        healthy: true,
-    }));
+    inventory
+        .devices
+        .extend(args.all("large").map(gpu).map(|share| mete_model::Device {
+            id: share.id,
+            class: share.class,
+            attributes: [("large".to_owned(), String::new())].into(),
+            healthy: true,
+        }));
     inventory.total.counters = counters(args);
     inventory.topology_epoch = args.number("epoch", 1);
     let held = args.all("held").map(|text| {

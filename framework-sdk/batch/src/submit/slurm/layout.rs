@@ -185,8 +185,14 @@ impl SbatchRequest {
 
     fn devices(&self, nodes: u32, here: u32, flags: &mut Flags) -> Result<(), String> {
         let Some((model, count, each)) = &self.gpus else {
-            if self.options.iter().any(|it| matches!(it, JobOption::GpuModels(_))) {
-                return Err("--constraint lists GPU models, but no GPU is requested; add --gpus".to_owned());
+            if self
+                .options
+                .iter()
+                .any(|it| matches!(it, JobOption::GpuModels(_)))
+            {
+                return Err(
+                    "--constraint lists GPU models, but no GPU is requested; add --gpus".to_owned(),
+                );
             }
             return Ok(());
         };

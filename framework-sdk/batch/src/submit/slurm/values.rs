@@ -134,8 +134,9 @@ pub(super) fn features(asked: &mut SbatchRequest, text: &str) -> Result<(), Stri
 
 /// Whether a feature is an NVIDIA or AMD product series followed by a number.
 fn is_gpu_model(feature: &str) -> bool {
-    const SERIES: [&str; 14] =
-        ["a", "b", "gb", "gh", "gtx", "h", "k", "l", "mi", "p", "rtx", "rtxa", "t", "v"];
+    const SERIES: [&str; 14] = [
+        "a", "b", "gb", "gh", "gtx", "h", "k", "l", "mi", "p", "rtx", "rtxa", "t", "v",
+    ];
     let series = feature.split_once(|c: char| c.is_ascii_digit());
     feature.chars().all(|c| c.is_ascii_alphanumeric())
         && series.is_some_and(|(series, _)| SERIES.contains(&series.to_lowercase().as_str()))
