@@ -122,6 +122,8 @@ pub struct Config {
     pub containers: cri::Socket,
     /// Registry logins for all users, in Docker's format. The file may be missing.
     pub registry_auth: PathBuf,
+    /// Whether users' credential helpers run in a secure cluster.
+    pub allow_credential_helpers: bool,
     /// The DNS settings of containers; `None` = derived from the node's.
     pub resolv_conf: Option<PathBuf>,
     /// The agent's credentials in a secure cluster, which `dial` must present too. The fields below
@@ -175,6 +177,7 @@ impl Config {
             variables: BTreeMap::new(),
             containers: cri::Socket::Usual,
             registry_auth: "/etc/mete/registry-auth.json".into(),
+            allow_credential_helpers: false,
             resolv_conf: None,
             credentials: None,
             shared: false,

@@ -657,6 +657,12 @@ fn tasks() -> Vec<Setting> {
         )
         .flag("allow-privileged", ""),
         Setting::switch(
+            "security.allow_credential_helpers",
+            "In a secure cluster, run users' registry credential helpers; they run outside the task's limits and can open other tasks' GPUs",
+            |agent| &mut agent.agent.allow_credential_helpers,
+        )
+        .flag("allow-credential-helpers", ""),
+        Setting::switch(
             "security.shared",
             "In a secure cluster, let an agent that is not root run every user's tasks as itself; they can then read each other's files and the agent's key",
             |agent| &mut agent.agent.shared,

@@ -11,6 +11,7 @@ use mete_proto::node::v1::RegistryLogin;
 use ring::digest::{SHA256, digest};
 
 use self::config::LoginFile;
+use super::NodeFiles;
 use super::api::AuthConfig;
 use super::image_name::ImageName;
 use super::run::{Halt, Run};
@@ -44,6 +45,7 @@ pub(super) struct Logins {
     pub(super) all: Vec<Login>,
     /// Where they came from and what could not be read, to explain a failed pull.
     pub(super) notes: Vec<String>,
+    runs_user_helpers: bool,
 }
 
 impl Requester {
@@ -71,8 +73,11 @@ impl Requester {
             .then(|| format!("{}:{logins}", self.uid.unwrap_or(0)))
     }
 
-    pub(super) async fn logins(&self, node_file: Option<&Path>) -> Logins {
-        let mut found = Logins::default();
+    pub(super) async fn logins(&self, files: &NodeFiles) -> Logins {
+        let mut found = Logins {
+            runs_user_helpers: files.allow_credential_helpers || !self.is_secure,
+            ..Logins::default()
+        };
         for auth in &self.supplied {
             found.add(Ok(auth.clone()), "the pull secret", true);
         }
@@ -89,7 +94,7 @@ impl Requester {
                 .notes
                 .push(format!("cannot find the user's logins: {why}")),
         }
-        if let Some(path) = node_file {
+        if let Some(path) = &files.registry_auth {
             found.add_file(path, None, &self.image, false).await;
         }
         if found.notes.is_empty() {
@@ -128,11 +133,12 @@ impl Logins {
             Err(why) => return self.add(Err(why), &source, is_personal),
         };
         if let Some(program) = file.helper(image) {
-            self.add(
-                helper::get(&program, &image.host, user).await,
-                &program,
-                is_personal,
-            );
+            let auth = if user.is_none() || self.runs_user_helpers {
+                helper::get(&program, &image.host, user).await
+            } else {
+                Err("the node does not set security.allow_credential_helpers".to_owned())
+            };
+            self.add(auth, &program, is_personal);
         }
         for auth in file.logins(image) {
             self.add(auth, &source, is_personal);

@@ -33,7 +33,7 @@ pub(super) async fn with_logins(
     name: &str,
     who: &Requester,
 ) -> Result<String, CriError> {
-    let logins = who.logins(cx.shared.files.registry_auth.as_deref()).await;
+    let logins = who.logins(&cx.shared.files).await;
     let mut first = None;
     for login in logins.all.into_iter().map(Some).chain([None]) {
         match attempt(cx, name, who, login).await {

@@ -62,6 +62,8 @@ pub struct CriConfig {
 pub struct NodeFiles {
     /// Registry logins for all users.
     pub registry_auth: Option<PathBuf>,
+    /// Whether users' login files may name credential helpers in a secure cluster.
+    pub allow_credential_helpers: bool,
     /// Replaces the node's DNS settings.
     pub resolv_conf: Option<PathBuf>,
     /// Where the agent records who may use private images.

@@ -477,6 +477,7 @@ fn runtimes(
     let settings = CriConfig {
         files: crate::cri::NodeFiles {
             registry_auth: Some(config.registry_auth.clone()),
+            allow_credential_helpers: config.allow_credential_helpers,
             resolv_conf: config.resolv_conf.clone(),
             image_access: Some(instance.home.join(state_dir::IMAGE_ACCESS)),
         },

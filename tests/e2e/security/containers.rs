@@ -108,6 +108,8 @@ fn a_credential_helper_runs_as_the_user() {
     let host = image.split('/').next().expect("a host");
     let run = format!("--image {image} -- cat /etc/issue");
     write(&cluster, U1, DOCKER, &json!({"credsStore": "test"}));
+    is_refused(&cluster, U1, &run, "security.allow_credential_helpers");
+    restart_agent(&mut cluster, "--allow-credential-helpers");
     is_refused(
         &cluster,
         U1,
