@@ -32,7 +32,7 @@ pub(super) async fn complete(run: &mut Run, wanted: &mut ContainerConfig) -> Res
     if has_nvidia || !manages_node && Path::new("/proc/driver/nvidia").exists() {
         restrict_nvidia_runtime(wanted);
     }
-    if has_nvidia {
+    if has_nvidia && !wanted.annotations.contains_key(DELEGATED_GPUS) {
         add_driver(run, wanted).await?;
     }
     if has_rdma {

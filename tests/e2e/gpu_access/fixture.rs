@@ -1,11 +1,8 @@
 //! A cluster on a simulated GPU node, and the probe that its tasks run.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::os::fd::AsFd;
 
 use mete_test_support::containers::{Containerd, Image, Release};
-use rustix::thread::{UnshareFlags, move_into_link_name_space, unshare_unsafe};
 
 use crate::support::command::Answer;
 use crate::support::gpus::GpuNode;
@@ -29,12 +26,7 @@ impl Fixture {
     pub(super) fn new(containers: Option<Release>) -> Option<Self> {
         let site = Site::new();
         let node = GpuNode::new(&site)?;
-        let namespace = File::open(format!("/proc/{}/ns/mnt", node.pid())).expect("a namespace");
-        #[expect(unsafe_code, reason = "rustix has deprecated its safe unshare")]
-        // SAFETY: only unsharing the descriptor table is unsafe.
-        let unshared = unsafe { unshare_unsafe(UnshareFlags::FS) };
-        unshared.expect("the thread gets its own root");
-        move_into_link_name_space(namespace.as_fd(), None).expect("the thread enters the node");
+        node.enter();
         std::fs::write(site.path("probe.c"), include_str!("probe.c")).expect("a file");
         node.sh(&format!(
             "cd {}; for at in /run /var/lib; do mount -t tmpfs -o mode=755 own $at; done

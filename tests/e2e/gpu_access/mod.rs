@@ -184,6 +184,16 @@ fn a_task_without_a_usable_gpu_fails_before_it_starts() {
 }
 
 #[test]
+fn a_static_uuid_that_the_driver_does_not_report_fails_its_task() {
+    let Some(mut fixture) = Fixture::new(None) else {
+        return;
+    };
+    fixture.node.set("init", 9);
+    fixture.start(&format!("node.devices = ['gpu={}']", uuid(0)));
+    fixture.assert_launch_fails(PROCESS, "the driver does not report it");
+}
+
+#[test]
 fn cdi_mount_points_are_created_only_in_the_tasks_namespace() {
     let Some(mut fixture) = Fixture::new(None) else {
         return;
@@ -222,14 +232,20 @@ fn fuse_and_infiniband_need_no_grant_unless_they_are_managed() {
     };
     fixture.node.sh(
         "cd /dev; rm -rf fuse infiniband; mknod -m 666 fuse c 10 229; mkdir infiniband; minor=0
-         for name in rdma_cm uverbs0 uverbs1 umad0; do
+         for name in rdma_cm uverbs0 uverbs1 umad0 uverbs2 uverbs3; do
            mknod -m 660 infiniband/$name c 508 $((minor += 1))
-         done",
+         done
+         mount -t tmpfs own /sys/dev/char; mkdir -p /sys/dev/char/508:5/device/physfn
+         echo '{kind: a.com/nic, devices: [{name: y, containerEdits:
+           {deviceNodes: [{path: /dev/infiniband/uverbs3}]}}]}' > /run/cdi/nic.yaml",
     );
-    fixture.start("node.devices = ['hca=x']\ndevices.parts = ['x=/dev/infiniband/uverbs1']");
+    fixture.start(
+        "node.devices = ['hca=x', 'nic=y']
+         devices.parts = ['x=/dev/infiniband/uverbs1', 'y=a.com/nic=y']",
+    );
     let common = "/dev/fuse /dev/infiniband/rdma_cm /dev/infiniband/uverbs0";
     let granted = format!("{common} /dev/infiniband/uverbs1");
-    let all = format!("{granted} /dev/infiniband/umad0");
+    let all = format!("{granted} /dev/infiniband/umad0 /dev/infiniband/uverbs[23]");
     let may_lift = setrlimit(
         Resource::Memlock,
         Rlimit {

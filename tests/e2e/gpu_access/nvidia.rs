@@ -6,7 +6,7 @@ use std::process::{Child, Command};
 use mete_test_support::containers::Release;
 use mete_test_support::{tool, tool_path};
 
-use super::fixture::{Fixture, KINDS, uuids};
+use super::fixture::{Fixture, KINDS, Report, uuids};
 use crate::support::gpus::uuid;
 use crate::support::{holds, until};
 
@@ -154,11 +154,7 @@ fn a_mig_instance_of_the_plugin_is_usable() {
     }
 }
 
-#[test]
-fn a_gpu_that_the_agent_cannot_resolve_fails_its_task() {
-    let Some(mut fixture) = fixture(Release::Built) else {
-        return;
-    };
+fn start_without_nvml(fixture: &mut Fixture) {
     // Only the agent gets a library that is not NVML.
     fixture
         .node
@@ -166,6 +162,29 @@ fn a_gpu_that_the_agent_cannot_resolve_fails_its_task() {
     let way = ["env", "LD_LIBRARY_PATH=/run/lib"].map(str::to_owned);
     fixture.site.place("n1", way.into());
     fixture.start("");
+}
+
+/// The GPU Operator's defaults: the host has no driver libraries, and the plugin returns nodes.
+#[test]
+fn a_containerized_driver_is_left_to_nvidias_runtime() {
+    let Some(mut fixture) = fixture(Release::Built) else {
+        return;
+    };
+    start_without_nvml(&mut fixture);
+    let _plugin = start_plugin(&fixture, "--pass-device-specs", 8);
+    fixture.node.sh("mount --bind /dev/null /etc/ld.so.cache
+         install -D /dev/null /run/local/nvidia/toolkit/nvidia-container-runtime
+         mount -t overlay -o lowerdir=/run/local:/usr/local local /usr/local");
+    let script = r#"echo "$NVIDIA_VISIBLE_DEVICES;$METE_DEVICES;$CUDA_VISIBLE_DEVICES""#;
+    Report::parse(&fixture.run(KINDS[1], "--gpus=2", script).done()).assert_isolated(2);
+}
+
+#[test]
+fn a_gpu_that_the_agent_cannot_resolve_fails_its_task() {
+    let Some(mut fixture) = fixture(Release::Built) else {
+        return;
+    };
+    start_without_nvml(&mut fixture);
     let _plugin = start_plugin(&fixture, "", 8);
     for kind in KINDS {
         fixture.assert_launch_fails(kind, "NVML does not list it");

@@ -3,6 +3,7 @@
 mod clusters;
 mod containers;
 mod fixture;
+mod gpus;
 mod lifecycle;
 mod permissions;
 mod standby;

@@ -1,8 +1,12 @@
 //! A simulated node with eight NVIDIA GPUs; see `tests/gpu/simulate`.
 
+use std::fs::File;
 use std::io::{BufRead, BufReader};
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+
+use rustix::thread::{UnshareFlags, move_into_link_name_space, unshare_unsafe};
 
 use super::Site;
 
@@ -45,6 +49,16 @@ impl GpuNode {
     /// A process in the namespace.
     pub(crate) fn pid(&self) -> u32 {
         self.holder.id()
+    }
+
+    /// Moves the calling thread onto the node.
+    pub(crate) fn enter(&self) {
+        let namespace = File::open(format!("/proc/{}/ns/mnt", self.pid())).expect("a namespace");
+        #[expect(unsafe_code, reason = "rustix has deprecated its safe unshare")]
+        // SAFETY: only unsharing the descriptor table is unsafe.
+        let unshared = unsafe { unshare_unsafe(UnshareFlags::FS) };
+        unshared.expect("the thread gets its own root");
+        move_into_link_name_space(namespace.as_fd(), None).expect("the thread enters the node");
     }
 
     /// The prefix of a command that runs on the node.

@@ -6,24 +6,40 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Access, access};
 
 use crate::device::gpu::Gpu;
-use crate::device::{NodeEdit, Part, Settings};
+use crate::device::{NodeEdit, Part, Settings, cdi};
 
-/// The configured common nodes that exist now, except those of GPUs and static devices.
+/// The configured common nodes that exist now, except those of GPUs, static devices and SR-IOV
+/// functions.
 pub(super) fn nodes(settings: &Settings, gpus: &[Gpu]) -> Vec<NodeEdit> {
     let parts = settings.parts.values().flatten();
-    let parts = parts.filter_map(|part| match part {
-        Part::Path { path, .. } => Some(path),
-        Part::Cdi(_) | Part::Slice(_) => None,
+    let parts = parts.flat_map(|part| match part {
+        Part::Path { path, .. } => vec![path.clone()],
+        // A GPU's spec is too large to read at every launch.
+        Part::Cdi(name) if !name.contains("/gpu=") => {
+            let edits = cdi::resolve(&settings.cdi, std::slice::from_ref(name)).unwrap_or_default();
+            edits.nodes.into_iter().map(|it| it.host).collect()
+        }
+        Part::Cdi(_) | Part::Slice(_) => Vec::new(),
     });
-    let managed = parts.chain(gpus.iter().flat_map(|gpu| &gpu.nodes));
-    let managed: Vec<_> = managed.filter_map(|path| identity(path)).collect();
+    let managed = parts.chain(gpus.iter().flat_map(|gpu| gpu.nodes.clone()));
+    let managed: Vec<_> = managed.filter_map(|path| identity(&path)).collect();
     let paths = settings.common.iter().flat_map(|pattern| expand(pattern));
     paths
         .filter(|path| identity(path).is_some_and(|it| !managed.contains(&it)))
+        .filter(|path| settings.common.contains(path) || !is_virtual_function(path))
         // This also checks the agent's own device cgroup, which a task's cannot exceed.
         .filter(|path| access(path, Access::READ_OK | Access::WRITE_OK).is_ok())
         .map(NodeEdit::read_write)
         .collect()
+}
+
+/// Plugins hand out SR-IOV functions, and name their nodes only at a launch.
+fn is_virtual_function(path: &Path) -> bool {
+    let Some((false, number)) = identity(path) else {
+        return false;
+    };
+    let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+    Path::new(&format!("/sys/dev/char/{major}:{minor}/device/physfn")).exists()
 }
 
 /// Whether a node is a block device, and its number.

@@ -34,9 +34,14 @@ impl Devices {
         let common = common::nodes(&self.0.settings, &gpus);
         let Some(group) = &launch.containers else {
             let edits = &mut launch.edits;
-            if let Some(list) = nvidia_plugin::unresolved(edits) {
+            if let Some(list) = nvidia_plugin::unresolved(edits)
+                && edits.gpus.granted.is_empty()
+            {
                 return Err(nvidia_plugin::not_found(&list));
             }
+            edits
+                .mounts
+                .retain(|it| !it.task.starts_with(nvidia_plugin::MARKERS));
             edits.common = common;
             driver_files::add_soname_mounts(&mut edits.mounts);
             // A device that the agent knows only by name may be any of the GPUs.
@@ -53,10 +58,11 @@ impl Devices {
             let edits = launch.edits.containers.entry(container.name.clone());
             let edits = edits.or_default();
             if let Some(list) = nvidia_plugin::unresolved(edits) {
-                if group.handler.is_empty() && !nvidia_plugin::has_runtime() {
+                if !group.handler.is_empty() || nvidia_plugin::has_runtime() {
+                    edits.annotations.insert(DELEGATED_GPUS.to_owned(), list);
+                } else if edits.gpus.granted.is_empty() {
                     return Err(nvidia_plugin::not_found(&list));
                 }
-                edits.annotations.insert(DELEGATED_GPUS.to_owned(), list);
             }
             let isolation = if container.security.privileged {
                 GpuIsolation::None

@@ -46,7 +46,7 @@ pub(crate) fn named_gpus(edits: &Edits, machine: &[Gpu]) -> Vec<Gpu> {
     found.unwrap_or_default()
 }
 
-/// Once the GPUs are resolved, adds the other nodes that the reply asks for and drops its markers.
+/// Once the GPUs are resolved, adds the other nodes that the reply asks for.
 pub(crate) fn apply(edits: &mut Edits) {
     if edits.gpus.granted.is_empty() {
         return;
@@ -61,13 +61,13 @@ pub(crate) fn apply(edits: &mut Edits) {
     for path in features.chain(channels).collect::<Vec<_>>() {
         edits.add_node(NodeEdit::read_write(path));
     }
-    edits.mounts.retain(|it| !it.task.starts_with(MARKERS));
 }
 
-/// The reply's device list, if it names GPUs that the agent could not resolve.
+/// The reply's device list, if it names GPUs that the agent could not find through NVML.
 pub(super) fn unresolved(edits: &Edits) -> Option<String> {
     let names = gpu_names(edits);
-    (edits.gpus.granted.is_empty() && !names.is_empty()).then(|| names.join(","))
+    let is_known = edits.gpus.granted.iter().any(|it| it.host_name.is_some());
+    (!is_known && !names.is_empty()).then(|| names.join(","))
 }
 
 pub(super) fn not_found(list: &str) -> String {

@@ -11,19 +11,23 @@ const XGMI_BANDWIDTH: u64 = 50_000;
 /// The heap types of video memory, with and without CPU access.
 const VRAM_HEAPS: [u64; 2] = [1, 2];
 /// The `gfx_target_version`s of the display GPUs in Ryzen CPUs, which no job expects as its GPU.
-const INTEGRATED: [u64; 9] = [
-    90_002, 90_012, 100_303, 100_305, 100_306, 100_307, 110_003, 110_500, 110_502,
+const INTEGRATED: [u64; 10] = [
+    90_002, 90_012, 100_303, 100_305, 100_306, 100_307, 110_003, 110_500, 110_502, 110_503,
 ];
 /// Instinct models by PCI device id, so that their class does not depend on installed files.
-const INSTINCT: [(u64, &str); 8] = [
+const INSTINCT: [(u64, &str); 12] = [
     (0x738c, "MI100"),
     (0x7408, "MI250X"),
     (0x740c, "MI250X / MI250"),
     (0x740f, "MI210"),
     (0x74a0, "MI300A"),
     (0x74a1, "MI300X"),
+    (0x74a2, "MI308X"),
     (0x74a5, "MI325X"),
+    (0x74a9, "MI300X HF"),
     (0x74b5, "MI300X VF"),
+    (0x75a0, "MI350X"),
+    (0x75a3, "MI355X"),
 ];
 /// Lines of `DEVICE,\tREVISION,\tNAME`.
 const LIBDRM_NAMES: &str = "/usr/share/libdrm/amdgpu.ids";

@@ -100,6 +100,21 @@ impl Devices {
             .map(|it| &it.device.class)
     }
 
+    /// Whether only the driver could supply a device's nodes, and it does not report the GPU.
+    pub(super) fn is_unreported(&self, claim: &Claim<'_>) -> bool {
+        let settings = &self.0.settings;
+        claim.gpus.is_empty()
+            && match claim.source {
+                Source::Discovered => true,
+                Source::Static => {
+                    !(claim.is_guess
+                        || settings.gpus.is_off()
+                        || settings.parts.contains_key(claim.id))
+                }
+                Source::Plugin => false,
+            }
+    }
+
     /// Tries the UUID, then the configured parts, then names that are unique only among GPUs.
     fn resolve<'a>(&self, id: &DeviceId, all: &'a [Gpu]) -> Vec<&'a Gpu> {
         let (resource, name) = of_plugin(id).unwrap_or(("", id.as_str()));

@@ -154,9 +154,9 @@ impl Devices {
                 .filter_map(|it| self.claim(&it.id, &it.class, &all))
                 .find(|it| it.conflicts_with(&claim));
             let fault = match (claim.source, claim.gpus.first()) {
-                (Source::Discovered, None) => Some("the driver does not report it".to_owned()),
+                _ if self.is_unreported(&claim) => Some("the driver does not report it".to_owned()),
                 (Source::Discovered, Some(gpu)) => gpu.fault.clone(),
-                (Source::Static | Source::Plugin, _) => None,
+                _ => None,
             };
             let rival = rival.map(|it| format!("another task holds it as {}", it.id));
             if let Some(reason) = hang
