@@ -50,11 +50,18 @@ pub(super) struct Logins {
 
 impl Requester {
     pub(super) async fn of(run: &Run, image: &str) -> Result<Self, Halt> {
-        let (image, asked) = (ImageName::parse(image), run.state.asked());
+        let (name, image, asked) = (image, ImageName::parse(image), run.state.asked());
         let logins = run.supplies().await?.unwrap_or_default().logins;
         let convert = |it: &RegistryLogin| auth(&it.username, &it.password, &it.identity_token);
+        let mut supplied = image.select(logins.iter().map(|it| (&it.registry, convert(it))));
+        if supplied.is_empty() {
+            let matching = logins
+                .iter()
+                .filter(|it| is_prefix(&it.registry, name, &image));
+            supplied.extend(matching.max_by_key(|it| it.registry.len()).map(convert));
+        }
         Ok(Self {
-            supplied: image.select(logins.iter().map(|it| (&it.registry, convert(it)))),
+            supplied,
             uid: asked.confinement.as_ref().map(|it| it.uid).or(asked.uid),
             is_secure: asked.secure,
             image,
@@ -146,6 +153,14 @@ impl Logins {
     }
 }
 
+/// The node API also accepts any prefix of the name as written, such as a host without its port.
+fn is_prefix(registry: &str, name: &str, image: &ImageName) -> bool {
+    let host = format!("{}/", image.host);
+    let full = format!("{host}{}", name.strip_prefix(&host).unwrap_or(name));
+    let rest = full.strip_prefix(registry.trim_end_matches('/'));
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', ':', '@']))
+}
+
 /// The files that `podman login` and `docker login` write, in Podman's search order.
 fn files_of(user: Option<&TaskUser>) -> Vec<PathBuf> {
     // The agent's environment describes only its own user.
@@ -186,4 +201,18 @@ async fn blocking<T: Send + 'static>(
     let done = tokio::time::timeout(TIMEOUT, tokio::task::spawn_blocking(work)).await;
     done.map_err(|_| "timed out")?
         .map_err(|error| error.to_string())?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_frameworks_login_covers_names_that_it_is_a_prefix_of() {
+        let covers = |registry, name| is_prefix(registry, name, &ImageName::parse(name));
+        assert!(covers("r.test", "r.test:5000/a"));
+        assert!(covers("r.test/a:1", "r.test/a:1"));
+        assert!(!covers("r.test", "r.test.example/a"));
+        assert!(!covers("team", "team/a"));
+    }
 }
