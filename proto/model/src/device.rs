@@ -47,6 +47,14 @@ pub struct DeviceShare {
     pub milli: u32,
 }
 
+impl DeviceShare {
+    /// Whether it is an NVIDIA MIG instance, which has no links to other GPUs.
+    #[must_use]
+    pub fn is_mig_instance(&self) -> bool {
+        self.id.as_str().split('/').any(|it| it.starts_with("MIG-"))
+    }
+}
+
 /// A device as its agent describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Device {

@@ -338,7 +338,9 @@ fn by_links<'a>(
     needed: usize,
 ) -> Vec<&'a DeviceShare> {
     if connected::is_weighted(links) {
-        return connected::best_first(single, links, needed);
+        // For lack of links, they would otherwise be the first choice of a task with one GPU.
+        let (instances, whole) = single.into_iter().partition(|it| it.is_mig_instance());
+        return [connected::best_first(whole, links, needed), instances].concat();
     }
     let mut paired = Vec::new();
     for pair in links {
