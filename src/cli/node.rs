@@ -22,6 +22,7 @@ use mete_proto::admin::v1::{
 use self::drain::NodeDrain;
 use self::fit::NodeFit;
 use self::machine::MachineSource;
+pub use self::show::device_faults;
 use super::support::client::Client;
 use super::support::confirm::confirm;
 use super::support::watch;

@@ -133,6 +133,7 @@ impl Service {
     pub fn config(&self) -> Config {
         let mut task = TaskSpec::command(&self.name, &self.command);
         task.run.partition = self.partition;
+        task.run.end_with_device = self.wants_gpus();
         let mut claim = Claim::cpu_milli(self.cpus.0)
             .memory(self.memory)
             .band(self.band);
@@ -154,6 +155,10 @@ impl Service {
         }
     }
 
+    fn wants_gpus(&self) -> bool {
+        self.gpus.is_some() || !self.gpu_models.is_empty() || self.gpu_memory.is_some()
+    }
+
     fn with_gpus(&self, mut claim: Claim) -> Claim {
         if !self.gpu_models.is_empty() {
             claim = claim.gpu_models(&self.gpu_models);
@@ -168,8 +173,8 @@ impl Service {
         {
             Some((class, (1, milli))) => claim.device_milli(class, milli),
             Some((class, (count, _))) => claim.device(class, count),
-            None if self.gpu_models.is_empty() && self.gpu_memory.is_none() => claim,
-            None => claim.gpus(1),
+            None if self.wants_gpus() => claim.gpus(1),
+            None => claim,
         }
     }
 }

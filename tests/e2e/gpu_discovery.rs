@@ -180,6 +180,15 @@ fn mig_instances_replace_their_gpu_while_they_exist() {
         all[&uuid(2)]["attributes"]["links"],
         "NODE NODE X NV12+PXB SYS SYS SYS SYS"
     );
+    let devices = |count| {
+        site.cli(&format!("run --gpus={count} -- printenv METE_DEVICES"))
+            .done()
+    };
+    assert!(!devices(1).contains("MIG"));
+    // Requests for any GPU avoid a model that others are guaranteed, unless they need links.
+    site.cli("quota set vision --guarantee gpu/a100=7").done();
+    assert!(!devices(2).contains("MIG"));
+    assert!(devices(1).contains("MIG"));
     node.set("0.mig", 0);
     assert_eq!(offers(&site, "n1", (0..8).map(uuid)).len(), 8);
 }
@@ -206,8 +215,36 @@ fn failed_gpus_are_withdrawn_and_reported_to_their_task() {
             .find("reason", "DEVICE_GONE")
             .map(drop)
     });
+    for check in ["status --check", "node list --check"] {
+        assert_ne!(site.cli(check).says("has 3 failed devices").code, 0);
+    }
     node.set("1.lost", 0);
     offers(&site, "n1", (3..8).chain([1]).map(uuid));
+}
+
+#[test]
+fn reused_executors_and_replicas_leave_a_failed_gpu() {
+    let Some((mut site, node)) = cluster() else {
+        return;
+    };
+    site.start_agent("n1", &[]);
+    let script = format!("echo $METE_DEVICES >> {}; sleep 1000", site.arg("used"));
+    site.sh("submit --array=0-3 --reuse=1 --cpus=0.1 --gpus=1", &script)
+        .done();
+    site.cli("quota set service --weight 1").done();
+    let start = "service start --cpus=0.1 --gpus=1 -- sh -c".split(' ');
+    site.spawn("service", &Vec::from_iter(start.chain([script.as_str()])));
+    let used = |count: usize| {
+        until("tasks to start on different GPUs", || {
+            let text = std::fs::read_to_string(site.path("used")).unwrap_or_default();
+            let used = Vec::from_iter((0..8).filter(|it| text.contains(&uuid(*it))));
+            holds(used.len() >= count, || text).map(|()| used)
+        })
+    };
+    for index in used(2) {
+        node.set(&format!("{index}.xid"), 79);
+    }
+    used(4);
 }
 
 #[test]

@@ -119,13 +119,22 @@ fn footer(nodes: &[Node]) -> String {
     footer
 }
 
-/// Why the node fails `--check`; empty if it is ready.
+/// Why the node fails `--check`; empty if it is ready and no device has failed.
 fn problem(node: &Node) -> String {
     match node.state.as_str() {
         _ if !node.problems.is_empty() => format!("is unhealthy: {}", node.problems.join("; ")),
-        "ready" => String::new(),
+        "ready" => device_faults(node).unwrap_or_default(),
         state => format!("is {state} for {}", display::ago(node.state_since_ms)),
     }
+}
+
+/// Describes the devices that report a fault, as the predicate of a sentence about the node.
+pub fn device_faults(node: &Node) -> Option<String> {
+    let unhealthy = node.devices.iter().filter(|it| !it.healthy);
+    let mut faults = unhealthy.filter_map(|it| Some((&it.id, it.attributes.get("fault")?)));
+    let (id, fault) = faults.next()?;
+    let count = display::count(faults.count() + 1, "failed device");
+    Some(format!("has {count}; {id}: {fault}"))
 }
 
 /// Formats one resource as `granted/total`.
@@ -208,7 +217,10 @@ fn sheet(node: &Node) -> String {
 }
 
 fn device_sheet(node: &Node) -> String {
-    let lines = node.devices.iter().map(|it| {
+    let mut devices: Vec<_> = node.devices.iter().collect();
+    // The columns of a GPU's `links` are in this order.
+    devices.sort_by_key(|it| it.attributes.get("index")?.parse::<u32>().ok());
+    let lines = devices.into_iter().map(|it| {
         let health = if it.healthy { "healthy" } else { "UNHEALTHY" };
         let attributes = display::labels(&it.attributes);
         let line = format!("{}  {health}  {attributes}", it.class);

@@ -41,6 +41,8 @@ pub(super) async fn find(client: &Client, nodes: &[Node]) -> Outcome<Vec<String>
         } else if node.state == "ready" && node.connected == Some(false) {
             problems.push(format!("the agent of node {} is not connected", node.name));
         } else if node.state == "ready" {
+            let faults = crate::cli::node::device_faults(node);
+            problems.extend(faults.map(|faults| format!("node {} {faults}", node.name)));
             servers.push((format!("node {}", node.name), node.node_address.clone()));
         }
     }

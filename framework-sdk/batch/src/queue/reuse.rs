@@ -71,6 +71,11 @@ pub(super) fn session_spec(job: &Job) -> wire::JobSpec {
         }),
         ..job.spec.clone()
     };
+    // An executor must not start further elements on a failed GPU.
+    let mut devices = spec.shape.iter().flat_map(|shape| &shape.devices);
+    if devices.any(|want| want.class.split('/').next() == Some("gpu")) {
+        spec.ends.get_or_insert_default().end_with_device = true;
+    }
     if let Some(shape) = spec.shape.as_mut().filter(|it| it.memory_bytes > 0) {
         shape.memory_bytes = shape.memory_bytes.saturating_add(OWN_MEMORY);
     }
