@@ -46,6 +46,12 @@ fn jobs_and_services_get_gpus_of_the_requested_models_and_memory() {
     assert_eq!(devices("--gpu-model L4,T4"), "t");
     assert_eq!(devices("--gpus 3 --gpu-model t4,a100"), "a40,a80,t");
     assert_eq!(devices("--gpus 0.5:a100 --gpu-memory 80GB"), "a80");
+    assert_eq!(
+        devices("--gpus 2 --constraint dev/gpu:memory_gib>=40"),
+        "a40,a80"
+    );
+    let advice = site.cli("submit --dry-run --gpus 1:A100 -- true").stdout;
+    assert!(advice.contains("classes such as gpu/a100"), "{advice}");
 
     let table = "[task]\ngpus = { count = 1, model = ['h100', 'a100'], memory = '48GB' }";
     let file = write(&site, "job.toml", table);
@@ -59,6 +65,13 @@ fn jobs_and_services_get_gpus_of_the_requested_models_and_memory() {
         devices(&format!("-f {}", write(&site, "job.sh", script))),
         "t"
     );
+    let script = write(
+        &site,
+        "count.sh",
+        "#!/bin/sh\n#SBATCH -G 2\necho $SLURM_GPUS_ON_NODE\n",
+    );
+    let line = format!("run -f {script} --cpus 0.1 --gpus 3");
+    assert_eq!(site.cli(&line).done(), "3");
 
     let job = site.cli("submit --gpu-model h100,l4 -- true").done();
     until("the constraint as the reason", || {
@@ -101,6 +114,7 @@ fn invalid_gpu_requests_are_refused() {
     let file = |name, text| format!("-f {}", write(&site, name, text));
     for (flags, message) in [
         ("--gpus 2:v100,t4", "--gpu-model v100,t4"),
+        ("--gpus a100:4", "such as 4:a100"),
         ("--gpu-model v100,", "separated by commas"),
         ("--gpu-memory 40", "the unit is missing"),
         ("--gpu-memory 0", "at least 1MiB"),

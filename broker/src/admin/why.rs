@@ -144,7 +144,8 @@ fn layer(code: Code) -> &'static str {
 /// Advice for a request that no node can hold.
 fn less(short: &Short) -> String {
     if short.kind == "nodes" {
-        return "relax its constraints, or tolerate the taint".to_owned();
+        return "compare its constraints with the labels, taints and devices in mete node show"
+            .to_owned();
     }
     if short.kind == "tasks" || short.kind == "sets" {
         return "use a smaller gang, or relax its constraints".to_owned();
@@ -154,6 +155,12 @@ fn less(short: &Short) -> String {
     }
     if short.have == 0 {
         let none = short.kind.strip_prefix("dev/").unwrap_or(&short.kind);
+        let discovered = none.to_lowercase().replace('.', "-");
+        if none.starts_with("gpu/") && none.contains(char::is_numeric) && discovered != none {
+            return format!(
+                "no node has {none}; discovered GPUs have classes such as {discovered}"
+            );
+        }
         return format!("change the request: no node has {none}");
     }
     let most = amount(&short.kind, short.have);

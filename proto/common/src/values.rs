@@ -129,6 +129,9 @@ pub fn gpus(text: &str) -> Result<DeviceCount, String> {
             "only one model may follow ':'; for several, use --gpu-model v100,t4 or a list of models"
                 .to_owned(),
         ),
+        Some((model, count)) if model.starts_with(char::is_alphabetic) => {
+            Err(format!("the count comes first, such as {}:{model}", count.parse().unwrap_or(2)))
+        }
         Some((count, model)) => DeviceCount::read(format!("gpu/{model}"), count),
         None => DeviceCount::read("gpu".to_owned(), text),
     }

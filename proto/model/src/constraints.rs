@@ -197,7 +197,7 @@ impl DevicePredicate {
     }
 
     /// Whether a device of the class passes. For devices that are configured by hand, the subclass
-    /// also counts as the `model`, in any case, and `memory_gib` stands in for `memory_mib`.
+    /// also counts as the `model`, in any case. `memory_gib` and `memory_mib` stand in for each other.
     fn holds(&self, class: &ClassPath, attributes: &BTreeMap<String, String>) -> bool {
         let Predicate { label, test } = &self.attribute;
         let value = attributes.get(label).map(String::as_str);
@@ -213,6 +213,13 @@ impl DevicePredicate {
                     .get("memory_gib")
                     .and_then(|it| it.parse::<i64>().ok());
                 gib.is_some_and(|gib| gib.saturating_mul(1024) >= *min)
+            }
+            ("memory_gib", _) if value.is_none() => {
+                let mib = attributes
+                    .get(MEMORY_MIB)
+                    .and_then(|it| it.parse::<u64>().ok());
+                // Cards report a little less than their nominal size.
+                test.holds(mib.map(|mib| mib.div_ceil(1024).to_string()).as_deref())
             }
             _ => test.holds(value),
         }

@@ -476,7 +476,7 @@ fn overcommitted(state: &State, agent: &Agent) -> Option<wire::Reason> {
     ];
     let amounts: Vec<String> = amounts.into_iter().flatten().chain(devices).collect();
     let text = format!(
-        "the node shrank, and its tasks hold {} more than it has: these resources are not \
+        "the node shrank, and its tasks hold {} that it no longer has: these resources are not \
          offered until enough tasks end",
         amounts.join(", ")
     );

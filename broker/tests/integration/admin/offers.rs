@@ -114,5 +114,8 @@ async fn a_node_that_has_less_than_its_tasks_hold_says_so() {
     let why = why.unwrap();
     assert_eq!(why.reasons[0].code, "CPU_SHORT");
     let detail = &why.reasons[0].detail;
-    assert!(detail.contains("hold 8 cpu more than it has"), "{detail}");
+    assert!(
+        detail.contains("hold 8 cpu that it no longer has"),
+        "{detail}"
+    );
 }

@@ -330,8 +330,7 @@ fn note_unprepared(known: &mut Option<Box<SetupFailures>>, end: End, node: Strin
 fn given_up(unprepared: &SetupFailures, message: &str) -> String {
     let nodes: Vec<&str> = unprepared.nodes.iter().map(String::as_str).collect();
     format!(
-        "gave up after {} attempts in a row failed during setup (on {}); check the job's \
-         requests, such as its memory; last error: {message}",
+        "gave up after {} attempts in a row failed during setup (on {}); last error: {message}",
         unprepared.attempts,
         nodes.join(", ")
     )

@@ -9,6 +9,9 @@ use super::flags::Needs;
 /// Applies the flags once the GPU count is in `spec`. They replace the models and the memory that
 /// a job file or an earlier directive has set.
 pub(super) fn apply(needs: &Needs, spec: &mut JobSpec) {
+    if let Some(gpus) = &needs.gpus {
+        update_slurm_variables(gpus.count_and_milli().0, spec);
+    }
     let names_class = needs.gpus.as_ref().is_some_and(|gpus| gpus.class != "gpu");
     let sets_model = names_class || needs.gpu_model.is_some();
     if let Some(constraints) = &mut spec.constraints {
@@ -34,6 +37,20 @@ pub(super) fn apply(needs: &Needs, spec: &mut JobSpec) {
                 count: 1,
                 milli: WHOLE,
             }),
+        }
+    }
+}
+
+/// Keeps the variables of a Slurm script true when a flag overrides its GPU count.
+fn update_slurm_variables(count: u32, spec: &mut JobSpec) {
+    const NAMES: [&str; 2] = ["SLURM_GPUS", "SLURM_GPUS_ON_NODE"];
+    let [total, each] = NAMES.map(|name| spec.environment.get(name)?.parse::<u32>().ok());
+    if let Some(nodes) = total
+        .zip(each)
+        .and_then(|(total, each)| total.checked_div(each))
+    {
+        for (name, value) in NAMES.into_iter().zip([count.saturating_mul(nodes), count]) {
+            spec.environment.insert(name.to_owned(), value.to_string());
         }
     }
 }

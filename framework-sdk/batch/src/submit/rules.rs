@@ -87,7 +87,7 @@ pub struct Files {
 #[serde(deny_unknown_fields, default)]
 #[command(next_help_heading = "Placement")]
 pub struct Places {
-    /// Require matching nodes or devices: gpu=a100, zone!=a|b, rack, !old, node=n1|n2,
+    /// Require matching node labels or devices: disk=ssd, zone!=a|b, rack, !old, node=n1|n2,
     /// dev/gpu:memory_gib>=40; may be repeated
     #[arg(long, value_name = "TEST", value_delimiter = ',', value_parser = values::some_text)]
     pub constraint: Vec<String>,
