@@ -31,6 +31,8 @@ pub mod exec;
 pub mod freshness;
 pub mod gathered;
 pub mod gpu_usage;
+#[doc(hidden)]
+pub mod kubelet;
 pub mod masters;
 #[cfg(feature = "serve")]
 pub mod standard;

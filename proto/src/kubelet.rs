@@ -1,0 +1,26 @@
+//! Names that the agent and the Kubernetes framework agree on when a node also runs a kubelet.
+//!
+//! The kubelet runs the pods. Each has a run, named after the pod's UID, that the agent accounts
+//! for but does not launch. This is a convention between mete's own components, not a public API.
+
+use mete_model::TaskSpec;
+
+/// The node label of an agent that is paired with a kubelet. Its value is the Node's name.
+pub const NODE_LABEL: &str = "kubelet-node";
+
+/// The node label of a paired agent that can give pods exclusive cores, through NRI.
+pub const NRI_LABEL: &str = "kubelet-nri";
+
+/// The runtime handler that marks a container group as a pod that the kubelet runs.
+pub const HANDLER: &str = "mete-kubelet";
+
+/// The spec label with the kubelet's UID of the pod, if that is not the task's id: a static pod
+/// and its mirror pod have different UIDs.
+pub const POD_UID: &str = "mete/pod-uid";
+
+/// Whether a spec stands for a pod that the kubelet runs.
+#[must_use]
+pub fn is_pod(spec: &TaskSpec) -> bool {
+    let group = spec.containers.as_deref();
+    group.is_some_and(|group| group.handler == HANDLER)
+}
