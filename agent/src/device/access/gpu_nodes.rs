@@ -88,7 +88,7 @@ fn add_undiscovered(edits: &mut Edits, needs_name: bool) {
     }));
     if !edits.gpus.granted.is_empty() {
         for path in shared_nodes(Vendor::Nvidia) {
-            // Whoever listed the GPU's node decides which others it requires.
+            // The plugin or setting that listed the GPU's node decides which others are required.
             let _optional = add_node(edits, path.as_ref());
         }
     }

@@ -95,7 +95,7 @@ impl fmt::Display for Selector {
 pub struct Selection {
     /// The discovered GPUs to offer.
     pub offer: Selector,
-    /// GPUs that are not offered, whoever reports them.
+    /// GPUs that are not offered, from any source.
     pub exclude: Vec<GpuName>,
 }
 
