@@ -25,6 +25,7 @@ mod gpu_discovery;
 mod gpu_requests;
 mod interface;
 mod jobs;
+mod kubelet;
 mod kubernetes;
 mod manual;
 mod mpi;

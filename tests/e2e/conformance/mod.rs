@@ -1,15 +1,14 @@
-//! Starts a one-node Kubernetes cluster and runs a given command against it. `cargo xtask
+//! Starts a cluster with one virtual node and runs a given command against it. `cargo xtask
 //! conformance` uses this to run Kubernetes' own end-to-end suite.
 
-mod network;
+pub(crate) mod network;
 
-use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::support::control_plane::ControlPlane;
 use crate::support::{Site, holds, kube, until};
 use mete_test_support::containers::{Containerd, Release};
-use mete_test_support::suite;
+use mete_test_support::{suite, tool_path};
 
 /// A master, an agent on the whole machine, and the framework as the scheduler's extender.
 fn start_mete(site: &mut Site, plane: &mut ControlPlane, containerd: &Containerd) {
@@ -21,38 +20,11 @@ fn start_mete(site: &mut Site, plane: &mut ControlPlane, containerd: &Containerd
     kube::start(site, plane, &["--nodes-listen", &nodes]);
 }
 
-/// Kubernetes' own node in place of ours.
-fn start_kubelet(plane: &mut ControlPlane, containerd: &Containerd) {
-    let socket = containerd.socket();
-    // What it has mounted goes with the container runtime's own mounts.
-    let directory = socket.with_file_name("kubelet");
-    plane.start_kubelet(&directory, &socket, network::ADDRESS);
-    let kubeconfig = plane.kubeconfig().display().to_string();
-    let configuration = serde_json::json!({
-        "apiVersion": "kubescheduler.config.k8s.io/v1",
-        "kind": "KubeSchedulerConfiguration",
-        "clientConnection": { "kubeconfig": kubeconfig },
-    });
-    plane.schedule(&configuration.to_string());
-}
-
-/// The control groups of a kubelet's pods, in each hierarchy.
-fn groups() -> Vec<PathBuf> {
-    let root = Path::new("/sys/fs/cgroup");
-    let hierarchies = std::fs::read_dir(root).into_iter().flatten().flatten();
-    let all = hierarchies.map(|entry| entry.path());
-    let all = all.chain([root.to_owned()]);
-    all.map(|root| root.join("kubepods"))
-        .filter(|group| group.exists())
-        .collect()
-}
-
 #[test]
 #[ignore = "cargo xtask conformance runs it, with a command"]
 fn a_command_meets_a_cluster_with_one_node() {
     let command = std::env::var_os("METE_CONFORMANCE").expect("a command for the shell");
-    let programs = std::env::var_os("METE_CONFORMANCE_BIN").expect("a folder of programs");
-    let programs = PathBuf::from(programs);
+    let programs = tool_path("conformance");
     network::set_up();
     let mut site = Site::new();
     let plane = ControlPlane::start_at(&site.path("plane"), network::ADDRESS);
@@ -66,23 +38,13 @@ fn a_command_meets_a_cluster_with_one_node() {
         &site.path("images"),
     ));
     plane.apply(&network::name_service());
-    let is_kubelet = std::env::var_os("METE_CONFORMANCE_NODE").is_some_and(|it| it == "kubelet");
-    let is_guest = !groups().is_empty();
-    if is_kubelet {
-        start_kubelet(&mut plane, &containerd);
-    } else {
-        start_mete(&mut site, &mut plane, &containerd);
-    }
+    start_mete(&mut site, &mut plane, &containerd);
     until("a node to be ready", || {
         let nodes = plane.kubectl(&["get", "nodes"]);
         let said = String::from_utf8_lossy(&nodes.stdout).into_owned();
         holds(said.contains(" Ready "), || format!("{nodes:?}"))
     });
-    let node = if is_kubelet {
-        "kubelet".to_owned()
-    } else {
-        site.node("n1")
-    };
+    let node = site.node("n1");
     let names = site.path("names");
     network::serve(&mut plane, &programs.join("kube-proxy"), &node, &names);
     network::follow_services(&plane, &names);
@@ -95,14 +57,6 @@ fn a_command_meets_a_cluster_with_one_node() {
         .status();
     drop(plane);
     drop(containerd);
-    for group in groups().iter().filter(|_| is_kubelet && !is_guest) {
-        // Another one's would be in use.
-        let find = Command::new("find")
-            .arg(group)
-            .args(["-depth", "-type", "d", "-exec", "rmdir", "{}", ";"])
-            .output();
-        drop(find);
-    }
     // What it found stands in its own report.
     assert!(ended.expect("a shell").code().is_some(), "it was killed");
 }

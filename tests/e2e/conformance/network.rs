@@ -57,12 +57,13 @@ pub(super) fn serve(plane: &mut ControlPlane, kube_proxy: &Path, node: &str, nam
 }
 
 /// The objects that lead [`CLUSTER_DNS`] to that server. Nodes look for them when they begin.
-pub(super) fn name_service() -> String {
+pub(crate) fn name_service() -> String {
+    let ports = "[{name: dns, port: 53, protocol: UDP}, {name: dns-tcp, port: 53}]";
     format!(
         "apiVersion: v1
 kind: Service
 metadata: {{name: kube-dns, namespace: kube-system}}
-spec: {{clusterIP: {CLUSTER_DNS}, ports: [{{name: dns, port: 53, protocol: UDP}}]}}
+spec: {{clusterIP: {CLUSTER_DNS}, ports: {ports}}}
 ---
 apiVersion: discovery.k8s.io/v1
 kind: EndpointSlice
@@ -70,7 +71,7 @@ metadata:
   {{name: kube-dns, namespace: kube-system, labels: {{kubernetes.io/service-name: kube-dns}}}}
 addressType: IPv4
 endpoints: [{{addresses: [{ADDRESS}]}}]
-ports: [{{name: dns, port: 53, protocol: UDP}}]
+ports: {ports}
 "
     )
 }

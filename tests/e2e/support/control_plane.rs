@@ -45,14 +45,25 @@ impl ControlPlane {
 
     /// Like [`Self::start`], with the API server at this address.
     pub(crate) fn start_at(directory: &Path, address: IpAddr) -> Option<Self> {
+        Some(Self::start_with(programs()?, directory, address, &[], CONTROLLER_FLAGS))
+    }
+
+    /// Like [`Self::start_at`], with these binaries and more flags.
+    pub(crate) fn start_with(
+        programs: PathBuf,
+        directory: &Path,
+        address: IpAddr,
+        api_server_flags: &[(&'static str, &'static str)],
+        controller_flags: &[(&'static str, &'static str)],
+    ) -> Self {
         let options = Options {
             api_server: (address, reserve::port()).into(),
             etcd_port: reserve::port(),
-            api_server_flags: API_SERVER_FLAGS,
-            controller_flags: CONTROLLER_FLAGS,
+            api_server_flags: [API_SERVER_FLAGS, api_server_flags].concat().leak(),
+            controller_flags: controller_flags.to_vec().leak(),
         };
-        let start = control::ControlPlane::start_with(Programs(programs()?), directory, options);
-        Some(Self(runtime().block_on(start).expect("a control plane")))
+        let start = control::ControlPlane::start_with(Programs(programs), directory, options);
+        Self(runtime().block_on(start).expect("a control plane"))
     }
 
     /// Starts the scheduler with this configuration.
@@ -65,37 +76,6 @@ impl ControlPlane {
             ("config", &file),
         ];
         self.add("kube-scheduler", &flags);
-    }
-
-    /// Starts a kubelet for the conformance suite, with the container runtime at `socket`.
-    pub(crate) fn start_kubelet(&mut self, directory: &Path, socket: &Path, address: IpAddr) {
-        let logs = directory.join("logs");
-        std::fs::create_dir_all(&logs).expect("writable");
-        let (authority, port) = (self.authority(), reserve::port());
-        let settings = format!(
-            r#"{{"apiVersion":"kubelet.config.k8s.io/v1beta1","kind":"KubeletConfiguration",
-"address":"{address}","port":{port},"healthzPort":0,"authentication":{{
- "anonymous":{{"enabled":false}},"webhook":{{"enabled":false}},
- "x509":{{"clientCAFile":"{}"}}}},"authorization":{{"mode":"AlwaysAllow"}},
- "evictionHard":{{"nodefs.available":"1Gi"}},
-"cgroupDriver":"cgroupfs","failCgroupV1":false,"failSwapOn":false,"podLogsDir":"{}",
-"clusterDNS":["{CLUSTER_DNS}"],"clusterDomain":"cluster.local","imageGCHighThresholdPercent":100,
-"imagePullCredentialsVerificationPolicy":"NeverVerify",
-"containerRuntimeEndpoint":"unix://{}"}}"#,
-            authority.display(),
-            logs.display(),
-            socket.display()
-        );
-        let path = |name: &str| directory.join(name).display().to_string();
-        let flags = [
-            ("hostname-override", "kubelet"),
-            ("config", &self.write("kubelet.json", &settings)),
-            ("kubeconfig", &self.kubeconfig().display().to_string()),
-            ("root-dir", &path("root")),
-            ("cert-dir", &path("own")),
-            ("node-ip", &address.to_string()),
-        ];
-        self.add("kubelet", &flags);
     }
 
     /// Starts a process that ends with the control plane.

@@ -23,7 +23,7 @@ pub use self::image::Image;
 pub const IMAGE: &str = "mete.test/busybox:1";
 
 /// What holds a sandbox open.
-const PAUSE: &str = "mete.test/pause:1";
+pub const PAUSE: &str = "mete.test/pause:1";
 /// Images, containers and tasks of a container runtime's own interface.
 const NAMESPACE: &str = "k8s.io";
 /// To answer after a start.
@@ -91,7 +91,7 @@ impl Containerd {
         };
         containerd.write_settings();
         containerd.begin();
-        containerd.take_in(&pack(directory, "image"), &[IMAGE, PAUSE]);
+        containerd.take_in(&pack_busybox(directory, "image"), &[IMAGE, PAUSE]);
         Some(containerd)
     }
 
@@ -100,15 +100,13 @@ impl Containerd {
     /// # Panics
     /// One lacks a file, or is not taken.
     pub fn import(&self, images: &[Image]) {
-        let archive = image::pack(&self.directory.join("more"), images);
+        let (archive, hosts) = publish(&self.directory.join("more"), images, "127.0.0.1");
         let names: Vec<&str> = images.iter().map(|image| &*image.name).collect();
         self.take_in(&archive, &names);
-        let mirror = registry::serve(self.directory.join("more/archive"));
         for registry in names.iter().filter_map(|name| name.split('/').next()) {
             let at = self.directory.join("registries").join(registry);
             std::fs::create_dir_all(&at).expect("writable");
-            let hosts = format!("server = \"http://{mirror}\"\n[host.\"http://{mirror}\"]\n");
-            std::fs::write(at.join("hosts.toml"), hosts).expect("writable");
+            std::fs::write(at.join("hosts.toml"), &hosts).expect("writable");
         }
     }
 
@@ -398,8 +396,9 @@ impl Containerd {
     /// No port is free.
     #[must_use]
     pub fn serve_image(&self, layer: &str) -> String {
-        pack(&self.directory, layer);
-        registry::serve(self.directory.join(layer).join("archive")) + "/busybox:1"
+        pack_busybox(&self.directory, layer);
+        let port = registry::serve(self.directory.join(layer).join("archive"), "127.0.0.1");
+        format!("localhost:{port}/busybox:1")
     }
 
     /// Has the registry of [`Containerd::serve_image`] answer 429, or serve again.
@@ -419,6 +418,16 @@ impl Containerd {
         // A file where the plugin wants a directory.
         set_file(&self.directory.join("addresses"), is_broken);
     }
+}
+
+/// Packs images below `directory`, and serves them at this IP address. Returns their archive, and a
+/// `hosts.toml` that makes containerd pull from there.
+#[must_use]
+pub fn publish(directory: &Path, images: &[Image], address: &str) -> (PathBuf, String) {
+    let archive = image::pack(directory, images);
+    let port = registry::serve(directory.join("archive"), address);
+    let url = format!("http://{address}:{port}");
+    (archive, format!("server = \"{url}\"\n[host.\"{url}\"]\n"))
 }
 
 fn set_file(path: &Path, is_there: bool) {
@@ -485,7 +494,8 @@ fn fill(root: &Path) {
     std::fs::copy("/bin/busybox", root.join("bin/busybox")).expect("busybox is there");
     for tool in [
         "sh", "sleep", "cat", "echo", "true", "false", "env", "id", "grep", "ls", "head", "seq",
-        "nc", "kill", "pwd", "dd", "wc", "stty", "tail", "tr", "mknod", "tar",
+        "nc", "kill", "pwd", "dd", "wc", "stty", "tail", "tr", "mknod", "tar", "httpd", "wget",
+        "nslookup",
     ] {
         std::os::unix::fs::symlink("busybox", root.join("bin").join(tool)).expect("writable");
     }
@@ -496,7 +506,7 @@ fn fill(root: &Path) {
 
 /// Packs busybox as two images in one archive: with a shell, and as what waits for ever. Those of
 /// another name have another layer.
-fn pack(directory: &Path, name: &str) -> PathBuf {
+pub fn pack_busybox(directory: &Path, name: &str) -> PathBuf {
     let at = directory.join(name);
     let root = at.join("root");
     fill(&root);

@@ -45,6 +45,9 @@ pub fn images(programs: &Path, etcd: &Path, at: &Path) -> Vec<Image> {
     // Allowed to be more than who starts it.
     put(&programs.join("nonewprivs"), &tools, "bin/nnp", 0o6755);
     put(&programs.join("agnhost"), &agnhost, "agnhost", 0o755);
+    for tool in ["dig", "getent"] {
+        put_whole(&Path::new("/usr/bin").join(tool), &agnhost, &format!("bin/{tool}"));
+    }
     symlink("agnhost", agnhost.join("agnhost-2")).expect("writable");
     std::fs::create_dir_all(agnhost.join("uploads")).expect("writable");
     // Files that its web server is asked for.
@@ -57,6 +60,11 @@ pub fn images(programs: &Path, etcd: &Path, at: &Path) -> Vec<Image> {
         0o755,
     );
     put(etcd, &servers, "usr/local/bin/etcd", 0o755);
+    // Only mounted as a volume.
+    let kitten = at.join("kitten");
+    std::fs::create_dir_all(kitten.join("etc")).expect("writable");
+    std::fs::write(kitten.join("data.json"), r#"{"image": "kitten.jpg"}"#).expect("writable");
+    std::fs::write(kitten.join("etc/os-release"), "NAME=\"Alpine Linux\"").expect("writable");
     let image = |name: String, root: &PathBuf, entry: &[&str], command: &[&str]| {
         let words = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect();
         Image {
@@ -70,6 +78,8 @@ pub fn images(programs: &Path, etcd: &Path, at: &Path) -> Vec<Image> {
     let pause = "registry.k8s.io/pause:3.10.2".to_owned();
     let mut images = vec![
         image(of_suite("busybox:1.37.0-2"), &tools, &[], &["sh"]),
+        image(of_suite("glibc-dns-testing:2.1.1"), &agnhost, &[], &["sh"]),
+        image(of_suite("kitten:1.8"), &kitten, &[], &[]),
         image(of_suite("nonewprivs:1.4"), &tools, &[], &["nnp"]),
         image(
             of_suite("sample-apiserver:1.29.2"),

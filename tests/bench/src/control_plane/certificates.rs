@@ -38,6 +38,7 @@ pub(super) fn make(directory: &Path, address: IpAddr) -> Outcome {
     let authority = CertifiedIssuer::self_signed(params, key()?);
     let authority = authority.map_err(|error| failed(&error))?;
     put("ca.crt", &authority.pem())?;
+    put("ca.key", &authority.key().serialize_pem())?;
     let address = address.to_string();
     let server = [&address, "localhost", "10.96.0.1", "kubernetes.default.svc"];
     let server = server.map(str::to_owned).into();

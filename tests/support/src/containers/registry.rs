@@ -12,9 +12,9 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// While the archive has this file, every request is answered with 429.
 pub(super) const THROTTLED: &str = "throttled";
 
-/// Serves an unpacked archive until this process ends; gives its `host:port`.
-pub(super) fn serve(archive: PathBuf) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+/// Serves an unpacked archive until this process ends; gives its port.
+pub(super) fn serve(archive: PathBuf, address: &str) -> u16 {
+    let listener = TcpListener::bind((address, 0)).expect("a free port");
     let port = listener.local_addr().expect("it listens").port();
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
@@ -22,7 +22,7 @@ pub(super) fn serve(archive: PathBuf) -> String {
             std::thread::spawn(move || answer(client, &archive));
         }
     });
-    format!("localhost:{port}")
+    port
 }
 
 fn answer(mut client: TcpStream, archive: &Path) -> Result<()> {

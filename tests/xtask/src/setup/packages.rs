@@ -27,6 +27,7 @@ const GATE: &[Package] = &[
 const LONG: &[Package] = &[
     ("cpio", "cpio"),
     ("curl", "curl"),
+    ("dig", "bind9-dnsutils"),
     ("dnsmasq", "dnsmasq-base"),
     ("dpkg-shlibdeps", "dpkg-dev"),
     ("mkfs.ext4", "e2fsprogs"),
@@ -35,6 +36,7 @@ const LONG: &[Package] = &[
     ("munged", "munge"),
     ("nc.openbsd", "netcat-openbsd"),
     ("nft", "nftables"),
+    ("openssl", "openssl"),
     ("pgrep", "procps"),
     ("prometheus", "prometheus"),
     ("qemu-system-x86_64", "qemu-system-x86"),

@@ -14,6 +14,8 @@ const NEXTEST: &str = "0.9.132";
 const DENY: &str = "0.19.0";
 const SEMVER_CHECKS: &str = "0.51.0";
 const BUF: &str = "@bufbuild/buf@1.75.0";
+const OLDEST_KUBERNETES: &str =
+    "kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3";
 const PYTHON_LINTERS: &str = "ruff==0.17.8 mypy==2.5.0";
 const PYTHON_EXAMPLE: &str = "framework-sdk/examples/python/requirements.txt";
 
@@ -27,11 +29,15 @@ pub(crate) enum Tool {
     Python,
     /// The programs of the Go module `tests/NAME`, which its file `build` lists.
     Go(&'static str),
+    /// A name, and packages of conda-forge. Their programs are in `bin`.
+    Conda(&'static str, &'static str),
     /// The last release: its source in `source`, its binary in `bin`.
     LastRelease,
 }
 
 impl Tool {
+    pub(crate) const COREDNS: Self = Self::Conda("coredns", "coredns=1.8.4");
+
     pub(super) const GATE: &[Self] = &[
         Self::Nextest,
         Self::Deny,
@@ -46,6 +52,8 @@ impl Tool {
         Self::Go("crictl"),
         Self::Go("nvidia"),
         Self::Go("conformance"),
+        Self::COREDNS,
+        Self::Conda("kubernetes-oldest", OLDEST_KUBERNETES),
         Self::SemverChecks,
         Self::LastRelease,
     ];
@@ -57,7 +65,7 @@ impl Tool {
             Self::SemverChecks => "cargo-semver-checks",
             Self::Buf => "buf",
             Self::Python => "python",
-            Self::Go(module) => module,
+            Self::Go(name) | Self::Conda(name, _) => name,
             Self::LastRelease => "last-release",
         }
     }
@@ -69,6 +77,7 @@ impl Tool {
             Self::Buf => "npm",
             Self::Python => "python3",
             Self::Go(_) => "go",
+            Self::Conda(..) => "micromamba",
             Self::LastRelease => "git",
         }
     }
@@ -82,6 +91,7 @@ impl Tool {
             Self::Buf => npm_install(BUF, to),
             Self::Python => pip_install(to),
             Self::Go(module) => go_build(&root().join("tests").join(module), to),
+            Self::Conda(_, packages) => conda_install(packages, to),
             Self::LastRelease => build_last_release(to),
         })?;
         let link = root().join("target/tools").join(name);
@@ -101,6 +111,7 @@ impl Tool {
             Self::SemverChecks => SEMVER_CHECKS.to_owned(),
             Self::Buf => BUF.to_owned(),
             Self::Python => read(&root().join(PYTHON_EXAMPLE))? + PYTHON_LINTERS,
+            Self::Conda(_, packages) => packages.to_owned(),
             Self::LastRelease => LAST_RELEASE.to_owned(),
             Self::Go(module) => {
                 let module = root().join("tests").join(module);
@@ -117,16 +128,18 @@ impl Tool {
 
 /// Takes conda-forge's build where micromamba is installed, which saves minutes of compiling.
 fn conda_or_cargo_install(name: &str, version: &str, to: &Path) -> Result<()> {
-    let mut conda = command("micromamba");
-    conda.args(["create", "--yes", "--quiet", "--channel=conda-forge"]);
-    conda
-        .arg("--prefix")
-        .arg(to)
-        .arg(format!("{name}={version}"));
-    if is_installed("micromamba") && run(&mut conda).is_ok() {
+    if is_installed("micromamba") && conda_install(&format!("{name}={version}"), to).is_ok() {
         return Ok(());
     }
     cargo_install(name, version, to)
+}
+
+fn conda_install(packages: &str, to: &Path) -> Result<()> {
+    run(command("micromamba")
+        .args(["create", "--yes", "--quiet", "--channel=conda-forge"])
+        .arg("--prefix")
+        .arg(to)
+        .args(packages.split(' ')))
 }
 
 /// Unoptimized: these tools run for seconds, and optimizing them takes minutes.

@@ -1,0 +1,4 @@
+//! mete shares nodes with real kubelets.
+
+mod bed;
+mod install;
