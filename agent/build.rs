@@ -12,9 +12,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for (folder, names) in [
         (
             "kubelet",
-            ["deviceplugin", "dra", "pluginregistration", "podresources"].as_slice(),
+            ["deviceplugin", "dra", "draplugin", "pluginregistration", "podresources"].as_slice(),
         ),
         ("cri", &["runtime"]),
+        ("nri", &["plugin"]),
         ("containerd", &["content"]),
     ] {
         let root = proto.join(folder);

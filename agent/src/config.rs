@@ -120,6 +120,8 @@ pub struct Config {
     pub variables: BTreeMap<String, String>,
     /// The container runtime's socket.
     pub containers: cri::Socket,
+    /// Sharing the machine with a kubelet.
+    pub kubelet: crate::kubelet::Settings,
     /// Registry logins for all users, in Docker's format. The file may be missing.
     pub registry_auth: PathBuf,
     /// Whether users' credential helpers run in a secure cluster.
@@ -176,6 +178,7 @@ impl Config {
             quiet_cores: false,
             variables: BTreeMap::new(),
             containers: cri::Socket::Usual,
+            kubelet: crate::kubelet::Settings::default(),
             registry_auth: "/etc/mete/registry-auth.json".into(),
             allow_credential_helpers: false,
             resolv_conf: None,

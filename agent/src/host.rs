@@ -17,6 +17,7 @@ mod health_check;
 mod identity_socket;
 mod instance;
 mod inventory;
+mod kubelet_node;
 mod launch;
 mod private_state;
 mod run_devices;
@@ -61,6 +62,7 @@ pub use self::start::{StartError, run};
 use self::admission::RunAs;
 use self::hardware::Hardware;
 use self::health::{Health, Source};
+use self::kubelet_node::{KubeletNode, SHARED_RUNTIME};
 use self::run_devices::{DeviceEvent, RunDevices};
 use self::runtimes::Runtimes;
 use self::store::{SharedStore, Store};
@@ -80,6 +82,7 @@ struct NodeHost {
     runtime: Runtimes,
     /// The container runtime's name and version, once it has answered.
     answering: watch::Receiver<Option<RuntimeHealth>>,
+    kubelet: KubeletNode,
     events: Events,
     /// Events that did not come from the runtime.
     own_events: VecDeque<Event>,
@@ -112,6 +115,7 @@ impl NodeHost {
         (state_directory, defaults): (PathBuf, launch::LaunchDefaults),
         contact: ContactFile,
         health: Arc<Health>,
+        kubelet: KubeletNode,
     ) -> Self {
         let mut isolation_checks = tokio::time::interval(ISOLATION_CHECK_INTERVAL);
         isolation_checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -122,6 +126,7 @@ impl NodeHost {
             run_devices,
             answering: runtimes.containers.answering(),
             runtime: runtimes,
+            kubelet,
             events,
             own_events: VecDeque::new(),
             keys: BTreeMap::new(),
@@ -220,7 +225,11 @@ impl NodeHost {
         let home = &self.state_directory;
         let mut launch = launch::launch(home, start, &self.defaults, run_as.user, edits);
         let devices = self.run_devices.devices();
-        if let Err(text) = devices.finish_launch(&start.resources.devices, &mut launch) {
+        let is_pod = mete_proto::kubelet::is_pod(&start.spec);
+        if !is_pod && launch.containers.is_some() && self.kubelet.shares_runtime() {
+            return self.fail(start.key.clone(), Ending::PrepareFailed(SHARED_RUNTIME.to_owned()));
+        }
+        if !is_pod && let Err(text) = devices.finish_launch(&start.resources.devices, &mut launch) {
             return self.fail(start.key.clone(), Ending::PrepareFailed(text));
         }
         if let Some(admitted) = run_as.admitted {
@@ -236,7 +245,7 @@ impl NodeHost {
         }
         self.runtime.prepare(launch);
         if let Some(resize) = self.early_resizes.remove(&start.key) {
-            self.runtime.containers.resize(resize);
+            self.runtime.resize(resize);
         }
     }
 
@@ -268,7 +277,7 @@ impl NodeHost {
             version,
             unfit,
         } = answering;
-        match unfit {
+        match self.kubelet.shares_runtime().then(|| SHARED_RUNTIME.to_owned()).or(unfit) {
             None => {
                 tracing::info!(name, version, "connected to the container runtime");
                 self.hardware.label(RUNTIME, name);
@@ -395,7 +404,7 @@ impl Host for NodeHost {
         if self.run_devices.is_allocating(&start.key) {
             self.early_resizes.insert(start.key.clone(), resize);
         } else {
-            self.runtime.containers.resize(resize);
+            self.runtime.resize(resize);
         }
     }
 
@@ -408,6 +417,8 @@ impl Host for NodeHost {
         if self.collides(key) {
             return;
         }
+        // A pod's run can be released without a stop.
+        self.run_devices.give_up(key);
         self.run_devices.forget(key);
         self.early_resizes.remove(key);
         let run = run_name(key);
@@ -447,6 +458,10 @@ impl Host for NodeHost {
                 update = self.run_devices.next() => self.handle_device_event(update),
                 // Without a container runtime nobody ever answers.
                 Ok(()) = self.answering.changed() => self.label_containers(),
+                Ok(()) = self.kubelet.sharing.changed() => {
+                    self.kubelet.label(&mut self.hardware);
+                    self.label_containers();
+                }
                 _ = self.isolation_checks.tick() => self.check_isolation(),
                 Ok(()) = self.problems.changed() => {
                     if let Some(event) = self.look_at_disk() {

@@ -1,9 +1,18 @@
-//! The kubelet's local gRPC APIs, which the agent serves so that plugins and monitoring tools work
-//! unchanged.
+//! Everything about kubelets: sharing the machine with a real one, and the kubelet's local gRPC
+//! APIs, which the agent serves without one so that plugins and monitoring tools work unchanged.
 
 pub mod authority;
+mod detect;
+pub(crate) mod nri;
+pub(crate) mod pairing;
+mod runtime;
+pub(crate) mod sharing;
 
-/// Generated from `proto/kubelet/*.proto`.
+pub use self::detect::Kubelet;
+pub use self::pairing::{Pairing, Settings, Share};
+pub(crate) use self::runtime::PodRuntime;
+
+/// Generated from `proto/kubelet` and `proto/nri`.
 #[allow(
     missing_docs,
     missing_debug_implementations,
@@ -17,9 +26,11 @@ pub mod authority;
 )]
 mod generated {
     include!(concat!(env!("OUT_DIR"), "/kubelet.rs"));
+    include!(concat!(env!("OUT_DIR"), "/nri.rs"));
 }
 
 pub(crate) use generated::dra;
+pub(crate) use generated::k8s::io::kubelet::pkg::apis::dra::v1::dra_plugin_server;
 pub use generated::pluginregistration;
 pub use generated::v1 as podresources;
 pub use generated::v1beta1 as deviceplugin;

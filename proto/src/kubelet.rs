@@ -3,6 +3,8 @@
 //! The kubelet runs the pods. Each has a run, named after the pod's UID, that the agent accounts
 //! for but does not launch. This is a convention between mete's own components, not a public API.
 
+pub mod devices;
+
 use mete_model::TaskSpec;
 
 /// The node label of an agent that is paired with a kubelet. Its value is the Node's name.
@@ -12,7 +14,7 @@ pub const NODE_LABEL: &str = "kubelet-node";
 pub const NRI_LABEL: &str = "kubelet-nri";
 
 /// The runtime handler that marks a container group as a pod that the kubelet runs.
-pub const HANDLER: &str = "mete-kubelet";
+pub const HANDLER: &str = mete_model::container::KUBELET_HANDLER;
 
 /// The spec label with the kubelet's UID of the pod, if that is not the task's id: a static pod
 /// and its mirror pod have different UIDs.

@@ -33,6 +33,8 @@ pub mod gathered;
 pub mod gpu_usage;
 #[doc(hidden)]
 pub mod kubelet;
+#[doc(hidden)]
+pub mod virtual_pod;
 pub mod masters;
 #[cfg(feature = "serve")]
 pub mod standard;

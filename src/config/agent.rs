@@ -12,7 +12,7 @@ use mete_model::{Bytes, ClassPath, Code, Counters, Counts, Device, DeviceId};
 
 use super::kinds::{
     ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNT_U32, COUNTER, CPU_SET, DEVICE, DEVICE_PART,
-    DIRECTORY, DRAW, GPU, GPUS, Kind, NODE, PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME,
+    DIRECTORY, DRAW, GPU, GPUS, KUBELET, KUBELET_NODE, Kind, NODE, PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME,
     ULIMIT, VIEW,
 };
 use super::{Daemon, common};
@@ -239,6 +239,7 @@ impl Daemon for Agent {
         all.extend(devices());
         all.extend(classes());
         all.extend(tasks());
+        all.extend(kubelet());
         all.extend(health());
         all
     }
@@ -676,5 +677,35 @@ fn tasks() -> Vec<Setting> {
             |agent| &mut agent.agent.container_mounts,
         )
         .flag("container-mount", "DIR"),
+    ]
+}
+
+fn kubelet() -> Vec<Setting> {
+    vec![
+        Setting::one(
+            "kubelet.share",
+            "Share the machine with its kubelet; auto does so if the agent is root, has the whole \
+             machine and uses the default run directory",
+            KUBELET,
+            |agent| &mut agent.agent.kubelet.share,
+        )
+        .flag("kubelet", "auto|on|off"),
+        Setting::one("kubelet.root_dir", "The kubelet's --root-dir", DIRECTORY, |agent| &mut agent.agent.kubelet.root_dir)
+            .flag("kubelet-root-dir", "DIR"),
+        Setting::maybe(
+            "kubelet.node_name",
+            "Name of the kubelet's Node; by default from its certificate, its flags or the host name",
+            KUBELET_NODE,
+            "worker-1",
+            |agent| &mut agent.agent.kubelet.node_name,
+        )
+        .flag("kubelet-node-name", "NAME"),
+        Setting::one(
+            "kubelet.nri_socket",
+            "NRI socket of the kubelet's container runtime, which pods need for exclusive cores",
+            DIRECTORY,
+            |agent| &mut agent.agent.kubelet.nri_socket,
+        )
+        .flag("nri-socket", "SOCKET"),
     ]
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use mete_agent::cpu_list::{format_list, parse_list};
 use mete_agent::cri::Socket;
 use mete_agent::device::{Attribute, ClassRule, Part, Plugins};
+use mete_agent::kubelet;
 use mete_agent::runtime::view::View;
 use mete_model::quantity::LARGEST;
 use mete_model::quota::{Band, CountedName};
@@ -95,6 +96,27 @@ pub const VIEW: Kind<View> = Kind {
         View::Host => "host".to_owned(),
     },
 };
+
+/// Whether an agent pairs with a kubelet.
+pub const KUBELET: Kind<kubelet::Share> = Kind {
+    read: |text| match text {
+        "auto" => Ok(kubelet::Share::Auto),
+        "on" => Ok(kubelet::Share::On),
+        "off" => Ok(kubelet::Share::Off),
+        _ => Err("expected auto, on or off".to_owned()),
+    },
+    show: |share| format!("{share:?}").to_lowercase(),
+};
+
+/// The name of a Kubernetes Node.
+pub const KUBELET_NODE: Kind<String> = checked_text(|text| {
+    let is_valid = |it: u8| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
+    if (1..=253).contains(&text.len()) && text.bytes().all(is_valid) {
+        Ok(text.to_owned())
+    } else {
+        Err("expected 1 to 253 of a-z, 0-9, '-' and '.'".to_owned())
+    }
+});
 
 /// The band of a claim.
 pub const BAND: Kind<Band> = Kind {

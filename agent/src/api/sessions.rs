@@ -108,6 +108,10 @@ fn note(what: &str, run: &RunName, from: Option<SocketAddr>, detail: &str) {
 }
 
 impl SessionRelay {
+    pub(super) fn check_logs(&self, run: &RunName) -> Result<(), SessionError> {
+        self.sessions.check_logs(run)
+    }
+
     pub(super) fn new(sessions: Arc<dyn Sessions>) -> Self {
         let room = Arc::new(Semaphore::new(MAX_SESSIONS));
         Self { sessions, room }

@@ -292,7 +292,10 @@ impl Isolation {
         self.check_pages(&limits)?;
         let label = format!("{}/{}", name.group, name.run);
         let all = self.cpus();
-        self.registry.lock().enter(&label, &limits, all.as_ref())?;
+        let mut registry = self.registry.lock();
+        self.check_pod_pool(&registry, &label, &limits)?;
+        registry.enter(&label, &limits, all.as_ref())?;
+        drop(registry);
         let initial = Limits {
             mems: self.initial_nodes(&limits),
             ..limits.clone()
@@ -322,7 +325,7 @@ impl Isolation {
         registry.note(label.clone(), Some(cgroup.clone()), limits.clone());
         let shared = if let Some(all) = all.as_ref().filter(|_| takes) {
             let pinned = self.pin(&registry, &label, &registry.common(all));
-            pinned.and_then(|_| self.share(&mut registry)).map(drop)
+            pinned.and_then(|_| self.share_with_pods(&mut registry))
         } else if takes || !registry.is_settled {
             self.share(&mut registry).map(drop)
         } else if let Some(all) = all.filter(|_| follows) {
@@ -390,6 +393,7 @@ impl Isolation {
         let name = cgroup.name().unwrap_or_default();
         let all = self.cpus();
         let mut registry = self.registry.lock();
+        self.check_pod_pool(&registry, &name, &limits)?;
         registry.enter(&name, &limits, all.as_ref())?;
         registry.note(name.clone(), Some(cgroup.clone()), limits.clone());
         if let Some(all) = all.filter(|_| !limits.cores.is_empty()) {
@@ -397,7 +401,7 @@ impl Isolation {
         }
         self.versions()
             .try_for_each(|version| version.hold(cgroup, &limits.without_cpuset()).map(drop))?;
-        self.share(&mut registry)?;
+        self.share_with_pods(&mut registry)?;
         drop(registry);
         self.make_room(cgroup, &limits)
     }
@@ -418,7 +422,7 @@ impl Isolation {
         Ok(cgroup)
     }
 
-    fn applicable(&self, limits: &Limits) -> Limits {
+    pub(super) fn applicable(&self, limits: &Limits) -> Limits {
         let mut limits = limits.clone();
         if self.registry.lock().numa.is_uniform {
             limits.mems.clear();
@@ -510,7 +514,7 @@ impl Isolation {
         let mut registry = self.registry.lock();
         if cgroup.name().is_some_and(|name| registry.leave(&name)) {
             // The next reconciliation retries a failure.
-            let _later = self.share(&mut registry);
+            let _later = self.share_with_pods(&mut registry);
         }
     }
 

@@ -7,7 +7,7 @@
 //! Promises: nothing outside `<cgroup root>/mete/<agent>` is written or removed, with two
 //! exceptions on v2. Controllers are enabled along the path from the root, and processes in the
 //! base cgroup may be moved into a child, because an inner cgroup cannot hold any. `<agent>` must
-//! be unique on the machine.
+//! be unique on the machine. An agent that is paired with a kubelet writes more; see `kubelet`.
 //!
 //! ```text
 //! <cgroup root>/mete/<agent>/     the "top" cgroup, limited to the agent's share of the machine
@@ -41,6 +41,7 @@ mod enforcement;
 mod files;
 mod interrupts;
 mod isolation;
+mod kubelet;
 mod limits;
 mod mounts;
 mod numa;
@@ -67,6 +68,7 @@ pub use self::enforcement::{Enforcement, EnforcementLevel};
 pub use self::files::{CgroupFiles, KernelFiles, Names};
 pub use self::interrupts::Interrupts;
 pub use self::isolation::Isolation;
+pub(crate) use self::kubelet::{PodGrant, PodTree};
 pub use self::limits::{Difference, Limits, MIN_MEMORY, PartLimits};
 pub(crate) use self::mounts::mounted_below;
 pub use self::mounts::{Hierarchies, Home};
@@ -369,6 +371,15 @@ pub enum IsolateError {
         cores: String,
         /// How many tasks share.
         sharing: usize,
+    },
+    /// No CPU would remain for a kubelet's pods.
+    #[error(
+        "cannot assign cores {cores}: no CPU would be left for the kubelet's pods; reserve one \
+         with the agent's setting node.reserved_cpus"
+    )]
+    LastOfPods {
+        /// Asked for.
+        cores: String,
     },
     /// No CPU is there to share.
     #[error(

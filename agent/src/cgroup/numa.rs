@@ -59,7 +59,7 @@ impl Isolation {
         v1.or_else(v2).unwrap_or_default()
     }
 
-    fn needs_placement(&self) -> bool {
+    pub(super) fn needs_placement(&self) -> bool {
         let registry = self.registry.lock();
         !registry.numa.capacity.is_empty()
             && (!registry.numa.is_idle || registry.has_bound_memory())
@@ -119,8 +119,11 @@ impl Isolation {
             return Vec::new();
         }
         let cgroups = registry.names().into_iter();
-        let cgroups: Vec<_> =
+        let mut cgroups: Vec<_> =
             (cgroups.filter_map(|name| Some((registry.get(&name)?, name)))).collect();
+        if has_bound || !registry.numa.is_idle {
+            cgroups.extend(registry.kubelet.cgroups(&*self.files));
+        }
         drop(registry);
 
         let mut demands: BTreeMap<PathBuf, Demand> = BTreeMap::new();
@@ -164,7 +167,7 @@ impl Isolation {
     }
 
     /// Restricts a cpuset and the containers in it to these nodes; an empty set means all.
-    fn bind(&self, at: &Path, nodes: &Nodes) -> Result<(), IsolateError> {
+    pub(super) fn bind(&self, at: &Path, nodes: &Nodes) -> Result<(), IsolateError> {
         let files = &*self.files;
         let inherits = |at: &Path| cpuset::read(files, at, MEMS).is_empty();
         if nodes.is_empty() && inherits(at) {

@@ -71,6 +71,8 @@ impl Isolation {
         done.orphans = self.set_aside(&mut registry);
         let shared = self.share(&mut registry);
         done.add(shared);
+        self.prune_pods(&mut registry.kubelet);
+        done.add(self.confine_pods(&mut registry, None).map(|()| Vec::new()));
         drop(registry);
         if let Some(v1) = &self.v1 {
             let cgroups = names

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::kubelet::KubeletPods;
 use super::numa::Numa;
 use super::{ContainerCpus, IsolateError, Limits, TaskCgroup};
 use crate::cpu_list::format_list;
@@ -52,6 +53,7 @@ pub(super) struct Registry {
     /// The CPUs that are kept for the host and never granted.
     pub(super) reserved: BTreeSet<u32>,
     pub(super) numa: Numa,
+    pub(super) kubelet: KubeletPods,
     /// Pinned task cgroups that had no CPU to run on at the last comparison with the kernel.
     pub(super) without_cpu: Vec<String>,
     /// This process has written the shared sets.
@@ -220,7 +222,14 @@ impl Registry {
     }
 
     pub(super) fn has_bound_memory(&self) -> bool {
-        self.cgroups.values().any(|it| !it.limits.mems.is_empty())
+        let pods = self.kubelet.grants.values().map(|it| &it.limits);
+        self.cgroups.values().map(|it| &it.limits).chain(pods).any(|it| !it.mems.is_empty())
+    }
+
+    /// The CPU that is granted to tasks without exclusive cores.
+    pub(super) fn shared_cpu_milli(&self) -> u64 {
+        let limits = self.cgroups.values().map(|it| &it.limits);
+        limits.filter(|it| it.cores.is_empty()).map(|it| it.cpu_milli).sum()
     }
 
     pub(super) fn sharing(&self) -> impl Iterator<Item = &TaskCgroup> {

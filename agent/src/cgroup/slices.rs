@@ -74,6 +74,18 @@ fn set_properties(unit: &str, properties: &str) -> io::Result<()> {
     systemd::run("systemctl", args.chain(properties.split_whitespace()))
 }
 
+/// Makes systemd keep a value that was written to a control file of any unit's cgroup.
+pub(super) fn keep_setting(cgroup: &Path, file: &str, value: &str) {
+    let unit = cgroup.file_name().unwrap_or_default().to_string_lossy();
+    if let Some(property) = property(file, value).filter(|_| cgroup.exists() && are_supported()) {
+        if let Err(error) = set_properties(&unit, &property) {
+            tracing::warn!(%unit, %error, "cannot set {property}; a reload of systemd resets it");
+        }
+        // systemd may have applied the previous value in between.
+        let _reconciled_later = KernelFiles.write(&cgroup.join(file), value);
+    }
+}
+
 /// The real cgroupfs, in which changes at and below the slice `top` also go through systemd.
 #[derive(Debug)]
 pub(super) struct SliceFiles {

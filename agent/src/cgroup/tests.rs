@@ -7,6 +7,7 @@ use super::*;
 
 mod enforced_limits;
 mod fake;
+mod kubelet;
 mod numa;
 mod pods;
 

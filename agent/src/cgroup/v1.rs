@@ -57,6 +57,10 @@ impl V1 {
         home.base.join("mete").join(&self.agent)
     }
 
+    pub(super) fn cpu_top(&self) -> Option<PathBuf> {
+        Some(self.top(self.homes.get(&Controller::Cpu)?))
+    }
+
     fn controllers_of(&self, directory: &Path) -> Vec<Controller> {
         self.homes
             .iter()

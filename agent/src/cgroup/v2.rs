@@ -197,7 +197,7 @@ impl V2 {
         }
     }
 
-    fn top(&self) -> PathBuf {
+    pub(super) fn top(&self) -> PathBuf {
         self.home.base.join("mete").join(&self.agent)
     }
 

@@ -2,6 +2,7 @@
 
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
 use mete_model::{Code, Span, Status, StatusSource, TaskPhase, Timestamp, Usage};
+use mete_proto::kubelet::is_pod;
 
 use super::action::{Action, Record};
 use super::ending::{RunEnd, final_status};
@@ -154,7 +155,8 @@ impl AgentCore {
 
     /// Why a launch cannot even be tried here.
     fn refusal(&self, start: &StartTask) -> Option<(Code, String)> {
-        if let Some(pressure) = &self.disk_pressure {
+        // A kubelet's pod keeps nothing on the agent's disk, and may be running already.
+        if let Some(pressure) = self.disk_pressure.as_ref().filter(|_| !is_pod(&start.spec)) {
             return Some((Code::DiskPressure, pressure.clone()));
         }
         self.missing_names(&start.resources).map(|missing| {
@@ -178,6 +180,11 @@ impl AgentCore {
             return;
         }
         let grace = kill.grace.unwrap_or_else(|| task.spec_grace());
+        // The pod outlives its framework, so there is nothing to wait for.
+        if kill.reason == Code::KilledByTeardown && is_pod(&task.start.spec) {
+            task.kill = Some(Kill { grace, reason: kill.reason });
+            return self.ended(&kill.key, &RunEnd::bare(super::Ending::Unknown), now, actions);
+        }
         // A later stop may shorten the grace, never lengthen it.
         let already = task.kill.map(|kill| kill.grace);
         if already.is_some_and(|already| already <= grace) {
@@ -233,6 +240,10 @@ impl AgentCore {
         if task.phase.is_terminal() || task.waiting {
             self.drop_task(key, actions);
             return;
+        }
+        // Nobody will stop the pod.
+        if is_pod(&task.start.spec) {
+            return self.ended(key, &RunEnd::bare(super::Ending::Unknown), now, actions);
         }
         let grace = task.spec_grace();
         actions.push(Action::Record(Record::Kill {

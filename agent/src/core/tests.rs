@@ -14,6 +14,7 @@ use super::*;
 
 mod abandoned;
 mod health;
+mod pods;
 mod resize;
 
 const NOW: Timestamp = Timestamp(1_000);

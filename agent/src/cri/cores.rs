@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::{Container, ContainerGroup};
 
 /// Cores by container name. An empty set means the node's shared CPUs.
-pub(super) type Cores = BTreeMap<String, BTreeSet<u32>>;
+pub(crate) type Cores = BTreeMap<String, BTreeSet<u32>>;
 
 /// Whether the containers without exclusive cores run on the node's shared CPUs while others are
 /// pinned. That is so if the grant has CPU beyond its cores.
-pub(super) fn also_shares(cores: &[u32], cpu_milli: u64, group: &ContainerGroup) -> bool {
+pub(crate) fn also_shares(cores: &[u32], cpu_milli: u64, group: &ContainerGroup) -> bool {
     let named = u64::try_from(cores.len()).unwrap_or(u64::MAX);
     let has_own = |container: &Container| container.cores > 0;
     named > 0 && cpu_milli > named.saturating_mul(1000) && group.lasting().any(has_own)
@@ -20,7 +20,7 @@ pub(super) fn also_shares(cores: &[u32], cpu_milli: u64, group: &ContainerGroup)
 ///
 /// # Errors
 /// The grant has too few cores.
-pub(super) fn divide(
+pub(crate) fn divide(
     cores: &[u32],
     cpu_milli: u64,
     group: &ContainerGroup,

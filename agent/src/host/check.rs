@@ -5,6 +5,7 @@
 //! safe while an agent is running.
 
 mod gpus;
+mod kubelet;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -437,6 +438,7 @@ fn cgroups(config: &Config) -> Vec<Row> {
     if let Some(shims) = isolation.shims() {
         rows.push(born_inside(&shims));
     }
+    rows.extend(kubelet::rows(config, &isolation));
     // Leftover empty cgroups are harmless.
     let _gone = isolation.remove_top();
     rows

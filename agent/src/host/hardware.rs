@@ -129,6 +129,15 @@ impl Hardware {
         self.is_stale |= before != Some(value);
     }
 
+    /// Adds the labels to the first inventory, which must not have been sent yet.
+    pub(super) fn report_labels(&mut self) {
+        self.reported.labels.extend(self.config.labels.clone());
+    }
+
+    pub(super) fn unlabel(&mut self, name: &str) {
+        self.is_stale |= self.config.labels.remove(name).is_some();
+    }
+
     /// Gives the node a label, unless its configuration has one of that name.
     pub(super) fn suggest(&mut self, name: &str, value: &str) {
         if !self.config.labels.contains_key(name) {

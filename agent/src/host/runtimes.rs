@@ -1,21 +1,27 @@
-//! Dispatches each request to the runtime that owns the run: processes or containers.
+//! Dispatches each request to the runtime that owns the run: processes, containers or a kubelet's pods.
 
 use std::collections::BTreeMap;
 
+use mete_proto::kubelet::HANDLER;
+
 use crate::cri::CriRuntime;
+use crate::kubelet::PodRuntime;
 use crate::runtime::process::ProcessRuntime;
-use crate::runtime::session::{Exec, Opening, Pipe, Session};
-use crate::runtime::{FoundRun, Launch, RunName, Runtime, RuntimeError, Sessions, Stop};
+use crate::runtime::session::{Exec, Opening, Pipe, Session, SessionError};
+use crate::runtime::{FoundRun, Launch, Resize, RunName, Runtime, RuntimeError, Sessions, Stop};
 
 #[derive(Debug, Clone)]
 pub(super) struct Runtimes {
     pub(super) processes: ProcessRuntime,
     pub(super) containers: CriRuntime,
+    pub(super) pods: PodRuntime,
 }
 
 impl Runtimes {
     fn of(&self, run: &RunName) -> &dyn Runtime {
-        if self.containers.has(run) {
+        if self.pods.has(run) {
+            &self.pods
+        } else if self.containers.has(run) {
             &self.containers
         } else {
             &self.processes
@@ -23,10 +29,20 @@ impl Runtimes {
     }
 
     fn sessions_of(&self, run: &RunName) -> &dyn Sessions {
-        if self.containers.has(run) {
+        if self.pods.has(run) {
+            &self.pods
+        } else if self.containers.has(run) {
             &self.containers
         } else {
             &self.processes
+        }
+    }
+
+    pub(super) fn resize(&self, resize: Resize) {
+        if self.pods.has(&resize.launch.run) {
+            self.pods.resize(resize);
+        } else {
+            self.containers.resize(resize);
         }
     }
 
@@ -43,7 +59,8 @@ impl Runtimes {
 
 impl Runtime for Runtimes {
     fn prepare(&self, launch: Launch) {
-        match launch.containers {
+        match &launch.containers {
+            Some(group) if group.handler == HANDLER => self.pods.prepare(launch),
             Some(_) => self.containers.prepare(launch),
             None => self.processes.prepare(launch),
         }
@@ -65,6 +82,7 @@ impl Runtime for Runtimes {
         // Containers first, because the process runtime then treats every unregistered cgroup as an
         // orphan.
         let mut found = self.containers.list()?;
+        found.extend(self.pods.list()?);
         found.extend(self.processes.list()?);
         Ok(found)
     }
@@ -89,6 +107,10 @@ impl Sessions for Runtimes {
 
     fn set_time_limit(&self, run: &RunName, limit_ms: u64) -> Opening<()> {
         self.sessions_of(run).set_time_limit(run, limit_ms)
+    }
+
+    fn check_logs(&self, run: &RunName) -> Result<(), SessionError> {
+        self.sessions_of(run).check_logs(run)
     }
 
     fn connect(&self, run: &RunName, port: u16) -> Opening<Box<dyn Pipe>> {

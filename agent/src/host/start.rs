@@ -28,6 +28,7 @@ use super::hardware::Hardware;
 use super::health::Health;
 use super::instance::{CONTAINER_RUNS, Instance};
 use super::inventory::ReserveError;
+use super::kubelet_node::KubeletNode;
 use super::run_devices::RunDevices;
 use super::runtimes::Runtimes;
 use super::store::{SharedStore, Store};
@@ -47,6 +48,7 @@ use crate::discover::DiscoverError;
 use crate::discover::lock::LockError;
 use crate::discover::part::{Part, PartError};
 use crate::driver::{AgentState, Channels, Host, drive};
+use crate::kubelet::{PodRuntime, pairing};
 use crate::link::{Identity, LinkSettings, Rejection, link};
 use crate::runtime::contact::ContactFile;
 use crate::runtime::process::{ProcessConfig, ProcessRuntime};
@@ -54,6 +56,9 @@ use crate::runtime::{self, Runtime, RuntimeError, view};
 
 /// How long a stopping agent tries to tell the leader.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The directory of pod run records inside the run directory. No run can have this name.
+const POD_RUNS: &str = ".pods";
 
 const QUEUE: usize = 256;
 
@@ -231,17 +236,24 @@ async fn run_until(
     let instance = Instance::take(&config)?;
     let (checkpoint, recovered, folded) = instance.remembered()?;
     let isolation = Arc::new(isolation(&config, &instance, recovered.agent_id));
-    let devices = run_devices::devices(&config, &folded);
+    let pairing = pairing::start(&config);
+    let devices = run_devices::devices(&config, &folded, pairing.clone());
     let seen = view::enforcement(config.view);
     let own_view = seen.level == EnforcementLevel::Enforced;
     let (held, defaults) = held(&config, &isolation, &instance.home, seen);
     let pages = (&folded.pages(), foreign_pages(&instance));
     let (listed, epoch) = (devices.list(), recovered.topology_epoch);
-    let hardware = Hardware::new(&config, &instance.machine, held, pages, listed, epoch);
+    let mut hardware = Hardware::new(&config, &instance.machine, held, pages, listed, epoch);
     hardware.configure(&isolation);
     let who = (recovered.agent_id, own_view);
     let (runtimes, events) = runtimes(&config, &instance, &isolation, devices.drivers(), who)?;
     let found = found_here(Arc::new(runtimes.clone()), &isolation, &instance.home).await?;
+    let (nri, sender) = (config.kubelet.nri_socket.clone(), runtimes.processes.sender());
+    let _serving_pods = runtimes.pods.serve(pairing.clone(), nri, sender).await;
+    let kubelet = KubeletNode { sharing: runtimes.pods.sharing(), runtime_socket: config.containers.find() };
+    // Registering without the labels would look like the end of the pairing.
+    kubelet.label(&mut hardware);
+    hardware.report_labels();
 
     let mut core = AgentCore::new(hardware.reported().clone());
     let (recorded, rebooted) = (folded.runs(), recovered.rebooted);
@@ -275,6 +287,7 @@ async fn run_until(
         (home.clone(), defaults),
         ContactFile::below(&instance.runs, instance.machine.boot_id.clone()),
         Arc::clone(&health),
+        kubelet,
     );
     let upkeep = Box::pin(upkeep(
         &config,
@@ -301,6 +314,7 @@ async fn run_until(
         link(whose, masters, to_driver, from_driver).await
     });
     let api = NodeApi::new(home.clone(), name, asker, Arc::new(runtimes.clone()));
+    let api = api.with_disk_problem(health.disk_problem());
     let serving = serve(listener, api, containers, config.credentials.clone());
     let result = tokio::select! {
         result = drive(core, host, first, channels, config.beacon, shutdown) => {
@@ -494,6 +508,7 @@ fn runtimes(
     let runtimes = Runtimes {
         processes,
         containers,
+        pods: PodRuntime::new(instance.runs.join(POD_RUNS), instance.machine.boot_id.clone(), Arc::clone(isolation)),
     };
     Ok((runtimes, events))
 }

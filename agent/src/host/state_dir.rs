@@ -13,7 +13,8 @@ use crate::driver::AgentState;
 use crate::private_dir;
 
 /// The entries that an agent creates, and those that file systems put at their roots.
-const KNOWN_ENTRIES: [&str; 11] = [
+const KNOWN_ENTRIES: [&str; 12] = [
+    crate::kubelet::pairing::FILE,
     mete_client::security::files::DIRECTORY,
     "lock",
     "tasks",

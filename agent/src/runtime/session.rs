@@ -136,4 +136,9 @@ pub trait Sessions: Send + Sync + fmt::Debug {
 
     /// Gives the task another time limit, counted from its start; 0 = none.
     fn set_time_limit(&self, run: &RunName, limit_ms: u64) -> Opening<()>;
+
+    /// Fails if the run's logs are not kept by the agent.
+    fn check_logs(&self, _run: &RunName) -> Result<(), SessionError> {
+        Ok(())
+    }
 }

@@ -7,7 +7,7 @@ use super::*;
 const MIB: u64 = 1 << 20;
 
 /// An agent on a machine with two nodes of 100 MiB.
-fn two_nodes(version: u32) -> (Arc<Fake>, Isolation) {
+pub(super) fn two_nodes(version: u32) -> (Arc<Fake>, Isolation) {
     let (fake, found) = match version {
         1 => Fake::new(&["cpuset", "memory"], None),
         _ => Fake::new(&[], Some("cpuset memory")),
@@ -27,7 +27,7 @@ fn alone(group: &str) -> CgroupName<'_> {
     CgroupName { group, run }
 }
 
-fn memory(mib: u64, mems: &[u32]) -> Limits {
+pub(super) fn memory(mib: u64, mems: &[u32]) -> Limits {
     Limits {
         memory_bytes: (mib > 0).then_some(mib * MIB),
         mems: mems.to_vec(),
