@@ -225,7 +225,7 @@ impl Devices {
         (connection, None)
     }
 
-    async fn pre_start(
+    pub(super) async fn pre_start(
         &self,
         allocation: &DeviceAllocation,
         until: Instant,

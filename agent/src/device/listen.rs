@@ -13,8 +13,8 @@ use crate::kubelet::authority;
 use crate::kubelet::deviceplugin::registration_server::{Registration, RegistrationServer};
 use crate::kubelet::deviceplugin::{Empty, RegisterRequest};
 
-const SOCKET: &str = "kubelet.sock";
-const VERSION: &str = "v1beta1";
+pub(super) const SOCKET: &str = "kubelet.sock";
+pub(super) const VERSION: &str = "v1beta1";
 /// How often to check that the socket has not been replaced.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);

@@ -19,6 +19,7 @@ mod names;
 mod plugin;
 mod registry;
 mod rules;
+pub(crate) mod sharing;
 pub mod slice;
 mod watcher;
 
@@ -29,6 +30,7 @@ use std::time::Duration;
 
 use mete_model::{ClassPath, Counters, Device, DeviceId};
 use mete_proto::internal::v1::KnownDevice;
+use mete_proto::kubelet::devices::HOLDER;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -57,6 +59,7 @@ const MAX_DEVICES: usize = 4_096;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Plugins {
     /// In the kubelet's directory, if it exists and the agent is root and has the whole machine.
+    /// Beside a kubelet, in `mete/device-plugins` below the kubelet's root directory.
     #[default]
     Usual,
     /// Not at all.
@@ -140,6 +143,7 @@ struct Shared {
     settings: Settings,
     drivers: Drivers,
     discovery: gpu::Discovery,
+    sharing: sharing::State,
     /// The configured devices.
     fixed: Vec<Listed>,
     /// The missing path of each unhealthy configured device.
@@ -173,6 +177,7 @@ impl Devices {
         Self(Arc::new_cyclic(|devices| Shared {
             drivers: Drivers::new(settings.cdi.clone(), devices.clone()),
             discovery,
+            sharing: sharing::State::default(),
             lacking: watch::Sender::new(lacking(&settings.parts)),
             settings,
             fixed,
@@ -214,9 +219,22 @@ impl Devices {
         &self.0.drivers
     }
 
-    /// The present list, in order of their ids.
+    /// The present list, in order of their ids. A device that a kubelet's pod holds without a grant
+    /// is listed as unhealthy, so that it is not offered.
     #[must_use]
     pub fn list(&self) -> Vec<Listed> {
+        let (mut all, mut held) = (self.described(), self.held_without_grant());
+        for Listed { device, .. } in &mut all {
+            if let Some(pod) = held.remove(&device.id) {
+                device.healthy = false;
+                device.attributes.extend(pod.map(|uid| (HOLDER.to_owned(), uid)));
+            }
+        }
+        all
+    }
+
+    /// The merged devices with their final classes and attributes.
+    fn described(&self) -> Vec<Listed> {
         let mut all = self.merged().listed;
         if all.len() > MAX_DEVICES {
             let total = all.len();

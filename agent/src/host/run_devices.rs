@@ -25,9 +25,11 @@ use crate::config::Config;
 use crate::core::{Ending, Event, Found, KillTask, RunEnd, RunKey, StartTask};
 use crate::cri::CriRuntime;
 use crate::device::gpu::{Discovery, Hold, Locks};
+use crate::device::sharing::PodRun;
 use crate::device::{self, Devices, Edits, Listed, NotReady, Plugins};
 use crate::discover::part::Part;
 use crate::driver::Query;
+use crate::kubelet::{Pairing, Share};
 use crate::runtime::user;
 
 const QUEUE: usize = 64;
@@ -95,6 +97,10 @@ impl RunDevices {
                 run_devices.devices.adopt(&hold);
             }
         }
+        if let Some(sharing) = run_devices.devices.sharing() {
+            // The first device list must already leave out what pods hold.
+            let _logged_later = sharing.sync_blocking();
+        }
         run_devices
     }
 
@@ -107,7 +113,8 @@ impl RunDevices {
     }
 
     /// Serves device plugins in `directory`, the pod resources API and the pod log links, and
-    /// reports device changes to the loop. Never completes.
+    /// reports device changes to the loop. Once the agent is paired with a kubelet, it leaves those
+    /// to the kubelet and shares the devices with it. Never completes.
     pub(super) fn serve(
         &self,
         directory: Option<PathBuf>,
@@ -129,10 +136,8 @@ impl RunDevices {
                     devices.watch_gpus()
                 )
             };
-            let Some(directory) = directory else {
-                always.await;
-                return;
-            };
+            let alone = async {
+            let directory = directory?;
             let logs = if directory == Path::new(device::USUAL_DIRECTORY) {
                 "/var/log".into()
             } else {
@@ -142,7 +147,16 @@ impl RunDevices {
             let socket = directory.with_file_name("pod-resources");
             let resources =
                 podresources::serve_or_log(socket.join("kubelet.sock"), asker, containers);
-            tokio::join!(always, devices.serve(directory), resources, logs);
+            Some(tokio::join!(devices.serve(directory), resources, logs))
+            };
+            let plugins = async {
+                tokio::select! {
+                    biased;
+                    sharing = devices.paired() => Box::pin(sharing.serve()).await,
+                    Some(_) = Box::pin(alone) => {}
+                }
+            };
+            tokio::join!(always, plugins);
         })
     }
 
@@ -155,6 +169,9 @@ impl RunDevices {
             self.fragile.insert(start.key.clone());
         }
         let hold = self.devices.new_hold(&start.key, shares.clone());
+        if let Some(pod) = PodRun::of(start) {
+            hold.pod.get_or_init(|| pod);
+        }
         self.held.insert(start.key.clone(), Arc::clone(&hold));
         Some(hold)
     }
@@ -248,6 +265,16 @@ impl RunDevices {
         if let Some(usage) = hold.usage() {
             let separator = if end.note.is_empty() { "" } else { "; " };
             end.note += &format!("{separator}{usage}");
+        }
+        // A pod's devices are cleaned up when the kubelet releases them.
+        if let (Some(pod), Some(sharing)) = (hold.pod.get(), self.devices.sharing()) {
+            let (uid, to_loop) = (pod.uid.clone(), self.to_loop.clone());
+            tokio::spawn(async move {
+                sharing.released(&uid).await;
+                drop(hold);
+                let _gone = to_loop.send(DeviceEvent::Happened(Event::Ended { key, end })).await;
+            });
+            return None;
         }
         let mut shares = hold.shares.clone();
         // A device that others have a share of is in use.
@@ -363,10 +390,15 @@ async fn ask(
         let stage = "waiting for its devices to be cleaned up";
         return Err(Ending::LaunchTimeout(stage.to_owned()));
     }
-    devices
-        .acquire(&hold, until)
-        .await
-        .map_err(|why| Ending::PrepareFailed(why.to_string()))?;
+    match devices.sharing() {
+        Some(sharing) => sharing.acquire(&hold, until).await,
+        None => devices.acquire(&hold, until).await,
+    }
+    .map_err(|why| Ending::PrepareFailed(why.to_string()))?;
+    if hold.pod.get().is_some() {
+        // The kubelet asks for a pod's devices itself.
+        return Ok(Edits::default());
+    }
     let Some(group) = &start.spec.containers else {
         return edits_of(devices, store, (&start.key, shares), until).await;
     };
@@ -414,11 +446,12 @@ async fn edits_of(
 }
 
 /// The devices of this node, as its configuration and its checkpoint have them.
-pub(super) fn devices(config: &Config, folded: &Folded) -> Devices {
+pub(super) fn devices(config: &Config, folded: &Folded, pairing: Pairing) -> Devices {
     let settings = config.device_settings.clone();
     let fixed = device::placed(&config.devices, &settings.parts, &config.roots.sysfs);
     // Without plugins nothing is waited for.
-    let known = directory(config).map(|_| folded.devices().devices);
+    let is_shared = pairing.borrow().is_some() && settings.plugins != Plugins::Off;
+    let known = (is_shared || directory(config).is_some()).then(|| folded.devices().devices);
     let hostname = || {
         rustix::system::uname()
             .nodename()
@@ -433,17 +466,20 @@ pub(super) fn devices(config: &Config, folded: &Folded) -> Devices {
         has_tasks: instance::has_tasks,
         held: parking_lot::Mutex::default(),
     });
-    Devices::with_gpus(
+    let devices = Devices::with_gpus(
         settings,
         fixed,
         &known.unwrap_or_default(),
         Discovery::start(config, locks),
-    )
+    );
+    devices.set_pairing(pairing);
+    devices
 }
 
-/// Where plugins are served; `None` = nowhere.
+/// Where plugins are served without a kubelet; `None` = nowhere.
 pub(super) fn directory(config: &Config) -> Option<PathBuf> {
     match &config.device_settings.plugins {
+        _ if config.kubelet.share == Share::On => None,
         Plugins::Off => None,
         Plugins::At(directory) => Some(directory.clone()),
         Plugins::Usual => {

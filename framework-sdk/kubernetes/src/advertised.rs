@@ -17,7 +17,7 @@ use crate::util::MANAGER;
 pub(crate) async fn learn(shared: &Shared, pod: &Pod, node: &str) {
     let mut wants = own_shape(shared, pod).unwrap_or_default().devices;
     wants.retain(|want| !shared.capacity.lock().has_class(&want.class));
-    if wants.is_empty() {
+    if wants.is_empty() || shared.is_kubelet_mode() {
         return;
     }
     let nodes: Api<Node> = Api::all(shared.client.clone());

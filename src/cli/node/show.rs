@@ -221,7 +221,11 @@ fn device_sheet(node: &Node) -> String {
     // The columns of a GPU's `links` are in this order.
     devices.sort_by_key(|it| it.attributes.get("index")?.parse::<u32>().ok());
     let lines = devices.into_iter().map(|it| {
-        let health = if it.healthy { "healthy" } else { "UNHEALTHY" };
+        let health = match it.healthy {
+            true => "healthy",
+            false if it.attributes.contains_key(mete_proto::kubelet::devices::HOLDER) => "in use",
+            false => "UNHEALTHY",
+        };
         let attributes = display::labels(&it.attributes);
         let line = format!("{}  {health}  {attributes}", it.class);
         (it.id.as_str(), line.trim_end().to_owned())

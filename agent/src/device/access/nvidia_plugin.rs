@@ -64,13 +64,13 @@ pub(crate) fn apply(edits: &mut Edits) {
 }
 
 /// The reply's device list, if it names GPUs that the agent could not find through NVML.
-pub(super) fn unresolved(edits: &Edits) -> Option<String> {
+pub(crate) fn unresolved(edits: &Edits) -> Option<String> {
     let names = gpu_names(edits);
     let is_known = edits.gpus.granted.iter().any(|it| it.host_name.is_some());
     (!is_known && !names.is_empty()).then(|| names.join(","))
 }
 
-pub(super) fn not_found(list: &str) -> String {
+pub(crate) fn not_found(list: &str) -> String {
     format!(
         "the device plugin returned no device nodes for GPU {list}, and NVML does not list it; \
          make libnvidia-ml.so.1 available to the agent, or run the plugin with \
@@ -79,7 +79,7 @@ pub(super) fn not_found(list: &str) -> String {
 }
 
 /// Whether NVIDIA's container runtime is installed, by its package or by the GPU Operator.
-pub(super) fn has_runtime() -> bool {
+pub(crate) fn has_runtime() -> bool {
     ["/usr/bin", "/usr/local/nvidia/toolkit"]
         .iter()
         .any(|it| Path::new(it).join("nvidia-container-runtime").exists())

@@ -45,7 +45,7 @@ fn is_gpu(class: &ClassPath) -> bool {
 }
 
 /// The vendor of a plugin resource or CDI kind for GPUs. NVIDIA's network plugins share the domain.
-fn vendor_of(resource: &str) -> Option<Vendor> {
+pub(in crate::device) fn vendor_of(resource: &str) -> Option<Vendor> {
     match resource.split_once('/')? {
         ("nvidia.com", name) if name.starts_with("gpu") || name.starts_with("mig-") => {
             Some(Vendor::Nvidia)

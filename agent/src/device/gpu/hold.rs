@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use mete_model::DeviceShare;
+use mete_model::{DeviceId, DeviceShare};
 use mete_proto::gpu_usage::GpuUsage;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -13,6 +13,7 @@ use super::Gpu;
 use super::claim::Source;
 use super::monitor::{POLL_INTERVAL, Sample};
 use crate::core::RunKey;
+use crate::device::sharing::PodRun;
 use crate::device::{Devices, NotReady};
 use crate::task_dir::{run_name, task_directory};
 
@@ -26,6 +27,8 @@ const SAVE_EVERY: u64 = 10;
 #[derive(Debug)]
 pub(crate) struct Hold {
     pub(crate) shares: Vec<DeviceShare>,
+    /// Set if the run stands for a kubelet's pod.
+    pub(crate) pod: OnceLock<PodRun>,
     file: PathBuf,
     started: OnceLock<Instant>,
     totals: Mutex<Totals>,
@@ -60,6 +63,10 @@ impl Series {
 }
 
 impl Hold {
+    pub(crate) fn has(&self, id: &DeviceId) -> bool {
+        self.shares.iter().any(|it| it.id == *id)
+    }
+
     /// Starts measuring.
     pub(crate) fn start(&self) {
         self.started.get_or_init(Instant::now);
@@ -109,6 +116,7 @@ impl Devices {
     pub(crate) fn new_hold(&self, run: &RunKey, shares: Vec<DeviceShare>) -> Arc<Hold> {
         Arc::new(Hold {
             shares,
+            pod: OnceLock::new(),
             file: task_directory(&self.0.discovery.state_directory, &run_name(run))
                 .join("gpu-usage"),
             started: OnceLock::new(),
@@ -144,12 +152,16 @@ impl Devices {
         let (hang, all) = (self.0.discovery.monitor.hang(), self.gpus());
         let mut holds = self.0.discovery.holds.lock();
         let live: Vec<_> = holds.iter().filter_map(Weak::upgrade).collect();
+        if let Some(reason) = self.pod_conflict(hold, &live) {
+            return Err(reason);
+        }
+        let of_pods = self.pod_shares();
         for claim in hold
             .shares
             .iter()
             .filter_map(|it| self.claim(&it.id, &it.class, &all))
         {
-            let shares = live.iter().flat_map(|it| &it.shares);
+            let shares = live.iter().flat_map(|it| &it.shares).chain(&of_pods);
             let rival = shares
                 .filter_map(|it| self.claim(&it.id, &it.class, &all))
                 .find(|it| it.conflicts_with(&claim));
@@ -176,10 +188,16 @@ impl Devices {
         self.live_holds().iter().any(|it| Arc::ptr_eq(it, hold))
     }
 
-    pub(super) fn live_holds(&self) -> Vec<Arc<Hold>> {
+    /// The holds of live runs, oldest first.
+    pub(in crate::device) fn live_holds(&self) -> Vec<Arc<Hold>> {
+        self.with_holds(<[_]>::to_vec)
+    }
+
+    /// No run acquires a device while `action` runs.
+    pub(in crate::device) fn with_holds<T>(&self, action: impl FnOnce(&[Arc<Hold>]) -> T) -> T {
         let mut holds = self.0.discovery.holds.lock();
         holds.retain(|it| it.strong_count() > 0);
-        holds.iter().filter_map(Weak::upgrade).collect()
+        action(&holds.iter().filter_map(Weak::upgrade).collect::<Vec<_>>())
     }
 
     fn gpus_in(&self, hold: &Hold) -> Vec<Gpu> {

@@ -39,12 +39,27 @@ fn discovered(gpu: &Gpu) -> Option<Listed> {
 }
 
 impl Devices {
+    /// The devices of all sources, including duplicates and those that are withheld.
+    pub(in crate::device) fn unmerged(&self) -> Vec<Listed> {
+        let (all, mut devices) = (self.gpus(), self.declared());
+        devices.extend(all.iter().filter_map(discovered));
+        for listed in &mut devices {
+            let Device { id, class, .. } = listed.device.clone();
+            if let Some(claim) = self.claim(&id, &class, &all) {
+                *listed = self.annotate(listed.clone(), &claim);
+            }
+            self.0.settings.describe(&mut listed.device);
+        }
+        devices
+    }
+
     /// Merges the discovered GPUs into the static and plugin devices.
     pub(crate) fn merged(&self) -> Merged {
         let (all, holds, mut devices) = (self.gpus(), self.live_holds(), self.declared());
         let is_new = |new: &Listed| self.0.fixed.iter().all(|it| it.device.id != new.device.id);
         devices.extend(all.iter().filter_map(discovered).filter(is_new));
-        let shares = holds.iter().flat_map(|it| &it.shares);
+        let of_pods = self.pod_shares();
+        let shares = holds.iter().flat_map(|it| &it.shares).chain(&of_pods);
         let held: Vec<_> = shares
             .filter_map(|it| self.claim(&it.id, &it.class, &all))
             .collect();
@@ -102,6 +117,10 @@ impl Devices {
             if self.0.drivers.is_active(driver) {
                 return Some(format!("managed by the DRA driver {driver}"));
             }
+            if self.is_left_to_kubelet(gpu.vendor) {
+                let reason = "their vendor's plugin or DRA driver is registered with the kubelet";
+                return Some(reason.to_owned());
+            }
             if claim.source == Source::Discovered
                 && let Some(reason) = self.unselected(gpu, all)
             {
@@ -124,7 +143,7 @@ impl Devices {
                 Some("the agent has only part of the machine, and devices.gpus is not set")
             }
             // Only root may look into a kubelet's directory.
-            Selector::Auto if kubelet.try_exists().unwrap_or(true) => {
+            Selector::Auto if self.sharing().is_some() || kubelet.try_exists().unwrap_or(true) => {
                 Some("a kubelet uses this machine, and devices.gpus is not set")
             }
             Selector::Auto | Selector::All => None,

@@ -21,6 +21,7 @@ use std::sync::Weak;
 
 use parking_lot::Mutex;
 
+pub(super) use self::claim::vendor_of;
 pub(crate) use self::hold::Hold;
 pub(crate) use self::locks::Locks;
 use self::monitor::Monitor;
@@ -46,7 +47,7 @@ impl Vendor {
         }
     }
 
-    fn dra_driver(self) -> &'static str {
+    pub(super) fn dra_driver(self) -> &'static str {
         match self {
             Self::Nvidia => "gpu.nvidia.com",
             Self::Amd => "gpu.amd.com",

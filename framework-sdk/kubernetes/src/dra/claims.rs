@@ -8,16 +8,17 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceRequest, DeviceRequestAllocationResult, ResourceClaim};
 use kube::runtime::reflector::ObjectRef;
 use kube::{Api, ResourceExt as _};
+use mete_proto::kubelet::devices::{ClaimedDevice, HOLDER};
 use mete_sdk::model::device::WHOLE;
 use mete_sdk::model::{ClassPath, Device, DeviceShare, DeviceWant, MilliCpu};
 use mete_sdk::node::groups::{ClaimUse, DriverClaim};
-use mete_sdk::{Code, Shape};
+use mete_sdk::{Code, Launch, Shape};
 
 use super::slices::device_name;
 use super::{CLASS, DRIVER, results, users};
 use crate::error::Refusal;
 use crate::pod::fields::{all_containers, namespace_and_name};
-use crate::pod::{Obstacle, resource_of, shape_of};
+use crate::pod::{Obstacle, resource_of};
 use crate::shared::Shared;
 
 /// Each DeviceClass is an extended resource of this prefix and its name.
@@ -103,8 +104,8 @@ fn is_bridged(shared: &Shared, want: &DeviceWant) -> bool {
 }
 
 /// A pod's DRA-backed extended resources.
-fn bridged(shared: &Shared, pod: &Pod) -> Vec<DeviceWant> {
-    let mut wants = shape_of(pod).unwrap_or_default().devices;
+pub(crate) fn bridged(shared: &Shared, pod: &Pod) -> Vec<DeviceWant> {
+    let mut wants = shared.shape_of(pod).unwrap_or_default().devices;
     wants.retain(|want| is_bridged(shared, want));
     wants
 }
@@ -136,7 +137,7 @@ fn is_made(pod: &Pod) -> bool {
 
 /// A pod's shape without DRA devices and advertised resources.
 pub(crate) fn own_shape(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
-    let mut shape = shape_of(pod)?;
+    let mut shape = shared.shape_of(pod)?;
     shape
         .devices
         .retain(|want| !is_bridged(shared, want) && !shared.is_advertised(want));
@@ -274,7 +275,11 @@ pub(crate) struct Chosen {
 
 /// Reads the scheduler's allocation.
 pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Chosen, Refusal> {
-    let shape = own_shape(shared, pod).map_err(|error| Refusal::new(Code::Invalid, error))?;
+    let mut shape = own_shape(shared, pod).map_err(|error| Refusal::new(Code::Invalid, error))?;
+    // A kubelet has already chosen an admitted pod's devices, and its agent has withdrawn them.
+    if shared.is_kubelet_mode() && pod.status.as_ref().is_some_and(|it| it.start_time.is_some()) {
+        shape.devices.clear();
+    }
     let (mut devices, mut demand) = (Vec::new(), shape.clone());
     let claims = read_or_warn(shared, pod).await?;
     if !is_made(pod) && !bridged(shared, pod).is_empty() {
@@ -293,10 +298,13 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
                 return Err(crate::capacity::Obstacle::Away.into());
             }
             let device = device_of(shared, result).filter(|_| result.pool == node);
-            let Some(Device { id, class, .. }) = device else {
+            let Some(Device { id, class, attributes, .. }) = device else {
                 let why = format!("{node} has no device {}", result.device);
                 return Err(refuse(Code::DeviceGone, why));
             };
+            if attributes.get(HOLDER).is_some_and(|holder| users(&claim).any(|uid| uid == holder)) {
+                continue;
+            }
             let milli = WHOLE;
             devices.push(DeviceShare { id, class, milli });
         }
@@ -309,6 +317,24 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
         devices,
         demand,
     })
+}
+
+/// Tells the agent beside a kubelet which devices belong to which of a pod's claims.
+pub(crate) async fn label_claims(shared: &Shared, pod: &Pod, mut launch: Launch) -> Result<Launch, Refusal> {
+    for (claim, _) in read(shared, pod).await? {
+        for result in results(&claim).filter(|result| result.driver == DRIVER) {
+            let gone = || Refusal::new(Code::DeviceGone, format!("{} has no device {}", result.pool, result.device));
+            let device = ClaimedDevice {
+                id: device_of(shared, result).ok_or_else(gone)?.id,
+                claim: claim.uid().unwrap_or_default(),
+                // Containers name a request without its alternative.
+                request: result.request.split('/').take(1).collect(),
+                name: result.device.clone(),
+            };
+            Arc::make_mut(&mut launch.spec).labels.extend([device.label()]);
+        }
+    }
+    Ok(launch)
 }
 
 /// What other drivers have to prepare for a pod.

@@ -19,16 +19,14 @@ use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClai
 use kube::api::{Patch, PatchParams};
 use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt as _};
+use mete_proto::kubelet::devices::DRIVER;
 use serde_json::json;
 
-pub(crate) use self::claims::{Chosen, chosen, demand_of, for_drivers, has_claims, own_shape};
+pub(crate) use self::claims::{Chosen, bridged, chosen, demand_of, for_drivers, has_claims, label_claims, own_shape};
 pub(crate) use self::health::show;
 use crate::reflect::follow;
 use crate::shared::{DraStores, Shared};
 use crate::util::ignore_stale;
-
-/// The driver of the devices of agents.
-const DRIVER: &str = "devices.mete";
 
 /// DeviceClass annotation: the mete class that a pending request counts as.
 const CLASS: &str = "mete/class";

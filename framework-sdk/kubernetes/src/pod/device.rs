@@ -1,25 +1,13 @@
 //! Maps between Kubernetes extended resource names and mete device classes.
 
+use mete_proto::kubelet::devices::DOMAIN;
+pub(crate) use mete_proto::kubelet::devices::resource_of;
 use mete_sdk::model::ClassPath;
-
-/// Resources of classes that no plugin has named: `mete/gpu.a100` is the class `gpu/a100`.
-const OWN: &str = "mete";
-
-/// The name under which a node shows devices of a class, and pods ask for them.
-pub(crate) fn resource_of(class: &ClassPath) -> String {
-    match class.as_str().split_once('/') {
-        // A device plugin's `vendor.example/name` is the class `name/vendor.example`.
-        Some((name, vendor)) if vendor.contains('.') && !vendor.contains('/') => {
-            format!("{vendor}/{name}")
-        }
-        Some(_) | None => format!("{OWN}/{}", class.as_str().replace('/', ".")),
-    }
-}
 
 /// The device class of a resource name.
 pub(crate) fn class_of(resource: &str) -> Result<ClassPath, String> {
     let class = match resource.split_once('/') {
-        Some((OWN, class)) => class.replace('.', "/"),
+        Some((DOMAIN, class)) => class.replace('.', "/"),
         Some((vendor, name)) => format!("{name}/{vendor}"),
         None => return Err(format!("no node has {resource}")),
     };

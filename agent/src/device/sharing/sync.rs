@@ -1,0 +1,184 @@
+//! Keeps the records in step with the kubelet, and on disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mete_common::fs;
+use mete_model::DeviceShare;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use super::endpoints::Endpoints;
+use super::records::{Phase, Record, Records, Via};
+use super::source::{Checkpoint, read_json};
+use super::view::{is_listed, kubelet_id, resources_of, whole};
+use super::{SYNC_INTERVAL, Sharing, retry};
+use crate::device::gpu::{Hold, Vendor, vendor_of};
+use crate::device::{Listed, NotReady};
+
+/// An allocation that is not in the kubelet's checkpoint after this time was abandoned.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the end of a pod's run waits for the kubelet to release its devices.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Sharing {
+    /// Updates the records, the kubelet's device lists and the inventory. Never returns.
+    pub(super) async fn keep_in_sync(&self) {
+        let (mut endpoints, mut changes) = (Endpoints::default(), self.devices.changes());
+        let (mut problem, mut ungranted) = (None, BTreeMap::new());
+        // The previous agent may have been in the middle of an allocation.
+        self.allocating_for(Duration::ZERO);
+        loop {
+            let error = self.sync().await.err();
+            if let Some(error) = error.as_ref().filter(|it| Some(*it) != problem.as_ref()) {
+                tracing::warn!(error, "no task or pod can start with a device");
+            }
+            problem = error;
+            endpoints.update(self);
+            let now = self.devices.held_without_grant();
+            if now != ungranted {
+                ungranted = now;
+                self.devices.0.changes.send_modify(|count| *count += 1);
+            }
+            self.prompt_release().await;
+            tokio::select! {
+                () = tokio::time::sleep(SYNC_INTERVAL) => {}
+                () = self.state().wake.notified() => {}
+                Ok(()) = changes.changed() => {}
+            }
+        }
+    }
+
+    /// Applies the kubelet's checkpoint to the records, and saves them if they have changed.
+    pub(super) async fn sync(&self) -> Result<(), String> {
+        let this = self.clone();
+        let synced = spawn_blocking(move || this.sync_blocking()).await;
+        synced.map_err(|error| error.to_string())?
+    }
+
+    /// As [`Self::sync`], on this thread.
+    pub(crate) fn sync_blocking(&self) -> Result<(), String> {
+        let (state, path) = (self.state(), self.own_directory().join("devices.json"));
+        let mut saved = state.saved.lock();
+        if saved.is_none() {
+            let mut records: Records = read_json(&path)?;
+            *saved = Some(records.clone());
+            records.release(|it| it.phase == Phase::Cleaning);
+            *state.records.lock() = records;
+        }
+        let (checkpoint, known) = (self.checkpoint()?, self.devices.unmerged());
+        *state.direct.lock() = self.direct_vendors(&checkpoint, &known);
+        let mut records = state.records.lock();
+        let assigned = assignments(&checkpoint, &known, &records);
+        records.apply(&assigned);
+        let dirty = records.collect(
+            |uid| !self.kubelet.has_pod_cgroup(uid),
+            |device| self.devices.cleans_up(std::slice::from_ref(device)),
+        );
+        let current = records.clone();
+        drop(records);
+        if !dirty.is_empty() {
+            tokio::spawn(self.clone().clean_up(dirty));
+        }
+        self.note_admissions(&current);
+        if saved.as_ref() != Some(&current) {
+            std::fs::create_dir_all(self.own_directory())
+                .and_then(|()| Ok(serde_json::to_vec(&current)?))
+                .and_then(|bytes| fs::replace(&path, &bytes, 0o600, fs::Sync::FileAndDirectory))
+                .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+            *saved = Some(current);
+            state.wake.notify_one();
+        }
+        Ok(())
+    }
+
+    async fn clean_up(self, dirty: Vec<DeviceShare>) {
+        self.devices.released(&dirty).await;
+        let mut records = self.state().records.lock();
+        records.0.retain(|it| it.phase != Phase::Cleaning || !dirty.contains(&it.device));
+    }
+
+    fn direct_vendors(&self, checkpoint: &Checkpoint, known: &[Listed]) -> BTreeSet<Vendor> {
+        let own: BTreeSet<_> = known.iter().flat_map(|it| resources_of(&it.device)).collect();
+        let plugins = checkpoint.resources().filter(|it| !own.contains(*it));
+        let sockets = std::fs::read_dir(self.registry_directory());
+        let drivers = sockets.into_iter().flatten().flatten().filter_map(|socket| {
+            let name = socket.file_name().into_string().ok()?;
+            [Vendor::Nvidia, Vendor::Amd].into_iter().find(|it| name.starts_with(it.dra_driver()))
+        });
+        plugins.filter_map(vendor_of).chain(drivers).collect()
+    }
+
+    /// Suspends [`Self::prompt_release`]. A kubelet that releases devices in the middle of an
+    /// allocation forgets that the devices it has just chosen are in use.
+    pub(super) fn allocating_for(&self, time: Duration) {
+        *self.state().allocating_until.lock() = Some(Instant::now() + time);
+    }
+
+    fn is_idle_for(&self, time: Duration) -> bool {
+        self.state().allocating_until.lock().is_none_or(|it| it + time < Instant::now())
+    }
+
+    /// The kubelet releases devices only when asked about them, so this asks if a pod may be over.
+    async fn prompt_release(&self) {
+        let mut suspects = self.state().records.lock().0.clone();
+        suspects.retain(|it| {
+            let has_cgroup = || it.pod.as_ref().is_some_and(|uid| self.kubelet.has_pod_cgroup(uid));
+            it.is_assigned() && it.resource().is_some() && !has_cgroup()
+        });
+        if suspects.is_empty() || !self.is_idle_for(Duration::ZERO) {
+            return;
+        }
+        let Some(pods) = self.active_pods().await else { return };
+        let containers = pods.into_iter().flat_map(|it| it.containers);
+        let used: Vec<_> = containers.flat_map(|it| it.devices).collect();
+        let is_used = |it: &Record| it.resource().is_some_and(|name| is_listed(&used, name, &it.device.id));
+        if !suspects.iter().all(is_used) {
+            self.refresh_checkpoint().await;
+        }
+        if self.sync().await.is_ok() {
+            self.state().records.lock().release(|it| {
+                it.pod.is_none() && it.is_assigned() && self.is_idle_for(CONFIRM_TIMEOUT)
+            });
+        }
+    }
+
+    /// Acquires a run's devices. For a pod, also waits until the kubelet can allocate them.
+    pub(crate) async fn acquire(&self, hold: &Arc<Hold>, until: Instant) -> Result<(), NotReady> {
+        self.sync().await.map_err(NotReady::Refused)?;
+        self.devices.acquire(hold, until).await?;
+        self.state().wake.notify_one();
+        retry(until, || self.check_allocatable(hold)).await.map_err(NotReady::Late)
+    }
+
+    /// Waits until an ended pod's devices are free. If that takes too long, they are withdrawn from
+    /// the inventory once the run's hold is dropped.
+    pub(crate) async fn released(&self, uid: &str) {
+        self.state().wake.notify_one();
+        let is_free = || async {
+            let records = self.state().records.lock();
+            records.0.iter().find(|it| it.is_of(uid)).map_or(Ok(()), |it| Err(it.describe()))
+        };
+        if let Err(reason) = retry(Instant::now() + RELEASE_TIMEOUT, is_free).await {
+            tracing::info!(reason, "the kubelet has not released the devices of an ended pod");
+        }
+    }
+}
+
+/// The checkpoint's assignments of devices that the agent knows or has a record of.
+fn assignments(checkpoint: &Checkpoint, known: &[Listed], records: &Records) -> Vec<Record> {
+    let find = |(pod, resource, id): (&str, &str, &str)| {
+        let recorded = records.0.iter().find(|it| {
+            it.resource() == Some(resource) && kubelet_id(resource, &it.device.id) == id
+        });
+        let device = recorded.map(|it| it.device.clone()).or_else(|| {
+            let mut devices = known.iter().map(|it| &it.device);
+            devices
+                .find(|it| kubelet_id(resource, &it.id) == id && resources_of(it).contains(resource))
+                .map(whole)
+        })?;
+        Some(Record::new(device, Some(pod.to_owned()), Via::Resource(resource.to_owned())))
+    };
+    checkpoint.assignments().filter_map(find).collect()
+}
