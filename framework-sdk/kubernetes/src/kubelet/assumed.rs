@@ -1,0 +1,32 @@
+//! Evaluates placement rules as if some pending pods were bound already.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::placement::Cluster;
+use crate::pod::fields::is_over;
+use crate::pod::host_ports;
+use crate::shared::Shared;
+
+pub(super) fn bound_to(pod: &Pod, node: &str) -> Arc<Pod> {
+    let mut bound = pod.clone();
+    bound.spec.get_or_insert_default().node_name = Some(node.to_owned());
+    Arc::new(bound)
+}
+
+/// Calls `read` with the cluster as it would be with these further pods.
+pub(super) fn with_cluster<T>(shared: &Shared, assumed: &[Arc<Pod>], read: impl FnOnce(&Cluster<'_>) -> T) -> T {
+    let watched = shared.watched.get().map(|it| (it.nodes(), it.namespaces()));
+    let (nodes, namespaces) = watched.unwrap_or_default();
+    let pods: Vec<_> = shared.pods.lock().pods().values().chain(assumed).filter(|it| !is_over(it)).cloned().collect();
+    read(&Cluster::new(&nodes, &pods, namespaces, u32::MAX).of_kubelets())
+}
+
+pub(super) fn depends_on_other_pods(pod: &Pod) -> bool {
+    pod.spec.as_ref().is_some_and(|spec| {
+        spec.affinity.iter().any(|it| it.pod_affinity.is_some() || it.pod_anti_affinity.is_some())
+            || spec.topology_spread_constraints.is_some()
+            || !host_ports(spec).is_empty()
+    })
+}

@@ -1,0 +1,206 @@
+//! Finds a pod's group, and how many of the group's pods must start together.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
+use kube::{Api, Client, ResourceExt as _};
+use mete_sdk::Code;
+use serde_json::Value;
+
+use crate::error::Refusal;
+use crate::pod::fields::{is_over, is_waiting, namespace_and_name, node_of};
+use crate::pod::note;
+use crate::util::hash;
+
+const NAME: &str = "mete/gang";
+const SIZE: &str = "mete/gang-size";
+const COSCHEDULING: &str = "scheduling.x-k8s.io/pod-group";
+
+/// The masters' limit for one launch.
+const MAX_SIZE: usize = 10_000;
+
+/// How long a PodGroup is cached.
+const MAX_AGE: Duration = Duration::from_secs(5);
+
+pub(super) const CLAIM_PREFIX: &str = "gang-";
+
+/// Where a group's minimum is stated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Source {
+    Labels,
+    /// Kubernetes' own PodGroup.
+    Native,
+    /// The PodGroup of the coscheduling plugin.
+    Coscheduling,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Group {
+    namespace: String,
+    /// Empty if the label is missing.
+    name: String,
+    source: Source,
+}
+
+/// Whether a pod has one of mete's own gang labels, also as an annotation.
+fn has_gang_labels(pod: &Pod) -> bool {
+    setting(pod, NAME).or(setting(pod, SIZE)).is_some()
+}
+
+pub(crate) fn refuse_on_virtual_nodes(pod: &Pod) -> Option<Refusal> {
+    let why = "gangs of pods need `mete kube start --mode kubelet`";
+    has_gang_labels(pod).then(|| Refusal::new(Code::Unsupported, format!("label {NAME}: {why}")))
+}
+
+fn setting<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
+    pod.labels().get(key).map(String::as_str).or_else(|| note(pod, key))
+}
+
+impl Group {
+    pub(crate) fn of(pod: &Pod) -> Option<Self> {
+        let native = pod.spec.as_ref().and_then(|it| it.scheduling_group.as_ref()?.pod_group_name.as_deref());
+        let (source, name) = match native {
+            _ if has_gang_labels(pod) => (Source::Labels, setting(pod, NAME).unwrap_or_default()),
+            Some(name) => (Source::Native, name),
+            None => (Source::Coscheduling, setting(pod, COSCHEDULING).filter(|it| !it.is_empty())?),
+        };
+        Some(Self { namespace: namespace_and_name(pod).0.to_owned(), name: name.to_owned(), source })
+    }
+
+    /// The start of the names of its claims.
+    pub(super) fn claim_prefix(&self) -> String {
+        let key = hash(&format!("{:?}/{}", self.source, self.name));
+        format!("{CLAIM_PREFIX}{}-{key:016x}-", self.namespace)
+    }
+
+    pub(super) fn refusal(&self, code: Code, text: impl std::fmt::Display) -> Refusal {
+        Refusal::new(code, format!("gang {} {text}", self.name))
+    }
+
+    fn min_of_labels(&self, pods: &[Arc<Pod>]) -> Result<usize, Refusal> {
+        if self.name.is_empty() {
+            return Err(Refusal::new(Code::Invalid, format!("the label {NAME} must name the pod's gang")));
+        }
+        let mut first = None;
+        for pod in pods {
+            let name = namespace_and_name(pod).1;
+            let size = setting(pod, SIZE).and_then(|it| it.parse().ok());
+            let size = size.filter(|it| (1..=MAX_SIZE).contains(it)).ok_or_else(|| {
+                self.refusal(Code::Invalid, format!("needs the label {SIZE} on pod {name}, with a number from 1 to {MAX_SIZE}"))
+            })?;
+            let (min, other) = *first.get_or_insert((size, name));
+            if min != size {
+                return Err(self.refusal(Code::Invalid, format!("has {SIZE}={min} on pod {other} but {size} on pod {name}")));
+            }
+        }
+        Ok(first.map_or(1, |(min, _)| min))
+    }
+
+    fn min_of_spec(&self, spec: &Value) -> Result<usize, Refusal> {
+        let unsupported = ["/parentCompositePodGroupName", "/schedulingConstraints/topology"];
+        if let Some(field) = unsupported.iter().find(|it| spec.pointer(it).is_some()) {
+            let text = format!("uses spec{} in its PodGroup, which mete does not support", field.replace('/', "."));
+            return Err(self.refusal(Code::Unsupported, text));
+        }
+        let min = spec.pointer("/schedulingPolicy/gang/minCount").or(spec.get("minMember"));
+        let min = usize::try_from(min.and_then(Value::as_u64).unwrap_or(1)).ok();
+        min.filter(|min| *min <= MAX_SIZE).ok_or_else(|| self.refusal(Code::Unsupported, format!("has a minimum above {MAX_SIZE} pods")))
+    }
+
+    /// Reads the PodGroup in the first of these versions that the cluster serves.
+    async fn fetch_min(&self, client: &Client, api: &str, versions: &[&str]) -> Result<usize, Refusal> {
+        for version in versions {
+            let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(api, version, "PodGroup"));
+            let groups = Api::<DynamicObject>::namespaced_with(client.clone(), &self.namespace, &resource);
+            match groups.get(&self.name).await {
+                Ok(found) => return self.min_of_spec(&found.data["spec"]),
+                Err(kube::Error::Api(answer)) if answer.code == 404 => {}
+                Err(error) => return Err(self.refusal(Code::Busy, format!("has a PodGroup that cannot be read: {error}"))),
+            }
+        }
+        Err(self.refusal(Code::NotFound, format!("waits for its PodGroup ({api}) to be created")))
+    }
+}
+
+/// Caches the minimums from PodGroups. Their APIs are optional, so they are read on demand.
+#[derive(Default)]
+pub(super) struct Minimums(BTreeMap<Group, (Instant, Result<usize, Refusal>)>);
+
+impl Minimums {
+    pub(super) async fn get(&mut self, client: &Client, group: &Group, pending: &[Arc<Pod>]) -> Result<usize, Refusal> {
+        self.0.retain(|_, (at, _)| at.elapsed() < MAX_AGE);
+        if let Some((_, min)) = self.0.get(group) {
+            return min.clone();
+        }
+        let (api, versions): (_, &[&str]) = match group.source {
+            Source::Labels => return group.min_of_labels(pending),
+            Source::Native => ("scheduling.k8s.io", &["v1beta1", "v1alpha3", "v1alpha2"]),
+            Source::Coscheduling => ("scheduling.x-k8s.io", &["v1alpha1"]),
+        };
+        let min = group.fetch_min(client, api, versions).await;
+        self.0.insert(group.clone(), (Instant::now(), min.clone()));
+        min
+    }
+}
+
+/// How many members count towards the minimum already. One that succeeded counts for the later pods
+/// of its owner, such as a Job's last completions, but not for a new gang of the same name.
+pub(super) fn started(members: &[Arc<Pod>]) -> usize {
+    let pending = members.iter().filter(|pod| is_waiting(pod));
+    let owners: Vec<_> = pending.flat_map(|pod| pod.owner_references()).map(|it| &it.uid).collect();
+    let has_done_its_part = |pod: &Pod| {
+        pod.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Succeeded")
+            && pod.owner_references().iter().any(|it| owners.contains(&&it.uid))
+    };
+    let bound = members.iter().filter(|pod| node_of(pod).is_some() && pod.metadata.deletion_timestamp.is_none());
+    bound.filter(|pod| !is_over(pod) || has_done_its_part(pod)).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn pod(value: Value) -> Arc<Pod> {
+        serde_json::from_value(value).expect("a pod")
+    }
+
+    #[test]
+    fn rejects_missing_and_conflicting_labels() {
+        let min = |labels: &[Value]| {
+            let pods: Vec<_> = labels.iter().map(|it| pod(json!({ "metadata": { "labels": it } }))).collect();
+            Group::of(&pods[0]).expect("a group").min_of_labels(&pods).ok()
+        };
+        let sized = |size: &str| json!({ NAME: "a", SIZE: size });
+        assert_eq!(min(&[sized("2"), sized("2")]), Some(2));
+        assert_eq!(min(&[sized("2"), sized("3")]), None);
+        for bad in [sized("0"), sized("10001"), json!({ NAME: "a" }), json!({ SIZE: "2" })] {
+            assert_eq!(min(&[bad]), None);
+        }
+    }
+
+    #[test]
+    fn reads_both_kinds_of_pod_group() {
+        let group = Group::of(&pod(json!({ "metadata": { "labels": { COSCHEDULING: "a" } } })));
+        let min = |spec| group.as_ref().expect("a group").min_of_spec(&spec).ok();
+        assert_eq!(min(json!({ "minMember": 3 })), Some(3));
+        assert_eq!(min(json!({ "schedulingPolicy": { "gang": { "minCount": 4 } } })), Some(4));
+        assert_eq!(min(json!({ "schedulingPolicy": { "basic": {} } })), Some(1));
+        assert_eq!(min(json!({ "parentCompositePodGroupName": "b" })), None);
+    }
+
+    #[test]
+    fn a_succeeded_member_counts_only_for_its_own_job() {
+        let member = |job: &str, node: &str, phase: &str| {
+            pod(json!({ "metadata": { "ownerReferences": [{ "uid": job }] },
+                "spec": { "nodeName": node }, "status": { "phase": phase } }))
+        };
+        let beside = |job, phase| started(&[member("a", "", "Pending"), member(job, "n", phase)]);
+        assert_eq!((beside("b", "Running"), beside("a", "Succeeded")), (1, 1));
+        assert_eq!((beside("a", "Failed"), beside("b", "Succeeded")), (0, 0));
+    }
+}

@@ -1,0 +1,67 @@
+//! Remembers where each pending pod has preempted, and keeps that room for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
+
+use super::victims::priority;
+use crate::pod::fields::uid_of;
+use crate::shared::Shared;
+
+/// How long a nomination outlasts the victims' grace period.
+const BIND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A pod that lost its room to another role does not preempt again for this long.
+const BACKOFF: Duration = Duration::from_secs(300);
+
+#[derive(Debug)]
+struct Nomination {
+    node: String,
+    since: Instant,
+    lasts: Duration,
+}
+
+/// By pod UID.
+#[derive(Debug, Default)]
+pub(crate) struct Nominations(Mutex<BTreeMap<String, Nomination>>);
+
+impl Nominations {
+    pub(super) fn insert(&self, uid: &str, node: &str, grace: Duration) {
+        let nomination = Nomination { node: node.to_owned(), since: Instant::now(), lasts: grace.saturating_add(BIND_TIMEOUT) };
+        self.0.lock().insert(uid.to_owned(), nomination);
+    }
+
+    pub(super) fn remove(&self, uid: &str) {
+        self.0.lock().remove(uid);
+    }
+
+    /// Drops what is out of date. Returns whether there were any nominations.
+    pub(super) fn prune(&self, pending: &[Arc<Pod>]) -> bool {
+        let mut all = self.0.lock();
+        let had_any = !all.is_empty();
+        all.retain(|uid, it| it.since.elapsed() < it.lasts.saturating_add(BACKOFF) && pending.iter().any(|pod| uid_of(pod) == uid));
+        had_any
+    }
+
+    /// Whether a pod has preempted recently.
+    pub(crate) fn contains(&self, uid: &str) -> bool {
+        self.0.lock().contains_key(uid)
+    }
+
+    /// The pods that wait for their victims, with their nodes.
+    pub(super) fn active(&self, shared: &Shared) -> Vec<(Arc<Pod>, String)> {
+        let active: Vec<_> = self.0.lock().iter().filter(|(_, it)| it.since.elapsed() < it.lasts).map(|(uid, it)| (uid.clone(), it.node.clone())).collect();
+        active.into_iter().filter_map(|(uid, node)| Some((shared.pods.get(&uid).filter(|pod| shared.is_ours(pod))?, node))).collect()
+    }
+
+    /// The nodes that a pod must leave to more important pods of its role.
+    pub(crate) fn closed_to(&self, shared: &Shared, uid: &str) -> BTreeSet<String> {
+        let yields_to = |other: &Pod| {
+            shared.pods.get(uid).is_some_and(|pod| priority(&pod) < priority(other) && shared.role_for(&pod) == shared.role_for(other))
+        };
+        self.active(shared).into_iter().filter(|(other, _)| yields_to(other)).map(|(_, node)| node).collect()
+    }
+}
