@@ -1,10 +1,11 @@
 //! `GroupService`, the node API for container groups: container states, secrets and projected
-//! files, tunnels to the runtime's streaming server, and usage.
+//! files, tunnels to the runtime's streaming server, usage and health.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use mete_client::Caller;
 use mete_model::FrameworkId;
@@ -12,7 +13,7 @@ use mete_proto::convert::{At, Faults, read_framework, write_run_ref};
 use mete_proto::internal::v1::CheckpointRun;
 use mete_proto::node::v1::group_service_server::{GroupService, GroupServiceServer};
 use mete_proto::node::v1::{
-    ForwardOutput, GroupState, GroupUse, GroupsRequest, ResourceUse, SupplyRequest, SupplyResponse,
+    ForwardOutput, GroupState, GroupUse, GroupsRequest, NodeHealth, NodeHealthRequest, ResourceUse, SupplyRequest, SupplyResponse,
     TunnelRequest, UsageRequest, UsageResponse, forward_output, tunnel_begin, tunnel_request,
 };
 use mete_proto::types::v1::RunRef;
@@ -36,6 +37,12 @@ use crate::task_dir::run_name;
 /// The request size limit. A secret or config map has at most one megabyte.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 
+const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const HEALTH_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The kubelet's default threshold for memory pressure.
+const MIN_AVAILABLE_MEMORY: mete_model::Bytes = mete_model::Bytes(100 << 20);
+
 #[derive(Clone, Debug)]
 pub(super) struct GroupApi {
     node: NodeApi,
@@ -49,6 +56,24 @@ impl GroupApi {
     pub(super) fn new(node: NodeApi, containers: CriRuntime) -> GroupServiceServer<Self> {
         GroupServiceServer::new(Self { node, containers })
             .max_decoding_message_size(MAX_REQUEST_BYTES)
+    }
+
+    /// Sends health reports until the client disconnects.
+    async fn report_health(&self, sender: mpsc::Sender<Result<NodeHealth, Status>>) {
+        let mut last: Option<(NodeHealth, Instant)> = None;
+        while !sender.is_closed() {
+            let mut health = self.containers.health().await;
+            health.disk_problem = self.node.disk_problem.borrow().clone().unwrap_or_default();
+            let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+            if meminfo(&memory, "MemAvailable:").is_some_and(|it| it < MIN_AVAILABLE_MEMORY.0) {
+                health.memory_problem = format!("less than {MIN_AVAILABLE_MEMORY} of memory is available");
+            }
+            if last.as_ref().is_none_or(|(sent, at)| *sent != health || at.elapsed() >= HEALTH_REPEAT_INTERVAL) {
+                last = Some((health.clone(), Instant::now()));
+                let _closed = sender.send(Ok(health)).await;
+            }
+            tokio::time::sleep(HEALTH_POLL_INTERVAL).await;
+        }
     }
 
     /// The last state of a run that is over, as long as its logs are there.
@@ -88,6 +113,17 @@ fn framework(id: &str) -> Result<FrameworkId, Status> {
 impl GroupService for GroupApi {
     type GroupsStream = GroupsStream;
     type TunnelStream = ForwardStream;
+    type HealthStream = ReceiverStream<Result<NodeHealth, Status>>;
+
+    async fn health(&self, _request: Request<NodeHealthRequest>) -> Result<Response<Self::HealthStream>, Status> {
+        let (api, place) = (self.clone(), self.node.sessions.enter()?);
+        let (sender, receiver) = mpsc::channel(1);
+        tokio::spawn(async move {
+            let _place = place;
+            api.report_health(sender).await;
+        });
+        Ok(Response::new(ReceiverStream::new(receiver)))
+    }
 
     async fn supply(
         &self,
@@ -244,6 +280,13 @@ fn sum(all: &BTreeMap<String, ResourceUse>) -> ResourceUse {
         })
 }
 
+/// A line of `/proc/meminfo`, in bytes.
+fn meminfo(text: &str, name: &str) -> Option<u64> {
+    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
+    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
+    Some(kib.saturating_mul(1024))
+}
+
 /// What the whole machine uses, by the kernel's own sums.
 fn node_use(procfs: &Path) -> Option<ResourceUse> {
     /// The kernel tells time in hundredths of a second here, on every machine.
@@ -254,11 +297,7 @@ fn node_use(procfs: &Path) -> Option<ResourceUse> {
     // All fields but idle and iowait.
     let busy = [0, 1, 2, 5, 6, 7].map(|at| times.get(at).copied().unwrap_or(0));
     let memory = std::fs::read_to_string(procfs.join("meminfo")).ok()?;
-    let of = |name: &str| {
-        let mut lines = memory.lines().filter_map(|line| line.strip_prefix(name));
-        let kib: u64 = lines.next()?.split_whitespace().next()?.parse().ok()?;
-        Some(kib.saturating_mul(1024))
-    };
+    let of = |name| meminfo(&memory, name);
     let total = of("MemTotal:")?;
     Some(ResourceUse {
         cpu_ns: busy.iter().sum::<u64>().saturating_mul(TICK_NS),

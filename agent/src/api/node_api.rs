@@ -20,7 +20,7 @@ use mete_proto::node::v1::{
 };
 use mete_proto::types::v1::RunRef;
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{watch, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
@@ -54,6 +54,7 @@ pub struct NodeApi {
     queries: mpsc::Sender<Query>,
     pub(super) sessions: SessionRelay,
     readers: Arc<Semaphore>,
+    pub(super) disk_problem: watch::Receiver<Option<String>>,
 }
 
 impl NodeApi {
@@ -72,7 +73,14 @@ impl NodeApi {
             queries,
             sessions: SessionRelay::new(sessions),
             readers: Arc::new(Semaphore::new(MAX_READERS)),
+            disk_problem: watch::channel(None).1,
         }
+    }
+
+    /// Reports this problem as part of the node's health.
+    #[must_use]
+    pub fn with_disk_problem(self, disk_problem: watch::Receiver<Option<String>>) -> Self {
+        Self { disk_problem, ..self }
     }
 
     /// Where the logs of a run are, whether it is over or not.
@@ -250,6 +258,7 @@ impl NodeService for NodeApi {
         }
         self.authorize(&caller, &key).await?;
         let run = run_name(&key);
+        self.sessions.check_logs(&run)?;
         let known = self.phase(key.clone()).await?.is_some();
         if !known && !task_directory(&self.state_directory, &run).exists() {
             let detail = format!(

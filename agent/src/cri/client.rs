@@ -231,6 +231,14 @@ impl Client {
         })
     }
 
+    /// The messages of the runtime's status conditions that are false, by type.
+    pub(super) async fn not_ready(&self) -> Result<BTreeMap<String, String>, CriError> {
+        let mut line = self.runtime.clone();
+        let status = within(QUICK_TIMEOUT, line.status(StatusRequest::default())).await?;
+        let all = status.status.unwrap_or_default().conditions.into_iter();
+        Ok(all.filter(|it| !it.status).map(|it| (it.r#type, it.message)).collect())
+    }
+
     /// Looks up a local image.
     pub(super) async fn image(&self, name: &str) -> Result<Option<Image>, CriError> {
         let image = Some(ImageSpec {

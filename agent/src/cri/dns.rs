@@ -3,11 +3,13 @@
 //! A sandbox with its own network cannot reach a resolver on the node's loopback interface, so it
 //! gets that resolver's upstream servers.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 
 use mete_model::ContainerGroup;
-use mete_model::container::GroupNetwork;
+use mete_model::container::{GroupNetwork, Resolver};
+use mete_proto::virtual_pod::{DNS_CLUSTER, DNS_NODE};
 
 use super::api::DnsConfig;
 
@@ -19,22 +21,34 @@ const UPSTREAM_FILES: [&str; 3] = [
     "/run/dnsmasq/resolv.conf",
 ];
 
-/// The group's settings, completed from `file` or the node's if it names no server. With `None`,
-/// the runtime copies the node's file.
+/// The cluster's own search domains: the namespace's, all Services' and the cluster's.
+const CLUSTER_SEARCHES: usize = 3;
+/// Kubernetes' limits for a pod.
+const MAX_SERVERS: usize = 3;
+const MAX_SEARCHES: usize = 32;
+const MAX_SEARCH_LINE_LEN: usize = 2048;
+
+/// The group's settings, completed from `file` or the node's if it names no server or has a pod's
+/// `policy`. With `None`, the runtime copies the node's file.
 pub(super) fn config(
     group: &ContainerGroup,
+    policy: Option<&str>,
     file: Option<&Path>,
 ) -> Result<Option<DnsConfig>, String> {
     let own = group.resolver.clone().unwrap_or_default();
     let node = match (file, group.network) {
-        _ if !own.servers.is_empty() => DnsConfig::default(),
+        _ if !own.servers.is_empty() && policy.is_none() => DnsConfig::default(),
         (Some(file), _) => {
             parse(&mete_common::text_file::read(file, "resolv.conf").map_err(|it| it.message)?)
         }
         (None, GroupNetwork::Host) if group.resolver.is_none() => return Ok(None),
         (None, GroupNetwork::Host) => read(RESOLV_CONF),
+        (None, GroupNetwork::Own) if policy == Some(DNS_CLUSTER) => read(RESOLV_CONF),
         (None, GroupNetwork::Own) => without_loopback(),
     };
+    if let Some(policy) = policy {
+        return Ok(Some(of_pod(own, node, policy)));
+    }
     let or = |own: Vec<String>, node| if own.is_empty() { node } else { own };
     Ok(Some(DnsConfig {
         servers: or(own.servers, node.servers),
@@ -42,6 +56,29 @@ pub(super) fn config(
         // Of two equal options, the last one counts.
         options: [node.options, own.options].concat(),
     }))
+}
+
+/// Merges a pod's settings with the node's as the kubelet does.
+fn of_pod(mut own: Resolver, mut node: DnsConfig, policy: &str) -> DnsConfig {
+    let name = |option: &str| option.split(':').next().map(str::to_owned);
+    let mut at = own.searches.len().min(CLUSTER_SEARCHES);
+    if policy == DNS_NODE {
+        node.options.retain(|it| own.options.iter().all(|own| name(own) != name(it)));
+        own.servers.splice(..0, node.servers);
+        own.options.splice(..0, node.options);
+        at = 0;
+    }
+    let searches = node.searches.iter().map(|it| it.trim_end_matches('.').to_owned());
+    own.searches.splice(at..at, searches);
+    let unique = |all: Vec<String>, max| -> Vec<String> {
+        let mut seen = BTreeSet::new();
+        all.into_iter().filter(|it| seen.insert(it.clone())).take(max).collect()
+    };
+    let mut searches = unique(own.searches, MAX_SEARCHES);
+    while searches.join(" ").len() > MAX_SEARCH_LINE_LEN {
+        searches.pop();
+    }
+    DnsConfig { servers: unique(own.servers, MAX_SERVERS), searches, options: own.options }
 }
 
 fn without_loopback() -> DnsConfig {

@@ -11,12 +11,12 @@ use mete_proto::convert::{At, Faults, read_group};
 use mete_proto::internal::v1::CheckpointRun;
 use mete_proto::internal::v1::ContainerRun;
 use mete_proto::node::v1::tunnel_begin::To;
-use mete_proto::node::v1::{ResourceUse, SupplyRequest};
+use mete_proto::node::v1::{NodeHealth, ResourceUse, SupplyRequest};
 use prost::Message as _;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::api::{AttachRequest, ExecRequest, PodSandboxState, PortForwardRequest};
+use super::api::{AttachRequest, ContainerState, ExecRequest, PodSandboxState, PortForwardRequest};
 use super::confine::needs_privilege;
 use super::ephemeral::changed;
 use super::plan::{RUN, labels_of_agent, labels_of_run};
@@ -194,7 +194,24 @@ impl CriRuntime {
         Ok((url, Box::new(stream)))
     }
 
-    /// The current resource usage of all containers.
+    /// The problems of the container runtime and of its network.
+    pub(crate) async fn health(&self) -> NodeHealth {
+        let mut health = NodeHealth::default();
+        let Some(client) = &self.shared().client else {
+            return health;
+        };
+        match client.not_ready().await {
+            Ok(all) => {
+                let problem = |kind: &str| all.get(kind).map(|why| format!("{kind} is false: {why}"));
+                health.runtime_problem = problem("RuntimeReady").unwrap_or_default();
+                health.network_problem = problem("NetworkReady").unwrap_or_default();
+            }
+            Err(error) => health.runtime_problem = error.to_string(),
+        }
+        health
+    }
+
+    /// The current resource usage of all running containers.
     ///
     /// # Errors
     /// The call to the runtime failed.
@@ -211,10 +228,12 @@ impl CriRuntime {
             let (Some(run), Some(of)) = (run, about.metadata) else {
                 continue;
             };
-            let (cpu, memory) = (
-                stats.cpu.unwrap_or_default(),
-                stats.memory.unwrap_or_default(),
-            );
+            // The runtime also lists finished containers, including earlier attempts of this one.
+            let has_exited = shared.listings.borrow().get(&about.id) == Some(&ContainerState::ContainerExited);
+            let Some(cpu) = stats.cpu.filter(|_| !has_exited) else {
+                continue;
+            };
+            let memory = stats.memory.unwrap_or_default();
             let value = |value: Option<super::api::UInt64Value>| value.unwrap_or_default().value;
             let one = ResourceUse {
                 cpu_ns: value(cpu.usage_core_nano_seconds),

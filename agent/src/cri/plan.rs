@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mete_model::container::{GroupNetwork, HostPort, Propagation, PullImage, Restart};
-use mete_model::{Container, ContainerGroup, GroupSize};
+use mete_model::{Container, ContainerGroup, GroupSize, MilliCpu};
 use mete_proto::convert::{At, read_group, whole, write_group};
 use mete_proto::internal::v1::{ContainerPull, ContainerRestart, ContainerRun, ContainerStep};
 use prost::Message;
@@ -21,6 +21,7 @@ use super::api::{
     PodSandboxConfig, PodSandboxMetadata, PortMapping, SecurityProfile,
 };
 use super::cores::{Cores, also_shares, divide};
+use super::pod::Pod;
 use super::record::nest;
 use super::volumes::cri_mount;
 use crate::cgroup::Limits;
@@ -36,7 +37,7 @@ pub(super) const AGENT: &str = "mete/agent";
 /// Label: the run's name.
 pub(super) const RUN: &str = "mete/run";
 
-/// Every sandbox of mete is in it.
+/// The namespace of sandboxes that are not pods.
 const NAMESPACE: &str = "mete";
 /// Where a container finds what its run was granted.
 const GRANT: &str = "/run/mete/grant.json";
@@ -269,14 +270,16 @@ fn sandbox(
     dns_config: Option<DnsConfig>,
 ) -> PodSandboxConfig {
     let run = launch.run.as_str();
+    let (metadata, annotations) = Pod::of(launch).map(|pod| (pod.metadata, pod.annotations)).unzip();
     PodSandboxConfig {
+        annotations: annotations.unwrap_or_default(),
         // The runtime detects a repeated call by name, uid and attempt.
-        metadata: Some(PodSandboxMetadata {
+        metadata: Some(metadata.unwrap_or_else(|| PodSandboxMetadata {
             name: run.to_owned(),
             uid: agent.to_owned(),
             namespace: NAMESPACE.to_owned(),
             attempt: 0,
-        }),
+        })),
         // With the node's network the name is the node's too.
         hostname: match group.network {
             GroupNetwork::Host => String::new(),
@@ -379,8 +382,13 @@ fn config(
 
 fn resources(launch: &Launch, container: &Container, cores: &[u32]) -> LinuxContainerResources {
     let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
+    // A container without limits inherits its pod's, because programs size themselves by their own
+    // cgroup.
+    let pod = launch.containers.as_ref().filter(|group| group.awaits_supplies);
+    let inherited = pod.and(launch.limits.cpu_limit_milli).map(MilliCpu);
+    let memory = pod.and_then(|pod| pod.memory_limit).filter(|_| container.memory.is_zero());
     // Exclusive cores get no CFS quota.
-    let limit = container.cpu_limit.filter(|_| cores.is_empty());
+    let limit = container.cpu_limit.or(inherited).filter(|_| cores.is_empty());
     // v1 refuses more than the whole group has.
     let limit = limit.map(|own| own.0.min(launch.limits.cpu_limit_milli.unwrap_or(u64::MAX)));
     let weight = container.cpu.0.saturating_mul(1024) / 1000;
@@ -393,7 +401,7 @@ fn resources(launch: &Launch, container: &Container, cores: &[u32]) -> LinuxCont
             0 => 1024,
             _ => number(weight.clamp(2, 262_144)),
         },
-        memory_limit_in_bytes: number(container.memory.0),
+        memory_limit_in_bytes: number(memory.unwrap_or(container.memory).0),
         oom_score_adj: container.oom_score.into(),
         cpuset_cpus: format_list(cores),
         // Inherited from the run's cgroup, where they can change.

@@ -27,6 +27,7 @@ use super::dra::add_claims;
 use super::ephemeral::join_pid_namespace;
 use super::images::Images;
 use super::plan::{cores_of, held, plan};
+use super::pod::{Pod, earlier_sandboxes};
 use super::prepare::{add_mounts, settle_user};
 use super::progress::ProgressFile;
 use super::record::Record;
@@ -103,7 +104,8 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
     if let Some(to) = &launch.confinement {
         confine(&mut group, to).map_err(invalid)?;
     }
-    let dns = dns::config(&group, shared.files.resolv_conf.as_deref());
+    let policy = Pod::of(launch).and_then(|pod| pod.dns);
+    let dns = dns::config(&group, policy.as_deref(), shared.files.resolv_conf.as_deref());
     let planned = plan(
         &shared.agent,
         &shared.boot_id,
@@ -239,7 +241,7 @@ pub(super) async fn make_sandbox(run: &mut Run) -> Result<String, Halt> {
             // The sandbox died with its containers, which must not run twice.
             return Err(None);
         }
-        for sandbox in found {
+        for sandbox in [found, earlier_sandboxes(run).await?].concat() {
             let client = run.cx.client.clone();
             let remove = async move { client.remove_sandbox(&sandbox.id).await };
             let _again_below = run.mutate(remove).await?;
@@ -254,7 +256,8 @@ pub(super) async fn make_sandbox(run: &mut Run) -> Result<String, Halt> {
             GroupNetwork::Host => None,
         };
         // Never reuse a name: containerd may keep both sandboxes and then fail to restart.
-        if !run.state.record_sandbox_attempt().await {
+        let after = run.cx.sandbox.metadata.as_ref().map_or(0, |it| it.attempt);
+        if !run.state.record_sandbox_attempt(after).await {
             let text = "cannot record the sandbox attempt; see the agent's log".to_owned();
             return Err(run.failed(&CriError::Refused(text)));
         }

@@ -233,8 +233,8 @@ impl RunState {
         peak
     }
 
-    pub(super) async fn record_sandbox_attempt(&mut self) -> bool {
-        self.progress.sandbox = self.progress.sandbox.saturating_add(1);
+    pub(super) async fn record_sandbox_attempt(&mut self, after: u32) -> bool {
+        self.progress.sandbox = self.progress.sandbox.max(after).saturating_add(1);
         self.save().await
     }
 

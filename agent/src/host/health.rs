@@ -36,6 +36,7 @@ pub(super) struct Health {
     node: String,
     by_source: Mutex<BTreeMap<Source, String>>,
     problems: watch::Sender<Vec<String>>,
+    disk_problem: watch::Sender<Option<String>>,
 }
 
 impl Health {
@@ -62,6 +63,11 @@ impl Health {
         self.problems.subscribe()
     }
 
+    /// The problem of either disk.
+    pub(super) fn disk_problem(&self) -> watch::Receiver<Option<String>> {
+        self.disk_problem.subscribe()
+    }
+
     pub(super) fn get(&self, source: Source) -> Option<String> {
         self.by_source.lock().get(&source).cloned()
     }
@@ -83,6 +89,8 @@ impl Health {
         }
         all.extend(problem.map(|problem| (source, problem)));
         self.problems.send_replace(all.values().cloned().collect());
+        let disk = all.get(&Source::StateDisk).or(all.get(&Source::ImageDisk));
+        self.disk_problem.send_replace(disk.cloned());
     }
 
     /// Waits briefly for the health check, so that a restart does not show as a problem.

@@ -161,29 +161,15 @@ fn list(resources: &Resources, common: &NodeDefaults) -> Map<String, Value> {
     list
 }
 
-/// The status without the resource amounts.
+/// The status without the resource amounts and the conditions.
 pub(crate) fn status(
     (name, place): (&str, &NodeCapacity),
-    (since, now): (&str, &str),
     kubelet_address: Option<SocketAddr>,
     common: &NodeDefaults,
 ) -> Value {
-    let condition = |kind: &str, holds: &str, reason: &str, message: &str| {
-        json!({
-            "type": kind, "status": holds, "reason": reason, "message": message,
-            "lastHeartbeatTime": now, "lastTransitionTime": since,
-        })
-    };
     let runtime = place.agent.labels.get(RUNTIME).map_or("", String::as_str);
     let id = place.agent.agent.to_string();
     let mut status = json!({
-        "conditions": [
-            condition("Ready", "True", "AgentReady", "the agent is connected to its master"),
-            condition("MemoryPressure", "False", "AgentReady", "memory is never overcommitted"),
-            condition("DiskPressure", "False", "AgentReady", "disk is never overcommitted"),
-            condition("PIDPressure", "False", "AgentReady", "each pod has its own PID limit"),
-            condition("NetworkUnavailable", "False", "AgentReady", "the runtime has a network"),
-        ],
         "nodeInfo": {
             "machineID": id, "systemUUID": id, "bootID": "", "kernelVersion": "", "osImage": "mete",
             "containerRuntimeVersion": format!("{runtime}://"), "kubeletVersion": common.version,

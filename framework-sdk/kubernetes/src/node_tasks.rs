@@ -1,5 +1,7 @@
-//! The background tasks of one virtual node: a watch of its agent's container states, and its
-//! kubelet API server.
+//! The background tasks of one virtual node: watches of its agent's container states and health,
+//! and its kubelet API server.
+
+mod health;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -8,8 +10,10 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use mete_sdk::RunId;
 use mete_sdk::error::Error;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+pub(crate) use self::health::{Condition, Health};
 use crate::endpoint::Endpoint;
 use crate::facts::addresses;
 use crate::pod::fields::node_of;
@@ -19,7 +23,10 @@ use crate::shared::Shared;
 /// Retry interval after an agent refuses the watch.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Dropping it stops both tasks.
+/// How long the first status waits for a health report.
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Dropping it stops the tasks.
 #[derive(Debug)]
 pub(crate) struct NodeTasks {
     /// The address of the agent's node API.
@@ -28,6 +35,7 @@ pub(crate) struct NodeTasks {
     pub(crate) addresses: Vec<IpAddr>,
     /// The address of the node's kubelet API.
     pub(crate) kubelet_address: Option<SocketAddr>,
+    pub(crate) health: watch::Receiver<Health>,
     _tasks: JoinSet<()>,
 }
 
@@ -38,9 +46,12 @@ impl NodeTasks {
         (node, agent): (&str, &str),
     ) -> Self {
         let mut tasks = JoinSet::new();
+        let (reports, mut health) = watch::channel(Health::default());
         // A simulated agent has no address.
         if !agent.is_empty() {
             tasks.spawn(follow(Arc::clone(shared), agent.to_owned()));
+            tasks.spawn(Health::follow(shared.session.node(agent), reports));
+            let _late = tokio::time::timeout(FIRST_REPORT_TIMEOUT, health.changed()).await;
         }
         let mut kubelet_address = None;
         if let Some(serving) = serving {
@@ -53,6 +64,7 @@ impl NodeTasks {
             agent: agent.to_owned(),
             addresses: addresses(agent).await,
             kubelet_address,
+            health,
             _tasks: tasks,
         }
     }

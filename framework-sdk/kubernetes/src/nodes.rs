@@ -6,6 +6,8 @@
 //! expires, and Kubernetes decides what follows. Its Node is deleted after ten minutes, once it has
 //! no pods.
 
+mod ownership;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,27 +15,31 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt as _;
 use k8s_openapi::api::core::v1::{Node, Service, Taint};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client};
 use mete_sdk::model::AgentId;
 use mete_sdk::model::constraints::TAINT;
 use mete_sdk::{AgentCondition, Resources};
 use serde_json::{Value, json};
 
+use self::ownership::{VERSION_MARK, create, delete, disown, is_kubelets, is_virtual};
 use crate::capacity::NodeCapacity;
 use crate::endpoint::Endpoint;
 use crate::facts::facts;
 use crate::leases::{LAPSE_AFTER, RENEW_INTERVAL};
 use crate::node_object::{
-    AGENT, NodeDefaults, PREFIX, amounts, applied, created, second, status, taints,
+    AGENT, NodeDefaults, PREFIX, amounts, applied, second, status, taints,
 };
-use crate::node_tasks::NodeTasks;
+use crate::node_tasks::{Condition, NodeTasks};
 use crate::pod::fields::node_of;
 use crate::shared::Shared;
-use crate::util::{MANAGER, delete_params, rest};
+use crate::util::{MANAGER, rest};
 
 /// The Service of the cluster's DNS, by convention.
 const DNS: (&str, &str) = ("kube-system", "kube-dns");
+
+/// The Service is polled, because older manifests do not allow watching it.
+const DNS_INTERVAL: Duration = Duration::from_secs(2);
 
 const MAX_CONCURRENT: usize = 32;
 
@@ -61,8 +67,9 @@ struct SyncedNode {
     shown: Option<(NodeCapacity, Resources)>,
     /// Those of its taints that are ours.
     taints: Vec<Taint>,
-    /// Since when it has been ready without a break.
-    since: String,
+    conditions: Vec<Condition>,
+    /// The Node as the watch showed it last.
+    observed: Option<Arc<Node>>,
     /// When its status was last written; `touched` is the last write of any part.
     written: Option<Instant>,
     touched: Option<Instant>,
@@ -78,23 +85,38 @@ struct SyncInput {
     place: Option<NodeCapacity>,
     held: Resources,
     is_settled: bool,
+    observed: Option<Arc<Node>>,
     kept: Option<SyncedNode>,
 }
 
 /// Runs the controller.
 pub(crate) async fn run(shared: &Arc<Shared>) {
     let mut kept = BTreeMap::new();
-    let common = begin(shared, &mut kept).await;
+    let mut common = begin(shared, &mut kept).await;
     let serving = serving(shared).await;
-    let basis = (&common, serving.as_ref());
+    let (mut dns_due, mut skipped) = (Instant::now(), BTreeSet::new());
     loop {
         let asked = tokio::time::timeout(WRITE_INTERVAL.0, shared.nodes.changed());
         let _either_way = asked.await.is_ok();
         if !shared.capacity.is_fresh() {
             continue;
         }
-        let begun = Instant::now();
-        let looks = sync_inputs(shared, &mut kept);
+        if dns_due <= Instant::now() {
+            if let Some(servers) = dns(shared).await.filter(|it| *it != common.dns) {
+                tracing::info!(?servers, "new pods use these DNS servers");
+                common.dns = servers;
+                kept.values_mut().for_each(|it| it.shown = None);
+            }
+            dns_due = Instant::now() + DNS_INTERVAL;
+        }
+        let (begun, basis) = (Instant::now(), (&common, serving.as_ref()));
+        let mut looks = sync_inputs(shared, &mut kept);
+        for look in looks.extract_if(.., |it| is_kubelets(&it.name, it.place.as_ref(), it.observed.as_deref())) {
+            disown(shared, &look.name);
+            if skipped.insert(look.name.clone()) {
+                tracing::warn!(node = look.name, "the Node belongs to a kubelet, so its agent gets no pods; use --mode kubelet");
+            }
+        }
         let took = begun.elapsed();
         let written = looks.into_iter().map(|look| sync_node(shared, basis, look));
         let written = futures_util::stream::iter(written).buffer_unordered(MAX_CONCURRENT);
@@ -107,7 +129,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
     }
 }
 
-/// Adopts the Nodes of previous processes, and reads the cluster's version and DNS address.
+/// Adopts the Nodes of previous processes, and reads the cluster's version.
 async fn begin(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> NodeDefaults {
     let nodes: Api<Node> = Api::all(shared.client.clone());
     loop {
@@ -115,7 +137,7 @@ async fn begin(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> Node
         let ours = nodes.list(&ListParams::default().labels(AGENT)).await;
         match version.and_then(|version| Ok((version, ours?))) {
             Ok((version, ours)) => {
-                for node in ours {
+                for node in ours.into_iter().filter(is_virtual) {
                     let name = node.metadata.name.clone().unwrap_or_default();
                     shared.nodes.insert(&name);
                     kept.insert(name, SyncedNode::found(node));
@@ -123,9 +145,9 @@ async fn begin(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> Node
                 let plain = version.git_version.split(['+', '-']).next();
                 let release = env!("CARGO_PKG_VERSION");
                 return NodeDefaults {
-                    dns: dns(shared).await,
+                    dns: Vec::new(),
                     most_pods: shared.config.most_pods,
-                    version: format!("{}+mete.{release}", plain.unwrap_or("v0.0.0")),
+                    version: format!("{}{VERSION_MARK}{release}", plain.unwrap_or("v0.0.0")),
                 };
             }
             Err(error) => tracing::warn!(%error, "the API server does not answer; retrying"),
@@ -134,10 +156,10 @@ async fn begin(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> Node
     }
 }
 
-/// The configured DNS servers, or else the address of the `kube-dns` Service.
-async fn dns(shared: &Shared) -> Vec<String> {
+/// The configured DNS servers, or else the address of the `kube-dns` Service; `None` if unknown.
+async fn dns(shared: &Shared) -> Option<Vec<String>> {
     if !shared.config.cluster_dns.is_empty() {
-        return shared.config.cluster_dns.clone();
+        return Some(shared.config.cluster_dns.clone());
     }
     let (namespace, name) = DNS;
     let services: Api<Service> = Api::namespaced(shared.client.clone(), namespace);
@@ -145,11 +167,11 @@ async fn dns(shared: &Shared) -> Vec<String> {
         Ok(service) => {
             let spec = service.and_then(|service| service.spec);
             let address = spec.and_then(|spec| spec.cluster_ip);
-            address.filter(|it| it != "None").into_iter().collect()
+            Some(address.filter(|it| !["", "None"].contains(&it.as_str())).into_iter().collect())
         }
         Err(error) => {
-            tracing::warn!(%error, "cannot read the kube-dns Service; pods use their node's DNS");
-            Vec::new()
+            tracing::warn!(%error, "cannot read the kube-dns Service; retrying");
+            None
         }
     }
 }
@@ -174,9 +196,22 @@ impl SyncedNode {
         let has_lapsed = shared.leases.mark_alive(name, &self.uid);
         if was_away || has_lapsed {
             // Others may have said meanwhile that it is not ready, or have deleted it.
-            self.since = second(Timestamp::now());
             self.written = None;
         }
+    }
+
+    /// The conditions that hold now.
+    fn conditions(&self) -> Vec<Condition> {
+        self.front.iter().flat_map(|it| it.health.borrow().conditions()).collect()
+    }
+
+    /// Notices conditions that others have overwritten, as the node lifecycle controller does.
+    fn observe(&mut self, node: Option<Arc<Node>>) {
+        let is_new = |node: &&Arc<Node>| self.observed.as_ref().is_none_or(|it| !Arc::ptr_eq(it, node));
+        if let Some(node) = node.as_ref().filter(is_new) {
+            self.conditions.retain(|it| it.in_node(node).is_some());
+        }
+        self.observed = node;
     }
 
     /// Whether the Node is up to date.
@@ -185,6 +220,7 @@ impl SyncedNode {
             .written
             .is_some_and(|at| at.elapsed() < WRITE_INTERVAL.1);
         is_recent
+            && self.conditions == self.conditions()
             && self
                 .shown
                 .as_ref()
@@ -208,7 +244,8 @@ impl SyncedNode {
             object: Value::Null,
             amounts: Value::Null,
             shown: None,
-            since: second(Timestamp::now()),
+            conditions: Vec::new(),
+            observed: None,
             written: None,
             touched: None,
             unsettled: None,
@@ -236,13 +273,12 @@ fn sync_inputs(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> Vec<
     let unsettled = places.unsettled();
     let looks = names.into_iter().map(|name| {
         let kept = kept.remove(&name);
-        // An agent that takes no new tasks is missing from the view, but its runs show it alive.
+        // An agent that takes no new tasks is missing from the view, but its runs or its health
+        // reports show it alive.
         let last = || {
-            let mut place = kept
-                .as_ref()?
-                .place
-                .clone()
-                .filter(|it| alive.contains(&it.agent.agent))?;
+            let kept = kept.as_ref()?;
+            let is_full = kept.front.as_ref()?.health.borrow().reports_disk_pressure();
+            let mut place = kept.place.clone().filter(|it| is_full || alive.contains(&it.agent.agent))?;
             place.room = Resources::default();
             let labels = &mut Arc::make_mut(&mut place.agent).labels;
             labels.insert(format!("{TAINT}unavailable"), String::new());
@@ -255,6 +291,7 @@ fn sync_inputs(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> Vec<
                 .and_then(|it| held.remove(&it.agent.agent))
                 .unwrap_or_default(),
             is_settled: place.iter().all(|it| !unsettled.contains(&it.agent.agent)),
+            observed: shared.watched.get().and_then(|it| it.node(&name)),
             place,
             name,
             kept,
@@ -274,13 +311,14 @@ async fn sync_node(
         place,
         held,
         is_settled,
+        observed,
         kept,
     } = look;
     let Some(place) = place else {
         shared.leases.remove(&name);
         let kept = kept?;
         if kept.alive.elapsed() > DELETE_AFTER && !has_pods(shared, &name) {
-            return match forget(shared, &name, &kept.uid).await {
+            return match delete(shared, &name).await {
                 Ok(()) => None,
                 Err(_) => Some((name, kept)),
             };
@@ -298,6 +336,7 @@ async fn sync_node(
         },
     };
     kept.mark_alive(shared, &name);
+    kept.observe(observed);
     if kept.settles(is_settled) || kept.shows(&place, &held) {
         return Some((name, kept));
     }
@@ -315,43 +354,17 @@ async fn sync_node(
     kept.front = Some(front);
     let written = write(&shared.client, common, (&name, &place, &held), &mut kept).await;
     if let Err(error) = written {
-        if matches!(&error, kube::Error::Api(answer) if answer.code == 404) {
-            // Somebody has deleted it: as long as the agent is there, so is its node.
-            shared.leases.remove(&name);
-            shared.nodes.remove(&name);
+        let nodes: Api<Node> = Api::all(shared.client.clone());
+        let is_gone = |found: Option<Node>| found.is_none_or(|it| it.metadata.uid.as_ref() != Some(&kept.uid));
+        if matches!(error, kube::Error::Api(_)) && nodes.get_opt(&name).await.is_ok_and(is_gone) {
+            // The next pass creates it again, unless a kubelet has done so.
+            disown(shared, &name);
             return None;
         }
         tracing::warn!(%error, node = name, "cannot update a Node");
     }
     kept.place = Some(place);
     Some((name, kept))
-}
-
-async fn create(shared: &Shared, name: &str, place: &NodeCapacity) -> Result<Node, String> {
-    let nodes: Api<Node> = Api::all(shared.client.clone());
-    let node = serde_json::from_value(created(name, place)).map_err(|error| error.to_string())?;
-    let params = PostParams {
-        field_manager: Some(MANAGER.to_owned()),
-        ..PostParams::default()
-    };
-    // The scheduler may ask for it before we hear that it is there.
-    shared.nodes.insert(name);
-    let made = match nodes.create(&params, &node).await {
-        Err(kube::Error::Api(answer)) if answer.code == 409 => nodes.get(name).await,
-        made => made,
-    };
-    let made = made.map_err(|error| error.to_string())?;
-    if made
-        .metadata
-        .labels
-        .iter()
-        .flatten()
-        .all(|(label, _)| label != AGENT)
-    {
-        shared.nodes.remove(name);
-        return Err("a Node with this name exists and does not belong to mete".to_owned());
-    }
-    Ok(made)
 }
 
 /// Splits a node's taints into ours and others'.
@@ -364,6 +377,9 @@ fn taints_of(node: &Node) -> (Vec<Taint>, Vec<Taint>) {
 /// Taints are one atomic list, so this is a read-modify-write with a version check.
 async fn write_taints(nodes: &Api<Node>, name: &str, ours: &[Taint]) -> kube::Result<()> {
     let node = nodes.get(name).await?;
+    if !is_virtual(&node) {
+        return Ok(());
+    }
     let (version, all) = (
         &node.metadata.resource_version,
         [ours, &taints_of(&node).1].concat(),
@@ -398,34 +414,34 @@ async fn write(
         write_taints(&nodes, name, &taints).await?;
         kept.taints = taints;
     }
-    let (object, amounts) = (applied(name, place), amounts(place, held, common));
+    let (mut object, amounts) = (applied(name, place), amounts(place, held, common));
+    // With the UID, a write fails if the Node was deleted or replaced.
+    object["metadata"]["uid"] = kept.uid.clone().into();
     if object != kept.object {
-        let node = nodes.patch(name, &params, &Patch::Apply(&object)).await?;
-        if node.metadata.uid.as_ref() != Some(&kept.uid) {
-            // It had been deleted, and this has made it anew: all else of it is written next time.
-            *kept = SyncedNode::found(node);
-            return Ok(());
-        }
+        nodes.patch(name, &params, &Patch::Apply(&object)).await?;
         kept.object = object;
         kept.touched = Some(Instant::now());
     }
-    if amounts == kept.amounts && last.is_some_and(|last| last < WRITE_INTERVAL.1) {
+    let conditions = kept.conditions();
+    if amounts == kept.amounts && conditions == kept.conditions && last.is_some_and(|last| last < WRITE_INTERVAL.1) {
         kept.shown = Some((place.clone(), held.clone()));
         return Ok(());
     }
     let kubelet_address = kept.front.as_ref().and_then(|front| front.kubelet_address);
     let now = second(Timestamp::now());
-    let mut status = status((name, place), (&kept.since, &now), kubelet_address, common);
+    let mut status = status((name, place), kubelet_address, common);
+    status["conditions"] = conditions.iter().map(|it| it.to_json(kept.observed.as_deref(), &now)).collect();
     for list in ["capacity", "allocatable"] {
         status[list] = amounts[list].clone();
     }
     let patch = json!({
-        "apiVersion": "v1", "kind": "Node", "metadata": { "name": name }, "status": status,
+        "apiVersion": "v1", "kind": "Node", "metadata": { "name": name, "uid": kept.uid },
+        "status": status,
     });
     nodes
         .patch_status(name, &params, &Patch::Apply(&patch))
         .await?;
-    kept.amounts = amounts;
+    (kept.amounts, kept.conditions) = (amounts, conditions);
     kept.written = Some(Instant::now());
     kept.touched = kept.written;
     Ok(())
@@ -436,24 +452,10 @@ fn has_pods(shared: &Shared, node: &str) -> bool {
     !book.is_complete() || book.pods().values().any(|pod| node_of(pod) == Some(node))
 }
 
-async fn forget(shared: &Shared, name: &str, uid: &str) -> kube::Result<()> {
-    let nodes: Api<Node> = Api::all(shared.client.clone());
-    match nodes
-        .delete(name, &delete_params(Some(uid.to_owned())))
-        .await
-    {
-        Err(kube::Error::Api(answer)) if answer.code == 404 => {}
-        deleted => drop(deleted?),
-    }
-    shared.nodes.remove(name);
-    Ok(())
-}
-
 /// Deletes all our Nodes after a teardown. Kubernetes then removes their Leases and pods.
 pub(crate) async fn remove_all(shared: &Shared) {
-    let nodes: &Api<Node> = &Api::all(shared.client.clone());
     let remove = |node: String| async move {
-        if let Err(error) = nodes.delete(&node, &delete_params(None)).await {
+        if let Err(error) = delete(shared, &node).await {
             tracing::warn!(%error, node, "cannot delete a Node; use `kubectl delete node`");
         }
     };

@@ -12,7 +12,7 @@ use mete_proto::convert::{At, Faults, read_group_size};
 use mete_proto::node::v1 as pb;
 use mete_proto::node::v1::group_service_client::GroupServiceClient;
 pub use mete_proto::node::v1::{
-    ClaimUse, ContainerSupplies, DeviceHealth, DriverClaim, GroupState, GroupUse, RegistryLogin,
+    ClaimUse, ContainerSupplies, DeviceHealth, DriverClaim, GroupState, GroupUse, NodeHealth, RegistryLogin,
     ResourceUse, SuppliedFile, TunnelAttach, TunnelExec, UsageResponse, VolumeFiles,
 };
 pub use mete_proto::types::v1::{ContainerPhase, ContainerState, RunRef};
@@ -198,6 +198,16 @@ impl NodeClient {
         answer
             .map(tonic::Response::into_inner)
             .map_err(|status| refused(&status))
+    }
+
+    /// Watches the node's health. The agent reports at once, after each change, and about every ten
+    /// seconds.
+    ///
+    /// # Errors
+    /// The agent is unreachable or too old.
+    pub async fn health(&self) -> Result<tonic::Streaming<NodeHealth>> {
+        let answer = self.groups_client().await?.health(pb::NodeHealthRequest {}).await;
+        answer.map(tonic::Response::into_inner).map_err(|status| refused(&status))
     }
 
     /// Opens a tunnel to the container runtime's streaming server. The caller then requests

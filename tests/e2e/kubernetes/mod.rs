@@ -4,9 +4,12 @@
 mod claims;
 
 mod machines;
+mod mixed;
+mod node_status;
 mod outages;
 mod outcomes;
 mod permissions;
+mod pod_fields;
 mod preemption;
 mod retries;
 mod secure;

@@ -5,6 +5,9 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 /// Pod annotation: the attempt of its current run.
 pub(crate) const ATTEMPT: &str = "mete/attempt";
 
+/// Pod annotation: the UID of the pod that [`ATTEMPT`] was written for.
+pub(crate) const OWNER: &str = "mete/uid";
+
 /// The condition for a pending restart; its message is the attempt that ended. Unlike an
 /// annotation, a pod's owner cannot write it.
 pub(crate) const REBOOTED: &str = "mete/Rebooted";
@@ -62,11 +65,19 @@ pub(crate) fn name_of(pod: &Pod) -> String {
     format!("{namespace}/{name}")
 }
 
+/// Whether the pod was created with another pod's annotations, as from `kubectl get -o yaml`.
+pub(crate) fn is_copy(pod: &Pod) -> bool {
+    let note = |key: &str| pod.metadata.annotations.as_ref()?.get(key);
+    // Earlier releases wrote no owner. A Binding adds a condition, and a new pod has none.
+    let is_new = pod.status.iter().flat_map(|it| &it.conditions).all(Vec::is_empty);
+    note(ATTEMPT).is_some() && note(OWNER).map_or(is_new, |owner| owner != uid_of(pod))
+}
+
 /// Whether the pod's object shows that it has had a run.
 pub(crate) fn has_run(pod: &Pod) -> bool {
     let notes = pod.metadata.annotations.as_ref();
     let status = pod.status.as_ref();
-    notes.is_some_and(|notes| notes.contains_key(ATTEMPT))
+    (notes.is_some_and(|notes| notes.contains_key(ATTEMPT)) && !is_copy(pod))
         || status.is_some_and(|status| status.start_time.is_some())
 }
 
@@ -95,8 +106,14 @@ mod tests {
         let spec = json!({ "containers": [] });
         let new = json!({ "metadata": { "name": "a" }, "spec": spec });
         assert!(!has_run(&pod(new)));
-        let bound = json!({ "metadata": { "annotations": { ATTEMPT: "1" } }, "spec": spec });
-        assert!(has_run(&pod(bound)));
+        let mut bound = json!({ "metadata": { "uid": "a", "annotations": { ATTEMPT: "1" } } });
+        assert!(!has_run(&pod(bound.clone())));
+        bound["status"] = json!({ "conditions": [{ "type": "PodScheduled", "status": "True" }] });
+        assert!(has_run(&pod(bound.clone())));
+        for owner in ["a", "b"] {
+            bound["metadata"]["annotations"][OWNER] = owner.into();
+            assert_eq!(has_run(&pod(bound.clone())), owner == "a");
+        }
         let began = json!({ "startTime": "2026-01-01T00:00:00Z" });
         assert!(has_run(&pod(
             json!({ "metadata": {}, "spec": spec, "status": began })

@@ -10,6 +10,7 @@
 //!
 //! Everything except [`Gatherer`] is a pure function.
 
+mod accounted;
 mod credential;
 mod device;
 mod environment;
@@ -29,10 +30,12 @@ mod single_flight;
 mod size;
 mod status;
 mod supplies;
+mod sysctls;
 mod task;
 mod trust;
 mod volumes;
 
+pub(crate) use self::accounted::Accounted;
 pub use self::credential::Credential;
 pub(crate) use self::credential::{algorithm_of, certificates_of};
 pub(crate) use self::device::{class_of, resource_of};
@@ -42,15 +45,16 @@ pub use self::gather::Gatherer;
 pub(crate) use self::network::{collide, host_ports};
 pub use self::objects::{Objects, Source, Token, TokenWanted, Wants, wants_of};
 pub(crate) use self::pinning::note;
-pub(crate) use self::quantity::whole;
+pub(crate) use self::quantity::{milli, whole};
 pub(crate) use self::resources::requests_of;
 pub use self::resources::{Qos, qos_of, shape_of};
 pub(crate) use self::size::{ResizeState, TargetSize, wanted};
 pub(crate) use self::status::RESTARTS;
 pub use self::status::{StatusInputs, status_of};
 pub use self::supplies::{Missing, supplies_of};
+pub(crate) use self::sysctls::forbidden_sysctls;
 pub use self::task::task_of;
-pub(crate) use self::task::{refusal, unsupported};
+pub(crate) use self::task::{changed_cpu_limit, refusal, unsupported};
 
 /// What is known of the node that a pod runs on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! Translates a pod's network settings: hostname, `/etc/hosts`, DNS and host ports.
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use mete_proto::virtual_pod::{DNS_CLUSTER, DNS_NODE};
 use mete_sdk::model::container::{HostPort, Resolver};
 
 use super::NodeInfo;
@@ -114,17 +115,22 @@ pub(crate) fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
     led.collect()
 }
 
-/// The pod's DNS config; `None` means the node's.
-pub(super) fn resolver(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> Option<Resolver> {
-    let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
-    let on_host = spec.host_network == Some(true);
-    let is_cluster = match policy {
+/// Which DNS settings the pod's `dnsConfig` adds to, if any.
+pub(super) fn dns_policy(spec: &PodSpec, node: &NodeInfo) -> Option<&'static str> {
+    let is_cluster = match spec.dns_policy.as_deref().unwrap_or("ClusterFirst") {
+        "None" => return None,
         "ClusterFirstWithHostNet" => true,
-        "ClusterFirst" => !on_host,
+        "ClusterFirst" => spec.host_network != Some(true),
         _ => false,
     };
+    Some(if is_cluster && !node.cluster_dns.is_empty() { DNS_CLUSTER } else { DNS_NODE })
+}
+
+/// The pod's own DNS config, which the agent merges with the node's.
+pub(super) fn resolver(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> Option<Resolver> {
+    let policy = dns_policy(spec, node);
     let namespace = pod.metadata.namespace.as_deref().unwrap_or("default");
-    let mut resolver = if is_cluster && !node.cluster_dns.is_empty() {
+    let mut resolver = if policy == Some(DNS_CLUSTER) {
         let domain = domain(node);
         let own = [
             format!("{namespace}.svc.{domain}"),
@@ -136,10 +142,9 @@ pub(super) fn resolver(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> Option<Res
             searches: own.into(),
             options: vec!["ndots:5".to_owned()],
         }
-    } else if policy != "None" && spec.dns_config.is_none() {
+    } else if policy.is_some() && spec.dns_config.is_none() {
         return None;
     } else {
-        // The agent fills in the node's servers.
         Resolver::default()
     };
     if let Some(more) = &spec.dns_config {

@@ -4,14 +4,15 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container as PodContainer, Pod, PodSpec};
+use mete_proto::virtual_pod::{ANNOTATIONS, DNS, NAME, NAMESPACE};
 use mete_sdk::TaskSpec;
 use mete_sdk::model::container::{GroupEnd, GroupNetwork, LastWord, PullImage, Restart, Shared};
 use mete_sdk::model::task::LAUNCH_TIMEOUT;
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu, Span};
 
-use super::pinning::own_cores;
+use super::pinning::{note, own_cores};
 use super::resources::{Of, Qos, devices_of, is_sidecar, of_container, of_pod, pages_of, qos_of};
-use super::{NodeInfo, Obstacle, network, probes, security, volumes};
+use super::{NodeInfo, Obstacle, network, probes, security, sysctls, volumes};
 use crate::error::Refusal;
 
 /// The time that Kubernetes gives a pod to stop, where it does not say.
@@ -19,6 +20,8 @@ const DEFAULT_GRACE_SECONDS: u64 = 30;
 /// A year, since a launch timeout cannot be turned off.
 const NO_TIMEOUT: Span = Span::minutes(365 * 24 * 60);
 const TERMINATION_LOG: &str = "/dev/termination-log";
+/// Label of a run: the pod-level CPU limit at its launch, in thousandths.
+const CPU_LIMIT: &str = "mete/cpu-limit";
 
 /// Collects everything that stands in the way of a pod.
 pub(super) type Obstacles = Vec<Obstacle>;
@@ -40,6 +43,11 @@ pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
     for container in group.init.iter_mut().chain(&mut group.containers) {
         container.cores = own.get(&container.name).copied().unwrap_or(0);
     }
+    let cpu_limit = cpu_limit(spec);
+    if cpu_limit.is_some() && !own.is_empty() && group.lasting().any(|it| it.cores == 0 && it.cpu_limit.is_none()) {
+        let why = "is not enforced beside exclusive cores; give each container a CPU limit";
+        obstacles.push(Obstacle::new("spec.resources.limits.cpu", why));
+    }
     if !obstacles.is_empty() {
         return Err(obstacles);
     }
@@ -54,11 +62,30 @@ pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
     // A pod waits for its sandbox for as long as it may live.
     let limit = task.run.time_limit.unwrap_or(NO_TIMEOUT);
     task.run.launch_timeout = Some(limit.max(LAUNCH_TIMEOUT));
-    task.run.labels = BTreeMap::from([
-        ("pod".to_owned(), name),
-        ("namespace".to_owned(), namespace),
-    ]);
+    task.run.cpu_limit = cpu_limit;
+    let labels = [
+        (NAME, Some(name)),
+        (NAMESPACE, Some(namespace)),
+        (DNS, network::dns_policy(spec, node).map(str::to_owned)),
+        (CPU_LIMIT, cpu_limit.map(|it| it.0.to_string())),
+    ];
+    let annotations = ANNOTATIONS.map(|key| (key, note(pod, key).map(str::to_owned)));
+    let labels = labels.into_iter().chain(annotations);
+    task.run.labels = labels.filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
     Ok(task)
+}
+
+/// The pod-level CPU limit, with the pod's overhead.
+fn cpu_limit(spec: &PodSpec) -> Option<MilliCpu> {
+    spec.resources.as_ref()?.limits.as_ref()?.get("cpu")?;
+    of_pod(spec, Of::Limits).remove("cpu").filter(|it| *it > 0).map(MilliCpu)
+}
+
+/// Refuses a pod-level CPU limit other than the one that a run with these labels started with.
+pub(crate) fn changed_cpu_limit(pod: &Pod, labels: &BTreeMap<String, String>) -> Option<Obstacle> {
+    let wanted = cpu_limit(pod.spec.as_ref()?).map(|it| it.0.to_string());
+    let why = "cannot change on a virtual node; recreate the pod";
+    (wanted.as_ref() != labels.get(CPU_LIMIT)).then(|| Obstacle::new("spec.resources.limits.cpu", why))
 }
 
 /// Why none of our nodes can run a pod; `None` if one with room could.
@@ -149,7 +176,6 @@ pub(super) fn group(
     let containers = containers.collect();
     let hostname = network::hostname(pod, spec, node);
     let whole = spec.security_context.as_ref();
-    let sysctls = whole.and_then(|whole| whole.sysctls.as_ref());
     ContainerGroup {
         init,
         containers,
@@ -168,10 +194,8 @@ pub(super) fn group(
         hosts: network::hosts(spec, &hostname),
         hostname: hostname.short,
         resolver: network::resolver(pod, spec, node),
-        sysctls: sysctls
-            .into_iter()
-            .flatten()
-            .map(|one| (one.name.clone(), one.value.clone()))
+        sysctls: sysctls::of(spec)
+            .map(|one| (sysctls::dotted(&one.name), one.value.clone()))
             .collect(),
         files_group: whole
             .and_then(|whole| whole.fs_group)

@@ -128,6 +128,11 @@ fn no_pages() -> Refused {
 pub(super) fn mounts(at: &str, container: &Container, obstacles: &mut Obstacles) -> Vec<Mount> {
     let mut mounts = Vec::new();
     for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
+        if mount.recursive_read_only.as_deref() == Some("Enabled") {
+            let field = format!("{at}.volumeMounts[{index}].recursiveReadOnly");
+            let why = "Enabled is not supported; IfPossible leaves submounts writable";
+            obstacles.push(Obstacle::new(field, why));
+        }
         let path = mount.sub_path.clone().unwrap_or_default();
         if !is_inside(&path) {
             let field = format!("{at}.volumeMounts[{index}].subPath");

@@ -219,7 +219,9 @@ fn image(pod: &Pod, container: &str) -> String {
 
 /// When a container began, in Unix seconds, by the pod's status.
 fn started(pod: &Pod, container: &str) -> Option<i64> {
-    let mut all = pod.status.as_ref()?.container_statuses.as_ref()?.iter();
+    let status = pod.status.as_ref()?;
+    let all = [&status.container_statuses, &status.init_container_statuses];
+    let mut all = all.into_iter().flatten().flatten();
     let status = all.find(|status| status.name == container)?;
     let running = status.state.as_ref()?.running.as_ref()?;
     Some(running.started_at.as_ref()?.0.as_second())

@@ -72,6 +72,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         }
         ("mete.agent.v1.AgentService", "Link") => (Daemon(&[Agent, Master]), Refusals),
         (ACCESS, "Review") => (Daemon(&[Agent, Framework]), Refusals),
+        (ADMIN, "CordonNode") => (Daemon(&[Framework]), All),
         ("mete.batch.v1.ExecutorService", "Attach") => (Task, Refusals),
 
         (ADMIN, "GetStatus" | "List" | "Get" | "Watch" | "GetRoleHistory" | "WatchRoles")
@@ -95,7 +96,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         | (FRAMEWORK, "RecordTimeLimit" | "Acknowledge" | "Reconcile")
         | (FRAMEWORK, "StoreGet" | "StoreList" | "StoreWrite")
         | (NODE, "Logs")
-        | (GROUP, "Supply" | "Groups" | "Usage") => (PersonOrFramework(User), Refusals),
+        | (GROUP, "Supply" | "Groups" | "Usage" | "Health") => (PersonOrFramework(User), Refusals),
 
         (ADMIN, "PlanRoles") => (Person(Operator), Refusals),
         (ADMIN, "SetRole" | "ChangeRoles" | "ApplyPlan" | "RemoveRole") => (Person(Operator), All),

@@ -1,0 +1,64 @@
+//! Creates and deletes virtual Nodes, and leaves those of kubelets alone.
+
+use k8s_openapi::api::core::v1::Node;
+use kube::api::PostParams;
+use kube::{Api, ResourceExt as _};
+use mete_proto::kubelet::NODE_LABEL;
+
+use crate::capacity::NodeCapacity;
+use crate::node_object::{AGENT, created};
+use crate::pod::fields::{node_of, uid_of};
+use crate::shared::Shared;
+use crate::util::{MANAGER, delete_params, ignore_stale};
+
+/// Part of a virtual Node's `kubeletVersion`.
+pub(super) const VERSION_MARK: &str = "+mete.";
+
+/// A kubelet that registers under a virtual Node's name keeps the labels and writes its version.
+pub(super) fn is_virtual(node: &Node) -> bool {
+    let info = node.status.as_ref().and_then(|it| it.node_info.as_ref());
+    let version = info.map_or("", |it| &it.kubelet_version);
+    node.labels().contains_key(AGENT) && (version.is_empty() || version.contains(VERSION_MARK))
+}
+
+/// Whether an agent's Node name is taken by a kubelet, which may not have registered yet.
+pub(super) fn is_kubelets(name: &str, place: Option<&NodeCapacity>, observed: Option<&Node>) -> bool {
+    let paired = place.and_then(|it| it.agent.labels.get(NODE_LABEL));
+    observed.map_or(paired.is_some_and(|it| it == name), |node| !is_virtual(node))
+}
+
+pub(super) async fn create(shared: &Shared, name: &str, place: &NodeCapacity) -> Result<Node, String> {
+    let nodes: Api<Node> = Api::all(shared.client.clone());
+    let node = serde_json::from_value(created(name, place)).map_err(|error| error.to_string())?;
+    let params = PostParams { field_manager: Some(MANAGER.to_owned()), ..PostParams::default() };
+    let made = match nodes.create(&params, &node).await {
+        Err(kube::Error::Api(answer)) if answer.code == 409 => nodes.get(name).await,
+        made => made,
+    };
+    let made = made.map_err(|error| error.to_string())?;
+    if !is_virtual(&made) {
+        return Err("a Node with this name exists and does not belong to mete".to_owned());
+    }
+    // Not earlier: the pod controller would fail a kubelet's pods, which have no runs.
+    shared.nodes.insert(name);
+    for pod in shared.pods.lock().pods().values().filter(|pod| node_of(pod) == Some(name)) {
+        shared.queue.add(uid_of(pod).to_owned());
+    }
+    Ok(made)
+}
+
+/// Stops maintaining a Node, its Lease and its pods.
+pub(super) fn disown(shared: &Shared, name: &str) {
+    shared.leases.remove(name);
+    shared.nodes.remove(name);
+}
+
+/// Deletes a Node if it is still virtual.
+pub(super) async fn delete(shared: &Shared, name: &str) -> kube::Result<()> {
+    let nodes: Api<Node> = Api::all(shared.client.clone());
+    if let Some(node) = nodes.get_opt(name).await?.filter(is_virtual) {
+        ignore_stale(nodes.delete(name, &delete_params(node.uid())).await)?;
+    }
+    disown(shared, name);
+    Ok(())
+}
