@@ -74,7 +74,7 @@ fn a_pinned_pod_has_its_cores_to_itself_through_restarts() {
     assert_eq!(first_cpus(&bed, "pinned -c side"), rest);
     assert_eq!(run_shared(&bed, "after"), rest);
     until_cpus(&bed, "before", &rest);
-    let task_cpus = |bed: &Bed| cpus(&bed.site.sh("run --cpu=0.1 --memory=64MiB", REPORT).done());
+    let task_cpus = |bed: &Bed| cpus(&bed.site.sh("run --cpus=0.1 --memory=64MiB", REPORT).done());
     assert_eq!(task_cpus(&bed), &cpus("0-1") - &own);
 
     let uid = pinned["metadata"]["uid"].as_str().expect("a UID");
@@ -139,7 +139,7 @@ fn pods_keep_off_a_pinned_task_without_nri_or_agent() {
     assert_eq!(run_shared(&bed, "unseen"), rest);
     bed.site.restart("n1");
     bed.site.wait_for_agent("n1");
-    bed.site.cli(&format!("cancel {job}")).done();
+    bed.site.cli(&format!("batch cancel {job}")).done();
     until_cpus(&bed, "unseen", &all);
 
     bed.apply(pinned_pod());
@@ -176,7 +176,7 @@ fn pairing_survives_restarts_and_container_jobs_need_their_own_runtime() {
     bed.site.restart("n1");
     until_label(&bed, "container-runtime", "containerd");
     until_label(&bed, "kubelet-node", "n1");
-    let job = bed.site.sh(&format!("submit --cpu=1 --memory=64MiB --chdir=/ --image={IMAGE}"), "sleep 1000").done();
+    let job = bed.site.sh(&format!("submit --cpus=1 --memory=64MiB --chdir=/ --image={IMAGE}"), "sleep 1000").done();
     bed.site.wait_for_job(&job, "running", 1);
 
     // An agent that has never seen the kubelet pairs when it starts.
