@@ -142,6 +142,12 @@ impl Containers {
         self.directory.join("containerd.sock")
     }
 
+    /// Its NRI socket, which containerd has from 1.7 on.
+    #[must_use]
+    pub fn nri_socket(&self) -> PathBuf {
+        self.directory.join("nri.sock")
+    }
+
     fn ctr(&self, arguments: &[&str]) -> Outcome<Output> {
         let mut command = Command::new(installed("ctr").unwrap_or_default());
         command.arg("--address").arg(self.socket());
@@ -229,7 +235,7 @@ fn end(pid: Option<i32>) {
 
 fn write_settings(directory: &Path, number: u8) -> Outcome {
     let (at, plugins) = (directory.display(), plugins()?);
-    // NRI has one socket for all on a machine. Scores below zero are refused on some hosts.
+    // Scores below zero are refused on some hosts.
     let text = format!(
         r#"version = 2
 root = "{at}/root"
@@ -246,7 +252,9 @@ sandbox_image = "{PAUSE}"
 restrict_oom_score_adj = true
 tolerate_missing_hugetlb_controller = true
 [plugins."io.containerd.nri.v1.nri"]
-disable = true
+disable = false
+socket_path = "{at}/nri.sock"
+plugin_path = "{at}/nri"
 [plugins."io.containerd.grpc.v1.cri".cni]
 bin_dir = "{plugins}"
 conf_dir = "{at}/cni"

@@ -165,12 +165,26 @@ impl ControlPlane {
         if extender.is_none() {
             configuration["extenders"] = json!([]);
         }
+        self.spawn_scheduler("scheduler.json", configuration)
+    }
+
+    /// Starts the scheduler `name` of a framework in kubelet mode. It runs until it is dropped.
+    ///
+    /// # Errors
+    /// It cannot be started.
+    pub fn second_scheduler(&self, extender: &str, name: &str) -> Outcome<LoggedProcess> {
+        let kubeconfig = self.kubeconfig().display().to_string();
+        let configuration = manifests::second_scheduler(&format!("http://{extender}"), &kubeconfig, name);
+        self.spawn_scheduler("second-scheduler.json", configuration)
+    }
+
+    fn spawn_scheduler(&self, file: &str, mut configuration: Value) -> Outcome<LoggedProcess> {
         // Its own limit of 50 calls a second is for servers that many share.
         configuration["clientConnection"]["qps"] = json!(1_000);
         configuration["clientConnection"]["burst"] = json!(1_000);
         // There is no other one that could lead.
         configuration["leaderElection"] = json!({ "leaderElect": false });
-        let file = self.directory.join("scheduler.json");
+        let file = self.directory.join(file);
         write(&file, &configuration.to_string())?;
         let file = file.display().to_string();
         self.spawn("kube-scheduler", &[("config", &file), ("secure-port", "0")])

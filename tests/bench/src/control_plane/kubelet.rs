@@ -77,6 +77,12 @@ impl Kubelet {
         })
     }
 
+    /// Its `--root-dir`.
+    #[must_use]
+    pub fn root(&self) -> PathBuf {
+        self.directory.join("root")
+    }
+
     /// See [`LoggedProcess::check`].
     ///
     /// # Errors

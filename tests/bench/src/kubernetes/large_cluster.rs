@@ -88,7 +88,7 @@ async fn measure(
     let _fakes = Fakes::start_with(&masters, nodes, (NEVER, FakeTask::default()), node).await?;
     let extender = format!("127.0.0.1:{}", free_port()?);
     let begun = Instant::now();
-    let framework = framework(&plane, &masters, home, &extender, false)?;
+    let framework = framework(&plane, &masters, home, &extender, &[])?;
     let mut site = Site {
         plane: &plane,
 

@@ -3,10 +3,15 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use mete_agent::discover::separate::{remove_runtime_directory_of, runtime_directory_of};
 use mete_model::Code;
+use mete_proto::admin::v1::{Filter, Kind, Object, object};
+use mete_proto::{kubelet, virtual_pod};
 
+use crate::control_plane::containers::Containers;
+use crate::control_plane::kubelet::Kubelet;
 use crate::control_plane::control::ControlPlane;
 use crate::control_plane::own_address;
 use crate::control_plane::process::LoggedProcess;
@@ -16,13 +21,16 @@ use crate::masters::Masters;
 /// The role that pods are charged to.
 const ROLE: &str = "kubernetes";
 
+/// For the masters to show a node or a grant.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The processes, in the order in which they are dropped.
 #[derive(Debug)]
 pub(super) struct MeteNode {
     framework: LoggedProcess,
     agent: LoggedProcess,
     _records: Records,
-    _masters: Masters,
+    masters: Masters,
 }
 
 /// Removes the in-memory directory of run records when dropped.
@@ -35,8 +43,7 @@ impl Drop for Records {
     }
 }
 
-/// Starts the framework with its extender at `extender`. With `are_served`, every node serves the
-/// kubelet API.
+/// Starts the framework with its extender at `extender`.
 ///
 /// # Errors
 /// It cannot be started.
@@ -45,16 +52,14 @@ pub(super) fn framework(
     masters: &Masters,
     home: &Path,
     extender: &str,
-    are_served: bool,
+    flags: &[&str],
 ) -> Outcome<LoggedProcess> {
     let all = masters.addresses.join(",");
     let mut framework = Command::new(own_program()?);
     framework.envs(masters.environment());
     framework.args(["kube", "start", "--master", &all, "--listen", extender]);
     framework.arg("--kubeconfig").arg(plane.kubeconfig());
-    if are_served {
-        framework.args(["--nodes-listen", &format!("{}:0", own_address())]);
-    }
+    framework.args(flags);
     Ok(LoggedProcess::start("framework", home, &mut framework)?.gentle())
 }
 
@@ -64,14 +69,15 @@ fn own_program() -> Outcome<PathBuf> {
 
 impl MeteNode {
     /// Starts them; the agent is the node `name` with this container runtime, the framework listens
-    /// for the scheduler at `extender`.
+    /// for the scheduler at `extender`. Without a kubelet `beside` it, the agent is a virtual node.
     ///
     /// # Errors
     /// A part that cannot be started.
     pub(super) async fn start(
         plane: &ControlPlane,
         home: &Path,
-        (name, socket): (&str, &Path),
+        (name, runtime): (&str, &Containers),
+        beside: Option<&Kubelet>,
         extender: &str,
     ) -> Outcome<Self> {
         let masters = Masters::with_role(home, 1, ROLE).await?;
@@ -86,13 +92,54 @@ impl MeteNode {
         agent.args(["--master", &all, "--device-plugins", "off"]);
         agent.arg("--state-dir").arg(&state);
         agent.arg("--run-dir").arg(&runs);
-        agent.arg("--containers").arg(socket);
-        Ok(Self {
+        agent.arg("--containers").arg(runtime.socket());
+        let nodes = format!("{}:0", own_address());
+        let flags = if let Some(kubelet) = beside {
+            agent.args(["--kubelet", "on", "--kubelet-root-dir"]).arg(kubelet.root());
+            agent.arg("--nri-socket").arg(runtime.nri_socket());
+            ["--mode", "kubelet"]
+        } else {
+            agent.args(["--kubelet", "off"]);
+            ["--nodes-listen", &nodes]
+        };
+        let mut node = Self {
             agent: LoggedProcess::start("agent", home, &mut agent)?.gentle(),
-            framework: framework(plane, &masters, home, extender, true)?,
+            framework: framework(plane, &masters, home, extender, &flags)?,
             _records: records,
-            _masters: masters,
-        })
+            masters,
+        };
+        let label = match beside {
+            Some(_) if runtime.nri_socket().exists() => kubelet::NRI_LABEL,
+            Some(_) => kubelet::NODE_LABEL,
+            None => mete_model::container::RUNTIME,
+        };
+        let has_label = |it: &Object| matches!(&it.object, Some(object::Object::Node(it)) if it.labels.contains_key(label));
+        let what = format!("node with the label {label}");
+        let waited = node.wait_for(&what, Kind::Node, Filter::default(), has_label).await;
+        node.check()?;
+        waited.map(|()| node)
+    }
+
+    /// Checks that the ledger has a running task for a pod.
+    pub(super) async fn check_grant(&self, pod: &str) -> Outcome {
+        let filter = Filter {
+            states: vec!["running".to_owned()],
+            labels: [(virtual_pod::NAME.to_owned(), pod.to_owned())].into(),
+            ..Filter::default()
+        };
+        self.wait_for(&format!("grant for pod {pod}"), Kind::Task, filter, |_| true).await
+    }
+
+    async fn wait_for(&self, what: &str, kind: Kind, filter: Filter, is_it: impl Fn(&Object) -> bool) -> Outcome {
+        let (client, begun) = (self.masters.client(), Instant::now());
+        while !client.list(kind, filter.clone()).await?.1.iter().any(&is_it) {
+            if begun.elapsed() > TIMEOUT {
+                let error = BenchError::new(Code::TimedOut, format!("the masters have no {what}"));
+                return Err(self.agent.with_log(error));
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
     }
 
     /// See [`LoggedProcess::check`].

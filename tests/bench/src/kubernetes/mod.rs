@@ -1,10 +1,10 @@
-//! `mete bench kubernetes`: compares pod start latency and throughput on a mete node with a
-//! kubelet. Both run on this machine under one control plane and are measured alternately.
+//! `mete bench kubernetes`: compares pod start latency and throughput of a kubelet, the same kubelet
+//! shared with mete, and a virtual node. They take turns on this machine under one control plane.
 //!
-//! Nothing is simulated. Each side has its own container runtime with the image preloaded, and
-//! idles while the other is measured. Latency runs from the API server reporting a pod's binding to
-//! its reporting `Running`. Throughput is that of many pods created at once, from the first
-//! creation until the last one runs. Calling the container runtime directly is a further baseline.
+//! Nothing is simulated. Schedulers and mete's processes run only for their turn, so the baseline
+//! involves no part of mete. Latency runs from the API server reporting a pod's binding to its
+//! reporting `Running`. Throughput is that of many pods created at once, from the first creation
+//! until the last one runs. Calling the container runtime directly is a further baseline.
 //!
 //! `--fake-nodes` benchmarks the scheduler on a large cluster instead (`large_cluster`).
 
@@ -29,8 +29,26 @@ mod large_cluster;
 mod mete_node;
 mod pods;
 
-/// The nodes.
-const NODES: [&str; 2] = ["kubelet", "mete"];
+/// The names of the nodes, and of the scheduler in kubelet mode.
+const KUBELET: &str = "kubelet";
+const METE: &str = "mete";
+
+/// Pods that run before each measurement.
+const WARM_UP_PODS: u32 = 5;
+
+/// Who schedules and runs the pods.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Side {
+    Kubelet,
+    Shared,
+    Virtual,
+}
+
+const SIDES: [(Side, &str); 3] = [
+    (Side::Kubelet, "the kubelet without mete"),
+    (Side::Shared, "the kubelet through mete"),
+    (Side::Virtual, "the virtual node"),
+];
 
 /// Below the limit of 110 pods per node on both sides.
 const MAX_PODS: u32 = 100;
@@ -74,10 +92,9 @@ pub async fn run(size: &Kubernetes, stop: Stop) -> Outcome<Figures> {
     }
 }
 
-/// All processes of the benchmark, in the order in which they are dropped.
+/// The processes that outlast a turn, in the order in which they are dropped.
 struct Sides {
     kubelet: Kubelet,
-    ours: MeteNode,
     containers: [Containers; 2],
     plane: ControlPlane,
 }
@@ -87,64 +104,72 @@ impl Sides {
         let mut plane = ControlPlane::start(programs, &home.join("plane")).await?;
         let theirs = Containers::start(&home.join("theirs"), 201).await?;
         let own = Containers::start(&home.join("ours"), 202).await?;
-        let extender = format!("127.0.0.1:{}", free_port()?);
-        let [kubelet, mete] = NODES;
-        let mut ours = MeteNode::start(&plane, home, (mete, &own.socket()), &extender).await?;
-        plane.schedule(&extender)?;
-        let at = home.join(kubelet);
-        let mut kubelet = Kubelet::start(&plane, &at, (kubelet, &theirs.socket()))?;
-        for node in NODES {
-            let ready = ["wait", "--for=condition=Ready", "--timeout=5s"];
-            let node = format!("node/{node}");
-            let what = format!("{node} to be ready");
-            let waited = plane.until(&what, &[&ready[..], &[&node]].concat()).await;
-            // If a process has exited, its error is the more useful one.
-            ours.check()?;
-            kubelet.check()?;
-            waited?;
-        }
-        Ok(Self {
-            kubelet,
-            ours,
-            containers: [theirs, own],
-            plane,
-        })
+        let mut kubelet = Kubelet::start(&plane, &home.join(KUBELET), (KUBELET, &theirs.socket()))?;
+        let waited = until_ready(&mut plane, KUBELET).await;
+        // If it has exited, that error is the more useful one.
+        kubelet.check().and(waited)?;
+        Ok(Self { kubelet, containers: [theirs, own], plane })
     }
+
+    /// Starts what a side needs, and measures the latency of one pod and the rate of `count`.
+    async fn turn(&mut self, side: Side, count: u32) -> Outcome<Measured> {
+        let (home, extender) = (ScratchDir::make()?, format!("127.0.0.1:{}", free_port()?));
+        let (plane, [theirs, own]) = (&mut self.plane, &self.containers);
+        let (is_virtual, is_shared) = (side == Side::Virtual, side == Side::Shared);
+        let (node, runtime) = if is_virtual { (METE, own) } else { (KUBELET, theirs) };
+        let mut mete = None;
+        if side != Side::Kubelet {
+            let beside = is_shared.then_some(&self.kubelet);
+            mete = Some(MeteNode::start(plane, home.path(), (node, runtime), beside, &extender).await?);
+        }
+        let _default = plane.scheduler(is_virtual.then_some(&extender))?;
+        let _second = is_shared.then(|| plane.second_scheduler(&extender, METE)).transpose()?;
+        let scheduler = if is_shared { METE } else { "default-scheduler" };
+        let load = |count| Load { node, scheduler, count, mete: mete.as_ref() };
+        let measured = async {
+            until_ready(plane, node).await?;
+            load(count.min(WARM_UP_PODS)).measure(plane).await?;
+            let starts = load(1).measure(plane).await?.starts;
+            Ok(Measured { starts, ..load(count).measure(plane).await? })
+        };
+        let measured = Box::pin(measured).await;
+        self.kubelet.check()?;
+        mete.map_or(Ok(()), |mut mete| mete.check())?;
+        plane.kubectl(&["delete", "node", METE, "--ignore-not-found"]).await?;
+        measured
+    }
+}
+
+async fn until_ready(plane: &mut ControlPlane, node: &str) -> Outcome {
+    let ready = ["wait", "--for=condition=Ready", "--timeout=5s", "node", node];
+    plane.until(&format!("node {node} to be ready"), &ready).await
 }
 
 async fn measure(programs: Programs, home: &Path, size: &Kubernetes) -> Outcome<Figures> {
     let mut sides = Sides::start(programs, home).await?;
-    let mut starts = [Vec::new(), Vec::new()];
-    let mut rates = [Vec::new(), Vec::new()];
+    let mut starts = SIDES.map(|_| Vec::new());
+    let mut rates = SIDES.map(|_| Vec::new());
     let mut by_hand = Vec::new();
     // Use mete's runtime, because a kubelet kills containers that it does not know.
     let [_, own] = &sides.containers;
     let hand = Crictl::new(home, &own.socket(), IMAGE, true);
-    for round in 0..=size.rounds {
-        for (side, node) in NODES.into_iter().enumerate() {
-            // The first round is a warm-up.
-            let is_first = round == 0;
-            let alone = Load { node, count: 1 }.measure(&sides.plane).await?;
-            if !is_first {
-                starts[side].extend(alone.starts);
-                let many = Load {
-                    node,
-                    count: size.pods,
-                };
-                let Measured { rate, .. } = many.measure(&sides.plane).await?;
-                note(&format!("round {round}: {rate:.2} pods/s on {node}"));
-                rates[side].push(rate);
-            }
-            sides.kubelet.check()?;
-            sides.ours.check()?;
+    let mut order: Vec<_> = SIDES.into_iter().enumerate().collect();
+    for round in 1..=size.rounds {
+        for &(at, (side, name)) in &order {
+            let measured = Box::pin(sides.turn(side, size.pods)).await?;
+            note(&format!("round {round}: {:.2} pods/s on {name}", measured.rate));
+            starts[at].extend(measured.starts);
+            rates[at].push(measured.rate);
         }
+        // The kubelet's clean-up reaches into the next turn, so its two sides alternate.
+        order.swap(0, 1);
         if let Ok(hand) = &hand {
             by_hand.push(hand.rate(CRICTL_CONCURRENCY).await?);
         }
     }
     let middle = |values: &mut Vec<f64>| percentile(values, 50);
-    let [kubelet_starts, mete_starts] = starts.each_mut().map(middle);
-    let [kubelet_rate, mete_rate] = rates.each_mut().map(middle);
+    let [kubelet_starts, shared_starts, mete_starts] = starts.each_mut().map(middle);
+    let [kubelet_rate, shared_rate, mete_rate] = rates.each_mut().map(middle);
     let mut figures = Figures::default();
     figures.put("pods", size.pods);
     figures.put("kubelet_pods_per_s", decimal(kubelet_rate));
@@ -157,6 +182,10 @@ async fn measure(programs: Programs, home: &Path, size: &Kubernetes) -> Outcome<
     figures.put("mete_start_ms", decimal(mete_starts));
     figures.put("rate_ratio", decimal(mete_rate / kubelet_rate));
     figures.put("start_ratio", decimal(mete_starts / kubelet_starts));
+    figures.put("shared_pods_per_s", decimal(shared_rate));
+    figures.put("shared_start_ms", decimal(shared_starts));
+    figures.put("shared_rate_ratio", decimal(shared_rate / kubelet_rate));
+    figures.put("shared_nri", sides.containers[0].nri_socket().exists());
     figures.put("rounds", size.rounds);
     Ok(figures)
 }

@@ -11,6 +11,7 @@ use tokio::process::Child;
 use tokio::time::timeout;
 use uuid::Uuid;
 
+use super::mete_node::MeteNode;
 use crate::control_plane::containers::IMAGE;
 use crate::control_plane::control::ControlPlane;
 use crate::error::{BenchError, Outcome};
@@ -27,7 +28,10 @@ const COLUMNS: &str = "custom-columns=N:.metadata.name,S:.spec.nodeName,P:.statu
 pub(super) struct Load<'a> {
     /// The node that they must run on.
     pub(super) node: &'a str,
+    pub(super) scheduler: &'a str,
     pub(super) count: u32,
+    /// If set, each pod must have a grant there.
+    pub(super) mete: Option<&'a MeteNode>,
 }
 
 /// The result of one load.
@@ -76,6 +80,11 @@ impl Load<'_> {
             Err(BenchError::new(Code::TimedOut, sentence))
         });
         let _gone = watch.kill().await;
+        if let (Some(mete), Ok(_)) = (self.mete, &measured) {
+            for number in 0..self.count {
+                mete.check_grant(&format!("{mark}-{number}")).await?;
+            }
+        }
         let limit = format!("--timeout={}s", TIMEOUT.as_secs());
         let delete = ["delete", "pods", "-l", &label, "--wait", &limit];
         plane.kubectl(&delete).await?;
@@ -135,6 +144,7 @@ impl Load<'_> {
     fn pods(self, mark: &str) -> Value {
         list_of(mark, 0..self.count, |pod| {
             pod["spec"]["nodeSelector"] = json!({ "kubernetes.io/hostname": self.node });
+            pod["spec"]["schedulerName"] = self.scheduler.into();
         })
     }
 }
