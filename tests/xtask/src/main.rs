@@ -43,10 +43,12 @@ enum Cli {
         #[arg(long)]
         long: bool,
     },
-    /// Run Kubernetes' conformance suite on a mete node and on a kubelet
+    /// Run Kubernetes' conformance suite without mete, on shared nodes and on a virtual node
     Conformance(conformance::Args),
     /// Build the Debian package in target/debian
     Package(package::Args),
+    /// Build the container image for Kubernetes in target/image
+    Image(package::ImageArgs),
 }
 
 fn main() -> Result<ExitCode> {
@@ -55,6 +57,10 @@ fn main() -> Result<ExitCode> {
         Cli::Test { args } => nextest::run_selected(&args)?,
         Cli::Setup { long } => setup::run(long)?,
         Cli::Conformance(args) => conformance::run(&args)?,
+        Cli::Image(args) => {
+            println!("{}", package::build_image(&args)?);
+            return Ok(ExitCode::SUCCESS);
+        }
         Cli::Package(args) => {
             println!("{}", package::build(&args)?.display());
             return Ok(ExitCode::SUCCESS);

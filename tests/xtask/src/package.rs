@@ -1,4 +1,4 @@
-//! Builds the Debian package from the files in `src/package`.
+//! Builds the Debian package and the container image from the files in `src/package`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -55,10 +55,7 @@ pub(crate) struct Args {
 
 /// Writes the package to `target/debian`, and returns its path.
 pub(crate) fn build(args: &Args) -> Result<PathBuf> {
-    let binary = match &args.binary {
-        Some(path) => std::path::absolute(path)?,
-        None => build_release()?,
-    };
+    let binary = binary(args.binary.as_deref())?;
     let directory = root().join("target/debian");
     fs::create_dir_all(&directory)?;
     let work = tempfile::tempdir_in(directory.canonicalize()?)?;
@@ -104,7 +101,32 @@ pub(crate) fn build(args: &Args) -> Result<PathBuf> {
     Ok(package)
 }
 
-fn build_release() -> Result<PathBuf> {
+#[derive(Debug, clap::Args)]
+pub(crate) struct ImageArgs {
+    /// Package this binary instead of building a release
+    #[arg(long, value_name = "PATH")]
+    binary: Option<PathBuf>,
+    /// The image's full name [default: localhost/mete, tagged like the Debian package]
+    #[arg(long, value_name = "HOST/NAME:TAG")]
+    tag: Option<String>,
+}
+
+/// Writes `target/image/mete.tar`, and returns the image's name.
+pub(crate) fn build_image(args: &ImageArgs) -> Result<String> {
+    let binary = binary(args.binary.as_deref())?;
+    let version = version(&binary, None)?.replace('~', "-");
+    let name = args.tag.clone().unwrap_or(format!("localhost/mete:{version}"));
+    let archive = root().join("target/image/mete.tar");
+    let mut script = command(root().join("src/package/image"));
+    output(script.arg(binary).args(["mete", &name]).arg(with_parent(&archive)?))?;
+    Ok(name)
+}
+
+/// The given binary, or else a new release build.
+fn binary(given: Option<&Path>) -> Result<PathBuf> {
+    if let Some(path) = given {
+        return Ok(std::path::absolute(path)?);
+    }
     let build = "build --release --locked --bin mete --message-format json-render-diagnostics";
     let executable = |line: &str| {
         let message: serde_json::Value = serde_json::from_str(line).ok()?;
