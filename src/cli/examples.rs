@@ -41,6 +41,7 @@ mete agent check --master 127.0.0.1:7443
 mete agent show n7
 mete service start --name web --count 3 --cpus 1 --memory 512MiB -- ./server
 mete kube start --kubeconfig /etc/mete/kubeconfig
+mete kube manifests kubelet --image mete:1 --token-file token --namespace web=web | kubectl apply -f -
 mete kube manifests | kubectl apply -f -
 mete kube manifests scheduler > scheduler.yaml
 mete kube check --kubeconfig /etc/mete/kubeconfig

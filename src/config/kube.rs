@@ -5,14 +5,42 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mete_client::security::Credentials;
-use mete_kubernetes::{Config, ExtenderTls, Interface};
+use mete_kubernetes::{Config, ExtenderTls, Interface, Mode, manifests};
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
-use super::kinds::{COUNT_U32, DIRECTORY, DURATION, KUBELET_LISTEN, KubeletListen, ROLE, TEXT};
+use super::kinds::{COUNT_U32, DIRECTORY, DURATION, KUBELET_LISTEN, Kind, KubeletListen, ROLE, TEXT};
 use super::{Daemon, common};
 use crate::values;
 
 type Setting = super::Setting<Kube>;
+
+const MODE: Kind<Mode> = Kind {
+    read: |text| match text {
+        "kubelet" => Ok(Mode::Kubelet),
+        "virtual" => Ok(Mode::Virtual),
+        _ => Err("expected kubelet or virtual".to_owned()),
+    },
+    show: |mode| match mode {
+        Mode::Kubelet => "kubelet".to_owned(),
+        Mode::Virtual => "virtual".to_owned(),
+    },
+};
+
+const LABEL_RULE: &str = "up to 63 lower-case letters, digits and inner hyphens";
+
+const SCHEDULER: Kind<String> = Kind {
+    read: |text| match is_dns_label(text) {
+        true => Ok(text.to_owned()),
+        false => Err(format!("expected {LABEL_RULE}")),
+    },
+    show: Clone::clone,
+};
+
+fn is_dns_label(text: &str) -> bool {
+    (1..=63).contains(&text.len())
+        && text.trim_matches('-') == text
+        && text.bytes().all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+}
 
 /// The settings of `kube start`.
 #[derive(Clone, Debug)]
@@ -27,6 +55,12 @@ pub struct Kube {
     pub insecure: bool,
     /// Its name.
     pub name: String,
+    /// Who runs the pods.
+    pub mode: Mode,
+    /// The scheduler that calls the extender, if not the mode's default.
+    pub scheduler: Option<String>,
+    /// Runs in a pod of `kube manifests kubelet`.
+    pub sidecar: bool,
     /// The role that is charged for pods.
     pub role: String,
     /// Roles of namespaces that have one of their own.
@@ -41,6 +75,10 @@ pub struct Kube {
     pub kubeconfig: Option<PathBuf>,
     /// Which context of it.
     pub context: Option<String>,
+    /// How long tasks may stay on a cordoned Node.
+    pub cordon_grace: Duration,
+    /// Unsafe sysctls that pods on virtual nodes may set.
+    pub allowed_sysctls: Vec<String>,
     /// The most pods on one node.
     pub pods: u32,
     /// DNS servers for pods.
@@ -65,6 +103,9 @@ impl Default for Kube {
             listen: "127.0.0.1:7446".to_owned(),
             insecure: false,
             name: "kubernetes".to_owned(),
+            mode: Mode::Virtual,
+            scheduler: None,
+            sidecar: false,
             role: "kubernetes".to_owned(),
             namespaces: BTreeMap::new(),
             bands: BTreeMap::new(),
@@ -72,6 +113,8 @@ impl Default for Kube {
             failover_timeout: Duration::from_secs(7 * 86_400),
             kubeconfig: None,
             context: None,
+            cordon_grace: Duration::from_secs(60),
+            allowed_sysctls: Vec::new(),
             pods: 110,
             dns: Vec::new(),
             domain: "cluster.local".to_owned(),
@@ -94,6 +137,9 @@ impl Kube {
         let others: BTreeSet<&String> = self.namespaces.values().collect();
         let others = others.into_iter().filter(|role| **role != self.role);
         session.roles.extend(others.cloned());
+        config.mode = self.mode;
+        config.scheduler.clone_from(&self.scheduler);
+        config.sidecar = self.sidecar;
         config.namespaces.clone_from(&self.namespaces);
         config.bands = self
             .bands
@@ -102,11 +148,15 @@ impl Kube {
             .collect();
         config.kubeconfig.clone_from(&self.kubeconfig);
         config.context.clone_from(&self.context);
+        config.cordon_grace = self.cordon_grace;
+        config.allowed_sysctls.clone_from(&self.allowed_sysctls);
         config.most_pods = self.pods;
         config.cluster_dns.clone_from(&self.dns);
         config.cluster_domain.clone_from(&self.domain);
-        config.interface = self.interface();
-        config.extender_tls = Credentials::of_process().map(|it| self.extender_tls(it));
+        config.interface = self.interface().filter(|_| self.mode == Mode::Virtual);
+        // Only its own pod reaches a sidecar's extender.
+        let credentials = Credentials::of_process().filter(|_| !self.sidecar);
+        config.extender_tls = credentials.map(|it| self.extender_tls(it));
         config
     }
 
@@ -117,6 +167,31 @@ impl Kube {
             credentials,
             client_authority: self.client_authority.clone(),
         }
+    }
+
+    fn mode_faults(&self) -> Vec<(&'static str, String)> {
+        let mut faults = Vec::new();
+        let shares = self.mode == Mode::Kubelet;
+        for name in self.namespaces.keys() {
+            let example = name.strip_suffix('*').map_or(name.clone(), |prefix| format!("{prefix}a"));
+            // Virtual nodes have always ignored names that no namespace can have.
+            if (shares || name.contains('*')) && !is_dns_label(&example) {
+                let why = format!("'{name}' is not a namespace: expected {LABEL_RULE}, or a prefix and *");
+                faults.push(("framework.namespaces", why));
+            } else if shares && name == manifests::SYSTEM_NAMESPACE {
+                let why = format!("{name} cannot be mapped: mete's own pods would wait for mete");
+                faults.push(("framework.namespaces", why));
+            }
+        }
+        if shares && self.scheduler.as_deref() == Some("default-scheduler") {
+            let why = "kubelet mode runs a second scheduler, which needs a name of its own";
+            faults.push(("cluster.scheduler", why.to_owned()));
+        }
+        if self.sidecar && (!shares || super::listener_at(&self.listen, false).is_err()) {
+            let why = "needs kubelet mode and a listen address on loopback";
+            faults.push(("framework.sidecar", why.to_owned()));
+        }
+        faults
     }
 
     fn interface(&self) -> Option<Interface> {
@@ -165,6 +240,7 @@ impl Daemon for Kube {
             "name" => "framework.name",
             _ => "framework.namespaces",
         });
+        faults.extend(self.mode_faults());
         for band in self.bands.values() {
             if let Err(why) = values::band(band) {
                 faults.push(("framework.bands", why));
@@ -191,6 +267,19 @@ fn framework() -> Vec<Setting> {
     vec![
         common::name("Name of the framework", |kube| &mut kube.name),
         Setting::one(
+            "framework.mode",
+            "Who runs the pods: kubelet for the cluster's own kubelets, or virtual for the agents",
+            MODE,
+            |kube| &mut kube.mode,
+        )
+        .flag("mode", "MODE"),
+        Setting::switch(
+            "framework.sidecar",
+            "Run in a pod beside the scheduler, with credentials in a Secret; set by \
+             mete kube manifests kubelet",
+            |kube| &mut kube.sidecar,
+        ),
+        Setting::one(
             "framework.role",
             "Role that pods are charged to",
             ROLE,
@@ -199,7 +288,7 @@ fn framework() -> Vec<Setting> {
         .flag("role", "NAME"),
         Setting::pairs(
             "framework.namespaces",
-            "Charge the pods of a namespace to another role",
+            "Charge the pods of a namespace to another role; a name that ends in * is a prefix",
             &["team-a=research/a"],
             |kube| &mut kube.namespaces,
         )
@@ -246,6 +335,15 @@ fn cluster() -> Vec<Setting> {
             |kube| &mut kube.context,
         )
         .flag("kube-context", "NAME"),
+        Setting::maybe(
+            "cluster.scheduler",
+            "Name of the scheduler that calls the framework; by default mete in kubelet mode, \
+             otherwise default-scheduler",
+            SCHEDULER,
+            "mete",
+            |kube| &mut kube.scheduler,
+        )
+        .flag("scheduler-name", "NAME"),
         Setting::within(
             "cluster.pods",
             "Maximum number of pods per node",
@@ -281,6 +379,22 @@ fn nodes() -> Vec<Setting> {
             |kube| &mut kube.kubelet_listen,
         )
         .flag("nodes-listen", "ADDR"),
+        Setting::within(
+            "nodes.cordon_grace",
+            "Time that tasks get to leave a cordoned Node before they are evicted",
+            DURATION,
+            Duration::ZERO..=Duration::from_secs(30 * 86_400),
+            |kube| &mut kube.cordon_grace,
+        )
+        .flag("cordon-grace", "SPAN"),
+        Setting::many(
+            "nodes.allowed_sysctls",
+            "Unsafe sysctl that pods on virtual nodes may set; a name may end in *",
+            TEXT,
+            &["net.core.somaxconn"],
+            |kube| &mut kube.allowed_sysctls,
+        )
+        .flag("allow-sysctl", "NAME"),
         Setting::maybe(
             "nodes.certificate",
             "Certificate file for the kubelet API; by default a self-signed certificate is used",
@@ -304,4 +418,19 @@ fn nodes() -> Vec<Setting> {
             |kube| &mut kube.client_authority,
         ),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refuses_namespaces_that_the_admission_policy_cannot_hold() {
+        let is_valid = |name: &str| {
+            let namespaces = [(name.to_owned(), "web".to_owned())].into();
+            Kube { mode: Mode::Kubelet, namespaces, ..Kube::default() }.mode_faults().is_empty()
+        };
+        assert_eq!(["web", "team-*", "*", "kube-system"].map(is_valid), [true; 4]);
+        assert_eq!(["", "Web", "a*b", "web-", "it's", "mete-system"].map(is_valid), [false; 6]);
+    }
 }

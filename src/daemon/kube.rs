@@ -1,26 +1,26 @@
 //! `mete kube`: runs the Kubernetes framework, prints the manifests that it needs, and checks that
 //! they are applied.
 
+mod check;
+mod manifests;
+mod sidecar;
+
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use mete_client::security::Credentials;
 use mete_client::security::wire::{MemberKind, Rights};
-use mete_kubernetes::{check, manifests};
 use mete_model::Code;
-use schemars::JsonSchema;
-use serde_json::Value;
 
+pub(crate) use self::manifests::ManifestsView;
 use super::service::with_role_hint;
 use super::{bind, stop_signal};
-use crate::config::Daemon as _;
 use crate::config::flags::Flags;
 use crate::config::kube::Kube;
 use crate::config::sources::{load, load_local};
-use crate::error::{CliError, Outcome, exit};
+use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
-use crate::output::checks::{Check, Found, any_fails, listing};
-use crate::output::{Style, View, note, view};
+use crate::output::{Style, note};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
@@ -31,43 +31,9 @@ pub enum Command {
     /// Run the Kubernetes framework in the foreground; its pods keep running when it stops
     Start(Flags<Kube>),
     /// Print the Kubernetes objects or scheduler configuration that the framework needs
-    Manifests(KubeManifests),
-    /// Check that a Kubernetes cluster is set up for the framework
+    Manifests(Box<manifests::KubeManifests>),
+    /// Check that a Kubernetes cluster is set up for the framework; in kubelet mode, also schedule a probe pod
     Check(Flags<Kube>),
-}
-
-/// `kube manifests`.
-#[derive(Clone, Debug, Args)]
-pub struct KubeManifests {
-    /// What to print
-    #[arg(value_enum, value_name = "WHICH", default_value_t = Manifests::Objects)]
-    pub which: Manifests,
-    /// URL at which kube-scheduler reaches the framework; by default 127.0.0.1:7446, with HTTPS in
-    /// a secure cluster
-    #[arg(long, value_name = "URL")]
-    pub extender: Option<String>,
-    /// Path of the scheduler's kubeconfig on the scheduler's host
-    #[arg(
-        long,
-        value_name = "FILE",
-        default_value = "/etc/kubernetes/scheduler.conf"
-    )]
-    pub scheduler_kubeconfig: String,
-    /// Path of the scheduler's Kubernetes client certificate on its host, for a secure cluster
-    #[arg(long, value_name = "FILE", requires = "scheduler_key")]
-    pub scheduler_certificate: Option<String>,
-    /// Path of that certificate's private key
-    #[arg(long, value_name = "FILE", requires = "scheduler_certificate")]
-    pub scheduler_key: Option<String>,
-}
-
-/// What `kube manifests` prints.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Manifests {
-    /// The framework's account and permissions, for `kubectl apply`
-    Objects,
-    /// The file for kube-scheduler's --config flag
-    Scheduler,
 }
 
 /// `mete kube …`.
@@ -77,6 +43,11 @@ pub enum Manifests {
 pub async fn run(flags: Command, globals: &Globals, style: &Style) -> Outcome<u8> {
     match flags {
         Command::Start(flags) => {
+            let local = load_local(&flags)?.settings;
+            if local.sidecar {
+                let running = Box::pin(sidecar::start(local.clone()));
+                return super::supervised("kube", local.metrics.as_deref(), running).await.map(|()| 0);
+            }
             let told = load(&flags, globals)?;
             super::supervised(
                 "kube",
@@ -86,9 +57,9 @@ pub async fn run(flags: Command, globals: &Globals, style: &Style) -> Outcome<u8
             .await
             .map(|()| 0)
         }
-        Command::Manifests(flags) => manifests(&flags, globals, style).await.map(|()| 0),
+        Command::Manifests(flags) => Box::pin(manifests::print(&flags, globals, style)).await.map(|()| 0),
         Command::Check(flags) => {
-            Box::pin(check(&load_local(&flags)?.settings, globals, style)).await
+            Box::pin(check::run(&flags, globals, style)).await
         }
     }
 }
@@ -233,111 +204,6 @@ fn advised(error: &mete_kubernetes::Error, role: &str) -> CliError {
     } else {
         with_role_hint(said, role)
     }
-}
-
-view! {
-    struct ManifestsView as "KubeManifests" {
-        name: String,
-        #[schemars(with = "Vec<ManifestView>")]
-        objects: Vec<Value>,
-    }
-}
-
-/// The fields that every Kubernetes object has.
-#[derive(JsonSchema)]
-#[schemars(rename_all = "camelCase", extend("x-more" = true))]
-#[allow(dead_code, reason = "only its schema is used")]
-struct ManifestView {
-    api_version: String,
-    kind: String,
-}
-
-/// Prints the Kubernetes manifests or the kube-scheduler's configuration.
-///
-/// # Errors
-/// A secure cluster's certificates are missing, or stdout cannot be written.
-pub async fn manifests(flags: &KubeManifests, globals: &Globals, style: &Style) -> Outcome {
-    let objects = match flags.which {
-        Manifests::Objects => manifests::objects(),
-        Manifests::Scheduler => vec![scheduler(flags, globals).await?],
-    };
-    let texts: Result<Vec<String>, _> = objects.iter().map(serde_saphyr::to_string).collect();
-    let texts = texts.map_err(|error| CliError::new(Code::Internal, error.to_string()))?;
-    ManifestsView::new("manifests", objects).print(style, None, &texts.join("---\n"))
-}
-
-async fn scheduler(flags: &KubeManifests, globals: &Globals) -> Outcome<Value> {
-    let defaults = Kube::default();
-    let credentials = defaults.credentials(&globals.masters);
-    let scheme = credentials.as_ref().map_or("http", |_| "https");
-    let url = flags
-        .extender
-        .clone()
-        .unwrap_or_else(|| format!("{scheme}://{}", defaults.listen));
-    let mut configuration = manifests::scheduler(&url, &flags.scheduler_kubeconfig);
-    let files = flags
-        .scheduler_certificate
-        .as_ref()
-        .zip(flags.scheduler_key.as_ref());
-    let (flag, fault) = match (credentials, files) {
-        (None, None) => return Ok(configuration),
-        (None, Some(_)) => (
-            "--scheduler-certificate",
-            "needs a secure cluster's credentials; run mete join, or set METE_CREDENTIALS",
-        ),
-        (Some(_), None) => (
-            "--scheduler-certificate",
-            "is required in a secure cluster, with --scheduler-key",
-        ),
-        (Some(_), Some(_)) if !url.starts_with("https://") => {
-            ("--extender", "must start with https:// in a secure cluster")
-        }
-        (Some(credentials), Some((certificate, key))) => {
-            let bundle = credentials.bundle().await;
-            let bundle = bundle.map_err(|error| CliError::new(Code::File, error.to_string()))?;
-            manifests::add_tls(&mut configuration, &bundle.authority, certificate, key);
-            return Ok(configuration);
-        }
-    };
-    Err(CliError::flag(flag, fault))
-}
-
-/// Checks the Kubernetes cluster's setup. The exit code is 0 if the framework can work there.
-///
-/// # Errors
-/// The API server cannot be reached, or stdout cannot be written.
-pub async fn check(settings: &Kube, globals: &Globals, style: &Style) -> Outcome<u8> {
-    let failed = |error: mete_kubernetes::Error| advised(&error, &settings.role);
-    let client = settings.config().client().await.map_err(failed)?;
-    let findings = check::all(&client).await.map_err(failed)?;
-    let row = |what: &str, fault: Option<String>, fix: &str| match fault {
-        None => Check::new(what, Found::Ok, "", ""),
-        Some(fault) => Check::new(what, Found::Fail, fault, fix),
-    };
-    let fix = "mete kube manifests | kubectl apply -f -";
-    let checks = findings.into_iter().map(|it| row(&it.what, it.fault, fix));
-    let mut checks: Vec<Check> = checks.collect();
-    let masters = if globals.masters.is_empty() {
-        &settings.masters
-    } else {
-        &globals.masters
-    };
-    if let Some(credentials) = settings.credentials(masters) {
-        let rights = Box::pin(credentials.rights()).await?;
-        let fault = require_privileged(&rights, &settings.name)
-            .err()
-            .map(|it| it.message);
-        checks.push(row(
-            "enrolled as privileged",
-            fault,
-            &token_command(&settings.name),
-        ));
-        let checked = Box::pin(settings.extender_tls(credentials).check(&client)).await;
-        let fault = checked.err().map(|error| error.to_string());
-        checks.push(row("extender TLS", fault, "set nodes.client_authority"));
-    }
-    listing("KubeCheck", &checks).print(style)?;
-    Ok(if any_fails(&checks) { exit::FAILED } else { 0 })
 }
 
 #[cfg(test)]

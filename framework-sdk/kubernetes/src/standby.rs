@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::config::Config;
 use crate::error::Error;
-use crate::manifests::NAMESPACE;
+use crate::manifests::namespace;
 use crate::shared::Shared;
 use crate::util::{MANAGER, hash};
 
@@ -33,7 +33,7 @@ struct LeaderLease {
 impl LeaderLease {
     fn of(client: Client, config: &Config) -> Self {
         Self {
-            leases: Api::namespaced(client, NAMESPACE),
+            leases: Api::namespaced(client, namespace(config.mode)),
             // Names of frameworks have signs that Kubernetes does not take.
             name: format!("mete-{:016x}", hash(&config.session.name)),
         }
@@ -65,6 +65,9 @@ impl LeaderLease {
 /// Renews the Lease. A process that has lost all masters stops renewing, since a standby may still
 /// reach them.
 pub(crate) async fn hold(shared: &Shared) {
+    if shared.config.sidecar {
+        return std::future::pending().await;
+    }
     let lease = LeaderLease::of(shared.client.clone(), &shared.config);
     let begun = Instant::now();
     loop {

@@ -82,9 +82,10 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (OUTPUT | READ_ONLY, &[
         "batch convert", "admin snapshot inspect", "context show", "config validate", "version",
     ]),
-    (OUTPUT | ROWS, &["kube check"]),
+    (CLIENT | OUTPUT | ROWS, &["kube check"]),
+    (MASTER | CONTEXT | OUTPUT, &["kube manifests"]),
     (OUTPUT, &[
-        "master init", "kube manifests", "node capture", "admin snapshot restore", "bench",
+        "master init", "node capture", "admin snapshot restore", "bench",
         "master secure", "join",
     ]),
     (OUTPUT | PROGRESS, &["simulate"]),

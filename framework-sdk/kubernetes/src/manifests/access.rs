@@ -1,0 +1,138 @@
+//! The framework's ServiceAccount and its RBAC rules.
+
+use serde_json::{Value, json};
+
+use super::{CREDENTIALS_SECRET, NAME, SYSTEM_NAMESPACE, TOKEN_SECRET, namespace};
+use crate::config::Mode;
+
+const RBAC: &str = "rbac.authorization.k8s.io";
+
+/// An API group, a resource and verbs.
+pub(crate) type Right = (&'static str, &'static str, &'static [&'static str]);
+
+const VIRTUAL_RIGHTS: &[Right] = &[
+    (
+        "",
+        "nodes",
+        &["get", "list", "watch", "create", "patch", "delete"],
+    ),
+    ("", "nodes/status", &["patch"]),
+    // Pod affinity can select namespaces by label.
+    ("", "namespaces", &["list", "watch"]),
+    ("", "pods", &["get", "list", "watch", "delete"]),
+    ("", "pods/status", &["patch"]),
+    ("", "pods/binding", &["create"]),
+    ("", "pods/eviction", &["create"]),
+    (
+        "coordination.k8s.io",
+        "leases",
+        &["get", "create", "patch", "update"],
+    ),
+    ("", "resourcequotas", &["get", "create", "patch"]),
+    // What pods are given: files, variables, logins, tokens.
+    ("", "configmaps", &["get"]),
+    ("", "secrets", &["get"]),
+    ("", "services", &["get", "list"]),
+    ("", "serviceaccounts/token", &["create"]),
+    ("events.k8s.io", "events", &["create", "patch"]),
+    ("node.k8s.io", "runtimeclasses", &["get"]),
+    ("certificates.k8s.io", "clustertrustbundles", &["list"]),
+    ("", "serviceaccounts", &["get"]),
+    (
+        "certificates.k8s.io",
+        "podcertificaterequests",
+        &["get", "create"],
+    ),
+    // Devices; a choice of the scheduler that could not be granted is taken back.
+    (
+        "resource.k8s.io",
+        "resourceslices",
+        &["list", "watch", "create", "patch", "delete"],
+    ),
+    (
+        "resource.k8s.io",
+        "deviceclasses",
+        &["list", "watch", "create", "patch"],
+    ),
+    (
+        "resource.k8s.io",
+        "resourceclaims",
+        &["get", "list", "watch"],
+    ),
+    ("resource.k8s.io", "resourceclaims/status", &["patch"]),
+    ("resource.k8s.io", "resourceclaims/binding", &["patch"]),
+    // Who may ask a node for logs and sessions, and who may call the extender.
+    ("authorization.k8s.io", "subjectaccessreviews", &["create"]),
+];
+
+const KUBELET_RIGHTS: &[Right] = &[
+    ("", "nodes", &["get", "list", "watch", "patch"]),
+    ("", "namespaces", &["list", "watch"]),
+    ("", "pods", &["get", "list", "watch", "delete"]),
+    ("", "pods/status", &["patch"]),
+    ("", "pods/binding", &["create"]),
+    ("", "pods/eviction", &["create"]),
+    ("", "resourcequotas", &["get", "list", "create", "patch", "delete"]),
+    ("events.k8s.io", "events", &["create", "patch"]),
+    ("scheduling.k8s.io", "podgroups", &["get"]),
+    ("scheduling.x-k8s.io", "podgroups", &["get"]),
+    ("policy", "poddisruptionbudgets", &["list"]),
+    ("resource.k8s.io", "resourceslices", &["list", "watch", "create", "patch", "delete"]),
+    ("resource.k8s.io", "deviceclasses", &["list", "watch", "create", "patch"]),
+    ("resource.k8s.io", "resourceclaims", &["get", "list", "watch"]),
+    ("resource.k8s.io", "resourceclaims/status", &["patch"]),
+    ("resource.k8s.io", "resourceclaims/binding", &["patch"]),
+];
+
+/// What the framework does across the cluster.
+pub(crate) fn rights(mode: Mode) -> &'static [Right] {
+    match mode {
+        Mode::Virtual => VIRTUAL_RIGHTS,
+        Mode::Kubelet => KUBELET_RIGHTS,
+    }
+}
+
+pub(super) fn objects(mode: Mode) -> Vec<Value> {
+    let own = json!({ "name": NAME, "namespace": namespace(mode) });
+    let role = |kind: &str, metadata: &Value, rules: Vec<Value>| {
+        json!({ "apiVersion": format!("{RBAC}/v1"), "kind": kind, "metadata": metadata, "rules": rules })
+    };
+    let binding = |kind: &str, metadata: Value, role: &str| {
+        json!({
+            "apiVersion": format!("{RBAC}/v1"),
+            "kind": format!("{kind}Binding"),
+            "metadata": metadata,
+            "roleRef": { "apiGroup": RBAC, "kind": kind, "name": role },
+            "subjects": [{ "kind": "ServiceAccount", "name": NAME, "namespace": namespace(mode) }],
+        })
+    };
+    // The names differ, so that both modes can be installed in one cluster.
+    let name = match mode {
+        Mode::Virtual => NAME,
+        Mode::Kubelet => "mete:framework",
+    };
+    let mut objects = vec![
+        json!({ "apiVersion": "v1", "kind": "ServiceAccount", "metadata": own }),
+        role("ClusterRole", &json!({ "name": name }), rights(mode).iter().map(rule).collect()),
+        binding("ClusterRole", json!({ "name": name }), name),
+    ];
+    if mode == Mode::Kubelet {
+        let mut secrets = rule(&("", "secrets", &["get", "update"]));
+        secrets["resourceNames"] = json!([CREDENTIALS_SECRET, TOKEN_SECRET]);
+        let leases = rule(&("coordination.k8s.io", "leases", &["get", "create", "patch", "update"]));
+        objects.extend([role("Role", &own, vec![leases, secrets]), binding("Role", own, NAME)]);
+        // The API server keeps these roles current for its own release of the scheduler.
+        for role in ["kube-scheduler", "volume-scheduler"] {
+            let metadata = json!({ "name": format!("mete:{role}") });
+            objects.push(binding("ClusterRole", metadata, &format!("system:{role}")));
+        }
+        // The client CA, for an extender that serves TLS.
+        let metadata = json!({ "name": SYSTEM_NAMESPACE, "namespace": "kube-system" });
+        objects.push(binding("Role", metadata, "extension-apiserver-authentication-reader"));
+    }
+    objects
+}
+
+fn rule((group, resource, verbs): &Right) -> Value {
+    json!({ "apiGroups": [group], "resources": [resource], "verbs": verbs })
+}
