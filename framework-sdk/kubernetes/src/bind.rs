@@ -18,10 +18,10 @@ use tokio::time::sleep_until;
 use crate::capacity::node_of_run;
 use crate::dra::{self, Chosen};
 use crate::error::Refusal;
-use crate::pod::fields::{ATTEMPT, REBOOTED, ended_attempt, is_waiting, node_of, uid_of};
+use crate::pod::fields::{OWNER, is_copy, ATTEMPT, REBOOTED, ended_attempt, is_waiting, node_of, uid_of};
 use crate::shared::Shared;
 use crate::status_writer::write_with;
-use crate::{advertised, demand, pod};
+use crate::{advertised, demand, kubelet, pod};
 
 /// Attempts at a grant whose resources others take first.
 const MAX_TRIES: u32 = 4;
@@ -30,7 +30,7 @@ const MAX_TRIES: u32 = 4;
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The PriorityClass of pods that their node cannot do without.
-const NODE_CRITICAL: &str = "system-node-critical";
+pub(crate) const NODE_CRITICAL: &str = "system-node-critical";
 
 /// Labels of a run that name its pod.
 pub(crate) const NAMESPACE: &str = "namespace";
@@ -50,6 +50,9 @@ pub(crate) struct BindRequest {
 
 /// Binds a pod to a node.
 pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<(), Refusal> {
+    if let Some(pod) = shared.pods.get(&asked.uid).filter(|_| shared.is_kubelet_mode()) {
+        shared.kubelet.gangs.barrier(&pod, &asked.node).await?;
+    }
     let _one_at_a_time = shared.grants.lock(&asked.uid).await;
     let pod = waiting(shared, asked).await?;
     match node_of(&pod) {
@@ -62,17 +65,25 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<()
         }
         None => {}
     }
+    if shared.is_kubelet_mode() {
+        return kubelet::bind(shared, &pod, asked).await;
+    }
     if !shared.nodes.contains(&asked.node) {
         return post(shared, asked, json!({})).await.map_err(BindError::why);
     }
     let run = commit(shared, &pod, &asked.node).await?;
-    let granted = shared.session.run(&run).map(|info| info.resources);
+    post_granted(shared, &pod, asked, &run).await
+}
+
+/// Posts the Binding of a pod that has its grant, and releases the grant if that is refused.
+pub(crate) async fn post_granted(shared: &Shared, pod: &Pod, asked: &BindRequest, run: &RunId) -> Result<(), Refusal> {
+    let granted = shared.session.run(run).map(|info| info.resources);
     let granted = granted.unwrap_or_default();
     let text = serde_json::to_string(&granted).unwrap_or_default();
-    let notes = json!({ GRANTED: text, ATTEMPT: run.attempt.to_string() });
+    let notes = json!({ GRANTED: text, ATTEMPT: run.attempt.to_string(), OWNER: run.task.as_str() });
     match post(shared, asked, notes).await {
         Ok(()) => {
-            let mut bound = Pod::clone(&pod);
+            let mut bound = pod.clone();
             bound.spec.get_or_insert_default().node_name = Some(asked.node.clone());
             bound
                 .metadata
@@ -81,12 +92,12 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<()
                 .insert(GRANTED.to_owned(), text);
             shared.pods.lock().note(&bound);
             if let Some(names) = names_of(&granted) {
-                shared.publish_event(&pod, ("Granted", &names), false);
+                shared.publish_event(pod, ("Granted", &names), false);
             }
             Ok(())
         }
         Err(BindError::Refused(why)) => {
-            release(shared, &run, "the pod could not be bound").await;
+            release(shared, run, "the pod could not be bound").await;
             Err(why)
         }
         // The next bind of this pod finds the run, and so does the pod if it is bound.
@@ -105,10 +116,15 @@ async fn waiting(shared: &Shared, asked: &BindRequest) -> Result<Arc<Pod>, Refus
     if let Some(pod) = known.filter(|pod| is_first && !dra::has_claims(shared, pod)) {
         return Ok(pod);
     }
-    let found = shared.pods_in(&asked.namespace).get_opt(&asked.name).await;
+    read_pod(shared, (&asked.namespace, &asked.name), &asked.uid).await
+}
+
+/// Reads a pod from the API server into the cache.
+pub(crate) async fn read_pod(shared: &Shared, (namespace, name): (&str, &str), uid: &str) -> Result<Arc<Pod>, Refusal> {
+    let found = shared.pods_in(namespace).get_opt(name).await;
     found
         .map_err(|error| Refusal::new(Code::Busy, format!("cannot read the pod: {error}")))?
-        .filter(|pod| pod.metadata.uid.as_deref() == Some(&asked.uid))
+        .filter(|pod| uid_of(pod) == uid)
         .inspect(|pod| shared.pods.lock().note(pod))
         .map(Arc::new)
         .ok_or_else(|| Refusal::new(Code::NotFound, "the pod was deleted"))
@@ -140,10 +156,10 @@ pub(crate) async fn show_grant(shared: &Shared, pod: &Pod, info: &RunInfo) -> Re
     );
     let is_shown = pod::note(pod, GRANTED).map_or(names.is_none(), |shown| shown == granted);
     let is_on_its_way = shared.grants.in_flight(&info.run).is_some();
-    if is_on_its_way || (is_shown && ended_attempt(pod).is_none()) {
+    if is_on_its_way || (is_shown && !is_copy(pod) && ended_attempt(pod).is_none()) {
         return Ok(());
     }
-    let notes = json!({ GRANTED: granted, ATTEMPT: info.run.attempt.to_string() });
+    let notes = json!({ GRANTED: granted, ATTEMPT: info.run.attempt.to_string(), OWNER: uid_of(pod) });
     let begun = ended_attempt(pod).map(|_| json!({ "type": REBOOTED, "$patch": "delete" }));
     let status = begun.map_or(json!({}), |begun| json!({ "conditions": [begun] }));
     write_with(shared, pod, notes, status).await?;
@@ -220,14 +236,31 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
     Err(last)
 }
 
-/// Sends the grant in a background task. It survives a caller's timeout, and the next bind finds
-/// it.
+/// Reserves the pod's resources in the view and sends the grant.
 async fn begin(
     shared: &Arc<Shared>,
     pod: &Pod,
     (run, node, chosen): (&RunId, &str, &Chosen),
 ) -> Result<(), Refusal> {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let launch = launch_of(shared, pod, run, node).await?;
+    let grant = Grant::new(shared.role_for(pod))?;
+    let claim = demand::claim_of(shared, pod, &chosen.demand, node).await;
+    let spot = shared.capacity.lock().take_for(claim.as_ref(), run, node, &chosen.shape, &chosen.devices)?;
+    shared.kubelet.pending.release(uid_of(pod));
+    send(shared, run, grant.launch(spot, claim, launch));
+    Ok(())
+}
+
+pub(crate) fn is_node_critical(pod: &Pod) -> bool {
+    pod.spec.as_ref().and_then(|spec| spec.priority_class_name.as_deref()) == Some(NODE_CRITICAL)
+}
+
+/// What is launched for a pod on a node.
+pub(crate) async fn launch_of(shared: &Shared, pod: &Pod, run: &RunId, node: &str) -> Result<Launch, Refusal> {
+    if shared.is_kubelet_mode() {
+        let launch = kubelet::launch_of(shared, pod, run, node, kubelet::may_pin(&shared.config, pod));
+        return dra::label_claims(shared, pod, launch).await;
+    }
     let facts = shared.nodes.facts(node);
     let facts = facts.ok_or_else(|| {
         Refusal::new(
@@ -235,22 +268,21 @@ async fn begin(
             "the framework has no agent registered for the node",
         )
     })?;
+    pod::forbidden_sysctls(pod, &shared.config.allowed_sysctls).map_or(Ok(()), Err)?;
     let mut task = pod::task_of(pod, &facts).map_err(pod::refusal)?;
     if let Some(group) = &mut task.run.containers {
         group.handler = handler_of(shared, pod).await?;
     }
-    let claim = demand::claim_of(shared, pod, &chosen.demand, node).await;
-    let spot = shared
-        .capacity
-        .lock()
-        .take(run, node, &chosen.shape, &chosen.devices)?;
     let mut launch = Launch::new(run.clone(), Arc::new(task.run));
-    let class = pod.spec.as_ref().map(|spec| &spec.priority_class_name);
-    if class.and_then(Option::as_deref) == Some(NODE_CRITICAL) {
+    if is_node_critical(pod) {
         let (name, value) = (NODE_OVERHEAD.to_owned(), NODE_CRITICAL.to_owned());
         launch.labels.insert(name, value);
     }
-    let grant = Grant::new(shared.role_of(namespace))?.launch(spot, claim, launch);
+    Ok(launch)
+}
+
+/// Sends a grant in a background task. It survives a caller's timeout, and the next bind finds it.
+pub(crate) fn send(shared: &Arc<Shared>, run: &RunId, grant: Grant) {
     let leaves = shared.grants.begin(run);
     shared.runs.attempted(run);
     let (shared, run) = (Arc::clone(shared), run.clone());
@@ -281,7 +313,6 @@ async fn begin(
         shared.grants.finish(&run, granted);
         shared.nodes.notify();
     });
-    Ok(())
 }
 
 /// The runtime handler of the pod's RuntimeClass; empty for the default.
@@ -305,7 +336,7 @@ async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, Refusal> {
 ///
 /// # Errors
 /// No master answered in time.
-async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, Refusal> {
+pub(crate) async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, Refusal> {
     let granting = shared.grants.in_flight(run);
     let Some(mut granting) = granting else {
         let gone = Reason::new(Code::AlreadyTerminal, "the run has ended");
@@ -324,14 +355,15 @@ async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, Ref
 /// Kills a run to release its grant. Its statuses are ignored from here on.
 pub(crate) async fn release(shared: &Shared, run: &RunId, why: &str) {
     shared.runs.mark_released(run);
-    let killed = shared
-        .session
-        .kill(std::slice::from_ref(run), None, why)
-        .await;
-    if let Err(error) = killed {
-        // It repeats itself until a master has answered: the session is over.
-        tracing::warn!(%error, %run, "cannot release a grant");
-    }
+    let (session, run, why) = (shared.session.clone(), run.clone(), why.to_owned());
+    // Spawned, because the caller may time out while the masters are down, and nobody asks twice.
+    let killed = tokio::spawn(async move {
+        if let Err(error) = session.kill(std::slice::from_ref(&run), None, &why).await {
+            // It repeats itself until a master has answered: the session is over.
+            tracing::warn!(%error, %run, "cannot release a grant");
+        }
+    });
+    let _only_at_shutdown = killed.await;
 }
 
 /// Posts the Binding, which adds the annotations to the pod. An existing Binding to the same node

@@ -1,4 +1,4 @@
-//! The framework's view of free resources on each agent that has a container runtime.
+//! The framework's view of free resources on each agent that can take pods.
 //!
 //! [`Capacity`] is plain data, fed with the master's free view and with offers. The extender asks
 //! it what fits, and reserves resources in it while a grant is in flight. Offered resources count
@@ -9,13 +9,15 @@ use std::hash::BuildHasher as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mete_proto::kubelet::NODE_LABEL;
 use mete_sdk::model::container::RUNTIME;
 use mete_sdk::model::resources::Shortage;
-use mete_sdk::model::{AgentId, ClassPath, DeviceShare, Miss, OfferId, fit_on};
+use mete_sdk::model::{AgentId, ClaimId, ClassPath, DeviceShare, Miss, OfferId, fit_on};
 use mete_sdk::{Code, FreeAgent, FreeView, Offer, Resources, RunId, RunInfo, Shape, Spot};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
+use crate::config::Mode;
 use crate::error::Refusal;
 
 /// An older view says nothing about which agents are alive.
@@ -92,6 +94,7 @@ impl FitCache {
 
 #[derive(Debug, Default)]
 pub(crate) struct Capacity {
+    mode: Mode,
     nodes: HashMap<String, NodeCapacity>,
     names: BTreeMap<AgentId, String>,
     offers: BTreeMap<OfferId, Offer>,
@@ -114,10 +117,13 @@ impl Capacity {
         self.names.clear();
         let before = std::mem::take(&mut self.nodes);
         for agent in agents {
-            if !agent.labels.contains_key(RUNTIME) {
+            let name = match self.mode {
+                Mode::Virtual => (agent.labels.contains_key(RUNTIME)).then(|| node_name(&agent.node, agent.agent)),
+                Mode::Kubelet => agent.labels.get(NODE_LABEL).cloned(),
+            };
+            let Some(name) = name.filter(|name| !self.nodes.contains_key(name)) else {
                 continue;
-            }
-            let name = node_name(&agent.node, agent.agent);
+            };
             self.names.insert(agent.agent, name.clone());
             let same = before.get(&name).map(|it| &it.agent);
             let same = same.filter(|it| ***it == *agent).cloned();
@@ -156,6 +162,23 @@ impl Capacity {
             }
             self.offers.insert(offer.id, offer);
         }
+    }
+
+    pub(crate) fn offers(&self) -> impl Iterator<Item = &Offer> {
+        self.offers.values()
+    }
+
+    pub(crate) fn has_offer_for(&self, claim: &str) -> bool {
+        self.offers().any(|offer| is_for(offer, claim))
+    }
+
+    /// The part of each agent's room that is offered for other claims than this one.
+    pub(crate) fn offered_to_others(&self, claim: &str) -> BTreeMap<AgentId, Resources> {
+        let mut all: BTreeMap<AgentId, Resources> = BTreeMap::new();
+        for offer in self.offers().filter(|offer| !is_for(offer, claim)) {
+            all.entry(offer.agent).or_default().add(&offer.resources);
+        }
+        all
     }
 
     /// Removes offers.
@@ -280,6 +303,21 @@ impl Capacity {
         shape: &Shape,
         devices: &[DeviceShare],
     ) -> Result<Spot, Obstacle> {
+        self.take_for(None, run, node, shape, devices)
+    }
+
+    /// As [`Capacity::take`]. It avoids the cores and devices that are offered for other claims,
+    /// which may be earmarked.
+    pub(crate) fn take_for(
+        &mut self,
+        claim: Option<&ClaimId>,
+        run: &RunId,
+        node: &str,
+        shape: &Shape,
+        devices: &[DeviceShare],
+    ) -> Result<Spot, Obstacle> {
+        let has_names = shape.cores > 0 || !shape.devices.is_empty();
+        let others = claim.filter(|_| has_names).map(|claim| self.offered_to_others(claim.as_str()));
         self.put_back(run);
         self.fitting.forget(node);
         let place = self.nodes.get_mut(node).ok_or(Obstacle::Away)?;
@@ -294,7 +332,12 @@ impl Capacity {
         rest.devices
             .retain(|it| devices.iter().all(|named| named.id != it.id));
         let topology = place.agent.topology.as_deref();
-        let mut resources = fit_on(shape, &rest, topology).map_err(Obstacle::Short)?;
+        let preferred = others.and_then(|others| {
+            let mut own = rest.clone();
+            own.saturating_subtract(others.get(&place.agent.agent)?);
+            fit_on(shape, &own, topology).ok()
+        });
+        let mut resources = preferred.map_or_else(|| fit_on(shape, &rest, topology), Ok).map_err(Obstacle::Short)?;
         resources.add(&named);
         place.room.saturating_subtract(&resources);
         let agent = &place.agent;
@@ -332,7 +375,11 @@ impl Capacity {
     }
 }
 
-/// An agent's Node name. A name that Kubernetes would refuse is sanitized and gets part of the
+fn is_for(offer: &Offer, claim: &str) -> bool {
+    offer.claim.as_ref().is_some_and(|id| id.as_str() == claim)
+}
+
+/// An agent's virtual Node name. A name that Kubernetes would refuse is sanitized and gets part of the
 /// agent's id, which keeps it unique.
 fn node_name(node: &str, agent: AgentId) -> String {
     let is_plain = |sign: char| sign.is_ascii_lowercase() || sign.is_ascii_digit();
@@ -358,7 +405,8 @@ fn node_name(node: &str, agent: AgentId) -> String {
 
 /// The name of a run's node.
 pub(crate) fn node_of_run(info: &RunInfo) -> Option<String> {
-    Some(node_name(&info.node, info.agent?))
+    let paired = info.labels.get(NODE_LABEL).cloned();
+    paired.or_else(|| Some(node_name(&info.node, info.agent?)))
 }
 
 /// [`Capacity`] behind a lock, with its age and the signal that requests a refresh.
@@ -370,6 +418,12 @@ pub(crate) struct CapacityView {
 }
 
 impl CapacityView {
+    pub(crate) fn new(mode: Mode) -> Self {
+        let view = Self::default();
+        view.lock().mode = mode;
+        view
+    }
+
     pub(crate) fn lock(&self) -> MutexGuard<'_, Capacity> {
         self.capacity.lock()
     }

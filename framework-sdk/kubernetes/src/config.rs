@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use mete_sdk::SessionConfig;
 use mete_sdk::model::quota::Band;
+use serde::{Deserialize, Serialize};
 
 use crate::endpoint::Interface;
 use crate::error::Error;
@@ -16,12 +18,34 @@ use crate::extender_tls::ExtenderTls;
 /// Connect and read timeout for the API server.
 pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// The scheduler of pods that name none.
+pub(crate) const DEFAULT_SCHEDULER: &str = "default-scheduler";
+
+/// Who runs the pods.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// The agents do, and each appears as a virtual node.
+    #[default]
+    Virtual,
+    /// The cluster's own kubelets do, and the agents beside them account for the resources.
+    Kubelet,
+}
+
 /// The framework's settings.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The broker session. Its first role is charged for namespaces without a role of their own.
     pub session: SessionConfig,
-    /// Roles of namespaces.
+    /// Who runs the pods.
+    pub mode: Mode,
+    /// The name of the scheduler that calls the extender; see [`Config::scheduler_name`].
+    pub scheduler: Option<String>,
+    /// Runs in a pod beside its kube-scheduler, whose Lease decides which replica is active.
+    pub sidecar: bool,
+    /// How long other tasks may run on a kubelet's node after it is cordoned.
+    pub cordon_grace: Duration,
+    /// Roles of namespaces. A key that ends in `*` matches by prefix.
     pub namespaces: BTreeMap<String, String>,
     /// Bands of PriorityClasses; pods of all others are ordinary work.
     pub bands: BTreeMap<String, Band>,
@@ -40,14 +64,23 @@ pub struct Config {
     pub cluster_domain: String,
     /// Maximum number of pods per node.
     pub most_pods: u32,
+    /// The unsafe sysctls that pods on virtual nodes may set: names, or `PREFIX*`.
+    pub allowed_sysctls: Vec<String>,
 }
 
 impl Config {
+    /// Namespaces that no pattern matches, so that their pods never wait for mete.
+    pub const SYSTEM_NAMESPACES: [&str; 2] = ["kube-system", "mete-system"];
+
     /// The default settings for these masters and this role.
     #[must_use]
     pub fn new(masters: Vec<String>, role: &str) -> Self {
         Self {
             session: SessionConfig::new(masters, "kubernetes", role),
+            mode: Mode::default(),
+            scheduler: None,
+            cordon_grace: Duration::from_secs(60),
+            sidecar: false,
             namespaces: BTreeMap::new(),
             bands: BTreeMap::new(),
             kubeconfig: None,
@@ -57,7 +90,35 @@ impl Config {
             cluster_dns: Vec::new(),
             cluster_domain: String::new(),
             most_pods: 110,
+            allowed_sysctls: Vec::new(),
         }
+    }
+
+    /// The configured scheduler name, or the mode's default.
+    #[must_use]
+    pub fn scheduler_name(&self) -> &str {
+        self.scheduler.as_deref().unwrap_or(match self.mode {
+            Mode::Virtual => DEFAULT_SCHEDULER,
+            Mode::Kubelet => "mete",
+        })
+    }
+
+    /// Whether a pod names the scheduler that calls the extender.
+    pub(crate) fn schedules(&self, pod: &Pod) -> bool {
+        let named = pod.spec.as_ref().and_then(|it| it.scheduler_name.as_deref());
+        named.unwrap_or(DEFAULT_SCHEDULER) == self.scheduler_name()
+    }
+
+    /// The role that a namespace is mapped to, by its name or else by the longest pattern.
+    #[must_use]
+    pub fn mapped_role(&self, namespace: &str) -> Option<&str> {
+        let matching = self.namespaces.iter().filter(|(key, _)| {
+            let prefix = key.strip_suffix('*');
+            prefix.is_some_and(|prefix| namespace.starts_with(prefix))
+                && !Self::SYSTEM_NAMESPACES.contains(&namespace)
+        });
+        let longest = || Some(matching.max_by_key(|(key, _)| key.len())?.1);
+        Some(self.namespaces.get(namespace).or_else(longest)?)
     }
 
     /// Makes the client of the API server.
@@ -98,6 +159,16 @@ impl Config {
         };
         let port = url.port_u16().unwrap_or(usual);
         let address = format!("{}:{port}", url.host().unwrap_or_default());
+        // Like kubectl, ignore the environment's proxy for a server on this machine.
+        let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+        let is_local = host == "localhost" || host.parse().is_ok_and(|it: std::net::IpAddr| it.is_loopback());
+        let inherited = ["HTTPS_PROXY", "https_proxy"].map(|name| std::env::var(name).ok()?.parse().ok());
+        if is_local && inherited.contains(&config.proxy_url) {
+            config.proxy_url = None;
+        }
+        if let Some(proxy) = config.proxy_url.take_if(|it| it.scheme().is_none()) {
+            config.proxy_url = Some(format!("http://{proxy}").parse().map_err(unusable)?);
+        }
         config.connect_timeout = Some(API_TIMEOUT);
         config.read_timeout = read_timeout;
         config.reset_reader_on_write = true;
@@ -107,4 +178,21 @@ impl Config {
 
 fn unusable(error: impl ToString) -> Error {
     Error::Credentials(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn maps_a_namespace_by_name_then_by_the_longest_pattern() {
+        let mut config = Config::new(Vec::new(), "default");
+        let mapped = [("*", "all"), ("team-*", "teams"), ("team-a", "a"), ("team-a*", "as")];
+        config.namespaces = mapped.map(|(key, role)| (key.to_owned(), role.to_owned())).into();
+        let roles = ["team-a", "team-ab", "team-b", "web", "kube-system"];
+        assert_eq!(
+            roles.map(|namespace| config.mapped_role(namespace)),
+            [Some("a"), Some("as"), Some("teams"), Some("all"), None]
+        );
+    }
 }

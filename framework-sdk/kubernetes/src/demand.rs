@@ -11,20 +11,18 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
 use kube::Client;
+use mete_proto::kubelet::NODE_LABEL;
 use mete_sdk::model::ClaimId;
 use mete_sdk::model::container::RUNTIME;
 use mete_sdk::{Claim, Result, Shape};
 
-use crate::advertised;
-use crate::dra::{demand_of, has_claims};
+use crate::dra::{bridged, demand_of, has_claims};
 use crate::placement::{self, Cluster, Pace, Rules, constraints};
-use crate::pod::fields::{is_over, is_waiting};
-use crate::pod::{resource_of, shape_of, unsupported};
+use crate::pod::fields::is_over;
+use crate::pod::resource_of;
 use crate::shared::{Request, Shared};
 use crate::util::{hash, rest};
-
-/// The scheduler that calls the extender.
-const SCHEDULER: &str = "default-scheduler";
+use crate::{advertised, kubelet, why};
 
 /// Minimum time between two passes, which batches changes.
 const BATCH_WINDOW: Duration = Duration::from_millis(50);
@@ -101,7 +99,7 @@ async fn declare(shared: &Shared, wanted: &BTreeMap<String, (Claim, u32)>) -> Re
     let names = stands.iter().map(|info| info.claim.id.as_str());
     let over = names.filter(|id| id.starts_with(CLAIM_PREFIX) && !wanted.contains_key(*id));
     let over: Vec<&str> = over.collect();
-    if over.is_empty() {
+    if over.is_empty() || (shared.is_kubelet_mode() && !shared.kubelet.has_recovered()) {
         return Ok(());
     }
     shared.session.withdraw(over).await
@@ -121,12 +119,19 @@ fn wanted(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Claim, u32)>
     };
     let nodes = watched.nodes();
     let cluster = Cluster::new(&nodes, &pods, watched.namespaces(), shared.config.most_pods);
+    let cluster = if shared.is_kubelet_mode() { cluster.of_kubelets() } else { cluster };
     let binding = shared.grants.binding();
     let claims = groups.into_iter().filter_map(|(id, (request, uids))| {
         let (mut nodes, pace) = cluster.eligible(&request.rules);
         // The scheduler has decided for these, perhaps on newer facts.
         let chosen: Vec<&String> = uids.iter().filter_map(|uid| binding.get(*uid)).collect();
-        let others = uids.len().saturating_sub(chosen.len());
+        let mut others = uids.len().saturating_sub(chosen.len());
+        if shared.is_kubelet_mode() {
+            let slots = kubelet::slots(shared, &uids);
+            nodes.retain(|node| slots.contains_key(*node));
+            let slots = slots.into_values().fold(0, u64::saturating_add);
+            others = others.min(usize::try_from(slots).unwrap_or(usize::MAX));
+        }
         let others = match pace {
             _ if nodes.is_empty() => 0,
             Pace::OneAtATime => others.min(1),
@@ -134,7 +139,12 @@ fn wanted(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Claim, u32)>
         };
         nodes.extend(chosen.iter().map(|node| node.as_str()));
         let count = u32::try_from(chosen.len() + others).unwrap_or(u32::MAX);
-        let claim = claim_on(shared, &request, &nodes)?;
+        let mut claim = claim_on(shared, &request, &nodes)?;
+        if uids.iter().any(|uid| shared.kubelet.nominations.contains(uid)) {
+            claim = claim.reserve_after(Duration::ZERO);
+        }
+        let members: Vec<_> = uids.iter().filter_map(|uid| shared.pods.get(uid)).collect();
+        let claim = why::name_pods(claim, members.iter().map(|pod| &**pod));
         match pace {
             Pace::OnePerNode => Some((id, (claim.spread("node:1"), count))),
             Pace::Unlimited | Pace::OneAtATime => Some((id, (claim, count))),
@@ -150,34 +160,28 @@ fn groups<'a>(
 ) -> BTreeMap<String, (Arc<Request>, Vec<&'a str>)> {
     let waiting = pods.iter().filter_map(|pod| {
         let uid = pod.metadata.uid.as_deref()?;
-        let is_wanted = is_ours(pod) || shared.is_to_admit(pod);
+        let is_wanted = shared.is_ours(pod) || shared.is_to_admit(pod);
         (is_wanted && shared.runs.run_of(uid).ok()?.1.is_none()).then_some((uid, pod))
     });
     let waiting: Vec<_> = waiting.collect();
     // The extender reports why an unsupported pod cannot run.
     let compute = |pod: &Pod, terms: &[PodAffinityTerm]| {
-        let shape = demand_of(shared, pod).filter(|_| unsupported(pod).is_none())?;
+        if shared.is_kubelet_mode() && shared.kubelet.gangs.holds(pod) {
+            return None;
+        }
+        let shape = demand_of(shared, pod).filter(|_| shared.unsupported(pod).is_none())?;
         Some(request(shared, pod, &shape, terms))
     };
-    // ResourceClaims change while pods do not.
-    let is_cacheable = |pod: &Pod| !has_claims(shared, pod);
+    // ResourceClaims and gangs change while pods do not.
+    let is_cacheable = |pod: &Pod| !has_claims(shared, pod) && kubelet::gang::Group::of(pod).is_none();
     shared.requests.group(pods, waiting, compute, is_cacheable)
 }
 
 /// The claim for a request on those of these nodes that take work; `None` if none does.
-fn claim_on(shared: &Shared, request: &Request, nodes: &BTreeSet<&str>) -> Option<Claim> {
+pub(crate) fn claim_on(shared: &Shared, request: &Request, nodes: &BTreeSet<&str>) -> Option<Claim> {
     let constraints = constraints(shared.capacity.lock().nodes(), nodes)?;
     let claim = request.claim.clone();
     Some(constraints.iter().fold(claim, |it, one| it.only_where(one)))
-}
-
-/// Whether a pod is pending for the scheduler that calls the extender.
-pub(crate) fn is_ours(pod: &Pod) -> bool {
-    let scheduler = pod
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.scheduler_name.as_deref());
-    is_waiting(pod) && scheduler.is_none_or(|name| name == SCHEDULER)
 }
 
 /// The claim that a pod's launch counts against, declared on demand. With `None`, the pod gets only
@@ -218,7 +222,7 @@ pub(crate) fn claim_name(shared: &Shared, pod: &Pod, shape: &Shape) -> String {
     current_request(shared, pod, shape).id
 }
 
-fn current_request(shared: &Shared, pod: &Pod, shape: &Shape) -> Request {
+pub(crate) fn current_request(shared: &Shared, pod: &Pod, shape: &Shape) -> Request {
     let compute = |terms: &[PodAffinityTerm]| request(shared, pod, shape, terms);
     shared.requests.with_terms(compute)
 }
@@ -226,13 +230,13 @@ fn current_request(shared: &Shared, pod: &Pod, shape: &Shape) -> Request {
 /// `terms` are the anti-affinity terms of all pods.
 fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm]) -> Request {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let role = shared.role_of(namespace);
+    let role = shared.role_for(pod);
     let spec = pod.spec.as_ref();
     let priority = spec.and_then(|spec| spec.priority).unwrap_or(0);
     let class = spec.and_then(|spec| spec.priority_class_name.as_ref());
     let band = class.and_then(|class| shared.config.bands.get(class));
-    let wants = shape_of(pod).unwrap_or_default().devices.into_iter();
-    let extended = wants.filter(|want| shared.is_advertised(want));
+    let wants = shared.shape_of(pod).unwrap_or_default().devices.into_iter();
+    let extended = wants.filter(|want| shared.is_advertised(want) && !bridged(shared, pod).contains(want));
     let extended = extended.map(|want| (resource_of(&want.class), u64::from(want.count)));
     let namespace_labels = shared.watched.get().and_then(|it| it.labels_of(namespace));
     let rules = Rules::of(pod, extended.collect(), terms, namespace_labels);
@@ -240,7 +244,7 @@ fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm])
         .role(role)
         .priority(priority)
         .label("namespace", namespace)
-        .only_where(RUNTIME);
+        .only_where(if shared.is_kubelet_mode() { NODE_LABEL } else { RUNTIME });
     for taint in rules.tolerated_agent_taints() {
         claim = claim.tolerate(taint);
     }
@@ -248,9 +252,9 @@ fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm])
         claim = claim.band(*band);
     }
     let key = serde_json::to_string(&(role, namespace, priority, band, shape, &rules));
-    let id = format!(
-        "{CLAIM_PREFIX}{namespace}-{:016x}",
-        hash(&key.unwrap_or_default())
-    );
+    let mut key = key.unwrap_or_default();
+    // Volumes narrow a pod's nodes in ways that the rules do not show.
+    key.extend(kubelet::volume_claims(pod).flat_map(|name| [" ", name]));
+    let id = format!("{CLAIM_PREFIX}{namespace}-{:016x}", hash(&key));
     Request { id, claim, rules }
 }

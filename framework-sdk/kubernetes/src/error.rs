@@ -33,7 +33,7 @@ impl Error {
 
 /// Why a pod cannot be bound or admitted. The message starts with the reason code and is the same
 /// for the same cause, so that Kubernetes aggregates the pod's events.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct Refusal {
     /// `None` for a local SDK error, or a code that this release does not know.

@@ -1,12 +1,16 @@
 //! Answers a preemption notice by evicting its pods through the Eviction API.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::EvictParams;
-use mete_sdk::Reclaim;
+use kube::api::{DeleteParams, EvictParams};
+use mete_sdk::{Reclaim, RunId, TicketId};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
 
+use crate::kubelet::is_node_bound;
 use crate::pod::fields::{name_of, namespace_and_name};
 use crate::shared::Shared;
 use crate::util::delete_params;
@@ -14,38 +18,73 @@ use crate::util::delete_params;
 /// Retry interval while a disruption budget blocks an eviction.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Evicts the pods that a notice names, as disruption budgets permit. The broker kills whatever
-/// remains at the deadline.
-pub(crate) fn evict_for(shared: &Arc<Shared>, notice: Reclaim) {
-    // One task per pod, cancelled at the deadline: a late eviction would delete the pod whose
-    // status records the preemption.
-    for run in notice.runs {
-        let shared = Arc::clone(shared);
-        // The Eviction API writes its own message, so an event names the ticket and the rule.
-        if let Some(pod) = shared.pods.get(run.task.as_str()) {
-            let text = format!("preempted by {}", notice.because);
-            shared.publish_event(&pod, ("Preempted", &text), false);
-        }
-        tokio::spawn(tokio::time::timeout_at(notice.deadline, async move {
-            loop {
-                // The watch may not know it yet.
-                if let Some(pod) = shared.pods.get(run.task.as_str())
-                    && evict(&shared, &pod).await
-                {
-                    return;
-                }
-                tokio::time::sleep(RETRY_INTERVAL).await;
+/// The time that a kubelet needs after a pod's grace period to report the pod's end.
+const KUBELET_DELAY: Duration = Duration::from_secs(4);
+
+/// The evictions in progress.
+#[derive(Debug, Default)]
+pub(crate) struct Evictions(BTreeMap<(TicketId, RunId), JoinHandle<()>>);
+
+impl Evictions {
+    /// Evicts the pods that a notice names, as disruption budgets permit, and spares those that its
+    /// ticket no longer names. The masters stop whatever remains at the deadline.
+    pub(crate) fn apply(&mut self, shared: &Arc<Shared>, notice: Reclaim) {
+        self.0.retain(|(ticket, _), task| {
+            if *ticket == notice.ticket {
+                task.abort();
             }
-        }));
+            !task.is_finished()
+        });
+        for run in notice.runs {
+            let (shared, uid) = (Arc::clone(shared), run.task.to_string());
+            // The Eviction API writes its own message, so an event names the ticket and the rule.
+            if let Some(pod) = shared.pods.get(&uid) {
+                let text = format!("preempted by {}", notice.because);
+                shared.publish_event(&pod, ("Preempted", &text), false);
+            }
+            let task = tokio::spawn(async move {
+                // A late eviction would delete the pod whose status records the preemption.
+                let _either_way = timeout_at(notice.deadline, keep_evicting(&shared, &uid, notice.deadline)).await;
+            });
+            self.0.insert((notice.ticket, run), task);
+        }
     }
 }
 
-/// Returns `false` if the eviction must be retried.
-async fn evict(shared: &Shared, pod: &Pod) -> bool {
+async fn keep_evicting(shared: &Shared, uid: &str, deadline: Instant) {
+    // An agent enforces the deadline itself; a kubelet knows only the pod's grace period.
+    let deadline = shared.is_kubelet_mode().then_some(deadline);
+    loop {
+        // The watch may not know it yet.
+        if let Some(pod) = shared.pods.get(uid)
+            && ((shared.is_kubelet_mode() && is_node_bound(&pod)) || evict(shared, &pod, deadline).await)
+        {
+            return;
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Options that delete exactly this pod, and shorten its grace period if that is longer.
+pub(crate) fn delete_within(pod: &Pod, max_seconds: Option<u32>) -> DeleteParams {
+    let own = pod.spec.as_ref().and_then(|it| it.termination_grace_period_seconds);
+    let own = pod.metadata.deletion_grace_period_seconds.or(own);
+    // Zero would remove the object while its containers still run.
+    let max = max_seconds.map(|max| max.max(1));
+    DeleteParams {
+        grace_period_seconds: max.filter(|max| own.is_none_or(|own| own > i64::from(*max))),
+        ..delete_params(pod.metadata.uid.clone())
+    }
+}
+
+/// Evicts a pod so that it is gone by the deadline. Returns `false` if that must be retried.
+pub(crate) async fn evict(shared: &Shared, pod: &Pod, deadline: Option<Instant>) -> bool {
+    let left = deadline.map(|at| at.saturating_duration_since(Instant::now() + KUBELET_DELAY));
+    let max_seconds = left.and_then(|left| u32::try_from(left.as_secs()).ok());
     let (namespace, name) = namespace_and_name(pod);
     let pods = shared.pods_in(namespace);
     let params = EvictParams {
-        delete_options: Some(delete_params(pod.metadata.uid.clone())),
+        delete_options: Some(delete_within(pod, max_seconds)),
         ..EvictParams::default()
     };
     match pods.evict(name, &params).await {

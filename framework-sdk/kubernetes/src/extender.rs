@@ -1,7 +1,7 @@
 //! The kube-scheduler's HTTP extender: filter, prioritize and bind.
 //!
 //! Requests are JSON with Go's field names. With `nodeCacheCapable`, they carry only node names.
-//! Nodes that are not ours always pass the filter.
+//! Beside virtual nodes, other nodes always pass the filter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::bind::{BindRequest, bind};
 use crate::dra::own_shape;
 use crate::error::{Error, Refusal};
 use crate::shared::Shared;
-use crate::{advertised, pod, why};
+use crate::{advertised, kubelet, why};
 
 /// Enough for a pod and tens of thousands of node names.
 const MAX_BODY_LEN: usize = 8 << 20;
@@ -140,11 +140,18 @@ async fn filtered<'a>(shared: &Shared, asked: ExtenderArgs<'a, Arc<Pod>>) -> Fil
         "the extender must be configured with nodeCacheCapable: true".clone_into(&mut answer.error);
         return answer;
     };
+    if shared.is_kubelet_mode() {
+        let refused = kubelet::filter(shared, &asked.pod, &names).await;
+        answer.node_names = names.into_iter().filter(|it| !refused.contains_key(it)).collect();
+        // Unresolvable, because the scheduler's own preemption knows nothing of quota.
+        answer.failed_and_unresolvable_nodes = refused.into_iter().map(|(name, why)| (name, why.message)).collect();
+        return answer;
+    }
     if let Some(node) = names.iter().find(|name| shared.nodes.contains(name)) {
         advertised::learn(shared, &asked.pod, node).await;
     }
     let shape = own_shape(shared, &asked.pod).map_err(|why| Refusal::new(Code::Invalid, why));
-    let shape = shape.and_then(|shape| pod::unsupported(&asked.pod).map_or(Ok(shape), Err));
+    let shape = shape.and_then(|shape| shared.unsupported(&asked.pod).map_or(Ok(shape), Err));
     let is_fresh = shared.capacity.is_fresh();
     let misfits = shape.map(|shape| shared.capacity.lock().misfits(&names, &shape));
     for name in names {
@@ -167,9 +174,11 @@ async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Re
     let asked = ExtenderArgs::read(&shared, &body)?;
     let shape = own_shape(&shared, &asked.pod).unwrap_or_default();
     let names = asked.node_names.unwrap_or_default();
-    // Omit zero scores, which would only cost the scheduler parsing time.
-    let scores = shared.capacity.lock().scores(names, &shape).into_iter();
-    let scored = scores.map(|(host, score)| Scored { host, score });
+    let scores = match shared.is_kubelet_mode() {
+        true => kubelet::scores(&shared, names, &shape),
+        false => shared.capacity.lock().scores(names, &shape),
+    };
+    let scored = scores.into_iter().map(|(host, score)| Scored { host, score });
     Ok(Json(scored.collect::<Vec<_>>()).into_response())
 }
 

@@ -1,17 +1,18 @@
-//! The Kubernetes framework: runs the pods of a real kube-apiserver on mete's agents.
+//! The Kubernetes framework: puts the pods of a real kube-apiserver under mete's quota.
 //!
-//! Each agent with a container runtime appears as a virtual node. The stock kube-scheduler places
-//! pods, and the framework's extender commits a grant before it binds. No kubelet is involved.
+//! A stock kube-scheduler places pods, and the framework's extender commits a grant before it binds.
+//! Depending on the [`Mode`], the cluster's kubelets run the pods, or the agents do as virtual nodes.
 //!
 //! | Module | Purpose |
 //! |---|---|
 //! | `run`, `shared` | Starts the loops; the state that they share |
 //! | `capacity`, `pod_cache` | Free resources per node; the pod cache |
+//! | `kubelet` | Everything that only kubelet mode needs |
 //! | `nodes`, `node_object`, `leases` | Maintains Node objects and their Leases |
 //! | `demand`, `placement` | Declares pending pods as claims on their eligible nodes |
 //! | `extender`, `bind` | Answers the kube-scheduler; commits the grant and binds |
 //! | `extender_tls` | Authenticates the extender's clients in a secure cluster |
-//! | `reconcile`, `work_queue`, `status_writer` | Reconciles each pod with its run |
+//! | `reconcile`, `orphans`, `work_queue`, `status_writer` | Reconciles each pod with its run |
 //! | `resize`, `reboot`, `evict` | In-place resize, restart after a reboot, and preemption |
 //! | `supply`, `certificates` | Sends secrets and projected files to agents |
 //! | `dra`, `advertised` | Dynamic Resource Allocation; extended resources |
@@ -40,11 +41,13 @@ mod evict;
 mod extender;
 mod extender_tls;
 mod facts;
+mod kubelet;
 mod leases;
 pub mod manifests;
 mod node_object;
 mod node_tasks;
 mod nodes;
+mod orphans;
 mod placement;
 pub mod pod;
 mod pod_cache;
@@ -56,6 +59,7 @@ mod resize;
 mod run;
 pub mod server;
 mod shared;
+pub mod sidecar;
 mod standby;
 mod status_writer;
 mod supply;
@@ -63,7 +67,7 @@ mod util;
 pub mod why;
 mod work_queue;
 
-pub use config::Config;
+pub use config::{Config, Mode};
 pub use endpoint::Interface;
 pub use error::Error;
 pub use extender_tls::ExtenderTls;

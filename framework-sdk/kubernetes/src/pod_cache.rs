@@ -4,12 +4,15 @@
 //! Unlike kube's reflector store, it is keyed by UID, reports the pods that a relist dropped, and
 //! accepts the results of direct reads and writes without letting an older watch event undo them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher::Event;
 use parking_lot::{Mutex, MutexGuard};
+
+/// How many deleted pods are remembered.
+const MAX_TOMBSTONES: usize = 1024;
 
 /// Pods by their UID.
 type Pods = BTreeMap<String, Arc<Pod>>;
@@ -21,6 +24,8 @@ pub(crate) struct PodCache {
     coming: Option<Pods>,
     /// At least one list was complete.
     complete: bool,
+    /// The UIDs of the pods that were deleted last.
+    tombstones: VecDeque<String>,
 }
 
 impl PodCache {
@@ -44,6 +49,8 @@ impl PodCache {
             Event::Delete(pod) => {
                 if let Some(uid) = pod.metadata.uid {
                     self.pods.remove(&uid);
+                    self.tombstones.push_front(uid.clone());
+                    self.tombstones.truncate(MAX_TOMBSTONES);
                     changed.insert(uid);
                 }
             }
@@ -53,9 +60,14 @@ impl PodCache {
 
     /// Stores a pod from a direct read or write, which may be ahead of the watch.
     pub(crate) fn note(&mut self, pod: &Pod) {
-        if let Some((uid, pod)) = entry(pod.clone()) {
+        if let Some((uid, pod)) = entry(pod.clone()).filter(|(uid, _)| !self.was_deleted(uid)) {
             self.put(uid, pod);
         }
+    }
+
+    /// Whether the watch has recently reported a pod's deletion.
+    pub(crate) fn was_deleted(&self, uid: &str) -> bool {
+        !self.pods.contains_key(uid) && self.tombstones.iter().any(|it| it == uid)
     }
 
     /// Stores a pod unless the cached version is newer.
@@ -106,6 +118,14 @@ mod tests {
         let mut pod = Pod::default();
         pod.metadata.uid = Some(uid.to_owned());
         pod
+    }
+
+    #[test]
+    fn a_late_response_does_not_bring_a_deleted_pod_back() {
+        let mut cache = PodCache::default();
+        cache.apply(Event::Delete(pod("a")));
+        cache.note(&pod("a"));
+        assert!(cache.pods().is_empty());
     }
 
     #[test]

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ResourceQuota;
-use kube::Api;
-use kube::api::{Patch, PatchParams};
+use kube::api::{ListParams, Patch, PatchParams};
+use kube::{Api, ResourceExt as _};
 use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::admin::v1::{Role, RoleNumbers, WatchRolesRequest};
 use mete_sdk::Connection;
@@ -18,9 +18,12 @@ use serde_json::{Map, Value, json};
 use crate::node_object::PREFIX;
 use crate::pod::resource_of;
 use crate::shared::Shared;
-use crate::util::MANAGER;
+use crate::util::{MANAGER, delete_params, ignore_stale};
 
 const NAME: &str = "mete";
+
+/// Annotation: the framework that maintains the quota.
+const FRAMEWORK: &str = "mete/framework";
 
 /// Interval between two syncs.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,7 +34,11 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps the quotas of all namespaces that have a role of their own.
 pub(crate) async fn run(shared: &Shared) {
-    if shared.config.namespaces.is_empty() {
+    if let Err(error) = remove_unmapped(shared).await {
+        // The permissions of virtual nodes do not include this.
+        tracing::debug!(%error, "cannot remove the ResourceQuotas of unmapped namespaces");
+    }
+    if named(shared).next().is_none() {
         return std::future::pending().await;
     }
     loop {
@@ -40,6 +47,26 @@ pub(crate) async fn run(shared: &Shared) {
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// The namespaces that are mapped by name, with their roles.
+fn named(shared: &Shared) -> impl Iterator<Item = (&String, &String)> {
+    shared.config.namespaces.iter().filter(|(name, _)| !name.ends_with('*'))
+}
+
+/// Deletes the quotas that were written for namespaces that are no longer mapped.
+async fn remove_unmapped(shared: &Shared) -> kube::Result<()> {
+    shared.until_begun().await;
+    let ours = ListParams::default().fields(&format!("metadata.name={NAME}"));
+    for quota in Api::<ResourceQuota>::all(shared.client.clone()).list(&ours).await? {
+        let namespace = quota.namespace().unwrap_or_default();
+        let writer = quota.annotations().get(FRAMEWORK);
+        if writer == Some(&shared.config.session.name) && !shared.config.namespaces.contains_key(&namespace) {
+            let quotas: Api<ResourceQuota> = Api::namespaced(shared.client.clone(), &namespace);
+            ignore_stale(quotas.delete(NAME, &delete_params(quota.uid())).await)?;
+        }
+    }
+    Ok(())
 }
 
 /// Watches the roles on the current leader until the stream ends.
@@ -67,7 +94,7 @@ async fn follow(shared: &Shared) -> Result<(), String> {
             }
             _ = anew.tick() => written.clear(),
             _ = look.tick() => {
-                for (namespace, path) in &shared.config.namespaces {
+                for (namespace, path) in named(shared) {
                     let Some(quota) = roles.get(path).map(quota) else { continue };
                     if written.get(namespace.as_str()) != Some(&quota)
                         && write(shared, namespace, quota.clone(), revision).await
@@ -83,6 +110,7 @@ async fn follow(shared: &Shared) -> Result<(), String> {
 /// Whether it is written.
 async fn write(shared: &Shared, namespace: &str, mut quota: Value, revision: u64) -> bool {
     quota["metadata"]["annotations"][format!("{PREFIX}revision")] = revision.to_string().into();
+    quota["metadata"]["annotations"][FRAMEWORK] = shared.config.session.name.as_str().into();
     let quotas: Api<ResourceQuota> = Api::namespaced(shared.client.clone(), namespace);
     let params = PatchParams::apply(MANAGER).force();
     let written = quotas.patch(NAME, &params, &Patch::Apply(&quota)).await;

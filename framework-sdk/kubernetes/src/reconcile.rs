@@ -1,4 +1,4 @@
-//! The pod controller: reconciles each pod with its run.
+//! The pod controller of virtual nodes: reconciles each pod with its run.
 //!
 //! A run's status becomes the pod's. A deleted pod's run is killed before the object is removed. A
 //! pod that others bound to one of our nodes is admitted or failed, and a run without a pod is
@@ -14,9 +14,9 @@ use mete_sdk::{Code, RunId, RunInfo, TaskUpdate};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::bind::{NAMESPACE, POD, commit, release, show_grant};
-use crate::capacity::node_of_run;
+use crate::bind::{commit, show_grant};
 use crate::error::Refusal;
+use crate::orphans::{self, fetch, unbound};
 use crate::pod::fields::{
     ended_attempt, has_run, is_over, name_of, namespace_and_name, node_of, uid_of,
 };
@@ -28,7 +28,7 @@ use crate::status_writer::{StatusWriter, write};
 use crate::supply::Supplier;
 use crate::util::{delete_params, ignore_stale};
 
-/// Interval between scans for orphaned runs and for secrets and files that need a refresh.
+/// Interval between scans for secrets and files that need a refresh.
 const SCAN_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A pod that was bound by others fails after this long without room.
@@ -64,7 +64,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         let reconciler = Arc::clone(&reconciler);
         async move { reconciler.reconcile(&uid).await }
     });
-    tokio::join!(queue, orphans(shared), reconciler.refresh_supplies());
+    tokio::join!(queue, orphans::run(shared), reconciler.refresh_supplies());
 }
 
 impl Reconciler {
@@ -84,7 +84,10 @@ impl Reconciler {
     async fn reconcile(&self, uid: &str) -> Result<(), String> {
         let shared = &self.shared;
         let Some(pod) = shared.pods.get(uid) else {
-            return self.without_pod(uid).await;
+            if orphans::without_pod(shared, uid).await? {
+                self.forget(uid);
+            }
+            return Ok(());
         };
         let update = shared.runs.reported(uid);
         let Some(node) = shared.own_node_of(&pod) else {
@@ -182,27 +185,6 @@ impl Reconciler {
         write(shared, pod, status).await
     }
 
-    /// Kills the run of a deleted pod.
-    async fn without_pod(&self, uid: &str) -> Result<(), String> {
-        let shared = &self.shared;
-        if let Some(update) = shared.runs.reported(uid) {
-            if let Some(info) = shared.session.unacknowledged_run(&update.run())
-                && is_there(shared, &info).await?
-            {
-                return Err("the pod is not in the cache yet".to_owned());
-            }
-            shared.runs.acknowledge(&update);
-        }
-        let Ok((run, Some(info))) = shared.runs.run_of(uid) else {
-            self.forget(uid);
-            return Ok(());
-        };
-        if !is_there(shared, &info).await? {
-            release(shared, &run, "its pod is gone").await;
-        }
-        Ok(())
-    }
-
     /// Kills the run of a terminating pod with the pod's grace period.
     async fn end(&self, pod: &Pod, info: &RunInfo) -> Result<(), String> {
         let shared = &self.shared;
@@ -242,7 +224,15 @@ impl Reconciler {
             self.refused.lock().remove(uid);
             return Ok(());
         };
-        let is_final = refusal.is_permanent();
+        if refusal.is_permanent() {
+            // It stays Pending: a controller would replace a failed pod at once, forever.
+            if pod.status.as_ref().and_then(|it| it.message.as_ref()) == Some(&refusal.message) {
+                return Ok(());
+            }
+            shared.publish_event(pod, ("Unsupported", &refusal.message), true);
+            let status = json!({ "reason": "Unsupported", "message": refusal.message });
+            return write(shared, pod, status).await;
+        }
         let Refusal { code, message: why } = refusal;
         // When many pods are bound at once, the claim may not count all of them yet.
         let is_temporary = matches!(
@@ -257,7 +247,7 @@ impl Reconciler {
         );
         // The view may not yet show resources that were just freed or are offered to others.
         let is_early = || !shared.capacity.is_fresh() || self.refused_for(uid) < ADMISSION_TIMEOUT;
-        if is_temporary || (!is_final && is_early()) {
+        if is_temporary || is_early() {
             shared.capacity.request_refresh();
             return Err(why);
         }
@@ -293,58 +283,6 @@ impl Reconciler {
         self.refused.lock().remove(uid);
         self.kills.lock().retain(|run, _| run.task.as_str() != uid);
     }
-}
-
-async fn orphans(shared: &Shared) {
-    shared.until_begun().await;
-    let mut alone = BTreeMap::new();
-    loop {
-        tokio::time::sleep(SCAN_INTERVAL).await;
-        // This may wait for a master.
-        end_orphans(shared, &mut alone).await;
-    }
-}
-
-/// Handles a status for a pod that the cache shows as unbound. The pod stays pending and gets a new
-/// run with its next bind.
-async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), String> {
-    // Wait for a bind in progress.
-    let uid = uid_of(pod);
-    let _one_at_a_time = shared.grants.lock(uid).await;
-    let is_here = |pod: &Pod| shared.own_node_of(pod).is_some();
-    if shared.pods.get(uid).is_some_and(|pod| is_here(&pod)) {
-        shared.queue.add(uid.to_owned());
-        return Ok(());
-    }
-    if update.is_terminal() {
-        let found = fetch(shared, namespace_and_name(pod)).await?;
-        let found = found.filter(|found| found.metadata.uid == pod.metadata.uid);
-        if let Some(found) = found.filter(is_here) {
-            shared.pods.lock().note(&found);
-            return Err("the pod was bound in the meantime".to_owned());
-        }
-    }
-    shared.runs.acknowledge(update);
-    Ok(())
-}
-
-/// Reads a pod from the API server, bypassing the cache.
-async fn fetch(shared: &Shared, (namespace, name): (&str, &str)) -> Result<Option<Pod>, String> {
-    let found = shared.pods_in(namespace).get_opt(name).await;
-    found.map_err(|error| error.to_string())
-}
-
-/// Asks the API server whether a run's pod exists. A stale cache must never kill a run.
-async fn is_there(shared: &Shared, info: &RunInfo) -> Result<bool, String> {
-    let Some((namespace, name)) = info.labels.get(NAMESPACE).zip(info.labels.get(POD)) else {
-        return Ok(false);
-    };
-    let found = fetch(shared, (namespace, name)).await?;
-    let pod = found.filter(|pod| pod.metadata.uid.as_deref() == Some(info.run.task.as_str()));
-    if let Some(pod) = &pod {
-        shared.pods.lock().note(pod);
-    }
-    Ok(pod.is_some())
 }
 
 /// Deletes a terminating pod whose run has ended.
@@ -399,44 +337,4 @@ fn taken_port(shared: &Shared, pod: &Pod) -> Option<u16> {
     taken
         .find(|it| own.iter().any(|own| collide(own, it)))
         .map(|it| it.host_port)
-}
-
-/// Whether a pod is bound to where its run is. It may have gone to a node that is not ours.
-fn is_a_pods(info: &RunInfo, is_newest: bool, pod: Option<&Pod>) -> bool {
-    let node = node_of_run(info);
-    is_newest && node.is_some() && pod.and_then(node_of) == node.as_deref()
-}
-
-/// Kills runs that had no pod in three scans: the Binding failed, the pod was deleted while the
-/// framework was down, or a newer attempt exists.
-async fn end_orphans(shared: &Shared, alone: &mut BTreeMap<RunId, u32>) {
-    let mut now = BTreeMap::new();
-    for info in shared.session.snapshot().runs {
-        let uid = info.run.task.as_str();
-        if info.phase.is_terminal() || shared.runs.is_released(&info.run) {
-            continue;
-        }
-        let has_pod = || {
-            let newest = shared.newest_run(uid);
-            let pod = shared.pods.get(uid);
-            let is_newest = newest.is_none_or(|newest| newest == info.run);
-            is_a_pods(&info, is_newest, pod.as_deref())
-        };
-        if has_pod() {
-            continue;
-        }
-        let looks = alone.get(&info.run).copied().unwrap_or(0).saturating_add(1);
-        now.insert(info.run.clone(), looks);
-        if looks <= 2 {
-            continue;
-        }
-        // Exclude a concurrent bind, and do not trust the cache.
-        let _one_at_a_time = shared.grants.lock(uid).await;
-        match is_there(shared, &info).await {
-            Ok(true) if has_pod() => {}
-            Ok(_) => release(shared, &info.run, "no pod is bound to it").await,
-            Err(why) => tracing::debug!(why, run = %info.run, "cannot look up the run's pod"),
-        }
-    }
-    *alone = now;
 }

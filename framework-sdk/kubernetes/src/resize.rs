@@ -125,7 +125,7 @@ impl Resizer {
 
 /// Fits a new shape around an existing grant, keeping its NUMA nodes and, where possible, its
 /// cores. The master checks CPU and memory amounts, since only it knows what the run still holds.
-fn refit(shape: &Shape, grant: &Resources, place: &NodeCapacity) -> Result<Resources, Miss> {
+pub(crate) fn refit(shape: &Shape, grant: &Resources, place: &NodeCapacity) -> Result<Resources, Miss> {
     let total = &place.agent.total;
     let topology = place.agent.topology.as_deref();
     if topology.is_some_and(|topology| !topology.isolated().is_empty()) {
@@ -182,7 +182,7 @@ fn refit(shape: &Shape, grant: &Resources, place: &NodeCapacity) -> Result<Resou
 
 /// Distributes `memory` over the grant's NUMA nodes in their current proportions. Huge pages are
 /// unchanged.
-fn in_proportion(grant: &Resources, memory: Bytes) -> Local {
+pub(crate) fn in_proportion(grant: &Resources, memory: Bytes) -> Local {
     let (mut old, mut new) = (grant.memory.0, memory.0);
     let parts = grant.local.iter().map(|(of, amount)| {
         if of.page.is_some() {

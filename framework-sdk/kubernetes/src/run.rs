@@ -13,11 +13,12 @@ use mete_common::metrics::readiness;
 use mete_sdk::{Code, Event, Events, Refuse, Session};
 use tokio::net::TcpListener;
 
-use crate::config::{API_TIMEOUT, Config};
+use crate::config::{API_TIMEOUT, Config, Mode};
 use crate::error::Error;
+use crate::evict::Evictions;
 use crate::shared::Shared;
 use crate::util::rest;
-use crate::{demand, dra, evict, extender, nodes, quota, reconcile, standby, why};
+use crate::{demand, dra, extender, kubelet, nodes, quota, reconcile, standby, why};
 
 /// Minimum and maximum interval between refreshes of the free view, which are incremental.
 const REFRESH_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
@@ -68,6 +69,11 @@ async fn run_until(
             .labels
             .insert(label.to_owned(), value.to_owned());
     }
+    if config.mode == Mode::Kubelet {
+        let labels = [why::SERVES, (why::SCHEDULER_LABEL, config.scheduler_name())];
+        let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        config.session.labels.extend(labels);
+    }
     let (session, events) = Session::open(config.session.clone())?;
     let shared = Arc::new(Shared::new(config, reached, session.clone()));
     let begun = async {
@@ -85,6 +91,7 @@ async fn run_until(
         Err(mete_sdk::Error::Closed.into())
     });
     beside.spawn(extender::serve(Arc::clone(&shared), listener));
+    let is_virtual = !shared.is_kubelet_mode();
     let ended = tokio::select! {
         () = stop => Ok(()),
         ended = listen(&shared, events) => ended,
@@ -94,12 +101,13 @@ async fn run_until(
         () = watch(&shared, watching) => Ok(()),
         Some(ended) = beside.join_next() => ended.unwrap_or(Err(mete_sdk::Error::Closed.into())),
         () = Box::pin(quota::run(&shared)) => Ok(()),
-        () = Box::pin(nodes::run(&shared)) => Ok(()),
-        () = Box::pin(reconcile::run(&shared)) => Ok(()),
+        () = Box::pin(nodes::run(&shared)), if is_virtual => Ok(()),
+        () = Box::pin(reconcile::run(&shared)), if is_virtual => Ok(()),
+        () = Box::pin(kubelet::run(&shared)), if !is_virtual => Ok(()),
         ended = begun => ended,
     };
     beside.shutdown().await;
-    if ended
+    if is_virtual && ended
         .as_ref()
         .is_err_and(|error| error.code() == Code::TornDown)
     {
@@ -114,15 +122,21 @@ async fn run_until(
 /// Handles the broker's events.
 async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
     let mut _connection = None;
+    let mut evictions = Evictions::default();
     while let Some(event) = events.next().await {
         match event {
             Event::Connected(connected) => {
                 _connection = Some(readiness(|| Ok(())));
                 shared.runs.load(&connected.snapshot);
+                if shared.is_kubelet_mode() {
+                    // Pods come and go while the framework or the masters are down.
+                    shared.runs.uids().into_iter().for_each(|uid| shared.queue.add(uid));
+                }
                 shared.capacity.request_refresh();
             }
             Event::Offers(offers) => {
                 shared.capacity.lock().offer(offers);
+                shared.kubelet.gangs.offered();
                 shared.nodes.notify();
             }
             Event::Rescinded(rescinded) => {
@@ -131,10 +145,13 @@ async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
             }
             Event::Update(update) => {
                 let uid = update.task.to_string();
+                if update.is_terminal() && shared.is_kubelet_mode() {
+                    shared.capacity.request_refresh();
+                }
                 shared.runs.report(update);
                 shared.queue.add(uid);
             }
-            Event::Reclaim(notice) => evict::evict_for(shared, notice),
+            Event::Reclaim(notice) => evictions.apply(shared, notice),
             Event::Disconnected(why) => {
                 _connection = Some(readiness(|| Err("not connected to a master".to_owned())));
                 shared.capacity.lock().withdraw_all();
@@ -191,7 +208,12 @@ async fn watch(shared: &Shared, client: Client) {
         match event {
             Ok(event) => {
                 let changed = shared.pods.lock().apply(event);
-                changed.into_iter().for_each(|uid| shared.queue.add(uid));
+                for uid in changed {
+                    if shared.is_kubelet_mode() {
+                        shared.kubelet.pod_changed(&uid, shared.pods.get(&uid).as_deref());
+                    }
+                    shared.queue.add(uid);
+                }
                 shared.requests.notify();
             }
             Err(error) => tracing::warn!(%error, "cannot watch pods; retrying"),

@@ -61,6 +61,7 @@ pub(crate) struct Cluster<'a> {
     hosts: HashMap<&'a str, Host<'a>>,
     namespaces: BTreeMap<String, Labels>,
     max_pods: usize,
+    only_virtual: bool,
 }
 
 impl<'a> Cluster<'a> {
@@ -85,7 +86,13 @@ impl<'a> Cluster<'a> {
             hosts,
             namespaces,
             max_pods: usize::try_from(max_pods).unwrap_or(usize::MAX),
+            only_virtual: true,
         }
+    }
+
+    /// Considers all nodes, and leaves their pod count to the caller.
+    pub(crate) fn of_kubelets(self) -> Self {
+        Self { max_pods: usize::MAX, only_virtual: false, ..self }
     }
 
     /// Our nodes on which the scheduler would put a pod with these rules if there were room.
@@ -108,7 +115,7 @@ impl<'a> Cluster<'a> {
                 let domain = host.domain(&term.topology_key);
                 domain.is_some_and(|domain| repulsive.contains(&domain))
             };
-            host.node.labels().contains_key(AGENT)
+            (!self.only_virtual || host.node.labels().contains_key(AGENT))
                 && rules.node.accept(host.node)
                 && host.pods.len() < self.max_pods
                 && host.has_ports(rules)

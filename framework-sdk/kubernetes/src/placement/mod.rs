@@ -24,7 +24,7 @@ pub(crate) use self::cluster::{Cluster, Pace};
 pub(crate) use self::constraint::constraints;
 pub(crate) use self::pod_filter::anti_affinity_terms;
 pub(crate) use self::rules::Rules;
-use crate::node_object::AGENT;
+use crate::node_object::{AGENT, PREFIX};
 use crate::reflect::follow;
 
 type Labels = BTreeMap<String, String>;
@@ -44,6 +44,10 @@ impl Watched {
 
     pub(crate) fn nodes(&self) -> Vec<Arc<Node>> {
         self.nodes.state()
+    }
+
+    pub(crate) fn node(&self, name: &str) -> Option<Arc<Node>> {
+        self.nodes.get(&ObjectRef::new(name))
     }
 
     /// The labels of each namespace.
@@ -70,9 +74,11 @@ pub(crate) fn watch(
         if node.labels().contains_key(AGENT) {
             own_node(node);
         }
-        node.metadata.annotations = None;
+        node.annotations_mut().retain(|key, _| key.starts_with(PREFIX));
         node.status = node.status.take().map(|status| NodeStatus {
             allocatable: status.allocatable,
+            conditions: status.conditions,
+            node_info: status.node_info,
             ..NodeStatus::default()
         });
     };

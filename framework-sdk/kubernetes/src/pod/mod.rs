@@ -54,7 +54,7 @@ pub use self::status::{StatusInputs, status_of};
 pub use self::supplies::{Missing, supplies_of};
 pub(crate) use self::sysctls::forbidden_sysctls;
 pub use self::task::task_of;
-pub(crate) use self::task::{changed_cpu_limit, refusal, unsupported};
+pub(crate) use self::task::{refusal, unsupported};
 
 /// What is known of the node that a pod runs on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

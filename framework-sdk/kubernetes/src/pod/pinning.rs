@@ -12,7 +12,7 @@ use super::Obstacle;
 use super::resources::{CPU, Of, Qos, lasting, of_container, qos_of};
 
 /// Containers that have cores of their own, joined by commas; empty = none has.
-const EXCLUSIVE: &str = "mete/exclusive-cores";
+pub(super) const EXCLUSIVE: &str = "mete/exclusive-cores";
 const ALIGN: &str = "mete/align";
 const SPREAD: &str = "mete/spread";
 const SMT: &str = "mete/smt";

@@ -20,8 +20,6 @@ const DEFAULT_GRACE_SECONDS: u64 = 30;
 /// A year, since a launch timeout cannot be turned off.
 const NO_TIMEOUT: Span = Span::minutes(365 * 24 * 60);
 const TERMINATION_LOG: &str = "/dev/termination-log";
-/// Label of a run: the pod-level CPU limit at its launch, in thousandths.
-const CPU_LIMIT: &str = "mete/cpu-limit";
 
 /// Collects everything that stands in the way of a pod.
 pub(super) type Obstacles = Vec<Obstacle>;
@@ -67,7 +65,6 @@ pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
         (NAME, Some(name)),
         (NAMESPACE, Some(namespace)),
         (DNS, network::dns_policy(spec, node).map(str::to_owned)),
-        (CPU_LIMIT, cpu_limit.map(|it| it.0.to_string())),
     ];
     let annotations = ANNOTATIONS.map(|key| (key, note(pod, key).map(str::to_owned)));
     let labels = labels.into_iter().chain(annotations);
@@ -79,13 +76,6 @@ pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
 fn cpu_limit(spec: &PodSpec) -> Option<MilliCpu> {
     spec.resources.as_ref()?.limits.as_ref()?.get("cpu")?;
     of_pod(spec, Of::Limits).remove("cpu").filter(|it| *it > 0).map(MilliCpu)
-}
-
-/// Refuses a pod-level CPU limit other than the one that a run with these labels started with.
-pub(crate) fn changed_cpu_limit(pod: &Pod, labels: &BTreeMap<String, String>) -> Option<Obstacle> {
-    let wanted = cpu_limit(pod.spec.as_ref()?).map(|it| it.0.to_string());
-    let why = "cannot change on a virtual node; recreate the pod";
-    (wanted.as_ref() != labels.get(CPU_LIMIT)).then(|| Obstacle::new("spec.resources.limits.cpu", why))
 }
 
 /// Why none of our nodes can run a pod; `None` if one with room could.

@@ -16,7 +16,7 @@ use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::runtime::reflector::Store;
 use kube::{Api, Client, Resource as _};
 use mete_sdk::model::DeviceWant;
-use mete_sdk::{RunId, RunInfo, Session, TaskId};
+use mete_sdk::{RunId, RunInfo, Session, Shape, TaskId};
 use tokio::sync::watch;
 
 use self::grants::Grants;
@@ -25,10 +25,13 @@ pub(crate) use self::requests::Request;
 use self::requests::Requests;
 use self::runs::Runs;
 use crate::capacity::{CapacityView, node_of_run};
-use crate::config::Config;
+use crate::config::{Config, Mode};
+use crate::error::Refusal;
+use crate::kubelet::{self, PairedAgents};
 use crate::leases::Leases;
 use crate::placement::Watched;
-use crate::pod::fields::{ATTEMPT, ended_attempt, has_run, is_over, node_of};
+use crate::pod::fields::{ATTEMPT, ended_attempt, has_run, is_over, is_waiting, namespace_and_name, node_of};
+use crate::pod::{self, Accounted, Obstacle};
 use crate::pod_cache::PodStore;
 use crate::work_queue::WorkQueue;
 
@@ -60,6 +63,8 @@ pub(crate) struct Shared {
     /// Nodes and namespaces, once they are listed.
     pub(crate) watched: OnceLock<Watched>,
     pub(crate) dra: OnceLock<DraStores>,
+    pub(crate) kubelet: kubelet::State,
+    pub(crate) paired: PairedAgents,
     recorder: Recorder,
     ready: watch::Sender<bool>,
 }
@@ -78,11 +83,13 @@ impl Shared {
             runs: Runs::new(session.clone()),
             nodes: OwnNodes::default(),
             leases: Leases::default(),
-            capacity: CapacityView::default(),
+            capacity: CapacityView::new(config.mode),
             requests: Requests::default(),
             grants: Grants::new(),
             watched: OnceLock::new(),
             dra: OnceLock::new(),
+            kubelet: kubelet::State::default(),
+            paired: PairedAgents::default(),
             recorder: Recorder::new(client.clone(), reporter),
             ready: watch::Sender::new(false),
             config,
@@ -97,11 +104,40 @@ impl Shared {
         Api::namespaced(self.client.clone(), namespace)
     }
 
-    /// The role that is charged for a namespace.
-    pub(crate) fn role_of(&self, namespace: &str) -> &str {
-        let roles = self.config.session.roles.first();
-        let own = self.config.namespaces.get(namespace).or(roles);
-        own.map_or("", String::as_str)
+    pub(crate) fn is_kubelet_mode(&self) -> bool {
+        self.config.mode == Mode::Kubelet
+    }
+
+    pub(crate) fn default_role(&self) -> &str {
+        self.config.session.roles.first().map_or("", String::as_str)
+    }
+
+    /// The role that is charged for a pod.
+    pub(crate) fn role_for(&self, pod: &Pod) -> &str {
+        let is_overhead = self.is_kubelet_mode() && kubelet::is_overhead(&self.config, pod);
+        let mapped = self.config.mapped_role(namespace_and_name(pod).0);
+        mapped.filter(|_| !is_overhead).unwrap_or(self.default_role())
+    }
+
+    /// Whether a pod is pending for the scheduler that calls the extender.
+    pub(crate) fn is_ours(&self, pod: &Pod) -> bool {
+        is_waiting(pod) && self.config.schedules(pod)
+    }
+
+    /// The resources that a pod asks for.
+    pub(crate) fn shape_of(&self, pod: &Pod) -> Result<Shape, Obstacle> {
+        match self.config.mode {
+            Mode::Virtual => pod::shape_of(pod),
+            Mode::Kubelet => Accounted::new(pod, kubelet::may_pin(&self.config, pod)).shape(),
+        }
+    }
+
+    /// Why none of our nodes can run a pod, whatever room they have.
+    pub(crate) fn unsupported(&self, pod: &Pod) -> Option<Refusal> {
+        match self.config.mode {
+            Mode::Virtual => pod::unsupported(pod).or_else(|| crate::kubelet::gang::refuse_on_virtual_nodes(pod)).or_else(|| pod::forbidden_sysctls(pod, &self.config.allowed_sysctls)),
+            Mode::Kubelet => None,
+        }
     }
 
     /// The newest run of a pod on a node of ours, also when it is over.
@@ -166,16 +202,16 @@ impl Shared {
         });
     }
 
-    /// Whether a pod on one of our nodes needs a grant: others bound it, or its node rebooted.
+    /// Whether a pod on a virtual node needs a grant: others bound it, or its node rebooted.
     pub(crate) fn is_to_admit(&self, pod: &Pod) -> bool {
-        let is_here = node_of(pod).is_some_and(|node| self.nodes.contains(node));
+        let is_here = !self.is_kubelet_mode() && node_of(pod).is_some_and(|node| self.nodes.contains(node));
         let is_leaving = pod.metadata.deletion_timestamp.is_some() || is_over(pod);
         is_here && !is_leaving && (!has_run(pod) || ended_attempt(pod).is_some())
     }
 
     /// Whether a request is for an extended resource that is advertised and that no agent has.
     pub(crate) fn is_advertised(&self, want: &DeviceWant) -> bool {
-        self.nodes.advertises(&want.class) && !self.capacity.lock().has_class(&want.class)
+        (self.is_kubelet_mode() || self.nodes.advertises(&want.class)) && !self.capacity.lock().has_class(&want.class)
     }
 
     /// Marks the framework as ready if runs and pods are loaded. Called after a pass over the

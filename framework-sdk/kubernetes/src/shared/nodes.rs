@@ -1,4 +1,4 @@
-//! The virtual nodes that belong to this framework, and what is known about them.
+//! The nodes that this framework places pods on, and what is known about them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::pod::NodeInfo;
 
 #[derive(Debug, Default)]
 pub(crate) struct OwnNodes {
-    /// Includes the nodes whose agents are absent.
+    /// Includes the virtual nodes whose agents are absent.
     names: Mutex<BTreeSet<String>>,
     facts: Mutex<BTreeMap<String, NodeInfo>>,
     /// Extended resources that others have advertised on them.
@@ -25,6 +25,11 @@ impl OwnNodes {
 
     pub(crate) fn names(&self) -> BTreeSet<String> {
         self.names.lock().clone()
+    }
+
+    /// Returns the previous names.
+    pub(crate) fn replace(&self, names: BTreeSet<String>) -> BTreeSet<String> {
+        std::mem::replace(&mut self.names.lock(), names)
     }
 
     pub(crate) fn insert(&self, node: &str) {

@@ -46,6 +46,11 @@ impl Runs {
         self.attempts.lock().get(uid).copied().unwrap_or(0)
     }
 
+    /// The UIDs of the pods that have or had a run.
+    pub(crate) fn uids(&self) -> Vec<String> {
+        self.attempts.lock().keys().cloned().collect()
+    }
+
     /// Adopts the runs that the broker knows.
     pub(crate) fn load(&self, snapshot: &Snapshot) {
         let mut attempts = self.attempts.lock();

@@ -1,0 +1,123 @@
+//! Binds a pod to a kubelet's node: checks the admission, commits the grant, waits until the agent
+//! has set cores and devices aside, and posts the Binding.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use mete_sdk::{Code, RunId, TaskPhase};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::filter::pair;
+use super::needs::Needs;
+use crate::bind::{BindRequest, commit, post_granted};
+use crate::dra::has_claims;
+use crate::error::Refusal;
+use crate::pod::fields::{is_waiting, uid_of};
+use crate::shared::Shared;
+
+/// Below the scheduler's timeout, after which it no longer counts the pod on the node.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A grant rescinds the offers in its way, so the view can lack their resources for this long.
+const VIEW_LAG: Duration = Duration::from_secs(1);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The caller holds the pod's lock.
+pub(crate) async fn bind(shared: &Arc<Shared>, pod: &Pod, asked: &BindRequest) -> Result<(), Refusal> {
+    let run = reserve(shared, pod, &asked.node).await?;
+    // After a failure the pod counts on the node until its next attempt, since it may be bound.
+    post_granted(shared, pod, asked, &run).await
+}
+
+/// The names that tie a pod to persistent volumes.
+pub(crate) fn volume_claims(pod: &Pod) -> impl Iterator<Item = &str> {
+    let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
+    volumes.filter_map(|volume| {
+        let named = volume.persistent_volume_claim.as_ref().map(|it| it.claim_name.as_str());
+        named.or(volume.ephemeral.as_ref().map(|_| uid_of(pod)))
+    })
+}
+
+/// Commits the grant of a pod with volumes as soon as its node is known. The scheduler provisions
+/// them before it calls bind, which can take long and ties the pod to that node.
+pub(super) async fn reserve_for_volumes(shared: &Arc<Shared>, pod: &Pod) {
+    if !is_waiting(pod) || volume_claims(pod).next().is_none() || has_claims(shared, pod) {
+        return;
+    }
+    let _one_at_a_time = shared.grants.lock(uid_of(pod)).await;
+    if let Some(node) = shared.kubelet.pending.chosen_node(pod)
+        && let Err(why) = reserve(shared, pod, &node).await
+    {
+        tracing::debug!(%why, node, "cannot grant a pod ahead of its bind");
+    }
+}
+
+async fn reserve(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, Refusal> {
+    let (uid, state) = (uid_of(pod), &shared.kubelet);
+    let reserved = timeout(GRANT_TIMEOUT, async {
+        assume(shared, pod, node)?;
+        let run = grant(shared, pod, node).await?;
+        state.pending.release(uid);
+        until_set_aside(shared, &run).await.map(|()| run)
+    });
+    let late = |_| Err(Refusal::new(Code::TimedOut, "the masters or the agent have not confirmed the pod's grant yet"));
+    reserved.await.unwrap_or_else(late).inspect_err(|why| {
+        state.pending.release(uid);
+        state.usage.lock().remove_unbound(uid);
+        let is_quota = matches!(why.code, Some(Code::QuotaLimit | Code::QuotaBorrowExhausted | Code::Order));
+        if is_quota && shared.pods.get(uid).is_some() {
+            state.pending.set_over_quota(uid, why.clone());
+        }
+    })
+}
+
+/// Checks the kubelet's admission and counts the pod on the node, in one step.
+pub(super) fn assume(shared: &Shared, pod: &Pod, name: &str) -> Result<(), Refusal> {
+    let (uid, needs) = (uid_of(pod), Needs::of(shared, pod)?);
+    {
+        let (capacity, mut usage) = (shared.capacity.lock(), shared.kubelet.usage.lock());
+        let (node, place) = pair(shared, &capacity, name)?;
+        usage.remove_unbound(uid);
+        needs.admit(&node, &place.agent, |resource| usage.requested(name, resource).all)?;
+        usage.insert(uid, pod, name);
+    }
+    shared.kubelet.pending.hold(uid, needs, &[name]);
+    if shared.pods.get(uid).is_none() {
+        return Err(Refusal::new(Code::NotFound, "the pod was deleted"));
+    }
+    Ok(())
+}
+
+async fn grant(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, Refusal> {
+    let begun = Instant::now();
+    loop {
+        let granted = commit(shared, pod, node).await;
+        let is_short = matches!(
+            granted.as_ref().err().and_then(|why| why.code),
+            Some(Code::CpuShort | Code::CoresShort | Code::MemoryShort | Code::DeviceShort)
+        );
+        if !is_short || begun.elapsed() > VIEW_LAG {
+            return granted;
+        }
+        shared.capacity.request_refresh();
+        sleep(VIEW_LAG / 10).await;
+    }
+}
+
+/// The agent must know a pod's cores and devices before the kubelet starts it.
+async fn until_set_aside(shared: &Shared, run: &RunId) -> Result<(), Refusal> {
+    while let Some(info) = shared.session.run(run).filter(|it| !it.phase.is_terminal()) {
+        let is_plain = info.resources.cores.is_empty() && info.resources.devices.is_empty();
+        if is_plain || info.phase == TaskPhase::Running {
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    // The session learns of the end just before the event loop does.
+    sleep(POLL_INTERVAL).await;
+    let end = shared.runs.reported(run.task.as_str());
+    let why = end.and_then(|end| Some(Refusal::new(end.reason?, end.message)));
+    Err(why.unwrap_or_else(|| Refusal::new(Code::AlreadyTerminal, "the pod's grant has ended")))
+}

@@ -1,0 +1,178 @@
+//! The pod controller: keeps one run in the ledger for each live pod on a paired node.
+//!
+//! The ledger follows the pods, with one exception: a pod is deleted when the masters stop its run.
+//! The controller sets no finalizer and writes no status that the kubelet owns, so no pod depends on
+//! it. A terminating pod keeps its run until its containers have ended.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::jiff::Timestamp;
+use mete_sdk::{Code, TaskPhase, TaskUpdate};
+use parking_lot::Mutex;
+use serde_json::json;
+
+use super::adopt::adopt;
+use super::bind::reserve_for_volumes;
+use super::pods::static_uid;
+use super::reserved::is_reservation;
+use super::resize::ResizeFollower;
+use crate::bind::{release, show_grant};
+use crate::capacity::node_of_run;
+use crate::evict::delete_within;
+use crate::node_object::second;
+use crate::orphans;
+use crate::pod::fields::{is_over, namespace_and_name, node_of, uid_of};
+use crate::shared::Shared;
+use crate::status_writer::write;
+use crate::util::ignore_stale;
+
+/// An agent can see a pod end this long before the API server does.
+const STATUS_LAG: Duration = Duration::from_secs(2);
+
+/// A stopped pod's grace in seconds, so that it ends within ten like any preempted task.
+const STOP_GRACE: u32 = 8;
+
+struct Controller {
+    shared: Arc<Shared>,
+    resizes: ResizeFollower,
+    /// The pods whose agent could not set their cores or devices aside, by UID.
+    unprepared: Mutex<HashSet<String>>,
+}
+
+pub(super) async fn run(shared: &Arc<Shared>) {
+    let controller = Arc::new(Controller {
+        shared: Arc::clone(shared),
+        resizes: ResizeFollower::default(),
+        unprepared: Mutex::default(),
+    });
+    let queue = shared.queue.run(shared.until_begun(), |uid| {
+        let controller = Arc::clone(&controller);
+        async move { Box::pin(controller.reconcile(&uid)).await }
+    });
+    tokio::join!(queue, orphans::run(shared));
+}
+
+impl Controller {
+    async fn reconcile(&self, uid: &str) -> Result<(), String> {
+        let shared = &self.shared;
+        let update = shared.runs.reported(uid);
+        if is_reservation(uid) {
+            update.inspect(|update| shared.runs.acknowledge(update));
+            return Ok(());
+        }
+        let Some(pod) = shared.pods.get(uid) else {
+            if orphans::without_pod(shared, uid).await? {
+                shared.runs.forget(uid);
+                shared.kubelet.pending.forget(uid);
+                self.resizes.forget(uid);
+                self.unprepared.lock().remove(uid);
+            }
+            return Ok(());
+        };
+        let Some(node) = node_of(&pod) else {
+            if let Some(update) = &update {
+                orphans::unbound(shared, &pod, update).await?;
+            }
+            reserve_for_volumes(shared, &pod).await;
+            return Ok(());
+        };
+        match update {
+            Some(end) if end.is_terminal() && !is_over(&pod) => return self.outlives(&pod, &end).await,
+            Some(update) => shared.runs.acknowledge(&update),
+            None => {}
+        }
+        self.sync(&pod, node).await
+    }
+
+    /// Handles the end of a run whose pod seems to be alive.
+    async fn outlives(&self, pod: &Pod, end: &TaskUpdate) -> Result<(), String> {
+        let (shared, uid) = (&self.shared, uid_of(pod));
+        if matches!(end.reason, Some(Code::Evicted | Code::KilledByOperator | Code::GangBelowMinimum)) {
+            stop(shared, pod).await?;
+        } else if matches!(end.phase, TaskPhase::Failed | TaskPhase::Refused) {
+            self.unprepared.lock().insert(uid.to_owned());
+            shared.publish_event(pod, ("GrantFailed", &end.message), true);
+        }
+        let wait = match end.phase == TaskPhase::Lost {
+            true => Duration::ZERO,
+            false => STATUS_LAG.saturating_sub(shared.runs.reported_for(uid)),
+        };
+        if wait.is_zero() {
+            shared.runs.acknowledge(end);
+        }
+        shared.queue.add_after(uid, wait);
+        Ok(())
+    }
+
+    /// Makes the ledger match a bound pod.
+    async fn sync(&self, pod: &Pod, node: &str) -> Result<(), String> {
+        let (shared, uid) = (&self.shared, uid_of(pod));
+        let (mut run, live) = shared.runs.run_of(uid).map_err(|error| error.to_string())?;
+        if let Some(info) = &live {
+            if shared.runs.is_released(&run) {
+                // It is about to end.
+            } else if is_over(pod) {
+                release(shared, &run, "its pod has finished").await;
+            } else if node_of_run(info).as_deref() != Some(node) {
+                release(shared, &run, "its pod was bound to another node").await;
+            } else if info.phase == TaskPhase::Finishing {
+                return stop(shared, pod).await;
+            } else {
+                if shared.grants.in_flight(&run).is_some() {
+                    // The masters may still refuse it.
+                    shared.queue.add_after(uid, STATUS_LAG);
+                }
+                self.resizes.follow(shared, pod, info).await;
+                return show_grant(shared, pod, shared.session.run(&run).as_ref().unwrap_or(info)).await;
+            }
+            run.attempt = run.attempt.saturating_add(1);
+        }
+        let is_leaving = pod.metadata.deletion_timestamp.is_some() && run.attempt > 1;
+        if is_over(pod) || is_leaving {
+            return Ok(());
+        }
+        if shared.is_ending(uid) {
+            shared.queue.add_after(uid, STATUS_LAG / 4);
+            return Ok(());
+        }
+        let with_names = !self.unprepared.lock().contains(uid);
+        adopt(shared, pod, (&run, node), with_names).await.map_err(|why| why.message)
+    }
+}
+
+/// Deletes a pod whose run the masters have stopped.
+async fn stop(shared: &Shared, pod: &Pod) -> Result<(), String> {
+    // Only its kubelet can stop a static pod.
+    if static_uid(pod).is_some() {
+        return Ok(());
+    }
+    let message = "mete stopped the pod's task, at a preemption deadline or for an operator";
+    disrupt(shared, pod, "TerminationByMete", message, Some(STOP_GRACE)).await
+}
+
+/// Marks a pod as disrupted and deletes it, whatever its disruption budget.
+pub(crate) async fn disrupt(
+    shared: &Shared,
+    pod: &Pod,
+    reason: &str,
+    message: &str,
+    max_grace_seconds: Option<u32>,
+) -> Result<(), String> {
+    let params = delete_within(pod, max_grace_seconds);
+    if pod.metadata.deletion_timestamp.is_none() {
+        let conditions = pod.status.as_ref().and_then(|it| it.conditions.as_deref());
+        if !conditions.unwrap_or_default().iter().any(|it| it.type_ == "DisruptionTarget" && it.status == "True") {
+            let condition = json!({ "type": "DisruptionTarget", "status": "True", "reason": reason,
+                "message": message, "lastTransitionTime": second(Timestamp::now()) });
+            write(shared, pod, json!({ "conditions": [condition] })).await?;
+        }
+    } else if params.grace_period_seconds.is_none() {
+        return Ok(());
+    }
+    let (namespace, name) = namespace_and_name(pod);
+    let deleted = shared.pods_in(namespace).delete(name, &params).await;
+    ignore_stale(deleted).map_err(|error| error.to_string())
+}
