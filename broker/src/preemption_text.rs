@@ -21,7 +21,16 @@ pub(crate) fn ticket(ticket: &Ticket) -> String {
         (Some(role), None) => format!(" of role {role}"),
         (None, _) => String::new(),
     };
-    format!("ticket {}: {}{subject}", ticket.id, ticket.cause.label())
+    format!("ticket {}: {}{subject}", ticket.id, rule(ticket))
+}
+
+/// The name and code of a ticket's rule.
+pub(crate) fn rule(ticket: &Ticket) -> String {
+    if ticket.is_for_overcommit() {
+        format!("overcommitted node ({})", ticket.cause)
+    } else {
+        ticket.cause.label()
+    }
 }
 
 /// The ticket for which the run was killed, if there is one.

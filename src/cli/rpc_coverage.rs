@@ -20,7 +20,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 48] = [
+const REACHED: [(&str, &str); 49] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     (
         "AccountingService.SetUsageRetention",
@@ -69,6 +69,7 @@ const REACHED: [(&str, &str); 48] = [
     ),
     ("AdminService.ReactivateNode", "mete node reactivate n1"),
     ("AdminService.DrainNode", "mete node drain n1 --deadline 5m"),
+    ("AdminService.CordonNode", "mete kube start --mode kubelet"),
     ("AdminService.CancelTicket", "mete ticket cancel t-17"),
     ("ExplainService.Explain", "mete why job train-41 --nodes"),
     ("ExplainService.Preview", "mete submit --dry-run -- true"),

@@ -140,6 +140,9 @@ fn tally(ticket: &Ticket) -> String {
 
 /// The rule's name and code; only the code if a newer master has sent an unknown one.
 fn rule(ticket: &Ticket) -> String {
+    if ticket.cause == Cause::Limit.as_str() && ticket.role.is_empty() {
+        return format!("overcommitted node ({})", ticket.cause);
+    }
     let cause = ticket.cause.parse();
     cause.map_or_else(|_| ticket.cause.clone(), Cause::label)
 }
@@ -147,6 +150,7 @@ fn rule(ticket: &Ticket) -> String {
 fn beneficiary(ticket: &Ticket) -> String {
     match (ticket.claim.as_str(), ticket.cause.as_str()) {
         ("", "DRAIN") => "a drained node".to_owned(),
+        ("", _) if ticket.role.is_empty() => "a node's pods".to_owned(),
         ("", _) => "a limit".to_owned(),
         (claim, _) => format!("{}/{claim}", ticket.framework),
     }

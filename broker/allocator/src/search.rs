@@ -211,36 +211,36 @@ mod tests {
     use crate::reference::scenario;
 
     #[test]
-    fn a_search_that_goes_on_finds_what_one_that_begins_anew_would() {
+    fn a_resumed_search_matches_a_restarted_one() {
         let view = scenario(300, 4, 40, 7);
-        let (mut going_on, mut anew) = (Scratch::new(&view), Scratch::new(&view));
+        let (mut resumed, mut restarted) = (Scratch::new(&view), Scratch::new(&view));
         let mut search = Search::default();
         let mut found = 0;
         // A turn for each shape, over and over, until nothing fits.
         for turn in 0..2_000_usize {
             let shapes: Vec<_> = view.shapes.iter().collect();
             let (want, _, entry) = shapes.get(turn % shapes.len()).expect("a shape");
-            let shape = going_on.shape(want, entry);
-            search.begin(&going_on, (&shape, Exclusions::NOTHING));
+            let shape = resumed.shape(want, entry);
+            search.begin(&resumed, (&shape, Exclusions::NOTHING));
             let mut left = 40;
             while left > 0 {
-                let next = search.next(&mut going_on, (&shape, Exclusions::NOTHING));
-                let other = anew.search(&shape, Exclusions::NOTHING);
+                let next = search.next(&mut resumed, (&shape, Exclusions::NOTHING));
+                let other = restarted.search(&shape, Exclusions::NOTHING);
                 let key = |found: &Found| (found.group, found.entry.key());
                 assert_eq!(next.as_ref().map(key), other.as_ref().map(key), "{turn}");
                 let Some((next, other)) = next.zip(other) else {
                     break;
                 };
-                let (tasks, _) = going_on.book(next, &shape, (turn, left), (None, None));
+                let (tasks, _) = resumed.book(next, &shape, (turn, left), (None, None));
                 assert_eq!(
-                    anew.book(other, &shape, (turn, left), (None, None)).0,
+                    restarted.book(other, &shape, (turn, left), (None, None)).0,
                     tasks
                 );
-                anew.move_agents();
+                restarted.move_agents();
                 left -= tasks;
                 found += 1;
             }
-            going_on.move_agents();
+            resumed.move_agents();
         }
         assert!(found > 300, "{found} agents were found");
     }

@@ -62,12 +62,16 @@ impl<'a> RoleSums<'a> {
 pub fn node(state: &State, agent: &Agent) -> wire::Node {
     let inventory = &agent.inventory;
     let tasks = state.runs_on(agent.id).count();
+    let leaving = agent.drain().map(|_| state.left_to_drain(agent.id).count());
+    let staying = leaving.map_or(0, |leaving| tasks.saturating_sub(leaving));
     wire::Node {
         agent_id: agent.id.to_string(),
         name: agent.node_name.clone(),
         state: standing(state, agent).to_owned(),
         state_since_ms: since(agent).0,
         drain_deadline_ms: agent.drain().map(|drain| drain.deadline.0),
+        drained_by_cordon: agent.drain().is_some_and(mete_state::Drain::is_cordon),
+        tasks_staying: u32::try_from(staying).unwrap_or(u32::MAX),
         deactivation: agent.deactivation().map(|why| wire::Deactivation {
             since_ms: why.since.0,
             until_ms: why.until.map(|until| until.0),
@@ -115,7 +119,7 @@ pub fn since(agent: &Agent) -> Timestamp {
     }
 }
 
-/// What tasks hold beyond what the agent has, after it shrank.
+/// What tasks hold beyond what the agent has.
 #[must_use]
 pub fn overcommitted(state: &State, agent: &Agent) -> Option<Resources> {
     let mut beyond = state.granted(agent.id)?.clone();

@@ -14,6 +14,7 @@ pub(crate) mod earmarks;
 pub mod free;
 pub mod grants;
 pub(crate) mod launches;
+pub(crate) mod overcommit;
 mod penalties;
 pub mod reasons;
 mod rescind;
@@ -127,6 +128,10 @@ impl Offers {
 
     pub(crate) fn view(&self) -> &View {
         self.cache.view()
+    }
+
+    pub(crate) fn overcommitted(&self) -> impl Iterator<Item = AgentId> {
+        self.cache.overcommitted()
     }
 
     pub(crate) fn published(&self) -> &PublishedTargets {

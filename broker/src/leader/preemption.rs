@@ -10,6 +10,7 @@ mod excess;
 mod fair_share;
 mod history;
 mod lapses;
+mod overcommit;
 mod planning;
 mod roles;
 mod super_gangs;
@@ -106,7 +107,10 @@ impl Preemption {
         waiting.claim = key.1;
         if let Some((code, short)) = why.filter(|(code, _)| overrides(*code, waiting.reason)) {
             waiting.reason = *code;
-            waiting.short.clone_from(short);
+            // The planner has no numbers for a gang that fits only in part.
+            let of_gang = waiting.short.take();
+            let of_gang = of_gang.filter(|it| *code == Code::NoShape && it.kind == "tasks");
+            waiting.short = short.clone().or(of_gang);
             (waiting.behind, waiting.bound) = (None, None);
         } else if let Some(bound) = fair_wait(&waiting, state, (targets, free)) {
             waiting.reason = Code::FairWait;
@@ -128,13 +132,14 @@ impl Preemption {
         }
     }
 
-    /// Plans tickets for entitled claims, and for roles that have exceeded their limit for too
-    /// long.
+    /// Plans tickets for entitled claims, for overcommitted nodes, and for roles that have exceeded
+    /// their limit for too long.
     pub(crate) fn plan(&mut self, offers: &Offers, state: &State, now: Now) -> Vec<Command> {
         let limits = self.limits_passed(state, now);
         let candidates = self.candidates(offers, state, now);
         self.forget_verdicts(offers, state);
-        if limits.is_empty() && candidates.is_empty() {
+        let overcommitted = overcommit::unresolved(offers, state);
+        if limits.is_empty() && overcommitted.is_empty() && candidates.is_empty() {
             return Vec::new();
         }
         let graces = candidates.iter().map(|candidate| candidate.grace);
@@ -150,7 +155,8 @@ impl Preemption {
             now: now.at,
             soon: graces.min().unwrap_or_default(),
         });
-        let mut commands: Vec<Command> = Vec::new();
+        let relief = overcommitted.iter().filter_map(|it| planning.relieve(it));
+        let mut commands: Vec<Command> = relief.map(Command::OpenTicket).collect();
         for role in &limits {
             commands.extend(
                 planning
@@ -362,9 +368,9 @@ fn select_for_round<'a>(
     super_gangs::with_one_super_gang(candidates, most.clamp(1, MAX_CLAIMS), state)
 }
 
-/// Cancels tickets that can no longer start their gang or super-gang.
+/// Cancels tickets that can no longer start their gang or super-gang, or whose node has room again.
 pub(crate) fn cancel_useless(state: &State) -> impl Iterator<Item = Command> {
-    super_gangs::cancel_incomplete(state).chain(lapses::cancel_too_small(state))
+    super_gangs::cancel_incomplete(state).chain(lapses::cancel_too_small(state)).chain(overcommit::cancel_resolved(state))
 }
 
 type Verdicts = Vec<(ClaimKey, Verdict)>;

@@ -108,10 +108,25 @@ fn weight_alone(change: &mete_state::ChangeRoles) -> Option<(RolePath, Option<u3
     is_alone.then(|| (path.clone(), patch.weight_milli))
 }
 
+/// A cordon needs a paired agent, and masters that all know to leave its pods running.
+fn check_cordon(state: &State, agent: mete_model::AgentId) -> Result<(), Refusal> {
+    if state.level() < mete_state::KUBELET_LEVEL {
+        let detail = "cordons need all masters to run this release; finish the upgrade";
+        return Err(Refusal::new(Code::Unsupported, detail));
+    }
+    let inventory = state.agent(agent).map(|it| &it.inventory);
+    if !inventory.is_some_and(|it| it.labels.contains_key(mete_proto::kubelet::NODE_LABEL)) {
+        let detail = "the node is not paired with a kubelet; use mete node drain";
+        return Err(Refusal::new(Code::Denied, detail));
+    }
+    Ok(())
+}
+
 /// Adapts an operator's command to the cluster's feature level.
 ///
 /// # Errors
-/// `NOT_FOUND` for an unknown master, which `SetMaster` would otherwise register.
+/// `NOT_FOUND` for an unknown master, which `SetMaster` would otherwise register, or why a cordon
+/// is refused.
 pub(crate) fn operator_command(state: &State, command: Command) -> Result<Command, Refusal> {
     if let Command::SetMaster(set) = &command
         && state.master(set.node).is_none()
@@ -120,6 +135,11 @@ pub(crate) fn operator_command(state: &State, command: Command) -> Result<Comman
         let (node, known) = (set.node, known.join(", "));
         let detail = format!("master {node} does not exist; the masters are {known}");
         return Err(Refusal::new(Code::NotFound, detail));
+    }
+    if let Command::DrainAgent { agent, actor, .. } | Command::EndDrain { agent, actor } = &command
+        && actor == mete_state::Drain::CORDON
+    {
+        check_cordon(state, *agent)?;
     }
     // At level 0, masters of an earlier release may be members, and they know only `SetRole`.
     if let Command::ChangeRoles(change) = &command

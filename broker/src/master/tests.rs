@@ -15,6 +15,7 @@ mod grants;
 mod heartbeats;
 mod joining;
 mod kills;
+mod kubelet;
 mod lagging;
 mod lease_confirmation;
 mod level;

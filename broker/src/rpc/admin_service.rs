@@ -16,7 +16,7 @@ use mete_proto::convert::{
 use mete_proto::types::v1::{RoleChange, RootQuota};
 use mete_state::DesiredMembership::{Learner, Leaving, Voter};
 use mete_state::command::{AddMaster, SetMaster};
-use mete_state::{ChangeRoles, Command, Verdict};
+use mete_state::{ChangeRoles, Command, Drain, Verdict};
 use tonic::{Request, Response, Status};
 
 use super::feed_stream::{Answers, SendError, Sink, stream};
@@ -463,7 +463,7 @@ impl AdminService for Admin {
             let grace = if grace == 0 { KILL_GRACE } else { Span(grace) };
             Some((Span(within), grace))
         })?;
-        let runs = object::runs_on(&self.handle, agent);
+        let runs = self.handle.state().drainable_on(agent).count();
         let command = if request.cancel {
             Command::EndDrain { agent, actor }
         } else {
@@ -479,6 +479,29 @@ impl AdminService for Admin {
             revision,
             runs: u32::try_from(runs).unwrap_or(u32::MAX),
         }))
+    }
+
+    async fn cordon_node(
+        &self,
+        request: Request<wire::CordonNodeRequest>,
+    ) -> Result<Response<wire::CordonNodeResponse>, Status> {
+        let (caller, request) = (Caller::of(&request), request.into_inner());
+        let agent = object::node(&self.handle, "node", &request.node)?;
+        let within =
+            validate(|faults| read_amount(request.within_ms, At::root("within_ms"), faults))?;
+        let actor = Drain::CORDON.to_owned();
+        let command = if request.cordoned {
+            Command::DrainAgent {
+                agent,
+                within: Span(within),
+                kill_grace: KILL_GRACE,
+                actor,
+            }
+        } else {
+            Command::EndDrain { agent, actor }
+        };
+        let (revision, _) = self.apply(&caller, command, false).await?;
+        Ok(Response::new(wire::CordonNodeResponse { revision }))
     }
 
     async fn remove_node(

@@ -17,7 +17,7 @@ use crate::event::SubscribeRequest;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Grant};
 
 const MAX_FRAMEWORKS_PER_USER: usize = 16;
-const NEEDS_PRIVILEGE: &str = "that needs a framework that an admin has enrolled with --privileged";
+pub(super) const NEEDS_PRIVILEGE: &str = "that needs a framework that an admin has enrolled with --privileged";
 
 pub(crate) fn principal(rights: Option<&Rights>) -> &str {
     let person = rights.filter(|it| it.daemon.is_none());
@@ -153,6 +153,9 @@ fn check_launch(
         return Err(format!(
             "it is labelled as node overhead; {NEEDS_PRIVILEGE}"
         ));
+    }
+    if mete_proto::kubelet::is_pod(&launch.spec) {
+        return Err(format!("it stands for a kubelet's pod; {NEEDS_PRIVILEGE}"));
     }
     let users = daemon.map_or(std::slice::from_ref(&rights.user), |it| &it.run_as);
     let is_any = daemon.is_some() && users.iter().any(|it| it == "*");

@@ -7,10 +7,10 @@ use mete_model::quota::{RolePatch, RootPatch};
 use mete_model::{AgentId, FrameworkId, RolePath};
 use mete_proto::admin::v1::{Object, object};
 use mete_state::command::AdmitAgent;
-use mete_state::{ChangeRoles, Command, State};
+use mete_state::{ChangeRoles, Command, Drain, State};
 use tonic::Status;
 
-use super::frameworks::owns;
+use super::frameworks::{NEEDS_PRIVILEGE, owns};
 
 /// Checks an operator's command. `state` must be the leader's.
 pub(crate) fn check_command(
@@ -23,6 +23,14 @@ pub(crate) fn check_command(
     };
     if let Command::SetRole { path, .. } | Command::RemoveRole { path, .. } = command {
         return check_role(caller, path);
+    }
+    if let Command::DrainAgent { actor, .. } | Command::EndDrain { actor, .. } = command
+        && actor == Drain::CORDON
+    {
+        return match &rights.daemon {
+            Some(daemon) if daemon.privileged => Ok(()),
+            _ => Err(caller.deny("cordon a node", NEEDS_PRIVILEGE)),
+        };
     }
     if let Command::ChangeRoles(change) = command {
         return check_role_change(caller, change);

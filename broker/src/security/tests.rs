@@ -10,9 +10,10 @@ use mete_client::security::wire::{
     Grant, JoinRequest, MemberKind, Profile, Rank, Rights, Subject, Token,
 };
 use mete_client::security::{TRUST_LABEL, fingerprint};
+use mete_model::container::{ContainerGroup, KUBELET_HANDLER};
 use mete_model::quota::{Band, RolePatch};
-use mete_model::{Resources, RolePath, TaskSpec, Timestamp};
-use mete_state::{ChangeRoles, Command, Stamped, State};
+use mete_model::{AgentId, Resources, RolePath, TaskSpec, Timestamp};
+use mete_state::{ChangeRoles, Command, Drain, Stamped, State};
 
 use super::{edits, frameworks, objects, records, review};
 use crate::format::snapshot::{PartsReader, write_parts};
@@ -162,6 +163,25 @@ fn a_host_vouches_only_for_what_its_kind_allows() {
     assert_eq!(rank(&agent, "u1", false), None);
 }
 
+/// A direct grant of one task that labels itself as privileged.
+fn grant_of(spec: TaskSpec) -> FrameworkAction {
+    FrameworkAction::Grant(request::Grant {
+        role: RolePath::new("r").expect("a role"),
+        launches: vec![AcceptLaunch {
+            run: "t#1".parse().expect("a run"),
+            claim: None,
+            agent: None,
+            resources: Resources::default(),
+            spec: Arc::new(spec),
+            environment: BTreeMap::new(),
+            labels: [(TRUST_LABEL.to_owned(), "privileged".to_owned())].into(),
+            replaces: None,
+        }],
+        each_alone: false,
+        topology_epochs: BTreeMap::new(),
+    })
+}
+
 #[test]
 fn a_launch_gets_only_the_user_and_the_trust_that_its_framework_may_give() {
     let launch = |run_as: &[&str], user: &str| {
@@ -175,23 +195,9 @@ fn a_launch_gets_only_the_user_and_the_trust_that_its_framework_may_give() {
             daemon,
             ..Rights::default()
         };
-        let mut action = FrameworkAction::Grant(request::Grant {
-            role: RolePath::new("r").expect("a role"),
-            launches: vec![AcceptLaunch {
-                run: "t#1".parse().expect("a run"),
-                claim: None,
-                agent: None,
-                resources: Resources::default(),
-                spec: Arc::new(TaskSpec {
-                    user: user.to_owned(),
-                    ..TaskSpec::default()
-                }),
-                environment: BTreeMap::new(),
-                labels: [(TRUST_LABEL.to_owned(), "privileged".to_owned())].into(),
-                replaces: None,
-            }],
-            each_alone: false,
-            topology_epochs: BTreeMap::new(),
+        let mut action = grant_of(TaskSpec {
+            user: user.to_owned(),
+            ..TaskSpec::default()
         });
         frameworks::check_action(&Caller::default(), &rights, &mut action).ok()?;
         let FrameworkAction::Grant(grant) = action else {
@@ -216,6 +222,37 @@ fn a_launch_gets_only_the_user_and_the_trust_that_its_framework_may_give() {
         (&[], "u1"),
     ] {
         assert_eq!(launch(run_as, user), None, "{run_as:?} {user}");
+    }
+}
+
+#[test]
+fn only_a_privileged_framework_enters_pods_and_reports_cordons() {
+    for privileged in [false, true] {
+        let rights = Rights {
+            daemon: Some(Profile {
+                privileged,
+                run_as: vec!["www".to_owned()],
+                ..Profile::default()
+            }),
+            ..Rights::default()
+        };
+        let caller = Caller::with_rights(rights.clone());
+        let may_end = |actor: &str| {
+            let (agent, actor) = (AgentId(uuid::Uuid::nil()), actor.to_owned());
+            let command = Command::EndDrain { agent, actor };
+            objects::check_command(&State::new(), &caller, &command).is_ok()
+        };
+        assert_eq!([Drain::CORDON, "ops"].map(may_end), [privileged, false]);
+        let pod = ContainerGroup {
+            handler: KUBELET_HANDLER.to_owned(),
+            ..ContainerGroup::default()
+        };
+        let mut action = grant_of(TaskSpec {
+            containers: Some(pod.into()),
+            ..TaskSpec::default()
+        });
+        let checked = frameworks::check_action(&caller, &rights, &mut action);
+        assert_eq!(checked.is_ok(), privileged);
     }
 }
 

@@ -21,6 +21,17 @@ pub struct Drain {
     pub actor: String,
 }
 
+impl Drain {
+    /// The actor of a drain that follows a cordon of the agent's Kubernetes Node.
+    pub const CORDON: &str = "a Kubernetes cordon";
+
+    /// Whether a cordon started it.
+    #[must_use]
+    pub fn is_cordon(&self) -> bool {
+        self.actor == Self::CORDON
+    }
+}
+
 impl Hash for Draining {
     fn hash<H: Hasher>(&self, hash: &mut H) {
         if let Some(drain) = &self.0 {

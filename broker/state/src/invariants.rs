@@ -1,7 +1,7 @@
 //! The state's invariants, which must hold after every command, and their checker.
 //!
 //! - **I1**: no core is in two live grants, no device is granted beyond one whole, and nothing
-//!   launched since an agent's last change exceeds its total.
+//!   launched since an agent's last change exceeds its total, except for a kubelet's pods.
 //! - **I2**: the ledger equals one rebuilt from the runs: free, granted, and the sums by framework,
 //!   by role and in total.
 //! - **I3**: a run is terminal exactly when it has an end time. Ended and acknowledged runs are
@@ -20,8 +20,8 @@
 //!   ended or is being killed.
 //! - **I11**: a run is a victim of at most one open ticket, and is live on the agent that the
 //!   ticket names. Evicted victims are being killed. A closed ticket has no live victims.
-//! - **I12**: the capacity that tickets hold is free, and no two hold the same. Every run on a
-//!   draining agent is in a ticket.
+//! - **I12**: the capacity that tickets hold is free, and no two hold the same. Every run that
+//!   a drain must end is in a ticket.
 //!
 //! A violation is always a bug in mete, never bad input. The caller raises an alarm and stops
 //! making offers, but keeps running.
@@ -201,8 +201,8 @@ fn tickets(state: &State, found: &mut Found) {
             });
         }
         if agent.drain().is_some() {
-            let mut runs = state.names_on(agent.id);
-            let untold = runs.find(|(framework, run)| !victims.contains(&(*framework, run)));
+            let mut runs = state.left_to_drain(agent.id).map(|it| (it.framework, &it.id));
+            let untold = runs.find(|run| !victims.contains(run));
             found.expect(untold.is_none(), "I12", || {
                 format!(
                     "agent {} is draining, but no ticket covers its run {untold:?}",
@@ -296,7 +296,10 @@ fn amounts(state: &State, holdings: &Holdings, id: AgentId, found: &mut Found) {
     ];
     for (kind, total, granted, amount) in kinds {
         let later = |run: &Run| run.launched_at > changed && amount(&run.resources) > 0;
-        let fits = granted <= total || !state.runs_on(id).any(later);
+        let tasks = || state.runs_on(id).filter(|run| !state.is_pod(&run.spec));
+        let held = tasks().map(|run| amount(&run.resources));
+        let fits =
+            granted <= total || held.fold(0, u64::saturating_add) <= total || !tasks().any(later);
         found.expect(fits, "I1", || {
             format!("agent {id} has {total} of {kind} and has granted {granted}")
         });

@@ -36,6 +36,7 @@ pub mod effect;
 mod fnv;
 mod history;
 pub mod invariants;
+mod kubelet;
 mod ledger;
 pub mod limits;
 pub mod owed;
@@ -53,7 +54,10 @@ mod timers;
 
 /// The highest feature level that this release supports. Any change in behaviour is gated on a new
 /// level, so that two releases never apply a command differently.
-pub const LEVEL: u32 = 3;
+pub const LEVEL: u32 = 4;
+
+/// The level that sharing nodes with kubelets needs.
+pub const KUBELET_LEVEL: u32 = 4;
 
 /// The level that a secure cluster needs.
 pub const ACCESS_LEVEL: u32 = 3;

@@ -285,11 +285,11 @@ impl State {
         names.filter_map(|(framework, run)| self.run(*framework, run))
     }
 
-    /// The agent is drained, and nothing runs there any more.
+    /// Whether the agent has a drain with nothing left to end.
     #[must_use]
     pub fn is_drained(&self, agent: AgentId) -> bool {
         let drains = self.agent(agent).is_some_and(|it| it.drain().is_some());
-        drains && self.names_on(agent).next().is_none()
+        drains && self.left_to_drain(agent).next().is_none()
     }
 
     // Frameworks and roles.

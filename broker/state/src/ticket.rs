@@ -271,6 +271,12 @@ impl Ticket {
         self.places.iter().map(|place| place.slots.len()).sum()
     }
 
+    /// Whether it makes room on an overcommitted node: its limit is the node's and not a role's.
+    #[must_use]
+    pub fn is_for_overcommit(&self) -> bool {
+        self.cause == Cause::Limit && self.role.is_none()
+    }
+
     /// Runs that ended because of it.
     #[must_use]
     pub fn reclaimed(&self) -> usize {

@@ -16,6 +16,9 @@ pub use self::volume::{HostKind, Mount, Propagation, Source, Volume, is_inside};
 /// The label of a node with a container runtime; its value is the runtime's name.
 pub const RUNTIME: &str = "container-runtime";
 
+/// The runtime handler of a group that stands for a pod which the node's kubelet runs.
+pub const KUBELET_HANDLER: &str = "mete-kubelet";
+
 /// Maximum containers in a group, including init containers.
 pub const MOST_CONTAINERS: usize = 64;
 

@@ -216,6 +216,11 @@ pub const LAUNCH_TIMEOUT: Span = Span::minutes(10);
 /// has no effect in a [`TaskSpec`], which users may write.
 pub const NODE_OVERHEAD: &str = "mete/node-overhead";
 
+/// A launch label that marks a [kubelet's pod](crate::container::KUBELET_HANDLER) as already on its
+/// node. A direct grant enters it whatever the quota, also on a draining node and beyond the free
+/// CPU, memory and disk. Its named cores and devices must be free.
+pub const ADOPTED: &str = "mete/adopted";
+
 /// The label of a [`TaskSpec`] that names the user in usage reports if the spec has no `user`.
 pub const USER_LABEL: &str = "mete/user";
 

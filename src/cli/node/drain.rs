@@ -56,7 +56,7 @@ pub(super) async fn drain(client: Client, flags: NodeDrain) -> Outcome {
             .saturating_sub(display::now().0);
         DrainNodeResponse {
             revision,
-            runs: node.tasks,
+            runs: tasks_left(&node),
         }
     } else {
         let call = |channel| async { admin(channel).drain_node(request.clone()).await };
@@ -96,7 +96,8 @@ async fn drain_to_join(client: &Client, flags: &NodeDrain) -> Outcome<Option<(u6
     // Refuse the same prefixes as a new drain does.
     client.cluster.target(Kind::Node, &flags.node).await?;
     let found = Some(super::get(client, &flags.node).await?);
-    let found = found.filter(|(_, node)| node.drain_deadline_ms.is_some());
+    // A cordon's drain would leave the pods.
+    let found = found.filter(|(_, it)| it.drain_deadline_ms.is_some() && !it.drained_by_cordon);
     if found.is_some() && flags.grace.is_some() {
         return Err(CliError::flag(
             "--grace",
@@ -119,31 +120,35 @@ async fn wait(client: &Client, name: &str, drain: &DrainNodeResponse) -> Outcome
             return Ok((revision, node));
         }
         progress.set_fraction(
-            drain.runs.saturating_sub(node.tasks).into(),
+            drain.runs.saturating_sub(tasks_left(&node)).into(),
             drain.runs.into(),
         );
         let deadline = node.drain_deadline_ms.unwrap_or(0).cast_signed();
         let deadline = jiff::Timestamp::from_millisecond(deadline).unwrap_or(jiff::Timestamp::MAX);
         progress.say(&format!(
             "is draining: {} of {} tasks left, deadline {deadline:.0}",
-            node.tasks, drain.runs
+            tasks_left(&node), drain.runs
         ));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
+fn tasks_left(node: &Node) -> u32 {
+    node.tasks.saturating_sub(node.tasks_staying)
+}
+
 /// Fails if the drain cannot finish.
 fn is_drained(node: &Node) -> Outcome<bool> {
-    let Node { name, tasks, .. } = node;
+    let (name, tasks) = (&node.name, tasks_left(node));
     if node.state == "gone" {
         let text = format!("node {name} was removed; its tasks may still be running");
         Err(CliError::new(Code::AgentGone, text))
-    } else if node.drain_deadline_ms.is_none() {
+    } else if node.drain_deadline_ms.is_none() || node.drained_by_cordon {
         Err(CliError::new(
             Code::Conflict,
             format!("the drain of node {name} was cancelled"),
         ))
-    } else if node.state == "unreachable" && *tasks > 0 {
+    } else if node.state == "unreachable" && tasks > 0 {
         let text =
             format!("node {name} is unreachable, and {tasks} of its tasks may still be running");
         Err(CliError::new(Code::NodeUnreachable, text)
@@ -153,7 +158,7 @@ fn is_drained(node: &Node) -> Outcome<bool> {
                 "remove it if the machine is down for good",
             ))
     } else {
-        Ok(*tasks == 0)
+        Ok(tasks == 0)
     }
 }
 

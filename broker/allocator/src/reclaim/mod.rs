@@ -27,6 +27,7 @@ mod judge;
 mod lowered_limit;
 mod moves;
 mod outcome;
+mod overcommit;
 mod planner;
 mod problem;
 pub mod reference;

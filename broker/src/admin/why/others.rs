@@ -452,7 +452,7 @@ fn deactivated(why: &Deactivation, now: Timestamp) -> wire::Reason {
     told
 }
 
-/// Tasks hold more than the node has, since it shrank.
+/// Tasks hold more than the node has.
 fn overcommitted(state: &State, agent: &Agent) -> Option<wire::Reason> {
     let beyond = rows::overcommitted(state, agent)?;
     let code = match agent.inventory.total.shortage(state.granted(agent.id)?)? {
@@ -476,8 +476,8 @@ fn overcommitted(state: &State, agent: &Agent) -> Option<wire::Reason> {
     ];
     let amounts: Vec<String> = amounts.into_iter().flatten().chain(devices).collect();
     let text = format!(
-        "the node shrank, and its tasks hold {} that it no longer has: these resources are not \
-         offered until enough tasks end",
+        "the node shrank or its kubelet added pods, and its tasks hold {} that it no longer has: \
+         these resources are not offered until enough tasks end",
         amounts.join(", ")
     );
     Some(reason(code.as_str(), "node", text))

@@ -43,6 +43,10 @@ pub(super) async fn run(
     }
     if !run.phase.is_terminal() {
         reasons.push(reason("OK", "node", on_node(agent, &node, recovering)));
+        if run.is_overhead() {
+            let text = format!("node overhead: charged to {}, and never preempted", run.role);
+            reasons.push(reason("OK", "role", text));
+        }
     }
     let word = if run.phase.is_terminal() {
         "ended"
@@ -63,7 +67,9 @@ pub(super) async fn run(
         answer.helps.push(help("wait", "see the preemption", show));
     }
     let logs = format!("mete task logs {name}/{id}");
-    answer.helps.push(help("wait", "see its output", logs));
+    if !state.is_pod(&run.spec) {
+        answer.helps.push(help("wait", "see its output", logs));
+    }
     if agent.is_some_and(|agent| agent.condition == AgentCondition::Unreachable) {
         let text = "if the node will not return, remove it: its tasks become lost";
         answer
@@ -141,6 +147,9 @@ fn live(
     let text = match run.phase {
         TaskPhase::Staging => format!("staging {waited}: its agent has not reported the start"),
         TaskPhase::Starting => format!("starting on its node {waited}"),
+        TaskPhase::Running if state.is_pod(&run.spec) => {
+            format!("has held its grant {waited}; the node's kubelet runs the pod")
+        }
         TaskPhase::Running => {
             let started = run.started.unwrap_or(run.launched);
             format!("its command has been running {}", since(now.since(started)))

@@ -5,11 +5,14 @@
 //! checks what an offer would have guaranteed: the agent is connected, nobody else is offered the
 //! resources, the role's quota allows them, and no backfill reservation needs them. While the
 //! command is in flight, the resources are booked like an accepted offer.
+//!
+//! An adopted pod is already on its node, so it skips all but the first check, and offers give way.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::{Bound, Direct, Short, Taking, Withheld};
 use mete_model::quota::Charge;
+use mete_model::task::ADOPTED;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, OfferId, Resources, RolePath};
 use mete_state::{Caller, Command, LaunchVerdict, State};
 
@@ -119,6 +122,10 @@ fn agent_of(launch: &AcceptLaunch) -> AgentId {
     launch.agent.unwrap_or(AgentId(uuid::Uuid::nil()))
 }
 
+fn is_adopted(launch: &AcceptLaunch, state: &State) -> bool {
+    state.adopts(&launch.spec, &launch.labels)
+}
+
 /// Refuses a launch that names a device which its claim's constraints exclude.
 fn unsuitable_device(
     framework: FrameworkId,
@@ -163,6 +170,8 @@ impl Offers {
         if self.stopped {
             return Err(offers_stopped_refusal());
         }
+        let is_adopted = cx.state.adopts_growth(run, &resources);
+        let adopted = is_adopted.then(|| (ADOPTED.to_owned(), String::new()));
         let launch = AcceptLaunch {
             run: run.id.clone(),
             claim: None,
@@ -170,7 +179,7 @@ impl Offers {
             resources,
             spec: run.spec.clone(),
             environment: BTreeMap::new(),
-            labels: BTreeMap::new(),
+            labels: adopted.into_iter().collect(),
             replaces: None,
         };
         let grant = Grant {
@@ -287,7 +296,7 @@ impl Offers {
         };
         let mut with_others = here.left.clone();
         with_others.add(&here.others);
-        if !with_others.contains(&launch.resources) {
+        if !with_others.contains(&launch.resources) || is_adopted(launch, cx.state) {
             here.left.saturating_subtract(&launch.resources);
             return Ok(());
         }
@@ -335,7 +344,7 @@ impl Offers {
             return;
         };
         let launches = grant.launches.iter().zip(refused);
-        for (launch, no) in launches.filter(|(_, no)| no.is_none()) {
+        for (launch, no) in launches.filter(|(it, no)| no.is_none() && !is_adopted(it, cx.state)) {
             let (claim, agent) = (launch.claim.as_ref(), agent_of(launch));
             if let Some(offered) = claim.and_then(|claim| offered.get_mut(claim))
                 && *offered > 0
@@ -388,6 +397,11 @@ impl Offers {
             if !self.free_on(agent, cx.state).contains(&all) {
                 let own = self.own_offers(caller.framework, agent);
                 self.rescind(&own, RescindReason::Granted, cx.frameworks, cx.now);
+                let mut here = grant.launches.iter().filter(|it| agent_of(it) == agent);
+                if here.any(|launch| is_adopted(launch, cx.state)) {
+                    let others = self.book.open_of_agent(agent);
+                    self.rescind(&others, RescindReason::Agent, cx.frameworks, cx.now);
+                }
             }
         }
         let held = wanted

@@ -18,6 +18,7 @@ use super::balance::promised;
 use super::book::{OfferBook, Touched};
 use super::declines::{Decline, Declines, Key};
 use super::free::AgentChanges;
+use super::overcommit;
 
 /// The inputs of the view.
 #[derive(Clone, Copy)]
@@ -130,6 +131,7 @@ pub struct ViewCache {
     changes: AgentChanges,
     /// Claims that have already caused a recomputation of the targets and may still exceed them.
     ahead: BTreeSet<(FrameworkId, ClaimId)>,
+    overcommitted: BTreeSet<AgentId>,
 }
 
 impl ViewCache {
@@ -140,7 +142,11 @@ impl ViewCache {
         for patch in everything(facts) {
             view.patch(patch);
         }
+        let agents = facts.state.agents().map(|agent| agent.id);
         Self {
+            overcommitted: agents
+                .filter(|agent| overcommit::needs_planning(facts.state, *agent))
+                .collect(),
             ahead: BTreeSet::new(),
             view,
             dirty: Dirty {
@@ -198,6 +204,11 @@ impl ViewCache {
             }
             self.view.patch(Patch::Agent(agent, value));
             self.settle_site(agent, facts);
+            if overcommit::needs_planning(facts.state, agent) {
+                self.overcommitted.insert(agent);
+            } else {
+                self.overcommitted.remove(&agent);
+            }
         }
         // An offer to one set of a super-gang holds back the others.
         let records = claims
@@ -290,6 +301,11 @@ impl ViewCache {
     #[must_use]
     pub fn view(&self) -> &View {
         &self.view
+    }
+
+    /// The agents that pods have overcommitted, or that still have a ticket for that.
+    pub(super) fn overcommitted(&self) -> impl Iterator<Item = AgentId> {
+        self.overcommitted.iter().copied()
     }
 
     /// The last change of each agent.

@@ -19,6 +19,7 @@ use mete_state::{Claimant, OpenTicket, PlacePlan, QuotaKinds, Run, State};
 
 use super::domains::{Group, groups};
 use super::fair_share::{MOVE_AFTER, moves, pace};
+use super::overcommit::Overcommit;
 use super::roles::Roles;
 use super::{Candidate, Preemption, knows_quota_tickets};
 use crate::leader::offers::balance::Balance;
@@ -590,6 +591,34 @@ impl<'a> Planning<'a> {
         let places = places.iter().map(|it| (it.agent, &it.slots[..]));
         let balance = Balance::new(Some(path), places, victims);
         self.defer_surplus(&balance);
+    }
+
+    /// A ticket that makes room on an overcommitted agent, if anything there is borrowed. Other
+    /// tasks go before pods.
+    pub(super) fn relieve(&mut self, node: &Overcommit) -> Option<OpenTicket> {
+        let state = self.sources.state;
+        let agent = self.agents.iter().position(|it| *it == node.agent)?;
+        let is_pod = |unit: usize| {
+            let run = self.units.get(unit).and_then(|(of, id)| state.run(*of, id));
+            run.is_some_and(|run| state.is_pod(&run.spec))
+        };
+        let plan = Plan {
+            victims: self.planner.relieve(agent, &node.excess, is_pod),
+            ..Plan::default()
+        };
+        let first = self.planner.cluster().units.get(*plan.victims.first()?)?;
+        // The plan has no places, so it promises that role nothing.
+        self.planner.book(first.role, &plan);
+        Some(OpenTicket {
+            cause: Cause::Limit,
+            claimant: None,
+            role: None,
+            places: self.places(&plan, &Shape::default(), false),
+            frees_quota: QuotaKinds::default(),
+            deadline: self.sources.now.after(node.grace),
+            kill_grace: EVICTION_GRACE,
+            targets: self.sources.revision,
+        })
     }
 
     /// Tickets that bring a role back under its limit.

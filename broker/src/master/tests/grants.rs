@@ -33,7 +33,7 @@ fn free(world: &World) -> Vec<(AgentId, u64)> {
     free.collect()
 }
 
-fn grant(in_role: &str, at: AgentId, launches: Vec<AcceptLaunch>) -> FrameworkAction {
+pub(super) fn grant(in_role: &str, at: AgentId, launches: Vec<AcceptLaunch>) -> FrameworkAction {
     let placed = launches.into_iter().map(|launch| AcceptLaunch {
         agent: Some(at),
         ..launch
@@ -59,7 +59,7 @@ fn kept_for(name: &str, in_role: &str, milli: u64) -> Claim {
 }
 
 /// A task without a claim.
-fn task(name: &str, milli: u64) -> AcceptLaunch {
+pub(super) fn task(name: &str, milli: u64) -> AcceptLaunch {
     AcceptLaunch {
         claim: None,
         ..launch(name, "none", milli)

@@ -32,7 +32,7 @@ fn cluster() -> (World, Agent, Framework) {
     (world, agent, framework)
 }
 
-fn victims(world: &World) -> Vec<String> {
+pub(super) fn victims(world: &World) -> Vec<String> {
     world.read(|state| {
         let runs = state.agents().flat_map(|agent| state.runs_on(agent.id));
         let asked = runs.filter(|run| state.ticket_of_run(run.framework, &run.id).is_some());

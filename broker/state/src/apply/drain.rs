@@ -1,13 +1,16 @@
 //! Starts and ends node drains.
 //!
 //! Every run on a draining node is in an open ticket, so its framework is notified and it is
-//! evicted at the deadline like any other victim.
+//! evicted at the deadline like any other victim. [`State::left_to_drain`] exempts some pods.
+//!
+//! An operator's drain replaces that of a Kubernetes cordon. Neither of the two ends the other's.
 
 use mete_model::quota::Cause;
 use mete_model::{AgentId, Code, FrameworkId, Resources, RunId, Span, Timestamp};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, agents, preview_of, roles, tickets};
+use crate::KUBELET_LEVEL;
 use crate::command::AgentCondition;
 use crate::drain::{Drain, Draining};
 use crate::effect::{Change, Effect, Verdict};
@@ -33,7 +36,12 @@ pub(crate) fn drain(
     let known = ready_for(state, agent, actor)?;
     roles::known_to_all(state)?;
     let before = known.drain();
-    let since = before.map_or(now, |before| before.since);
+    if is_cordon(state, actor) && before.is_some() {
+        let becomes = None;
+        return Ok(DrainChange { agent, becomes });
+    }
+    let continued = before.filter(|before| !is_cordon(state, &before.actor));
+    let since = continued.map_or(now, |before| before.since);
     let drain = Drain {
         since,
         // Counted from the drain's start, so that repeating the call does not postpone it.
@@ -53,10 +61,24 @@ pub(crate) fn end_drain(
     actor: &str,
 ) -> Result<DrainChange, Rejection> {
     let known = ready_for(state, agent, actor)?;
-    Ok(DrainChange {
-        agent,
-        becomes: known.drain().map(|_| None),
-    })
+    let by_cordon = known.drain().map(|drain| is_cordon(state, &drain.actor));
+    let becomes = match (by_cordon, is_cordon(state, actor)) {
+        (Some(true), false) => {
+            let detail = format!(
+                "node '{}' is cordoned in Kubernetes; run kubectl uncordon. If the Node or the \
+                 framework no longer exists, drain the node yourself and cancel that drain",
+                known.node_name
+            );
+            return Err(Rejection::new(Code::InUse, detail));
+        }
+        (None, _) | (Some(false), true) => None,
+        (Some(_), _) => Some(None),
+    };
+    Ok(DrainChange { agent, becomes })
+}
+
+fn is_cordon(state: &State, actor: &str) -> bool {
+    state.level() >= KUBELET_LEVEL && actor == Drain::CORDON
 }
 
 fn ready_for<'a>(
@@ -126,9 +148,10 @@ pub(crate) fn cover(state: &mut State, ctx: &mut ApplyContext) {
     });
     let drained: Vec<(AgentId, Drain)> = drained.collect();
     for (agent, drain) in drained {
-        let free = state.names_on(agent);
-        let free = free.filter(|(framework, run)| state.ticket_of_run(*framework, run).is_none());
-        let free: Vec<(FrameworkId, RunId)> = free.cloned().collect();
+        let free = state.left_to_drain(agent);
+        let free = free.filter(|run| state.ticket_of_run(run.framework, &run.id).is_none());
+        let free: Vec<(FrameworkId, RunId)> =
+            free.map(|run| (run.framework, run.id.clone())).collect();
         for runs in free.chunks(ITEMS_OF_A_CALL) {
             let place = Place {
                 agent,

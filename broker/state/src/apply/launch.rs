@@ -124,8 +124,10 @@ pub(super) fn room_for(
         each_alone: false,
     };
     let mut judge = Judge::new(state, &launch);
-    if let Some((code, why)) = judge.here.unavailable.take() {
-        return Err(refused(code, why));
+    let is_adopted = state.adopts_growth(run, more);
+    judge.available(is_adopted)?;
+    if is_adopted {
+        return judge.take_adopted(more);
     }
     judge.within_limits(more)?;
     judge.take(more)
@@ -265,10 +267,8 @@ impl<'a> Judge<'a> {
         if crate::broken::launches_are_unchecked() {
             return refused(Code::Ok, String::new());
         }
-        if let Some((code, why)) = &self.here.unavailable {
-            return refused(*code, why.clone());
-        }
-        if let Err(verdict) = self.place(task) {
+        let is_adopted = self.state.adopts(&task.spec, &task.labels);
+        if let Err(verdict) = self.available(is_adopted).and_then(|()| self.place(task)) {
             return verdict;
         }
         let remaining = match self.remaining(task) {
@@ -277,12 +277,18 @@ impl<'a> Judge<'a> {
         };
         let charge = match self.within_limits(&task.resources) {
             Ok(charge) => charge,
+            Err(_) if is_adopted => Charge::of(&task.resources),
             Err(verdict) => return verdict,
         };
         if let Some(short) = self.pieces.shortage(&task.resources.counted) {
             return refused(Code::NotEnough, role_tree::too_few(self.state, short));
         }
-        if let Err(verdict) = self.take_kept(task) {
+        let taken = if is_adopted {
+            self.take_adopted(&task.resources)
+        } else {
+            self.take_kept(task)
+        };
+        if let Err(verdict) = taken {
             return verdict;
         }
         self.pieces.subtract(&task.resources.counted);
@@ -298,6 +304,32 @@ impl<'a> Judge<'a> {
             detail: String::new(),
             grant: None,
         }
+    }
+
+    /// Checks that the agent takes new work. For an adopted pod, it only has to be ready.
+    fn available(&self, is_adopted: bool) -> Result<(), LaunchVerdict> {
+        let Some((code, why)) = &self.here.unavailable else {
+            return Ok(());
+        };
+        let agent = self.state.agent(self.launch.agent);
+        if is_adopted && agent.is_some_and(|it| it.condition == AgentCondition::Ready) {
+            return Ok(());
+        }
+        Err(refused(*code, why.clone()))
+    }
+
+    /// Like [`Self::take`], but shared CPU, memory and disk may exceed what is left.
+    fn take_adopted(&mut self, wanted: &Resources) -> Result<(), LaunchVerdict> {
+        let before = self.here.left.clone();
+        self.here.left.add(&Resources {
+            cpu: wanted.shared_cpu(),
+            memory: wanted.memory,
+            disk: wanted.disk,
+            ..Resources::default()
+        });
+        let taken = self.take(wanted);
+        self.here.left = before;
+        taken.map(|()| self.here.left.saturating_subtract(wanted))
     }
 
     /// Checks that the run which the task replaces is replaceable, and by this task alone.

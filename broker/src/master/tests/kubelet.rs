@@ -1,0 +1,161 @@
+//! A kubelet's pods: entered beyond free room and quota, and spared by drains.
+
+use std::sync::Arc;
+
+use mete_model::container::{ContainerGroup, KUBELET_HANDLER};
+use mete_model::quota::RolePatch;
+use mete_model::task::{ADOPTED, NODE_OVERHEAD};
+use mete_model::{Code, Size, Span, TaskPhase};
+use mete_proto::kubelet::NODE_LABEL;
+use mete_state::{Command, Drain};
+
+use super::grants::{grant, task};
+use super::offers::audits;
+use super::overhead::victims;
+use super::quota::cores;
+use super::world::*;
+use crate::request::{AcceptLaunch, FrameworkAction};
+
+const OVERHEAD: &[&str] = &[ADOPTED, NODE_OVERHEAD];
+
+/// A paired node of 4 CPUs, and one framework. Role `owner` owns 2 CPUs.
+struct Node {
+    world: World,
+    agent: Agent,
+    framework: Framework,
+}
+
+impl Node {
+    /// Starts tasks, each with its role and CPU, a second apart.
+    fn with(tasks: &[(&str, &str, u64)]) -> Self {
+        let mut world = World::new();
+        world.labels.insert(NODE_LABEL.to_owned(), "n1".to_owned());
+        let agent = world.agent("n1", 4000);
+        let framework = world.framework("f", &["guest", "owner", "pods"]);
+        let mut node = Self { world, agent, framework };
+        for (name, role, milli) in tasks {
+            assert_eq!(node.launch(role, task(name, *milli)), Code::Ok);
+            node.world.second(&mut [&mut node.agent]);
+        }
+        let owns = RolePatch {
+            guarantee: cores(2000),
+            ..RolePatch::default()
+        };
+        node.world.change_role("owner", owns);
+        node
+    }
+
+    fn launch(&mut self, role: &str, launch: AcceptLaunch) -> Code {
+        let action = grant(role, self.world.id_of(&self.agent), vec![launch]);
+        launched(self.world.call(&mut self.framework, action))[0].code
+    }
+
+    fn pod(&mut self, name: &str, milli: u64, labels: &[&str]) -> Code {
+        let mut launch = task(name, milli);
+        let group = ContainerGroup {
+            handler: KUBELET_HANDLER.to_owned(),
+            ..ContainerGroup::default()
+        };
+        Arc::make_mut(&mut launch.spec).containers = Some(group.into());
+        let labels = labels.iter().map(|it| ((*it).to_owned(), String::new()));
+        launch.labels.extend(labels);
+        self.launch("pods", launch)
+    }
+
+    fn report(&mut self, name: &str, phase: TaskPhase) {
+        self.world.report(&self.agent, self.framework.id, name, phase);
+    }
+
+    /// The runs under notice after a few rounds.
+    fn victims(&mut self) -> String {
+        self.world.pass_alive(3000, &mut [&mut self.agent]);
+        let broken = self.world.read(mete_state::invariants::check);
+        assert!(broken.is_empty(), "{broken:?}");
+        let (patched, rebuilt) = audits(&self.world);
+        assert_eq!(patched, rebuilt);
+        victims(&self.world).join(" ")
+    }
+
+    fn set_drain(&mut self, actor: &str, drains: bool) -> Code {
+        let (agent, actor) = (self.world.id_of(&self.agent), actor.to_owned());
+        let (within, kill_grace) = (Span::minutes(1), Span::seconds(1));
+        let command = if drains {
+            Command::DrainAgent { agent, within, kill_grace, actor }
+        } else {
+            Command::EndDrain { agent, actor }
+        };
+        self.world.operate(command).map_or_else(|it| it.code(), |_| Code::Ok)
+    }
+}
+
+#[test]
+fn an_adopted_pod_preempts_only_the_borrowed_work_that_it_needs() {
+    let mut node = Node::with(&[("large", "guest", 1500), ("small", "guest", 500), ("owned", "owner", 2000)]);
+    assert_ne!(node.pod("new", 500, &[]), Code::Ok);
+    assert_eq!(node.pod("brief", 500, OVERHEAD), Code::Ok);
+    assert_eq!(node.victims(), "small");
+    node.report("brief", TaskPhase::Finished);
+    assert_eq!(node.victims(), "");
+
+    assert_eq!(node.pod("bound", 1000, &[ADOPTED]), Code::Ok);
+    assert_eq!(node.victims(), "large");
+    assert_eq!(node.pod("daemon", 2500, OVERHEAD), Code::Ok);
+    assert_eq!(node.victims(), "bound large small");
+}
+
+#[test]
+fn an_adopted_pod_overrides_limits_and_offers() {
+    let mut node = Node::with(&[]);
+    let limited = RolePatch {
+        limit: cores(100),
+        ..RolePatch::default()
+    };
+    node.world.change_role("pods", limited);
+    let mut other = node.world.framework("other", &["guest"]);
+    node.world.demand(&mut other, vec![claim("whole", "guest", 4000, 1)]);
+    assert_eq!(other.offers().len(), 1);
+    assert_eq!(node.pod("daemon", 1000, OVERHEAD), Code::Ok);
+    assert_eq!(rescinds_in(&other.hears()).len(), 1);
+    assert_eq!((node.victims().as_str(), other.offers().len()), ("", 0));
+    node.report("daemon", TaskPhase::Finished);
+    assert_eq!((node.victims().as_str(), other.offers().len()), ("", 1));
+}
+
+#[test]
+fn a_pod_grows_beyond_its_node_and_only_tasks_leave() {
+    let mut node = Node::with(&[("job", "guest", 3000)]);
+    assert_eq!(node.pod("web", 1000, &[ADOPTED]), Code::Ok);
+    node.report("web", TaskPhase::Running);
+    let size = Box::new(Size {
+        resources: cpu(5000),
+        ..Size::default()
+    });
+    let resize = FrameworkAction::Resize { run: run("web"), size };
+    node.world.call(&mut node.framework, resize).unwrap();
+    assert_eq!(node.victims(), "job");
+}
+
+#[test]
+fn a_cordon_spares_all_pods_and_a_drain_only_overhead() {
+    let mut node = Node::with(&[("job", "guest", 1000)]);
+    assert_eq!(node.set_drain(Drain::CORDON, true), Code::Ok);
+    assert_eq!(node.pod("web", 1000, &[ADOPTED]), Code::Ok);
+    assert_eq!(node.pod("daemon", 1000, OVERHEAD), Code::Ok);
+    assert_eq!(node.set_drain("ops", false), Code::InUse);
+    assert_eq!(node.victims(), "job");
+    assert_eq!(node.set_drain(Drain::CORDON, false), Code::Ok);
+    assert_eq!(node.victims(), "");
+
+    for (actor, drains) in [(Drain::CORDON, true), ("ops", true), (Drain::CORDON, true), (Drain::CORDON, false)] {
+        assert_eq!(node.set_drain(actor, drains), Code::Ok);
+    }
+    assert_eq!(node.victims(), "job web");
+    node.report("job", TaskPhase::Finished);
+    node.report("web", TaskPhase::Finished);
+    let agent = node.world.id_of(&node.agent);
+    assert!(node.world.read(|state| state.is_drained(agent)));
+
+    node.world.labels.clear();
+    node.agent = node.world.agent("unpaired", 1000);
+    assert_eq!(node.set_drain(Drain::CORDON, true), Code::Denied);
+}
