@@ -1,7 +1,11 @@
 //! The framework's part of `mete why pod`: a pod's unsupported fields, the scheduler's message, and
 //! the name of its claim. The command combines this with the masters' answer.
 //!
-//! The extender's listener serves it as `GET /pods/NAMESPACE/NAME`, and [`ask`] is the client.
+//! The extender's listener serves it as `GET /pods/NAMESPACE/NAME`, and [`ask`] is the client. Where
+//! users cannot call that listener, [`read`] gets the pod from the API server, and [`mention`] finds
+//! its claim at the masters.
+
+mod names;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +17,15 @@ use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
+use kube::config::KubeConfigOptions;
+use kube::{Api, Client};
 use mete_sdk::Code;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
-use crate::demand::{claim_name, is_ours};
+pub(crate) use self::names::name_pods;
+pub use self::names::{Mention, mention};
+use crate::demand::claim_name;
 use crate::dra::demand_of;
 use crate::pod::fields::{is_over, is_waiting, namespace_and_name, node_of};
 use crate::pod::{NodeInfo, shape_of, task_of};
@@ -25,6 +33,11 @@ use crate::shared::Shared;
 
 /// The label of a framework that serves this endpoint.
 pub const SERVES: (&str, &str) = (mete_client::admin::SERVES_LABEL, "pods");
+
+/// The label of a framework that shares nodes with kubelets. Its value is the scheduler's name.
+pub const SCHEDULER_LABEL: &str = "scheduler";
+
+const DEFAULT_SCHEDULER: &str = "default-scheduler";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -55,13 +68,13 @@ pub struct Obstacle {
     pub detail: String,
 }
 
-/// Why [`ask`] failed.
+/// Why [`ask`] or [`read`] failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unknown {
     /// There is no such pod.
     #[error("there is no such pod")]
     NoPod,
-    /// The framework does not answer.
+    /// The framework or the API server does not answer.
     #[error("{0}")]
     Away(String),
 }
@@ -81,17 +94,46 @@ pub(crate) async fn pod(
             .cloned()
     };
     let pod = found.ok_or(StatusCode::NOT_FOUND)?;
-    let shape = demand_of(&shared, &pod).filter(|_| is_ours(&pod));
+    let shape = demand_of(&shared, &pod).filter(|_| shared.is_ours(&pod));
     let claim = shape.map(|shape| claim_name(&shared, &pod, &shape));
-    let status = pod.status.as_ref();
-    let phase = status.and_then(|status| status.phase.clone());
+    let scheduler = shared.config.scheduler_name();
     Ok(Json(Known {
-        phase: phase.unwrap_or_else(|| "Pending".to_owned()),
-        node: node_of(&pod).map(str::to_owned),
         is_elsewhere: node_of(&pod).is_some_and(|node| !shared.nodes.contains(node)),
         claim,
-        obstacles: obstacles(&pod, &shared.config.session.name),
+        ..describe(&pod, scheduler, !shared.is_kubelet_mode())
     }))
+}
+
+/// Reads a pod with the user's kubeconfig, and returns what follows from the object alone.
+/// `scheduler` is the framework's [`SCHEDULER_LABEL`].
+///
+/// # Errors
+/// See [`Unknown`].
+pub async fn read(scheduler: Option<&str>, namespace: &str, name: &str) -> Result<Known, Unknown> {
+    let away = |why: &dyn std::fmt::Display| Unknown::Away(why.to_string());
+    let is_plain = |sign: char| sign.is_ascii_alphanumeric() || "-.".contains(sign);
+    let is_name = |text: &str| text.starts_with(char::is_alphanumeric) && text.chars().all(is_plain);
+    if !is_name(namespace) || !is_name(name) {
+        return Err(Unknown::NoPod);
+    }
+    let config = kube::Config::from_kubeconfig(&KubeConfigOptions::default()).await;
+    let client = Client::try_from(config.map_err(|error| away(&error))?);
+    let pods: Api<Pod> = Api::namespaced(client.map_err(|error| away(&error))?, namespace);
+    let found = tokio::time::timeout(CALL_TIMEOUT, pods.get_opt(name)).await;
+    let found = found.map_err(|_late| away(&"the API server timed out"))?;
+    let pod = found.map_err(|error| away(&error))?.ok_or(Unknown::NoPod)?;
+    let is_virtual = scheduler.is_none();
+    Ok(describe(&pod, scheduler.unwrap_or(DEFAULT_SCHEDULER), is_virtual))
+}
+
+fn describe(pod: &Pod, scheduler: &str, is_virtual: bool) -> Known {
+    let phase = pod.status.as_ref().and_then(|status| status.phase.clone());
+    Known {
+        phase: phase.unwrap_or_else(|| "Pending".to_owned()),
+        node: node_of(pod).map(str::to_owned),
+        obstacles: obstacles(pod, scheduler, is_virtual),
+        ..Known::default()
+    }
 }
 
 fn obstacle(code: Code, detail: impl Into<String>) -> Obstacle {
@@ -102,7 +144,7 @@ fn obstacle(code: Code, detail: impl Into<String>) -> Obstacle {
 }
 
 /// The obstacles that follow from a pod's spec and status.
-fn obstacles(pod: &Pod, framework: &str) -> Vec<Obstacle> {
+fn obstacles(pod: &Pod, scheduler: &str, is_virtual: bool) -> Vec<Obstacle> {
     let mut all = troubles(pod);
     let (Some(spec), false) = (&pod.spec, is_over(pod)) else {
         return all;
@@ -119,14 +161,16 @@ fn obstacles(pod: &Pod, framework: &str) -> Vec<Obstacle> {
         let text = format!("the pod has scheduling gates: {}", gates.join(", "));
         all.push(obstacle(Code::Held, text));
     }
-    if is_waiting(pod) && !is_ours(pod) {
-        let other = spec.scheduler_name.as_deref().unwrap_or_default();
+    let used = spec.scheduler_name.as_deref().unwrap_or(DEFAULT_SCHEDULER);
+    if is_waiting(pod) && used != scheduler {
         let text = format!(
-            "the pod uses scheduler {other}, which does not call {framework} as its extender"
+            "mete does not schedule the pod: its schedulerName is {used}, not {scheduler}"
         );
         all.push(obstacle(Code::Unsupported, text));
     }
     match shape_of(pod) {
+        // A kubelet supports every field.
+        _ if !is_virtual => {}
         Err(why) => all.push(obstacle(Code::Invalid, why.to_string())),
         Ok(_) => {
             let cannot = task_of(pod, &NodeInfo::default()).err();
@@ -227,7 +271,7 @@ mod tests {
             { "type": "PodScheduled", "status": "False", "message": said },
         ]}});
         let pod: Pod = serde_json::from_value(pod).expect("a pod");
-        let all = obstacles(&pod, "kubernetes").into_iter();
+        let all = obstacles(&pod, DEFAULT_SCHEDULER, true).into_iter();
         all.map(|obstacle| obstacle.code).collect()
     }
 

@@ -1,17 +1,18 @@
-//! `mete why pod`: combines the leader's explanation of a pod's task or claim with what the
-//! Kubernetes framework knows about the pod.
+//! `mete why pod`: combines the leader's explanation of a pod's task or claim with what
+//! Kubernetes knows about the pod.
 
-use mete_client::security::Credentials;
-use mete_kubernetes::why::{self, Known, Unknown};
+mod lookup;
+
+use mete_kubernetes::why::Known;
 use mete_model::Code;
 use mete_proto::admin::v1::{Filter, Kind, Task};
 use mete_proto::explain::v1::{ExplainResponse, Help, Reason, Subject};
 
+use self::lookup::known;
 use super::{ask, reason};
-use crate::cli::framework;
 use crate::cli::support::client::Client;
 use crate::cli::task::{self, run_name};
-use crate::error::{CliError, Outcome};
+use crate::error::Outcome;
 use crate::output::display;
 
 /// The namespace of a pod that is named without one.
@@ -20,15 +21,14 @@ const DEFAULT_NAMESPACE: &str = "default";
 /// Explains the pod `NAMESPACE/NAME`, or `NAME`.
 ///
 /// # Errors
-/// `NOT_FOUND`, `FRAMEWORK_AWAY`, the refusal of a master, or `UNSUPPORTED` for a pod without a
-/// task in a secure cluster.
+/// `NOT_FOUND`, `FRAMEWORK_AWAY`, `UNREACHABLE`, or the refusal of a master.
 pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome<ExplainResponse> {
     let (namespace, name) = pod.split_once('/').unwrap_or((DEFAULT_NAMESPACE, pod));
     let title = format!("{namespace}/{name}");
     let task = newest(client, namespace, name).await?;
     if let Some(task) = task.as_ref().filter(|task| task.ended_ms == 0) {
         let mut answer = placed(client, task, &title).await?;
-        // Only the framework knows the containers' state. Its absence is not an error here.
+        // Only Kubernetes knows the containers' state. Its absence is not an error here.
         let known = known(client, namespace, name).await.unwrap_or_default();
         let troubles = known
             .obstacles
@@ -76,49 +76,6 @@ async fn placed(client: &Client, task: &Task, title: &str) -> Outcome<ExplainRes
     Ok(answer)
 }
 
-/// Asks the connected Kubernetes frameworks about the pod.
-async fn known(client: &Client, namespace: &str, name: &str) -> Outcome<Known> {
-    if Credentials::of_process().is_some() {
-        let sentence = format!("pod {namespace}/{name} has no task: it is pending or unknown");
-        return Err(CliError::new(Code::Unsupported, sentence)
-            .fact("in a secure cluster, only Kubernetes shows a pod that has no task")
-            .next(
-                format!("kubectl describe pod {name} -n {namespace}"),
-                "see the reason in its events",
-            ));
-    }
-    let (label, value) = why::SERVES;
-    let filter = Filter {
-        labels: [(label.to_owned(), value.to_owned())].into(),
-        ..Filter::default()
-    };
-    let (_, objects) = client.cluster.list(Kind::Framework, filter).await?;
-    let frameworks = objects.into_iter().filter_map(framework::of);
-    let mut last = CliError::new(Code::FrameworkAway, "no Kubernetes framework is connected")
-        .next("mete kube start", "start one for this cluster");
-    for framework in frameworks.filter(|it| it.state == "connected") {
-        match why::ask(&framework.service_address, namespace, name).await {
-            Ok(known) => {
-                // The masters know claims by their framework.
-                let claim = known
-                    .claim
-                    .map(|claim| format!("{}/{claim}", framework.name));
-                return Ok(Known { claim, ..known });
-            }
-            Err(Unknown::NoPod) => {
-                let sentence = format!("pod {name} not found in namespace {namespace}");
-                last = CliError::new(Code::NotFound, sentence)
-                    .next("kubectl get pods -A", "list the pods");
-            }
-            Err(Unknown::Away(why)) => {
-                let sentence = "the Kubernetes framework does not answer";
-                last = CliError::new(Code::Unreachable, sentence).fact(why);
-            }
-        }
-    }
-    Err(last)
-}
-
 async fn waiting(
     client: &Client,
     known: &Known,
@@ -135,6 +92,9 @@ async fn waiting(
             "node",
             format!("the pod is on node {node}, which mete does not manage"),
         )),
+        Some(node) if ["Succeeded", "Failed"].contains(&known.phase.as_str()) => {
+            reasons.push(reason("OK", "node", format!("the pod has ended on node {node}")));
+        }
         Some(node) if reasons.is_empty() => {
             let detail =
                 format!("the pod is bound to {node} but has no grant; see mete node show {node}");

@@ -1,0 +1,153 @@
+//! Keeps the cordon of each Node and the drain of its agent in step.
+//!
+//! Each side records whether it only follows the other: the Node in an annotation, and the masters
+//! in the drain. A state that follows is undone with its cause and is never a cause itself, so the
+//! loop needs no memory and cannot oscillate.
+
+use std::error::Error;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::Node;
+use kube::api::{Patch, PatchParams};
+use kube::{Api, ResourceExt as _};
+use mete_client::admin::admin;
+use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
+use mete_proto::admin::v1::{CordonNodeRequest, Node as Agent};
+use mete_sdk::Connection;
+use serde_json::json;
+use tonic::transport::Channel;
+
+use crate::shared::Shared;
+use crate::util::ignore_stale;
+
+/// Node annotation: the cordon follows a drain of the agent.
+const CORDONED: &str = "mete/cordoned";
+
+/// Minimum and maximum interval between two passes. It grows with the time that listing takes.
+const SYNC_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// The next change for a Node and its agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    SetCordon(bool),
+    SetDrain(bool),
+}
+
+/// Follows the paired agents on whichever master leads.
+pub(crate) async fn run(shared: &Shared) {
+    let mut connection = shared.session.connection();
+    loop {
+        let current = connection.borrow_and_update().clone();
+        let work = async {
+            if let Connection::Connected { address } = &current
+                && let Err(error) = follow(shared, address).await
+            {
+                tracing::warn!(%error, "cannot list the paired agents; retrying");
+            }
+            tokio::time::sleep(SYNC_INTERVAL.1).await;
+        };
+        tokio::select! {
+            () = work => {}
+            Ok(()) = connection.changed() => {}
+        }
+    }
+}
+
+async fn follow(shared: &Shared, address: &str) -> Result<(), Failure> {
+    let mut masters = admin(shared.config.session.dial.dial(address).await?);
+    let (shortest, longest) = SYNC_INTERVAL;
+    loop {
+        let begun = Instant::now();
+        tokio::time::timeout(CALL_TIMEOUT, shared.paired.refresh(&mut masters)).await??;
+        let mut pause = (begun.elapsed() * 20).clamp(shortest, longest);
+        let nodes = shared.watched.get().map(|watched| watched.nodes());
+        for node in nodes.unwrap_or_default() {
+            let name = node.name_any();
+            if let Some(agent) = shared.paired.get(&name)
+                && let Err(error) = sync(shared, &mut masters, &node, &agent).await
+            {
+                tracing::warn!(%error, node = name, "cannot pass on a cordon or drain; retrying");
+                pause = longest;
+            }
+        }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+fn next_step(node: &Node, agent: &Agent) -> Option<Step> {
+    let is_cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
+    if agent.drain_deadline_ms.is_some() && !agent.drained_by_cordon {
+        (!is_cordoned).then_some(Step::SetCordon(true))
+    } else if node.annotations().contains_key(CORDONED) {
+        Some(Step::SetCordon(false))
+    } else {
+        (is_cordoned != agent.drained_by_cordon).then_some(Step::SetDrain(is_cordoned))
+    }
+}
+
+async fn sync(
+    shared: &Shared,
+    masters: &mut AdminServiceClient<Channel>,
+    node: &Node,
+    agent: &Agent,
+) -> Result<(), Failure> {
+    match next_step(node, agent) {
+        None => {}
+        Some(Step::SetCordon(cordoned)) => {
+            // The version keeps a cordon that somebody has just set from being marked as ours.
+            let patch = Patch::Merge(json!({
+                "metadata": {
+                    "resourceVersion": node.resource_version(),
+                    "annotations": { CORDONED: cordoned.then_some("by mete node drain") },
+                },
+                "spec": { "unschedulable": cordoned },
+            }));
+            let nodes: Api<Node> = Api::all(shared.client.clone());
+            let name = node.name_any();
+            ignore_stale(nodes.patch(&name, &PatchParams::default(), &patch).await)?;
+        }
+        Some(Step::SetDrain(cordoned)) => {
+            let request = CordonNodeRequest {
+                node: agent.agent_id.clone(),
+                cordoned,
+                within_ms: shared.config.cordon_grace.as_millis().try_into()?,
+            };
+            tokio::time::timeout(CALL_TIMEOUT, masters.cordon_node(request)).await??;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Step::{SetCordon, SetDrain};
+    use super::*;
+
+    #[test]
+    fn only_a_state_that_follows_is_undone() {
+        let agents = [(None, false), (Some(1), true), (Some(1), false)];
+        let agents = agents.map(|(drain_deadline_ms, drained_by_cordon)| Agent {
+            drain_deadline_ms,
+            drained_by_cordon,
+            ..Agent::default()
+        });
+        // The steps without a drain, with a cordon's, and with an operator's.
+        let steps = |unschedulable: bool, annotation: &str| {
+            let node = json!({
+                "metadata": { "annotations": { annotation: "" } },
+                "spec": { "unschedulable": unschedulable },
+            });
+            let node: Node = serde_json::from_value(node).expect("a Node");
+            agents.each_ref().map(|agent| next_step(&node, agent))
+        };
+        let (cordon, uncordon) = (Some(SetCordon(true)), Some(SetCordon(false)));
+        assert_eq!(steps(false, "other"), [None, Some(SetDrain(false)), cordon]);
+        assert_eq!(steps(true, "other"), [Some(SetDrain(true)), None, None]);
+        assert_eq!(steps(true, CORDONED), [uncordon, uncordon, None]);
+        assert_eq!(steps(false, CORDONED), [uncordon, uncordon, cordon]);
+    }
+}
