@@ -195,10 +195,15 @@ async fn kubelet(flags: &KubeManifests, given: &Kube, globals: &Globals) -> Outc
     let mut settings = flags.settings(old.as_ref().map_or(&BTreeMap::new(), |it| &it.variables))?;
     let is_selected = !globals.masters.is_empty() || globals.context.is_some();
     let is_unknown = old.is_none() && token.is_none();
-    if is_selected || is_unknown {
-        settings.masters = context::choose(&globals.masters, globals.context.as_deref())?.masters;
-    } else if let Some(token) = &token {
+    if let Some(token) = &token {
         settings.masters.clone_from(&token.masters);
+    }
+    if is_selected || is_unknown {
+        let chosen = context::choose(&globals.masters, globals.context.as_deref())?.masters;
+        // A shell on a master's machine may select it by loopback, which is not meant for pods.
+        if is_unknown || require_routable(&chosen).is_ok() {
+            settings.masters = chosen;
+        }
     }
     if is_unknown && Credentials::discover(&settings.masters, None).is_some() {
         return Err(CliError::flag("--token", "is required for the first installation in a secure cluster")
