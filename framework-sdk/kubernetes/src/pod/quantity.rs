@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 const MAX_DIGITS: usize = 9;
 
 /// In thousandths, rounded up; `None` for what is no amount.
-pub(super) fn milli(quantity: &Quantity) -> Option<u64> {
+pub(crate) fn milli(quantity: &Quantity) -> Option<u64> {
     read(&quantity.0, 1000)
 }
 
