@@ -17,13 +17,13 @@ const GROUPS: &str = "root:x:0:\nnogroup:x:65534:\nuser-defined-in-image:x:1000:
     group-defined-in-image:x:50000:user-defined-in-image\n";
 
 /// The suite knows busybox's shell by its words, and has it pass on variables of any name. Where it
-/// is built to forget those, another one does that. It also prefers its own `nc`, without UDP.
+/// is built to forget those, another one does that. It also prefers its own, limited `nc`.
 const SHELL: &str = r#"#!/bin/bash
 shell=busybox
 while read -r -d '' variable; do
   [[ $variable =~ ^[A-Za-z_][A-Za-z_0-9]*= ]] || shell=bash
 done < /proc/self/environ
-[[ $* == *"nc -u"* ]] && shell=bash
+[[ $* == *"nc -"* ]] && shell=bash
 exec -a "$0" /bin/$shell "$@"
 "#;
 
@@ -50,8 +50,10 @@ pub fn images(programs: &Path, etcd: &Path, at: &Path) -> Vec<Image> {
     }
     symlink("agnhost", agnhost.join("agnhost-2")).expect("writable");
     std::fs::create_dir_all(agnhost.join("uploads")).expect("writable");
-    // Files that its web server is asked for.
-    std::fs::write(agnhost.join("localhost.crt"), "there").expect("writable");
+    // Files of its web servers.
+    let certificate = "req -x509 -nodes -subj /CN=localhost -keyout localhost.key -out localhost.crt";
+    let made = Command::new("openssl").args(certificate.split(' ')).current_dir(&agnhost).output();
+    assert!(made.expect("openssl starts").status.success());
     std::fs::write(agnhost.join("data.json"), r#"{"image": "nautilus.jpg"}"#).expect("writable");
     put(
         &programs.join("sample-apiserver"),

@@ -1,114 +1,107 @@
-//! The table of specs: what became of each at a kubelet and at a node of mete, and why it fails.
+//! The committed table of each spec's result on each cluster.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use anyhow::{Result, bail};
 
-const HEAD: &str = "spec\tkubelet\tmete\treason";
+use super::reports::Outcomes;
+
+const HEAD: &str = "spec\tkubelet\tshared\tvirtual\treason";
 const PASSED: &str = "passed";
 const FAILED: &str = "failed";
+const NOT_RUN: &str = "not run";
 
-/// The kind of node that the suite runs on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Side {
-    Mete,
+/// A cluster that the suite runs on, in the order of the columns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Cluster {
+    /// Two kubelets without mete
     Kubelet,
+    /// Two kubelets, with every namespace mapped to mete
+    Shared,
+    /// One virtual node
+    Virtual,
 }
 
-impl Side {
-    pub(crate) fn name(self) -> &'static str {
+impl Cluster {
+    pub(super) const ALL: [Self; 3] = [Self::Kubelet, Self::Shared, Self::Virtual];
+
+    pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Mete => "mete",
             Self::Kubelet => "kubelet",
+            Self::Shared => "shared",
+            Self::Virtual => "virtual",
         }
     }
 }
 
-/// The result of one spec.
 #[derive(Debug)]
-pub(crate) struct Outcome {
-    pub(crate) spec: String,
-    pub(crate) passed: bool,
-    /// The start of the failure message.
-    pub(crate) why: String,
-}
-
-#[derive(Debug, Default, PartialEq, Eq)]
 struct Row {
-    kubelet: String,
-    mete: String,
+    results: [String; 3],
+    /// Why the spec fails or is not run somewhere. It is edited in the file.
     reason: String,
 }
 
-/// The whole table; specs that were never run are not in it.
-#[derive(Debug, Default)]
-pub(crate) struct Table(BTreeMap<String, Row>);
+impl Default for Row {
+    fn default() -> Self {
+        Self {
+            results: [NOT_RUN; 3].map(str::to_owned),
+            reason: String::new(),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Table(BTreeMap<String, Row>);
 
 impl Table {
-    /// Reads its text; an empty one is a table without rows.
-    ///
-    /// # Errors
-    /// A line has not four columns.
-    pub(crate) fn read(text: &str) -> Result<Self> {
+    pub(super) fn read(text: &str) -> Result<Self> {
         let lines = text.lines().skip(1).map(|line| {
-            let columns: Vec<&str> = line.split('\t').collect();
-            let [spec, kubelet, mete, reason] = columns[..] else {
-                bail!("not four columns: {line}");
+            let columns: Vec<String> = line.split('\t').map(str::to_owned).collect();
+            let Ok([spec, results @ .., reason]) = <[String; 5]>::try_from(columns) else {
+                bail!("not five columns: {line}");
             };
-            let row = Row {
-                kubelet: kubelet.to_owned(),
-                mete: mete.to_owned(),
-                reason: reason.to_owned(),
-            };
-            Ok((spec.to_owned(), row))
+            Ok((spec, Row { results, reason }))
         });
         lines.collect::<Result<_>>().map(Self)
     }
 
-    /// Takes what became of specs on one side. Gives those that fail at mete although they pass at
-    /// the kubelet, or have passed at mete before. What has passed once stays so in the table.
-    pub(crate) fn take(&mut self, side: Side, results: &[Outcome]) -> Vec<String> {
-        let mut lost = Vec::new();
-        for result in results {
-            let row = self.0.entry(result.spec.clone()).or_default();
-            let is_mete = side == Side::Mete;
-            let cell = if is_mete {
-                &mut row.mete
-            } else {
-                &mut row.kubelet
-            };
-            if result.passed {
-                PASSED.clone_into(cell);
-                if is_mete {
-                    row.reason.clear();
-                }
-            } else if cell != PASSED {
-                FAILED.clone_into(cell);
+    /// Adds and removes rows, so that there is one for each of these specs.
+    pub(super) fn set_specs(&mut self, specs: Vec<String>) {
+        self.0.retain(|spec, _| specs.contains(spec));
+        for spec in specs {
+            self.0.entry(spec).or_default();
+        }
+    }
+
+    /// Records a run, and returns its regressions: the specs that failed with mete although they
+    /// passed there before, or pass without mete and have no reason. A recorded pass is kept, so
+    /// that a regression also fails the next run.
+    pub(super) fn record(&mut self, cluster: Cluster, outcomes: &Outcomes) -> Vec<String> {
+        let mut regressions = Vec::new();
+        for (spec, failure) in outcomes {
+            let Row { results, reason } = self.0.entry(spec.clone()).or_default();
+            let has_passed = results[cluster as usize] == PASSED;
+            let is_explained = reason.contains(&format!("{}: ", cluster.name()));
+            let must_pass = has_passed || (results[Cluster::Kubelet as usize] == PASSED && !is_explained);
+            if failure.is_some() && must_pass && cluster != Cluster::Kubelet {
+                regressions.push(spec.clone());
             }
-            let fails_here = if is_mete {
-                !result.passed
-            } else {
-                row.mete == FAILED
-            };
-            if fails_here && (row.mete == PASSED || row.kubelet == PASSED) {
-                lost.push(result.spec.clone());
+            let result = if has_passed || failure.is_none() { PASSED } else { FAILED };
+            result.clone_into(&mut results[cluster as usize]);
+            if *results == [PASSED; 3] {
+                reason.clear();
             }
         }
-        lost
+        regressions
     }
 }
 
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{HEAD}")?;
-        for (spec, row) in &self.0 {
-            let Row {
-                kubelet,
-                mete,
-                reason,
-            } = row;
-            writeln!(f, "{spec}\t{kubelet}\t{mete}\t{reason}")?;
+        for (spec, Row { results, reason }) in &self.0 {
+            writeln!(f, "{spec}\t{}\t{reason}", results.join("\t"))?;
         }
         Ok(())
     }
@@ -119,20 +112,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_passed_stays_and_is_told_when_it_fails() {
-        let text = format!("{HEAD}\na\tpassed\tpassed\t\nb\tpassed\tfailed\tno such thing\n");
-        let mut table = Table::read(&text).expect("a table");
-        let outcome = |spec: &str, passed| Outcome {
-            spec: spec.to_owned(),
-            passed,
-            why: String::new(),
-        };
-        let now = [outcome("a", false), outcome("b", true), outcome("c", false)];
-        assert_eq!(table.take(Side::Mete, &now), ["a"]);
-        let wanted = "a\tpassed\tpassed\t\nb\tpassed\tpassed\t\nc\t\tfailed\t\n";
-        assert_eq!(table.to_string(), format!("{HEAD}\n{wanted}"));
-        let there = [outcome("a", false), outcome("c", true)];
-        assert_eq!(table.take(Side::Kubelet, &there), ["c"]);
+    fn reports_regressions_and_lists_specs_that_did_not_run() {
+        let text = |rows: &str| format!("{HEAD}\n{}\n", rows.replace(',', "\t"));
+        let before = "a,failed,passed,passed,\nb,passed,failed,passed,shared: old\n\
+            c,passed,not run,failed,virtual: why\nd,passed,failed,passed,shared: why\n\
+            removed,passed,passed,passed,";
+        let mut table = Table::read(&text(before)).expect("a table");
+        table.set_specs(["a", "b", "c", "d", "e"].map(str::to_owned).into());
+        let outcomes = ["a", "b", "c", "d"].map(|it| (it.to_owned(), (it != "b").then(String::new)));
+        assert_eq!(table.record(Cluster::Shared, &outcomes.into()), ["a", "c"]);
+        let after = "a,failed,passed,passed,\nb,passed,passed,passed,\n\
+            c,passed,failed,failed,virtual: why\nd,passed,failed,passed,shared: why\n\
+            e,not run,not run,not run,";
+        assert_eq!(table.to_string(), text(after));
         assert!(Table::read("head\nonly one").is_err());
     }
 }
