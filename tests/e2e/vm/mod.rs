@@ -5,6 +5,7 @@
 
 mod cpus;
 mod huge_pages;
+mod kubelet;
 mod memory;
 mod package;
 mod slices;
