@@ -65,6 +65,8 @@ fn other<S: Daemon>(setting: &Setting<S>) -> Vec<String> {
                 "stop-first",
                 "7",
                 "7MiB",
+                "off",
+                "kubelet",
             ];
             let taken = |text: &&&str| {
                 let mut settings = S::default();
