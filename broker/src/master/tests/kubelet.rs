@@ -31,7 +31,11 @@ impl Node {
         let mut world = World::new();
         world.labels.insert(NODE_LABEL.to_owned(), "n1".to_owned());
         let agent = world.agent("n1", 4000);
-        let framework = world.framework("f", &["guest", "owner", "pods"]);
+        let roles = ["guest", "owner", "pods"];
+        for role in roles {
+            world.set_role(role);
+        }
+        let framework = world.framework("f", &roles);
         let mut node = Self { world, agent, framework };
         for (name, role, milli) in tasks {
             assert_eq!(node.launch(role, task(name, *milli)), Code::Ok);
