@@ -18,11 +18,12 @@ pub(super) struct Fixture {
     _gpus: (GpuNode, Site),
 }
 
-/// Locks each visible GPU until the workload's end, by listening on a port of the node. The report
+/// Locks each usable GPU until the workload's end, by listening on a port of the node. The report
 /// has each GPU's minor number, after an error message if the GPU was locked already.
 fn script(name: &str) -> String {
     format!(
         "cd {REPORTS}; for gpu in /dev/nvidia[0-9]; do n=${{gpu#/dev/nvidia}}
+         cat $gpu 2>&1 | grep -q 'not permitted' && continue
          busybox httpd -p 127.0.0.1:700$n; echo $n; done > {name}.new 2>&1; mv {name}.new {name}"
     )
 }
@@ -82,7 +83,7 @@ impl Fixture {
         let text = std::fs::read_to_string(self.bed.node_path("n1", REPORTS).join(name)).ok()?;
         let index = |line: &str| MINORS.iter().position(|minor| line.parse() == Ok(*minor));
         let uuids: Option<_> = text.lines().map(|line| index(line).map(uuid)).collect();
-        assert!(uuids.is_some(), "{name} has no GPU of its own: {text}");
+        assert!(uuids.is_some() && !text.is_empty(), "{name} has no GPU of its own: {text}");
         uuids
     }
 
@@ -98,13 +99,13 @@ impl Fixture {
         assert!(seen.len() == 1 && task.contains(&seen[0]), "{name} sees {seen:?}: {task}");
     }
 
-    /// Waits until this many of the agent's devices with `text` in their description are healthy.
+    /// Waits until this many of the agent's devices with `text` in their id are healthy.
     pub(super) fn wait_for_devices(&self, text: &str, count: usize) {
         poll(&format!("{count} devices with {text}"), || {
             let node = self.bed.site.json(&["node", "show", &self.bed.site.node("n1")]);
             let all = &node.one()["devices"];
             let found = all.as_array().into_iter().flatten();
-            let found = found.filter(|it| it["healthy"] == true && it.to_string().contains(text));
+            let found = found.filter(|it| it["healthy"] == true && it["id"].to_string().contains(text));
             holds(found.count() == count, || all.to_string())
         });
     }
