@@ -59,15 +59,17 @@ fn a_gang_of_four_waits_while_three_fit_and_then_starts_whole() {
     until_refused(&bed, "a1", "waits for 1 more");
     apply(&bed, "a4", of_four);
     until_refused(&bed, "a1", "waits for room for 4");
-    let why = bed.site.cli("why pod default/a1").to_string();
-    assert!(why.contains("GANG_BELOW_MINIMUM") && why.contains("cpu"), "{why}");
+    within(TIMEOUT, "the masters' explanation", || {
+        let why = bed.site.cli("why pod default/a1").to_string();
+        holds(why.contains("GANG_BELOW_MINIMUM") && why.contains("but only 3 fit"), || why)
+    });
     assert_nothing_is_held(&bed);
 
     // Without a scheduler, gangs get no further than their grant. One that loses a pod returns it.
     apply(&bed, "b1 b2 b3 b4 b5", of_four);
     until_refused(&bed, "b5", "waits for room for 4");
     bed.site.kill("scheduler");
-    bed.site.cli("cancel blocker").done();
+    bed.site.cli("batch cancel blocker-1").done();
     until_tasks(&bed, "ml", 4);
     bed.kubectl("delete pod a4");
     within(TIMEOUT, "the other gang's grant", || {
@@ -138,4 +140,20 @@ fn members_keep_their_anti_affinity_and_get_their_resource_claims() {
         pod
     });
     until_running(&bed, "c1 c2 c3");
+}
+
+#[test]
+fn no_member_is_bound_while_one_waits_for_its_volume() {
+    let Some(bed) = Bed::start(Options { nodes: 1, kube_flags: MAPPED, ..Options::default() }) else { return };
+    bed.apply(json!({ "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": { "name": "never" },
+        "provisioner": "example.com/absent", "volumeBindingMode": "WaitForFirstConsumer" }));
+    let claim = json!({ "storageClassName": "never", "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } });
+    let mut stuck = member("a2", "2", "10m");
+    stuck["spec"]["volumes"] = json!([{ "name": "data", "ephemeral": { "volumeClaimTemplate": { "spec": claim } } }]);
+    bed.apply(member("a1", "2", "10m"));
+    bed.apply(stuck);
+    until_tasks(&bed, "ml", 2);
+    until_refused(&bed, "a1", "waits until all its pods can be bound");
+    until_refused(&bed, "a1", "TIMED_OUT: pod a2 on n1");
+    assert_nothing_is_held(&bed);
 }
