@@ -39,10 +39,10 @@ fn start() -> Option<Stage> {
 fn the_proxy_is_used_except_for_loopback(stage: &mut Stage) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let proxy = format!("http://{}", listener.local_addr().expect("an address"));
-    let (sender, requests) = std::sync::mpsc::channel();
+    let (sender, requests) = std::sync::mpsc::sync_channel(1);
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let _unread = sender.send(BufReader::new(stream).lines().next().and_then(Result::ok));
+            let _unread = sender.try_send(BufReader::new(stream).lines().next().and_then(Result::ok));
         }
     });
     let local = std::fs::read_to_string(stage.plane.kubeconfig()).expect("readable");
