@@ -12,7 +12,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for (folder, names) in [
         (
             "kubelet",
-            ["deviceplugin", "dra", "draplugin", "pluginregistration", "podresources"].as_slice(),
+            [
+                "deviceplugin",
+                "dra",
+                "draplugin",
+                "pluginregistration",
+                "podresources",
+            ]
+            .as_slice(),
         ),
         ("cri", &["runtime"]),
         ("nri", &["plugin"]),

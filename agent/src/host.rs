@@ -227,7 +227,10 @@ impl NodeHost {
         let devices = self.run_devices.devices();
         let is_pod = mete_proto::kubelet::is_pod(&start.spec);
         if !is_pod && launch.containers.is_some() && self.kubelet.shares_runtime() {
-            return self.fail(start.key.clone(), Ending::PrepareFailed(SHARED_RUNTIME.to_owned()));
+            return self.fail(
+                start.key.clone(),
+                Ending::PrepareFailed(SHARED_RUNTIME.to_owned()),
+            );
         }
         if !is_pod && let Err(text) = devices.finish_launch(&start.resources.devices, &mut launch) {
             return self.fail(start.key.clone(), Ending::PrepareFailed(text));
@@ -277,7 +280,12 @@ impl NodeHost {
             version,
             unfit,
         } = answering;
-        match self.kubelet.shares_runtime().then(|| SHARED_RUNTIME.to_owned()).or(unfit) {
+        match self
+            .kubelet
+            .shares_runtime()
+            .then(|| SHARED_RUNTIME.to_owned())
+            .or(unfit)
+        {
             None => {
                 tracing::info!(name, version, "connected to the container runtime");
                 self.hardware.label(RUNTIME, name);

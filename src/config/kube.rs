@@ -8,7 +8,9 @@ use mete_client::security::Credentials;
 use mete_kubernetes::{Config, ExtenderTls, Interface, Mode, manifests};
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
-use super::kinds::{COUNT_U32, DIRECTORY, DURATION, KUBELET_LISTEN, Kind, KubeletListen, ROLE, TEXT};
+use super::kinds::{
+    COUNT_U32, DIRECTORY, DURATION, KUBELET_LISTEN, Kind, KubeletListen, ROLE, TEXT,
+};
 use super::{Daemon, common};
 use crate::values;
 
@@ -39,7 +41,9 @@ const SCHEDULER: Kind<String> = Kind {
 fn is_dns_label(text: &str) -> bool {
     (1..=63).contains(&text.len())
         && text.trim_matches('-') == text
-        && text.bytes().all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+        && text
+            .bytes()
+            .all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-'))
 }
 
 /// The settings of `kube start`.
@@ -173,10 +177,14 @@ impl Kube {
         let mut faults = Vec::new();
         let shares = self.mode == Mode::Kubelet;
         for name in self.namespaces.keys() {
-            let example = name.strip_suffix('*').map_or(name.clone(), |prefix| format!("{prefix}a"));
+            let example = name
+                .strip_suffix('*')
+                .map_or(name.clone(), |prefix| format!("{prefix}a"));
             // Virtual nodes have always ignored names that no namespace can have.
             if (shares || name.contains('*')) && !is_dns_label(&example) {
-                let why = format!("'{name}' is not a namespace: expected {LABEL_RULE}, or a prefix and *");
+                let why = format!(
+                    "'{name}' is not a namespace: expected {LABEL_RULE}, or a prefix and *"
+                );
                 faults.push(("framework.namespaces", why));
             } else if shares && name == manifests::SYSTEM_NAMESPACE {
                 let why = format!("{name} cannot be mapped: mete's own pods would wait for mete");
@@ -428,9 +436,21 @@ mod tests {
     fn refuses_namespaces_that_the_admission_policy_cannot_hold() {
         let is_valid = |name: &str| {
             let namespaces = [(name.to_owned(), "web".to_owned())].into();
-            Kube { mode: Mode::Kubelet, namespaces, ..Kube::default() }.mode_faults().is_empty()
+            Kube {
+                mode: Mode::Kubelet,
+                namespaces,
+                ..Kube::default()
+            }
+            .mode_faults()
+            .is_empty()
         };
-        assert_eq!(["web", "team-*", "*", "kube-system"].map(is_valid), [true; 4]);
-        assert_eq!(["", "Web", "a*b", "web-", "it's", "mete-system"].map(is_valid), [false; 6]);
+        assert_eq!(
+            ["web", "team-*", "*", "kube-system"].map(is_valid),
+            [true; 4]
+        );
+        assert_eq!(
+            ["", "Web", "a*b", "web-", "it's", "mete-system"].map(is_valid),
+            [false; 6]
+        );
     }
 }

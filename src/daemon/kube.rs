@@ -46,7 +46,9 @@ pub async fn run(flags: Command, globals: &Globals, style: &Style) -> Outcome<u8
             let local = load_local(&flags)?.settings;
             if local.sidecar {
                 let running = Box::pin(sidecar::start(local.clone()));
-                return super::supervised("kube", local.metrics.as_deref(), running).await.map(|()| 0);
+                return super::supervised("kube", local.metrics.as_deref(), running)
+                    .await
+                    .map(|()| 0);
             }
             let told = load(&flags, globals)?;
             super::supervised(
@@ -57,10 +59,10 @@ pub async fn run(flags: Command, globals: &Globals, style: &Style) -> Outcome<u8
             .await
             .map(|()| 0)
         }
-        Command::Manifests(flags) => Box::pin(manifests::print(&flags, globals, style)).await.map(|()| 0),
-        Command::Check(flags) => {
-            Box::pin(check::run(&flags, globals, style)).await
-        }
+        Command::Manifests(flags) => Box::pin(manifests::print(&flags, globals, style))
+            .await
+            .map(|()| 0),
+        Command::Check(flags) => Box::pin(check::run(&flags, globals, style)).await,
     }
 }
 

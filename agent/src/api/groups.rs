@@ -13,8 +13,9 @@ use mete_proto::convert::{At, Faults, read_framework, write_run_ref};
 use mete_proto::internal::v1::CheckpointRun;
 use mete_proto::node::v1::group_service_server::{GroupService, GroupServiceServer};
 use mete_proto::node::v1::{
-    ForwardOutput, GroupState, GroupUse, GroupsRequest, NodeHealth, NodeHealthRequest, ResourceUse, SupplyRequest, SupplyResponse,
-    TunnelRequest, UsageRequest, UsageResponse, forward_output, tunnel_begin, tunnel_request,
+    ForwardOutput, GroupState, GroupUse, GroupsRequest, NodeHealth, NodeHealthRequest, ResourceUse,
+    SupplyRequest, SupplyResponse, TunnelRequest, UsageRequest, UsageResponse, forward_output,
+    tunnel_begin, tunnel_request,
 };
 use mete_proto::types::v1::RunRef;
 use prost::Message;
@@ -66,9 +67,13 @@ impl GroupApi {
             health.disk_problem = self.node.disk_problem.borrow().clone().unwrap_or_default();
             let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
             if meminfo(&memory, "MemAvailable:").is_some_and(|it| it < MIN_AVAILABLE_MEMORY.0) {
-                health.memory_problem = format!("less than {MIN_AVAILABLE_MEMORY} of memory is available");
+                health.memory_problem =
+                    format!("less than {MIN_AVAILABLE_MEMORY} of memory is available");
             }
-            if last.as_ref().is_none_or(|(sent, at)| *sent != health || at.elapsed() >= HEALTH_REPEAT_INTERVAL) {
+            if last
+                .as_ref()
+                .is_none_or(|(sent, at)| *sent != health || at.elapsed() >= HEALTH_REPEAT_INTERVAL)
+            {
                 last = Some((health.clone(), Instant::now()));
                 let _closed = sender.send(Ok(health)).await;
             }
@@ -115,7 +120,10 @@ impl GroupService for GroupApi {
     type TunnelStream = ForwardStream;
     type HealthStream = ReceiverStream<Result<NodeHealth, Status>>;
 
-    async fn health(&self, _request: Request<NodeHealthRequest>) -> Result<Response<Self::HealthStream>, Status> {
+    async fn health(
+        &self,
+        _request: Request<NodeHealthRequest>,
+    ) -> Result<Response<Self::HealthStream>, Status> {
         let (api, place) = (self.clone(), self.node.sessions.enter()?);
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {

@@ -20,7 +20,7 @@ use mete_proto::node::v1::{
 };
 use mete_proto::types::v1::RunRef;
 use prost::Message;
-use tokio::sync::{watch, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
@@ -80,7 +80,10 @@ impl NodeApi {
     /// Reports this problem as part of the node's health.
     #[must_use]
     pub fn with_disk_problem(self, disk_problem: watch::Receiver<Option<String>>) -> Self {
-        Self { disk_problem, ..self }
+        Self {
+            disk_problem,
+            ..self
+        }
     }
 
     /// Where the logs of a run are, whether it is over or not.

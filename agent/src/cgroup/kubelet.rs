@@ -52,7 +52,9 @@ impl KubeletPods {
     pub(super) fn cgroups(&self, files: &dyn CgroupFiles) -> Vec<((TaskCgroup, Limits), String)> {
         let entry = |(run, grant): (&String, &PodGrant)| {
             let tree = self.writable_tree()?;
-            let cgroup = tree.pod(files, &grant.uid).unwrap_or_else(|| tree.future_pod(&grant.uid));
+            let cgroup = tree
+                .pod(files, &grant.uid)
+                .unwrap_or_else(|| tree.future_pod(&grant.uid));
             Some(((cgroup, grant.limits.clone()), run.clone()))
         };
         self.grants.iter().filter_map(entry).collect()
@@ -68,14 +70,20 @@ impl Isolation {
             // An earlier agent process may have narrowed it.
             let [.., best_effort] = tree.classes();
             let pool = cpuset::read(&*self.files, &tree.cpuset(&best_effort), CPUS);
-            kubelet.restricted = (!pool.is_empty() && pool != self.pod_cpus(&tree)).then(BTreeSet::new);
+            kubelet.restricted =
+                (!pool.is_empty() && pool != self.pod_cpus(&tree)).then(BTreeSet::new);
             kubelet.tree = Some(tree);
         }
     }
 
     /// The cgroup of a pod, while it exists.
     pub(crate) fn kubelet_pod_cgroup(&self, uid: &str) -> Option<TaskCgroup> {
-        self.registry.lock().kubelet.tree.as_ref()?.pod(&*self.files, uid)
+        self.registry
+            .lock()
+            .kubelet
+            .tree
+            .as_ref()?
+            .pod(&*self.files, uid)
     }
 
     /// Registers a grant without checking or writing anything.
@@ -104,7 +112,11 @@ impl Isolation {
         if changes_cores {
             self.share_with_pods(&mut self.registry.lock())?;
         }
-        if is_bound { self.place_pod_memory(&uid) } else { Ok(()) }
+        if is_bound {
+            self.place_pod_memory(&uid)
+        } else {
+            Ok(())
+        }
     }
 
     /// Ends a grant. A pod that is still running gets the shared CPUs and all memory nodes.
@@ -112,7 +124,8 @@ impl Isolation {
         let may_be_bound = self.needs_placement();
         let mut registry = self.registry.lock();
         let grant = registry.kubelet.grants.remove(run).filter(|_| may_be_bound);
-        let cgroup = grant.and_then(|it| registry.kubelet.writable_tree()?.pod(&*self.files, &it.uid));
+        let cgroup =
+            grant.and_then(|it| registry.kubelet.writable_tree()?.pod(&*self.files, &it.uid));
         if registry.leave(run) {
             // The next reconciliation retries a failure.
             let _later = self.share_with_pods(&mut registry);
@@ -126,7 +139,10 @@ impl Isolation {
     /// Records a container's name, even if its pod has no grant yet.
     pub(crate) fn name_kubelet_container(&self, uid: &str, id: &str, name: &str) {
         let names = &mut self.registry.lock().kubelet.names;
-        names.entry(uid.to_owned()).or_default().insert(id.to_owned(), name.to_owned());
+        names
+            .entry(uid.to_owned())
+            .or_default()
+            .insert(id.to_owned(), name.to_owned());
     }
 
     /// Writes the CPUs and memory nodes of a pod that has a new cgroup.
@@ -134,15 +150,31 @@ impl Isolation {
         let cgroup = self.kubelet_pod_cgroup(uid);
         let Some(at) = cgroup.as_ref().and_then(cpuset::directory) else {
             let source = std::io::ErrorKind::NotFound.into();
-            return Err(IsolateError::Io { what: "find the cgroup of pod".to_owned(), path: uid.into(), source });
+            return Err(IsolateError::Io {
+                what: "find the cgroup of pod".to_owned(),
+                path: uid.into(),
+                source,
+            });
         };
         self.confine_pods(&mut self.registry.lock(), Some(at))?;
         self.place_pod_memory(uid)
     }
 
     fn place_pod_memory(&self, uid: &str) -> Result<(), IsolateError> {
-        let grant = self.registry.lock().kubelet.grants.values().find(|it| it.uid == uid).cloned();
-        grant.map_or(Ok(()), |grant| self.make_room(&self.kubelet_pod_cgroup(uid).unwrap_or_default(), &grant.limits))
+        let grant = self
+            .registry
+            .lock()
+            .kubelet
+            .grants
+            .values()
+            .find(|it| it.uid == uid)
+            .cloned();
+        grant.map_or(Ok(()), |grant| {
+            self.make_room(
+                &self.kubelet_pod_cgroup(uid).unwrap_or_default(),
+                &grant.limits,
+            )
+        })
     }
 
     /// The cheap part of reconciliation: undoes a starting kubelet's reset, and sets the weight.
@@ -152,10 +184,15 @@ impl Isolation {
             return;
         };
         let [top, ..] = tree.classes();
-        if registry.kubelet.restricted != Some(cpuset::read(&*self.files, &tree.cpuset(&top), CPUS)) {
+        if registry.kubelet.restricted != Some(cpuset::read(&*self.files, &tree.cpuset(&top), CPUS))
+        {
             let _later = self.confine_pods(&mut registry, None);
         }
-        let shared = self.pod_cpus(&tree).difference(&registry.own("")).map(|_| 1000).sum();
+        let shared = self
+            .pod_cpus(&tree)
+            .difference(&registry.own(""))
+            .map(|_| 1000)
+            .sum();
         let tasks = registry.shared_cpu_milli();
         drop(registry);
         self.weigh_tasks(&tree, tasks, shared);
@@ -164,17 +201,35 @@ impl Isolation {
     /// Drops what is remembered about cgroups that the kubelet has removed.
     pub(super) fn prune_pods(&self, kubelet: &mut KubeletPods) {
         if let Some(tree) = &kubelet.tree {
-            kubelet.names.retain(|uid, _| tree.pod(&*self.files, uid).is_some());
-            kubelet.properties.retain(|at, _| self.files.read(&at.join(CPUS)).is_ok());
+            kubelet
+                .names
+                .retain(|uid, _| tree.pod(&*self.files, uid).is_some());
+            kubelet
+                .properties
+                .retain(|at, _| self.files.read(&at.join(CPUS)).is_ok());
         }
     }
 
     /// Refuses exclusive cores that would leave the pods no CPU. The kubelet may start one at any time.
-    pub(super) fn check_pod_pool(&self, registry: &Registry, name: &str, limits: &Limits) -> Result<(), IsolateError> {
-        let tree = registry.kubelet.writable_tree().filter(|_| !limits.cores.is_empty());
-        let takes_all = |tree| self.pod_cpus(tree).difference(&registry.own(name)).all(|cpu| limits.cores.contains(cpu));
+    pub(super) fn check_pod_pool(
+        &self,
+        registry: &Registry,
+        name: &str,
+        limits: &Limits,
+    ) -> Result<(), IsolateError> {
+        let tree = registry
+            .kubelet
+            .writable_tree()
+            .filter(|_| !limits.cores.is_empty());
+        let takes_all = |tree| {
+            self.pod_cpus(tree)
+                .difference(&registry.own(name))
+                .all(|cpu| limits.cores.contains(cpu))
+        };
         if tree.is_some_and(takes_all) {
-            return Err(IsolateError::LastOfPods { cores: format_list(&limits.cores) });
+            return Err(IsolateError::LastOfPods {
+                cores: format_list(&limits.cores),
+            });
         }
         Ok(())
     }
@@ -185,23 +240,35 @@ impl Isolation {
     }
 
     /// Writes the CPUs of the whole tree, or only what a change in the cgroup `pod` requires.
-    pub(super) fn confine_pods(&self, registry: &mut Registry, pod: Option<&Path>) -> Result<(), IsolateError> {
+    pub(super) fn confine_pods(
+        &self,
+        registry: &mut Registry,
+        pod: Option<&Path>,
+    ) -> Result<(), IsolateError> {
         let (files, exclusive) = (&*self.files, registry.own(""));
         let kubelet = &mut registry.kubelet;
-        let is_needed = kubelet.sets_cpusets && (kubelet.restricted.is_some() || !exclusive.is_empty());
+        let is_needed =
+            kubelet.sets_cpusets && (kubelet.restricted.is_some() || !exclusive.is_empty());
         let Some(tree) = kubelet.tree.as_ref().filter(|_| is_needed) else {
             return Ok(());
         };
         let online = self.pod_cpus(tree);
-        let pinned = kubelet.grants.values().filter(|it| !it.limits.cores.is_empty());
+        let pinned = kubelet
+            .grants
+            .values()
+            .filter(|it| !it.limits.cores.is_empty());
         let mut pass = Pass {
             files,
             tree,
             classes: tree.classes().map(|it| tree.cpuset(&it)),
             // It is empty only if CPUs went offline, or if all were granted before the pairing.
-            pool: Some(&online - &exclusive).filter(|it| !it.is_empty()).unwrap_or_else(|| online.clone()),
+            pool: Some(&online - &exclusive)
+                .filter(|it| !it.is_empty())
+                .unwrap_or_else(|| online.clone()),
             online,
-            pinned: pinned.filter_map(|it| Some((cpuset::directory(&tree.pod(files, &it.uid)?)?.clone(), it))).collect(),
+            pinned: pinned
+                .filter_map(|it| Some((cpuset::directory(&tree.pod(files, &it.uid)?)?.clone(), it)))
+                .collect(),
             names: &kubelet.names,
             properties: &mut kubelet.properties,
         };
@@ -210,7 +277,8 @@ impl Isolation {
         }
         let top = pass.classes[0].clone();
         let written = pass.write(&top);
-        kubelet.restricted = (written.is_err() || !exclusive.is_empty()).then(|| pass.cpus(&top, &BTreeSet::new()));
+        kubelet.restricted =
+            (written.is_err() || !exclusive.is_empty()).then(|| pass.cpus(&top, &BTreeSet::new()));
         written
     }
 
@@ -218,12 +286,19 @@ impl Isolation {
     fn pod_cpus(&self, tree: &PodTree) -> BTreeSet<u32> {
         let [mut parent, ..] = tree.classes();
         parent.pop();
-        let file = if tree.is_v2() { "cpuset.cpus.effective" } else { CPUS };
+        let file = if tree.is_v2() {
+            "cpuset.cpus.effective"
+        } else {
+            CPUS
+        };
         cpuset::read(&*self.files, &tree.cpuset(&parent), file)
     }
 }
 
 /// A pinned pod as an entry of the registry, which keeps tasks off its cores.
 fn only_cores(grant: &PodGrant) -> Limits {
-    Limits { cores: grant.limits.cores.clone(), ..Limits::default() }
+    Limits {
+        cores: grant.limits.cores.clone(),
+        ..Limits::default()
+    }
 }

@@ -223,13 +223,20 @@ impl Registry {
 
     pub(super) fn has_bound_memory(&self) -> bool {
         let pods = self.kubelet.grants.values().map(|it| &it.limits);
-        self.cgroups.values().map(|it| &it.limits).chain(pods).any(|it| !it.mems.is_empty())
+        self.cgroups
+            .values()
+            .map(|it| &it.limits)
+            .chain(pods)
+            .any(|it| !it.mems.is_empty())
     }
 
     /// The CPU that is granted to tasks without exclusive cores.
     pub(super) fn shared_cpu_milli(&self) -> u64 {
         let limits = self.cgroups.values().map(|it| &it.limits);
-        limits.filter(|it| it.cores.is_empty()).map(|it| it.cpu_milli).sum()
+        limits
+            .filter(|it| it.cores.is_empty())
+            .map(|it| it.cpu_milli)
+            .sum()
     }
 
     pub(super) fn sharing(&self) -> impl Iterator<Item = &TaskCgroup> {

@@ -182,8 +182,16 @@ impl AgentCore {
         let grace = kill.grace.unwrap_or_else(|| task.spec_grace());
         // The pod outlives its framework, so there is nothing to wait for.
         if kill.reason == Code::KilledByTeardown && is_pod(&task.start.spec) {
-            task.kill = Some(Kill { grace, reason: kill.reason });
-            return self.ended(&kill.key, &RunEnd::bare(super::Ending::Unknown), now, actions);
+            task.kill = Some(Kill {
+                grace,
+                reason: kill.reason,
+            });
+            return self.ended(
+                &kill.key,
+                &RunEnd::bare(super::Ending::Unknown),
+                now,
+                actions,
+            );
         }
         // A later stop may shorten the grace, never lengthen it.
         let already = task.kill.map(|kill| kill.grace);

@@ -236,7 +236,10 @@ impl Client {
         let mut line = self.runtime.clone();
         let status = within(QUICK_TIMEOUT, line.status(StatusRequest::default())).await?;
         let all = status.status.unwrap_or_default().conditions.into_iter();
-        Ok(all.filter(|it| !it.status).map(|it| (it.r#type, it.message)).collect())
+        Ok(all
+            .filter(|it| !it.status)
+            .map(|it| (it.r#type, it.message))
+            .collect())
     }
 
     /// Looks up a local image.

@@ -63,22 +63,33 @@ fn of_pod(mut own: Resolver, mut node: DnsConfig, policy: &str) -> DnsConfig {
     let name = |option: &str| option.split(':').next().map(str::to_owned);
     let mut at = own.searches.len().min(CLUSTER_SEARCHES);
     if policy == DNS_NODE {
-        node.options.retain(|it| own.options.iter().all(|own| name(own) != name(it)));
+        node.options
+            .retain(|it| own.options.iter().all(|own| name(own) != name(it)));
         own.servers.splice(..0, node.servers);
         own.options.splice(..0, node.options);
         at = 0;
     }
-    let searches = node.searches.iter().map(|it| it.trim_end_matches('.').to_owned());
+    let searches = node
+        .searches
+        .iter()
+        .map(|it| it.trim_end_matches('.').to_owned());
     own.searches.splice(at..at, searches);
     let unique = |all: Vec<String>, max| -> Vec<String> {
         let mut seen = BTreeSet::new();
-        all.into_iter().filter(|it| seen.insert(it.clone())).take(max).collect()
+        all.into_iter()
+            .filter(|it| seen.insert(it.clone()))
+            .take(max)
+            .collect()
     };
     let mut searches = unique(own.searches, MAX_SEARCHES);
     while searches.join(" ").len() > MAX_SEARCH_LINE_LEN {
         searches.pop();
     }
-    DnsConfig { servers: unique(own.servers, MAX_SERVERS), searches, options: own.options }
+    DnsConfig {
+        servers: unique(own.servers, MAX_SERVERS),
+        searches,
+        options: own.options,
+    }
 }
 
 fn without_loopback() -> DnsConfig {

@@ -202,7 +202,8 @@ impl CriRuntime {
         };
         match client.not_ready().await {
             Ok(all) => {
-                let problem = |kind: &str| all.get(kind).map(|why| format!("{kind} is false: {why}"));
+                let problem =
+                    |kind: &str| all.get(kind).map(|why| format!("{kind} is false: {why}"));
                 health.runtime_problem = problem("RuntimeReady").unwrap_or_default();
                 health.network_problem = problem("NetworkReady").unwrap_or_default();
             }
@@ -229,7 +230,8 @@ impl CriRuntime {
                 continue;
             };
             // The runtime also lists finished containers, including earlier attempts of this one.
-            let has_exited = shared.listings.borrow().get(&about.id) == Some(&ContainerState::ContainerExited);
+            let has_exited =
+                shared.listings.borrow().get(&about.id) == Some(&ContainerState::ContainerExited);
             let Some(cpu) = stats.cpu.filter(|_| !has_exited) else {
                 continue;
             };

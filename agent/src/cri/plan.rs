@@ -270,7 +270,9 @@ fn sandbox(
     dns_config: Option<DnsConfig>,
 ) -> PodSandboxConfig {
     let run = launch.run.as_str();
-    let (metadata, annotations) = Pod::of(launch).map(|pod| (pod.metadata, pod.annotations)).unzip();
+    let (metadata, annotations) = Pod::of(launch)
+        .map(|pod| (pod.metadata, pod.annotations))
+        .unzip();
     PodSandboxConfig {
         annotations: annotations.unwrap_or_default(),
         // The runtime detects a repeated call by name, uid and attempt.
@@ -384,11 +386,19 @@ fn resources(launch: &Launch, container: &Container, cores: &[u32]) -> LinuxCont
     let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
     // A container without limits inherits its pod's, because programs size themselves by their own
     // cgroup.
-    let pod = launch.containers.as_ref().filter(|group| group.awaits_supplies);
+    let pod = launch
+        .containers
+        .as_ref()
+        .filter(|group| group.awaits_supplies);
     let inherited = pod.and(launch.limits.cpu_limit_milli).map(MilliCpu);
-    let memory = pod.and_then(|pod| pod.memory_limit).filter(|_| container.memory.is_zero());
+    let memory = pod
+        .and_then(|pod| pod.memory_limit)
+        .filter(|_| container.memory.is_zero());
     // Exclusive cores get no CFS quota.
-    let limit = container.cpu_limit.or(inherited).filter(|_| cores.is_empty());
+    let limit = container
+        .cpu_limit
+        .or(inherited)
+        .filter(|_| cores.is_empty());
     // v1 refuses more than the whole group has.
     let limit = limit.map(|own| own.0.min(launch.limits.cpu_limit_milli.unwrap_or(u64::MAX)));
     let weight = container.cpu.0.saturating_mul(1024) / 1000;

@@ -32,14 +32,21 @@ impl Pod {
             return None;
         }
         let start = read_description(CheckpointRun::decode(&*launch.reference).ok()?).ok()?;
-        let (run, label) = (&start.key.run, |key: &str| start.spec.labels.get(key).cloned());
-        let annotations = ANNOTATIONS.into_iter().filter_map(|key| Some((key.to_owned(), label(key)?)));
+        let (run, label) = (&start.key.run, |key: &str| {
+            start.spec.labels.get(key).cloned()
+        });
+        let annotations = ANNOTATIONS
+            .into_iter()
+            .filter_map(|key| Some((key.to_owned(), label(key)?)));
         Some(Self {
             metadata: PodSandboxMetadata {
                 name: label(NAME)?,
                 namespace: label(NAMESPACE)?,
                 uid: run.task.to_string(),
-                attempt: run.attempt.saturating_sub(1).wrapping_mul(SANDBOXES_PER_RUN),
+                attempt: run
+                    .attempt
+                    .saturating_sub(1)
+                    .wrapping_mul(SANDBOXES_PER_RUN),
             },
             annotations: annotations.collect(),
             dns: label(DNS),
@@ -53,10 +60,12 @@ pub(super) async fn earlier_sandboxes(run: &mut Run) -> Result<Vec<PodSandbox>, 
     let Some(own) = run.cx.sandbox.metadata.clone().filter(|it| it.attempt > 0) else {
         return Ok(Vec::new());
     };
-    let all = run.query(|cx| async move { cx.client.sandboxes(labels_of_agent(&cx.shared.agent)).await });
+    let all =
+        run.query(|cx| async move { cx.client.sandboxes(labels_of_agent(&cx.shared.agent)).await });
     let mut all = all.await?;
     let is_earlier = |it: &PodSandboxMetadata| {
-        (&it.uid, &it.namespace, &it.name) == (&own.uid, &own.namespace, &own.name) && it.attempt <= own.attempt
+        (&it.uid, &it.namespace, &it.name) == (&own.uid, &own.namespace, &own.name)
+            && it.attempt <= own.attempt
     };
     all.retain(|it| it.metadata.as_ref().is_some_and(is_earlier));
     Ok(all)

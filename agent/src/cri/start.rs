@@ -105,7 +105,11 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
         confine(&mut group, to).map_err(invalid)?;
     }
     let policy = Pod::of(launch).and_then(|pod| pod.dns);
-    let dns = dns::config(&group, policy.as_deref(), shared.files.resolv_conf.as_deref());
+    let dns = dns::config(
+        &group,
+        policy.as_deref(),
+        shared.files.resolv_conf.as_deref(),
+    );
     let planned = plan(
         &shared.agent,
         &shared.boot_id,

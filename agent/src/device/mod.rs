@@ -227,7 +227,9 @@ impl Devices {
         for Listed { device, .. } in &mut all {
             if let Some(pod) = held.remove(&device.id) {
                 device.healthy = false;
-                device.attributes.extend(pod.map(|uid| (HOLDER.to_owned(), uid)));
+                device
+                    .attributes
+                    .extend(pod.map(|uid| (HOLDER.to_owned(), uid)));
             }
         }
         all

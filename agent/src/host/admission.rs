@@ -54,8 +54,11 @@ impl Policy {
         let asked = start.spec.user.as_str();
         // Nothing is executed for a kubelet's pod, but its run decides the pod's CPUs.
         if mete_proto::kubelet::is_pod(&start.spec) {
-            let refusal = "a kubelet's pod needs a framework that is enrolled as privileged, and no user";
-            return (trust == TRUST_PRIVILEGED && asked.is_empty()).then(RunAs::default).ok_or_else(|| refusal.to_owned());
+            let refusal =
+                "a kubelet's pod needs a framework that is enrolled as privileged, and no user";
+            return (trust == TRUST_PRIVILEGED && asked.is_empty())
+                .then(RunAs::default)
+                .ok_or_else(|| refusal.to_owned());
         }
         let is_shared = self.shared && self.agent_uid != 0;
         let own = || user::by_uid(self.agent_uid).map_err(|error| error.to_string());

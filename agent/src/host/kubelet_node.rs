@@ -23,7 +23,10 @@ pub(super) struct KubeletNode {
 impl KubeletNode {
     pub(super) fn shares_runtime(&self) -> bool {
         let sharing = self.sharing.borrow();
-        sharing.as_ref().zip(self.runtime_socket.as_ref()).is_some_and(|(it, socket)| it.kubelet.uses_runtime(socket))
+        sharing
+            .as_ref()
+            .zip(self.runtime_socket.as_ref())
+            .is_some_and(|(it, socket)| it.kubelet.uses_runtime(socket))
     }
 
     pub(super) fn label(&self, hardware: &mut Hardware) {

@@ -137,17 +137,17 @@ impl RunDevices {
                 )
             };
             let alone = async {
-            let directory = directory?;
-            let logs = if directory == Path::new(device::USUAL_DIRECTORY) {
-                "/var/log".into()
-            } else {
-                directory.with_file_name("log")
-            };
-            let logs = podlogs::keep(logs, home, containers.board());
-            let socket = directory.with_file_name("pod-resources");
-            let resources =
-                podresources::serve_or_log(socket.join("kubelet.sock"), asker, containers);
-            Some(tokio::join!(devices.serve(directory), resources, logs))
+                let directory = directory?;
+                let logs = if directory == Path::new(device::USUAL_DIRECTORY) {
+                    "/var/log".into()
+                } else {
+                    directory.with_file_name("log")
+                };
+                let logs = podlogs::keep(logs, home, containers.board());
+                let socket = directory.with_file_name("pod-resources");
+                let resources =
+                    podresources::serve_or_log(socket.join("kubelet.sock"), asker, containers);
+                Some(tokio::join!(devices.serve(directory), resources, logs))
             };
             let plugins = async {
                 tokio::select! {
@@ -272,7 +272,9 @@ impl RunDevices {
             tokio::spawn(async move {
                 sharing.released(&uid).await;
                 drop(hold);
-                let _gone = to_loop.send(DeviceEvent::Happened(Event::Ended { key, end })).await;
+                let _gone = to_loop
+                    .send(DeviceEvent::Happened(Event::Ended { key, end }))
+                    .await;
             });
             return None;
         }

@@ -248,9 +248,15 @@ async fn run_until(
     let who = (recovered.agent_id, own_view);
     let (runtimes, events) = runtimes(&config, &instance, &isolation, devices.drivers(), who)?;
     let found = found_here(Arc::new(runtimes.clone()), &isolation, &instance.home).await?;
-    let (nri, sender) = (config.kubelet.nri_socket.clone(), runtimes.processes.sender());
+    let (nri, sender) = (
+        config.kubelet.nri_socket.clone(),
+        runtimes.processes.sender(),
+    );
     let _serving_pods = runtimes.pods.serve(pairing.clone(), nri, sender).await;
-    let kubelet = KubeletNode { sharing: runtimes.pods.sharing(), runtime_socket: config.containers.find() };
+    let kubelet = KubeletNode {
+        sharing: runtimes.pods.sharing(),
+        runtime_socket: config.containers.find(),
+    };
     // Registering without the labels would look like the end of the pairing.
     kubelet.label(&mut hardware);
     hardware.report_labels();
@@ -508,7 +514,11 @@ fn runtimes(
     let runtimes = Runtimes {
         processes,
         containers,
-        pods: PodRuntime::new(instance.runs.join(POD_RUNS), instance.machine.boot_id.clone(), Arc::clone(isolation)),
+        pods: PodRuntime::new(
+            instance.runs.join(POD_RUNS),
+            instance.machine.boot_id.clone(),
+            Arc::clone(isolation),
+        ),
     };
     Ok((runtimes, events))
 }

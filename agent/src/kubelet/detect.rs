@@ -125,7 +125,10 @@ impl Process {
     fn read(directory: PathBuf) -> Option<Self> {
         let line = fs::read_to_string(directory.join("cmdline")).ok()?;
         let arguments = line.split('\0').map(str::to_owned).collect();
-        (!line.is_empty()).then_some(Self { directory, arguments })
+        (!line.is_empty()).then_some(Self {
+            directory,
+            arguments,
+        })
     }
 
     fn is_named(&self, prefix: &str) -> bool {
@@ -151,21 +154,41 @@ impl Process {
 
     /// The configuration file and its drop-ins, in rising precedence.
     fn configuration(&self) -> Vec<Value> {
-        let drop_ins = self.flag("config-dir").and_then(|it| fs::read_dir(self.path(it)).ok());
-        let mut files: Vec<PathBuf> = drop_ins.into_iter().flatten().flatten().map(|it| it.path()).collect();
+        let drop_ins = self
+            .flag("config-dir")
+            .and_then(|it| fs::read_dir(self.path(it)).ok());
+        let mut files: Vec<PathBuf> = drop_ins
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|it| it.path())
+            .collect();
         files.retain(|it| it.extension().is_some_and(|it| it == "conf"));
         files.sort();
-        let files = self.flag("config").map(|it| self.path(it)).into_iter().chain(files);
-        files.filter_map(|it| serde_saphyr::from_str(&fs::read_to_string(it).ok()?).ok()).collect()
+        let files = self
+            .flag("config")
+            .map(|it| self.path(it))
+            .into_iter()
+            .chain(files);
+        files
+            .filter_map(|it| serde_saphyr::from_str(&fs::read_to_string(it).ok()?).ok())
+            .collect()
     }
 
     /// The Node name in the client certificate.
     fn certified_name(&self) -> Option<String> {
         let directory = self.path(self.flag("cert-dir").unwrap_or("/var/lib/kubelet/pki"));
         let bytes = fs::read(directory.join("kubelet-client-current.pem")).ok()?;
-        let pem = Pem::iter_from_buffer(&bytes).map_while(Result::ok).find(|it| it.label == "CERTIFICATE")?;
+        let pem = Pem::iter_from_buffer(&bytes)
+            .map_while(Result::ok)
+            .find(|it| it.label == "CERTIFICATE")?;
         let certificate = pem.parse_x509().ok()?;
-        let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
+        let name = certificate
+            .subject()
+            .iter_common_name()
+            .next()?
+            .as_str()
+            .ok()?;
         name.strip_prefix("system:node:").map(str::to_owned)
     }
 
@@ -174,27 +197,51 @@ impl Process {
         let setting = |flag: &str, key: &str| {
             self.flag(flag).map(str::to_owned).or_else(|| {
                 let value = files.iter().rev().find_map(|file| file.get(key))?;
-                Some(value.as_str().map_or_else(|| value.to_string(), str::to_owned)).filter(|it| !it.is_empty())
+                Some(
+                    value
+                        .as_str()
+                        .map_or_else(|| value.to_string(), str::to_owned),
+                )
+                .filter(|it| !it.is_empty())
             })
         };
         let host = rustix::system::uname();
         let host = host.nodename().to_string_lossy();
         let host = self.flag("hostname-override").unwrap_or(&host);
-        let has_pod_cgroups = setting("cgroups-per-qos", "cgroupsPerQOS").as_deref() != Some("false");
+        let has_pod_cgroups =
+            setting("cgroups-per-qos", "cgroupsPerQOS").as_deref() != Some("false");
         let endpoint = setting("container-runtime-endpoint", "containerRuntimeEndpoint");
-        let default = if self.is_named("k3s") { K3S_RUNTIME } else { DEFAULT_RUNTIME };
+        let default = if self.is_named("k3s") {
+            K3S_RUNTIME
+        } else {
+            DEFAULT_RUNTIME
+        };
         let static_policy = ["cpu", "memory"].into_iter().find(|manager| {
             let state = fs::read(root_dir.join(format!("{manager}_manager_state")));
-            let state: Value = serde_json::from_slice(&state.unwrap_or_default()).unwrap_or_default();
+            let state: Value =
+                serde_json::from_slice(&state.unwrap_or_default()).unwrap_or_default();
             // The state file appears only some time after the socket.
-            let configured = setting(&format!("{manager}-manager-policy"), &format!("{manager}ManagerPolicy"));
-            configured.as_deref().or(state["policyName"].as_str()).is_some_and(|it| it.eq_ignore_ascii_case("static"))
+            let configured = setting(
+                &format!("{manager}-manager-policy"),
+                &format!("{manager}ManagerPolicy"),
+            );
+            configured
+                .as_deref()
+                .or(state["policyName"].as_str())
+                .is_some_and(|it| it.eq_ignore_ascii_case("static"))
         });
         Kubelet {
-            node_name: self.certified_name().unwrap_or_else(|| host.trim().to_lowercase()),
+            node_name: self
+                .certified_name()
+                .unwrap_or_else(|| host.trim().to_lowercase()),
             root_dir: root_dir.to_owned(),
-            cgroup_root: (sees_cgroups && has_pod_cgroups).then(|| setting("cgroup-root", "cgroupRoot").unwrap_or_default()),
-            runtime_socket: endpoint.as_deref().unwrap_or(default).trim_start_matches("unix://").into(),
+            cgroup_root: (sees_cgroups && has_pod_cgroups)
+                .then(|| setting("cgroup-root", "cgroupRoot").unwrap_or_default()),
+            runtime_socket: endpoint
+                .as_deref()
+                .unwrap_or(default)
+                .trim_start_matches("unix://")
+                .into(),
             static_policy: static_policy.map(|manager| format!("{manager}ManagerPolicy")),
         }
     }
@@ -213,15 +260,31 @@ mod tests {
     #[test]
     fn flags_override_drop_ins_which_override_the_configuration_file() {
         let at = tempfile::tempdir().expect("a directory");
-        let line = "kubelet --config /k.yaml --config-dir=d --hostname-override=N7 --cgroup-root=/flag";
+        let line =
+            "kubelet --config /k.yaml --config-dir=d --hostname-override=N7 --cgroup-root=/flag";
         put(at.path(), "cmdline", &line.replace(' ', "\0"));
-        put(at.path(), "root/k.yaml", "cgroupRoot: /file\ncontainerRuntimeEndpoint: unix:///a\ncpuManagerPolicy: static");
-        put(at.path(), "cwd/d/1.conf", "containerRuntimeEndpoint: unix:///b");
-        let kubelet = Process::read(at.path().into()).expect("readable").describe(at.path(), true);
+        put(
+            at.path(),
+            "root/k.yaml",
+            "cgroupRoot: /file\ncontainerRuntimeEndpoint: unix:///a\ncpuManagerPolicy: static",
+        );
+        put(
+            at.path(),
+            "cwd/d/1.conf",
+            "containerRuntimeEndpoint: unix:///b",
+        );
+        let kubelet = Process::read(at.path().into())
+            .expect("readable")
+            .describe(at.path(), true);
         assert_eq!(kubelet.node_name, "n7");
         assert_eq!(kubelet.cgroup_root.as_deref(), Some("/flag"));
         assert_eq!(kubelet.runtime_socket, Path::new("/b"));
-        assert!(kubelet.cpuset_problem().expect("static").contains("cpuManagerPolicy"));
+        assert!(
+            kubelet
+                .cpuset_problem()
+                .expect("static")
+                .contains("cpuManagerPolicy")
+        );
     }
 
     #[tokio::test]
@@ -229,7 +292,8 @@ mod tests {
         let at = tempfile::tempdir().expect("a directory");
         put(at.path(), "pods/left-over", "");
         put(at.path(), "pod-resources/left-over", "");
-        let _own = tokio::net::UnixListener::bind(at.path().join(POD_RESOURCES_SOCKET)).expect("free");
+        let _own =
+            tokio::net::UnixListener::bind(at.path().join(POD_RESOURCES_SOCKET)).expect("free");
         assert_eq!(find(at.path()), None);
     }
 }

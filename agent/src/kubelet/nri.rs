@@ -20,7 +20,8 @@ use tokio::time::timeout;
 
 use self::ttrpc::Connection;
 use super::generated::nri::v1::{
-    ConfigureResponse, EventRequest, RegisterPluginRequest, Request, StateChangeEvent, SynchronizeRequest, SynchronizeResponse,
+    ConfigureResponse, EventRequest, RegisterPluginRequest, Request, StateChangeEvent,
+    SynchronizeRequest, SynchronizeResponse,
 };
 use super::{Kubelet, PodRuntime, detect};
 
@@ -58,13 +59,21 @@ pub(crate) fn problem(socket: &Path, error: &io::Error) -> String {
 }
 
 /// Serves the runtime until the connection fails. Calls `ready` once it is synchronized.
-pub(super) async fn serve(stream: UnixStream, pods: &PodRuntime, ready: impl FnOnce()) -> io::Result<std::convert::Infallible> {
+pub(super) async fn serve(
+    stream: UnixStream,
+    pods: &PodRuntime,
+    ready: impl FnOnce(),
+) -> io::Result<std::convert::Infallible> {
     let mut connection = Connection::new(stream);
     let existing = timeout(HANDSHAKE_TIMEOUT, handshake(&mut connection)).await??;
     let isolation = pods.isolation();
     spawn_blocking(move || {
         for container in &existing.containers {
-            if let Some(pod) = existing.pods.iter().find(|it| it.id == container.pod_sandbox_id) {
+            if let Some(pod) = existing
+                .pods
+                .iter()
+                .find(|it| it.id == container.pod_sandbox_id)
+            {
                 isolation.name_kubelet_container(&pod.uid, &container.id, &container.name);
             }
         }
@@ -77,26 +86,38 @@ pub(super) async fn serve(stream: UnixStream, pods: &PodRuntime, ready: impl FnO
         let event = match EVENTS.iter().find(|(method, _)| *method == call.method) {
             Some(&(_, event)) => {
                 let EventRequest { pod, container } = EventRequest::decode(&*call.payload)?;
-                StateChangeEvent { event, pod, container }
+                StateChangeEvent {
+                    event,
+                    pod,
+                    container,
+                }
             }
             None if call.method == "StateChange" => StateChangeEvent::decode(&*call.payload)?,
             None => StateChangeEvent::default(),
         };
         let result = handle(pods, event).await;
-        connection.reply(stream, result.map(|()| Vec::new())).await?;
+        connection
+            .reply(stream, result.map(|()| Vec::new()))
+            .await?;
     }
 }
 
 /// Registers the plugin, and returns the pods and containers that exist.
 async fn handshake(connection: &mut Connection) -> io::Result<SynchronizeRequest> {
-    let plugin = RegisterPluginRequest { plugin_name: "mete".to_owned(), plugin_idx: "90".to_owned() };
+    let plugin = RegisterPluginRequest {
+        plugin_name: "mete".to_owned(),
+        plugin_idx: "90".to_owned(),
+    };
     let request = Request {
         service: "nri.pkg.api.v1alpha1.Runtime".to_owned(),
         method: "RegisterPlugin".to_owned(),
         payload: plugin.encode_to_vec(),
     };
     connection.register(&request).await?;
-    let mut existing = SynchronizeRequest { more: true, ..SynchronizeRequest::default() };
+    let mut existing = SynchronizeRequest {
+        more: true,
+        ..SynchronizeRequest::default()
+    };
     while existing.more {
         let (stream, call) = connection.next().await?;
         let reply = match call.method.as_str() {
@@ -107,7 +128,10 @@ async fn handshake(connection: &mut Connection) -> io::Result<SynchronizeRequest
             "Synchronize" => {
                 existing.more = false;
                 existing.merge(&*call.payload)?;
-                SynchronizeResponse { more: existing.more }.encode_to_vec()
+                SynchronizeResponse {
+                    more: existing.more,
+                }
+                .encode_to_vec()
             }
             _ => Vec::new(),
         };
@@ -117,7 +141,12 @@ async fn handshake(connection: &mut Connection) -> io::Result<SynchronizeRequest
 }
 
 async fn handle(pods: &PodRuntime, event: StateChangeEvent) -> Result<(), String> {
-    let StateChangeEvent { event, pod: Some(pod), container } = event else {
+    let StateChangeEvent {
+        event,
+        pod: Some(pod),
+        container,
+    } = event
+    else {
         return Ok(());
     };
     let must_succeed = event == START_CONTAINER && pods.is_pinned(&pod.uid);
@@ -141,7 +170,9 @@ async fn handle(pods: &PodRuntime, event: StateChangeEvent) -> Result<(), String
     };
     tracing::warn!(error, "cannot set the cpuset of a pod");
     if must_succeed {
-        return Err(format!("mete cannot give the container its exclusive cores: {error}"));
+        return Err(format!(
+            "mete cannot give the container its exclusive cores: {error}"
+        ));
     }
     Ok(())
 }

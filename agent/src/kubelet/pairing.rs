@@ -64,12 +64,17 @@ impl Settings {
 
     /// The kubelet of an earlier pairing.
     pub(crate) fn stored(&self, state_directory: &Path) -> Option<Kubelet> {
-        let stored: Kubelet = serde_json::from_slice(&std::fs::read(state_directory.join(FILE)).ok()?).ok()?;
-        (stored.root_dir == self.root_dir && detect::is_installed(&self.root_dir)).then(|| self.named(stored))
+        let stored: Kubelet =
+            serde_json::from_slice(&std::fs::read(state_directory.join(FILE)).ok()?).ok()?;
+        (stored.root_dir == self.root_dir && detect::is_installed(&self.root_dir))
+            .then(|| self.named(stored))
     }
 
     fn named(&self, kubelet: Kubelet) -> Kubelet {
-        Kubelet { node_name: self.node_name.clone().unwrap_or(kubelet.node_name), ..kubelet }
+        Kubelet {
+            node_name: self.node_name.clone().unwrap_or(kubelet.node_name),
+            ..kubelet
+        }
     }
 }
 
@@ -78,7 +83,11 @@ pub(crate) fn is_enabled(config: &Config) -> bool {
     match config.kubelet.share {
         Share::On => true,
         Share::Off => false,
-        Share::Auto => rustix::process::geteuid().is_root() && config.part == Part::Whole && config.run_directory.is_none(),
+        Share::Auto => {
+            rustix::process::geteuid().is_root()
+                && config.part == Part::Whole
+                && config.run_directory.is_none()
+        }
     }
 }
 
@@ -109,7 +118,12 @@ pub(crate) fn start(config: &Config) -> Pairing {
 
 fn store(state_directory: &Path, kubelet: &Kubelet) {
     let bytes = serde_json::to_vec(kubelet).unwrap_or_default();
-    if let Err(error) = fs::replace(&state_directory.join(FILE), &bytes, 0o600, fs::Sync::FileAndDirectory) {
+    if let Err(error) = fs::replace(
+        &state_directory.join(FILE),
+        &bytes,
+        0o600,
+        fs::Sync::FileAndDirectory,
+    ) {
         tracing::warn!(%error, "cannot store the pairing with the kubelet");
     }
 }

@@ -21,7 +21,9 @@ use super::Pairing;
 use super::sharing::{self, CONNECTING, Sharing};
 use crate::cgroup::Isolation;
 use crate::runtime::session::{Exec, Opening, Pipe, Session, SessionError};
-use crate::runtime::{FoundRun, Launch, Resize, RunName, Runtime, RuntimeError, RuntimeEvent, Sessions, Stop};
+use crate::runtime::{
+    FoundRun, Launch, Resize, RunName, Runtime, RuntimeError, RuntimeEvent, Sessions, Stop,
+};
 
 /// How long a starting agent waits for NRI, so that its labels do not change with a restart.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,7 +47,11 @@ impl PodRuntime {
     /// Keeps its records in `directory`, which is created with the first run.
     pub(crate) fn new(directory: PathBuf, boot_id: String, isolation: Arc<Isolation>) -> Self {
         let (sharing, receiver) = watch::channel(None);
-        let runs = Runs::new(Records { directory, boot_id }, Arc::clone(&isolation), receiver);
+        let runs = Runs::new(
+            Records { directory, boot_id },
+            Arc::clone(&isolation),
+            receiver,
+        );
         Self(Arc::new(Shared {
             isolation,
             sharing,
@@ -58,12 +64,25 @@ impl PodRuntime {
 
     /// Starts the worker and the NRI plugin, which stop when the result is dropped. Call it after
     /// every runtime has listed its runs, so that all exclusive cores are known.
-    pub(crate) async fn serve(&self, pairing: Pairing, nri_socket: PathBuf, events: mpsc::Sender<RuntimeEvent>) -> JoinSet<()> {
+    pub(crate) async fn serve(
+        &self,
+        pairing: Pairing,
+        nri_socket: PathBuf,
+        events: mpsc::Sender<RuntimeEvent>,
+    ) -> JoinSet<()> {
         let is_paired = pairing.borrow().is_some();
         let mut tasks = JoinSet::new();
-        tasks.spawn(sharing::follow(pairing, nri_socket, self.clone(), self.0.sharing.clone()));
+        tasks.spawn(sharing::follow(
+            pairing,
+            nri_socket,
+            self.clone(),
+            self.0.sharing.clone(),
+        ));
         if is_paired {
-            let is_settled = |it: &Option<Sharing>| it.as_ref().is_some_and(|it| it.pinning_problem.as_deref() != Some(CONNECTING));
+            let is_settled = |it: &Option<Sharing>| {
+                it.as_ref()
+                    .is_some_and(|it| it.pinning_problem.as_deref() != Some(CONNECTING))
+            };
             drop(timeout(STARTUP_TIMEOUT, self.sharing().wait_for(is_settled)).await);
         }
         tasks.spawn(self.clone().work(events));
@@ -74,7 +93,9 @@ impl PodRuntime {
         loop {
             let shared = Arc::clone(&self.0);
             let requests = std::mem::take(&mut *shared.requests.lock());
-            let Ok((reports, interval)) = spawn_blocking(move || shared.runs.lock().step(requests)).await else {
+            let Ok((reports, interval)) =
+                spawn_blocking(move || shared.runs.lock().step(requests)).await
+            else {
                 return;
             };
             for event in reports {
@@ -93,7 +114,10 @@ impl PodRuntime {
     }
 
     pub(crate) fn resize(&self, resize: Resize) {
-        self.request(&resize.launch.run.clone(), Request::Resize(Box::new(resize)));
+        self.request(
+            &resize.launch.run.clone(),
+            Request::Resize(Box::new(resize)),
+        );
     }
 
     pub(super) fn isolation(&self) -> Arc<Isolation> {
@@ -135,7 +159,11 @@ impl Runtime for PodRuntime {
 
     fn list(&self) -> Result<Vec<FoundRun>, RuntimeError> {
         let found = self.0.runs.lock().recover()?;
-        self.0.index.lock().extend(found.iter().map(|(it, pinned)| (it.run.clone(), pinned.clone())));
+        self.0.index.lock().extend(
+            found
+                .iter()
+                .map(|(it, pinned)| (it.run.clone(), pinned.clone())),
+        );
         Ok(found.into_iter().map(|(it, _)| it).collect())
     }
 
@@ -151,7 +179,10 @@ impl Runtime for PodRuntime {
 }
 
 fn unsupported(instead: &str) -> SessionError {
-    SessionError::new(Code::Unsupported, format!("the kubelet runs this pod; use {instead}"))
+    SessionError::new(
+        Code::Unsupported,
+        format!("the kubelet runs this pod; use {instead}"),
+    )
 }
 
 impl Sessions for PodRuntime {

@@ -31,22 +31,36 @@ fn attach(isolation: &Isolation, kubelet: &Kubelet) -> Result<(), String> {
 }
 
 /// The problem of a kubelet without a [`Kubelet::pod_tree`].
-pub(crate) const NO_CGROUP: &str = "the kubelet's kubepods cgroup has no cpuset or does not exist; see the kubelet's log";
+pub(crate) const NO_CGROUP: &str =
+    "the kubelet's kubepods cgroup has no cpuset or does not exist; see the kubelet's log";
 
 /// Publishes the state in `sharing` until the pairing ends. Call it once all runs are registered.
-pub(super) async fn follow(mut pairing: Pairing, socket: PathBuf, pods: PodRuntime, sharing: watch::Sender<Option<Sharing>>) {
+pub(super) async fn follow(
+    mut pairing: Pairing,
+    socket: PathBuf,
+    pods: PodRuntime,
+    sharing: watch::Sender<Option<Sharing>>,
+) {
     loop {
         let kubelet = pairing.borrow_and_update().clone();
         let serve = async {
             let Some(kubelet) = kubelet else {
                 return std::future::pending::<()>().await;
             };
-            tracing::info!(node = kubelet.node_name, "sharing this machine with a kubelet");
+            tracing::info!(
+                node = kubelet.node_name,
+                "sharing this machine with a kubelet"
+            );
             let publish = |problem: Option<String>| {
-                let state = Sharing { kubelet: kubelet.clone(), pinning_problem: problem.clone() };
+                let state = Sharing {
+                    kubelet: kubelet.clone(),
+                    pinning_problem: problem.clone(),
+                };
                 if sharing.send_if_modified(|it| it.replace(state.clone()) != Some(state)) {
                     match problem {
-                        Some(problem) => tracing::warn!("pods cannot get exclusive cores: {problem}"),
+                        Some(problem) => {
+                            tracing::warn!("pods cannot get exclusive cores: {problem}")
+                        }
                         None => tracing::info!("registered as an NRI plugin"),
                     }
                 }
@@ -59,7 +73,10 @@ pub(super) async fn follow(mut pairing: Pairing, socket: PathBuf, pods: PodRunti
                             if sharing.borrow().is_none() {
                                 // A hung runtime must not delay the pairing.
                                 let pinning_problem = Some(CONNECTING.to_owned());
-                                sharing.send_replace(Some(Sharing { kubelet: kubelet.clone(), pinning_problem }));
+                                sharing.send_replace(Some(Sharing {
+                                    kubelet: kubelet.clone(),
+                                    pinning_problem,
+                                }));
                             }
                             nri::serve(stream, &pods, || publish(None)).await
                         };
@@ -80,4 +97,5 @@ pub(super) async fn follow(mut pairing: Pairing, socket: PathBuf, pods: PodRunti
 }
 
 /// The problem before the first handshake has finished.
-pub(super) const CONNECTING: &str = "the container runtime has not accepted the NRI plugin yet; see its log";
+pub(super) const CONNECTING: &str =
+    "the container runtime has not accepted the NRI plugin yet; see its log";

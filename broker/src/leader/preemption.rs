@@ -370,7 +370,9 @@ fn select_for_round<'a>(
 
 /// Cancels tickets that can no longer start their gang or super-gang, or whose node has room again.
 pub(crate) fn cancel_useless(state: &State) -> impl Iterator<Item = Command> {
-    super_gangs::cancel_incomplete(state).chain(lapses::cancel_too_small(state)).chain(overcommit::cancel_resolved(state))
+    super_gangs::cancel_incomplete(state)
+        .chain(lapses::cancel_too_small(state))
+        .chain(overcommit::cancel_resolved(state))
 }
 
 type Verdicts = Vec<(ClaimKey, Verdict)>;

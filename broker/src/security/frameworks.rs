@@ -17,7 +17,8 @@ use crate::event::SubscribeRequest;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Grant};
 
 const MAX_FRAMEWORKS_PER_USER: usize = 16;
-pub(super) const NEEDS_PRIVILEGE: &str = "that needs a framework that an admin has enrolled with --privileged";
+pub(super) const NEEDS_PRIVILEGE: &str =
+    "that needs a framework that an admin has enrolled with --privileged";
 
 pub(crate) fn principal(rights: Option<&Rights>) -> &str {
     let person = rights.filter(|it| it.daemon.is_none());

@@ -201,7 +201,9 @@ fn tickets(state: &State, found: &mut Found) {
             });
         }
         if agent.drain().is_some() {
-            let mut runs = state.left_to_drain(agent.id).map(|it| (it.framework, &it.id));
+            let mut runs = state
+                .left_to_drain(agent.id)
+                .map(|it| (it.framework, &it.id));
             let untold = runs.find(|run| !victims.contains(run));
             found.expect(untold.is_none(), "I12", || {
                 format!(

@@ -18,7 +18,9 @@ use tokio::time::sleep_until;
 use crate::capacity::node_of_run;
 use crate::dra::{self, Chosen};
 use crate::error::Refusal;
-use crate::pod::fields::{OWNER, is_copy, ATTEMPT, REBOOTED, ended_attempt, is_waiting, node_of, uid_of};
+use crate::pod::fields::{
+    ATTEMPT, OWNER, REBOOTED, ended_attempt, is_copy, is_waiting, node_of, uid_of,
+};
 use crate::shared::Shared;
 use crate::status_writer::write_with;
 use crate::{advertised, demand, kubelet, pod};
@@ -50,7 +52,11 @@ pub(crate) struct BindRequest {
 
 /// Binds a pod to a node.
 pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<(), Refusal> {
-    if let Some(pod) = shared.pods.get(&asked.uid).filter(|_| shared.is_kubelet_mode()) {
+    if let Some(pod) = shared
+        .pods
+        .get(&asked.uid)
+        .filter(|_| shared.is_kubelet_mode())
+    {
         shared.kubelet.gangs.barrier(&pod, &asked.node).await?;
     }
     let _one_at_a_time = shared.grants.lock(&asked.uid).await;
@@ -76,11 +82,17 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<()
 }
 
 /// Posts the Binding of a pod that has its grant, and releases the grant if that is refused.
-pub(crate) async fn post_granted(shared: &Shared, pod: &Pod, asked: &BindRequest, run: &RunId) -> Result<(), Refusal> {
+pub(crate) async fn post_granted(
+    shared: &Shared,
+    pod: &Pod,
+    asked: &BindRequest,
+    run: &RunId,
+) -> Result<(), Refusal> {
     let granted = shared.session.run(run).map(|info| info.resources);
     let granted = granted.unwrap_or_default();
     let text = serde_json::to_string(&granted).unwrap_or_default();
-    let notes = json!({ GRANTED: text, ATTEMPT: run.attempt.to_string(), OWNER: run.task.as_str() });
+    let notes =
+        json!({ GRANTED: text, ATTEMPT: run.attempt.to_string(), OWNER: run.task.as_str() });
     match post(shared, asked, notes).await {
         Ok(()) => {
             let mut bound = pod.clone();
@@ -120,7 +132,11 @@ async fn waiting(shared: &Shared, asked: &BindRequest) -> Result<Arc<Pod>, Refus
 }
 
 /// Reads a pod from the API server into the cache.
-pub(crate) async fn read_pod(shared: &Shared, (namespace, name): (&str, &str), uid: &str) -> Result<Arc<Pod>, Refusal> {
+pub(crate) async fn read_pod(
+    shared: &Shared,
+    (namespace, name): (&str, &str),
+    uid: &str,
+) -> Result<Arc<Pod>, Refusal> {
     let found = shared.pods_in(namespace).get_opt(name).await;
     found
         .map_err(|error| Refusal::new(Code::Busy, format!("cannot read the pod: {error}")))?
@@ -159,7 +175,8 @@ pub(crate) async fn show_grant(shared: &Shared, pod: &Pod, info: &RunInfo) -> Re
     if is_on_its_way || (is_shown && !is_copy(pod) && ended_attempt(pod).is_none()) {
         return Ok(());
     }
-    let notes = json!({ GRANTED: granted, ATTEMPT: info.run.attempt.to_string(), OWNER: uid_of(pod) });
+    let notes =
+        json!({ GRANTED: granted, ATTEMPT: info.run.attempt.to_string(), OWNER: uid_of(pod) });
     let begun = ended_attempt(pod).map(|_| json!({ "type": REBOOTED, "$patch": "delete" }));
     let status = begun.map_or(json!({}), |begun| json!({ "conditions": [begun] }));
     write_with(shared, pod, notes, status).await?;
@@ -245,20 +262,40 @@ async fn begin(
     let launch = launch_of(shared, pod, run, node).await?;
     let grant = Grant::new(shared.role_for(pod))?;
     let claim = demand::claim_of(shared, pod, &chosen.demand, node).await;
-    let spot = shared.capacity.lock().take_for(claim.as_ref(), run, node, &chosen.shape, &chosen.devices)?;
+    let spot = shared.capacity.lock().take_for(
+        claim.as_ref(),
+        run,
+        node,
+        &chosen.shape,
+        &chosen.devices,
+    )?;
     shared.kubelet.pending.release(uid_of(pod));
     send(shared, run, grant.launch(spot, claim, launch));
     Ok(())
 }
 
 pub(crate) fn is_node_critical(pod: &Pod) -> bool {
-    pod.spec.as_ref().and_then(|spec| spec.priority_class_name.as_deref()) == Some(NODE_CRITICAL)
+    pod.spec
+        .as_ref()
+        .and_then(|spec| spec.priority_class_name.as_deref())
+        == Some(NODE_CRITICAL)
 }
 
 /// What is launched for a pod on a node.
-pub(crate) async fn launch_of(shared: &Shared, pod: &Pod, run: &RunId, node: &str) -> Result<Launch, Refusal> {
+pub(crate) async fn launch_of(
+    shared: &Shared,
+    pod: &Pod,
+    run: &RunId,
+    node: &str,
+) -> Result<Launch, Refusal> {
     if shared.is_kubelet_mode() {
-        let launch = kubelet::launch_of(shared, pod, run, node, kubelet::may_pin(&shared.config, pod));
+        let launch = kubelet::launch_of(
+            shared,
+            pod,
+            run,
+            node,
+            kubelet::may_pin(&shared.config, pod),
+        );
         return dra::label_claims(shared, pod, launch).await;
     }
     let facts = shared.nodes.facts(node);

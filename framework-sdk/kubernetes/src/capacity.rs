@@ -118,7 +118,8 @@ impl Capacity {
         let before = std::mem::take(&mut self.nodes);
         for agent in agents {
             let name = match self.mode {
-                Mode::Virtual => (agent.labels.contains_key(RUNTIME)).then(|| node_name(&agent.node, agent.agent)),
+                Mode::Virtual => (agent.labels.contains_key(RUNTIME))
+                    .then(|| node_name(&agent.node, agent.agent)),
                 Mode::Kubelet => agent.labels.get(NODE_LABEL).cloned(),
             };
             let Some(name) = name.filter(|name| !self.nodes.contains_key(name)) else {
@@ -317,7 +318,9 @@ impl Capacity {
         devices: &[DeviceShare],
     ) -> Result<Spot, Obstacle> {
         let has_names = shape.cores > 0 || !shape.devices.is_empty();
-        let others = claim.filter(|_| has_names).map(|claim| self.offered_to_others(claim.as_str()));
+        let others = claim
+            .filter(|_| has_names)
+            .map(|claim| self.offered_to_others(claim.as_str()));
         self.put_back(run);
         self.fitting.forget(node);
         let place = self.nodes.get_mut(node).ok_or(Obstacle::Away)?;
@@ -337,7 +340,9 @@ impl Capacity {
             own.saturating_subtract(others.get(&place.agent.agent)?);
             fit_on(shape, &own, topology).ok()
         });
-        let mut resources = preferred.map_or_else(|| fit_on(shape, &rest, topology), Ok).map_err(Obstacle::Short)?;
+        let mut resources = preferred
+            .map_or_else(|| fit_on(shape, &rest, topology), Ok)
+            .map_err(Obstacle::Short)?;
         resources.add(&named);
         place.room.saturating_subtract(&resources);
         let agent = &place.agent;

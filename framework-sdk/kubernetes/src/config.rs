@@ -105,7 +105,10 @@ impl Config {
 
     /// Whether a pod names the scheduler that calls the extender.
     pub(crate) fn schedules(&self, pod: &Pod) -> bool {
-        let named = pod.spec.as_ref().and_then(|it| it.scheduler_name.as_deref());
+        let named = pod
+            .spec
+            .as_ref()
+            .and_then(|it| it.scheduler_name.as_deref());
         named.unwrap_or(DEFAULT_SCHEDULER) == self.scheduler_name()
     }
 
@@ -161,8 +164,12 @@ impl Config {
         let address = format!("{}:{port}", url.host().unwrap_or_default());
         // Like kubectl, ignore the environment's proxy for a server on this machine.
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-        let is_local = host == "localhost" || host.parse().is_ok_and(|it: std::net::IpAddr| it.is_loopback());
-        let inherited = ["HTTPS_PROXY", "https_proxy"].map(|name| std::env::var(name).ok()?.parse().ok());
+        let is_local = host == "localhost"
+            || host
+                .parse()
+                .is_ok_and(|it: std::net::IpAddr| it.is_loopback());
+        let inherited =
+            ["HTTPS_PROXY", "https_proxy"].map(|name| std::env::var(name).ok()?.parse().ok());
         if is_local && inherited.contains(&config.proxy_url) {
             config.proxy_url = None;
         }
@@ -187,8 +194,15 @@ mod tests {
     #[test]
     fn maps_a_namespace_by_name_then_by_the_longest_pattern() {
         let mut config = Config::new(Vec::new(), "default");
-        let mapped = [("*", "all"), ("team-*", "teams"), ("team-a", "a"), ("team-a*", "as")];
-        config.namespaces = mapped.map(|(key, role)| (key.to_owned(), role.to_owned())).into();
+        let mapped = [
+            ("*", "all"),
+            ("team-*", "teams"),
+            ("team-a", "a"),
+            ("team-a*", "as"),
+        ];
+        config.namespaces = mapped
+            .map(|(key, role)| (key.to_owned(), role.to_owned()))
+            .into();
         let roles = ["team-a", "team-ab", "team-b", "web", "kube-system"];
         assert_eq!(
             roles.map(|namespace| config.mapped_role(namespace)),

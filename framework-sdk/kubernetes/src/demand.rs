@@ -119,7 +119,11 @@ fn wanted(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Claim, u32)>
     };
     let nodes = watched.nodes();
     let cluster = Cluster::new(&nodes, &pods, watched.namespaces(), shared.config.most_pods);
-    let cluster = if shared.is_kubelet_mode() { cluster.of_kubelets() } else { cluster };
+    let cluster = if shared.is_kubelet_mode() {
+        cluster.of_kubelets()
+    } else {
+        cluster
+    };
     let binding = shared.grants.binding();
     let claims = groups.into_iter().filter_map(|(id, (request, uids))| {
         let (mut nodes, pace) = cluster.eligible(&request.rules);
@@ -140,7 +144,10 @@ fn wanted(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Claim, u32)>
         nodes.extend(chosen.iter().map(|node| node.as_str()));
         let count = u32::try_from(chosen.len() + others).unwrap_or(u32::MAX);
         let mut claim = claim_on(shared, &request, &nodes)?;
-        if uids.iter().any(|uid| shared.kubelet.nominations.contains(uid)) {
+        if uids
+            .iter()
+            .any(|uid| shared.kubelet.nominations.contains(uid))
+        {
             claim = claim.reserve_after(Duration::ZERO);
         }
         let members: Vec<_> = uids.iter().filter_map(|uid| shared.pods.get(uid)).collect();
@@ -173,12 +180,17 @@ fn groups<'a>(
         Some(request(shared, pod, &shape, terms))
     };
     // ResourceClaims and gangs change while pods do not.
-    let is_cacheable = |pod: &Pod| !has_claims(shared, pod) && kubelet::gang::Group::of(pod).is_none();
+    let is_cacheable =
+        |pod: &Pod| !has_claims(shared, pod) && kubelet::gang::Group::of(pod).is_none();
     shared.requests.group(pods, waiting, compute, is_cacheable)
 }
 
 /// The claim for a request on those of these nodes that take work; `None` if none does.
-pub(crate) fn claim_on(shared: &Shared, request: &Request, nodes: &BTreeSet<&str>) -> Option<Claim> {
+pub(crate) fn claim_on(
+    shared: &Shared,
+    request: &Request,
+    nodes: &BTreeSet<&str>,
+) -> Option<Claim> {
     let constraints = constraints(shared.capacity.lock().nodes(), nodes)?;
     let claim = request.claim.clone();
     Some(constraints.iter().fold(claim, |it, one| it.only_where(one)))
@@ -236,7 +248,8 @@ fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm])
     let class = spec.and_then(|spec| spec.priority_class_name.as_ref());
     let band = class.and_then(|class| shared.config.bands.get(class));
     let wants = shared.shape_of(pod).unwrap_or_default().devices.into_iter();
-    let extended = wants.filter(|want| shared.is_advertised(want) && !bridged(shared, pod).contains(want));
+    let extended =
+        wants.filter(|want| shared.is_advertised(want) && !bridged(shared, pod).contains(want));
     let extended = extended.map(|want| (resource_of(&want.class), u64::from(want.count)));
     let namespace_labels = shared.watched.get().and_then(|it| it.labels_of(namespace));
     let rules = Rules::of(pod, extended.collect(), terms, namespace_labels);
@@ -244,7 +257,11 @@ fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm])
         .role(role)
         .priority(priority)
         .label("namespace", namespace)
-        .only_where(if shared.is_kubelet_mode() { NODE_LABEL } else { RUNTIME });
+        .only_where(if shared.is_kubelet_mode() {
+            NODE_LABEL
+        } else {
+            RUNTIME
+        });
     for taint in rules.tolerated_agent_taints() {
         claim = claim.tolerate(taint);
     }

@@ -44,7 +44,11 @@ impl Evictions {
             }
             let task = tokio::spawn(async move {
                 // A late eviction would delete the pod whose status records the preemption.
-                let _either_way = timeout_at(notice.deadline, keep_evicting(&shared, &uid, notice.deadline)).await;
+                let _either_way = timeout_at(
+                    notice.deadline,
+                    keep_evicting(&shared, &uid, notice.deadline),
+                )
+                .await;
             });
             self.0.insert((notice.ticket, run), task);
         }
@@ -57,7 +61,8 @@ async fn keep_evicting(shared: &Shared, uid: &str, deadline: Instant) {
     loop {
         // The watch may not know it yet.
         if let Some(pod) = shared.pods.get(uid)
-            && ((shared.is_kubelet_mode() && is_node_bound(&pod)) || evict(shared, &pod, deadline).await)
+            && ((shared.is_kubelet_mode() && is_node_bound(&pod))
+                || evict(shared, &pod, deadline).await)
         {
             return;
         }
@@ -67,7 +72,10 @@ async fn keep_evicting(shared: &Shared, uid: &str, deadline: Instant) {
 
 /// Options that delete exactly this pod, and shorten its grace period if that is longer.
 pub(crate) fn delete_within(pod: &Pod, max_seconds: Option<u32>) -> DeleteParams {
-    let own = pod.spec.as_ref().and_then(|it| it.termination_grace_period_seconds);
+    let own = pod
+        .spec
+        .as_ref()
+        .and_then(|it| it.termination_grace_period_seconds);
     let own = pod.metadata.deletion_grace_period_seconds.or(own);
     // Zero would remove the object while its containers still run.
     let max = max_seconds.map(|max| max.max(1));

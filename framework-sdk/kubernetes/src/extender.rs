@@ -142,9 +142,15 @@ async fn filtered<'a>(shared: &Shared, asked: ExtenderArgs<'a, Arc<Pod>>) -> Fil
     };
     if shared.is_kubelet_mode() {
         let refused = kubelet::filter(shared, &asked.pod, &names).await;
-        answer.node_names = names.into_iter().filter(|it| !refused.contains_key(it)).collect();
+        answer.node_names = names
+            .into_iter()
+            .filter(|it| !refused.contains_key(it))
+            .collect();
         // Unresolvable, because the scheduler's own preemption knows nothing of quota.
-        answer.failed_and_unresolvable_nodes = refused.into_iter().map(|(name, why)| (name, why.message)).collect();
+        answer.failed_and_unresolvable_nodes = refused
+            .into_iter()
+            .map(|(name, why)| (name, why.message))
+            .collect();
         return answer;
     }
     if let Some(node) = names.iter().find(|name| shared.nodes.contains(name)) {
@@ -178,7 +184,9 @@ async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Re
         true => kubelet::scores(&shared, names, &shape),
         false => shared.capacity.lock().scores(names, &shape),
     };
-    let scored = scores.into_iter().map(|(host, score)| Scored { host, score });
+    let scored = scores
+        .into_iter()
+        .map(|(host, score)| Scored { host, score });
     Ok(Json(scored.collect::<Vec<_>>()).into_response())
 }
 

@@ -27,9 +27,7 @@ use crate::capacity::NodeCapacity;
 use crate::endpoint::Endpoint;
 use crate::facts::facts;
 use crate::leases::{LAPSE_AFTER, RENEW_INTERVAL};
-use crate::node_object::{
-    AGENT, NodeDefaults, PREFIX, amounts, applied, second, status, taints,
-};
+use crate::node_object::{AGENT, NodeDefaults, PREFIX, amounts, applied, second, status, taints};
 use crate::node_tasks::{Condition, NodeTasks};
 use crate::pod::fields::node_of;
 use crate::shared::Shared;
@@ -111,10 +109,15 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         }
         let (begun, basis) = (Instant::now(), (&common, serving.as_ref()));
         let mut looks = sync_inputs(shared, &mut kept);
-        for look in looks.extract_if(.., |it| is_kubelets(&it.name, it.place.as_ref(), it.observed.as_deref())) {
+        for look in looks.extract_if(.., |it| {
+            is_kubelets(&it.name, it.place.as_ref(), it.observed.as_deref())
+        }) {
             disown(shared, &look.name);
             if skipped.insert(look.name.clone()) {
-                tracing::warn!(node = look.name, "the Node belongs to a kubelet, so its agent gets no pods; use --mode kubelet");
+                tracing::warn!(
+                    node = look.name,
+                    "the Node belongs to a kubelet, so its agent gets no pods; use --mode kubelet"
+                );
             }
         }
         let took = begun.elapsed();
@@ -167,7 +170,12 @@ async fn dns(shared: &Shared) -> Option<Vec<String>> {
         Ok(service) => {
             let spec = service.and_then(|service| service.spec);
             let address = spec.and_then(|spec| spec.cluster_ip);
-            Some(address.filter(|it| !["", "None"].contains(&it.as_str())).into_iter().collect())
+            Some(
+                address
+                    .filter(|it| !["", "None"].contains(&it.as_str()))
+                    .into_iter()
+                    .collect(),
+            )
         }
         Err(error) => {
             tracing::warn!(%error, "cannot read the kube-dns Service; retrying");
@@ -202,12 +210,19 @@ impl SyncedNode {
 
     /// The conditions that hold now.
     fn conditions(&self) -> Vec<Condition> {
-        self.front.iter().flat_map(|it| it.health.borrow().conditions()).collect()
+        self.front
+            .iter()
+            .flat_map(|it| it.health.borrow().conditions())
+            .collect()
     }
 
     /// Notices conditions that others have overwritten, as the node lifecycle controller does.
     fn observe(&mut self, node: Option<Arc<Node>>) {
-        let is_new = |node: &&Arc<Node>| self.observed.as_ref().is_none_or(|it| !Arc::ptr_eq(it, node));
+        let is_new = |node: &&Arc<Node>| {
+            self.observed
+                .as_ref()
+                .is_none_or(|it| !Arc::ptr_eq(it, node))
+        };
         if let Some(node) = node.as_ref().filter(is_new) {
             self.conditions.retain(|it| it.in_node(node).is_some());
         }
@@ -278,7 +293,10 @@ fn sync_inputs(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> Vec<
         let last = || {
             let kept = kept.as_ref()?;
             let is_full = kept.front.as_ref()?.health.borrow().reports_disk_pressure();
-            let mut place = kept.place.clone().filter(|it| is_full || alive.contains(&it.agent.agent))?;
+            let mut place = kept
+                .place
+                .clone()
+                .filter(|it| is_full || alive.contains(&it.agent.agent))?;
             place.room = Resources::default();
             let labels = &mut Arc::make_mut(&mut place.agent).labels;
             labels.insert(format!("{TAINT}unavailable"), String::new());
@@ -355,7 +373,9 @@ async fn sync_node(
     let written = write(&shared.client, common, (&name, &place, &held), &mut kept).await;
     if let Err(error) = written {
         let nodes: Api<Node> = Api::all(shared.client.clone());
-        let is_gone = |found: Option<Node>| found.is_none_or(|it| it.metadata.uid.as_ref() != Some(&kept.uid));
+        let is_gone = |found: Option<Node>| {
+            found.is_none_or(|it| it.metadata.uid.as_ref() != Some(&kept.uid))
+        };
         if matches!(error, kube::Error::Api(_)) && nodes.get_opt(&name).await.is_ok_and(is_gone) {
             // The next pass creates it again, unless a kubelet has done so.
             disown(shared, &name);
@@ -423,14 +443,20 @@ async fn write(
         kept.touched = Some(Instant::now());
     }
     let conditions = kept.conditions();
-    if amounts == kept.amounts && conditions == kept.conditions && last.is_some_and(|last| last < WRITE_INTERVAL.1) {
+    if amounts == kept.amounts
+        && conditions == kept.conditions
+        && last.is_some_and(|last| last < WRITE_INTERVAL.1)
+    {
         kept.shown = Some((place.clone(), held.clone()));
         return Ok(());
     }
     let kubelet_address = kept.front.as_ref().and_then(|front| front.kubelet_address);
     let now = second(Timestamp::now());
     let mut status = status((name, place), kubelet_address, common);
-    status["conditions"] = conditions.iter().map(|it| it.to_json(kept.observed.as_deref(), &now)).collect();
+    status["conditions"] = conditions
+        .iter()
+        .map(|it| it.to_json(kept.observed.as_deref(), &now))
+        .collect();
     for list in ["capacity", "allocatable"] {
         status[list] = amounts[list].clone();
     }

@@ -68,7 +68,10 @@ pub(crate) async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> 
 }
 
 /// Reads a pod from the API server, bypassing the cache.
-pub(crate) async fn fetch(shared: &Shared, (namespace, name): (&str, &str)) -> Result<Option<Pod>, String> {
+pub(crate) async fn fetch(
+    shared: &Shared,
+    (namespace, name): (&str, &str),
+) -> Result<Option<Pod>, String> {
     let found = shared.pods_in(namespace).get_opt(name).await;
     found.map_err(|error| error.to_string())
 }

@@ -51,17 +51,26 @@ pub(crate) async fn run(shared: &Shared) {
 
 /// The namespaces that are mapped by name, with their roles.
 fn named(shared: &Shared) -> impl Iterator<Item = (&String, &String)> {
-    shared.config.namespaces.iter().filter(|(name, _)| !name.ends_with('*'))
+    shared
+        .config
+        .namespaces
+        .iter()
+        .filter(|(name, _)| !name.ends_with('*'))
 }
 
 /// Deletes the quotas that were written for namespaces that are no longer mapped.
 async fn remove_unmapped(shared: &Shared) -> kube::Result<()> {
     shared.until_begun().await;
     let ours = ListParams::default().fields(&format!("metadata.name={NAME}"));
-    for quota in Api::<ResourceQuota>::all(shared.client.clone()).list(&ours).await? {
+    for quota in Api::<ResourceQuota>::all(shared.client.clone())
+        .list(&ours)
+        .await?
+    {
         let namespace = quota.namespace().unwrap_or_default();
         let writer = quota.annotations().get(FRAMEWORK);
-        if writer == Some(&shared.config.session.name) && !shared.config.namespaces.contains_key(&namespace) {
+        if writer == Some(&shared.config.session.name)
+            && !shared.config.namespaces.contains_key(&namespace)
+        {
             let quotas: Api<ResourceQuota> = Api::namespaced(shared.client.clone(), &namespace);
             ignore_stale(quotas.delete(NAME, &delete_params(quota.uid())).await)?;
         }

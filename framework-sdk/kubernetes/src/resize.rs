@@ -125,7 +125,11 @@ impl Resizer {
 
 /// Fits a new shape around an existing grant, keeping its NUMA nodes and, where possible, its
 /// cores. The master checks CPU and memory amounts, since only it knows what the run still holds.
-pub(crate) fn refit(shape: &Shape, grant: &Resources, place: &NodeCapacity) -> Result<Resources, Miss> {
+pub(crate) fn refit(
+    shape: &Shape,
+    grant: &Resources,
+    place: &NodeCapacity,
+) -> Result<Resources, Miss> {
     let total = &place.agent.total;
     let topology = place.agent.topology.as_deref();
     if topology.is_some_and(|topology| !topology.isolated().is_empty()) {

@@ -107,9 +107,10 @@ async fn run_until(
         ended = begun => ended,
     };
     beside.shutdown().await;
-    if is_virtual && ended
-        .as_ref()
-        .is_err_and(|error| error.code() == Code::TornDown)
+    if is_virtual
+        && ended
+            .as_ref()
+            .is_err_and(|error| error.code() == Code::TornDown)
     {
         nodes::remove_all(&shared).await;
     }
@@ -130,7 +131,11 @@ async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
                 shared.runs.load(&connected.snapshot);
                 if shared.is_kubelet_mode() {
                     // Pods come and go while the framework or the masters are down.
-                    shared.runs.uids().into_iter().for_each(|uid| shared.queue.add(uid));
+                    shared
+                        .runs
+                        .uids()
+                        .into_iter()
+                        .for_each(|uid| shared.queue.add(uid));
                 }
                 shared.capacity.request_refresh();
             }
@@ -210,7 +215,9 @@ async fn watch(shared: &Shared, client: Client) {
                 let changed = shared.pods.lock().apply(event);
                 for uid in changed {
                     if shared.is_kubelet_mode() {
-                        shared.kubelet.pod_changed(&uid, shared.pods.get(&uid).as_deref());
+                        shared
+                            .kubelet
+                            .pod_changed(&uid, shared.pods.get(&uid).as_deref());
                     }
                     shared.queue.add(uid);
                 }

@@ -112,7 +112,8 @@ pub(crate) async fn pod(
 pub async fn read(scheduler: Option<&str>, namespace: &str, name: &str) -> Result<Known, Unknown> {
     let away = |why: &dyn std::fmt::Display| Unknown::Away(why.to_string());
     let is_plain = |sign: char| sign.is_ascii_alphanumeric() || "-.".contains(sign);
-    let is_name = |text: &str| text.starts_with(char::is_alphanumeric) && text.chars().all(is_plain);
+    let is_name =
+        |text: &str| text.starts_with(char::is_alphanumeric) && text.chars().all(is_plain);
     if !is_name(namespace) || !is_name(name) {
         return Err(Unknown::NoPod);
     }
@@ -123,7 +124,11 @@ pub async fn read(scheduler: Option<&str>, namespace: &str, name: &str) -> Resul
     let found = found.map_err(|_late| away(&"the API server timed out"))?;
     let pod = found.map_err(|error| away(&error))?.ok_or(Unknown::NoPod)?;
     let is_virtual = scheduler.is_none();
-    Ok(describe(&pod, scheduler.unwrap_or(DEFAULT_SCHEDULER), is_virtual))
+    Ok(describe(
+        &pod,
+        scheduler.unwrap_or(DEFAULT_SCHEDULER),
+        is_virtual,
+    ))
 }
 
 fn describe(pod: &Pod, scheduler: &str, is_virtual: bool) -> Known {
@@ -163,9 +168,8 @@ fn obstacles(pod: &Pod, scheduler: &str, is_virtual: bool) -> Vec<Obstacle> {
     }
     let used = spec.scheduler_name.as_deref().unwrap_or(DEFAULT_SCHEDULER);
     if is_waiting(pod) && used != scheduler {
-        let text = format!(
-            "mete does not schedule the pod: its schedulerName is {used}, not {scheduler}"
-        );
+        let text =
+            format!("mete does not schedule the pod: its schedulerName is {used}, not {scheduler}");
         all.push(obstacle(Code::Unsupported, text));
     }
     match shape_of(pod) {

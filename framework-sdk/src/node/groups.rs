@@ -12,8 +12,8 @@ use mete_proto::convert::{At, Faults, read_group_size};
 use mete_proto::node::v1 as pb;
 use mete_proto::node::v1::group_service_client::GroupServiceClient;
 pub use mete_proto::node::v1::{
-    ClaimUse, ContainerSupplies, DeviceHealth, DriverClaim, GroupState, GroupUse, NodeHealth, RegistryLogin,
-    ResourceUse, SuppliedFile, TunnelAttach, TunnelExec, UsageResponse, VolumeFiles,
+    ClaimUse, ContainerSupplies, DeviceHealth, DriverClaim, GroupState, GroupUse, NodeHealth,
+    RegistryLogin, ResourceUse, SuppliedFile, TunnelAttach, TunnelExec, UsageResponse, VolumeFiles,
 };
 pub use mete_proto::types::v1::{ContainerPhase, ContainerState, RunRef};
 use tokio::io::{DuplexStream, duplex, split};
@@ -206,8 +206,14 @@ impl NodeClient {
     /// # Errors
     /// The agent is unreachable or too old.
     pub async fn health(&self) -> Result<tonic::Streaming<NodeHealth>> {
-        let answer = self.groups_client().await?.health(pb::NodeHealthRequest {}).await;
-        answer.map(tonic::Response::into_inner).map_err(|status| refused(&status))
+        let answer = self
+            .groups_client()
+            .await?
+            .health(pb::NodeHealthRequest {})
+            .await;
+        answer
+            .map(tonic::Response::into_inner)
+            .map_err(|status| refused(&status))
     }
 
     /// Opens a tunnel to the container runtime's streaming server. The caller then requests

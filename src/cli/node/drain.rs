@@ -127,7 +127,8 @@ async fn wait(client: &Client, name: &str, drain: &DrainNodeResponse) -> Outcome
         let deadline = jiff::Timestamp::from_millisecond(deadline).unwrap_or(jiff::Timestamp::MAX);
         progress.say(&format!(
             "is draining: {} of {} tasks left, deadline {deadline:.0}",
-            tasks_left(&node), drain.runs
+            tasks_left(&node),
+            drain.runs
         ));
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -223,7 +223,13 @@ fn device_sheet(node: &Node) -> String {
     let lines = devices.into_iter().map(|it| {
         let health = match it.healthy {
             true => "healthy",
-            false if it.attributes.contains_key(mete_proto::kubelet::devices::HOLDER) => "in use",
+            false
+                if it
+                    .attributes
+                    .contains_key(mete_proto::kubelet::devices::HOLDER) =>
+            {
+                "in use"
+            }
             false => "UNHEALTHY",
         };
         let attributes = display::labels(&it.attributes);

@@ -93,7 +93,11 @@ async fn waiting(
             format!("the pod is on node {node}, which mete does not manage"),
         )),
         Some(node) if ["Succeeded", "Failed"].contains(&known.phase.as_str()) => {
-            reasons.push(reason("OK", "node", format!("the pod has ended on node {node}")));
+            reasons.push(reason(
+                "OK",
+                "node",
+                format!("the pod has ended on node {node}"),
+            ));
         }
         Some(node) if reasons.is_empty() => {
             let detail =

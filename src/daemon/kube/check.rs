@@ -35,7 +35,9 @@ pub(super) async fn run(flags: &Flags<Kube>, globals: &Globals, style: &Style) -
             };
             Box::pin(kubelets(&settings, Some(&installed), globals)).await?
         }
-        None if local.settings.mode == Mode::Kubelet => Box::pin(kubelets(&local.settings, None, globals)).await?,
+        None if local.settings.mode == Mode::Kubelet => {
+            Box::pin(kubelets(&local.settings, None, globals)).await?
+        }
         None => {
             let checks = Box::pin(virtual_nodes(&local.settings, globals)).await?;
             if !local.origins.contains_key("framework.mode") {
@@ -62,7 +64,11 @@ async fn installation(local: &Resolved<Kube>) -> Option<(Installed, Kube)> {
     Some((Installed::read(&client).await.ok()??, access))
 }
 
-async fn kubelets(settings: &Kube, installed: Option<&Installed>, globals: &Globals) -> Outcome<Vec<Check>> {
+async fn kubelets(
+    settings: &Kube,
+    installed: Option<&Installed>,
+    globals: &Globals,
+) -> Outcome<Vec<Check>> {
     let failed = |error| advised(&error, &settings.role);
     let mut masters = settings.masters.clone();
     if masters.is_empty() || !globals.masters.is_empty() || globals.context.is_some() {
@@ -72,10 +78,22 @@ async fn kubelets(settings: &Kube, installed: Option<&Installed>, globals: &Glob
     let config = settings.config();
     let client = config.client().await.map_err(failed)?;
     let timeout = globals.timeout.map_or(PROBE_TIMEOUT, Duration::from);
-    let findings = Box::pin(check::kubelets(&client, &cluster, &config, installed, timeout)).await;
+    let findings = Box::pin(check::kubelets(
+        &client, &cluster, &config, installed, timeout,
+    ))
+    .await;
     let mut checks: Vec<Check> = findings.map_err(failed)?.into_iter().map(row).collect();
-    if cluster.raft().await.is_ok_and(|it| it.level < mete_state::KUBELET_LEVEL) {
-        checks.push(Check::new("masters", Found::Fail, "too old for kubelet mode", "upgrade all masters"));
+    if cluster
+        .raft()
+        .await
+        .is_ok_and(|it| it.level < mete_state::KUBELET_LEVEL)
+    {
+        checks.push(Check::new(
+            "masters",
+            Found::Fail,
+            "too old for kubelet mode",
+            "upgrade all masters",
+        ));
     }
     Ok(checks)
 }
@@ -91,13 +109,27 @@ async fn virtual_nodes(settings: &Kube, globals: &Globals) -> Outcome<Vec<Check>
             Some(fault) => Check::new(what, Found::Fail, fault, fix),
         });
     };
-    let masters = if globals.masters.is_empty() { &settings.masters } else { &globals.masters };
+    let masters = if globals.masters.is_empty() {
+        &settings.masters
+    } else {
+        &globals.masters
+    };
     if let Some(credentials) = settings.credentials(masters) {
         let rights = Box::pin(credentials.rights()).await?;
-        let fault = require_privileged(&rights, &settings.name).err().map(|it| it.message);
-        add("enrolled as privileged", fault, &token_command(&settings.name));
+        let fault = require_privileged(&rights, &settings.name)
+            .err()
+            .map(|it| it.message);
+        add(
+            "enrolled as privileged",
+            fault,
+            &token_command(&settings.name),
+        );
         let checked = Box::pin(settings.extender_tls(credentials).check(&client)).await;
-        add("extender TLS", checked.err().map(|error| error.to_string()), "set nodes.client_authority");
+        add(
+            "extender TLS",
+            checked.err().map(|error| error.to_string()),
+            "set nodes.client_authority",
+        );
     }
     Ok(checks)
 }

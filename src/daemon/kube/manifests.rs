@@ -115,7 +115,9 @@ impl KubeManifests {
         ];
         let given = given.into_iter().filter(|(_, values)| !values.is_empty());
         let mut flags = Flags::default();
-        flags.given.extend(given.map(|(key, values)| (key, values.to_vec())));
+        flags
+            .given
+            .extend(given.map(|(key, values)| (key, values.to_vec())));
         merge(installed, &flags)
     }
 }
@@ -123,7 +125,9 @@ impl KubeManifests {
 /// The settings in a pod's environment, overridden by flags.
 pub(super) fn merge(variables: &BTreeMap<String, String>, flags: &Flags<Kube>) -> Outcome<Kube> {
     let refused = |errors| text_file::refusal("the kube configuration", "", errors);
-    Ok(Resolved::gather(None, variables, flags).map_err(refused)?.settings)
+    Ok(Resolved::gather(None, variables, flags)
+        .map_err(refused)?
+        .settings)
 }
 
 /// What `kube manifests` prints.
@@ -161,16 +165,25 @@ struct ManifestView {
 pub(super) async fn print(flags: &KubeManifests, globals: &Globals, style: &Style) -> Outcome {
     let settings = flags.settings(&BTreeMap::new())?;
     if flags.which != Manifests::Kubelet && flags.pods != PodFlags::default() {
-        return Err(CliError::new(Code::Usage, "images and tokens are for mete kube manifests kubelet"));
+        return Err(CliError::new(
+            Code::Usage,
+            "images and tokens are for mete kube manifests kubelet",
+        ));
     }
     let objects = match (flags.which, settings.mode) {
         (Manifests::Scheduler, _) => vec![scheduler(flags, &settings, globals).await?],
         (Manifests::Objects, Mode::Virtual) if flags.namespace.is_empty() => manifests::objects(),
         (Manifests::Objects, Mode::Virtual) => {
-            return Err(CliError::flag("--namespace", "is for kubelet mode; with virtual nodes, pass it to mete kube start"));
+            return Err(CliError::flag(
+                "--namespace",
+                "is for kubelet mode; with virtual nodes, pass it to mete kube start",
+            ));
         }
         (Manifests::Kubelet, Mode::Virtual) => {
-            return Err(CliError::flag("--mode", "must be kubelet for these manifests"));
+            return Err(CliError::flag(
+                "--mode",
+                "must be kubelet for these manifests",
+            ));
         }
         (Manifests::Kubelet, _) if flags.extender.is_some() || flags.scheduler_key.is_some() => {
             let text = "--extender and certificates are for mete kube manifests scheduler";
@@ -191,7 +204,10 @@ async fn kubelet(flags: &KubeManifests, given: &Kube, globals: &Globals) -> Outc
     if flags.which == Manifests::Objects {
         return Ok(manifests::kubelet(&given.config(), admission, None));
     }
-    let old = Installed::read(&client).await.map_err(failed)?.map(|it| it.workload);
+    let old = Installed::read(&client)
+        .await
+        .map_err(failed)?
+        .map(|it| it.workload);
     let mut settings = flags.settings(old.as_ref().map_or(&BTreeMap::new(), |it| &it.variables))?;
     let is_selected = !globals.masters.is_empty() || globals.context.is_some();
     let is_unknown = old.is_none() && token.is_none();
@@ -206,12 +222,20 @@ async fn kubelet(flags: &KubeManifests, given: &Kube, globals: &Globals) -> Outc
         }
     }
     if is_unknown && Credentials::discover(&settings.masters, None).is_some() {
-        return Err(CliError::flag("--token", "is required for the first installation in a secure cluster")
-            .next(token_command(&settings.name), "as an admin, issue a token"));
+        return Err(CliError::flag(
+            "--token",
+            "is required for the first installation in a secure cluster",
+        )
+        .next(token_command(&settings.name), "as an admin, issue a token"));
     }
     require_routable(&settings.masters)?;
 
-    let PodFlags { image, mut scheduler_image, image_pull_secret, .. } = flags.pods.clone();
+    let PodFlags {
+        image,
+        mut scheduler_image,
+        image_pull_secret,
+        ..
+    } = flags.pods.clone();
     if scheduler_image.is_none() {
         scheduler_image = manifests::scheduler_image(&client).await.map_err(failed)?;
     }
@@ -219,12 +243,20 @@ async fn kubelet(flags: &KubeManifests, given: &Kube, globals: &Globals) -> Outc
     let scheduler_image = scheduler_image.or_else(|| Some(old.as_ref()?.scheduler_image.clone()));
     let workload = Workload {
         image: image.ok_or_else(|| {
-            CliError::flag("--image", "is required for the first installation")
-                .next("cargo xtask image", "build the image, in mete's source tree")
+            CliError::flag("--image", "is required for the first installation").next(
+                "cargo xtask image",
+                "build the image, in mete's source tree",
+            )
         })?,
         scheduler_image: scheduler_image.ok_or_else(|| {
-            CliError::flag("--scheduler-image", "is required, since no kube-scheduler pod runs in kube-system")
-                .next("kubectl version", "show the server's version, which the image must match")
+            CliError::flag(
+                "--scheduler-image",
+                "is required, since no kube-scheduler pod runs in kube-system",
+            )
+            .next(
+                "kubectl version",
+                "show the server's version, which the image must match",
+            )
         })?,
         pull_secret: image_pull_secret.or_else(|| old?.pull_secret),
         variables: variables(settings.clone()),
@@ -242,7 +274,10 @@ async fn kubelet(flags: &KubeManifests, given: &Kube, globals: &Globals) -> Outc
 }
 
 fn token(flags: &PodFlags) -> Outcome<Option<JoinToken>> {
-    let read = flags.token_file.as_ref().map(|file| text_file::read(file, "token file"));
+    let read = flags
+        .token_file
+        .as_ref()
+        .map(|file| text_file::read(file, "token file"));
     let text = read.transpose()?.or_else(|| flags.token.clone());
     let token = text.map(|text| text.parse::<JoinToken>()).transpose();
     token.map_err(|why| CliError::new(Code::Usage, why))
@@ -251,21 +286,31 @@ fn token(flags: &PodFlags) -> Outcome<Option<JoinToken>> {
 fn require_routable(masters: &[String]) -> Outcome {
     let is_local = |it: &String| {
         it.starts_with("localhost:")
-            || it.parse::<std::net::SocketAddr>().is_ok_and(|it| it.ip().is_loopback())
+            || it
+                .parse::<std::net::SocketAddr>()
+                .is_ok_and(|it| it.ip().is_loopback())
     };
     if !masters.iter().all(is_local) {
         return Ok(());
     }
     let text = format!("pods cannot reach a master at {}", masters.join(", "));
-    Err(CliError::new(Code::Usage, text).next("--master HOST:PORT", "give an address that is not loopback"))
+    Err(CliError::new(Code::Usage, text)
+        .next("--master HOST:PORT", "give an address that is not loopback"))
 }
 
 /// The environment of the framework's container: every setting that differs from its default.
 fn variables(settings: Kube) -> BTreeMap<String, String> {
-    let mut settings = Kube { sidecar: true, kubeconfig: None, context: None, ..settings };
+    let mut settings = Kube {
+        sidecar: true,
+        kubeconfig: None,
+        context: None,
+        ..settings
+    };
     let changed = Kube::settings().into_iter().filter_map(|setting| {
         let default = setting.shown(&mut Kube::default());
-        let value = setting.shown(&mut settings).filter(|it| Some(it) != default.as_ref())?;
+        let value = setting
+            .shown(&mut settings)
+            .filter(|it| Some(it) != default.as_ref())?;
         Some((setting.variable(), value.join(",")))
     });
     changed.collect()
@@ -281,7 +326,9 @@ async fn scheduler(flags: &KubeManifests, settings: &Kube, globals: &Globals) ->
     let (config, kubeconfig) = (settings.config(), &flags.scheduler_kubeconfig);
     let mut configuration = manifests::scheduler(&url, kubeconfig);
     match (settings.mode, config.scheduler_name()) {
-        (Mode::Kubelet, name) => configuration = manifests::second_scheduler(&url, kubeconfig, name),
+        (Mode::Kubelet, name) => {
+            configuration = manifests::second_scheduler(&url, kubeconfig, name)
+        }
         (Mode::Virtual, "default-scheduler") => {}
         (Mode::Virtual, name) => manifests::rename(&mut configuration, name, Mode::Virtual),
     }
@@ -311,4 +358,3 @@ async fn scheduler(flags: &KubeManifests, settings: &Kube, globals: &Globals) ->
     };
     Err(CliError::flag(flag, fault))
 }
-

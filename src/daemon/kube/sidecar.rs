@@ -13,7 +13,10 @@ use mete_kubernetes::sidecar::{Election, EnrolError, StoredCredentials};
 use mete_kubernetes::{Config, Error};
 use mete_model::Code;
 
-use super::{MAINTENANCE_INTERVAL, RETRY_INTERVAL, advised, require_privileged, token_command, wait_for_rights};
+use super::{
+    MAINTENANCE_INTERVAL, RETRY_INTERVAL, advised, require_privileged, token_command,
+    wait_for_rights,
+};
 use crate::config::kube::Kube;
 use crate::daemon::{bind, stop_signal};
 use crate::error::{CliError, Outcome};
@@ -25,14 +28,21 @@ pub(super) async fn start(mut settings: Kube) -> Outcome {
     let stop = stop_signal().shared();
     let client = settings.config().client().await;
     let client = client.map_err(|error| advised(&error, &settings.role))?;
-    let home = tempfile::tempdir().map_err(|error| CliError::file("write", &std::env::temp_dir(), &error))?;
+    let home = tempfile::tempdir()
+        .map_err(|error| CliError::file("write", &std::env::temp_dir(), &error))?;
     let stored = StoredCredentials::new(&client, home.path());
     let cluster = tokio::select! {
         cluster = Box::pin(connect(&mut settings, &stored)) => cluster?,
         () = stop.clone() => return Ok(()),
     };
     let election = Election::new(&client, &settings.config());
-    let renew = async { Some(Credentials::of_process()?.maintain(MAINTENANCE_INTERVAL).await) };
+    let renew = async {
+        Some(
+            Credentials::of_process()?
+                .maintain(MAINTENANCE_INTERVAL)
+                .await,
+        )
+    };
     tokio::select! {
         ended = Box::pin(follow(&settings, &election, &cluster, &stored, stop)) => ended,
         Some(never) = Box::pin(renew) => match never {},
@@ -50,9 +60,13 @@ async fn connect(settings: &mut Kube, stored: &StoredCredentials) -> Outcome<Clu
         let rights = rights.map_err(|error| with_token_hint(error, &settings.name))?;
         require_privileged(&rights, &settings.name)?;
         let allowed = rights.daemon.unwrap_or_default().roles;
-        let is_allowed = |role: &str| allowed.is_empty() || allowed.iter().any(|it| is_within(role, it));
+        let is_allowed =
+            |role: &str| allowed.is_empty() || allowed.iter().any(|it| is_within(role, it));
         if let Some(role) = config.session.roles.iter().find(|it| !is_allowed(it)) {
-            let error = CliError::new(Code::Denied, format!("the framework is not enrolled for role {role}"));
+            let error = CliError::new(
+                Code::Denied,
+                format!("the framework is not enrolled for role {role}"),
+            );
             return Err(with_token_hint(error, &settings.name));
         }
         credentials.add_masters(&settings.masters);
@@ -62,7 +76,9 @@ async fn connect(settings: &mut Kube, stored: &StoredCredentials) -> Outcome<Clu
     loop {
         match missing_role(&cluster, &config).await {
             Ok(None) => return Ok(cluster),
-            Ok(Some(role)) => tracing::warn!(role, "waiting for the role; create it with mete quota set"),
+            Ok(Some(role)) => {
+                tracing::warn!(role, "waiting for the role; create it with mete quota set")
+            }
             Err(error) => tracing::warn!(%error, "cannot read the roles; retrying"),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -87,9 +103,15 @@ async fn enrol(stored: &StoredCredentials, config: &Config) -> Outcome<Option<Cr
 
 fn with_token_hint(error: CliError, name: &str) -> CliError {
     error
-        .next(format!("mete access rm framework:{name}"), "revoke the old credentials, if any")
+        .next(
+            format!("mete access rm framework:{name}"),
+            "revoke the old credentials, if any",
+        )
         .next(token_command(name), "issue a token")
-        .next("mete kube manifests kubelet --token TOKEN | kubectl apply -f -", "install it")
+        .next(
+            "mete kube manifests kubelet --token TOKEN | kubectl apply -f -",
+            "install it",
+        )
 }
 
 /// Alternates between standby and active, as the scheduler's Lease moves.
@@ -100,7 +122,10 @@ async fn follow(
     stored: &StoredCredentials,
     stop: impl Future<Output = ()> + Clone,
 ) -> Outcome {
-    let pod = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let pod = rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned();
     loop {
         note("kube stands by: it takes over when the scheduler in this pod leads");
         let standby = readiness(|| Ok(()));

@@ -15,16 +15,27 @@ const REPORT: &str = r#"while read -r k v; do [ "$k" != Cpus_allowed_list: ] || 
 
 fn start() -> Option<Bed> {
     let agent_flags = &["--cpus=0-1", "--memory=2GiB", "--cgroup-root=/"];
-    Bed::start(Options { nodes: 1, agent_flags, ..Options::default() })
+    Bed::start(Options {
+        nodes: 1,
+        agent_flags,
+        ..Options::default()
+    })
 }
 
 fn guaranteed(name: &str, cpu: &str) -> Value {
-    container(name, REPORT, json!({ "limits": { "cpu": cpu, "memory": "64Mi" } }))
+    container(
+        name,
+        REPORT,
+        json!({ "limits": { "cpu": cpu, "memory": "64Mi" } }),
+    )
 }
 
 /// A pod with one pinned and one shared container.
 fn pinned_pod() -> Value {
-    let mut pod = pod("pinned", &[guaranteed("main", "1"), guaranteed("side", "200m")]);
+    let mut pod = pod(
+        "pinned",
+        &[guaranteed("main", "1"), guaranteed("side", "200m")],
+    );
     pod["spec"]["schedulerName"] = "mete".into();
     pod
 }
@@ -43,10 +54,19 @@ fn first_cpus(bed: &Bed, container: &str) -> Cpus {
 }
 
 fn until_cpus(bed: &Bed, container: &str, expected: &Cpus) {
-    within(TIMEOUT, &format!("{container} to run on {expected:?}"), || {
-        let line = bed.try_kubectl(&format!("exec {container} -- grep Cpus_allowed_list /proc/1/status"))?;
-        holds(line.split_whitespace().last().map(cpus).as_ref() == Some(expected), || line)
-    });
+    within(
+        TIMEOUT,
+        &format!("{container} to run on {expected:?}"),
+        || {
+            let line = bed.try_kubectl(&format!(
+                "exec {container} -- grep Cpus_allowed_list /proc/1/status"
+            ))?;
+            holds(
+                line.split_whitespace().last().map(cpus).as_ref() == Some(expected),
+                || line,
+            )
+        },
+    );
 }
 
 fn until_label(bed: &Bed, name: &str, value: impl Into<Value>) {
@@ -58,7 +78,8 @@ fn until_label(bed: &Bed, name: &str, value: impl Into<Value>) {
 }
 
 fn check(bed: &Bed) -> String {
-    bed.sh("n1", "mete agent check --state-dir /var/lib/check").stdout
+    bed.sh("n1", "mete agent check --state-dir /var/lib/check")
+        .stdout
 }
 
 #[test]
@@ -78,13 +99,19 @@ fn a_pinned_pod_has_its_cores_to_itself_through_restarts() {
     assert_eq!(task_cpus(&bed), &cpus("0-1") - &own);
 
     let uid = pinned["metadata"]["uid"].as_str().expect("a UID");
-    bed.site.cli(&format!("task logs {uid}")).says("kubectl logs");
-    bed.site.cli(&format!("task exec {uid} -- true")).says("kubectl exec");
+    bed.site
+        .cli(&format!("task logs {uid}"))
+        .says("kubectl logs");
+    bed.site
+        .cli(&format!("task exec {uid} -- true"))
+        .says("kubectl exec");
 
     // A container that restarts while the agent is down is pinned again when it returns.
     bed.site.kill("n1");
     let _ends_with_it = bed.try_kubectl("exec pinned -c main -- kill 1");
-    bed.until("pod/pinned", "to restart", |it| is_running(it) && it["status"]["containerStatuses"][0]["restartCount"] == 1);
+    bed.until("pod/pinned", "to restart", |it| {
+        is_running(it) && it["status"]["containerStatuses"][0]["restartCount"] == 1
+    });
     bed.site.restart("n1");
     bed.site.wait_for_agent("n1");
     until_cpus(&bed, "pinned -c main", &own);
@@ -95,7 +122,10 @@ fn a_pinned_pod_has_its_cores_to_itself_through_restarts() {
     until_cpus(&bed, "before", &all);
     within(TIMEOUT, "the pod's usage", || {
         let task = bed.site.json(&["task", "show", uid]).one().clone();
-        holds(task["attempt"] == 1 && task["usage"]["cpu_ms"].as_u64() > Some(0), || task.to_string())
+        holds(
+            task["attempt"] == 1 && task["usage"]["cpu_ms"].as_u64() > Some(0),
+            || task.to_string(),
+        )
     });
 }
 
@@ -103,9 +133,14 @@ fn a_pinned_pod_has_its_cores_to_itself_through_restarts() {
 fn pods_keep_off_a_pinned_task_without_nri_or_agent() {
     let Some(mut bed) = start() else { return };
     let disable_nri = |bed: &mut Bed, value: bool| {
-        bed.sh("n1", &format!("sed -i 's/^disable = .*/disable = {value}/' /etc/containerd/config.toml")).done();
+        bed.sh(
+            "n1",
+            &format!("sed -i 's/^disable = .*/disable = {value}/' /etc/containerd/config.toml"),
+        )
+        .done();
         bed.site.restart("containerd-n1");
-        bed.site.wait_for_log("containerd-n1", "successfully booted");
+        bed.site
+            .wait_for_log("containerd-n1", "successfully booted");
         until_label(bed, "kubelet-nri", (!value).then_some("true"));
     };
     let all = run_shared(&bed, "before");
@@ -118,12 +153,18 @@ fn pods_keep_off_a_pinned_task_without_nri_or_agent() {
         "{REPORT} > seen; for p in $(cat {top}/pod*/*/cgroup.procs); do
         grep Cpus_allowed_list /proc/$p/status | cut -f2 >> seen; done; echo $$ > pid; exec sleep 1000"
     );
-    let job = bed.site.sh("submit --cores=1 --memory=64MiB", &script).done();
+    let job = bed
+        .site
+        .sh("submit --cores=1 --memory=64MiB", &script)
+        .done();
     bed.site.process("pid");
     let seen = std::fs::read_to_string(bed.site.path("work/seen")).expect("written");
     let seen: Vec<Cpus> = seen.lines().map(cpus).collect();
     let rest = &all - &seen[0];
-    assert!(seen[0].len() == 1 && seen.len() > 2 && seen[1..].iter().all(|it| *it == rest), "{seen:?}");
+    assert!(
+        seen[0].len() == 1 && seen.len() > 2 && seen[1..].iter().all(|it| *it == rest),
+        "{seen:?}"
+    );
 
     // A starting kubelet gives its pods all CPUs again.
     let ready = "Starting kubelet main sync loop";
@@ -143,7 +184,11 @@ fn pods_keep_off_a_pinned_task_without_nri_or_agent() {
     until_cpus(&bed, "unseen", &all);
 
     bed.apply(pinned_pod());
-    bed.until("pod/pinned", "to be refused", |it| condition(it, "PodScheduled").to_string().contains("need NRI"));
+    bed.until("pod/pinned", "to be refused", |it| {
+        condition(it, "PodScheduled")
+            .to_string()
+            .contains("need NRI")
+    });
     disable_nri(&mut bed, false);
     let pinned = bed.until("pod/pinned", "to run", is_running);
     assert_eq!(first_cpus(&bed, "pinned -c main"), cpus(&cores(&pinned)));
@@ -158,25 +203,49 @@ fn pairing_survives_restarts_and_container_jobs_need_their_own_runtime() {
 
     // The manual's configuration, with the bed's pause image.
     let manual = include_str!("../../../docs/operate/kubelet.md");
-    let settings = manual.split("```").find_map(|it| it.strip_prefix("toml")).expect("an example");
+    let settings = manual
+        .split("```")
+        .find_map(|it| it.strip_prefix("toml"))
+        .expect("an example");
     let settings = format!(
         r#"{settings}disabled_plugins = ["io.containerd.internal.v1.opt"]
         plugins."io.containerd.grpc.v1.cri" = {{ sandbox_image = "{PAUSE}", restrict_oom_score_adj = true }}"#
     );
     let socket = "/run/mete-containerd/containerd.sock";
-    for (file, text) in [("containerd", settings), ("agent", format!("tasks.containers = '{socket}'"))] {
-        std::fs::write(bed.node_path("n1", &format!("/etc/mete/{file}.toml")), text).expect("writable");
+    for (file, text) in [
+        ("containerd", settings),
+        ("agent", format!("tasks.containers = '{socket}'")),
+    ] {
+        std::fs::write(bed.node_path("n1", &format!("/etc/mete/{file}.toml")), text)
+            .expect("writable");
     }
-    bed.spawn("n1", "second", &["containerd", "--config=/etc/mete/containerd.toml"]);
+    bed.spawn(
+        "n1",
+        "second",
+        &["containerd", "--config=/etc/mete/containerd.toml"],
+    );
     bed.site.wait_for_log("second", "successfully booted");
     let archive = pack_busybox(bed.site.root(), "second");
-    bed.sh("n1", &format!("ctr -a {socket} images import --local {}", archive.display())).done();
+    bed.sh(
+        "n1",
+        &format!(
+            "ctr -a {socket} images import --local {}",
+            archive.display()
+        ),
+    )
+    .done();
 
     bed.site.kill("kubelet-n1");
     bed.site.restart("n1");
     until_label(&bed, "container-runtime", "containerd");
     until_label(&bed, "kubelet-node", "n1");
-    let job = bed.site.sh(&format!("submit --cpus=1 --memory=64MiB --chdir=/ --image={IMAGE}"), "sleep 1000").done();
+    let job = bed
+        .site
+        .sh(
+            &format!("submit --cpus=1 --memory=64MiB --chdir=/ --image={IMAGE}"),
+            "sleep 1000",
+        )
+        .done();
     bed.site.wait_for_job(&job, "running", 1);
 
     // An agent that has never seen the kubelet pairs when it starts.
@@ -191,7 +260,13 @@ fn pairing_survives_restarts_and_container_jobs_need_their_own_runtime() {
     within(TIMEOUT, "the job to weigh as one of the CPUs", || {
         let script = "cd /sys/fs/cgroup; for g in mete kubepods; do cat cpu/$g/cpu.shares || cat $g/cpu.weight; done";
         let text = bed.sh("n1", script).done();
-        let weights: Vec<usize> = text.lines().map(|it| it.parse().expect("a number")).collect();
-        holds(weights[0].abs_diff(weights[1] / (all.len() - 1)) <= weights[0] / 10, || text)
+        let weights: Vec<usize> = text
+            .lines()
+            .map(|it| it.parse().expect("a number"))
+            .collect();
+        holds(
+            weights[0].abs_diff(weights[1] / (all.len() - 1)) <= weights[0] / 10,
+            || text,
+        )
     });
 }

@@ -17,10 +17,16 @@ fn one(resource: &str) -> Value {
 #[test]
 fn a_pod_and_a_task_never_hold_the_same_device() {
     let settings = r#"devices.exclude_gpus = ["1", "2", "3", "4", "5", "6", "7"]"#;
-    let Some(mut node) = Fixture::start(settings) else { return };
+    let Some(mut node) = Fixture::start(settings) else {
+        return;
+    };
     node.start_plugin("plugin", "mete/device-plugins");
     node.wait_for_devices(GPU, 1);
-    let (rounds, restart_every) = if mete_test_support::is_long() { (200, 7) } else { (8, 2) };
+    let (rounds, restart_every) = if mete_test_support::is_long() {
+        (200, 7)
+    } else {
+        (8, 2)
+    };
     let mut daemons = ["n1", "plugin", "kubelet-n1"].into_iter().cycle();
     let mut waiting = Vec::new();
     let (mut job, mut pod, mut kill) = (String::new(), Value::Null, String::new());
@@ -44,7 +50,10 @@ fn a_pod_and_a_task_never_hold_the_same_device() {
         let name = waiting.remove(winner);
         eprintln!("round {round}: {name}");
         kill = match name.starts_with("pod") {
-            true => format!("kubectl delete pod {name} --wait=false --force={}", round % 3 != 2),
+            true => format!(
+                "kubectl delete pod {name} --wait=false --force={}",
+                round % 3 != 2
+            ),
             false => format!("mete batch cancel {job}"),
         };
     }
@@ -56,7 +65,8 @@ fn replace_if_rejected(node: &Fixture, pod: &Value) -> String {
     let status = node.bed.get(&name).unwrap_or_default()["status"].take();
     if status["reason"] == "UnexpectedAdmissionError" {
         eprintln!("{name} was rejected: {}", status["message"]);
-        node.bed.kubectl(&format!("delete {name} --force --ignore-not-found"));
+        node.bed
+            .kubectl(&format!("delete {name} --force --ignore-not-found"));
         node.bed.apply(pod);
     }
     status.to_string()
@@ -68,7 +78,9 @@ fn pods_get_the_devices_that_the_ledger_names() {
         node.devices = ["fpga/u250=SN-7"]
         devices.parts = ["SN-7=/dev/nvidia-caps/nvidia-cap1"]
         devices.gpus = "all""#;
-    let Some(mut node) = Fixture::start(settings) else { return };
+    let Some(mut node) = Fixture::start(settings) else {
+        return;
+    };
     discovered_and_static(&node);
     move_the_plugin(&mut node);
     admitted_together(&node);
@@ -80,7 +92,10 @@ fn discovered_and_static(node: &Fixture) {
     let both = json!({ "limits": { "mete/gpu.a100": 1, "mete/fpga": 1 } });
     node.bed.run(&gpu_pod("own", "mete", both));
     node.assert_granted("own");
-    node.bed.exec("own", "ls /dev/nvidia-caps/nvidia-cap1 /usr/lib*/libcuda.so.1");
+    node.bed.exec(
+        "own",
+        "ls /dev/nvidia-caps/nvidia-cap1 /usr/lib*/libcuda.so.1",
+    );
     node.bed.kubectl("delete pod own");
 }
 
@@ -96,9 +111,11 @@ fn move_the_plugin(node: &mut Fixture) {
 }
 
 fn admitted_together(node: &Fixture) {
-    let mut pods = [("a", "mete"), ("b", "mete"), ("c", DEFAULT)].map(|(name, by)| gpu_pod(name, by, one(GPU)));
+    let mut pods = [("a", "mete"), ("b", "mete"), ("c", DEFAULT)]
+        .map(|(name, by)| gpu_pod(name, by, one(GPU)));
     pods[0]["spec"]["initContainers"] = json!([container("init", "exit", one(GPU))]);
-    node.bed.apply(json!({ "apiVersion": "v1", "kind": "List", "items": pods }));
+    node.bed
+        .apply(json!({ "apiVersion": "v1", "kind": "List", "items": pods }));
     for name in ["a", "b", "c"] {
         node.assert_granted(name);
     }
@@ -130,7 +147,8 @@ spec:
     );
     for (name, scheduler) in [("claim-a", "mete"), ("claim-b", DEFAULT)] {
         let mut pod = gpu_pod(name, scheduler, json!({ "claims": [{ "name": "both" }] }));
-        pod["spec"]["resourceClaims"] = json!([{ "name": "both", "resourceClaimTemplateName": "both" }]);
+        pod["spec"]["resourceClaims"] =
+            json!([{ "name": "both", "resourceClaimTemplateName": "both" }]);
         node.bed.run(&pod);
         node.assert_granted(name);
         assert_eq!(node.bed.exec(name, "echo $admin_key"), "prepared");
@@ -145,7 +163,9 @@ fn restarts(node: &mut Fixture) {
     node.bed.site.restart("kubelet-n1");
     node.wait_for_allocatable("0");
     node.bed.apply(gpu_pod("late", DEFAULT, one(GPU)));
-    node.bed.until("pod/late", "to wait", |it| condition(it, "PodScheduled")["status"] == "False");
+    node.bed.until("pod/late", "to wait", |it| {
+        condition(it, "PodScheduled")["status"] == "False"
+    });
     node.bed.site.kill("kube");
     node.bed.site.restart("n1");
     node.wait_for_devices(&node.started("late")[0], 0);

@@ -33,13 +33,17 @@ fn explains_with(bed: &Bed, environment: &str, pod: &str, words: &[&str]) {
 
 /// Waits for the node's state and its number of running batch tasks.
 fn settles(bed: &Bed, state: &str, tasks: usize) {
-    within(TIMEOUT, &format!("a {state} node with {tasks} tasks"), || {
-        let nodes = bed.site.json(&["node", "list"]);
-        let all = bed.site.json(&["task", "list", "--framework=batch"]);
-        let running = all.items().iter().filter(|it| it["phase"] == "RUNNING");
-        let found = (nodes.items()[0]["state"].as_str(), running.count());
-        holds(found == (Some(state), tasks), || format!("{found:?}"))
-    });
+    within(
+        TIMEOUT,
+        &format!("a {state} node with {tasks} tasks"),
+        || {
+            let nodes = bed.site.json(&["node", "list"]);
+            let all = bed.site.json(&["task", "list", "--framework=batch"]);
+            let running = all.items().iter().filter(|it| it["phase"] == "RUNNING");
+            let found = (nodes.items()[0]["state"].as_str(), running.count());
+            holds(found == (Some(state), tasks), || format!("{found:?}"))
+        },
+    );
 }
 
 fn is_cordoned(node: &Value) -> bool {
@@ -48,7 +52,10 @@ fn is_cordoned(node: &Value) -> bool {
 
 fn assert_untouched(bed: &Bed, pod: &str) {
     let pod = bed.get(pod).expect("the pod");
-    assert!(is_running(&pod) && pod["metadata"]["deletionTimestamp"].is_null(), "{pod}");
+    assert!(
+        is_running(&pod) && pod["metadata"]["deletionTimestamp"].is_null(),
+        "{pod}"
+    );
 }
 
 #[test]
@@ -71,7 +78,8 @@ fn overhead_makes_room_pods_are_explained_and_drains_go_both_ways() {
 
 /// Fills the node as an ordinary user, since root may not submit jobs.
 fn submit_array(bed: &Bed) {
-    bed.sh("n1", "echo u1:x:4001:4001::/:/bin/sh >> /etc/passwd").done();
+    bed.sh("n1", "echo u1:x:4001:4001::/:/bin/sh >> /etc/passwd")
+        .done();
     let token = bed.site.cli("token create -q user --name u1").done();
     let (token, home) = (token.trim(), bed.site.arg("u1"));
     let script = format!(
@@ -119,7 +127,12 @@ fn gang(bed: &Bed) {
     bed.apply(member("first"));
     explains(bed, "web/first", &["gang pair"]);
     bed.apply(member("second"));
-    explains_with(bed, MASTERS_ONLY, "web/first", &["2 tasks must start together"]);
+    explains_with(
+        bed,
+        MASTERS_ONLY,
+        "web/first",
+        &["2 tasks must start together"],
+    );
     bed.kubectl("delete pod -n web first second");
 }
 
@@ -142,7 +155,9 @@ fn cordon(bed: &mut Bed) {
 
 fn drain(bed: &mut Bed) {
     let drain = format!("node drain {}", bed.site.node("n1"));
-    bed.site.cli(&format!("{drain} --deadline=2s --wait")).done();
+    bed.site
+        .cli(&format!("{drain} --deadline=2s --wait"))
+        .done();
     bed.until("node/n1", "to be cordoned", is_cordoned);
     bed.kubectl("wait --for=delete -n web pod/owner --timeout=60s");
     bed.kubectl("uncordon n1");

@@ -8,7 +8,10 @@ use crate::support::{holds, within};
 pub(super) const MAPPED: &[&str] = &["--namespace", "default=ml"];
 
 pub(super) fn sized(name: &str, cpu: &str) -> Value {
-    pod(name, &[container("main", "", json!({ "requests": { "cpu": cpu } }))])
+    pod(
+        name,
+        &[container("main", "", json!({ "requests": { "cpu": cpu } }))],
+    )
 }
 
 /// A member of the gang that the first letter of its name stands for.
@@ -24,7 +27,11 @@ fn apply(bed: &Bed, names: &str, make: impl Fn(&str) -> Value) {
 }
 
 pub(super) fn until_refused(bed: &Bed, name: &str, text: &str) {
-    bed.until(&format!("pod/{name}"), text, |pod| condition(pod, "PodScheduled")["message"].to_string().contains(text));
+    bed.until(&format!("pod/{name}"), text, |pod| {
+        condition(pod, "PodScheduled")["message"]
+            .to_string()
+            .contains(text)
+    });
 }
 
 pub(super) fn until_running(bed: &Bed, names: &str) {
@@ -48,9 +55,16 @@ fn assert_nothing_is_held(bed: &Bed) {
 
 #[test]
 fn a_gang_of_four_waits_while_three_fit_and_then_starts_whole() {
-    let Some(mut bed) = Bed::start(Options { kube_flags: MAPPED, ..Options::default() }) else { return };
+    let Some(mut bed) = Bed::start(Options {
+        kube_flags: MAPPED,
+        ..Options::default()
+    }) else {
+        return;
+    };
     bed.site.cli("quota set batch --guarantee cpu=1").done();
-    bed.site.cli("submit --name blocker --cpus 1 --memory 16MiB -- sleep 1000").done();
+    bed.site
+        .cli("submit --name blocker --cpus 1 --memory 16MiB -- sleep 1000")
+        .done();
     until_tasks(&bed, "batch", 1);
     let of_four = |name: &str| member(name, "4", "900m");
     bed.apply(member("x1", "many", "1m"));
@@ -61,7 +75,10 @@ fn a_gang_of_four_waits_while_three_fit_and_then_starts_whole() {
     until_refused(&bed, "a1", "waits for room for 4");
     within(TIMEOUT, "the masters' explanation", || {
         let why = bed.site.cli("why pod default/a1").to_string();
-        holds(why.contains("GANG_BELOW_MINIMUM") && why.contains("but only 3 fit"), || why)
+        holds(
+            why.contains("GANG_BELOW_MINIMUM") && why.contains("but only 3 fit"),
+            || why,
+        )
     });
     assert_nothing_is_held(&bed);
 
@@ -88,17 +105,32 @@ fn a_gang_of_four_waits_while_three_fit_and_then_starts_whole() {
 
     // An owner that needs the room of one member ends them all.
     bed.site.cli("quota set batch --grace 5s").done();
-    bed.site.cli("submit --cpus 1 --memory 16MiB -- sleep 1000").done();
+    bed.site
+        .cli("submit --cpus 1 --memory 16MiB -- sleep 1000")
+        .done();
     bed.kubectl("wait --for=delete --timeout=90s pod/b2 pod/b3 pod/b4 pod/b5");
     assert_nothing_is_held(&bed);
 }
 
 #[test]
 fn a_pod_group_of_a_launcher_and_workers_reclaims_its_guarantee() {
-    let cluster_flags = &[("feature-gates", "GenericWorkload=true"), ("runtime-config", "scheduling.k8s.io/v1beta1=true")];
-    let Some(bed) = Bed::start(Options { kube_flags: MAPPED, cluster_flags, ..Options::default() }) else { return };
-    bed.site.cli("quota set ml --reclaim guarantee --grace 2s").done();
-    bed.site.cli("submit --array 0-3 --cpus 0.9 --memory 16MiB -- sleep 1000").done();
+    let cluster_flags = &[
+        ("feature-gates", "GenericWorkload=true"),
+        ("runtime-config", "scheduling.k8s.io/v1beta1=true"),
+    ];
+    let Some(bed) = Bed::start(Options {
+        kube_flags: MAPPED,
+        cluster_flags,
+        ..Options::default()
+    }) else {
+        return;
+    };
+    bed.site
+        .cli("quota set ml --reclaim guarantee --grace 2s")
+        .done();
+    bed.site
+        .cli("submit --array 0-3 --cpus 0.9 --memory 16MiB -- sleep 1000")
+        .done();
     until_tasks(&bed, "batch", 4);
     apply(&bed, "launcher w1 w2 w3", |name| {
         let mut pod = sized(name, if name == "launcher" { "100m" } else { "900m" });
@@ -118,11 +150,18 @@ fn a_pod_group_of_a_launcher_and_workers_reclaims_its_guarantee() {
 #[test]
 fn members_keep_their_anti_affinity_and_get_their_resource_claims() {
     let agent_settings = r#"node.devices = ["fpga=f1", "fpga=f2"]"#;
-    let Some(bed) = Bed::start(Options { kube_flags: MAPPED, agent_settings, ..Options::default() }) else { return };
+    let Some(bed) = Bed::start(Options {
+        kube_flags: MAPPED,
+        agent_settings,
+        ..Options::default()
+    }) else {
+        return;
+    };
     let apart = |name: &str, size| {
         let mut pod = member(name, size, &format!("{}0m", &name[1..]));
         let term = json!({ "topologyKey": "kubernetes.io/hostname", "labelSelector": { "matchLabels": pod["metadata"]["labels"] } });
-        pod["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] = json!([term]);
+        pod["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
+            json!([term]);
         pod
     };
     apply(&bed, "a1 a2 a3", |name| apart(name, "3"));
@@ -136,7 +175,8 @@ fn members_keep_their_anti_affinity_and_get_their_resource_claims() {
         "metadata": { "name": "fpga" }, "spec": { "spec": { "devices": { "requests": requests } } } }));
     apply(&bed, "c1 c2 c3", |name| {
         let mut pod = member(name, "3", "10m");
-        pod["spec"]["resourceClaims"] = json!([{ "name": "a", "resourceClaimTemplateName": "fpga" }]);
+        pod["spec"]["resourceClaims"] =
+            json!([{ "name": "a", "resourceClaimTemplateName": "fpga" }]);
         pod
     });
     until_running(&bed, "c1 c2 c3");
@@ -144,12 +184,19 @@ fn members_keep_their_anti_affinity_and_get_their_resource_claims() {
 
 #[test]
 fn no_member_is_bound_while_one_waits_for_its_volume() {
-    let Some(bed) = Bed::start(Options { nodes: 1, kube_flags: MAPPED, ..Options::default() }) else { return };
+    let Some(bed) = Bed::start(Options {
+        nodes: 1,
+        kube_flags: MAPPED,
+        ..Options::default()
+    }) else {
+        return;
+    };
     bed.apply(json!({ "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": { "name": "never" },
         "provisioner": "example.com/absent", "volumeBindingMode": "WaitForFirstConsumer" }));
     let claim = json!({ "storageClassName": "never", "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } });
     let mut stuck = member("a2", "2", "10m");
-    stuck["spec"]["volumes"] = json!([{ "name": "data", "ephemeral": { "volumeClaimTemplate": { "spec": claim } } }]);
+    stuck["spec"]["volumes"] =
+        json!([{ "name": "data", "ephemeral": { "volumeClaimTemplate": { "spec": claim } } }]);
     bed.apply(member("a1", "2", "10m"));
     bed.apply(stuck);
     until_tasks(&bed, "ml", 2);

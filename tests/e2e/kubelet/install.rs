@@ -11,7 +11,13 @@ use crate::support::{holds, within};
 const APPLY: &str = "| kubectl apply -f -";
 
 fn sh(bed: &Bed, script: &str) -> Answer {
-    bed.sh(CONTROL, &format!("cd {}; IMAGE=localhost/mete:test; {script}", bed.site.arg("")))
+    bed.sh(
+        CONTROL,
+        &format!(
+            "cd {}; IMAGE=localhost/mete:test; {script}",
+            bed.site.arg("")
+        ),
+    )
 }
 
 /// Repeats a script until it succeeds.
@@ -19,7 +25,9 @@ fn until_done(bed: &Bed, script: &str) -> String {
     within(TIMEOUT, script, || {
         let answer = sh(bed, script);
         let result = holds(answer.code == 0, || format!("{answer}\n{}", logs(bed)));
-        result.map(|()| answer.stdout).inspect_err(|_| std::thread::sleep(Duration::from_secs(2)))
+        result
+            .map(|()| answer.stdout)
+            .inspect_err(|_| std::thread::sleep(Duration::from_secs(2)))
     })
 }
 
@@ -31,7 +39,9 @@ fn logs(bed: &Bed) -> String {
 /// Runs the manual's code block that contains `text`.
 fn follow_manual(bed: &Bed, text: &str) {
     let blocks = include_str!("../../../docs/pods.md").split("```");
-    let block = blocks.filter_map(|it| it.strip_prefix("sh\n")).find(|it| it.contains(text));
+    let block = blocks
+        .filter_map(|it| it.strip_prefix("sh\n"))
+        .find(|it| it.contains(text));
     for line in block.expect("a code block").replace("\\\n", "").lines() {
         // On a busy machine, these two can outlast the time limit of one command.
         if line.contains("rollout status") {
@@ -40,7 +50,10 @@ fn follow_manual(bed: &Bed, text: &str) {
             sh(bed, &format!("{line} --wait=false")).done();
             until_done(bed, "! kubectl get namespace mete-system");
         } else {
-            let answer = sh(bed, &line.replace("mete framework rm", "mete -y framework rm"));
+            let answer = sh(
+                bed,
+                &line.replace("mete framework rm", "mete -y framework rm"),
+            );
             assert_eq!(answer.code, 0, "{answer}\n{}", logs(bed));
         }
     }
@@ -48,31 +61,54 @@ fn follow_manual(bed: &Bed, text: &str) {
 
 /// Waits for the rollout and a passing check, and returns the check's table.
 fn until_healthy(bed: &Bed) -> String {
-    until_done(bed, "kubectl -n mete-system rollout status deployment/mete --timeout=30s");
+    until_done(
+        bed,
+        "kubectl -n mete-system rollout status deployment/mete --timeout=30s",
+    );
     until_done(bed, "mete kube check --timeout 20s")
 }
 
 fn sleeper(namespace: &str, name: &str, scheduler: &str) -> Value {
-    let mut pod = pod(name, &[container("main", "", json!({ "requests": { "cpu": "50m" } }))]);
+    let mut pod = pod(
+        name,
+        &[container(
+            "main",
+            "",
+            json!({ "requests": { "cpu": "50m" } }),
+        )],
+    );
     pod["metadata"]["namespace"] = namespace.into();
     pod["spec"]["schedulerName"] = scheduler.into();
     pod
 }
 
 fn until_charged(bed: &Bed, pod: &Value, role: &str) {
-    until_done(bed, &format!("mete task list --role {role} -o json | grep {}", pod["metadata"]["uid"]));
+    until_done(
+        bed,
+        &format!(
+            "mete task list --role {role} -o json | grep {}",
+            pod["metadata"]["uid"]
+        ),
+    );
 }
 
 /// The scheduler that a new pod gets, or its refusal.
 fn admit(bed: &Bed, namespace: &str, overrides: &Value) -> String {
-    let run = format!("-n {namespace} run new --image={IMAGE} --dry-run=server --overrides='{overrides}'");
-    bed.try_kubectl(&format!("{run} -o jsonpath={{.spec.schedulerName}}")).unwrap_or_else(|error| error)
+    let run = format!(
+        "-n {namespace} run new --image={IMAGE} --dry-run=server --overrides='{overrides}'"
+    );
+    bed.try_kubectl(&format!("{run} -o jsonpath={{.spec.schedulerName}}"))
+        .unwrap_or_else(|error| error)
 }
 
 fn load_images(bed: &Bed) {
     for program in ["mete", "kube-scheduler"] {
         let build = concat!(env!("CARGO_MANIFEST_DIR"), "/src/package/image");
-        sh(bed, &format!("{build} bin/{program} {program} localhost/{program}:test image.tar")).done();
+        sh(
+            bed,
+            &format!("{build} bin/{program} {program} localhost/{program}:test image.tar"),
+        )
+        .done();
         bed.import(&bed.site.path("image.tar"));
     }
 }
@@ -81,9 +117,16 @@ fn install(bed: &Bed) {
     load_images(bed);
     sh(bed, "mete kube manifests kubelet --image $IMAGE").says("mete token create framework");
     let token = "--token $(mete token create framework --name kubernetes --privileged)";
-    sh(bed, &format!("mete kube manifests kubelet --image $IMAGE {token}")).says("--scheduler-image");
+    sh(
+        bed,
+        &format!("mete kube manifests kubelet --image $IMAGE {token}"),
+    )
+    .says("--scheduler-image");
     let absent = sh(bed, "mete kube check --mode kubelet");
-    assert!(absent.code != 0 && absent.stdout.contains(APPLY), "{absent}");
+    assert!(
+        absent.code != 0 && absent.stdout.contains(APPLY),
+        "{absent}"
+    );
     // The bed's own scheduler is not a pod, so this one only shows its image, as kubeadm's does.
     bed.namespace("kube-system");
     bed.kubectl(r#"-n kube-system run kube-scheduler --image=localhost/kube-scheduler:test --overrides='{"spec":{"schedulerName":"none"}}'"#);
@@ -94,27 +137,56 @@ fn policy_leaves_other_pods_alone(bed: &Bed) {
     let owner = json!({ "apiVersion": "apps/v1", "kind": "DaemonSet", "name": "a", "uid": "a" });
     for (namespace, overrides, scheduler) in [
         ("default", json!({}), "default-scheduler"),
-        ("web", json!({ "spec": { "nodeName": "n1" } }), "default-scheduler"),
-        ("web", json!({ "metadata": { "ownerReferences": [owner] } }), "default-scheduler"),
-        ("web", json!({ "spec": { "schedulerName": "third" } }), "third"),
+        (
+            "web",
+            json!({ "spec": { "nodeName": "n1" } }),
+            "default-scheduler",
+        ),
+        (
+            "web",
+            json!({ "metadata": { "ownerReferences": [owner] } }),
+            "default-scheduler",
+        ),
+        (
+            "web",
+            json!({ "spec": { "schedulerName": "third" } }),
+            "third",
+        ),
     ] {
         assert_eq!(admit(bed, namespace, &overrides), scheduler);
     }
     bed.kubectl("-n web label pod/old still=editable");
-    let can_read = "kubectl auth can-i get secrets -n web --as system:serviceaccount:mete-system:mete";
+    let can_read =
+        "kubectl auth can-i get secrets -n web --as system:serviceaccount:mete-system:mete";
     assert_eq!(sh(bed, can_read).stdout.trim(), "no");
 }
 
 /// Runs `fault` on the active framework's node, with its process ID in `$pid`.
 fn standby_takes_over(bed: &Bed, fault: &str) {
     let lease = "-n mete-system lease/scheduler-mete";
-    let holder = |lease: &Value| Some(lease["spec"]["holderIdentity"].as_str()?.split_once('_')?.0.to_owned());
+    let holder = |lease: &Value| {
+        Some(
+            lease["spec"]["holderIdentity"]
+                .as_str()?
+                .split_once('_')?
+                .0
+                .to_owned(),
+        )
+    };
     let active = holder(&bed.get(lease).expect("a Lease")).expect("a leader");
-    let pod = bed.get(&format!("-n mete-system pod/{active}")).expect("its pod");
+    let pod = bed
+        .get(&format!("-n mete-system pod/{active}"))
+        .expect("its pod");
     let id = &pod["status"]["initContainerStatuses"][0]["containerID"];
     let pid = format!("pid=$(ctr tasks list | grep $(basename {id}) | awk '{{print $2}}')");
-    bed.sh(pod["spec"]["nodeName"].as_str().expect("a node"), &format!("{pid}; {fault}")).done();
-    bed.until(lease, "to move", |it| holder(it).is_some_and(|it| it != active));
+    bed.sh(
+        pod["spec"]["nodeName"].as_str().expect("a node"),
+        &format!("{pid}; {fault}"),
+    )
+    .done();
+    bed.until(lease, "to move", |it| {
+        holder(it).is_some_and(|it| it != active)
+    });
     until_healthy(bed);
 }
 
@@ -124,7 +196,10 @@ fn map_other_namespaces(bed: &Bed) {
     bed.kubectl("-n mete-system delete secret mete-token");
     sh(bed, &format!("METE_MASTER=127.0.0.1:7443 mete kube manifests kubelet --namespace 'team-*=teams' {APPLY}")).done();
     let stalled = sh(bed, "mete kube check");
-    assert!(stalled.code != 0 && stalled.stdout.contains("mete quota set teams"), "{stalled}");
+    assert!(
+        stalled.code != 0 && stalled.stdout.contains("mete quota set teams"),
+        "{stalled}"
+    );
     sh(bed, "mete quota set teams").done();
     assert!(until_healthy(bed).contains("policy for team-*"));
     assert_eq!(admit(bed, "web", &json!({})), "default-scheduler");
@@ -134,14 +209,26 @@ fn map_other_namespaces(bed: &Bed) {
 fn replace_revoked_credentials(bed: &Bed) {
     sh(bed, "mete access rm framework:kubernetes --yes").done();
     let token = "$(mete token create framework --name kubernetes --privileged)";
-    sh(bed, &format!("mete kube manifests kubelet --token {token} {APPLY}")).done();
+    sh(
+        bed,
+        &format!("mete kube manifests kubelet --token {token} {APPLY}"),
+    )
+    .done();
     assert!(until_healthy(bed).contains("policy for web"));
 }
 
 /// Installs mete, calls `meanwhile`, and removes it. New pods have to name `scheduler`.
 fn install_and_remove(kubernetes: &str, scheduler: &str, meanwhile: impl Fn(&Bed)) {
-    let options = Options { kubernetes, secure: true, services: true, framework: false, ..Options::default() };
-    let Some(bed) = Bed::start(options) else { return };
+    let options = Options {
+        kubernetes,
+        secure: true,
+        services: true,
+        framework: false,
+        ..Options::default()
+    };
+    let Some(bed) = Bed::start(options) else {
+        return;
+    };
     bed.namespace("web");
     let old = bed.run(&sleeper("web", "old", "default-scheduler"));
     install(&bed);
@@ -158,9 +245,14 @@ fn install_and_remove(kubernetes: &str, scheduler: &str, meanwhile: impl Fn(&Bed
     follow_manual(&bed, "mete framework rm");
     bed.run(&sleeper("web", "later", "default-scheduler"));
     for before in [old, new] {
-        let after = bed.get(&format!("-n web pod {}", before["metadata"]["name"])).expect("the pod");
+        let after = bed
+            .get(&format!("-n web pod {}", before["metadata"]["name"]))
+            .expect("the pod");
         let id = "/status/containerStatuses/0/containerID";
-        assert!(is_running(&after) && after.pointer(id) == before.pointer(id), "{after}");
+        assert!(
+            is_running(&after) && after.pointer(id) == before.pointer(id),
+            "{after}"
+        );
     }
 }
 
@@ -169,9 +261,13 @@ fn installs_with_a_mutating_policy_on_the_newest_kubernetes() {
     install_and_remove("kubernetes", "default-scheduler", |bed| {
         // The active pod saves its copy whenever the Secret differs, as after a renewal.
         let secret = "-n mete-system secret/mete-credentials";
-        bed.kubectl(&format!(r#"patch {secret} --patch '{{"data":{{"masters":null}}}}'"#));
+        bed.kubectl(&format!(
+            r#"patch {secret} --patch '{{"data":{{"masters":null}}}}'"#
+        ));
         standby_takes_over(bed, "kill -STOP $pid");
-        bed.until(secret, "to be saved", |it| it["data"]["masters"].is_string());
+        bed.until(secret, "to be saved", |it| {
+            it["data"]["masters"].is_string()
+        });
         map_other_namespaces(bed);
     });
 }
@@ -181,19 +277,33 @@ fn installs_with_a_validating_policy_on_the_oldest_kubernetes() {
     install_and_remove("kubernetes-oldest/bin", "mete", |bed| {
         assert!(admit(bed, "web", &json!({})).contains("set schedulerName: mete"));
         // Cuts the pod off from the master, but not from the API server's Service address.
-        standby_takes_over(bed, &format!("nsenter --net --target $pid ip route add blackhole {CONTROL}"));
+        standby_takes_over(
+            bed,
+            &format!("nsenter --net --target $pid ip route add blackhole {CONTROL}"),
+        );
         replace_revoked_credentials(bed);
     });
 }
 
 #[test]
 fn installs_without_a_token_in_an_open_cluster() {
-    let options = Options { nodes: 1, services: true, framework: false, ..Options::default() };
-    let Some(bed) = Bed::start(options) else { return };
+    let options = Options {
+        nodes: 1,
+        services: true,
+        framework: false,
+        ..Options::default()
+    };
+    let Some(bed) = Bed::start(options) else {
+        return;
+    };
     load_images(&bed);
     let manifests = "mete kube manifests kubelet --image $IMAGE --scheduler-image localhost/kube-scheduler:test";
     sh(&bed, &format!("{manifests} --master 127.0.0.1:7443")).says("pods cannot reach");
-    sh(&bed, &format!("{manifests} --scheduler-name shared --namespace '*=batch' {APPLY}")).done();
+    sh(
+        &bed,
+        &format!("{manifests} --scheduler-name shared --namespace '*=batch' {APPLY}"),
+    )
+    .done();
     assert!(until_healthy(&bed).contains("pods get schedulerName: shared"));
     assert_eq!(admit(&bed, "kube-system", &json!({})), "default-scheduler");
 }

@@ -11,14 +11,26 @@ use crate::support::{holds, within};
 
 /// Since when each node has been Ready, and the state of the Service's containers.
 fn health(bed: &Bed) -> Vec<Value> {
-    let items = |kind| bed.get(kind).expect("a list")["items"].as_array().cloned().expect("items");
+    let items = |kind| {
+        bed.get(kind).expect("a list")["items"]
+            .as_array()
+            .cloned()
+            .expect("items")
+    };
     let nodes = items("nodes").into_iter().map(|node| {
         let ready = condition(&node, "Ready");
         assert_eq!(ready["status"], "True", "{node}");
         json!([ready["lastTransitionTime"], node["spec"]])
     });
     let pods = items("-n web pods -l app=front").into_iter();
-    nodes.chain(pods.map(|it| json!([it["metadata"]["deletionTimestamp"], it["status"]["containerStatuses"]]))).collect()
+    nodes
+        .chain(pods.map(|it| {
+            json!([
+                it["metadata"]["deletionTimestamp"],
+                it["status"]["containerStatuses"]
+            ])
+        }))
+        .collect()
 }
 
 #[test]
@@ -41,18 +53,28 @@ fn nodes_and_services_outlast_the_framework_and_the_masters() {
     bed.site.kill("kube");
     bed.site.kill("master");
     // Kubernetes marks a silent node after 50 s.
-    let outage = Duration::from_secs(if mete_test_support::is_long() { 300 } else { 60 });
+    let outage = Duration::from_secs(if mete_test_support::is_long() {
+        300
+    } else {
+        60
+    });
     let begun = Instant::now();
     bed.run(&pod("unmapped", &[container("main", "", json!({}))]));
     bed.kubectl("-n web delete pod -l app=worker --timeout=60s");
     within(outage + TIMEOUT, "the end of the outage", || {
-        let pages = bed.exec("unmapped", &format!("for i in 1 2 3; do {FETCH}; sleep 1; done"));
+        let pages = bed.exec(
+            "unmapped",
+            &format!("for i in 1 2 3; do {FETCH}; sleep 1; done"),
+        );
         assert_eq!(pages, "hello\nhello\nhello");
         assert_eq!(health(&bed), before);
         holds(begun.elapsed() > outage, String::new)
     });
     let worker = bed.get("-n web pods -l app=worker").expect("a list");
-    assert_eq!(condition(&worker["items"][0], "PodScheduled")["status"], "False");
+    assert_eq!(
+        condition(&worker["items"][0], "PodScheduled")["status"],
+        "False"
+    );
 
     bed.site.restart("master");
     bed.site.wait_for_master();

@@ -13,20 +13,38 @@ fn of_class(class: &str, mut pod: Value) -> Value {
 /// The pods that are not terminating.
 fn remaining(bed: &Bed) -> String {
     let all = bed.get("pods").expect("pods");
-    let all = all["items"].as_array().into_iter().flatten().map(|pod| &pod["metadata"]);
-    let names = all.filter(|it| it["deletionTimestamp"].is_null()).filter_map(|it| it["name"].as_str());
+    let all = all["items"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|pod| &pod["metadata"]);
+    let names = all
+        .filter(|it| it["deletionTimestamp"].is_null())
+        .filter_map(|it| it["name"].as_str());
     names.collect::<Vec<_>>().join(" ")
 }
 
 #[test]
 fn a_pod_preempts_only_what_it_needs_and_gets_that_room() {
-    let Some(bed) = Bed::start(Options { nodes: 1, kube_flags: MAPPED, ..Options::default() }) else { return };
-    for class in ["mid --value=1", "high --value=2", "polite --value=1 --preemption-policy=Never"] {
+    let Some(bed) = Bed::start(Options {
+        nodes: 1,
+        kube_flags: MAPPED,
+        ..Options::default()
+    }) else {
+        return;
+    };
+    for class in [
+        "mid --value=1",
+        "high --value=2",
+        "polite --value=1 --preemption-policy=Never",
+    ] {
         bed.kubectl(&format!("create priorityclass {class}"));
     }
 
     // A resource that only the kubelet counts.
-    bed.kubectl(r#"patch node n1 --subresource=status -p '{"status":{"capacity":{"example.com/a":"2"}}}'"#);
+    bed.kubectl(
+        r#"patch node n1 --subresource=status -p '{"status":{"capacity":{"example.com/a":"2"}}}'"#,
+    );
     let extended = |name| {
         let mut pod = sized(name, "1m");
         pod["spec"]["containers"][0]["resources"]["limits"] = json!({ "example.com/a": "1" });
@@ -41,15 +59,22 @@ fn a_pod_preempts_only_what_it_needs_and_gets_that_room() {
     until_refused(&bed, "polite", "Insufficient example.com/a");
     bed.run(&of_class("high", extended("first")));
     let victim = bed.get("pod/victim").expect("its finalizer keeps it");
-    assert_eq!(condition(&victim, "DisruptionTarget")["reason"], "PreemptionByScheduler");
+    assert_eq!(
+        condition(&victim, "DisruptionTarget")["reason"],
+        "PreemptionByScheduler"
+    );
 
     // What the role owns comes back from borrowers before any of its pods goes.
     for name in ["g1", "g2"] {
         bed.apply(member(name, "2", "450m"));
     }
     until_running(&bed, "g1 g2");
-    bed.site.cli("quota set ml --guarantee cpu=1.5 --grace 10s").done();
-    bed.site.cli("submit --array 0-9 --cpus 0.45 --memory 16MiB -- sleep 1000").done();
+    bed.site
+        .cli("quota set ml --guarantee cpu=1.5 --grace 10s")
+        .done();
+    bed.site
+        .cli("submit --array 0-9 --cpus 0.45 --memory 16MiB -- sleep 1000")
+        .done();
     until_tasks(&bed, "batch", 2);
     bed.run(&of_class("high", sized("second", "450m")));
     assert_eq!(remaining(&bed), "first g1 g2 guarded polite second");

@@ -14,7 +14,8 @@ const GRACE: Duration = Duration::from_secs(15);
 /// A victim is killed at most 10 s after the grace. The rest is for a loaded machine.
 const SLACK: Duration = Duration::from_secs(30);
 
-pub(super) const SERVE: &str = "mkdir -p /tmp/www; echo hello >/tmp/www/index.html; httpd -p 8080 -h /tmp/www";
+pub(super) const SERVE: &str =
+    "mkdir -p /tmp/www; echo hello >/tmp/www/index.html; httpd -p 8080 -h /tmp/www";
 
 pub(super) const FETCH: &str = "wget -qO- http://front.web.svc.cluster.local";
 
@@ -37,11 +38,15 @@ pub(super) fn deployment(namespace: &str, name: &str, replicas: u32, script: &st
 }
 
 pub(super) fn until_ready(bed: &Bed, workload: &str, replicas: u32) {
-    bed.until(workload, "to be ready", |it| it["status"]["readyReplicas"] == replicas);
+    bed.until(workload, "to be ready", |it| {
+        it["status"]["readyReplicas"] == replicas
+    });
 }
 
 pub(super) fn until_served(bed: &Bed, client: &str) {
-    let page = within(TIMEOUT, "the Service", || bed.try_kubectl(&format!("exec {client} -- {FETCH}")));
+    let page = within(TIMEOUT, "the Service", || {
+        bed.try_kubectl(&format!("exec {client} -- {FETCH}"))
+    });
     assert_eq!(page, "hello");
 }
 
@@ -51,19 +56,26 @@ fn shares(bed: &Bed, timeout: Duration, expected: [usize; 3]) {
     within(timeout, &format!("shares of {expected:?}"), || {
         let tasks = bed.site.json(&["task", "list"]);
         let running = || tasks.items().iter().filter(|it| it["phase"] == "RUNNING");
-        let found = ["batch", "web", "lab"].map(|role| running().filter(|it| it["role"] == role).count());
-        holds(found == expected, || format!("{found:?}\n{}", bed.kubectl("get pods -A -o wide")))
+        let found =
+            ["batch", "web", "lab"].map(|role| running().filter(|it| it["role"] == role).count());
+        holds(found == expected, || {
+            format!("{found:?}\n{}", bed.kubectl("get pods -A -o wide"))
+        })
     });
     eprintln!("shares of {expected:?} after {:.1?}", begun.elapsed());
 }
 
 fn guarantee(bed: &Bed, role: &str, cpus: &str) {
     let terms = format!("--reclaim=guarantee --grace={}s", GRACE.as_secs());
-    bed.site.cli(&format!("quota set {role} --guarantee=cpu={cpus} {terms}")).done();
+    bed.site
+        .cli(&format!("quota set {role} --guarantee=cpu={cpus} {terms}"))
+        .done();
 }
 
 fn submit_array(bed: &Bed) -> String {
-    let job = bed.site.cli("submit --array=0-7 --cpus=0.45 --memory=16MiB -- sleep 10000");
+    let job = bed
+        .site
+        .cli("submit --array=0-7 --cpus=0.45 --memory=16MiB -- sleep 10000");
     job.done().trim().to_owned()
 }
 
@@ -82,7 +94,10 @@ fn namespaces_and_batch_reclaim_from_each_other() {
     batch_reclaims_from_pods(&bed);
     namespaces_reclaim_from_each_other(&bed);
     let events = bed.kubectl("get events -A");
-    assert!(!events.contains("OutOf"), "a kubelet rejected a pod: {events}");
+    assert!(
+        !events.contains("OutOf"),
+        "a kubelet rejected a pod: {events}"
+    );
 }
 
 fn pods_reclaim_from_batch(bed: &Bed) {
@@ -96,7 +111,8 @@ fn pods_reclaim_from_batch(bed: &Bed) {
     let mut db = deployment("web", "db", 2, "");
     db["kind"] = "StatefulSet".into();
     db["spec"]["podManagementPolicy"] = "Parallel".into();
-    db["spec"]["template"]["spec"]["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
+    db["spec"]["template"]["spec"]["containers"][0]["volumeMounts"] =
+        json!([{ "name": "data", "mountPath": "/data" }]);
     db["spec"]["volumeClaimTemplates"] = json!([{ "metadata": { "name": "data" }, "spec": {
         "storageClassName": "local", "accessModes": ["ReadWriteOnce"],
         "resources": { "requests": { "storage": "1Gi" } },
@@ -107,7 +123,10 @@ fn pods_reclaim_from_batch(bed: &Bed) {
     until_ready(bed, "-n web statefulset/db", 2);
     until_served(bed, "-n web db-0");
     for pod in ["db-0", "db-1"] {
-        bed.exec(&format!("-n web {pod}"), &format!("echo {pod} >/data/owner"));
+        bed.exec(
+            &format!("-n web {pod}"),
+            &format!("echo {pod} >/data/owner"),
+        );
     }
     bed.site.cli(&format!("batch cancel {array} --yes")).done();
 }
@@ -119,21 +138,32 @@ fn batch_reclaims_from_pods(bed: &Bed) {
     slow["spec"]["template"]["metadata"]["finalizers"] = json!(["example.com/keep"]);
     bed.apply(slow);
     bed.kubectl("-n web create pdb slow --selector=app=slow --min-available=2");
-    bed.until("-n web pdb/slow", "to allow two", |it| it["status"]["disruptionsAllowed"] == 2);
+    bed.until("-n web pdb/slow", "to allow two", |it| {
+        it["status"]["disruptionsAllowed"] == 2
+    });
     bed.until("-n web quota/mete", "to show the loan", |it| {
-        it["metadata"]["annotations"]["mete/borrowed"].to_string().contains("cpu=1800m")
+        it["metadata"]["annotations"]["mete/borrowed"]
+            .to_string()
+            .contains("cpu=1800m")
     });
 
     let array = submit_array(bed);
     shares(bed, GRACE + SLACK, [4, 4, 0]);
     let pods = bed.get("-n web pods").expect("a list");
     let pods = pods["items"].as_array().expect("items").iter();
-    let mut reasons: Vec<&str> = pods.filter_map(|it| condition(it, "DisruptionTarget")["reason"].as_str()).collect();
+    let mut reasons: Vec<&str> = pods
+        .filter_map(|it| condition(it, "DisruptionTarget")["reason"].as_str())
+        .collect();
     reasons.sort_unstable();
-    assert_eq!(reasons, [["EvictionByEvictionAPI"; 2], ["TerminationByMete"; 2]].concat());
+    assert_eq!(
+        reasons,
+        [["EvictionByEvictionAPI"; 2], ["TerminationByMete"; 2]].concat()
+    );
     until_served(bed, "-n web db-0");
     bed.kubectl("-n web scale deployment/slow --replicas=0");
-    bed.until("-n web deployment/slow", "to be empty", |it| it["status"]["replicas"].is_null());
+    bed.until("-n web deployment/slow", "to be empty", |it| {
+        it["status"]["replicas"].is_null()
+    });
     bed.site.cli(&format!("batch cancel {array} --yes")).done();
 }
 

@@ -21,7 +21,8 @@ fn node_conditions_follow_the_disk_the_network_and_the_runtime() {
             found["status"] == status && found["message"].to_string().contains(text)
         })
     };
-    let since = condition(&until(&stage, "Ready", "True", ""), "Ready")["lastTransitionTime"].clone();
+    let since =
+        condition(&until(&stage, "Ready", "True", ""), "Ready")["lastTransitionTime"].clone();
 
     disk.take_all_but(1 << 20, "filler");
     until(&stage, "DiskPressure", "True", "is full");
@@ -29,7 +30,10 @@ fn node_conditions_follow_the_disk_the_network_and_the_runtime() {
     let healed = until(&stage, "DiskPressure", "False", "");
     assert_eq!(condition(&healed, "Ready")["lastTransitionTime"], since);
 
-    let (network, aside) = (stage.site.path("containerd/cni/network.conflist"), stage.site.path("aside"));
+    let (network, aside) = (
+        stage.site.path("containerd/cni/network.conflist"),
+        stage.site.path("aside"),
+    );
     std::fs::rename(&network, &aside).expect("writable");
     until(&stage, "Ready", "False", "NetworkReady");
     std::fs::copy(&aside, &network).expect("writable");

@@ -45,7 +45,13 @@ impl ControlPlane {
 
     /// Like [`Self::start`], with the API server at this address.
     pub(crate) fn start_at(directory: &Path, address: IpAddr) -> Option<Self> {
-        Some(Self::start_with(programs()?, directory, address, &[], CONTROLLER_FLAGS))
+        Some(Self::start_with(
+            programs()?,
+            directory,
+            address,
+            &[],
+            CONTROLLER_FLAGS,
+        ))
     }
 
     /// Like [`Self::start_at`], with these binaries and more flags.

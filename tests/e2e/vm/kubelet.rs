@@ -30,9 +30,16 @@ impl Kubelet {
             "makeIPTablesUtilChains": false, "resolvConf": "", "evictionHard": { "memory.available": "1Mi" },
             "staticPodPath": format!("{HOME}/manifests"), "podLogsDir": format!("{HOME}/logs"),
         });
-        sh(&format!("mkdir -p {HOME}/manifests; echo '{settings}' > {HOME}/config"));
-        let script = r#"exec "$0" --config config --root-dir "$PWD" --hostname-override guest 2> log"#;
-        let child = Command::new("sh").args(["-c", script]).arg(program).current_dir(HOME).spawn();
+        sh(&format!(
+            "mkdir -p {HOME}/manifests; echo '{settings}' > {HOME}/config"
+        ));
+        let script =
+            r#"exec "$0" --config config --root-dir "$PWD" --hostname-override guest 2> log"#;
+        let child = Command::new("sh")
+            .args(["-c", script])
+            .arg(program)
+            .current_dir(HOME)
+            .spawn();
         Some(Self(child.expect("the kubelet starts")))
     }
 
@@ -44,7 +51,9 @@ impl Kubelet {
         pod["metadata"]["uid"] = name.into();
         pod["spec"]["hostNetwork"] = true.into();
         std::fs::write(format!("{HOME}/manifests/{name}"), pod.to_string()).expect("writable");
-        sh_until(&format!("cat {HOME}/logs/*_{name}/main/*.log | cut -d' ' -f4- | grep ."))
+        sh_until(&format!(
+            "cat {HOME}/logs/*_{name}/main/*.log | cut -d' ' -f4- | grep ."
+        ))
     }
 }
 
@@ -52,7 +61,10 @@ impl Drop for Kubelet {
     fn drop(&mut self) {
         let _gone = (self.0.kill(), self.0.wait());
         if std::thread::panicking() {
-            eprintln!("{}", try_sh(&format!("tail -n 30 {HOME}/log")).unwrap_or_default());
+            eprintln!(
+                "{}",
+                try_sh(&format!("tail -n 30 {HOME}/log")).unwrap_or_default()
+            );
         }
         let _best_effort = try_sh(
             "set +e; echo 0 > /proc/sys/vm/overcommit_memory; rm -rf /var/lib/kubelet
@@ -64,30 +76,63 @@ impl Drop for Kubelet {
 /// A script that prints the distinct CPU lists of a pod's processes.
 fn cpus_of(name: &str) -> String {
     let processes = format!("/sys/fs/cgroup/kubepods.slice/*-pod{name}.slice/*/cgroup.procs");
-    format!("for p in $(cat {processes}); do grep Cpus_allowed_list /proc/$p/status; done | cut -f2 | sort -u")
+    format!(
+        "for p in $(cat {processes}); do grep Cpus_allowed_list /proc/$p/status; done | cut -f2 | sort -u"
+    )
 }
 
 #[test]
 #[ignore = "needs the virtual machine"]
 fn pods_and_tasks_keep_their_cores_with_the_systemd_cgroup_driver() {
     let site = Cluster::site();
-    let Some(mut containerd) = Containerd::start(Release::Built, &site.path("containerd")) else { return };
-    sh(&format!("sed -i '/^disable = true/d' {}", site.arg("containerd/config.toml")));
+    let Some(mut containerd) = Containerd::start(Release::Built, &site.path("containerd")) else {
+        return;
+    };
+    sh(&format!(
+        "sed -i '/^disable = true/d' {}",
+        site.arg("containerd/config.toml")
+    ));
     containerd.use_systemd_cgroups();
-    let mut cluster = Cluster::start(site, &["--kubelet=on", "--kubelet-root-dir", HOME, "--containers=off"], Some(containerd));
-    let Some(kubelet) = cluster._containerd.as_ref().and_then(Kubelet::start) else { return };
+    let mut cluster = Cluster::start(
+        site,
+        &[
+            "--kubelet=on",
+            "--kubelet-root-dir",
+            HOME,
+            "--containers=off",
+        ],
+        Some(containerd),
+    );
+    let Some(kubelet) = cluster._containerd.as_ref().and_then(Kubelet::start) else {
+        return;
+    };
     assert_eq!(kubelet.run("shared"), "0-7 0-1");
-    cluster.site.wait_for_log(AGENT, "registered as an NRI plugin");
+    cluster
+        .site
+        .wait_for_log(AGENT, "registered as an NRI plugin");
 
-    let main = Container { name: "main".into(), image: IMAGE.into(), cores: 4, ..Container::default() };
-    let group = ContainerGroup { handler: mete_proto::kubelet::HANDLER.into(), ..ContainerGroup::single(main) };
+    let main = Container {
+        name: "main".into(),
+        image: IMAGE.into(),
+        cores: 4,
+        ..Container::default()
+    };
+    let group = ContainerGroup {
+        handler: mete_proto::kubelet::HANDLER.into(),
+        ..ContainerGroup::single(main)
+    };
     let (threads, run) = (runtime(), run("pinned", 1));
     let mut framework = threads.block_on(async {
         let mut raw = Raw::open(&cluster.site, "pods", "batch").await;
-        let claim = Claim::new().cores(4).memory_mib(64).aligned(Level::Numa).count(1);
+        let claim = Claim::new()
+            .cores(4)
+            .memory_mib(64)
+            .aligned(Level::Numa)
+            .count(1);
         raw.session.want("pod", claim).await.expect("a valid claim");
         let offer = raw.offer("pod").await;
-        raw.launch_one(&offer, &run, &TaskSpec::containers("pod", group)).await;
+        raw.launch_one(&offer, &run, &TaskSpec::containers("pod", group))
+            .await;
         raw.reaches(&run, TaskPhase::Running).await;
         raw
     });

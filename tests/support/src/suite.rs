@@ -46,13 +46,21 @@ pub fn images(programs: &Path, etcd: &Path, at: &Path) -> Vec<Image> {
     put(&programs.join("nonewprivs"), &tools, "bin/nnp", 0o6755);
     put(&programs.join("agnhost"), &agnhost, "agnhost", 0o755);
     for tool in ["dig", "getent"] {
-        put_whole(&Path::new("/usr/bin").join(tool), &agnhost, &format!("bin/{tool}"));
+        put_whole(
+            &Path::new("/usr/bin").join(tool),
+            &agnhost,
+            &format!("bin/{tool}"),
+        );
     }
     symlink("agnhost", agnhost.join("agnhost-2")).expect("writable");
     std::fs::create_dir_all(agnhost.join("uploads")).expect("writable");
     // Files of its web servers.
-    let certificate = "req -x509 -nodes -subj /CN=localhost -keyout localhost.key -out localhost.crt";
-    let made = Command::new("openssl").args(certificate.split(' ')).current_dir(&agnhost).output();
+    let certificate =
+        "req -x509 -nodes -subj /CN=localhost -keyout localhost.key -out localhost.crt";
+    let made = Command::new("openssl")
+        .args(certificate.split(' '))
+        .current_dir(&agnhost)
+        .output();
     assert!(made.expect("openssl starts").status.success());
     std::fs::write(agnhost.join("data.json"), r#"{"image": "nautilus.jpg"}"#).expect("writable");
     put(

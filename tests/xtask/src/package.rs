@@ -115,10 +115,18 @@ pub(crate) struct ImageArgs {
 pub(crate) fn build_image(args: &ImageArgs) -> Result<String> {
     let binary = binary(args.binary.as_deref())?;
     let version = version(&binary, None)?.replace('~', "-");
-    let name = args.tag.clone().unwrap_or(format!("localhost/mete:{version}"));
+    let name = args
+        .tag
+        .clone()
+        .unwrap_or(format!("localhost/mete:{version}"));
     let archive = root().join("target/image/mete.tar");
     let mut script = command(root().join("src/package/image"));
-    output(script.arg(binary).args(["mete", &name]).arg(with_parent(&archive)?))?;
+    output(
+        script
+            .arg(binary)
+            .args(["mete", &name])
+            .arg(with_parent(&archive)?),
+    )?;
     Ok(name)
 }
 

@@ -50,9 +50,16 @@ impl Pass<'_> {
         // A container's own cgroups matter only where they would block the write.
         let is_leaf = is_container && (self.tree.is_v2() || before == cpus);
         let written = cpuset::write_parent(files, at, CPUS, &cpus, || {
-            let children = if is_leaf { Vec::new() } else { cpuset::children(files, at) };
+            let children = if is_leaf {
+                Vec::new()
+            } else {
+                cpuset::children(files, at)
+            };
             // One failure must not leave the other pods where they are.
-            let results: Vec<_> = children.iter().map(|name| self.write(&at.join(name))).collect();
+            let results: Vec<_> = children
+                .iter()
+                .map(|name| self.write(&at.join(name)))
+                .collect();
             results.into_iter().collect()
         });
         // The files of a cgroup that is being removed fail with ENODEV.
@@ -70,23 +77,41 @@ impl Pass<'_> {
 
     /// The CPUs for the cpuset `at`, which now has `current`.
     pub(super) fn cpus(&self, at: &Path, current: &Cpus) -> Cpus {
-        let online = |grant: &PodGrant| &Cpus::from_iter(grant.limits.cores.iter().copied()) & &self.online;
-        let pod = self.pinned.iter().find_map(|(pod, grant)| Some((at.strip_prefix(pod).ok()?, grant)));
+        let online =
+            |grant: &PodGrant| &Cpus::from_iter(grant.limits.cores.iter().copied()) & &self.online;
+        let pod = self
+            .pinned
+            .iter()
+            .find_map(|(pod, grant)| Some((at.strip_prefix(pod).ok()?, grant)));
         let Some((inside, grant)) = pod else {
             let below = self.pinned.iter().filter(|(pod, _)| pod.starts_with(at));
-            return below.flat_map(|(_, grant)| online(grant)).chain(self.pool.clone()).collect();
+            return below
+                .flat_map(|(_, grant)| online(grant))
+                .chain(self.pool.clone())
+                .collect();
         };
         let own = online(grant);
-        let others = if grant.limits.also_shares || own.is_empty() { &self.pool } else { &own };
+        let others = if grant.limits.also_shares || own.is_empty() {
+            &self.pool
+        } else {
+            &own
+        };
         let Some(directory) = inside.iter().next().and_then(|it| it.to_str()) else {
             return &own | others;
         };
-        let id = directory.trim_end_matches(".scope").rsplit('-').next().unwrap_or_default();
+        let id = directory
+            .trim_end_matches(".scope")
+            .rsplit('-')
+            .next()
+            .unwrap_or_default();
         let cores = match self.names.get(&grant.uid).and_then(|names| names.get(id)) {
             Some(name) => grant.cores.get(name),
             // An earlier agent process may have placed it.
             None => grant.cores.values().find(|cores| *cores == current),
         };
-        cores.map(|cores| cores & &own).filter(|it| !it.is_empty()).unwrap_or_else(|| others.clone())
+        cores
+            .map(|cores| cores & &own)
+            .filter(|it| !it.is_empty())
+            .unwrap_or_else(|| others.clone())
     }
 }

@@ -29,13 +29,26 @@ fn cpus(fake: &Fake) -> [String; 6] {
 }
 
 fn pinned(cores: &[u32]) -> Limits {
-    Limits { cores: cores.to_vec(), ..Limits::default() }
+    Limits {
+        cores: cores.to_vec(),
+        ..Limits::default()
+    }
 }
 
 fn grant(isolation: &Isolation, uid: &str, limits: Limits) -> Result<(), IsolateError> {
     let cores = [("main".to_owned(), limits.cores.iter().copied().collect())].into();
-    let limits = Limits { also_shares: true, ..limits };
-    isolation.grant_kubelet_pod(uid, PodGrant { uid: uid.to_owned(), limits, cores })
+    let limits = Limits {
+        also_shares: true,
+        ..limits
+    };
+    isolation.grant_kubelet_pod(
+        uid,
+        PodGrant {
+            uid: uid.to_owned(),
+            limits,
+            cores,
+        },
+    )
 }
 
 #[test]
@@ -55,8 +68,12 @@ fn pods_and_tasks_keep_off_each_others_cores_through_a_resize() {
 
     grant(&isolation, "a-1", pinned(&[1, 2])).expect("free");
     assert_eq!(cpus(&fake), ["0-2", "0", "0-2", "1-2", "0", "0"]);
-    isolation.create(OTHER, &pinned(&[1])).expect_err("the pod's core");
-    isolation.create(OTHER, &pinned(&[0])).expect_err("the last shared CPU");
+    isolation
+        .create(OTHER, &pinned(&[1]))
+        .expect_err("the pod's core");
+    isolation
+        .create(OTHER, &pinned(&[0]))
+        .expect_err("the last shared CPU");
 
     isolation.release_kubelet_pod("a-1");
     isolation.remove(&task).expect("empty");

@@ -4,10 +4,16 @@ use super::*;
 
 #[test]
 fn a_pods_run_waits_after_a_kill_but_not_after_a_teardown_or_discard() {
-    let teardown = Event::Kill(KillTask { key: key("pod"), grace: None, reason: Code::KilledByTeardown });
+    let teardown = Event::Kill(KillTask {
+        key: key("pod"),
+        grace: None,
+        reason: Code::KilledByTeardown,
+    });
     for event in [teardown, Event::Discard(key("pod"))] {
         let mut start = start_on("pod", "0");
-        let group = Arc::make_mut(&mut start.spec).containers.insert(Box::default());
+        let group = Arc::make_mut(&mut start.spec)
+            .containers
+            .insert(Box::default());
         group.handler = mete_proto::kubelet::HANDLER.to_owned();
         let mut core = agent();
         core.step(Event::DiskPressure(Some("full".to_owned())), NOW);

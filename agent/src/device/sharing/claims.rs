@@ -73,7 +73,10 @@ impl Sharing {
     async fn prepare(&self, claim: &str, until: Instant) -> Result<Vec<Device>, String> {
         let path = self.spec_path(claim)?;
         self.sync().await?;
-        let records = retry(until, || async { self.with_usage(|usage| record(usage, claim)) }).await?;
+        let records = retry(until, || async {
+            self.with_usage(|usage| record(usage, claim))
+        })
+        .await?;
         self.sync().await?;
         let (mut requests, mut devices) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
         for Record { device, via, .. } in records {
@@ -88,9 +91,11 @@ impl Sharing {
         if names.is_empty() {
             let (kind, mut entries) = (format!("{DRIVER}/claim"), Vec::new());
             for (request, shares) in requests {
-                let reply = container::reply(container::edits(&self.devices, &shares, until).await?);
+                let reply =
+                    container::reply(container::edits(&self.devices, &shares, until).await?);
                 let name = format!("{claim}-{request}");
-                entries.push(json!({ "name": name, "containerEdits": container::cdi_edits(&reply) }));
+                entries
+                    .push(json!({ "name": name, "containerEdits": container::cdi_edits(&reply) }));
                 let mut all = vec![format!("{kind}={name}")];
                 all.extend(reply.cdi_devices.into_iter().map(|it| it.name));
                 names.insert(request, all.join(","));
@@ -98,7 +103,9 @@ impl Sharing {
             let spec = json!({ "cdiVersion": "0.6.0", "kind": kind, "annotations": names, "devices": entries });
             path.parent()
                 .map_or(Ok(()), std::fs::create_dir_all)
-                .and_then(|()| fs::replace(&path, spec.to_string().as_bytes(), 0o600, fs::Sync::File))
+                .and_then(|()| {
+                    fs::replace(&path, spec.to_string().as_bytes(), 0o600, fs::Sync::File)
+                })
                 .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
         }
         let devices = devices.into_iter().map(|(request, device_name)| {
@@ -122,7 +129,10 @@ impl Sharing {
             return Err(format!("cannot remove {}: {error}", path.display()));
         }
         self.sync().await?;
-        self.state().records.lock().release(|it| it.is_in_claim(claim));
+        self.state()
+            .records
+            .lock()
+            .release(|it| it.is_in_claim(claim));
         self.sync().await
     }
 }
@@ -135,16 +145,25 @@ fn record(usage: Usage<'_>, claim: &str) -> Result<Vec<Record>, String> {
         return Ok(records);
     }
     // The claim may have been allocated again while the run of its previous pod is ending.
-    let mut runs = usage.holds.iter().filter_map(|it| Some((it, it.pod.get()?)));
+    let mut runs = usage
+        .holds
+        .iter()
+        .filter_map(|it| Some((it, it.pod.get()?)));
     let run = runs.rfind(|(_, pod)| pod.claimed.iter().any(|it| it.claim == claim));
-    let (hold, pod) = run.ok_or("mete has not granted the claim's devices to a pod on this node")?;
+    let (hold, pod) =
+        run.ok_or("mete has not granted the claim's devices to a pod on this node")?;
     for device in pod.claimed.iter().filter(|it| it.claim == claim).cloned() {
         if let Some(other) = usage.records.of_device(&device.id).next() {
             return Err(other.describe());
         }
         let share = hold.shares.iter().find(|it| it.id == device.id);
-        let share = share.ok_or_else(|| format!("mete has not granted {} to the pod", device.id))?;
-        let via = Via::Claim { uid: device.claim, request: device.request, name: device.name };
+        let share =
+            share.ok_or_else(|| format!("mete has not granted {} to the pod", device.id))?;
+        let via = Via::Claim {
+            uid: device.claim,
+            request: device.request,
+            name: device.name,
+        };
         records.push(Record::new(share.clone(), Some(pod.uid.clone()), via));
     }
     usage.records.0.extend_from_slice(&records);
@@ -153,7 +172,10 @@ fn record(usage: Usage<'_>, claim: &str) -> Result<Vec<Record>, String> {
 
 #[tonic::async_trait]
 impl DraPlugin for Sharing {
-    async fn node_prepare_resources(&self, request: Request<ClaimsRequest>) -> Result<Response<PrepareResponse>, Status> {
+    async fn node_prepare_resources(
+        &self,
+        request: Request<ClaimsRequest>,
+    ) -> Result<Response<PrepareResponse>, Status> {
         let (mut claims, until) = (BTreeMap::new(), Instant::now() + PREPARE_TIMEOUT);
         for claim in request.into_inner().claims {
             let mut prepared = Prepared::default();
@@ -166,7 +188,10 @@ impl DraPlugin for Sharing {
         Ok(Response::new(PrepareResponse { claims }))
     }
 
-    async fn node_unprepare_resources(&self, request: Request<ClaimsRequest>) -> Result<Response<UnprepareResponse>, Status> {
+    async fn node_unprepare_resources(
+        &self,
+        request: Request<ClaimsRequest>,
+    ) -> Result<Response<UnprepareResponse>, Status> {
         let mut claims = BTreeMap::new();
         for claim in request.into_inner().claims {
             let error = self.unprepare(&claim.uid).await.err().unwrap_or_default();
@@ -191,7 +216,10 @@ impl Registration for Sharing {
         &self,
         request: Request<RegistrationStatus>,
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
-        let RegistrationStatus { plugin_registered, error } = request.into_inner();
+        let RegistrationStatus {
+            plugin_registered,
+            error,
+        } = request.into_inner();
         if !plugin_registered {
             tracing::warn!(error, "the kubelet rejected the DRA driver {DRIVER}");
         }

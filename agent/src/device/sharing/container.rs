@@ -11,15 +11,29 @@ use crate::device::{Devices, Edits};
 use crate::kubelet::deviceplugin::{CdiDevice, ContainerAllocateResponse, DeviceSpec, Mount};
 
 /// Calls the devices' plugins and resolves their nodes and files.
-pub(super) async fn edits(devices: &Devices, shares: &[DeviceShare], until: Instant) -> Result<Edits, String> {
-    let replies = devices.allocate(shares, Vec::new(), until).await.map_err(|it| it.to_string())?;
-    let mut edits = devices.edits(shares, &replies, until).await.map_err(|it| it.to_string())?;
+pub(super) async fn edits(
+    devices: &Devices,
+    shares: &[DeviceShare],
+    until: Instant,
+) -> Result<Edits, String> {
+    let replies = devices
+        .allocate(shares, Vec::new(), until)
+        .await
+        .map_err(|it| it.to_string())?;
+    let mut edits = devices
+        .edits(shares, &replies, until)
+        .await
+        .map_err(|it| it.to_string())?;
     let ids: Vec<_> = shares.iter().map(|it| it.id.as_str()).collect();
-    edits.environment.insert("METE_DEVICES".to_owned(), ids.join(","));
+    edits
+        .environment
+        .insert("METE_DEVICES".to_owned(), ids.join(","));
     if !edits.slices.is_empty() {
         return Err("containers cannot use cache ways or memory bandwidth".to_owned());
     }
-    spawn_blocking(|| with_nvidia_driver(edits)).await.map_err(|it| it.to_string())?
+    spawn_blocking(|| with_nvidia_driver(edits))
+        .await
+        .map_err(|it| it.to_string())?
 }
 
 fn with_nvidia_driver(mut edits: Edits) -> Result<Edits, String> {
@@ -29,9 +43,17 @@ fn with_nvidia_driver(mut edits: Edits) -> Result<Edits, String> {
             Some(_) | None => Ok(edits),
         };
     }
-    edits.environment.insert(NVIDIA_VISIBLE_DEVICES.to_owned(), NO_GPUS.to_owned());
-    edits.mounts.retain(|it| !it.task.starts_with(nvidia_plugin::MARKERS));
-    if !edits.mounts.iter().any(|it| driver_files::has_driver(&it.host)) {
+    edits
+        .environment
+        .insert(NVIDIA_VISIBLE_DEVICES.to_owned(), NO_GPUS.to_owned());
+    edits
+        .mounts
+        .retain(|it| !it.task.starts_with(nvidia_plugin::MARKERS));
+    if !edits
+        .mounts
+        .iter()
+        .any(|it| driver_files::has_driver(&it.host))
+    {
         let missing = "libcuda.so.1 is not in the node's linker cache";
         edits.mounts.extend(driver_files::mounts().ok_or(missing)?);
     }
@@ -54,13 +76,20 @@ pub(super) fn reply(edits: Edits) -> ContainerAllocateResponse {
         mounts: mounts.collect(),
         devices: nodes.collect(),
         annotations: edits.annotations,
-        cdi_devices: edits.for_runtime.into_iter().map(|name| CdiDevice { name }).collect(),
+        cdi_devices: edits
+            .for_runtime
+            .into_iter()
+            .map(|name| CdiDevice { name })
+            .collect(),
     }
 }
 
 /// The `containerEdits` of a CDI device.
 pub(super) fn cdi_edits(reply: &ContainerAllocateResponse) -> Value {
-    let variables = reply.envs.iter().map(|(name, value)| format!("{name}={value}"));
+    let variables = reply
+        .envs
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"));
     let nodes = reply.devices.iter().map(|it| {
         json!({ "path": it.container_path, "hostPath": it.host_path, "permissions": it.permissions })
     });

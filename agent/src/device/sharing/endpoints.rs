@@ -45,10 +45,13 @@ impl Endpoints {
     pub(super) fn update(&mut self, sharing: &Sharing) {
         let mut previous = std::mem::take(&mut self.senders);
         for (resource, devices) in sharing.resources() {
-            let Some(now) = advertised(sharing, &resource, &devices) else { continue };
+            let Some(now) = advertised(sharing, &resource, &devices) else {
+                continue;
+            };
             let sender = previous.remove(&resource).unwrap_or_else(|| {
                 let (sender, receiver) = watch::channel(now.clone());
-                self.tasks.spawn(keep_registered(sharing.clone(), resource.clone(), receiver));
+                self.tasks
+                    .spawn(keep_registered(sharing.clone(), resource.clone(), receiver));
                 sender
             });
             if *sender.borrow() != now {
@@ -65,7 +68,11 @@ fn advertised(sharing: &Sharing, resource: &str, devices: &[Listed]) -> Option<A
     // Only if the vendor needs it, because containers then cannot restart while the agent is down.
     let mut pre_start_required = false;
     for Listed { device, .. } in devices {
-        if device.attributes.get(RESOURCE).is_some_and(|it| it == resource) {
+        if device
+            .attributes
+            .get(RESOURCE)
+            .is_some_and(|it| it == resource)
+        {
             match sharing.devices.0.registry.lock().availability(&device.id) {
                 Availability::Away => return None,
                 Availability::Usable(it) => pre_start_required = it.options.pre_start_required,
@@ -76,7 +83,10 @@ fn advertised(sharing: &Sharing, resource: &str, devices: &[Listed]) -> Option<A
     let devices = sharing.with_usage(|usage| {
         let describe = |Listed { device, nodes }: &Listed| {
             let is_usable = device.healthy && usage.obstacle(resource, &device.id).is_none();
-            let nodes: Vec<_> = nodes.iter().map(|id| NumaNode { id: (*id).into() }).collect();
+            let nodes: Vec<_> = nodes
+                .iter()
+                .map(|id| NumaNode { id: (*id).into() })
+                .collect();
             Device {
                 id: kubelet_id(resource, &device.id).to_owned(),
                 health: if is_usable { "Healthy" } else { "Unhealthy" }.to_owned(),
@@ -85,16 +95,30 @@ fn advertised(sharing: &Sharing, resource: &str, devices: &[Listed]) -> Option<A
         };
         devices.iter().map(describe).collect()
     });
-    let options = DevicePluginOptions { pre_start_required, get_preferred_allocation_available: true };
+    let options = DevicePluginOptions {
+        pre_start_required,
+        get_preferred_allocation_available: true,
+    };
     Some(Advertised { options, devices })
 }
 
-async fn keep_registered(sharing: Sharing, resource: String, mut wanted: watch::Receiver<Advertised>) {
+async fn keep_registered(
+    sharing: Sharing,
+    resource: String,
+    mut wanted: watch::Receiver<Advertised>,
+) {
     let mut is_failing = false;
     while wanted.has_changed().is_ok() {
-        let error = register(&sharing, &resource, &mut wanted).await.err().map(|it| it.to_string());
+        let error = register(&sharing, &resource, &mut wanted)
+            .await
+            .err()
+            .map(|it| it.to_string());
         if let Some(error) = error.as_ref().filter(|_| !is_failing) {
-            tracing::warn!(resource, error, "cannot register devices with the kubelet; retrying");
+            tracing::warn!(
+                resource,
+                error,
+                "cannot register devices with the kubelet; retrying"
+            );
         }
         is_failing = error.is_some();
         sleep(SYNC_INTERVAL).await;
@@ -158,7 +182,10 @@ impl SocketServer {
         let incoming = authority::incoming(crate::private_dir::private_socket(path)?);
         let server = tonic::transport::Server::builder().add_routes(routes);
         let task = tokio::spawn(server.serve_with_incoming(incoming)).abort_handle();
-        Ok(Self { path: path.to_owned(), task })
+        Ok(Self {
+            path: path.to_owned(),
+            task,
+        })
     }
 
     pub(super) fn is_reachable(&self) -> bool {

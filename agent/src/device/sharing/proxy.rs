@@ -59,17 +59,27 @@ impl Proxy {
     }
 
     fn shares(&self, ids: &[String]) -> Result<Vec<DeviceShare>, String> {
-        let known = self.sharing.resources().remove(&self.resource).unwrap_or_default();
+        let known = self
+            .sharing
+            .resources()
+            .remove(&self.resource)
+            .unwrap_or_default();
         let find = |id: &String| {
-            let found = known.iter().find(|it| kubelet_id(&self.resource, &it.device.id) == id);
-            found.map(|it| whole(&it.device)).ok_or_else(|| format!("the device {id} is gone"))
+            let found = known
+                .iter()
+                .find(|it| kubelet_id(&self.resource, &it.device.id) == id);
+            found
+                .map(|it| whole(&it.device))
+                .ok_or_else(|| format!("the device {id} is gone"))
         };
         ids.iter().map(find).collect()
     }
 
     /// Whether all devices belong to the vendor's plugin for this resource.
     fn is_vendors(&self, shares: &[DeviceShare]) -> bool {
-        shares.iter().all(|it| of_plugin(&it.id).is_some_and(|(name, _)| name == self.resource))
+        shares
+            .iter()
+            .all(|it| of_plugin(&it.id).is_some_and(|(name, _)| name == self.resource))
     }
 
     /// Waits for the devices' previous pod. The kubelet reuses the devices of a force-deleted pod
@@ -121,7 +131,9 @@ impl Proxy {
                 return reply.map_err(|it| it.to_string());
             }
         }
-        container::edits(devices, &shares, until).await.map(container::reply)
+        container::edits(devices, &shares, until)
+            .await
+            .map(container::reply)
     }
 }
 
@@ -129,14 +141,21 @@ impl Proxy {
 impl DevicePlugin for Proxy {
     type ListAndWatchStream = BoxStream<ListAndWatchResponse>;
 
-    async fn get_device_plugin_options(&self, _: Request<Empty>) -> Result<Response<DevicePluginOptions>, Status> {
+    async fn get_device_plugin_options(
+        &self,
+        _: Request<Empty>,
+    ) -> Result<Response<DevicePluginOptions>, Status> {
         Ok(Response::new(self.options))
     }
 
-    async fn list_and_watch(&self, _: Request<Empty>) -> Result<Response<Self::ListAndWatchStream>, Status> {
+    async fn list_and_watch(
+        &self,
+        _: Request<Empty>,
+    ) -> Result<Response<Self::ListAndWatchStream>, Status> {
         let list = self.list.upgrade();
         let list = list.ok_or_else(|| Status::unavailable("the registration has ended"))?;
-        let lists = WatchStream::new(list.subscribe()).map(|devices| ListAndWatchResponse { devices });
+        let lists =
+            WatchStream::new(list.subscribe()).map(|devices| ListAndWatchResponse { devices });
         Ok(Response::new(Box::pin(lists.map(Ok))))
     }
 
@@ -150,16 +169,23 @@ impl DevicePlugin for Proxy {
             let device_i_ds = chosen.map_err(|reason| self.refuse(reason))?;
             container_responses.push(ContainerPreferredAllocationResponse { device_i_ds });
         }
-        Ok(Response::new(PreferredAllocationResponse { container_responses }))
+        Ok(Response::new(PreferredAllocationResponse {
+            container_responses,
+        }))
     }
 
-    async fn allocate(&self, request: Request<AllocateRequest>) -> Result<Response<AllocateResponse>, Status> {
+    async fn allocate(
+        &self,
+        request: Request<AllocateRequest>,
+    ) -> Result<Response<AllocateResponse>, Status> {
         let mut container_responses = Vec::new();
         for request in request.into_inner().container_requests {
             let reply = self.allocate_one(&request.devices_ids).await;
             container_responses.push(reply.map_err(|reason| self.refuse(reason))?);
         }
-        Ok(Response::new(AllocateResponse { container_responses }))
+        Ok(Response::new(AllocateResponse {
+            container_responses,
+        }))
     }
 
     async fn pre_start_container(
@@ -168,9 +194,18 @@ impl DevicePlugin for Proxy {
     ) -> Result<Response<PreStartContainerResponse>, Status> {
         let (resource, ids) = (self.resource.clone(), request.into_inner().devices_ids);
         if self.is_vendors(&self.shares(&ids).map_err(|reason| self.refuse(reason))?) {
-            let allocation = DeviceAllocation { resource, ids, ..DeviceAllocation::default() };
-            let started = self.sharing.devices.pre_start(&allocation, Instant::now() + self.timeout());
-            started.await.map_err(|reason| self.refuse(reason.to_string()))?;
+            let allocation = DeviceAllocation {
+                resource,
+                ids,
+                ..DeviceAllocation::default()
+            };
+            let started = self
+                .sharing
+                .devices
+                .pre_start(&allocation, Instant::now() + self.timeout());
+            started
+                .await
+                .map_err(|reason| self.refuse(reason.to_string()))?;
         }
         Ok(Response::new(PreStartContainerResponse {}))
     }

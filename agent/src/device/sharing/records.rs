@@ -9,7 +9,11 @@ pub(super) enum Via {
     /// As an extended resource of this name.
     Resource(String),
     /// Through a ResourceClaim.
-    Claim { uid: String, request: String, name: String },
+    Claim {
+        uid: String,
+        request: String,
+        name: String,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +39,12 @@ pub(super) struct Record {
 impl Record {
     pub(super) fn new(device: DeviceShare, pod: Option<String>, via: Via) -> Self {
         let phase = Phase::Assigned(1);
-        Self { device, pod, via, phase }
+        Self {
+            device,
+            pod,
+            via,
+            phase,
+        }
     }
 
     pub(super) fn is_of(&self, pod: &str) -> bool {
@@ -82,7 +91,10 @@ impl Records {
         for new in assigned {
             if !self.0.iter().any(|it| it.is_same(new)) {
                 let phase = Phase::Assigned(0);
-                self.0.push(Record { phase, ..new.clone() });
+                self.0.push(Record {
+                    phase,
+                    ..new.clone()
+                });
             }
         }
         let mut confirmed = Vec::new();
@@ -100,7 +112,8 @@ impl Records {
                 record.phase = Phase::Released;
             }
         }
-        self.0.retain(|it| it.pod.is_some() || !confirmed.contains(&it.device.id));
+        self.0
+            .retain(|it| it.pod.is_some() || !confirmed.contains(&it.device.id));
     }
 
     /// Drops the released records of pods that are gone. Returns the devices to clean up, whose
@@ -110,14 +123,16 @@ impl Records {
         is_gone: impl Fn(&str) -> bool,
         needs_cleaning: impl Fn(&DeviceShare) -> bool,
     ) -> Vec<DeviceShare> {
-        let is_over = |it: &mut Record| {
-            it.phase == Phase::Released && it.pod.as_deref().is_none_or(&is_gone)
-        };
+        let is_over =
+            |it: &mut Record| it.phase == Phase::Released && it.pod.as_deref().is_none_or(&is_gone);
         let mut dirty = Vec::new();
         for record in self.0.extract_if(.., is_over).collect::<Vec<_>>() {
             if needs_cleaning(&record.device) && self.of_device(&record.device.id).count() == 0 {
                 dirty.push(record.device.clone());
-                self.0.push(Record { phase: Phase::Cleaning, ..record });
+                self.0.push(Record {
+                    phase: Phase::Cleaning,
+                    ..record
+                });
             }
         }
         dirty
@@ -141,7 +156,11 @@ mod tests {
             class: "gpu".parse().expect("a class"),
             milli: 1000,
         };
-        Record::new(device, pod.map(str::to_owned), Via::Resource("mete/gpu".to_owned()))
+        Record::new(
+            device,
+            pod.map(str::to_owned),
+            Via::Resource("mete/gpu".to_owned()),
+        )
     }
 
     #[test]

@@ -60,7 +60,10 @@ impl Checkpoint {
     /// The resources that are registered or in use.
     pub(super) fn resources(&self) -> impl Iterator<Item = &str> {
         let used = self.assignments().map(|(_, resource, _)| resource);
-        self.registered_devices.keys().map(String::as_str).chain(used)
+        self.registered_devices
+            .keys()
+            .map(String::as_str)
+            .chain(used)
     }
 }
 
@@ -111,6 +114,13 @@ impl Sharing {
     pub(super) async fn allocatable(&self) -> Option<Vec<ContainerDevices>> {
         let mut client = self.client().await?;
         let call = client.get_allocatable_resources(AllocatableResourcesRequest {});
-        Some(timeout(CALL_TIMEOUT, call).await.ok()?.ok()?.into_inner().devices)
+        Some(
+            timeout(CALL_TIMEOUT, call)
+                .await
+                .ok()?
+                .ok()?
+                .into_inner()
+                .devices,
+        )
     }
 }

@@ -41,13 +41,27 @@ pub(crate) struct PodRun {
 impl PodRun {
     /// `None` unless the run stands for a pod of the kubelet.
     pub(crate) fn of(start: &StartTask) -> Option<Self> {
-        let group = start.spec.containers.as_ref().filter(|_| is_pod(&start.spec))?;
-        let label = |name| start.labels.get(name).or(start.spec.labels.get(name)).cloned();
+        let group = start
+            .spec
+            .containers
+            .as_ref()
+            .filter(|_| is_pod(&start.spec))?;
+        let label = |name| {
+            start
+                .labels
+                .get(name)
+                .or(start.spec.labels.get(name))
+                .cloned()
+        };
         Some(Self {
             uid: label(POD_UID).unwrap_or_else(|| start.key.run.task.to_string()),
             namespace: label("namespace").unwrap_or_default(),
             name: label("pod").unwrap_or_default(),
-            classes: group.all().flat_map(|it| &it.devices).map(|it| it.class.clone()).collect(),
+            classes: group
+                .all()
+                .flat_map(|it| &it.devices)
+                .map(|it| it.class.clone())
+                .collect(),
             claimed: ClaimedDevice::all(&start.spec).collect(),
             admitted: AtomicBool::new(false),
         })
@@ -59,7 +73,9 @@ impl PodRun {
 }
 
 fn unadmitted(hold: &Hold) -> Option<&PodRun> {
-    hold.pod.get().filter(|it| !it.admitted.load(Ordering::Relaxed))
+    hold.pod
+        .get()
+        .filter(|it| !it.admitted.load(Ordering::Relaxed))
 }
 
 /// The order in which devices are given to a container.
@@ -76,8 +92,13 @@ enum Rank {
 impl Sharing {
     pub(super) fn note_admissions(&self, records: &Records) {
         for hold in self.devices.live_holds() {
-            let Some(pod) = unadmitted(&hold) else { continue };
-            let own = records.0.iter().filter(|it| it.is_of(&pod.uid) && it.resource().is_some());
+            let Some(pod) = unadmitted(&hold) else {
+                continue;
+            };
+            let own = records
+                .0
+                .iter()
+                .filter(|it| it.is_of(&pod.uid) && it.resource().is_some());
             if own.count() + pod.claimed.len() >= hold.shares.len() {
                 pod.admitted.store(true, Ordering::Relaxed);
             }
@@ -87,13 +108,21 @@ impl Sharing {
     /// Checks that the kubelet has received a pod's devices as healthy. It fails a pod that is bound
     /// earlier.
     pub(super) async fn check_allocatable(&self, hold: &Hold) -> Result<(), String> {
-        let Some(pod) = unadmitted(hold) else { return Ok(()) };
-        let healthy = self.allocatable().await.ok_or("the kubelet does not answer")?;
+        let Some(pod) = unadmitted(hold) else {
+            return Ok(());
+        };
+        let healthy = self
+            .allocatable()
+            .await
+            .ok_or("the kubelet does not answer")?;
         for share in hold.shares.iter().filter(|it| !pod.claims(&it.id)) {
             for class in pod.classes.iter().filter(|it| share.class.is_within(it)) {
                 let resource = resource_of(class);
                 if !is_listed(&healthy, &resource, &share.id) {
-                    return Err(format!("the kubelet does not list {} as {resource}", share.id));
+                    return Err(format!(
+                        "the kubelet does not list {} as {resource}",
+                        share.id
+                    ));
                 }
             }
         }
@@ -106,19 +135,28 @@ impl Sharing {
         let active = self.active_pods().await;
         let is_active = |pod: &PodRun| {
             active.as_ref().is_none_or(|all| {
-                all.iter().any(|it| it.namespace == pod.namespace && it.name == pod.name)
+                all.iter()
+                    .any(|it| it.namespace == pod.namespace && it.name == pod.name)
             })
         };
         let matches = |hold: &&Arc<Hold>| {
             unadmitted(hold).is_some_and(is_active) && available.iter().any(|id| hold.has(id))
         };
-        let find = || self.devices.with_holds(|all| all.iter().find(matches).cloned());
+        let find = || {
+            self.devices
+                .with_holds(|all| all.iter().find(matches).cloned())
+        };
         let missed = &self.state().missed_grant;
         if missed.lock().is_some_and(|it| it.elapsed() < GRANT_BACKOFF) {
             return find();
         }
-        let found = retry(Instant::now() + GRANT_TIMEOUT, || async { find().ok_or(()) }).await;
-        found.inspect_err(|()| *missed.lock() = Some(Instant::now())).ok()
+        let found = retry(Instant::now() + GRANT_TIMEOUT, || async {
+            find().ok_or(())
+        })
+        .await;
+        found
+            .inspect_err(|()| *missed.lock() = Some(Instant::now()))
+            .ok()
     }
 
     /// Chooses a container's devices. A pod without a grant never gets those of a pod that is about
@@ -129,21 +167,27 @@ impl Sharing {
         request: &ContainerPreferredAllocationRequest,
     ) -> Result<Vec<String>, String> {
         self.sync().await?;
-        let is_in = |ids: &[String], id: &DeviceId| ids.iter().any(|it| it == kubelet_id(resource, id));
+        let is_in =
+            |ids: &[String], id: &DeviceId| ids.iter().any(|it| it == kubelet_id(resource, id));
         let mut devices = self.resources().remove(resource).unwrap_or_default();
         devices.retain(|it| is_in(&request.available_device_i_ds, &it.device.id));
         let ids: Vec<_> = devices.iter().map(|it| it.device.id.clone()).collect();
         let own = self.admitting(&ids).await;
         let mut ranked: Vec<_> = self.with_usage(|usage| {
             let rank = |id: &DeviceId, class: &ClassPath| {
-                let is_reserved = usage.holds.iter().any(|it| it.has(id) && unadmitted(it).is_some());
+                let is_reserved = usage
+                    .holds
+                    .iter()
+                    .any(|it| it.has(id) && unadmitted(it).is_some());
                 if is_in(&request.must_include_device_i_ds, id) {
                     Some(Rank::Required)
                 } else if usage.obstacle(resource, id).is_some() {
                     None
                 } else if let Some(own) = own.as_ref().filter(|it| it.has(id)) {
                     let classes = own.pod.get()?.classes.iter();
-                    Some(Rank::Granted(classes.filter(|it| class.is_within(it)).count()))
+                    Some(Rank::Granted(
+                        classes.filter(|it| class.is_within(it)).count(),
+                    ))
                 } else if usage.is_used(id) {
                     (!is_reserved).then_some(Rank::Releasing)
                 } else {
@@ -151,13 +195,21 @@ impl Sharing {
                 }
             };
             let devices = devices.iter().map(|it| &it.device);
-            devices.filter_map(|it| Some((rank(&it.id, &it.class)?, &it.id))).collect()
+            devices
+                .filter_map(|it| Some((rank(&it.id, &it.class)?, &it.id)))
+                .collect()
         });
         ranked.sort();
         let size = usize::try_from(request.allocation_size).unwrap_or_default();
         let chosen = ranked.get(..size).ok_or_else(|| {
-            format!("{size} {resource} requested, but mete has granted all except {}", ranked.len())
+            format!(
+                "{size} {resource} requested, but mete has granted all except {}",
+                ranked.len()
+            )
         })?;
-        Ok(chosen.iter().map(|(_, id)| kubelet_id(resource, id).to_owned()).collect())
+        Ok(chosen
+            .iter()
+            .map(|(_, id)| kubelet_id(resource, id).to_owned())
+            .collect())
     }
 }

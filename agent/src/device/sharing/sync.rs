@@ -96,17 +96,28 @@ impl Sharing {
     async fn clean_up(self, dirty: Vec<DeviceShare>) {
         self.devices.released(&dirty).await;
         let mut records = self.state().records.lock();
-        records.0.retain(|it| it.phase != Phase::Cleaning || !dirty.contains(&it.device));
+        records
+            .0
+            .retain(|it| it.phase != Phase::Cleaning || !dirty.contains(&it.device));
     }
 
     fn direct_vendors(&self, checkpoint: &Checkpoint, known: &[Listed]) -> BTreeSet<Vendor> {
-        let own: BTreeSet<_> = known.iter().flat_map(|it| resources_of(&it.device)).collect();
+        let own: BTreeSet<_> = known
+            .iter()
+            .flat_map(|it| resources_of(&it.device))
+            .collect();
         let plugins = checkpoint.resources().filter(|it| !own.contains(*it));
         let sockets = std::fs::read_dir(self.registry_directory());
-        let drivers = sockets.into_iter().flatten().flatten().filter_map(|socket| {
-            let name = socket.file_name().into_string().ok()?;
-            [Vendor::Nvidia, Vendor::Amd].into_iter().find(|it| name.starts_with(it.dra_driver()))
-        });
+        let drivers = sockets
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(|socket| {
+                let name = socket.file_name().into_string().ok()?;
+                [Vendor::Nvidia, Vendor::Amd]
+                    .into_iter()
+                    .find(|it| name.starts_with(it.dra_driver()))
+            });
         plugins.filter_map(vendor_of).chain(drivers).collect()
     }
 
@@ -117,23 +128,35 @@ impl Sharing {
     }
 
     fn is_idle_for(&self, time: Duration) -> bool {
-        self.state().allocating_until.lock().is_none_or(|it| it + time < Instant::now())
+        self.state()
+            .allocating_until
+            .lock()
+            .is_none_or(|it| it + time < Instant::now())
     }
 
     /// The kubelet releases devices only when asked about them, so this asks if a pod may be over.
     async fn prompt_release(&self) {
         let mut suspects = self.state().records.lock().0.clone();
         suspects.retain(|it| {
-            let has_cgroup = || it.pod.as_ref().is_some_and(|uid| self.kubelet.has_pod_cgroup(uid));
+            let has_cgroup = || {
+                it.pod
+                    .as_ref()
+                    .is_some_and(|uid| self.kubelet.has_pod_cgroup(uid))
+            };
             it.is_assigned() && it.resource().is_some() && !has_cgroup()
         });
         if suspects.is_empty() || !self.is_idle_for(Duration::ZERO) {
             return;
         }
-        let Some(pods) = self.active_pods().await else { return };
+        let Some(pods) = self.active_pods().await else {
+            return;
+        };
         let containers = pods.into_iter().flat_map(|it| it.containers);
         let used: Vec<_> = containers.flat_map(|it| it.devices).collect();
-        let is_used = |it: &Record| it.resource().is_some_and(|name| is_listed(&used, name, &it.device.id));
+        let is_used = |it: &Record| {
+            it.resource()
+                .is_some_and(|name| is_listed(&used, name, &it.device.id))
+        };
         if !suspects.iter().all(is_used) {
             self.refresh_checkpoint().await;
         }
@@ -149,7 +172,9 @@ impl Sharing {
         self.sync().await.map_err(NotReady::Refused)?;
         self.devices.acquire(hold, until).await?;
         self.state().wake.notify_one();
-        retry(until, || self.check_allocatable(hold)).await.map_err(NotReady::Late)
+        retry(until, || self.check_allocatable(hold))
+            .await
+            .map_err(NotReady::Late)
     }
 
     /// Waits until an ended pod's devices are free. If that takes too long, they are withdrawn from
@@ -158,10 +183,17 @@ impl Sharing {
         self.state().wake.notify_one();
         let is_free = || async {
             let records = self.state().records.lock();
-            records.0.iter().find(|it| it.is_of(uid)).map_or(Ok(()), |it| Err(it.describe()))
+            records
+                .0
+                .iter()
+                .find(|it| it.is_of(uid))
+                .map_or(Ok(()), |it| Err(it.describe()))
         };
         if let Err(reason) = retry(Instant::now() + RELEASE_TIMEOUT, is_free).await {
-            tracing::info!(reason, "the kubelet has not released the devices of an ended pod");
+            tracing::info!(
+                reason,
+                "the kubelet has not released the devices of an ended pod"
+            );
         }
     }
 }
@@ -175,10 +207,16 @@ fn assignments(checkpoint: &Checkpoint, known: &[Listed], records: &Records) -> 
         let device = recorded.map(|it| it.device.clone()).or_else(|| {
             let mut devices = known.iter().map(|it| &it.device);
             devices
-                .find(|it| kubelet_id(resource, &it.id) == id && resources_of(it).contains(resource))
+                .find(|it| {
+                    kubelet_id(resource, &it.id) == id && resources_of(it).contains(resource)
+                })
                 .map(whole)
         })?;
-        Some(Record::new(device, Some(pod.to_owned()), Via::Resource(resource.to_owned())))
+        Some(Record::new(
+            device,
+            Some(pod.to_owned()),
+            Via::Resource(resource.to_owned()),
+        ))
     };
     checkpoint.assignments().filter_map(find).collect()
 }

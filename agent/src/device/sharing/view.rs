@@ -19,33 +19,44 @@ pub(super) fn resources_of(device: &Device) -> BTreeSet<String> {
     let class = Some(device.class.as_str());
     let classes = std::iter::successors(class, |it| Some(it.rsplit_once('/')?.0));
     let names = classes.filter_map(|it| Some(resource_of(&it.parse().ok()?)));
-    names.chain(device.attributes.get(RESOURCE).cloned()).collect()
+    names
+        .chain(device.attributes.get(RESOURCE).cloned())
+        .collect()
 }
 
 /// A device keeps its plugin's id under the plugin's resource, because monitoring tools and network
 /// plugins read that id from the kubelet.
 pub(super) fn kubelet_id<'a>(resource: &str, id: &'a DeviceId) -> &'a str {
-    of_plugin(id).filter(|(own, _)| *own == resource).map_or(id.as_str(), |(_, id)| id)
+    of_plugin(id)
+        .filter(|(own, _)| *own == resource)
+        .map_or(id.as_str(), |(_, id)| id)
 }
 
 pub(super) fn is_listed(list: &[ContainerDevices], resource: &str, id: &DeviceId) -> bool {
     let entries = list.iter().filter(|it| it.resource_name == resource);
-    entries.flat_map(|it| &it.device_ids).any(|it| it == kubelet_id(resource, id))
+    entries
+        .flat_map(|it| &it.device_ids)
+        .any(|it| it == kubelet_id(resource, id))
 }
 
 pub(super) fn whole(device: &Device) -> DeviceShare {
-    DeviceShare { id: device.id.clone(), class: device.class.clone(), milli: WHOLE }
+    DeviceShare {
+        id: device.id.clone(),
+        class: device.class.clone(),
+        milli: WHOLE,
+    }
 }
 
 /// Whether the devices in use leave too little of a counter that `id` draws on.
 fn is_excluded(counters: &Counters, id: &DeviceId, is_used: impl Fn(&DeviceId) -> bool) -> bool {
     let own = counters.draws().find(|(it, _)| *it == id);
-    own.zip(counters.left().cloned()).is_some_and(|((_, own), mut left)| {
-        for (_, draw) in counters.draws().filter(|(it, _)| *it != id && is_used(it)) {
-            left.subtract(draw);
-        }
-        left.shortage(own).is_some()
-    })
+    own.zip(counters.left().cloned())
+        .is_some_and(|((_, own), mut left)| {
+            for (_, draw) in counters.draws().filter(|(it, _)| *it != id && is_used(it)) {
+                left.subtract(draw);
+            }
+            left.shortage(own).is_some()
+        })
 }
 
 /// The holders of all devices at one moment.
@@ -63,11 +74,20 @@ impl Usage<'_> {
     /// Why the kubelet must not use a device for an extended resource. The kubelet itself keeps
     /// apart the pods that use the same resource.
     pub(super) fn obstacle(&self, resource: &str, id: &DeviceId) -> Option<String> {
-        let other = self.records.of_device(id).find(|it| it.resource() != Some(resource));
-        let run = self.holds.iter().filter(|it| it.has(id)).find_map(|it| match it.pod.get() {
-            None => Some(format!("a mete task holds {id}")),
-            Some(pod) => pod.claims(id).then(|| format!("a ResourceClaim holds {id}")),
-        });
+        let other = self
+            .records
+            .of_device(id)
+            .find(|it| it.resource() != Some(resource));
+        let run = self
+            .holds
+            .iter()
+            .filter(|it| it.has(id))
+            .find_map(|it| match it.pod.get() {
+                None => Some(format!("a mete task holds {id}")),
+                Some(pod) => pod
+                    .claims(id)
+                    .then(|| format!("a ResourceClaim holds {id}")),
+            });
         other.map(Record::describe).or(run).or_else(|| {
             is_excluded(self.counters, id, |it| self.is_used(it))
                 .then(|| format!("{id} overlaps a device that is in use"))
@@ -81,7 +101,11 @@ impl Sharing {
         let counters = &self.devices.0.settings.counters;
         self.devices.with_holds(|holds| {
             let records = &mut *self.state().records.lock();
-            action(Usage { holds, records, counters })
+            action(Usage {
+                holds,
+                records,
+                counters,
+            })
         })
     }
 
@@ -108,10 +132,19 @@ impl Devices {
     }
 
     /// Why a pod keeps a run from its devices. `live` are the other runs.
-    pub(in crate::device) fn pod_conflict(&self, hold: &Hold, live: &[Arc<Hold>]) -> Option<String> {
+    pub(in crate::device) fn pod_conflict(
+        &self,
+        hold: &Hold,
+        live: &[Arc<Hold>],
+    ) -> Option<String> {
         let records = self.0.sharing.records.lock();
         let is_own = |it: &Record| hold.pod.get().is_some_and(|pod| it.is_of(&pod.uid));
-        let rival = |id: &DeviceId| records.of_device(id).find(|it| !is_own(it)).map(Record::describe);
+        let rival = |id: &DeviceId| {
+            records
+                .of_device(id)
+                .find(|it| !is_own(it))
+                .map(Record::describe)
+        };
         let is_granted = |id: &DeviceId| hold.has(id) || live.iter().any(|it| it.has(id));
         let counters = &self.0.settings.counters;
         hold.shares.iter().find_map(|DeviceShare { id, .. }| {
@@ -128,7 +161,9 @@ impl Devices {
         let mut all = BTreeMap::new();
         for record in &self.0.sharing.records.lock().0 {
             let runs = holds.iter().filter(|it| it.has(&record.device.id));
-            let is_granted = runs.filter_map(|it| it.pod.get()).any(|it| record.is_of(&it.uid));
+            let is_granted = runs
+                .filter_map(|it| it.pod.get())
+                .any(|it| record.is_of(&it.uid));
             if record.pod.is_some() && !is_granted {
                 all.insert(record.device.id.clone(), record.pod.clone());
             }

@@ -30,7 +30,10 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) fn new(socket: UnixStream) -> Self {
-        Self { socket: BufReader::new(socket), received: Vec::new() }
+        Self {
+            socket: BufReader::new(socket),
+            received: Vec::new(),
+        }
     }
 
     /// Makes the plugin's only call. Its reply is dropped: the runtime's calls show the success.
@@ -58,21 +61,36 @@ impl Connection {
         }
     }
 
-    pub(super) async fn reply(&mut self, stream: u32, result: Result<Vec<u8>, String>) -> io::Result<()> {
+    pub(super) async fn reply(
+        &mut self,
+        stream: u32,
+        result: Result<Vec<u8>, String>,
+    ) -> io::Result<()> {
         let code = tonic::Code::FailedPrecondition.into();
         let (status, payload) = match result {
             Ok(payload) => (Status::default(), payload),
             Err(message) => (Status { code, message }, Vec::new()),
         };
-        let response = Response { status: Some(status), payload };
+        let response = Response {
+            status: Some(status),
+            payload,
+        };
         self.send(PLUGIN_CHANNEL, stream, RESPONSE, &response).await
     }
 
-    async fn send(&mut self, channel: u32, stream: u32, kind: u8, message: &impl Message) -> io::Result<()> {
+    async fn send(
+        &mut self,
+        channel: u32,
+        stream: u32,
+        kind: u8,
+        message: &impl Message,
+    ) -> io::Result<()> {
         let body = message.encode_to_vec();
         let length = |extra| u32::try_from(body.len() + extra).map_err(io::Error::other);
         let words = [channel, length(HEADER_LEN)?, length(0)?, stream].map(u32::to_be_bytes);
-        self.socket.write_all(&[words.as_flattened(), &[kind, 0], &body].concat()).await
+        self.socket
+            .write_all(&[words.as_flattened(), &[kind, 0], &body].concat())
+            .await
     }
 }
 
@@ -90,7 +108,10 @@ mod tests {
         let (ours, mut theirs) = UnixStream::pair().expect("sockets");
         for byte in [0, 0, 0, 3, 0, 0, 0, 7, REQUEST, 0, 0x12, 1, b'M'] {
             for channel in [1, 2] {
-                theirs.write_all(&[0, 0, 0, channel, 0, 0, 0, 1, byte]).await.expect("open");
+                theirs
+                    .write_all(&[0, 0, 0, channel, 0, 0, 0, 1, byte])
+                    .await
+                    .expect("open");
             }
         }
         theirs.write_all(&[0xff; 8]).await.expect("open");

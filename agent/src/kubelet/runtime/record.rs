@@ -46,8 +46,14 @@ pub(super) struct Record {
 /// The kubelet's UID of a launch's pod; `None` if it cannot be part of a cgroup's name.
 pub(super) fn pod_uid(launch: &Launch) -> Option<String> {
     let start = read_description(CheckpointRun::decode(&*launch.reference).ok()?).ok()?;
-    let uid = start.spec.labels.get(POD_UID).map_or(start.key.run.task.as_str(), String::as_str);
-    crate::cgroup::check_name(uid).is_ok().then(|| uid.to_owned())
+    let uid = start
+        .spec
+        .labels
+        .get(POD_UID)
+        .map_or(start.key.run.task.as_str(), String::as_str);
+    crate::cgroup::check_name(uid)
+        .is_ok()
+        .then(|| uid.to_owned())
 }
 
 impl Record {
@@ -65,7 +71,10 @@ impl Record {
             reference: launch.reference.clone(),
             uid: pod_uid(launch).ok_or("the pod's UID is not valid")?,
             limits: limits_to_wire(&limits),
-            cores: divided.into_iter().map(|(name, cores)| (name, format_list(&cores))).collect(),
+            cores: divided
+                .into_iter()
+                .map(|(name, cores)| (name, format_list(&cores)))
+                .collect(),
             ..*self
         })
     }
@@ -75,8 +84,15 @@ impl Record {
     }
 
     pub(super) fn grant(&self) -> PodGrant {
-        let cores = self.cores.iter().map(|(name, list)| (name.clone(), parse_list(list).unwrap_or_default()));
-        PodGrant { uid: self.uid.clone(), limits: limits_from_wire(&self.limits), cores: cores.collect() }
+        let cores = self
+            .cores
+            .iter()
+            .map(|(name, list)| (name.clone(), parse_list(list).unwrap_or_default()));
+        PodGrant {
+            uid: self.uid.clone(),
+            limits: limits_from_wire(&self.limits),
+            cores: cores.collect(),
+        }
     }
 }
 
@@ -113,7 +129,10 @@ impl Records {
             let read = || {
                 let run = RunName::parse(path.file_name()?.to_str()?.strip_suffix(".pod")?)?;
                 let bytes = std::fs::read(&path).ok()?;
-                Some((run, Record::decode(bytes.strip_prefix(self.boot_id.as_bytes())?).ok()?))
+                Some((
+                    run,
+                    Record::decode(bytes.strip_prefix(self.boot_id.as_bytes())?).ok()?,
+                ))
             };
             match read() {
                 Some(record) => found.push(record),

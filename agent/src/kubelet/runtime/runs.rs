@@ -13,7 +13,9 @@ use super::record::{Record, Records};
 use crate::cgroup::{CgroupStats, Isolation, MemoryPeak, TaskCgroup};
 use crate::kubelet::sharing::Sharing;
 use crate::runtime::records::now_ms;
-use crate::runtime::{Ended, Ending, FoundRun, FoundState, Gate, Launch, Resize, RunName, RuntimeError, RuntimeEvent};
+use crate::runtime::{
+    Ended, Ending, FoundRun, FoundState, Gate, Launch, Resize, RunName, RuntimeError, RuntimeEvent,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The poll interval of runs that are stopping, whose resources somebody may be waiting for.
@@ -66,7 +68,11 @@ impl Run {
             },
             stop_asked: self.is_stopping,
             // Only Kubernetes knows the containers' exit codes.
-            ..Ended::bare(if self.is_stopping { Ending::Unknown } else { Ending::Code(0) })
+            ..Ended::bare(if self.is_stopping {
+                Ending::Unknown
+            } else {
+                Ending::Code(0)
+            })
         }
     }
 }
@@ -82,30 +88,64 @@ pub(super) struct Runs {
 }
 
 impl Runs {
-    pub(super) fn new(records: Records, isolation: Arc<Isolation>, sharing: watch::Receiver<Option<Sharing>>) -> Self {
-        Self { records, isolation, sharing, live: BTreeMap::new(), events: Vec::new(), polled: Instant::now() }
+    pub(super) fn new(
+        records: Records,
+        isolation: Arc<Isolation>,
+        sharing: watch::Receiver<Option<Sharing>>,
+    ) -> Self {
+        Self {
+            records,
+            isolation,
+            sharing,
+            live: BTreeMap::new(),
+            events: Vec::new(),
+            polled: Instant::now(),
+        }
     }
 
     /// Registers the runs of earlier agent processes. Pinned ones come with their pod's UID.
     pub(super) fn recover(&mut self) -> Result<Vec<(FoundRun, Option<String>)>, RuntimeError> {
-        let failed = |error| RuntimeError::new("read the run directory", &self.records.directory, error);
+        let failed =
+            |error| RuntimeError::new("read the run directory", &self.records.directory, error);
         let mut found = Vec::new();
         for (run, record) in self.records.read_all().map_err(failed)? {
-            self.isolation.know_kubelet_pod(run.as_str(), record.grant());
-            let (reference, pinned) = (record.reference.clone(), record.is_pinned().then(|| record.uid.clone()));
-            self.live.insert(run.clone(), Run { record, ..Run::default() });
-            found.push((FoundRun { run, reference, state: FoundState::Alive }, pinned));
+            self.isolation
+                .know_kubelet_pod(run.as_str(), record.grant());
+            let (reference, pinned) = (
+                record.reference.clone(),
+                record.is_pinned().then(|| record.uid.clone()),
+            );
+            self.live.insert(
+                run.clone(),
+                Run {
+                    record,
+                    ..Run::default()
+                },
+            );
+            found.push((
+                FoundRun {
+                    run,
+                    reference,
+                    state: FoundState::Alive,
+                },
+                pinned,
+            ));
         }
         Ok(found)
     }
 
     /// Handles requests and polls the pods. Returns the events and the time until the next step.
-    pub(super) fn step(&mut self, requests: Vec<(RunName, Request)>) -> (Vec<RuntimeEvent>, Duration) {
+    pub(super) fn step(
+        &mut self,
+        requests: Vec<(RunName, Request)>,
+    ) -> (Vec<RuntimeEvent>, Duration) {
         for (name, request) in requests {
             self.handle(name, request);
         }
         let is_due = self.polled.elapsed() >= POLL_INTERVAL;
-        let due = self.live.iter().filter(|(_, run)| run.is_watched && (is_due || run.is_stopping || run.resize.is_some()));
+        let due = self.live.iter().filter(|(_, run)| {
+            run.is_watched && (is_due || run.is_stopping || run.resize.is_some())
+        });
         for name in Vec::from_iter(due.map(|(name, _)| name.clone())) {
             self.try_resize(&name);
             self.poll(name);
@@ -115,7 +155,14 @@ impl Runs {
             self.isolation.check_kubelet_cgroups();
         }
         let is_stopping = self.live.values().any(|run| run.is_stopping);
-        (std::mem::take(&mut self.events), if is_stopping { STOP_INTERVAL } else { POLL_INTERVAL })
+        (
+            std::mem::take(&mut self.events),
+            if is_stopping {
+                STOP_INTERVAL
+            } else {
+                POLL_INTERVAL
+            },
+        )
     }
 
     pub(super) fn sample(&mut self, uid: &str) {
@@ -130,7 +177,13 @@ impl Runs {
         match (request, self.live.get_mut(&name)) {
             (Request::Prepare(launch), None) => match self.prepare(&launch) {
                 Ok(record) => {
-                    self.live.insert(name.clone(), Run { record, ..Run::default() });
+                    self.live.insert(
+                        name.clone(),
+                        Run {
+                            record,
+                            ..Run::default()
+                        },
+                    );
                     self.handle(name, Request::Adopt);
                 }
                 Err(text) => {
@@ -162,9 +215,13 @@ impl Runs {
 
     fn prepare(&self, launch: &Launch) -> Result<Record, String> {
         let sharing = self.sharing.borrow().clone();
-        let sharing = sharing.ok_or("this agent is not paired with a kubelet; see mete agent check")?;
+        let sharing =
+            sharing.ok_or("this agent is not paired with a kubelet; see mete agent check")?;
         let mut record = Record::default().sized(launch)?;
-        match (self.isolation.kubelet_pod_cgroup(&record.uid), sharing.pinning_problem) {
+        match (
+            self.isolation.kubelet_pod_cgroup(&record.uid),
+            sharing.pinning_problem,
+        ) {
             // A pod that already runs must be accounted for in any case.
             (Some(cgroup), _) => record.earlier_cpu_ns = self.isolation.facts(&cgroup).cpu_ns,
             (None, Some(problem)) if record.is_pinned() => return Err(problem),
@@ -177,19 +234,33 @@ impl Runs {
     }
 
     fn reserve(&self, name: &RunName, record: Record) -> Result<Record, String> {
-        self.isolation.grant_kubelet_pod(name.as_str(), record.grant()).map_err(|error| error.to_string())?;
-        self.records.write(name, &record).map_err(|error| format!("cannot write its record: {error}"))?;
+        self.isolation
+            .grant_kubelet_pod(name.as_str(), record.grant())
+            .map_err(|error| error.to_string())?;
+        self.records
+            .write(name, &record)
+            .map_err(|error| format!("cannot write its record: {error}"))?;
         Ok(record)
     }
 
     fn try_resize(&mut self, name: &RunName) -> Option<()> {
-        let run = self.live.get(name).filter(|run| run.record.started_ms > 0)?;
+        let run = self
+            .live
+            .get(name)
+            .filter(|run| run.record.started_ms > 0)?;
         let sized = run.record.sized(&run.resize.as_ref()?.launch);
         let reserved = sized.and_then(|record| self.reserve(name, record));
-        let record = reserved.inspect_err(|error| tracing::warn!(run = %name, error, "cannot resize a pod; retrying")).ok()?;
+        let record = reserved
+            .inspect_err(
+                |error| tracing::warn!(run = %name, error, "cannot resize a pod; retrying"),
+            )
+            .ok()?;
         let run = self.live.get_mut(name)?;
         run.record = record;
-        self.events.push(RuntimeEvent::Resized { run: name.clone(), number: run.resize.take()?.number });
+        self.events.push(RuntimeEvent::Resized {
+            run: name.clone(),
+            number: run.resize.take()?.number,
+        });
         Some(())
     }
 
@@ -199,7 +270,8 @@ impl Runs {
         };
         let is_over = match self.isolation.kubelet_pod_cgroup(&run.record.uid) {
             Some(cgroup) => {
-                let is_over = run.is_stopping && matches!(self.isolation.populated(&cgroup), Ok(Some(false)));
+                let is_over =
+                    run.is_stopping && matches!(self.isolation.populated(&cgroup), Ok(Some(false)));
                 if is_over || run.sampled.is_none_or(|at| at.elapsed() >= SAMPLE_INTERVAL) {
                     run.sample(&self.isolation, &cgroup);
                     let _retried_with_each_sample = self.records.write(&name, &run.record);

@@ -107,7 +107,10 @@ pub(in crate::admin) fn forecast(
         .max()?;
     let launched = |ticket: &Ticket| usize::try_from(ticket.launched).unwrap_or_default();
     let starting = tickets.iter().map(|it| it.slots() + launched(it)).sum();
-    let rules: BTreeSet<String> = tickets.iter().map(|it| crate::preemption_text::rule(it)).collect();
+    let rules: BTreeSet<String> = tickets
+        .iter()
+        .map(|it| crate::preemption_text::rule(it))
+        .collect();
     let all = tickets.iter().flat_map(|it| it.victims());
     let detail = format!(
         "preempting {} will start {} after a grace of {}: {}",

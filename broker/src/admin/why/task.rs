@@ -44,7 +44,10 @@ pub(super) async fn run(
     if !run.phase.is_terminal() {
         reasons.push(reason("OK", "node", on_node(agent, &node, recovering)));
         if run.is_overhead() {
-            let text = format!("node overhead: charged to {}, and never preempted", run.role);
+            let text = format!(
+                "node overhead: charged to {}, and never preempted",
+                run.role
+            );
             reasons.push(reason("OK", "role", text));
         }
     }

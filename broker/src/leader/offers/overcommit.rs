@@ -15,7 +15,11 @@ pub(super) fn needs_planning(state: &State, agent: AgentId) -> bool {
 /// It is zero without pods, since a node that shrinks preempts nothing. What pods alone hold beyond
 /// the total is left out, because their kubelet has found room for them.
 pub(crate) fn excess(state: &State, agent: AgentId, stays: impl Fn(&Run) -> bool) -> Charge {
-    let Some((inventory, granted)) = state.agent(agent).map(|it| &it.inventory).zip(state.granted(agent)) else {
+    let Some((inventory, granted)) = state
+        .agent(agent)
+        .map(|it| &it.inventory)
+        .zip(state.granted(agent))
+    else {
         return Charge::default();
     };
     let beyond = |held: &Resources| {

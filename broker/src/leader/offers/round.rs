@@ -57,7 +57,10 @@ impl Offers {
         let full_is_due = self
             .last_full_round
             .is_none_or(|last| cx.now.monotonic.since(last) >= self.timing.full_round.0);
-        if full_is_due && (self.reasons.anything_waits() || above_limit(cx.state).next().is_some() || self.overcommitted().next().is_some())
+        if full_is_due
+            && (self.reasons.anything_waits()
+                || above_limit(cx.state).next().is_some()
+                || self.overcommitted().next().is_some())
         {
             self.cache.mark_all_dirty();
         }

@@ -36,7 +36,11 @@ impl Node {
             world.set_role(role);
         }
         let framework = world.framework("f", &roles);
-        let mut node = Self { world, agent, framework };
+        let mut node = Self {
+            world,
+            agent,
+            framework,
+        };
         for (name, role, milli) in tasks {
             assert_eq!(node.launch(role, task(name, *milli)), Code::Ok);
             node.world.second(&mut [&mut node.agent]);
@@ -67,7 +71,8 @@ impl Node {
     }
 
     fn report(&mut self, name: &str, phase: TaskPhase) {
-        self.world.report(&self.agent, self.framework.id, name, phase);
+        self.world
+            .report(&self.agent, self.framework.id, name, phase);
     }
 
     /// The runs under notice after a few rounds.
@@ -84,17 +89,28 @@ impl Node {
         let (agent, actor) = (self.world.id_of(&self.agent), actor.to_owned());
         let (within, kill_grace) = (Span::minutes(1), Span::seconds(1));
         let command = if drains {
-            Command::DrainAgent { agent, within, kill_grace, actor }
+            Command::DrainAgent {
+                agent,
+                within,
+                kill_grace,
+                actor,
+            }
         } else {
             Command::EndDrain { agent, actor }
         };
-        self.world.operate(command).map_or_else(|it| it.code(), |_| Code::Ok)
+        self.world
+            .operate(command)
+            .map_or_else(|it| it.code(), |_| Code::Ok)
     }
 }
 
 #[test]
 fn an_adopted_pod_preempts_only_the_borrowed_work_that_it_needs() {
-    let mut node = Node::with(&[("large", "guest", 1500), ("small", "guest", 500), ("owned", "owner", 2000)]);
+    let mut node = Node::with(&[
+        ("large", "guest", 1500),
+        ("small", "guest", 500),
+        ("owned", "owner", 2000),
+    ]);
     assert_ne!(node.pod("new", 500, &[]), Code::Ok);
     assert_eq!(node.pod("brief", 500, OVERHEAD), Code::Ok);
     assert_eq!(node.victims(), "small");
@@ -116,7 +132,8 @@ fn an_adopted_pod_overrides_limits_and_offers() {
     };
     node.world.change_role("pods", limited);
     let mut other = node.world.framework("other", &["guest"]);
-    node.world.demand(&mut other, vec![claim("whole", "guest", 4000, 1)]);
+    node.world
+        .demand(&mut other, vec![claim("whole", "guest", 4000, 1)]);
     assert_eq!(other.offers().len(), 1);
     assert_eq!(node.pod("daemon", 1000, OVERHEAD), Code::Ok);
     assert_eq!(rescinds_in(&other.hears()).len(), 1);
@@ -134,7 +151,10 @@ fn a_pod_grows_beyond_its_node_and_only_tasks_leave() {
         resources: cpu(5000),
         ..Size::default()
     });
-    let resize = FrameworkAction::Resize { run: run("web"), size };
+    let resize = FrameworkAction::Resize {
+        run: run("web"),
+        size,
+    };
     node.world.call(&mut node.framework, resize).unwrap();
     assert_eq!(node.victims(), "job");
 }
@@ -150,7 +170,12 @@ fn a_cordon_spares_all_pods_and_a_drain_only_overhead() {
     assert_eq!(node.set_drain(Drain::CORDON, false), Code::Ok);
     assert_eq!(node.victims(), "");
 
-    for (actor, drains) in [(Drain::CORDON, true), ("ops", true), (Drain::CORDON, true), (Drain::CORDON, false)] {
+    for (actor, drains) in [
+        (Drain::CORDON, true),
+        ("ops", true),
+        (Drain::CORDON, true),
+        (Drain::CORDON, false),
+    ] {
         assert_eq!(node.set_drain(actor, drains), Code::Ok);
     }
     assert_eq!(node.victims(), "job web");

@@ -49,15 +49,25 @@ pub struct Finding {
 }
 
 fn ok(what: &str, fact: impl Into<String>) -> Finding {
-    Finding { what: what.to_owned(), fact: fact.into(), verdict: Verdict::Ok }
+    Finding {
+        what: what.to_owned(),
+        fact: fact.into(),
+        verdict: Verdict::Ok,
+    }
 }
 
 fn warn(what: &str, fact: impl Into<String>, fix: impl Into<String>) -> Finding {
-    Finding { verdict: Verdict::Warn(fix.into()), ..ok(what, fact) }
+    Finding {
+        verdict: Verdict::Warn(fix.into()),
+        ..ok(what, fact)
+    }
 }
 
 fn fail(what: &str, fact: impl Into<String>, fix: impl Into<String>) -> Finding {
-    Finding { verdict: Verdict::Fail(fix.into()), ..ok(what, fact) }
+    Finding {
+        verdict: Verdict::Fail(fix.into()),
+        ..ok(what, fact)
+    }
 }
 
 pub(crate) fn api_error(error: kube::Error) -> Error {
@@ -83,7 +93,11 @@ pub async fn virtual_nodes(client: &Client) -> Result<Vec<Finding>, Error> {
         let refused = refused_verbs(client, right, Mode::Virtual).await?;
         findings.push(match refused.as_str() {
             "" => ok(&what, ""),
-            _ => fail(&what, format!("not permitted: {refused}"), "mete kube manifests | kubectl apply -f -"),
+            _ => fail(
+                &what,
+                format!("not permitted: {refused}"),
+                "mete kube manifests | kubectl apply -f -",
+            ),
         });
     }
     Ok(findings)
@@ -113,11 +127,16 @@ pub async fn kubelets(
         }
         Err(error) => findings.push(fail("masters", error.to_string(), "mete status")),
     }
-    findings.push(if findings.iter().any(|it| matches!(it.verdict, Verdict::Fail(_))) {
-        warn(probe::WHAT, "not tried", "fix the failures above")
-    } else {
-        Box::pin(probe::schedule(client, cluster, config, workload, timeout)).await?
-    });
+    findings.push(
+        if findings
+            .iter()
+            .any(|it| matches!(it.verdict, Verdict::Fail(_)))
+        {
+            warn(probe::WHAT, "not tried", "fix the failures above")
+        } else {
+            Box::pin(probe::schedule(client, cluster, config, workload, timeout)).await?
+        },
+    );
     Ok(findings)
 }
 
@@ -128,30 +147,48 @@ async fn version(client: &Client) -> Result<(Finding, u32), Error> {
     let minor = leading_number(&version.minor).unwrap_or(0);
     let finding = match minor {
         MIN_MINOR_VERSION.. => ok(&what, ""),
-        _ => fail(&what, format!("1.{MIN_MINOR_VERSION} or later is needed"), "upgrade Kubernetes"),
+        _ => fail(
+            &what,
+            format!("1.{MIN_MINOR_VERSION} or later is needed"),
+            "upgrade Kubernetes",
+        ),
     };
     Ok((finding, minor))
 }
 
 fn leading_number(text: &str) -> Option<u32> {
-    text.split(|it: char| !it.is_ascii_digit()).next()?.parse().ok()
+    text.split(|it: char| !it.is_ascii_digit())
+        .next()?
+        .parse()
+        .ok()
 }
 
 async fn permissions(client: &Client) -> Result<Finding, Error> {
     // One rule from each of the scheduler's built-in roles.
-    const SCHEDULER: &[access::Right] = &[("apps", "replicasets", &["watch"]), ("", "persistentvolumes", &["update"])];
+    const SCHEDULER: &[access::Right] = &[
+        ("apps", "replicasets", &["watch"]),
+        ("", "persistentvolumes", &["update"]),
+    ];
     let account = format!("ServiceAccount {SYSTEM_NAMESPACE}/{NAME}");
     for right in access::rights(Mode::Kubelet).iter().chain(SCHEDULER) {
         let refused = refused_verbs(client, right, Mode::Kubelet).await?;
         if !refused.is_empty() {
-            return Ok(fail("permissions", format!("{account} may not {refused} {}", right.1), REAPPLY));
+            return Ok(fail(
+                "permissions",
+                format!("{account} may not {refused} {}", right.1),
+                REAPPLY,
+            ));
         }
     }
     Ok(ok("permissions", account))
 }
 
 /// Lists the verbs that are refused to the client or, in kubelet mode, to mete's ServiceAccount.
-async fn refused_verbs(client: &Client, &(group, resource, verbs): &access::Right, mode: Mode) -> Result<String, Error> {
+async fn refused_verbs(
+    client: &Client,
+    &(group, resource, verbs): &access::Right,
+    mode: Mode,
+) -> Result<String, Error> {
     let (name, part) = resource.split_once('/').unwrap_or((resource, ""));
     let (mut refused, params) = (Vec::new(), PostParams::default());
     for &verb in verbs {
@@ -166,11 +203,17 @@ async fn refused_verbs(client: &Client, &(group, resource, verbs): &access::Righ
             let mut review = SubjectAccessReview::default();
             review.spec.user = Some(format!("system:serviceaccount:{SYSTEM_NAMESPACE}:{NAME}"));
             review.spec.resource_attributes = attributes;
-            Api::all(client.clone()).create(&params, &review).await.map(|it| it.status)
+            Api::all(client.clone())
+                .create(&params, &review)
+                .await
+                .map(|it| it.status)
         } else {
             let mut review = SelfSubjectAccessReview::default();
             review.spec.resource_attributes = attributes;
-            Api::all(client.clone()).create(&params, &review).await.map(|it| it.status)
+            Api::all(client.clone())
+                .create(&params, &review)
+                .await
+                .map(|it| it.status)
         };
         if !status.map_err(api_error)?.is_some_and(|it| it.allowed) {
             refused.push(verb);
@@ -181,18 +224,37 @@ async fn refused_verbs(client: &Client, &(group, resource, verbs): &access::Righ
 
 /// Checks the roles and the framework's session, and returns the agents and the tasks that hold
 /// their kubelets' reservations.
-async fn masters(cluster: &Cluster, config: &Config) -> Result<([Finding; 2], Vec<Row>), admin::Error> {
+async fn masters(
+    cluster: &Cluster,
+    config: &Config,
+) -> Result<([Finding; 2], Vec<Row>), admin::Error> {
     let roles = match missing_role(cluster, config).await? {
         None => ok("roles", config.session.roles.join(", ")),
-        Some(role) => fail("roles", format!("role {role} does not exist"), format!("mete quota set {role} --weight 1")),
+        Some(role) => fail(
+            "roles",
+            format!("role {role} does not exist"),
+            format!("mete quota set {role} --weight 1"),
+        ),
     };
     let name = &config.session.name;
     let framework = match is_connected(cluster, name).await? {
         Some(true) => ok("framework", format!("{name} is connected to the masters")),
-        _ => fail("framework", format!("{name} is not connected to the masters"), installation::logs("framework")),
+        _ => fail(
+            "framework",
+            format!("{name} is not connected to the masters"),
+            installation::logs("framework"),
+        ),
     };
     let labels = [(NODE_OVERHEAD.to_owned(), "kubelet-reserved".to_owned())].into();
-    let mut found = rows(cluster, Kind::Task, Filter { labels, ..Filter::default() }).await?;
+    let mut found = rows(
+        cluster,
+        Kind::Task,
+        Filter {
+            labels,
+            ..Filter::default()
+        },
+    )
+    .await?;
     found.extend(rows(cluster, Kind::Node, Filter::default()).await?);
     Ok(([roles, framework], found))
 }
@@ -206,17 +268,28 @@ async fn rows(cluster: &Cluster, kind: Kind, filter: Filter) -> Result<Vec<Row>,
 ///
 /// # Errors
 /// The masters do not answer, or refuse.
-pub async fn missing_role(cluster: &Cluster, config: &Config) -> Result<Option<String>, admin::Error> {
+pub async fn missing_role(
+    cluster: &Cluster,
+    config: &Config,
+) -> Result<Option<String>, admin::Error> {
     let roles = rows(cluster, Kind::Role, Filter::default()).await?;
-    let exists = |path: &str| roles.iter().any(|it| matches!(it, Row::Role(it) if it.path == path));
+    let exists = |path: &str| {
+        roles
+            .iter()
+            .any(|it| matches!(it, Row::Role(it) if it.path == path))
+    };
     Ok(config.session.roles.iter().find(|it| !exists(it)).cloned())
 }
 
 /// Whether a framework has a session with the leader; `None` if it has never subscribed.
-pub(crate) async fn is_connected(cluster: &Cluster, name: &str) -> Result<Option<bool>, admin::Error> {
+pub(crate) async fn is_connected(
+    cluster: &Cluster,
+    name: &str,
+) -> Result<Option<bool>, admin::Error> {
     let frameworks = rows(cluster, Kind::Framework, Filter::default()).await?;
     Ok(frameworks.into_iter().find_map(|row| {
         let Row::Framework(it) = row else { return None };
-        (it.name == name && it.state != "torn_down").then(|| it.connected.unwrap_or(it.state == "connected"))
+        (it.name == name && it.state != "torn_down")
+            .then(|| it.connected.unwrap_or(it.state == "connected"))
     }))
 }

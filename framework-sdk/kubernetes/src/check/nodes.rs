@@ -21,7 +21,11 @@ pub(super) async fn check(client: &Client, rows: Vec<Row>) -> Result<Vec<Finding
     let mut reserved = BTreeSet::new();
     for row in rows {
         if let Row::Task(mut task) = row {
-            reserved.extend(task.labels.remove(NODE_LABEL).filter(|_| task.ended_ms == 0));
+            reserved.extend(
+                task.labels
+                    .remove(NODE_LABEL)
+                    .filter(|_| task.ended_ms == 0),
+            );
         } else if let Row::Node(agent) = row
             && agent.state != "gone"
             && let Some(node) = agent.labels.get(NODE_LABEL)
@@ -29,17 +33,27 @@ pub(super) async fn check(client: &Client, rows: Vec<Row>) -> Result<Vec<Finding
             paired.entry(node.clone()).or_default().push(agent);
         }
     }
-    let nodes = Api::<Node>::all(client.clone()).list(&ListParams::default()).await.map_err(api_error)?;
+    let nodes = Api::<Node>::all(client.clone())
+        .list(&ListParams::default())
+        .await
+        .map_err(api_error)?;
     let mut findings = Vec::new();
     if !nodes.iter().any(|it| paired.contains_key(&it.name_any())) {
-        findings.push(fail("nodes", "no Node is paired with an agent", "start an agent beside each kubelet"));
+        findings.push(fail(
+            "nodes",
+            "no Node is paired with an agent",
+            "start an agent beside each kubelet",
+        ));
     }
     for node in &nodes {
         let agents = paired.remove(&node.name_any()).unwrap_or_default();
         findings.extend(compare(node, &agents, reserved.contains(&node.name_any())));
     }
     for (node, agents) in paired {
-        let (what, fact) = (format!("agent {}", agents[0].name), format!("this cluster has no Node {node}"));
+        let (what, fact) = (
+            format!("agent {}", agents[0].name),
+            format!("this cluster has no Node {node}"),
+        );
         findings.push(warn(&what, fact, "set kubelet.node_name in its agent.toml"));
     }
     Ok(findings)
@@ -49,20 +63,45 @@ pub(super) async fn check(client: &Client, rows: Vec<Row>) -> Result<Vec<Finding
 fn compare(node: &Node, agents: &[Agent], is_reserved: bool) -> Vec<Finding> {
     let what = &format!("node {}", node.name_any());
     let agent = match agents {
-        [] => return vec![warn(what, "no agent is paired, so mete places no pods here", PAIR)],
+        [] => {
+            return vec![warn(
+                what,
+                "no agent is paired, so mete places no pods here",
+                PAIR,
+            )];
+        }
         [agent] => agent,
         [one, other, ..] => {
-            let fact = format!("agents {} and {} are both paired with it", one.name, other.name);
-            return vec![fail(what, fact, "remove one with mete node rm, or correct its kubelet.node_name")];
+            let fact = format!(
+                "agents {} and {} are both paired with it",
+                one.name, other.name
+            );
+            return vec![fail(
+                what,
+                fact,
+                "remove one with mete node rm, or correct its kubelet.node_name",
+            )];
         }
     };
     let (name, mut findings) = (&agent.name, Vec::new());
-    let state = if agent.connected == Some(false) { "disconnected" } else { &agent.state };
+    let state = if agent.connected == Some(false) {
+        "disconnected"
+    } else {
+        &agent.state
+    };
     if state != "ready" {
-        findings.push(warn(what, format!("agent {name} is {state}"), format!("mete node show {name}")));
+        findings.push(warn(
+            what,
+            format!("agent {name} is {state}"),
+            format!("mete node show {name}"),
+        ));
     }
     if !agent.labels.contains_key(NRI_LABEL) {
-        findings.push(warn(what, "no NRI, so pinned pods cannot run here", "enable NRI in the container runtime"));
+        findings.push(warn(
+            what,
+            "no NRI, so pinned pods cannot run here",
+            "enable NRI in the container runtime",
+        ));
     }
     let allocatable = |resource: &str| node.status.as_ref()?.allocatable.as_ref()?.get(resource);
     let cpu = allocatable("cpu").and_then(milli).unwrap_or(0);
@@ -92,11 +131,16 @@ mod tests {
 
     #[test]
     fn reports_pairing_nri_and_capacity() {
-        let node = r#"{"metadata": {}, "status": {"allocatable": {"cpu": "1900m", "memory": "1Gi"}}}"#;
+        let node =
+            r#"{"metadata": {}, "status": {"allocatable": {"cpu": "1900m", "memory": "1Gi"}}}"#;
         let node = serde_json::from_str(node).expect("a Node");
         let agent = |label: &str, cpu| {
             let labels = [(label.to_owned(), String::new())].into();
-            let mut agent = Agent { state: "ready".to_owned(), labels, ..Agent::default() };
+            let mut agent = Agent {
+                state: "ready".to_owned(),
+                labels,
+                ..Agent::default()
+            };
             agent.total.get_or_insert_default().cpu_milli = cpu;
             agent
         };
@@ -106,6 +150,9 @@ mod tests {
         assert!(advises(&[], "start an agent"));
         assert!(advises(&[agent("rack", 1000)], "NRI"));
         assert!(advises(&[agent(NRI_LABEL, 2000)], "reserved_cpus"));
-        assert!(matches!(verdict(&[Agent::default(), Agent::default()]), Verdict::Fail(_)));
+        assert!(matches!(
+            verdict(&[Agent::default(), Agent::default()]),
+            Verdict::Fail(_)
+        ));
     }
 }

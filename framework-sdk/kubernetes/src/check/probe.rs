@@ -47,33 +47,57 @@ fn pod(scheduler: &str, workload: Option<&Workload>) -> Pod {
 }
 
 /// Tries the admission policy in one namespace of each mapping.
-pub(super) async fn admission(client: &Client, config: &Config, workload: Option<&Workload>) -> Result<Vec<Finding>, Error> {
+pub(super) async fn admission(
+    client: &Client,
+    config: &Config,
+    workload: Option<&Workload>,
+) -> Result<Vec<Finding>, Error> {
     if config.namespaces.is_empty() {
         let fix = "apply the manifests with --namespace NAMESPACE=ROLE";
         return Ok(vec![warn("policy", "no namespace is mapped", fix)]);
     }
     let active = ListParams::default().fields("status.phase=Active");
-    let namespaces = Api::<Namespace>::all(client.clone()).list(&active).await.map_err(api_error)?;
+    let namespaces = Api::<Namespace>::all(client.clone())
+        .list(&active)
+        .await
+        .map_err(api_error)?;
     let (probe, scheduler) = (pod(DEFAULT_SCHEDULER, workload), config.scheduler_name());
     let field = format!("schedulerName: {scheduler}");
-    let dry_run = PostParams { dry_run: true, ..PostParams::default() };
+    let dry_run = PostParams {
+        dry_run: true,
+        ..PostParams::default()
+    };
     let mut findings = Vec::new();
     for key in config.namespaces.keys() {
         let what = &format!("policy for {key}");
         let matches = |name: &String| {
-            key.strip_suffix('*').map_or(name == key, |it| name.starts_with(it)) && config.mapped_role(name).is_some()
+            key.strip_suffix('*')
+                .map_or(name == key, |it| name.starts_with(it))
+                && config.mapped_role(name).is_some()
         };
         let Some(namespace) = namespaces.iter().map(|it| it.name_any()).find(matches) else {
-            findings.push(warn(what, "no such namespace", "create it, or correct --namespace"));
+            findings.push(warn(
+                what,
+                "no such namespace",
+                "create it, or correct --namespace",
+            ));
             continue;
         };
-        let created = Api::namespaced(client.clone(), &namespace).create(&dry_run, &probe).await;
-        findings.push(match created.map(|it| it.spec?.scheduler_name).map_err(message) {
-            Ok(Some(name)) if name == scheduler => ok(what, format!("pods get {field}")),
-            Ok(_) => fail(what, "new pods bypass mete's scheduler", REAPPLY),
-            Err(why) if why.contains(&field) => ok(what, format!("pods must set {field}")),
-            Err(why) => warn(what, format!("not checked: {why}"), format!("kubectl describe namespace {namespace}")),
-        });
+        let created = Api::namespaced(client.clone(), &namespace)
+            .create(&dry_run, &probe)
+            .await;
+        findings.push(
+            match created.map(|it| it.spec?.scheduler_name).map_err(message) {
+                Ok(Some(name)) if name == scheduler => ok(what, format!("pods get {field}")),
+                Ok(_) => fail(what, "new pods bypass mete's scheduler", REAPPLY),
+                Err(why) if why.contains(&field) => ok(what, format!("pods must set {field}")),
+                Err(why) => warn(
+                    what,
+                    format!("not checked: {why}"),
+                    format!("kubectl describe namespace {namespace}"),
+                ),
+            },
+        );
     }
     Ok(findings)
 }
@@ -87,9 +111,21 @@ pub(super) async fn schedule(
     timeout: Duration,
 ) -> Result<Finding, Error> {
     let pods = Api::<Pod>::namespaced(client.clone(), SYSTEM_NAMESPACE);
-    let name = match pods.create(&PostParams::default(), &pod(config.scheduler_name(), workload)).await {
+    let name = match pods
+        .create(
+            &PostParams::default(),
+            &pod(config.scheduler_name(), workload),
+        )
+        .await
+    {
         Ok(created) => created.name_any(),
-        Err(error) => return Ok(fail(WHAT, message(error), "use a kubeconfig that may create pods in mete-system")),
+        Err(error) => {
+            return Ok(fail(
+                WHAT,
+                message(error),
+                "use a kubeconfig that may create pods in mete-system",
+            ));
+        }
     };
     let start = Instant::now();
     let finding = loop {
@@ -99,7 +135,8 @@ pub(super) async fn schedule(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    crate::util::ignore_stale(pods.delete(&name, &DeleteParams::default()).await).map_err(api_error)?;
+    crate::util::ignore_stale(pods.delete(&name, &DeleteParams::default()).await)
+        .map_err(api_error)?;
     Ok(finding)
 }
 
@@ -111,20 +148,50 @@ async fn progress(pods: &Api<Pod>, cluster: &Cluster, name: &str) -> Finding {
     let Some(node) = pod.spec.and_then(|it| it.node_name) else {
         let conditions = pod.status.and_then(|it| it.conditions).unwrap_or_default();
         return match conditions.into_iter().find_map(|it| it.message) {
-            Some(why) => fail(WHAT, why, "give the default role a guarantee with mete quota set, or wait longer with --timeout"),
-            None => fail(WHAT, "the scheduler has not considered it", logs("scheduler")),
+            Some(why) => fail(
+                WHAT,
+                why,
+                "give the default role a guarantee with mete quota set, or wait longer with --timeout",
+            ),
+            None => fail(
+                WHAT,
+                "the scheduler has not considered it",
+                logs("scheduler"),
+            ),
         };
     };
     let labels = [("namespace", SYSTEM_NAMESPACE), ("pod", name)];
-    let labels = labels.map(|(label, value)| (label.to_owned(), value.to_owned())).into();
-    match rows(cluster, Kind::Task, Filter { labels, ..Filter::default() }).await.map(|mut it| it.pop()) {
-        Ok(Some(Row::Task(task))) if task.running_ms > 0 => ok(WHAT, format!("granted and bound to {node}")),
+    let labels = labels
+        .map(|(label, value)| (label.to_owned(), value.to_owned()))
+        .into();
+    match rows(
+        cluster,
+        Kind::Task,
+        Filter {
+            labels,
+            ..Filter::default()
+        },
+    )
+    .await
+    .map(|mut it| it.pop())
+    {
+        Ok(Some(Row::Task(task))) if task.running_ms > 0 => {
+            ok(WHAT, format!("granted and bound to {node}"))
+        }
         Ok(Some(Row::Task(task))) => fail(
             WHAT,
-            format!("agent {} has not accepted its grant {} {}", task.node, task.reason, task.message).trim_end(),
+            format!(
+                "agent {} has not accepted its grant {} {}",
+                task.node, task.reason, task.message
+            )
+            .trim_end(),
             "read that agent's log",
         ),
-        Ok(_) => fail(WHAT, format!("bound to {node} without a grant"), logs("framework")),
+        Ok(_) => fail(
+            WHAT,
+            format!("bound to {node} without a grant"),
+            logs("framework"),
+        ),
         Err(error) => fail(WHAT, error.to_string(), "mete status"),
     }
 }

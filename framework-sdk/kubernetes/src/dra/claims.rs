@@ -277,7 +277,12 @@ pub(crate) struct Chosen {
 pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Chosen, Refusal> {
     let mut shape = own_shape(shared, pod).map_err(|error| Refusal::new(Code::Invalid, error))?;
     // A kubelet has already chosen an admitted pod's devices, and its agent has withdrawn them.
-    if shared.is_kubelet_mode() && pod.status.as_ref().is_some_and(|it| it.start_time.is_some()) {
+    if shared.is_kubelet_mode()
+        && pod
+            .status
+            .as_ref()
+            .is_some_and(|it| it.start_time.is_some())
+    {
         shape.devices.clear();
     }
     let (mut devices, mut demand) = (Vec::new(), shape.clone());
@@ -298,11 +303,20 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
                 return Err(crate::capacity::Obstacle::Away.into());
             }
             let device = device_of(shared, result).filter(|_| result.pool == node);
-            let Some(Device { id, class, attributes, .. }) = device else {
+            let Some(Device {
+                id,
+                class,
+                attributes,
+                ..
+            }) = device
+            else {
                 let why = format!("{node} has no device {}", result.device);
                 return Err(refuse(Code::DeviceGone, why));
             };
-            if attributes.get(HOLDER).is_some_and(|holder| users(&claim).any(|uid| uid == holder)) {
+            if attributes
+                .get(HOLDER)
+                .is_some_and(|holder| users(&claim).any(|uid| uid == holder))
+            {
                 continue;
             }
             let milli = WHOLE;
@@ -320,10 +334,19 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
 }
 
 /// Tells the agent beside a kubelet which devices belong to which of a pod's claims.
-pub(crate) async fn label_claims(shared: &Shared, pod: &Pod, mut launch: Launch) -> Result<Launch, Refusal> {
+pub(crate) async fn label_claims(
+    shared: &Shared,
+    pod: &Pod,
+    mut launch: Launch,
+) -> Result<Launch, Refusal> {
     for (claim, _) in read(shared, pod).await? {
         for result in results(&claim).filter(|result| result.driver == DRIVER) {
-            let gone = || Refusal::new(Code::DeviceGone, format!("{} has no device {}", result.pool, result.device));
+            let gone = || {
+                Refusal::new(
+                    Code::DeviceGone,
+                    format!("{} has no device {}", result.pool, result.device),
+                )
+            };
             let device = ClaimedDevice {
                 id: device_of(shared, result).ok_or_else(gone)?.id,
                 claim: claim.uid().unwrap_or_default(),
@@ -331,7 +354,9 @@ pub(crate) async fn label_claims(shared: &Shared, pod: &Pod, mut launch: Launch)
                 request: result.request.split('/').take(1).collect(),
                 name: result.device.clone(),
             };
-            Arc::make_mut(&mut launch.spec).labels.extend([device.label()]);
+            Arc::make_mut(&mut launch.spec)
+                .labels
+                .extend([device.label()]);
         }
     }
     Ok(launch)

@@ -22,7 +22,9 @@ use kube::{Api, Client, ResourceExt as _};
 use mete_proto::kubelet::devices::DRIVER;
 use serde_json::json;
 
-pub(crate) use self::claims::{Chosen, bridged, chosen, demand_of, for_drivers, has_claims, label_claims, own_shape};
+pub(crate) use self::claims::{
+    Chosen, bridged, chosen, demand_of, for_drivers, has_claims, label_claims, own_shape,
+};
 pub(crate) use self::health::show;
 use crate::reflect::follow;
 use crate::shared::{DraStores, Shared};

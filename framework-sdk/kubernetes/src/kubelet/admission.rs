@@ -29,7 +29,11 @@ pub(super) fn requests(pod: &Pod) -> Amounts {
 /// `None` if the Node does not list the resource.
 pub(super) fn allocatable(node: &Node, resource: &str) -> Option<u64> {
     let amount = node.status.as_ref()?.allocatable.as_ref()?.get(resource)?;
-    if resource == CPU { milli(amount) } else { whole(amount) }
+    if resource == CPU {
+        milli(amount)
+    } else {
+        whole(amount)
+    }
 }
 
 /// Uses the stock scheduler's words, which people and tools search for.
@@ -79,7 +83,10 @@ impl NodeUsage {
                 }
             }
         }
-        self.totals = totals.into_iter().map(|(name, sum)| (name.clone(), sum)).collect();
+        self.totals = totals
+            .into_iter()
+            .map(|(name, sum)| (name.clone(), sum))
+            .collect();
     }
 }
 
@@ -94,7 +101,10 @@ pub(super) struct Usage {
 impl Usage {
     /// Applies a pod's current state; `None` if it is gone.
     pub(super) fn update(&mut self, uid: &str, pod: Option<&Pod>) {
-        match pod.filter(|pod| !is_over(pod)).map(|pod| (pod, node_of(pod))) {
+        match pod
+            .filter(|pod| !is_over(pod))
+            .map(|pod| (pod, node_of(pod)))
+        {
             Some((pod, Some(node))) => self.insert(uid, pod, node),
             Some((_, None)) => {}
             None => self.remove(uid),
@@ -119,7 +129,10 @@ impl Usage {
 
     /// Stops counting a pod unless it is bound.
     pub(super) fn remove_unbound(&mut self, uid: &str) {
-        let placed = self.homes.get(uid).and_then(|node| self.nodes.get(node)?.pods.get(uid));
+        let placed = self
+            .homes
+            .get(uid)
+            .and_then(|node| self.nodes.get(node)?.pods.get(uid));
         if placed.is_some_and(|it| !it.is_bound) {
             self.remove(uid);
         }
@@ -142,7 +155,11 @@ impl Usage {
     }
 
     pub(super) fn pods_on(&self, node: &str) -> Vec<String> {
-        self.nodes.get(node).iter().flat_map(|it| it.pods.keys().cloned()).collect()
+        self.nodes
+            .get(node)
+            .iter()
+            .flat_map(|it| it.pods.keys().cloned())
+            .collect()
     }
 
     pub(super) fn requested(&self, node: &str, resource: &str) -> Requested {

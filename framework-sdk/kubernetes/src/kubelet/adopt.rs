@@ -23,7 +23,9 @@ pub(super) async fn adopt(
     (run, node): (&RunId, &str),
     with_names: bool,
 ) -> Result<(), Refusal> {
-    let shape = Accounted::new(pod, false).shape().map_err(|why| Refusal::new(Code::Invalid, why))?;
+    let shape = Accounted::new(pod, false)
+        .shape()
+        .map_err(|why| Refusal::new(Code::Invalid, why))?;
     let Some(plain) = shared.paired.spot(node, amounts(&shape)) else {
         return Ok(());
     };
@@ -35,10 +37,16 @@ pub(super) async fn adopt(
     let chosen = chosen.ok().filter(|_| with_names || needs_names);
     let named = chosen.and_then(|chosen| take_names(shared, (run, node), &chosen));
     if needs_names && named.is_none() {
-        return Err(Refusal::new(Code::NamesTaken, "the devices of the pod's ResourceClaims are not free"));
+        return Err(Refusal::new(
+            Code::NamesTaken,
+            "the devices of the pod's ResourceClaims are not free",
+        ));
     }
     // Nothing may be preempted for a pod that the kubelet is about to reject.
-    let is_admitted = pod.status.as_ref().is_some_and(|it| it.start_time.is_some());
+    let is_admitted = pod
+        .status
+        .as_ref()
+        .is_some_and(|it| it.start_time.is_some());
     let Some(spot) = named.or(is_admitted.then_some(plain)) else {
         return Ok(());
     };
@@ -51,7 +59,12 @@ pub(super) async fn adopt(
 }
 
 fn amounts(shape: &Shape) -> Resources {
-    Resources { cpu: shape.cpu, memory: shape.memory, disk: shape.disk, ..Resources::default() }
+    Resources {
+        cpu: shape.cpu,
+        memory: shape.memory,
+        disk: shape.disk,
+        ..Resources::default()
+    }
 }
 
 /// Reserves a pod's cores, devices and huge pages; `None` if it needs none or they are not free.
@@ -64,7 +77,12 @@ fn take_names(shared: &Shared, (run, node): (&RunId, &str), chosen: &Chosen) -> 
         ..Shape::default()
     };
     let mut capacity = shared.capacity.lock();
-    let has_nri = capacity.nodes().get(node)?.agent.labels.contains_key(NRI_LABEL);
+    let has_nri = capacity
+        .nodes()
+        .get(node)?
+        .agent
+        .labels
+        .contains_key(NRI_LABEL);
     if (names.is_zero() && devices.is_empty()) || (names.cores > 0 && !has_nri) {
         return None;
     }
@@ -76,10 +94,19 @@ fn take_names(shared: &Shared, (run, node): (&RunId, &str), chosen: &Chosen) -> 
 }
 
 /// Commits a grant for resources that are already in use.
-pub(super) async fn enter(shared: &Arc<Shared>, role: &str, spot: Spot, mut launch: Launch) -> Result<(), Refusal> {
+pub(super) async fn enter(
+    shared: &Arc<Shared>,
+    role: &str,
+    spot: Spot,
+    mut launch: Launch,
+) -> Result<(), Refusal> {
     launch.labels.insert(ADOPTED.to_owned(), String::new());
     loop {
-        send(shared, &launch.run, Grant::new(role)?.launch(spot.clone(), None, launch.clone()));
+        send(
+            shared,
+            &launch.run,
+            Grant::new(role)?.launch(spot.clone(), None, launch.clone()),
+        );
         match verdict(shared, &launch.run).await? {
             // The masters remember an attempt of an earlier process.
             Err(reason) if reason.is(Code::AlreadyExists) => launch.run.attempt += 1,

@@ -16,16 +16,30 @@ pub(super) fn bound_to(pod: &Pod, node: &str) -> Arc<Pod> {
 }
 
 /// Calls `read` with the cluster as it would be with these further pods.
-pub(super) fn with_cluster<T>(shared: &Shared, assumed: &[Arc<Pod>], read: impl FnOnce(&Cluster<'_>) -> T) -> T {
+pub(super) fn with_cluster<T>(
+    shared: &Shared,
+    assumed: &[Arc<Pod>],
+    read: impl FnOnce(&Cluster<'_>) -> T,
+) -> T {
     let watched = shared.watched.get().map(|it| (it.nodes(), it.namespaces()));
     let (nodes, namespaces) = watched.unwrap_or_default();
-    let pods: Vec<_> = shared.pods.lock().pods().values().chain(assumed).filter(|it| !is_over(it)).cloned().collect();
+    let pods: Vec<_> = shared
+        .pods
+        .lock()
+        .pods()
+        .values()
+        .chain(assumed)
+        .filter(|it| !is_over(it))
+        .cloned()
+        .collect();
     read(&Cluster::new(&nodes, &pods, namespaces, u32::MAX).of_kubelets())
 }
 
 pub(super) fn depends_on_other_pods(pod: &Pod) -> bool {
     pod.spec.as_ref().is_some_and(|spec| {
-        spec.affinity.iter().any(|it| it.pod_affinity.is_some() || it.pod_anti_affinity.is_some())
+        spec.affinity
+            .iter()
+            .any(|it| it.pod_affinity.is_some() || it.pod_anti_affinity.is_some())
             || spec.topology_spread_constraints.is_some()
             || !host_ports(spec).is_empty()
     })

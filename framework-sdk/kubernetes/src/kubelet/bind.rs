@@ -25,7 +25,11 @@ const VIEW_LAG: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The caller holds the pod's lock.
-pub(crate) async fn bind(shared: &Arc<Shared>, pod: &Pod, asked: &BindRequest) -> Result<(), Refusal> {
+pub(crate) async fn bind(
+    shared: &Arc<Shared>,
+    pod: &Pod,
+    asked: &BindRequest,
+) -> Result<(), Refusal> {
     let run = reserve(shared, pod, &asked.node).await?;
     // After a failure the pod counts on the node until its next attempt, since it may be bound.
     post_granted(shared, pod, asked, &run).await
@@ -35,7 +39,10 @@ pub(crate) async fn bind(shared: &Arc<Shared>, pod: &Pod, asked: &BindRequest) -
 pub(crate) fn volume_claims(pod: &Pod) -> impl Iterator<Item = &str> {
     let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
     volumes.filter_map(|volume| {
-        let named = volume.persistent_volume_claim.as_ref().map(|it| it.claim_name.as_str());
+        let named = volume
+            .persistent_volume_claim
+            .as_ref()
+            .map(|it| it.claim_name.as_str());
         named.or(volume.ephemeral.as_ref().map(|_| uid_of(pod)))
     })
 }
@@ -62,11 +69,19 @@ async fn reserve(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, R
         state.pending.release(uid);
         until_set_aside(shared, &run).await.map(|()| run)
     });
-    let late = |_| Err(Refusal::new(Code::TimedOut, "the masters or the agent have not confirmed the pod's grant yet"));
+    let late = |_| {
+        Err(Refusal::new(
+            Code::TimedOut,
+            "the masters or the agent have not confirmed the pod's grant yet",
+        ))
+    };
     reserved.await.unwrap_or_else(late).inspect_err(|why| {
         state.pending.release(uid);
         state.usage.lock().remove_unbound(uid);
-        let is_quota = matches!(why.code, Some(Code::QuotaLimit | Code::QuotaBorrowExhausted | Code::Order));
+        let is_quota = matches!(
+            why.code,
+            Some(Code::QuotaLimit | Code::QuotaBorrowExhausted | Code::Order)
+        );
         if is_quota && shared.pods.get(uid).is_some() {
             state.pending.set_over_quota(uid, why.clone());
         }
@@ -80,7 +95,9 @@ pub(super) fn assume(shared: &Shared, pod: &Pod, name: &str) -> Result<(), Refus
         let (capacity, mut usage) = (shared.capacity.lock(), shared.kubelet.usage.lock());
         let (node, place) = pair(shared, &capacity, name)?;
         usage.remove_unbound(uid);
-        needs.admit(&node, &place.agent, |resource| usage.requested(name, resource).all)?;
+        needs.admit(&node, &place.agent, |resource| {
+            usage.requested(name, resource).all
+        })?;
         usage.insert(uid, pod, name);
     }
     shared.kubelet.pending.hold(uid, needs, &[name]);

@@ -80,7 +80,9 @@ impl Controller {
             return Ok(());
         };
         match update {
-            Some(end) if end.is_terminal() && !is_over(&pod) => return self.outlives(&pod, &end).await,
+            Some(end) if end.is_terminal() && !is_over(&pod) => {
+                return self.outlives(&pod, &end).await;
+            }
             Some(update) => shared.runs.acknowledge(&update),
             None => {}
         }
@@ -90,7 +92,10 @@ impl Controller {
     /// Handles the end of a run whose pod seems to be alive.
     async fn outlives(&self, pod: &Pod, end: &TaskUpdate) -> Result<(), String> {
         let (shared, uid) = (&self.shared, uid_of(pod));
-        if matches!(end.reason, Some(Code::Evicted | Code::KilledByOperator | Code::GangBelowMinimum)) {
+        if matches!(
+            end.reason,
+            Some(Code::Evicted | Code::KilledByOperator | Code::GangBelowMinimum)
+        ) {
             stop(shared, pod).await?;
         } else if matches!(end.phase, TaskPhase::Failed | TaskPhase::Refused) {
             self.unprepared.lock().insert(uid.to_owned());
@@ -126,7 +131,12 @@ impl Controller {
                     shared.queue.add_after(uid, STATUS_LAG);
                 }
                 self.resizes.follow(shared, pod, info).await;
-                return show_grant(shared, pod, shared.session.run(&run).as_ref().unwrap_or(info)).await;
+                return show_grant(
+                    shared,
+                    pod,
+                    shared.session.run(&run).as_ref().unwrap_or(info),
+                )
+                .await;
             }
             run.attempt = run.attempt.saturating_add(1);
         }
@@ -139,7 +149,9 @@ impl Controller {
             return Ok(());
         }
         let with_names = !self.unprepared.lock().contains(uid);
-        adopt(shared, pod, (&run, node), with_names).await.map_err(|why| why.message)
+        adopt(shared, pod, (&run, node), with_names)
+            .await
+            .map_err(|why| why.message)
     }
 }
 
@@ -164,7 +176,11 @@ pub(crate) async fn disrupt(
     let params = delete_within(pod, max_grace_seconds);
     if pod.metadata.deletion_timestamp.is_none() {
         let conditions = pod.status.as_ref().and_then(|it| it.conditions.as_deref());
-        if !conditions.unwrap_or_default().iter().any(|it| it.type_ == "DisruptionTarget" && it.status == "True") {
+        if !conditions
+            .unwrap_or_default()
+            .iter()
+            .any(|it| it.type_ == "DisruptionTarget" && it.status == "True")
+        {
             let condition = json!({ "type": "DisruptionTarget", "status": "True", "reason": reason,
                 "message": message, "lastTransitionTime": second(Timestamp::now()) });
             write(shared, pod, json!({ "conditions": [condition] })).await?;

@@ -55,7 +55,11 @@ pub(crate) async fn filter<'a>(shared: &Shared, pod: &Pod, names: &[&'a str]) ->
         }
         refused = check(shared, uid, &needs, names);
     }
-    let passed: Vec<&str> = names.iter().copied().filter(|it| !refused.contains_key(it)).collect();
+    let passed: Vec<&str> = names
+        .iter()
+        .copied()
+        .filter(|it| !refused.contains_key(it))
+        .collect();
     if passed.is_empty() {
         pending.set_refused(uid, Some(needs.claim));
     } else if granted_node(shared, uid).is_none() {
@@ -74,13 +78,17 @@ async fn until_cached(shared: &Shared, pod: &Pod) -> Result<(), Refusal> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    read_pod(shared, namespace_and_name(pod), uid_of(pod)).await.map(drop)
+    read_pod(shared, namespace_and_name(pod), uid_of(pod))
+        .await
+        .map(drop)
 }
 
 /// The node of a pending pod's grant: of its gang, or from an earlier attempt.
 fn granted_node(shared: &Shared, uid: &str) -> Option<String> {
     let (run, info) = shared.runs.run_of(uid).ok()?;
-    node_of_run(&info.filter(|it| it.phase != TaskPhase::Finishing && !shared.runs.is_released(&run))?)
+    node_of_run(
+        &info.filter(|it| it.phase != TaskPhase::Finishing && !shared.runs.is_released(&run))?,
+    )
 }
 
 /// A Node and its agent.
@@ -91,27 +99,47 @@ pub(super) fn pair<'a>(
 ) -> Result<(Arc<Node>, &'a NodeCapacity), Refusal> {
     let node = shared.watched.get().and_then(|it| it.node(name));
     let why = "no mete agent that accepts tasks is paired with the node; see `mete kube check`";
-    node.zip(capacity.nodes().get(name)).ok_or_else(|| Refusal::new(Code::AgentUnavailable, why))
+    node.zip(capacity.nodes().get(name))
+        .ok_or_else(|| Refusal::new(Code::AgentUnavailable, why))
 }
 
 /// The nodes to which a pod cannot be bound now.
-pub(super) fn check<'a>(shared: &Shared, uid: &str, needs: &Needs, names: &[&'a str]) -> Refusals<'a> {
-    let is_connected = matches!(*shared.session.connection().borrow(), Connection::Connected { .. });
+pub(super) fn check<'a>(
+    shared: &Shared,
+    uid: &str,
+    needs: &Needs,
+    names: &[&'a str],
+) -> Refusals<'a> {
+    let is_connected = matches!(
+        *shared.session.connection().borrow(),
+        Connection::Connected { .. }
+    );
     if !is_connected || !shared.capacity.is_fresh() {
-        return refuse_all(names, &Refusal::new(Code::NoLeader, "the framework cannot reach mete's masters"));
+        return refuse_all(
+            names,
+            &Refusal::new(Code::NoLeader, "the framework cannot reach mete's masters"),
+        );
     }
     let granted = granted_node(shared, uid).filter(|node| names.contains(&node.as_str()));
     let closed = shared.kubelet.nominations.closed_to(shared, uid);
-    let (holds, over_quota) = (shared.kubelet.pending.holds(), shared.kubelet.pending.over_quota(uid));
+    let (holds, over_quota) = (
+        shared.kubelet.pending.holds(),
+        shared.kubelet.pending.over_quota(uid),
+    );
     let (capacity, usage) = (shared.capacity.lock(), shared.kubelet.usage.lock());
     // Only an offer shows that the quota has room again.
-    if let Some(why) = over_quota.filter(|_| granted.is_none() && !capacity.has_offer_for(&needs.claim)) {
+    if let Some(why) =
+        over_quota.filter(|_| granted.is_none() && !capacity.has_offer_for(&needs.claim))
+    {
         return refuse_all(names, &why);
     }
     let withheld = capacity.offered_to_others(&needs.claim);
     let fits = |name: &str, holds: &[Hold]| {
         if let Some(node) = granted.as_ref().filter(|node| *node != name) {
-            return Err(Refusal::new(Code::Constrained, format!("the pod has its grant on {node}")));
+            return Err(Refusal::new(
+                Code::Constrained,
+                format!("the pod has its grant on {node}"),
+            ));
         }
         let (node, place) = pair(shared, &capacity, name)?;
         let holds = holds.iter().filter(|hold| hold.nodes.contains(name));
@@ -124,16 +152,23 @@ pub(super) fn check<'a>(shared: &Shared, uid: &str, needs: &Needs, names: &[&'a 
             return Ok(());
         }
         if closed.contains(name) {
-            return Err(Refusal::new(Code::Order, "a pod of higher priority is making room on the node"));
+            return Err(Refusal::new(
+                Code::Order,
+                "a pod of higher priority is making room on the node",
+            ));
         }
         let (mut room, topology) = (place.room.clone(), place.agent.topology.as_deref());
         if let Some(offered) = withheld.get(&place.agent.agent) {
             room.saturating_subtract(offered);
         }
         for hold in holds {
-            room.saturating_subtract(&fit_on(&hold.needs.shape, &room, topology).unwrap_or_default());
+            room.saturating_subtract(
+                &fit_on(&hold.needs.shape, &room, topology).unwrap_or_default(),
+            );
         }
-        fit_on(&needs.shape, &room, topology).map(drop).map_err(|miss| Obstacle::Short(miss).into())
+        fit_on(&needs.shape, &room, topology)
+            .map(drop)
+            .map_err(|miss| Obstacle::Short(miss).into())
     };
     let refusals = names.iter().filter_map(|name| {
         fits(name, &holds).err()?;
@@ -145,15 +180,21 @@ pub(super) fn check<'a>(shared: &Shared, uid: &str, needs: &Needs, names: &[&'a 
 
 /// Scores nodes by their free share of CPU and memory, like the scheduler's own score, which does
 /// not see other tasks. Pinned pods are packed instead, to keep whole nodes free.
-pub(crate) fn scores<'a>(shared: &Shared, names: Vec<&'a str>, shape: &Shape) -> Vec<(&'a str, u32)> {
+pub(crate) fn scores<'a>(
+    shared: &Shared,
+    names: Vec<&'a str>,
+    shape: &Shape,
+) -> Vec<(&'a str, u32)> {
     let capacity = shared.capacity.lock();
     if shape.cores > 0 {
         return capacity.scores(names, shape);
     }
-    let share = |free: u64, total: u64| free.min(total).saturating_mul(MAX_SCORE).checked_div(total);
+    let share =
+        |free: u64, total: u64| free.min(total).saturating_mul(MAX_SCORE).checked_div(total);
     let scores = names.into_iter().filter_map(|name| {
         let NodeCapacity { agent, room, .. } = capacity.nodes().get(name)?;
-        let sum = share(room.cpu.0, agent.total.cpu.0)? + share(room.memory.0, agent.total.memory.0)?;
+        let sum =
+            share(room.cpu.0, agent.total.cpu.0)? + share(room.memory.0, agent.total.memory.0)?;
         Some((name, u32::try_from(sum / 2).ok()?))
     });
     scores.collect()

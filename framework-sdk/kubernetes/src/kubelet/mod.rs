@@ -96,13 +96,21 @@ async fn follow_capacity(shared: &Arc<Shared>) {
     loop {
         let _either_way = tokio::time::timeout(PASS_INTERVAL.1, shared.nodes.changed()).await;
         let is_known = shared.capacity.is_fresh() && shared.paired.is_listed();
-        let Some(watched) = shared.watched.get().filter(|_| is_known) else { continue };
+        let Some(watched) = shared.watched.get().filter(|_| is_known) else {
+            continue;
+        };
         let begun = Instant::now();
         let open: BTreeSet<String> = shared.capacity.lock().nodes().keys().cloned().collect();
         let were_open = shared.nodes.replace(open.clone());
         let names = watched.nodes().into_iter().map(|node| node.name_any());
-        let were_paired = std::mem::replace(&mut paired, names.filter(|it| shared.paired.get(it).is_some()).collect());
-        for node in open.difference(&were_open).chain(paired.difference(&were_paired)) {
+        let were_paired = std::mem::replace(
+            &mut paired,
+            names.filter(|it| shared.paired.get(it).is_some()).collect(),
+        );
+        for node in open
+            .difference(&were_open)
+            .chain(paired.difference(&were_paired))
+        {
             let uids = shared.kubelet.usage.lock().pods_on(node);
             uids.into_iter().for_each(|uid| shared.queue.add(uid));
             shared.requests.notify();

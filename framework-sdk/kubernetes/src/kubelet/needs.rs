@@ -39,7 +39,10 @@ impl Needs {
             claim: request.id,
             shape,
             requests: requests(pod),
-            from_dra: bridged(shared, pod).iter().map(|it| resource_of(&it.class)).collect(),
+            from_dra: bridged(shared, pod)
+                .iter()
+                .map(|it| resource_of(&it.class))
+                .collect(),
         })
     }
 
@@ -76,8 +79,17 @@ impl Needs {
             Some(amount) => {
                 // The Node's count of the agent's devices leaves out those that tasks hold or held
                 // a moment ago.
-                let wants = self.shape.devices.iter().filter(|it| resource_of(&it.class) == resource);
-                let devices = wants.flat_map(|want| agent.devices.iter().filter(|it| it.class.is_within(&want.class)));
+                let wants = self
+                    .shape
+                    .devices
+                    .iter()
+                    .filter(|it| resource_of(&it.class) == resource);
+                let devices = wants.flat_map(|want| {
+                    agent
+                        .devices
+                        .iter()
+                        .filter(|it| it.class.is_within(&want.class))
+                });
                 amount.max(devices.map(|_| 1).sum())
             }
         }
@@ -87,16 +99,27 @@ impl Needs {
     pub(super) fn slots(&self, node: &Node, agent: &FreeAgent, usage: &Usage) -> u64 {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let fitting = |resource: &str| {
-            let left = self.limit(node, agent, resource).saturating_sub(usage.requested(name, resource).staying);
+            let left = self
+                .limit(node, agent, resource)
+                .saturating_sub(usage.requested(name, resource).staying);
             let each = self.requests.get(resource);
-            each.and_then(|each| left.checked_div(*each)).unwrap_or(u64::MAX)
+            each.and_then(|each| left.checked_div(*each))
+                .unwrap_or(u64::MAX)
         };
         if self.admit(node, agent, |_| 0).is_err() {
             return 0;
         }
         // The masters do not count these, so they free them only by chance.
-        let is_device = |resource: &str| self.shape.devices.iter().any(|it| resource_of(&it.class) == resource);
-        let extended = self.requests.keys().filter(|it| it.contains('/') && !is_device(it));
+        let is_device = |resource: &str| {
+            self.shape
+                .devices
+                .iter()
+                .any(|it| resource_of(&it.class) == resource)
+        };
+        let extended = self
+            .requests
+            .keys()
+            .filter(|it| it.contains('/') && !is_device(it));
         // If CPU or memory run out first, further victims are pods, which also free their places.
         let places = match fitting(CPU).min(fitting(MEMORY)) <= fitting(PODS) {
             true => self.limit(node, agent, PODS),

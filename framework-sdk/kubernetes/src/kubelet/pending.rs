@@ -52,27 +52,37 @@ impl Pending {
         self.release(uid_of(pod));
         let (mut calls, mut last) = (self.calls.lock(), self.last.lock());
         // The scheduler tries a nominated node alone before all others.
-        if nominated_node(pod).is_some_and(|node| names == [node]) && calls.contains_key(uid_of(pod)) {
+        if nominated_node(pod).is_some_and(|node| names == [node])
+            && calls.contains_key(uid_of(pod))
+        {
             return;
         }
         if last.len() != names.len() || !names.iter().all(|name| last.contains(*name)) {
             *last = Arc::new(names.iter().map(|name| (*name).to_owned()).collect());
         }
-        let call = FilterCall { candidates: Arc::clone(&last), at: Instant::now(), refused: None };
+        let call = FilterCall {
+            candidates: Arc::clone(&last),
+            at: Instant::now(),
+            refused: None,
+        };
         calls.insert(uid_of(pod).to_owned(), call);
     }
 
     /// The nodes where the scheduler would put a pod if there were room.
     pub(crate) fn candidates(&self, pod: &Pod) -> Option<NodeNames> {
         let calls = self.calls.lock();
-        let call = calls.get(uid_of(pod)).filter(|_| reached_extender(pod) != Some(false))?;
+        let call = calls
+            .get(uid_of(pod))
+            .filter(|_| reached_extender(pod) != Some(false))?;
         Some(Arc::clone(&call.candidates))
     }
 
     /// The pod among these that was filtered last.
     pub(super) fn latest<'a>(&self, uids: &[&'a str]) -> Option<&'a str> {
         let calls = self.calls.lock();
-        uids.iter().copied().max_by_key(|uid| calls.get(*uid).map(|it| it.at))
+        uids.iter()
+            .copied()
+            .max_by_key(|uid| calls.get(*uid).map(|it| it.at))
     }
 
     /// Marks a pod of this claim as waiting for a retry, or with `None` as retried.
@@ -87,7 +97,10 @@ impl Pending {
         let mut groups: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for (uid, call) in self.calls.lock().iter() {
             if let Some(claim) = &call.refused {
-                groups.entry(claim.clone()).or_default().insert((call.at, uid.clone()));
+                groups
+                    .entry(claim.clone())
+                    .or_default()
+                    .insert((call.at, uid.clone()));
             }
         }
         groups
@@ -122,7 +135,9 @@ impl Pending {
     }
 
     pub(super) fn set_over_quota(&self, uid: &str, why: Refusal) {
-        self.over_quota.lock().insert(uid.to_owned(), (why, Instant::now()));
+        self.over_quota
+            .lock()
+            .insert(uid.to_owned(), (why, Instant::now()));
     }
 
     /// Why the masters recently refused a pod although there was room.
@@ -146,8 +161,13 @@ fn nominated_node(pod: &Pod) -> Option<&str> {
 /// own filters leave no node, it makes no call, and its message has none of mete's reason codes.
 pub(super) fn reached_extender(pod: &Pod) -> Option<bool> {
     let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
-    let failed = conditions.find(|it| it.type_ == "PodScheduled" && it.reason.as_deref() == Some("Unschedulable"))?;
-    let mut codes = failed.message.as_ref()?.split(' ').filter_map(|it| it.strip_suffix(':'));
+    let failed = conditions
+        .find(|it| it.type_ == "PodScheduled" && it.reason.as_deref() == Some("Unschedulable"))?;
+    let mut codes = failed
+        .message
+        .as_ref()?
+        .split(' ')
+        .filter_map(|it| it.strip_suffix(':'));
     Some(codes.any(|word| word.parse::<Code>().is_ok_and(|code| code.as_str() == word)))
 }
 
@@ -162,13 +182,21 @@ mod tests {
         let pod = |message: &str| -> Pod {
             let condition = json!({ "type": "PodScheduled", "status": "False",
                 "reason": "Unschedulable", "message": format!("0/1 nodes are available: 1 {message}.") });
-            let pod = json!({ "metadata": { "uid": "a" }, "status": { "conditions": [condition] } });
+            let pod =
+                json!({ "metadata": { "uid": "a" }, "status": { "conditions": [condition] } });
             serde_json::from_value(pod).expect("a pod")
         };
         let (pending, short) = (Pending::default(), pod("CPU_SHORT: Insufficient cpu"));
         assert_eq!(pending.candidates(&short), None);
         pending.record(&short, &["n1"]);
-        assert!(pending.candidates(&short).is_some_and(|it| it.contains("n1")));
-        assert_eq!(pending.candidates(&pod("node(s) exceed max volume count")), None);
+        assert!(
+            pending
+                .candidates(&short)
+                .is_some_and(|it| it.contains("n1"))
+        );
+        assert_eq!(
+            pending.candidates(&pod("node(s) exceed max volume count")),
+            None
+        );
     }
 }

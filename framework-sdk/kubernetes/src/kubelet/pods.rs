@@ -22,7 +22,8 @@ pub(super) fn static_uid(pod: &Pod) -> Option<&str> {
 /// Whether a pod belongs to its node, so that evicting it would only restart it there.
 pub(crate) fn is_node_bound(pod: &Pod) -> bool {
     let mut owners = pod.owner_references().iter();
-    static_uid(pod).is_some() || owners.any(|it| it.controller == Some(true) && it.kind == "DaemonSet")
+    static_uid(pod).is_some()
+        || owners.any(|it| it.controller == Some(true) && it.kind == "DaemonSet")
 }
 
 /// Whether a pod is overhead of its node, which no quota preempts.
@@ -34,12 +35,19 @@ pub(crate) fn is_overhead(config: &Config, pod: &Pod) -> bool {
 /// Whether a pod can get exclusive cores. One that others placed must ask by annotation, so that
 /// installing mete moves no running pod.
 pub(crate) fn may_pin(config: &Config, pod: &Pod) -> bool {
-    let is_placed_by_mete = node_of(pod).is_none() || (note(pod, ATTEMPT).is_some() && !is_copy(pod));
+    let is_placed_by_mete =
+        node_of(pod).is_none() || (note(pod, ATTEMPT).is_some() && !is_copy(pod));
     !is_overhead(config, pod) && (is_placed_by_mete || Accounted::asks_for_cores(pod))
 }
 
 /// The launch that accounts for a pod on a node.
-pub(crate) fn launch_of(shared: &Shared, pod: &Pod, run: &RunId, node: &str, may_pin: bool) -> Launch {
+pub(crate) fn launch_of(
+    shared: &Shared,
+    pod: &Pod,
+    run: &RunId,
+    node: &str,
+    may_pin: bool,
+) -> Launch {
     let mut task = Accounted::new(pod, may_pin).task();
     if let Some(group) = &mut task.containers {
         for container in group.init.iter_mut().chain(&mut group.containers) {
@@ -49,13 +57,20 @@ pub(crate) fn launch_of(shared: &Shared, pod: &Pod, run: &RunId, node: &str, may
     let (namespace, name) = namespace_and_name(pod);
     let labels = [(NAMESPACE, namespace), (POD, name), (NODE_LABEL, node)].into_iter();
     let labels = labels.chain(static_uid(pod).map(|uid| (POD_UID, uid)));
-    task.labels.extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    task.labels
+        .extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
     let mut launch = Launch::new(run.clone(), Arc::new(task));
     // The agent reads the spec's labels, but a new session gets only those of the launch.
     launch.labels.clone_from(&launch.spec.labels);
     if is_overhead(&shared.config, pod) {
-        let kind = if is_node_critical(pod) { NODE_CRITICAL } else { "pod" };
-        launch.labels.insert(NODE_OVERHEAD.to_owned(), kind.to_owned());
+        let kind = if is_node_critical(pod) {
+            NODE_CRITICAL
+        } else {
+            "pod"
+        };
+        launch
+            .labels
+            .insert(NODE_OVERHEAD.to_owned(), kind.to_owned());
     }
     launch
 }

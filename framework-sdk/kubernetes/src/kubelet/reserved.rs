@@ -66,20 +66,46 @@ fn wanted(shared: &Shared) -> BTreeMap<String, (String, Resources)> {
         let cpu = total.cpu.0.saturating_sub(allocatable(&node, CPU)?);
         let memory = total.memory.0.saturating_sub(allocatable(&node, MEMORY)?);
         let key = hash(&format!("{} {cpu} {memory}", place.agent.agent));
-        let resources = Resources { cpu: MilliCpu(cpu.max(1)), memory: Bytes(memory), ..Resources::default() };
+        let resources = Resources {
+            cpu: MilliCpu(cpu.max(1)),
+            memory: Bytes(memory),
+            ..Resources::default()
+        };
         (cpu > 0 || memory > 0).then(|| (format!("{NAME}-{key:016x}"), (name.clone(), resources)))
     });
     all.collect()
 }
 
-async fn reserve(shared: &Arc<Shared>, task: &str, node: &str, resources: Resources) -> Result<(), Refusal> {
-    let (Some(spot), (run, None)) = (shared.paired.spot(node, resources), shared.runs.run_of(task)?) else {
+async fn reserve(
+    shared: &Arc<Shared>,
+    task: &str,
+    node: &str,
+    resources: Resources,
+) -> Result<(), Refusal> {
+    let (Some(spot), (run, None)) = (
+        shared.paired.spot(node, resources),
+        shared.runs.run_of(task)?,
+    ) else {
         return Ok(());
     };
-    let container = Container { name: NAME.to_owned(), image: "-".to_owned(), ..Container::default() };
-    let group = ContainerGroup { containers: vec![container], handler: HANDLER.to_owned(), ..ContainerGroup::default() };
+    let container = Container {
+        name: NAME.to_owned(),
+        image: "-".to_owned(),
+        ..Container::default()
+    };
+    let group = ContainerGroup {
+        containers: vec![container],
+        handler: HANDLER.to_owned(),
+        ..ContainerGroup::default()
+    };
     let mut launch = Launch::new(run, Arc::new(TaskSpec::containers(NAME, group).run));
-    let labels = [(NODE_LABEL, node), (NODE_OVERHEAD, NAME), (PLACEHOLDER, NAME)];
-    launch.labels.extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    let labels = [
+        (NODE_LABEL, node),
+        (NODE_OVERHEAD, NAME),
+        (PLACEHOLDER, NAME),
+    ];
+    launch
+        .labels
+        .extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
     enter(shared, shared.default_role(), spot, launch).await
 }

@@ -31,12 +31,20 @@ impl ResizeFollower {
         if !is_running || info.phase != TaskPhase::Running {
             return;
         }
-        let Some(target) = Accounted::new(pod, true).size(&info.labels) else { return };
+        let Some(target) = Accounted::new(pod, true).size(&info.labels) else {
+            return;
+        };
         let shape = &target.shape;
-        let is_granted = (shape.cores, shape.cpu, shape.memory) == (grant.cores.len(), grant.shared_cpu(), grant.memory);
+        let is_granted = (shape.cores, shape.cpu, shape.memory)
+            == (grant.cores.len(), grant.shared_cpu(), grant.memory);
         // Cores can move between containers while their sum stays the same.
         let may_have_moved = shape.cores > 0 && pod.metadata.generation > Some(1);
-        let is_current = match self.committed.lock().get(uid).filter(|(run, _)| *run == info.run) {
+        let is_current = match self
+            .committed
+            .lock()
+            .get(uid)
+            .filter(|(run, _)| *run == info.run)
+        {
             Some((_, last)) => *last == target,
             None => is_granted && !may_have_moved,
         };
@@ -45,7 +53,11 @@ impl ResizeFollower {
         }
         self.forget(uid);
         match commit(shared, pod, info, &target).await {
-            Ok(()) => drop(self.committed.lock().insert(uid.to_owned(), (info.run.clone(), target))),
+            Ok(()) => drop(
+                self.committed
+                    .lock()
+                    .insert(uid.to_owned(), (info.run.clone(), target)),
+            ),
             Err(why) => {
                 shared.publish_event(pod, ("GrantResizeDeferred", &why.message), true);
                 shared.queue.add_after(uid, RETRY_INTERVAL);
@@ -59,11 +71,19 @@ impl ResizeFollower {
     }
 }
 
-async fn commit(shared: &Shared, pod: &Pod, info: &RunInfo, target: &TargetSize) -> Result<(), Refusal> {
+async fn commit(
+    shared: &Shared,
+    pod: &Pod,
+    info: &RunInfo,
+    target: &TargetSize,
+) -> Result<(), Refusal> {
     let (shape, grant) = (&target.shape, &info.resources);
     let resources = if shape.cores == grant.cores.len() {
         Resources {
-            cpu: grant.cpu.saturating_sub(grant.shared_cpu()).saturating_add(shape.cpu),
+            cpu: grant
+                .cpu
+                .saturating_sub(grant.shared_cpu())
+                .saturating_add(shape.cpu),
             memory: shape.memory,
             local: in_proportion(grant, shape.memory),
             ..grant.clone()
@@ -73,6 +93,10 @@ async fn commit(shared: &Shared, pod: &Pod, info: &RunInfo, target: &TargetSize)
         let place = node_of(pod).and_then(|node| capacity.nodes().get(node));
         refit(shape, grant, place.ok_or(Obstacle::Away)?).map_err(Obstacle::Short)?
     };
-    let size = Size { resources, group: target.group.clone(), ..Size::default() };
+    let size = Size {
+        resources,
+        group: target.group.clone(),
+        ..Size::default()
+    };
     Ok(shared.session.resize(&info.run, &size).await?)
 }

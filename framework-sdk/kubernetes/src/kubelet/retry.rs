@@ -34,7 +34,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn nudge(shared: &Shared, pod: &Pod) -> bool {
     let notes = json!({ RETRY: Timestamp::now().to_string() });
     let written = write_with(shared, pod, notes, json!({})).await;
-    written.inspect_err(|why| tracing::warn!(why, pod = name_of(pod), "cannot ask the scheduler to retry a pod")).is_ok()
+    written
+        .inspect_err(|why| {
+            tracing::warn!(
+                why,
+                pod = name_of(pod),
+                "cannot ask the scheduler to retry a pod"
+            )
+        })
+        .is_ok()
 }
 
 /// Asks for a retry of one pod of each claim that fits now. Its bind makes the scheduler retry the
@@ -43,7 +51,8 @@ pub(super) fn nudge_fitting(shared: &Arc<Shared>) {
     let pending = &shared.kubelet.pending;
     for (claim, pods) in pending.refused() {
         let mut pods = pods.iter().filter_map(|(_, uid)| shared.pods.get(uid));
-        let Some((candidates, pod)) = pods.find_map(|pod| Some((pending.candidates(&pod)?, pod))) else {
+        let Some((candidates, pod)) = pods.find_map(|pod| Some((pending.candidates(&pod)?, pod)))
+        else {
             continue;
         };
         let names: Vec<&str> = candidates.iter().map(String::as_str).collect();
@@ -56,7 +65,10 @@ pub(super) fn nudge_fitting(shared: &Arc<Shared>) {
         tokio::spawn(async move {
             if !nudge(&shared, &pod).await {
                 tokio::time::sleep(RETRY_INTERVAL).await;
-                shared.kubelet.pending.set_refused(uid_of(&pod), Some(claim));
+                shared
+                    .kubelet
+                    .pending
+                    .set_refused(uid_of(&pod), Some(claim));
             }
         });
     }
@@ -66,7 +78,9 @@ pub(super) fn nudge_fitting(shared: &Arc<Shared>) {
 pub(super) async fn recover(shared: &Shared) {
     shared.until_begun().await;
     let is_unknown = |pod: &Pod| {
-        shared.is_ours(pod) && reached_extender(pod) == Some(true) && shared.kubelet.pending.candidates(pod).is_none()
+        shared.is_ours(pod)
+            && reached_extender(pod) == Some(true)
+            && shared.kubelet.pending.candidates(pod).is_none()
     };
     let mut uids: Vec<String> = shared.pods.lock().pods().keys().cloned().collect();
     let unknown = |uid: &String| shared.pods.get(uid).filter(|pod| is_unknown(pod));

@@ -72,14 +72,30 @@ const KUBELET_RIGHTS: &[Right] = &[
     ("", "pods/status", &["patch"]),
     ("", "pods/binding", &["create"]),
     ("", "pods/eviction", &["create"]),
-    ("", "resourcequotas", &["get", "list", "create", "patch", "delete"]),
+    (
+        "",
+        "resourcequotas",
+        &["get", "list", "create", "patch", "delete"],
+    ),
     ("events.k8s.io", "events", &["create", "patch"]),
     ("scheduling.k8s.io", "podgroups", &["get"]),
     ("scheduling.x-k8s.io", "podgroups", &["get"]),
     ("policy", "poddisruptionbudgets", &["list"]),
-    ("resource.k8s.io", "resourceslices", &["list", "watch", "create", "patch", "delete"]),
-    ("resource.k8s.io", "deviceclasses", &["list", "watch", "create", "patch"]),
-    ("resource.k8s.io", "resourceclaims", &["get", "list", "watch"]),
+    (
+        "resource.k8s.io",
+        "resourceslices",
+        &["list", "watch", "create", "patch", "delete"],
+    ),
+    (
+        "resource.k8s.io",
+        "deviceclasses",
+        &["list", "watch", "create", "patch"],
+    ),
+    (
+        "resource.k8s.io",
+        "resourceclaims",
+        &["get", "list", "watch"],
+    ),
     ("resource.k8s.io", "resourceclaims/status", &["patch"]),
     ("resource.k8s.io", "resourceclaims/binding", &["patch"]),
 ];
@@ -94,9 +110,7 @@ pub(crate) fn rights(mode: Mode) -> &'static [Right] {
 
 pub(super) fn objects(mode: Mode) -> Vec<Value> {
     let own = json!({ "name": NAME, "namespace": namespace(mode) });
-    let role = |kind: &str, metadata: &Value, rules: Vec<Value>| {
-        json!({ "apiVersion": format!("{RBAC}/v1"), "kind": kind, "metadata": metadata, "rules": rules })
-    };
+    let role = |kind: &str, metadata: &Value, rules: Vec<Value>| json!({ "apiVersion": format!("{RBAC}/v1"), "kind": kind, "metadata": metadata, "rules": rules });
     let binding = |kind: &str, metadata: Value, role: &str| {
         json!({
             "apiVersion": format!("{RBAC}/v1"),
@@ -113,14 +127,25 @@ pub(super) fn objects(mode: Mode) -> Vec<Value> {
     };
     let mut objects = vec![
         json!({ "apiVersion": "v1", "kind": "ServiceAccount", "metadata": own }),
-        role("ClusterRole", &json!({ "name": name }), rights(mode).iter().map(rule).collect()),
+        role(
+            "ClusterRole",
+            &json!({ "name": name }),
+            rights(mode).iter().map(rule).collect(),
+        ),
         binding("ClusterRole", json!({ "name": name }), name),
     ];
     if mode == Mode::Kubelet {
         let mut secrets = rule(&("", "secrets", &["get", "update"]));
         secrets["resourceNames"] = json!([CREDENTIALS_SECRET, TOKEN_SECRET]);
-        let leases = rule(&("coordination.k8s.io", "leases", &["get", "create", "patch", "update"]));
-        objects.extend([role("Role", &own, vec![leases, secrets]), binding("Role", own, NAME)]);
+        let leases = rule(&(
+            "coordination.k8s.io",
+            "leases",
+            &["get", "create", "patch", "update"],
+        ));
+        objects.extend([
+            role("Role", &own, vec![leases, secrets]),
+            binding("Role", own, NAME),
+        ]);
         // The API server keeps these roles current for its own release of the scheduler.
         for role in ["kube-scheduler", "volume-scheduler"] {
             let metadata = json!({ "name": format!("mete:{role}") });
@@ -128,7 +153,11 @@ pub(super) fn objects(mode: Mode) -> Vec<Value> {
         }
         // The client CA, for an extender that serves TLS.
         let metadata = json!({ "name": SYSTEM_NAMESPACE, "namespace": "kube-system" });
-        objects.push(binding("Role", metadata, "extension-apiserver-authentication-reader"));
+        objects.push(binding(
+            "Role",
+            metadata,
+            "extension-apiserver-authentication-reader",
+        ));
     }
     objects
 }

@@ -30,8 +30,13 @@ impl Admission {
     pub async fn discover(client: &Client) -> Result<Self, Error> {
         let mut mutating = None;
         for version in ["v1beta1", "v1"] {
-            match client.list_api_group_resources(&format!("{GROUP}/{version}")).await {
-                Ok(list) if list.resources.iter().any(|it| it.kind == MUTATING) => mutating = Some(version),
+            match client
+                .list_api_group_resources(&format!("{GROUP}/{version}"))
+                .await
+            {
+                Ok(list) if list.resources.iter().any(|it| it.kind == MUTATING) => {
+                    mutating = Some(version)
+                }
                 Ok(_) => {}
                 Err(kube::Error::Api(answer)) if answer.code == 404 => {}
                 Err(error) => return Err(api_error(error)),
@@ -40,7 +45,10 @@ impl Admission {
         // `kubectl apply` deletes nothing, so a policy from before an upgrade must stay current.
         let policies = Api::<ValidatingAdmissionPolicy>::all(client.clone());
         let old = policies.get_metadata_opt(NAME).await.map_err(api_error)?;
-        Ok(Self { mutating, validating: mutating.is_none() || old.is_some() })
+        Ok(Self {
+            mutating,
+            validating: mutating.is_none() || old.is_some(),
+        })
     }
 
     /// Whether the policy sets `schedulerName`. Otherwise it refuses pods without it.
@@ -51,17 +59,22 @@ impl Admission {
 
     pub(super) fn objects(self, config: &Config) -> Vec<Value> {
         let scheduler = config.scheduler_name();
-        let object = |version: &str, kind: &str, spec: Value| {
-            json!({ "apiVersion": format!("{GROUP}/{version}"), "kind": kind, "metadata": { "name": NAME }, "spec": spec })
-        };
+        let object = |version: &str, kind: &str, spec: Value| json!({ "apiVersion": format!("{GROUP}/{version}"), "kind": kind, "metadata": { "name": NAME }, "spec": spec });
         let mut objects = Vec::new();
         if let Some(version) = self.mutating {
-            let patch = format!("[JSONPatch{{op: 'add', path: '/spec/schedulerName', value: '{scheduler}'}}]");
+            let patch = format!(
+                "[JSONPatch{{op: 'add', path: '/spec/schedulerName', value: '{scheduler}'}}]"
+            );
             let mut spec = selection(config);
             spec["reinvocationPolicy"] = "Never".into();
-            spec["mutations"] = json!([{ "patchType": "JSONPatch", "jsonPatch": { "expression": patch } }]);
+            spec["mutations"] =
+                json!([{ "patchType": "JSONPatch", "jsonPatch": { "expression": patch } }]);
             objects.push(object(version, MUTATING, spec));
-            objects.push(object(version, "MutatingAdmissionPolicyBinding", json!({ "policyName": NAME })));
+            objects.push(object(
+                version,
+                "MutatingAdmissionPolicyBinding",
+                json!({ "policyName": NAME }),
+            ));
         }
         if self.validating {
             let message = format!(
@@ -92,7 +105,10 @@ fn selection(config: &Config) -> Value {
     );
     let conditions = [
         ("mapped", is_mapped.as_str()),
-        ("default-scheduler", &format!("object.spec.schedulerName == '{DEFAULT_SCHEDULER}'")),
+        (
+            "default-scheduler",
+            &format!("object.spec.schedulerName == '{DEFAULT_SCHEDULER}'"),
+        ),
         ("unbound", "!has(object.spec.nodeName)"),
         (
             "no-daemon-set",

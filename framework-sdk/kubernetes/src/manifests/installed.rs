@@ -32,7 +32,10 @@ impl Installed {
 
     fn of(deployment: Deployment) -> Option<Self> {
         let pod = deployment.spec.template.spec?;
-        let framework = pod.init_containers?.into_iter().find(|it| it.name == FRAMEWORK)?;
+        let framework = pod
+            .init_containers?
+            .into_iter()
+            .find(|it| it.name == FRAMEWORK)?;
         let scheduler = pod.containers.into_iter().find(|it| it.name == SCHEDULER)?;
         let variables = framework.env.into_iter().flatten();
         let status = deployment.status.unwrap_or_default();
@@ -40,8 +43,15 @@ impl Installed {
             workload: Workload {
                 image: framework.image?,
                 scheduler_image: scheduler.image?,
-                pull_secret: pod.image_pull_secrets.into_iter().flatten().next().map(|it| it.name),
-                variables: variables.filter_map(|it| Some((it.name, it.value?))).collect(),
+                pull_secret: pod
+                    .image_pull_secrets
+                    .into_iter()
+                    .flatten()
+                    .next()
+                    .map(|it| it.name),
+                variables: variables
+                    .filter_map(|it| Some((it.name, it.value?)))
+                    .collect(),
                 token: None,
             },
             is_rolled_out: status.observed_generation == deployment.metadata.generation
@@ -58,6 +68,12 @@ impl Installed {
 pub async fn scheduler_image(client: &Client) -> Result<Option<String>, Error> {
     let pods = Api::<Pod>::namespaced(client.clone(), "kube-system");
     let pods = pods.list(&ListParams::default()).await.map_err(api_error)?;
-    let containers = pods.into_iter().filter_map(|it| it.spec).flat_map(|it| it.containers);
-    Ok(containers.filter(|it| it.name == "kube-scheduler").filter_map(|it| it.image).min())
+    let containers = pods
+        .into_iter()
+        .filter_map(|it| it.spec)
+        .flat_map(|it| it.containers);
+    Ok(containers
+        .filter(|it| it.name == "kube-scheduler")
+        .filter_map(|it| it.image)
+        .min())
 }

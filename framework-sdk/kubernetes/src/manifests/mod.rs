@@ -45,9 +45,14 @@ pub fn objects() -> Vec<Value> {
 pub fn kubelet(config: &Config, admission: Admission, workload: Option<&Workload>) -> Vec<Value> {
     let labels = json!({ "pod-security.kubernetes.io/enforce": "restricted" });
     let metadata = json!({ "name": SYSTEM_NAMESPACE, "labels": labels });
-    let mut objects = vec![json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata })];
+    let mut objects =
+        vec![json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata })];
     objects.extend(access::objects(Mode::Kubelet));
-    objects.extend(workload.into_iter().flat_map(|it| it.objects(config.scheduler_name())));
+    objects.extend(
+        workload
+            .into_iter()
+            .flat_map(|it| it.objects(config.scheduler_name())),
+    );
     objects.extend(admission.objects(config));
     objects
 }

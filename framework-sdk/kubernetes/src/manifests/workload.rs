@@ -41,7 +41,10 @@ impl Workload {
             let metadata = json!({ "name": name, "namespace": SYSTEM_NAMESPACE });
             json!({ "apiVersion": version, "kind": kind, "metadata": metadata, field: value })
         };
-        let configuration = format!("{:#}\n", second_scheduler(&format!("http://{EXTENDER}"), "", scheduler));
+        let configuration = format!(
+            "{:#}\n",
+            second_scheduler(&format!("http://{EXTENDER}"), "", scheduler)
+        );
         let token_id = self.token.as_ref().map(JoinToken::id).unwrap_or_default();
         let annotations = json!({
             "kubectl.kubernetes.io/default-container": FRAMEWORK,
@@ -59,23 +62,40 @@ impl Workload {
         });
         let budget = json!({ "maxUnavailable": 1, "unhealthyPodEvictionPolicy": "AlwaysAllow", "selector": selector });
         // Some clusters admit this class only in namespaces with a quota for it.
-        let scope = json!({ "scopeName": "PriorityClass", "operator": "In", "values": [PRIORITY_CLASS] });
-        let quota = json!({ "hard": { "pods": "100" }, "scopeSelector": { "matchExpressions": [scope] } });
-        let token = self.token.iter().map(|it| json!({ "token": STANDARD.encode(it.to_string()) }));
+        let scope =
+            json!({ "scopeName": "PriorityClass", "operator": "In", "values": [PRIORITY_CLASS] });
+        let quota =
+            json!({ "hard": { "pods": "100" }, "scopeSelector": { "matchExpressions": [scope] } });
+        let token = self
+            .token
+            .iter()
+            .map(|it| json!({ "token": STANDARD.encode(it.to_string()) }));
         let token = token.map(|data| object("v1", "Secret", TOKEN_SECRET, "data", data));
-        token.chain([
-            // The pods fill it. Applying it again keeps what they wrote.
-            object("v1", "Secret", CREDENTIALS_SECRET, "type", "Opaque".into()),
-            object("v1", "ResourceQuota", "critical-pods", "spec", quota),
-            object("v1", "ConfigMap", SCHEDULER, "data", json!({ "config.json": configuration })),
-            object("policy/v1", "PodDisruptionBudget", NAME, "spec", budget),
-            object("apps/v1", "Deployment", NAME, "spec", deployment),
-        ]).collect()
+        token
+            .chain([
+                // The pods fill it. Applying it again keeps what they wrote.
+                object("v1", "Secret", CREDENTIALS_SECRET, "type", "Opaque".into()),
+                object("v1", "ResourceQuota", "critical-pods", "spec", quota),
+                object(
+                    "v1",
+                    "ConfigMap",
+                    SCHEDULER,
+                    "data",
+                    json!({ "config.json": configuration }),
+                ),
+                object("policy/v1", "PodDisruptionBudget", NAME, "spec", budget),
+                object("apps/v1", "Deployment", NAME, "spec", deployment),
+            ])
+            .collect()
     }
 
     fn pod(&self, replicas: &Value) -> Value {
         let mut scheduler = container(SCHEDULER, &self.scheduler_image);
-        scheduler["command"] = json!(["kube-scheduler", "--config=/etc/scheduler/config.json", "--secure-port=0"]);
+        scheduler["command"] = json!([
+            "kube-scheduler",
+            "--config=/etc/scheduler/config.json",
+            "--secure-port=0"
+        ]);
         scheduler["volumeMounts"] = json!([{ "name": SCHEDULER, "mountPath": "/etc/scheduler" }]);
         // This probes the framework: if that dies, the kubelet stops the scheduler, which then
         // releases its Lease.
@@ -85,7 +105,11 @@ impl Workload {
             "labelSelector": replicas,
             "matchLabelKeys": ["pod-template-hash"],
         });
-        let pull_secrets: Vec<_> = self.pull_secret.iter().map(|name| json!({ "name": name })).collect();
+        let pull_secrets: Vec<_> = self
+            .pull_secret
+            .iter()
+            .map(|name| json!({ "name": name }))
+            .collect();
         json!({
             "serviceAccountName": NAME,
             "priorityClassName": PRIORITY_CLASS,
@@ -114,8 +138,17 @@ impl Workload {
     fn framework(&self) -> Value {
         let mut framework = container(FRAMEWORK, &self.image);
         let variables = self.variables.iter();
-        framework["env"] = variables.map(|(name, value)| json!({ "name": name, "value": value })).collect();
-        framework["args"] = json!(["kube", "start", "--listen", EXTENDER, "--metrics", format!("0.0.0.0:{METRICS_PORT}")]);
+        framework["env"] = variables
+            .map(|(name, value)| json!({ "name": name, "value": value }))
+            .collect();
+        framework["args"] = json!([
+            "kube",
+            "start",
+            "--listen",
+            EXTENDER,
+            "--metrics",
+            format!("0.0.0.0:{METRICS_PORT}")
+        ]);
         framework["restartPolicy"] = "Always".into();
         framework["ports"] = json!([{ "name": "metrics", "containerPort": METRICS_PORT }]);
         framework["volumeMounts"] = json!([{ "name": "tmp", "mountPath": "/tmp" }]);

@@ -53,7 +53,9 @@ impl Health {
         self.runtime_down_since = (!report.runtime_problem.is_empty()).then_some(since);
         if self.runtime_down_since.is_some() && since.elapsed() < RUNTIME_GRACE {
             report.runtime_problem.clear();
-            report.network_problem.clone_from(&self.report.network_problem);
+            report
+                .network_problem
+                .clone_from(&self.report.network_problem);
         }
         (self.report, self.is_connected) = (report, true);
     }
@@ -66,17 +68,49 @@ impl Health {
     /// `NetworkUnavailable` is not among them, because network plugins set it.
     pub(crate) fn conditions(&self) -> Vec<Condition> {
         let report = &self.report;
-        let unready = if report.runtime_problem.is_empty() { &report.network_problem } else { &report.runtime_problem };
+        let unready = if report.runtime_problem.is_empty() {
+            &report.network_problem
+        } else {
+            &report.runtime_problem
+        };
         let all = [
-            ("Ready", unready.as_str(), "AgentNotReady", "the agent is ready"),
-            ("MemoryPressure", &report.memory_problem, "AgentHasInsufficientMemory", "memory is available"),
-            ("DiskPressure", &report.disk_problem, "AgentHasDiskPressure", "disk space is available"),
+            (
+                "Ready",
+                unready.as_str(),
+                "AgentNotReady",
+                "the agent is ready",
+            ),
+            (
+                "MemoryPressure",
+                &report.memory_problem,
+                "AgentHasInsufficientMemory",
+                "memory is available",
+            ),
+            (
+                "DiskPressure",
+                &report.disk_problem,
+                "AgentHasDiskPressure",
+                "disk space is available",
+            ),
             ("PIDPressure", "", "", "each pod has its own PID limit"),
         ];
         let all = all.map(|(kind, problem, reason, healthy)| {
-            let status = if problem.is_empty() == (kind == "Ready") { "True" } else { "False" };
-            let (reason, message) = if problem.is_empty() { ("AgentReady", healthy) } else { (reason, problem) };
-            Condition { kind, status, reason, message: message.to_owned() }
+            let status = if problem.is_empty() == (kind == "Ready") {
+                "True"
+            } else {
+                "False"
+            };
+            let (reason, message) = if problem.is_empty() {
+                ("AgentReady", healthy)
+            } else {
+                (reason, problem)
+            };
+            Condition {
+                kind,
+                status,
+                reason,
+                message: message.to_owned(),
+            }
         });
         all.into()
     }

@@ -22,15 +22,28 @@ pub(super) fn is_virtual(node: &Node) -> bool {
 }
 
 /// Whether an agent's Node name is taken by a kubelet, which may not have registered yet.
-pub(super) fn is_kubelets(name: &str, place: Option<&NodeCapacity>, observed: Option<&Node>) -> bool {
+pub(super) fn is_kubelets(
+    name: &str,
+    place: Option<&NodeCapacity>,
+    observed: Option<&Node>,
+) -> bool {
     let paired = place.and_then(|it| it.agent.labels.get(NODE_LABEL));
-    observed.map_or(paired.is_some_and(|it| it == name), |node| !is_virtual(node))
+    observed.map_or(paired.is_some_and(|it| it == name), |node| {
+        !is_virtual(node)
+    })
 }
 
-pub(super) async fn create(shared: &Shared, name: &str, place: &NodeCapacity) -> Result<Node, String> {
+pub(super) async fn create(
+    shared: &Shared,
+    name: &str,
+    place: &NodeCapacity,
+) -> Result<Node, String> {
     let nodes: Api<Node> = Api::all(shared.client.clone());
     let node = serde_json::from_value(created(name, place)).map_err(|error| error.to_string())?;
-    let params = PostParams { field_manager: Some(MANAGER.to_owned()), ..PostParams::default() };
+    let params = PostParams {
+        field_manager: Some(MANAGER.to_owned()),
+        ..PostParams::default()
+    };
     let made = match nodes.create(&params, &node).await {
         Err(kube::Error::Api(answer)) if answer.code == 409 => nodes.get(name).await,
         made => made,
@@ -41,7 +54,13 @@ pub(super) async fn create(shared: &Shared, name: &str, place: &NodeCapacity) ->
     }
     // Not earlier: the pod controller would fail a kubelet's pods, which have no runs.
     shared.nodes.insert(name);
-    for pod in shared.pods.lock().pods().values().filter(|pod| node_of(pod) == Some(name)) {
+    for pod in shared
+        .pods
+        .lock()
+        .pods()
+        .values()
+        .filter(|pod| node_of(pod) == Some(name))
+    {
         shared.queue.add(uid_of(pod).to_owned());
     }
     Ok(made)

@@ -92,7 +92,11 @@ impl<'a> Cluster<'a> {
 
     /// Considers all nodes, and leaves their pod count to the caller.
     pub(crate) fn of_kubelets(self) -> Self {
-        Self { max_pods: usize::MAX, only_virtual: false, ..self }
+        Self {
+            max_pods: usize::MAX,
+            only_virtual: false,
+            ..self
+        }
     }
 
     /// Our nodes on which the scheduler would put a pod with these rules if there were room.

@@ -74,7 +74,8 @@ pub(crate) fn watch(
         if node.labels().contains_key(AGENT) {
             own_node(node);
         }
-        node.annotations_mut().retain(|key, _| key.starts_with(PREFIX));
+        node.annotations_mut()
+            .retain(|key, _| key.starts_with(PREFIX));
         node.status = node.status.take().map(|status| NodeStatus {
             allocatable: status.allocatable,
             conditions: status.conditions,

@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{Container as PodContainer, Pod, PodSpec, PodStatus, ResourceRequirements};
+use k8s_openapi::api::core::v1::{
+    Container as PodContainer, Pod, PodSpec, PodStatus, ResourceRequirements,
+};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use mete_proto::kubelet::HANDLER;
 use mete_sdk::model::container::{GroupEnd, MOST_CONTAINERS, Restart};
@@ -27,8 +29,14 @@ impl Accounted {
         let mut spec = allocated(pod);
         // Only the kubelet counts a resource whose name no device class can have.
         let is_nameable = |name: &String| devices_of(&[(name.clone(), 1)].into()).is_ok();
-        let all = spec.init_containers.iter_mut().flatten().chain(&mut spec.containers);
-        let lists = all.flat_map(|it| &mut it.resources).flat_map(|it| [&mut it.requests, &mut it.limits]);
+        let all = spec
+            .init_containers
+            .iter_mut()
+            .flatten()
+            .chain(&mut spec.containers);
+        let lists = all
+            .flat_map(|it| &mut it.resources)
+            .flat_map(|it| [&mut it.requests, &mut it.limits]);
         for list in lists.chain([&mut spec.overhead]).flatten() {
             list.retain(|name, _| is_nameable(name));
         }
@@ -65,7 +73,9 @@ impl Accounted {
 
     /// A label of the task names the pinned containers, which a resize cannot change.
     pub(crate) fn task(&self) -> TaskSpec {
-        let Some(spec) = &self.0.spec else { return TaskSpec::default() };
+        let Some(spec) = &self.0.spec else {
+            return TaskSpec::default();
+        };
         let own = own_cores(&self.0, spec).unwrap_or_default();
         let names: Vec<&str> = own.keys().map(String::as_str).collect();
         let label = (!own.is_empty()).then(|| (EXCLUSIVE.to_owned(), names.join(",")));
@@ -103,22 +113,37 @@ fn with_cpu(mut shape: Shape) -> Shape {
 }
 
 fn cpu_of(container: &PodContainer) -> MilliCpu {
-    MilliCpu(of_container(container, Of::Requests).remove(CPU).unwrap_or(0).max(2))
+    MilliCpu(
+        of_container(container, Of::Requests)
+            .remove(CPU)
+            .unwrap_or(0)
+            .max(2),
+    )
 }
 
 /// The parts of a pod's spec that decide its resources, with the requests that are in force.
 fn allocated(pod: &Pod) -> PodSpec {
-    let Some(spec) = &pod.spec else { return PodSpec::default() };
+    let Some(spec) = &pod.spec else {
+        return PodSpec::default();
+    };
     let status = pod.status.as_ref();
     let reduce = |container: &PodContainer| {
-        let lists = status.iter().flat_map(|it| [&it.container_statuses, &it.init_container_statuses]);
-        let status = lists.flatten().flatten().find(|it| it.name == container.name);
+        let lists = status
+            .iter()
+            .flat_map(|it| [&it.container_statuses, &it.init_container_statuses]);
+        let status = lists
+            .flatten()
+            .flatten()
+            .find(|it| it.name == container.name);
         let reported = status.map(|it| (&it.allocated_resources, &it.resources));
         PodContainer {
             name: container.name.clone(),
             image: container.image.clone(),
             restart_policy: container.restart_policy.clone(),
-            resources: container.resources.as_ref().map(|it| in_force(it, reported)),
+            resources: container
+                .resources
+                .as_ref()
+                .map(|it| in_force(it, reported)),
             ..PodContainer::default()
         }
     };
@@ -139,14 +164,19 @@ fn in_force(
     reported: Option<(&Option<Quantities>, &Option<ResourceRequirements>)>,
 ) -> ResourceRequirements {
     let mut resources = desired.clone();
-    let Some((allocated, actual)) = reported else { return resources };
+    let Some((allocated, actual)) = reported else {
+        return resources;
+    };
     let actual = actual.as_ref().and_then(|it| it.requests.as_ref());
     if allocated.is_none() && actual.is_none() {
         return resources;
     }
     for (name, request) in resources.requests.iter_mut().flatten() {
         if name == CPU || name == "memory" {
-            let amounts = allocated.iter().chain(actual).filter_map(|list| list.get(name));
+            let amounts = allocated
+                .iter()
+                .chain(actual)
+                .filter_map(|list| list.get(name));
             let max = amounts.max_by_key(|it| milli(it)).cloned();
             *request = max.unwrap_or_else(|| Quantity("0".to_owned()));
         }
@@ -157,15 +187,25 @@ fn in_force(
 fn group(spec: &PodSpec, own: &OwnCores) -> ContainerGroup {
     let container = |one: &PodContainer| Container {
         name: one.name.clone(),
-        image: (one.image.clone().filter(|it| is_printable(it, 256))).unwrap_or_else(|| "-".to_owned()),
+        image: (one.image.clone().filter(|it| is_printable(it, 256)))
+            .unwrap_or_else(|| "-".to_owned()),
         cpu: cpu_of(one),
         cores: own.get(&one.name).copied().unwrap_or(0),
         devices: devices_of(&of_container(one, Of::Requests)).unwrap_or_default(),
-        restart: if is_sidecar(one) { Restart::Always } else { Restart::Never },
+        restart: if is_sidecar(one) {
+            Restart::Always
+        } else {
+            Restart::Never
+        },
         ..Container::default()
     };
     let mut group = ContainerGroup {
-        init: spec.init_containers.iter().flatten().map(container).collect(),
+        init: spec
+            .init_containers
+            .iter()
+            .flatten()
+            .map(container)
+            .collect(),
         containers: spec.containers.iter().map(container).collect(),
         end: GroupEnd::All,
         memory_limit: Some(Bytes::ZERO),
@@ -178,7 +218,9 @@ fn group(spec: &PodSpec, own: &OwnCores) -> ContainerGroup {
         group.init.retain(|it| !is_plain(it));
         group.init.truncate(MOST_CONTAINERS / 2);
         group.containers.sort_by_key(is_plain);
-        group.containers.truncate(MOST_CONTAINERS - group.init.len());
+        group
+            .containers
+            .truncate(MOST_CONTAINERS - group.init.len());
     }
     group
 }
@@ -208,7 +250,9 @@ mod tests {
 
     #[test]
     fn counts_a_resize_only_as_far_as_the_kubelet_has_come() {
-        for (desired, allocated, actual, counted) in [("9", "1", "1", 1), ("2", "2", "1", 2), ("1", "1", "2", 2)] {
+        for (desired, allocated, actual, counted) in
+            [("9", "1", "1", 1), ("2", "2", "1", 2), ("1", "1", "2", 2)]
+        {
             let pod = pod(
                 json!([{ "name": "a", "resources": { "requests": { "cpu": desired } } }]),
                 json!([{ "name": "a", "allocatedResources": { "cpu": allocated },

@@ -69,7 +69,11 @@ pub(crate) fn name_of(pod: &Pod) -> String {
 pub(crate) fn is_copy(pod: &Pod) -> bool {
     let note = |key: &str| pod.metadata.annotations.as_ref()?.get(key);
     // Earlier releases wrote no owner. A Binding adds a condition, and a new pod has none.
-    let is_new = pod.status.iter().flat_map(|it| &it.conditions).all(Vec::is_empty);
+    let is_new = pod
+        .status
+        .iter()
+        .flat_map(|it| &it.conditions)
+        .all(Vec::is_empty);
     note(ATTEMPT).is_some() && note(OWNER).map_or(is_new, |owner| owner != uid_of(pod))
 }
 

@@ -123,7 +123,11 @@ pub(super) fn dns_policy(spec: &PodSpec, node: &NodeInfo) -> Option<&'static str
         "ClusterFirst" => spec.host_network != Some(true),
         _ => false,
     };
-    Some(if is_cluster && !node.cluster_dns.is_empty() { DNS_CLUSTER } else { DNS_NODE })
+    Some(if is_cluster && !node.cluster_dns.is_empty() {
+        DNS_CLUSTER
+    } else {
+        DNS_NODE
+    })
 }
 
 /// The pod's own DNS config, which the agent merges with the node's.

@@ -64,7 +64,9 @@ pub fn status_of(pod: &Pod, told: &StatusInputs<'_>) -> PodStatus {
     };
     let (mut steps, mut containers, mut guests) = statuses(spec, told, &before);
     // In a first run, the annotation can only have been copied from another pod.
-    let run = told.group.and_then(|group| group.run.as_ref()?.run.as_ref());
+    let run = told
+        .group
+        .and_then(|group| group.run.as_ref()?.run.as_ref());
     if told.group.is_some() && run.is_none_or(|run| run.attempt > 1) {
         count_earlier_runs(pod, steps.iter_mut().chain(&mut containers));
     }
@@ -82,7 +84,9 @@ pub fn status_of(pod: &Pod, told: &StatusInputs<'_>) -> PodStatus {
     let (reason, message) = match ending.filter(|_| phase == "Failed" && !was_over) {
         Some(ending) => why(ending),
         // An operator has since allowed what the pod waited for.
-        None if before.reason.as_deref() == Some("Unsupported") => (Some(String::new()), Some(String::new())),
+        None if before.reason.as_deref() == Some("Unsupported") => {
+            (Some(String::new()), Some(String::new()))
+        }
         None => (before.reason.clone(), before.message.clone()),
     };
     let conditions = conditions(pod, spec, told, (&steps, &containers, &phase));

@@ -25,7 +25,10 @@ const SAFE: [&str; 14] = [
 ];
 
 pub(super) fn of(spec: &PodSpec) -> impl Iterator<Item = &Sysctl> {
-    spec.security_context.iter().flat_map(|it| &it.sysctls).flatten()
+    spec.security_context
+        .iter()
+        .flat_map(|it| &it.sysctls)
+        .flatten()
 }
 
 /// If a name's first separator is a slash, slashes and dots have swapped roles.
@@ -42,13 +45,24 @@ pub(super) fn dotted(name: &str) -> String {
 /// Refuses the sysctls that are neither safe nor `allowed`, by name or as `PREFIX*`. The API server
 /// and the runtime refuse those that would change the host.
 pub(crate) fn forbidden_sysctls(pod: &Pod, allowed: &[String]) -> Option<Refusal> {
-    let forbidden = of(pod.spec.as_ref()?).enumerate().filter_map(|(index, sysctl)| {
-        let name = dotted(&sysctl.name);
-        let mut patterns = SAFE.into_iter().map(dotted).chain(allowed.iter().map(|it| dotted(it)));
-        let is_allowed = patterns.any(|it| it.strip_suffix('*').map_or(it == name, |prefix| name.starts_with(prefix)));
-        let why = format!("{name} is unsafe; an operator can allow it with `mete kube start --allow-sysctl`");
-        (!is_allowed).then(|| Obstacle::new(format!("spec.securityContext.sysctls[{index}]"), why))
-    });
+    let forbidden = of(pod.spec.as_ref()?)
+        .enumerate()
+        .filter_map(|(index, sysctl)| {
+            let name = dotted(&sysctl.name);
+            let mut patterns = SAFE
+                .into_iter()
+                .map(dotted)
+                .chain(allowed.iter().map(|it| dotted(it)));
+            let is_allowed = patterns.any(|it| {
+                it.strip_suffix('*')
+                    .map_or(it == name, |prefix| name.starts_with(prefix))
+            });
+            let why = format!(
+                "{name} is unsafe; an operator can allow it with `mete kube start --allow-sysctl`"
+            );
+            (!is_allowed)
+                .then(|| Obstacle::new(format!("spec.securityContext.sysctls[{index}]"), why))
+        });
     let forbidden: Vec<Obstacle> = forbidden.collect();
     (!forbidden.is_empty()).then(|| refusal(forbidden))
 }

@@ -42,7 +42,12 @@ pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
         container.cores = own.get(&container.name).copied().unwrap_or(0);
     }
     let cpu_limit = cpu_limit(spec);
-    if cpu_limit.is_some() && !own.is_empty() && group.lasting().any(|it| it.cores == 0 && it.cpu_limit.is_none()) {
+    if cpu_limit.is_some()
+        && !own.is_empty()
+        && group
+            .lasting()
+            .any(|it| it.cores == 0 && it.cpu_limit.is_none())
+    {
         let why = "is not enforced beside exclusive cores; give each container a CPU limit";
         obstacles.push(Obstacle::new("spec.resources.limits.cpu", why));
     }
@@ -68,14 +73,19 @@ pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
     ];
     let annotations = ANNOTATIONS.map(|key| (key, note(pod, key).map(str::to_owned)));
     let labels = labels.into_iter().chain(annotations);
-    task.run.labels = labels.filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
+    task.run.labels = labels
+        .filter_map(|(key, value)| Some((key.to_owned(), value?)))
+        .collect();
     Ok(task)
 }
 
 /// The pod-level CPU limit, with the pod's overhead.
 fn cpu_limit(spec: &PodSpec) -> Option<MilliCpu> {
     spec.resources.as_ref()?.limits.as_ref()?.get("cpu")?;
-    of_pod(spec, Of::Limits).remove("cpu").filter(|it| *it > 0).map(MilliCpu)
+    of_pod(spec, Of::Limits)
+        .remove("cpu")
+        .filter(|it| *it > 0)
+        .map(MilliCpu)
 }
 
 /// Why none of our nodes can run a pod; `None` if one with room could.

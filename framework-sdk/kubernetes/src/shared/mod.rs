@@ -30,7 +30,9 @@ use crate::error::Refusal;
 use crate::kubelet::{self, PairedAgents};
 use crate::leases::Leases;
 use crate::placement::Watched;
-use crate::pod::fields::{ATTEMPT, ended_attempt, has_run, is_over, is_waiting, namespace_and_name, node_of};
+use crate::pod::fields::{
+    ATTEMPT, ended_attempt, has_run, is_over, is_waiting, namespace_and_name, node_of,
+};
 use crate::pod::{self, Accounted, Obstacle};
 use crate::pod_cache::PodStore;
 use crate::work_queue::WorkQueue;
@@ -116,7 +118,9 @@ impl Shared {
     pub(crate) fn role_for(&self, pod: &Pod) -> &str {
         let is_overhead = self.is_kubelet_mode() && kubelet::is_overhead(&self.config, pod);
         let mapped = self.config.mapped_role(namespace_and_name(pod).0);
-        mapped.filter(|_| !is_overhead).unwrap_or(self.default_role())
+        mapped
+            .filter(|_| !is_overhead)
+            .unwrap_or(self.default_role())
     }
 
     /// Whether a pod is pending for the scheduler that calls the extender.
@@ -135,7 +139,9 @@ impl Shared {
     /// Why none of our nodes can run a pod, whatever room they have.
     pub(crate) fn unsupported(&self, pod: &Pod) -> Option<Refusal> {
         match self.config.mode {
-            Mode::Virtual => pod::unsupported(pod).or_else(|| crate::kubelet::gang::refuse_on_virtual_nodes(pod)).or_else(|| pod::forbidden_sysctls(pod, &self.config.allowed_sysctls)),
+            Mode::Virtual => pod::unsupported(pod)
+                .or_else(|| crate::kubelet::gang::refuse_on_virtual_nodes(pod))
+                .or_else(|| pod::forbidden_sysctls(pod, &self.config.allowed_sysctls)),
             Mode::Kubelet => None,
         }
     }
@@ -204,14 +210,16 @@ impl Shared {
 
     /// Whether a pod on a virtual node needs a grant: others bound it, or its node rebooted.
     pub(crate) fn is_to_admit(&self, pod: &Pod) -> bool {
-        let is_here = !self.is_kubelet_mode() && node_of(pod).is_some_and(|node| self.nodes.contains(node));
+        let is_here =
+            !self.is_kubelet_mode() && node_of(pod).is_some_and(|node| self.nodes.contains(node));
         let is_leaving = pod.metadata.deletion_timestamp.is_some() || is_over(pod);
         is_here && !is_leaving && (!has_run(pod) || ended_attempt(pod).is_some())
     }
 
     /// Whether a request is for an extended resource that is advertised and that no agent has.
     pub(crate) fn is_advertised(&self, want: &DeviceWant) -> bool {
-        (self.is_kubelet_mode() || self.nodes.advertises(&want.class)) && !self.capacity.lock().has_class(&want.class)
+        (self.is_kubelet_mode() || self.nodes.advertises(&want.class))
+            && !self.capacity.lock().has_class(&want.class)
     }
 
     /// Marks the framework as ready if runs and pods are loaded. Called after a pass over the

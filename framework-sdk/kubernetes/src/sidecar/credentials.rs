@@ -68,9 +68,15 @@ impl StoredCredentials {
     /// # Errors
     /// The Secret cannot be used, or the first enrolment fails.
     pub async fn load(&self, config: &Config) -> Result<Option<Credentials>, EnrolError> {
-        let mut secret = self.secrets.get(CREDENTIALS_SECRET).await.map_err(Box::new)?;
+        let mut secret = self
+            .secrets
+            .get(CREDENTIALS_SECRET)
+            .await
+            .map_err(Box::new)?;
         if let Some(token) = self.token().await?
-            && data(&mut secret).get(TOKEN_ID).is_none_or(|it| it.0 != token.id().as_bytes())
+            && data(&mut secret)
+                .get(TOKEN_ID)
+                .is_none_or(|it| it.0 != token.id().as_bytes())
         {
             match Box::pin(self.enrol(&mut secret, token, config)).await {
                 Err(error @ (EnrolError::Join(_) | EnrolError::Token(_)))
@@ -92,26 +98,42 @@ impl StoredCredentials {
         token.transpose().map_err(EnrolError::Token)
     }
 
-    async fn enrol(&self, secret: &mut Secret, mut token: JoinToken, config: &Config) -> Result<(), EnrolError> {
+    async fn enrol(
+        &self,
+        secret: &mut Secret,
+        mut token: JoinToken,
+        config: &Config,
+    ) -> Result<(), EnrolError> {
         let id = ByteString(token.id().into_bytes());
         token.masters.clone_from(&config.session.masters);
         let invitation = Invitation::check(token, MemberKind::Framework).await?;
         if !invitation.profile.privileged {
-            return Err(EnrolError::Token("the token was created without --privileged"));
+            return Err(EnrolError::Token(
+                "the token was created without --privileged",
+            ));
         }
         let fresh = ByteString(pki::generate_key()?.into_bytes());
-        let key = data(secret).entry(NEXT_KEY.to_owned()).or_insert(fresh).clone();
+        let key = data(secret)
+            .entry(NEXT_KEY.to_owned())
+            .or_insert(fresh)
+            .clone();
         self.replace(secret).await?;
         let home = self.home.join("next");
         write(&home, &[(files::KEY.to_owned(), key)].into())?;
         invitation.accept(&config.session.name, &home).await?;
-        secret.data.insert(read(&home)?).insert(TOKEN_ID.to_owned(), id);
+        secret
+            .data
+            .insert(read(&home)?)
+            .insert(TOKEN_ID.to_owned(), id);
         self.replace(secret).await
     }
 
     /// Fails if the Secret has changed since it was read.
     async fn replace(&self, secret: &mut Secret) -> Result<(), EnrolError> {
-        let written = self.secrets.replace(CREDENTIALS_SECRET, &PostParams::default(), secret).await;
+        let written = self
+            .secrets
+            .replace(CREDENTIALS_SECRET, &PostParams::default(), secret)
+            .await;
         *secret = written.map_err(Box::new)?;
         Ok(())
     }
@@ -131,9 +153,15 @@ impl StoredCredentials {
             return Ok(());
         }
         let own = read(&self.home)?;
-        let mut secret = self.secrets.get(CREDENTIALS_SECRET).await.map_err(Box::new)?;
+        let mut secret = self
+            .secrets
+            .get(CREDENTIALS_SECRET)
+            .await
+            .map_err(Box::new)?;
         let stored = data(&mut secret);
-        let is_replaced = stored.get(files::KEY).is_some_and(|it| *it != own[files::KEY]);
+        let is_replaced = stored
+            .get(files::KEY)
+            .is_some_and(|it| *it != own[files::KEY]);
         if is_replaced || own.iter().all(|(name, it)| stored.get(name) == Some(it)) {
             return Ok(());
         }
@@ -155,6 +183,8 @@ fn read(home: &Path) -> io::Result<Data> {
 fn write(home: &Path, data: &Data) -> io::Result<()> {
     let directory = home.join(files::DIRECTORY);
     files::make_private(&directory)?;
-    let mut present = FILES.into_iter().filter_map(|name| data.get_key_value(name));
+    let mut present = FILES
+        .into_iter()
+        .filter_map(|name| data.get_key_value(name));
     present.try_for_each(|(name, it)| fs::write(directory.join(name), &it.0))
 }

@@ -79,8 +79,12 @@ impl Election {
             if leader != suspect {
                 (suspect, since) = (leader, Instant::now());
             } else if let Some(pod) = suspect.take_if(|_| since.elapsed() >= DISCONNECT_TIMEOUT) {
-                tracing::warn!(pod, "the active framework has lost the masters; deleting its pod");
-                if let Err(error) = Box::pin(self.pods.delete(&pod, &DeleteParams::default())).await {
+                tracing::warn!(
+                    pod,
+                    "the active framework has lost the masters; deleting its pod"
+                );
+                if let Err(error) = Box::pin(self.pods.delete(&pod, &DeleteParams::default())).await
+                {
                     tracing::warn!(%error, pod, "cannot delete the pod");
                 }
             }

@@ -25,7 +25,9 @@ fn list(names: &BTreeSet<&str>) -> String {
         let entries = names.iter().map(|name| format!("{name}{suffix}"));
         (length <= MAX_LEN).then(|| entries.collect::<Vec<_>>().join(","))
     };
-    let stems = names.iter().map(|name| name.trim_end_matches(|sign| sign != '-'));
+    let stems = names
+        .iter()
+        .map(|name| name.trim_end_matches(|sign| sign != '-'));
     join(names, "")
         .or_else(|| join(&stems.collect(), "*"))
         .unwrap_or_else(|| "*".to_owned())

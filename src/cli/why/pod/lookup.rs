@@ -61,9 +61,11 @@ async fn ask(framework: &Framework, pod: PodName<'_>) -> Outcome<Known> {
     let answer = why::ask(&framework.service_address, pod.0, pod.1).await;
     answer.map_err(|error| match error {
         Unknown::NoPod => not_found(pod),
-        Unknown::Away(why) => {
-            CliError::new(Code::Unreachable, "the Kubernetes framework does not answer").fact(why)
-        }
+        Unknown::Away(why) => CliError::new(
+            Code::Unreachable,
+            "the Kubernetes framework does not answer",
+        )
+        .fact(why),
     })
 }
 

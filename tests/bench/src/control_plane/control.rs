@@ -174,7 +174,8 @@ impl ControlPlane {
     /// It cannot be started.
     pub fn second_scheduler(&self, extender: &str, name: &str) -> Outcome<LoggedProcess> {
         let kubeconfig = self.kubeconfig().display().to_string();
-        let configuration = manifests::second_scheduler(&format!("http://{extender}"), &kubeconfig, name);
+        let configuration =
+            manifests::second_scheduler(&format!("http://{extender}"), &kubeconfig, name);
         self.spawn_scheduler("second-scheduler.json", configuration)
     }
 

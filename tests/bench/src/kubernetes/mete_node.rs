@@ -11,8 +11,8 @@ use mete_proto::admin::v1::{Filter, Kind, Object, object};
 use mete_proto::{kubelet, virtual_pod};
 
 use crate::control_plane::containers::Containers;
-use crate::control_plane::kubelet::Kubelet;
 use crate::control_plane::control::ControlPlane;
+use crate::control_plane::kubelet::Kubelet;
 use crate::control_plane::own_address;
 use crate::control_plane::process::LoggedProcess;
 use crate::error::{BenchError, Outcome};
@@ -95,7 +95,9 @@ impl MeteNode {
         agent.arg("--containers").arg(runtime.socket());
         let nodes = format!("{}:0", own_address());
         let flags = if let Some(kubelet) = beside {
-            agent.args(["--kubelet", "on", "--kubelet-root-dir"]).arg(kubelet.root());
+            agent
+                .args(["--kubelet", "on", "--kubelet-root-dir"])
+                .arg(kubelet.root());
             agent.arg("--nri-socket").arg(runtime.nri_socket());
             ["--mode", "kubelet"]
         } else {
@@ -115,7 +117,9 @@ impl MeteNode {
         };
         let has_label = |it: &Object| matches!(&it.object, Some(object::Object::Node(it)) if it.labels.contains_key(label));
         let what = format!("node with the label {label}");
-        let waited = node.wait_for(&what, Kind::Node, Filter::default(), has_label).await;
+        let waited = node
+            .wait_for(&what, Kind::Node, Filter::default(), has_label)
+            .await;
         node.check()?;
         waited.map(|()| node)
     }
@@ -127,12 +131,27 @@ impl MeteNode {
             labels: [(virtual_pod::NAME.to_owned(), pod.to_owned())].into(),
             ..Filter::default()
         };
-        self.wait_for(&format!("grant for pod {pod}"), Kind::Task, filter, |_| true).await
+        self.wait_for(&format!("grant for pod {pod}"), Kind::Task, filter, |_| {
+            true
+        })
+        .await
     }
 
-    async fn wait_for(&self, what: &str, kind: Kind, filter: Filter, is_it: impl Fn(&Object) -> bool) -> Outcome {
+    async fn wait_for(
+        &self,
+        what: &str,
+        kind: Kind,
+        filter: Filter,
+        is_it: impl Fn(&Object) -> bool,
+    ) -> Outcome {
         let (client, begun) = (self.masters.client(), Instant::now());
-        while !client.list(kind, filter.clone()).await?.1.iter().any(&is_it) {
+        while !client
+            .list(kind, filter.clone())
+            .await?
+            .1
+            .iter()
+            .any(&is_it)
+        {
             if begun.elapsed() > TIMEOUT {
                 let error = BenchError::new(Code::TimedOut, format!("the masters have no {what}"));
                 return Err(self.agent.with_log(error));

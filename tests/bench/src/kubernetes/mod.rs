@@ -108,7 +108,11 @@ impl Sides {
         let waited = until_ready(&mut plane, KUBELET).await;
         // If it has exited, that error is the more useful one.
         kubelet.check().and(waited)?;
-        Ok(Self { kubelet, containers: [theirs, own], plane })
+        Ok(Self {
+            kubelet,
+            containers: [theirs, own],
+            plane,
+        })
     }
 
     /// Starts what a side needs, and measures the latency of one pod and the rate of `count`.
@@ -116,33 +120,59 @@ impl Sides {
         let (home, extender) = (ScratchDir::make()?, format!("127.0.0.1:{}", free_port()?));
         let (plane, [theirs, own]) = (&mut self.plane, &self.containers);
         let (is_virtual, is_shared) = (side == Side::Virtual, side == Side::Shared);
-        let (node, runtime) = if is_virtual { (METE, own) } else { (KUBELET, theirs) };
+        let (node, runtime) = if is_virtual {
+            (METE, own)
+        } else {
+            (KUBELET, theirs)
+        };
         let mut mete = None;
         if side != Side::Kubelet {
             let beside = is_shared.then_some(&self.kubelet);
-            mete = Some(MeteNode::start(plane, home.path(), (node, runtime), beside, &extender).await?);
+            mete = Some(
+                MeteNode::start(plane, home.path(), (node, runtime), beside, &extender).await?,
+            );
         }
         let _default = plane.scheduler(is_virtual.then_some(&extender))?;
-        let _second = is_shared.then(|| plane.second_scheduler(&extender, METE)).transpose()?;
+        let _second = is_shared
+            .then(|| plane.second_scheduler(&extender, METE))
+            .transpose()?;
         let scheduler = if is_shared { METE } else { "default-scheduler" };
-        let load = |count| Load { node, scheduler, count, mete: mete.as_ref() };
+        let load = |count| Load {
+            node,
+            scheduler,
+            count,
+            mete: mete.as_ref(),
+        };
         let measured = async {
             until_ready(plane, node).await?;
             load(count.min(WARM_UP_PODS)).measure(plane).await?;
             let starts = load(1).measure(plane).await?.starts;
-            Ok(Measured { starts, ..load(count).measure(plane).await? })
+            Ok(Measured {
+                starts,
+                ..load(count).measure(plane).await?
+            })
         };
         let measured = Box::pin(measured).await;
         self.kubelet.check()?;
         mete.map_or(Ok(()), |mut mete| mete.check())?;
-        plane.kubectl(&["delete", "node", METE, "--ignore-not-found"]).await?;
+        plane
+            .kubectl(&["delete", "node", METE, "--ignore-not-found"])
+            .await?;
         measured
     }
 }
 
 async fn until_ready(plane: &mut ControlPlane, node: &str) -> Outcome {
-    let ready = ["wait", "--for=condition=Ready", "--timeout=5s", "node", node];
-    plane.until(&format!("node {node} to be ready"), &ready).await
+    let ready = [
+        "wait",
+        "--for=condition=Ready",
+        "--timeout=5s",
+        "node",
+        node,
+    ];
+    plane
+        .until(&format!("node {node} to be ready"), &ready)
+        .await
 }
 
 async fn measure(programs: Programs, home: &Path, size: &Kubernetes) -> Outcome<Figures> {
@@ -157,7 +187,10 @@ async fn measure(programs: Programs, home: &Path, size: &Kubernetes) -> Outcome<
     for round in 1..=size.rounds {
         for &(at, (side, name)) in &order {
             let measured = Box::pin(sides.turn(side, size.pods)).await?;
-            note(&format!("round {round}: {:.2} pods/s on {name}", measured.rate));
+            note(&format!(
+                "round {round}: {:.2} pods/s on {name}",
+                measured.rate
+            ));
             starts[at].extend(measured.starts);
             rates[at].push(measured.rate);
         }

@@ -14,8 +14,9 @@ fn run() {
     let command = variable("COMMAND").expect("METE_BED_COMMAND");
     let words = variable("OPTIONS").unwrap_or_default();
     let kubernetes = variable("KUBERNETES").unwrap_or_else(|_| "kubernetes".to_owned());
-    let (kube_flags, words): (Vec<_>, Vec<_>) =
-        words.split_whitespace().partition(|it| it.starts_with("--"));
+    let (kube_flags, words): (Vec<_>, Vec<_>) = words
+        .split_whitespace()
+        .partition(|it| it.starts_with("--"));
     let mut options = Options {
         services: true,
         kube_flags: &kube_flags,

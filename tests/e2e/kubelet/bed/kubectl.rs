@@ -69,8 +69,14 @@ impl Bed {
 
     /// Creates a namespace unless it exists, and waits until it admits pods.
     pub(crate) fn namespace(&self, name: &str) {
-        self.apply(format!("apiVersion: v1\nkind: Namespace\nmetadata: {{name: {name}}}"));
-        self.until(&format!("-n {name} serviceaccount/default"), "to exist", |_| true);
+        self.apply(format!(
+            "apiVersion: v1\nkind: Namespace\nmetadata: {{name: {name}}}"
+        ));
+        self.until(
+            &format!("-n {name} serviceaccount/default"),
+            "to exist",
+            |_| true,
+        );
     }
 
     /// Creates a PersistentVolume of the class `local`, in `/var/lib/volumes/NAME` on a node.

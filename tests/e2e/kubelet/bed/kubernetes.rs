@@ -38,7 +38,8 @@ impl Bed {
             self.spawn(&node, &format!("containerd-{node}"), &["containerd"]);
         }
         for node in self.nodes() {
-            self.site.wait_for_log(&format!("containerd-{node}"), "successfully booted");
+            self.site
+                .wait_for_log(&format!("containerd-{node}"), "successfully booted");
             self.start_kubelet(&node, options.kubelet_settings);
         }
         self.import(&pack_busybox(self.site.root(), "busybox"));
@@ -59,7 +60,10 @@ impl Bed {
         };
         let lines = KUBELET_SETTINGS.lines().filter(is_kept).chain([overrides]);
         let machine = self.machine(node);
-        machine.write("/var/lib/kubelet/config.yaml", &lines.collect::<Vec<_>>().join("\n"));
+        machine.write(
+            "/var/lib/kubelet/config.yaml",
+            &lines.collect::<Vec<_>>().join("\n"),
+        );
         let command = [
             "kubelet",
             "--config=/var/lib/kubelet/config.yaml",
@@ -124,7 +128,8 @@ disable = {disables_nri}
     );
     machine.write("/etc/containerd/config.toml", &settings);
     let subnet = format!("10.244.{}.0/24", machine.number);
-    let addresses = json!({ "type": "host-local", "subnet": subnet, "routes": [{ "dst": "0.0.0.0/0" }] });
+    let addresses =
+        json!({ "type": "host-local", "subnet": subnet, "routes": [{ "dst": "0.0.0.0/0" }] });
     let network = json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [
         { "type": "ptp", "ipam": addresses },
         { "type": "portmap", "capabilities": { "portMappings": true } },

@@ -13,13 +13,24 @@ impl Bed {
     /// Starts the master, an agent on each node and the batch framework.
     pub(crate) fn start_mete(&mut self) {
         let (state, address) = (self.site.arg("master"), format!("{CONTROL}:7443"));
-        let mut init = vec!["master", "init", "--state-dir", &state, "--advertise", &address];
+        let mut init = vec![
+            "master",
+            "init",
+            "--state-dir",
+            &state,
+            "--advertise",
+            &address,
+        ];
         init.extend(self.is_secure.then_some("--secure"));
         let tokens = self.site.json(&init).one()["tokens"].clone();
         self.site.set_address(&address);
         self.place_mete(DESK, CONTROL, Some("master"));
         self.place_mete("master", CONTROL, None);
-        self.serve("master", &["master", "start", "--state-dir", &state], &address);
+        self.serve(
+            "master",
+            &["master", "start", "--state-dir", &state],
+            &address,
+        );
         self.site.wait_for_master();
         for role in ["batch", "kubernetes"] {
             self.site.until_done(&["quota", "set", role]);
@@ -35,10 +46,18 @@ impl Bed {
             let mut start = vec!["agent", "start", "--state-dir", &state, "--name", &name];
             start.extend(["--view=host", "--kubelet=on"]);
             start.extend(flags.iter().map(String::as_str));
-            self.serve(&node, &start, &format!("{}:7444", self.machine(&node).address()));
+            self.serve(
+                &node,
+                &start,
+                &format!("{}:7444", self.machine(&node).address()),
+            );
         }
         self.join_framework("batch", tokens["framework"].as_str());
-        self.serve("batch", &["batch", "start", "--role", "batch"], &format!("{CONTROL}:7445"));
+        self.serve(
+            "batch",
+            &["batch", "start", "--role", "batch"],
+            &format!("{CONTROL}:7445"),
+        );
         for node in self.nodes() {
             self.site.wait_for_agent(&node);
         }
@@ -61,7 +80,10 @@ impl Bed {
         let kubeconfig = self.account_kubeconfig();
         self.join_framework("kube", token.as_deref());
         let start = ["kube", "start", "--mode=kubelet", "--listen", EXTENDER];
-        self.site.spawn("kube", &[&start[..], &["--kubeconfig", &kubeconfig], flags].concat());
+        self.site.spawn(
+            "kube",
+            &[&start[..], &["--kubeconfig", &kubeconfig], flags].concat(),
+        );
         self.start_scheduler(&kubeconfig);
         self.site.wait_for_log("kube", "kube serves");
         if let Some((namespace, _)) = mappings.first() {
@@ -105,7 +127,9 @@ impl Bed {
     fn start_scheduler(&mut self, kubeconfig: &str) {
         let admin = self.site.arg("plane/admin");
         let extender = match self.is_secure {
-            true => format!("https://{EXTENDER} --scheduler-certificate {admin}.crt --scheduler-key {admin}.key"),
+            true => format!(
+                "https://{EXTENDER} --scheduler-certificate {admin}.crt --scheduler-key {admin}.key"
+            ),
             false => format!("http://{EXTENDER}"),
         };
         let configuration = self.site.cli(&format!(
@@ -137,7 +161,15 @@ impl Bed {
 
 /// The values of the `--namespace` flags.
 fn namespace_mappings<'a>(flags: &[&'a str]) -> Vec<(&'a str, &'a str)> {
-    let separate = flags.windows(2).filter(|it| it[0] == "--namespace").map(|it| it[1]);
-    let joined = flags.iter().filter_map(|it| it.strip_prefix("--namespace="));
-    separate.chain(joined).filter_map(|it| it.split_once('=')).collect()
+    let separate = flags
+        .windows(2)
+        .filter(|it| it[0] == "--namespace")
+        .map(|it| it[1]);
+    let joined = flags
+        .iter()
+        .filter_map(|it| it.strip_prefix("--namespace="));
+    separate
+        .chain(joined)
+        .filter_map(|it| it.split_once('='))
+        .collect()
 }

@@ -219,7 +219,11 @@ fn install_programs(site: &Site, options: &Options<'_>) -> Option<()> {
     ];
     if options.services {
         let has_proxy = tool_path(options.kubernetes).join("kube-proxy").exists();
-        let proxy = if has_proxy { options.kubernetes } else { "conformance" };
+        let proxy = if has_proxy {
+            options.kubernetes
+        } else {
+            "conformance"
+        };
         wanted.extend([(proxy, "kube-proxy"), ("coredns/bin", "coredns")]);
     }
     for (directory, names) in wanted {
@@ -230,7 +234,12 @@ fn install_programs(site: &Site, options: &Options<'_>) -> Option<()> {
     }
     // A build must not replace mete under a running cluster.
     let built = std::env::var("METE_BED_BINARY").unwrap_or_else(|_| METE.to_owned());
-    let copy = ["-c", r#"ln -L "$0" "$1" || cp "$0" "$1""#, &built, &site.arg("bin/mete")];
+    let copy = [
+        "-c",
+        r#"ln -L "$0" "$1" || cp "$0" "$1""#,
+        &built,
+        &site.arg("bin/mete"),
+    ];
     end_of(site, std::process::Command::new("sh"), &copy, None).done();
     Some(())
 }

@@ -41,7 +41,9 @@ pub(super) fn gpu_pod(name: &str, scheduler: &str, resources: Value) -> Value {
 
 /// Polls slowly enough to leave the cluster its CPU time.
 pub(super) fn poll<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
-    within(TIMEOUT, what, || check().inspect_err(|_| std::thread::sleep(Duration::from_millis(500))))
+    within(TIMEOUT, what, || {
+        check().inspect_err(|_| std::thread::sleep(Duration::from_millis(500)))
+    })
 }
 
 impl Fixture {
@@ -59,7 +61,10 @@ impl Fixture {
         let libraries = "/etc/ld.so.cache";
         std::fs::copy(libraries, bed.node_path("n1", libraries)).expect("writable");
         bed.sh("n1", &format!("mkdir -m 777 {REPORTS}")).done();
-        Some(Self { bed, _gpus: (gpus, site) })
+        Some(Self {
+            bed,
+            _gpus: (gpus, site),
+        })
     }
 
     /// Starts NVIDIA's plugin with a directory below `/var/lib/kubelet` as its plugin directory.
@@ -69,13 +74,18 @@ impl Fixture {
              exec {} --driver-root-ctr-path=/ --pass-device-specs",
             tool_path(PLUGIN).display()
         );
-        self.bed.spawn("n1", name, &["unshare", "--mount", "sh", "-ec", &script]);
+        self.bed
+            .spawn("n1", name, &["unshare", "--mount", "sh", "-ec", &script]);
     }
 
     /// Returns the job's id.
     pub(super) fn submit(&self, name: &str, gpus: usize) -> String {
         let submit = format!("submit --name={name} --cpus=0.1 --memory=32MiB --gpus={gpus}");
-        self.bed.site.sh(&submit, &format!("{}; sleep 10000", script(name))).done().to_string()
+        self.bed
+            .site
+            .sh(&submit, &format!("{}; sleep 10000", script(name)))
+            .done()
+            .to_string()
     }
 
     /// The UUIDs of a started workload's GPUs. Panics if another workload had one of them.
@@ -83,35 +93,55 @@ impl Fixture {
         let text = std::fs::read_to_string(self.bed.node_path("n1", REPORTS).join(name)).ok()?;
         let index = |line: &str| MINORS.iter().position(|minor| line.parse() == Ok(*minor));
         let uuids: Option<_> = text.lines().map(|line| index(line).map(uuid)).collect();
-        assert!(uuids.is_some() && !text.is_empty(), "{name} has no GPU of its own: {text}");
+        assert!(
+            uuids.is_some() && !text.is_empty(),
+            "{name} has no GPU of its own: {text}"
+        );
         uuids
     }
 
     pub(super) fn started(&self, name: &str) -> Vec<String> {
-        poll(&format!("{name} to start"), || self.report(name).ok_or_else(String::new))
+        poll(&format!("{name} to start"), || {
+            self.report(name).ok_or_else(String::new)
+        })
     }
 
     /// Waits for a pod to start, and checks that its task in the ledger has the GPU that it sees.
     pub(super) fn assert_granted(&self, name: &str) {
         let seen = self.started(name);
-        let uid = self.bed.kubectl(&format!("get pod {name} -o jsonpath={{.metadata.uid}}"));
-        let task = self.bed.site.json(&["task", "show", &uid]).one().to_string();
-        assert!(seen.len() == 1 && task.contains(&seen[0]), "{name} sees {seen:?}: {task}");
+        let uid = self
+            .bed
+            .kubectl(&format!("get pod {name} -o jsonpath={{.metadata.uid}}"));
+        let task = self
+            .bed
+            .site
+            .json(&["task", "show", &uid])
+            .one()
+            .to_string();
+        assert!(
+            seen.len() == 1 && task.contains(&seen[0]),
+            "{name} sees {seen:?}: {task}"
+        );
     }
 
     /// Waits until this many of the agent's devices with `text` in their id are healthy.
     pub(super) fn wait_for_devices(&self, text: &str, count: usize) {
         poll(&format!("{count} devices with {text}"), || {
-            let node = self.bed.site.json(&["node", "show", &self.bed.site.node("n1")]);
+            let node = self
+                .bed
+                .site
+                .json(&["node", "show", &self.bed.site.node("n1")]);
             let all = &node.one()["devices"];
             let found = all.as_array().into_iter().flatten();
-            let found = found.filter(|it| it["healthy"] == true && it["id"].to_string().contains(text));
+            let found =
+                found.filter(|it| it["healthy"] == true && it["id"].to_string().contains(text));
             holds(found.count() == count, || all.to_string())
         });
     }
 
     pub(super) fn wait_for_allocatable(&self, count: &str) {
         let has = |node: &Value| node["status"]["allocatable"][GPU] == count;
-        self.bed.until("node/n1", &format!("to have {count} GPUs"), has);
+        self.bed
+            .until("node/n1", &format!("to have {count} GPUs"), has);
     }
 }

@@ -87,12 +87,19 @@ fn run_on(cluster: Cluster, args: &Args) -> Result<Tally> {
     fs::create_dir(&attempt)?;
     let earlier = reports::outcomes(&directory)?;
     let passed = earlier.iter().filter(|(_, failure)| failure.is_none());
-    fs::write(attempt.join("skip"), pattern(passed.map(|(spec, _)| spec.as_str())))?;
+    fs::write(
+        attempt.join("skip"),
+        pattern(passed.map(|(spec, _)| spec.as_str())),
+    )?;
     fs::write(attempt.join("focus"), focus(cluster, args)?)?;
     run_suite(cluster, args, &attempt)?;
 
     let outcomes = reports::outcomes(&directory)?;
-    ensure!(!outcomes.is_empty(), "no spec ran; see {}", attempt.display());
+    ensure!(
+        !outcomes.is_empty(),
+        "no spec ran; see {}",
+        attempt.display()
+    );
     let mut tally = Tally::default();
     for (spec, failure) in &outcomes {
         match failure {
@@ -131,7 +138,10 @@ fn run_suite(cluster: Cluster, args: &Args, reports: &Path) -> Result<()> {
     Tool::Go("containerd").install()?;
     Tool::COREDNS.install()?;
     test.arg("kubelet::bed::command::run");
-    process::run(test.env("METE_BED_COMMAND", script).env("METE_BED_OPTIONS", options))
+    process::run(
+        test.env("METE_BED_COMMAND", script)
+            .env("METE_BED_OPTIONS", options),
+    )
 }
 
 /// The names of all conformance specs.

@@ -15,7 +15,11 @@ pub(super) type Outcomes = BTreeMap<String, Option<String>>;
 fn read_attempts(directory: &Path, file: &str) -> Result<Vec<String>> {
     let paths = std::fs::read_dir(directory)?.map(|entry| Ok(entry?.path().join(file)));
     let paths = paths.collect::<Result<BTreeSet<_>>>()?;
-    paths.iter().filter(|path| path.exists()).map(|path| read(path)).collect()
+    paths
+        .iter()
+        .filter(|path| path.exists())
+        .map(|path| read(path))
+        .collect()
 }
 
 /// The latest outcome of each spec.
@@ -43,7 +47,10 @@ pub(super) fn count_granted_pods(directory: &Path) -> Result<usize> {
         match change.split('|').collect::<Vec<_>>()[..] {
             [pod, owner, "", _, _] if owner != "DaemonSet" => drop(pending.insert(pod)),
             [pod, _, _, scheduler, grant] if pending.remove(pod) => {
-                ensure!(scheduler == "mete" && !grant.is_empty(), "a pod bypassed mete: {change}");
+                ensure!(
+                    scheduler == "mete" && !grant.is_empty(),
+                    "a pod bypassed mete: {change}"
+                );
                 granted += 1;
             }
             _ => {}
@@ -74,7 +81,10 @@ mod tests {
             r#"<s><testcase name="[It] a"><skipped/></testcase><testcase name="[It] b"/></s>"#,
         ];
         let outcomes = outcomes(attempts("serial/junit_01.xml", &reports).path());
-        assert_eq!(outcomes.expect("valid"), [("a".into(), None), ("b".into(), None)].into());
+        assert_eq!(
+            outcomes.expect("valid"),
+            [("a".into(), None), ("b".into(), None)].into()
+        );
     }
 
     #[test]

@@ -83,11 +83,16 @@ impl Table {
             let Row { results, reason } = self.0.entry(spec.clone()).or_default();
             let has_passed = results[cluster as usize] == PASSED;
             let is_explained = reason.contains(&format!("{}: ", cluster.name()));
-            let must_pass = has_passed || (results[Cluster::Kubelet as usize] == PASSED && !is_explained);
+            let must_pass =
+                has_passed || (results[Cluster::Kubelet as usize] == PASSED && !is_explained);
             if failure.is_some() && must_pass && cluster != Cluster::Kubelet {
                 regressions.push(spec.clone());
             }
-            let result = if has_passed || failure.is_none() { PASSED } else { FAILED };
+            let result = if has_passed || failure.is_none() {
+                PASSED
+            } else {
+                FAILED
+            };
             result.clone_into(&mut results[cluster as usize]);
             if *results == [PASSED; 3] {
                 reason.clear();
@@ -119,7 +124,8 @@ mod tests {
             removed,passed,passed,passed,";
         let mut table = Table::read(&text(before)).expect("a table");
         table.set_specs(["a", "b", "c", "d", "e"].map(str::to_owned).into());
-        let outcomes = ["a", "b", "c", "d"].map(|it| (it.to_owned(), (it != "b").then(String::new)));
+        let outcomes =
+            ["a", "b", "c", "d"].map(|it| (it.to_owned(), (it != "b").then(String::new)));
         assert_eq!(table.record(Cluster::Shared, &outcomes.into()), ["a", "c"]);
         let after = "a,failed,passed,passed,\nb,passed,passed,passed,\n\
             c,passed,failed,failed,virtual: why\nd,passed,failed,passed,shared: why\n\

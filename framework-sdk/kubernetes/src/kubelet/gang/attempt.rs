@@ -49,45 +49,92 @@ fn live_run(shared: &Shared, uid: &str) -> Option<RunInfo> {
 impl Attempt {
     pub(super) fn new(members: &[Member], nodes: Vec<String>) -> Self {
         let places = members.iter().zip(nodes).map(|(member, node)| {
-            (uid_of(&member.pod).to_owned(), Place { node, claim: ClaimId::new(&member.claim).ok() })
+            (
+                uid_of(&member.pod).to_owned(),
+                Place {
+                    node,
+                    claim: ClaimId::new(&member.claim).ok(),
+                },
+            )
         });
-        Self { places: places.collect(), phase: Phase::Planned, progress: (0, Instant::now()) }
+        Self {
+            places: places.collect(),
+            phase: Phase::Planned,
+            progress: (0, Instant::now()),
+        }
     }
 
     /// The attempt of an earlier process, if pending pods have grants.
     pub(super) fn recover(shared: &Shared, pending: &[Arc<Pod>]) -> Option<Self> {
         let places = pending.iter().filter_map(|pod| {
             let info = live_run(shared, uid_of(pod))?;
-            Some((uid_of(pod).to_owned(), Place { node: node_of_run(&info)?, claim: info.claim }))
+            Some((
+                uid_of(pod).to_owned(),
+                Place {
+                    node: node_of_run(&info)?,
+                    claim: info.claim,
+                },
+            ))
         });
         let places: BTreeMap<_, _> = places.collect();
-        (!places.is_empty()).then(|| Self { places, phase: Phase::Granted, progress: (0, Instant::now()) })
+        (!places.is_empty()).then(|| Self {
+            places,
+            phase: Phase::Granted,
+            progress: (0, Instant::now()),
+        })
     }
 
     pub(super) fn claims(&self) -> impl Iterator<Item = String> {
-        self.places.values().flat_map(|it| &it.claim).map(ToString::to_string)
+        self.places
+            .values()
+            .flat_map(|it| &it.claim)
+            .map(ToString::to_string)
     }
 
     pub(super) fn verdict(&self, uid: &str) -> Option<Verdict> {
         let node = self.places.get(uid)?.node.clone();
-        Some(if self.phase == Phase::Binding { Verdict::Bind(node) } else { Verdict::Assemble(node) })
+        Some(if self.phase == Phase::Binding {
+            Verdict::Bind(node)
+        } else {
+            Verdict::Assemble(node)
+        })
     }
 
     /// Takes the next steps for a gang that lacks `missing` members.
     ///
     /// # Errors
     /// The attempt must be aborted.
-    pub(super) async fn advance(&mut self, shared: &Shared, pending: &[Arc<Pod>], missing: usize) -> Result<(), Refusal> {
-        let own = pending.iter().filter_map(|pod| Some((&**pod, self.places.get(uid_of(pod))?)));
+    pub(super) async fn advance(
+        &mut self,
+        shared: &Shared,
+        pending: &[Arc<Pod>],
+        missing: usize,
+    ) -> Result<(), Refusal> {
+        let own = pending
+            .iter()
+            .filter_map(|pod| Some((&**pod, self.places.get(uid_of(pod))?)));
         let own: Vec<(&Pod, &Place)> = own.collect();
-        let has_lost_its_grant = |pod| self.phase != Phase::Planned && live_run(shared, uid_of(pod)).is_none();
+        let has_lost_its_grant =
+            |pod| self.phase != Phase::Planned && live_run(shared, uid_of(pod)).is_none();
         // Once Bindings are under way, the rest follow, and a lost member is replaced later.
-        let is_short = own.len() < if self.phase == Phase::Binding { 1 } else { missing };
+        let is_short = own.len()
+            < if self.phase == Phase::Binding {
+                1
+            } else {
+                missing
+            };
         if is_short {
-            return Err(Refusal::new(Code::GangBelowMinimum, "one of its pods is gone"));
+            return Err(Refusal::new(
+                Code::GangBelowMinimum,
+                "one of its pods is gone",
+            ));
         }
         if let Some((pod, place)) = own.iter().find(|(pod, _)| has_lost_its_grant(pod)) {
-            let why = format!("pod {} lost its grant on {}", namespace_and_name(pod).1, place.node);
+            let why = format!(
+                "pod {} lost its grant on {}",
+                namespace_and_name(pod).1,
+                place.node
+            );
             return Err(Refusal::new(Code::AlreadyTerminal, why));
         }
         let is_at_barrier = |pod: &Pod| shared.kubelet.gangs.is_at_barrier(uid_of(pod));
@@ -96,7 +143,9 @@ impl Attempt {
             self.progress = (arrived, Instant::now());
         }
         // The scheduler chooses the devices of ResourceClaims just before it binds.
-        if self.phase == Phase::Planned && (arrived == own.len() || !own.iter().any(|(pod, _)| has_claims(shared, pod))) {
+        if self.phase == Phase::Planned
+            && (arrived == own.len() || !own.iter().any(|(pod, _)| has_claims(shared, pod)))
+        {
             grant(shared, &own).await?;
             self.phase = Phase::Granted;
         }
@@ -107,18 +156,27 @@ impl Attempt {
                 "the scheduler did not bind it".to_owned()
             } else if arrived < own.len() {
                 return None;
-            } else if live_run(shared, uid_of(pod)).is_none_or(|it| it.phase != TaskPhase::Running) {
+            } else if live_run(shared, uid_of(pod)).is_none_or(|it| it.phase != TaskPhase::Running)
+            {
                 "the agent did not confirm its grant".to_owned()
             } else {
                 let admitted = assume(shared, pod, &place.node);
                 shared.kubelet.pending.release(uid_of(pod));
                 admitted.err()?.message
             };
-            Some(format!("pod {} on {}: {why}", namespace_and_name(pod).1, place.node))
+            Some(format!(
+                "pod {} on {}: {why}",
+                namespace_and_name(pod).1,
+                place.node
+            ))
         };
         match own.iter().find_map(obstacle) {
-            None if arrived == own.len() => (self.phase, self.progress.1) = (Phase::Binding, Instant::now()),
-            Some(why) if self.progress.1.elapsed() > PROGRESS_TIMEOUT => return Err(Refusal::new(Code::TimedOut, why)),
+            None if arrived == own.len() => {
+                (self.phase, self.progress.1) = (Phase::Binding, Instant::now())
+            }
+            Some(why) if self.progress.1.elapsed() > PROGRESS_TIMEOUT => {
+                return Err(Refusal::new(Code::TimedOut, why));
+            }
             None | Some(_) => {}
         }
         Ok(())
@@ -129,7 +187,10 @@ impl Attempt {
         for uid in self.places.keys() {
             let _one_at_a_time = shared.grants.lock(uid).await;
             shared.kubelet.usage.lock().remove_unbound(uid);
-            let is_bound = shared.pods.get(uid).is_some_and(|pod| node_of(&pod).is_some());
+            let is_bound = shared
+                .pods
+                .get(uid)
+                .is_some_and(|pod| node_of(&pod).is_some());
             if let Some(info) = live_run(shared, uid).filter(|_| !is_bound) {
                 release(shared, &info.run, "its gang could not start").await;
             }
@@ -152,18 +213,35 @@ async fn grant(shared: &Shared, members: &[(&Pod, &Place)]) -> Result<(), Refusa
     granted
 }
 
-async fn send_grant(shared: &Shared, members: &[(&Pod, &Place)], reserved: &mut Vec<RunId>) -> Result<(), Refusal> {
+async fn send_grant(
+    shared: &Shared,
+    members: &[(&Pod, &Place)],
+    reserved: &mut Vec<RunId>,
+) -> Result<(), Refusal> {
     let mut grant = Grant::new(members.first().map_or("", |(pod, _)| shared.role_for(pod)))?;
     for (pod, Place { node, claim }) in members {
         let (mut run, ending) = shared.runs.run_of(uid_of(pod))?;
         run.attempt = run.attempt.saturating_add(ending.is_some().into());
         let chosen = chosen(shared, pod, node).await?;
         let launch = launch_of(shared, pod, &run, node).await?;
-        let spot = shared.capacity.lock().take_for(claim.as_ref(), &run, node, &chosen.shape, &chosen.devices)?;
+        let spot = shared.capacity.lock().take_for(
+            claim.as_ref(),
+            &run,
+            node,
+            &chosen.shape,
+            &chosen.devices,
+        )?;
         shared.runs.attempted(&run);
         reserved.push(run);
         grant = grant.launch(spot, claim.clone(), launch);
     }
-    let refusals = shared.session.grant(grant).await?.into_iter().filter_map(|it| it.outcome.err());
-    refusals.min_by_key(|why| why.is(Code::NotAlone)).map_or(Ok(()), |why| Err(why.into()))
+    let refusals = shared
+        .session
+        .grant(grant)
+        .await?
+        .into_iter()
+        .filter_map(|it| it.outcome.err());
+    refusals
+        .min_by_key(|why| why.is(Code::NotAlone))
+        .map_or(Ok(()), |why| Err(why.into()))
 }

@@ -64,7 +64,11 @@ impl Gate {
     pub(crate) fn holds(&self, pod: &Pod) -> bool {
         node_of(pod).is_none()
             && Group::of(pod).is_some()
-            && self.members.lock().get(uid_of(pod)).is_none_or(|it| it.verdict != Verdict::Alone)
+            && self
+                .members
+                .lock()
+                .get(uid_of(pod))
+                .is_none_or(|it| it.verdict != Verdict::Alone)
     }
 
     /// Answers a filter call; `None` for a pod that is scheduled alone.
@@ -80,9 +84,10 @@ impl Gate {
             Some(Verdict::Alone) => return None,
             None => (None, undecided(&group)),
             Some(Verdict::Wait(why)) => (None, why.clone()),
-            Some(Verdict::Assemble(node) | Verdict::Bind(node)) => {
-                (Some(node.as_str()), group.refusal(Code::Constrained, format!("has this pod's place on {node}")))
-            }
+            Some(Verdict::Assemble(node) | Verdict::Bind(node)) => (
+                Some(node.as_str()),
+                group.refusal(Code::Constrained, format!("has this pod's place on {node}")),
+            ),
         };
         let others = names.iter().filter(|name| passes != Some(**name));
         Some(others.map(|name| (*name, why.clone())).collect())
@@ -99,7 +104,9 @@ impl Gate {
             let published = self.published.notified();
             {
                 let mut members = self.members.lock();
-                let member = members.get_mut(uid_of(pod)).ok_or_else(|| undecided(&group))?;
+                let member = members
+                    .get_mut(uid_of(pod))
+                    .ok_or_else(|| undecided(&group))?;
                 match &member.verdict {
                     Verdict::Alone => return Ok(()),
                     Verdict::Bind(own) if own == node => return Ok(()),
@@ -109,7 +116,10 @@ impl Gate {
                 }
                 member.is_at_barrier = tokio::time::Instant::now() < deadline;
                 if !member.is_at_barrier {
-                    return Err(group.refusal(Code::GangBelowMinimum, "waits until all its pods can be bound"));
+                    return Err(group.refusal(
+                        Code::GangBelowMinimum,
+                        "waits until all its pods can be bound",
+                    ));
                 }
             }
             self.changed.notify_one();
@@ -119,11 +129,17 @@ impl Gate {
 
     /// Whether a pod is part of an attempt, which releases its grant if it fails.
     pub(crate) fn is_starting(&self, uid: &str) -> bool {
-        self.members.lock().get(uid).is_some_and(|it| matches!(it.verdict, Verdict::Assemble(_) | Verdict::Bind(_)))
+        self.members
+            .lock()
+            .get(uid)
+            .is_some_and(|it| matches!(it.verdict, Verdict::Assemble(_) | Verdict::Bind(_)))
     }
 
     pub(super) fn is_at_barrier(&self, uid: &str) -> bool {
-        self.members.lock().get(uid).is_some_and(|it| it.is_at_barrier)
+        self.members
+            .lock()
+            .get(uid)
+            .is_some_and(|it| it.is_at_barrier)
     }
 
     /// Replaces all verdicts. Returns the UIDs of the pods that the scheduler should retry.
@@ -135,13 +151,20 @@ impl Gate {
                 Some(same) if same.verdict == verdict => same,
                 old => Member {
                     needs_retry: !matches!(verdict, Verdict::Bind(_)),
-                    retried: old.filter(|_| matches!(verdict, Verdict::Wait(_))).and_then(|it| it.retried),
+                    retried: old
+                        .filter(|_| matches!(verdict, Verdict::Wait(_)))
+                        .and_then(|it| it.retried),
                     is_at_barrier: false,
                     verdict,
                 },
             };
-            let is_awaited = matches!(member.verdict, Verdict::Assemble(_)) && !member.is_at_barrier;
-            if (member.needs_retry || is_awaited) && member.retried.is_none_or(|at| at.elapsed() > RETRY_INTERVAL) {
+            let is_awaited =
+                matches!(member.verdict, Verdict::Assemble(_)) && !member.is_at_barrier;
+            if (member.needs_retry || is_awaited)
+                && member
+                    .retried
+                    .is_none_or(|at| at.elapsed() > RETRY_INTERVAL)
+            {
                 (member.needs_retry, member.retried) = (false, Some(Instant::now()));
                 retry.push(uid.clone());
             }

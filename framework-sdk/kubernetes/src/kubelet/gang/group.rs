@@ -56,18 +56,31 @@ pub(crate) fn refuse_on_virtual_nodes(pod: &Pod) -> Option<Refusal> {
 }
 
 fn setting<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
-    pod.labels().get(key).map(String::as_str).or_else(|| note(pod, key))
+    pod.labels()
+        .get(key)
+        .map(String::as_str)
+        .or_else(|| note(pod, key))
 }
 
 impl Group {
     pub(crate) fn of(pod: &Pod) -> Option<Self> {
-        let native = pod.spec.as_ref().and_then(|it| it.scheduling_group.as_ref()?.pod_group_name.as_deref());
+        let native = pod
+            .spec
+            .as_ref()
+            .and_then(|it| it.scheduling_group.as_ref()?.pod_group_name.as_deref());
         let (source, name) = match native {
             _ if has_gang_labels(pod) => (Source::Labels, setting(pod, NAME).unwrap_or_default()),
             Some(name) => (Source::Native, name),
-            None => (Source::Coscheduling, setting(pod, COSCHEDULING).filter(|it| !it.is_empty())?),
+            None => (
+                Source::Coscheduling,
+                setting(pod, COSCHEDULING).filter(|it| !it.is_empty())?,
+            ),
         };
-        Some(Self { namespace: namespace_and_name(pod).0.to_owned(), name: name.to_owned(), source })
+        Some(Self {
+            namespace: namespace_and_name(pod).0.to_owned(),
+            name: name.to_owned(),
+            source,
+        })
     }
 
     /// The start of the names of its claims.
@@ -82,7 +95,10 @@ impl Group {
 
     fn min_of_labels(&self, pods: &[Arc<Pod>]) -> Result<usize, Refusal> {
         if self.name.is_empty() {
-            return Err(Refusal::new(Code::Invalid, format!("the label {NAME} must name the pod's gang")));
+            return Err(Refusal::new(
+                Code::Invalid,
+                format!("the label {NAME} must name the pod's gang"),
+            ));
         }
         let mut first = None;
         for pod in pods {
@@ -93,35 +109,65 @@ impl Group {
             })?;
             let (min, other) = *first.get_or_insert((size, name));
             if min != size {
-                return Err(self.refusal(Code::Invalid, format!("has {SIZE}={min} on pod {other} but {size} on pod {name}")));
+                return Err(self.refusal(
+                    Code::Invalid,
+                    format!("has {SIZE}={min} on pod {other} but {size} on pod {name}"),
+                ));
             }
         }
         Ok(first.map_or(1, |(min, _)| min))
     }
 
     fn min_of_spec(&self, spec: &Value) -> Result<usize, Refusal> {
-        let unsupported = ["/parentCompositePodGroupName", "/schedulingConstraints/topology"];
+        let unsupported = [
+            "/parentCompositePodGroupName",
+            "/schedulingConstraints/topology",
+        ];
         if let Some(field) = unsupported.iter().find(|it| spec.pointer(it).is_some()) {
-            let text = format!("uses spec{} in its PodGroup, which mete does not support", field.replace('/', "."));
+            let text = format!(
+                "uses spec{} in its PodGroup, which mete does not support",
+                field.replace('/', ".")
+            );
             return Err(self.refusal(Code::Unsupported, text));
         }
-        let min = spec.pointer("/schedulingPolicy/gang/minCount").or(spec.get("minMember"));
+        let min = spec
+            .pointer("/schedulingPolicy/gang/minCount")
+            .or(spec.get("minMember"));
         let min = usize::try_from(min.and_then(Value::as_u64).unwrap_or(1)).ok();
-        min.filter(|min| *min <= MAX_SIZE).ok_or_else(|| self.refusal(Code::Unsupported, format!("has a minimum above {MAX_SIZE} pods")))
+        min.filter(|min| *min <= MAX_SIZE).ok_or_else(|| {
+            self.refusal(
+                Code::Unsupported,
+                format!("has a minimum above {MAX_SIZE} pods"),
+            )
+        })
     }
 
     /// Reads the PodGroup in the first of these versions that the cluster serves.
-    async fn fetch_min(&self, client: &Client, api: &str, versions: &[&str]) -> Result<usize, Refusal> {
+    async fn fetch_min(
+        &self,
+        client: &Client,
+        api: &str,
+        versions: &[&str],
+    ) -> Result<usize, Refusal> {
         for version in versions {
             let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(api, version, "PodGroup"));
-            let groups = Api::<DynamicObject>::namespaced_with(client.clone(), &self.namespace, &resource);
+            let groups =
+                Api::<DynamicObject>::namespaced_with(client.clone(), &self.namespace, &resource);
             match groups.get(&self.name).await {
                 Ok(found) => return self.min_of_spec(&found.data["spec"]),
                 Err(kube::Error::Api(answer)) if answer.code == 404 => {}
-                Err(error) => return Err(self.refusal(Code::Busy, format!("has a PodGroup that cannot be read: {error}"))),
+                Err(error) => {
+                    return Err(self.refusal(
+                        Code::Busy,
+                        format!("has a PodGroup that cannot be read: {error}"),
+                    ));
+                }
             }
         }
-        Err(self.refusal(Code::NotFound, format!("waits for its PodGroup ({api}) to be created")))
+        Err(self.refusal(
+            Code::NotFound,
+            format!("waits for its PodGroup ({api}) to be created"),
+        ))
     }
 }
 
@@ -130,7 +176,12 @@ impl Group {
 pub(super) struct Minimums(BTreeMap<Group, (Instant, Result<usize, Refusal>)>);
 
 impl Minimums {
-    pub(super) async fn get(&mut self, client: &Client, group: &Group, pending: &[Arc<Pod>]) -> Result<usize, Refusal> {
+    pub(super) async fn get(
+        &mut self,
+        client: &Client,
+        group: &Group,
+        pending: &[Arc<Pod>],
+    ) -> Result<usize, Refusal> {
         self.0.retain(|_, (at, _)| at.elapsed() < MAX_AGE);
         if let Some((_, min)) = self.0.get(group) {
             return min.clone();
@@ -150,13 +201,23 @@ impl Minimums {
 /// of its owner, such as a Job's last completions, but not for a new gang of the same name.
 pub(super) fn started(members: &[Arc<Pod>]) -> usize {
     let pending = members.iter().filter(|pod| is_waiting(pod));
-    let owners: Vec<_> = pending.flat_map(|pod| pod.owner_references()).map(|it| &it.uid).collect();
+    let owners: Vec<_> = pending
+        .flat_map(|pod| pod.owner_references())
+        .map(|it| &it.uid)
+        .collect();
     let has_done_its_part = |pod: &Pod| {
         pod.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Succeeded")
-            && pod.owner_references().iter().any(|it| owners.contains(&&it.uid))
+            && pod
+                .owner_references()
+                .iter()
+                .any(|it| owners.contains(&&it.uid))
     };
-    let bound = members.iter().filter(|pod| node_of(pod).is_some() && pod.metadata.deletion_timestamp.is_none());
-    bound.filter(|pod| !is_over(pod) || has_done_its_part(pod)).count()
+    let bound = members
+        .iter()
+        .filter(|pod| node_of(pod).is_some() && pod.metadata.deletion_timestamp.is_none());
+    bound
+        .filter(|pod| !is_over(pod) || has_done_its_part(pod))
+        .count()
 }
 
 #[cfg(test)]
@@ -172,23 +233,39 @@ mod tests {
     #[test]
     fn rejects_missing_and_conflicting_labels() {
         let min = |labels: &[Value]| {
-            let pods: Vec<_> = labels.iter().map(|it| pod(json!({ "metadata": { "labels": it } }))).collect();
-            Group::of(&pods[0]).expect("a group").min_of_labels(&pods).ok()
+            let pods: Vec<_> = labels
+                .iter()
+                .map(|it| pod(json!({ "metadata": { "labels": it } })))
+                .collect();
+            Group::of(&pods[0])
+                .expect("a group")
+                .min_of_labels(&pods)
+                .ok()
         };
         let sized = |size: &str| json!({ NAME: "a", SIZE: size });
         assert_eq!(min(&[sized("2"), sized("2")]), Some(2));
         assert_eq!(min(&[sized("2"), sized("3")]), None);
-        for bad in [sized("0"), sized("10001"), json!({ NAME: "a" }), json!({ SIZE: "2" })] {
+        for bad in [
+            sized("0"),
+            sized("10001"),
+            json!({ NAME: "a" }),
+            json!({ SIZE: "2" }),
+        ] {
             assert_eq!(min(&[bad]), None);
         }
     }
 
     #[test]
     fn reads_both_kinds_of_pod_group() {
-        let group = Group::of(&pod(json!({ "metadata": { "labels": { COSCHEDULING: "a" } } })));
+        let group = Group::of(&pod(
+            json!({ "metadata": { "labels": { COSCHEDULING: "a" } } }),
+        ));
         let min = |spec| group.as_ref().expect("a group").min_of_spec(&spec).ok();
         assert_eq!(min(json!({ "minMember": 3 })), Some(3));
-        assert_eq!(min(json!({ "schedulingPolicy": { "gang": { "minCount": 4 } } })), Some(4));
+        assert_eq!(
+            min(json!({ "schedulingPolicy": { "gang": { "minCount": 4 } } })),
+            Some(4)
+        );
         assert_eq!(min(json!({ "schedulingPolicy": { "basic": {} } })), Some(1));
         assert_eq!(min(json!({ "parentCompositePodGroupName": "b" })), None);
     }

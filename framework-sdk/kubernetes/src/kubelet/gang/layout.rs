@@ -26,42 +26,52 @@ fn first_fit<B: Clone>(
     take: impl Fn(&Member, &mut (String, B), &[&Member]) -> bool,
 ) -> Option<Vec<String>> {
     let interact = members.iter().any(|it| depends_on_other_pods(&it.pod));
-    (0..bins.len()).step_by(bins.len().div_ceil(MAX_STARTS).max(1)).find_map(|start| {
-        let (mut bins, mut assumed) = (bins.to_vec(), Vec::new());
-        bins.rotate_left(start);
-        let mut placed: BTreeMap<String, Vec<&Member>> = BTreeMap::new();
-        let nodes = members.iter().map(|member| {
-            let mut find = |allows: &dyn Fn(&str) -> bool| {
-                let mut open = bins.iter_mut().filter(|(node, _)| member.nodes.contains_key(node) && allows(node));
-                open.find_map(|bin| {
-                    let others = placed.get(&bin.0).map(Vec::as_slice).unwrap_or_default();
-                    take(member, bin, others).then(|| bin.0.clone())
-                })
-            };
-            let node = if interact {
-                let node = with_cluster(shared, &assumed, |cluster| {
-                    let (eligible, _) = cluster.eligible(&member.request.rules);
-                    find(&|node| eligible.contains(node))
-                })?;
-                assumed.push(bound_to(&member.pod, &node));
-                node
-            } else {
-                find(&|_| true)?
-            };
-            placed.entry(node.clone()).or_default().push(member);
-            Some(node)
-        });
-        nodes.collect()
-    })
+    (0..bins.len())
+        .step_by(bins.len().div_ceil(MAX_STARTS).max(1))
+        .find_map(|start| {
+            let (mut bins, mut assumed) = (bins.to_vec(), Vec::new());
+            bins.rotate_left(start);
+            let mut placed: BTreeMap<String, Vec<&Member>> = BTreeMap::new();
+            let nodes = members.iter().map(|member| {
+                let mut find = |allows: &dyn Fn(&str) -> bool| {
+                    let mut open = bins
+                        .iter_mut()
+                        .filter(|(node, _)| member.nodes.contains_key(node) && allows(node));
+                    open.find_map(|bin| {
+                        let others = placed.get(&bin.0).map(Vec::as_slice).unwrap_or_default();
+                        take(member, bin, others).then(|| bin.0.clone())
+                    })
+                };
+                let node = if interact {
+                    let node = with_cluster(shared, &assumed, |cluster| {
+                        let (eligible, _) = cluster.eligible(&member.request.rules);
+                        find(&|node| eligible.contains(node))
+                    })?;
+                    assumed.push(bound_to(&member.pod, &node));
+                    node
+                } else {
+                    find(&|_| true)?
+                };
+                placed.entry(node.clone()).or_default().push(member);
+                Some(node)
+            });
+            nodes.collect()
+        })
 }
 
 /// The layout if the ledger's resources were unlimited; `None` if preemption cannot help.
 pub(super) fn densest(shared: &Shared, members: &[Member]) -> Option<Vec<String>> {
     let slots: BTreeMap<&String, &u64> = members.iter().flat_map(|it| it.nodes.iter()).collect();
-    let mut bins: Vec<_> = slots.into_iter().map(|(node, slots)| (node.clone(), *slots)).collect();
+    let mut bins: Vec<_> = slots
+        .into_iter()
+        .map(|(node, slots)| (node.clone(), *slots))
+        .collect();
     bins.sort_by_key(|(_, slots)| Reverse(*slots));
     first_fit(shared, members, &bins, |member, (node, _), others| {
-        let equal: u64 = others.iter().map(|it| u64::from(it.claim == member.claim)).sum();
+        let equal: u64 = others
+            .iter()
+            .map(|it| u64::from(it.claim == member.claim))
+            .sum();
         member.nodes.get(node).is_some_and(|slots| equal < *slots)
     })
 }
@@ -79,11 +89,23 @@ pub(super) fn on_offers(shared: &Shared, members: &[Member]) -> Option<Vec<Strin
     let mut bins = Vec::new();
     let capacity = shared.capacity.lock();
     for (node, place) in capacity.nodes() {
-        let pool = |claim, left| (node.clone(), Pool { agent: Arc::clone(&place.agent), claim, left });
+        let pool = |claim, left| {
+            (
+                node.clone(),
+                Pool {
+                    agent: Arc::clone(&place.agent),
+                    claim,
+                    left,
+                },
+            )
+        };
         let mut free = place.room.clone();
         for offer in capacity.offers().filter(|it| it.agent == place.agent.agent) {
             free.saturating_subtract(&offer.resources);
-            bins.push(pool(offer.claim.as_ref().map(ToString::to_string), offer.resources.clone()));
+            bins.push(pool(
+                offer.claim.as_ref().map(ToString::to_string),
+                offer.resources.clone(),
+            ));
         }
         bins.push(pool(None, free));
     }
@@ -92,11 +114,26 @@ pub(super) fn on_offers(shared: &Shared, members: &[Member]) -> Option<Vec<Strin
     let watched = shared.watched.get()?;
     first_fit(shared, members, &bins, |member, (name, pool), others| {
         let requested = |resource: &str| {
-            let own = others.iter().filter_map(|it| it.needs.requests.get(resource).copied());
-            own.fold(shared.kubelet.usage.lock().requested(name, resource).staying, u64::saturating_add)
+            let own = others
+                .iter()
+                .filter_map(|it| it.needs.requests.get(resource).copied());
+            own.fold(
+                shared
+                    .kubelet
+                    .usage
+                    .lock()
+                    .requested(name, resource)
+                    .staying,
+                u64::saturating_add,
+            )
         };
-        pool.claim.as_ref().is_none_or(|claim| *claim == member.claim)
-            && watched.node(name).is_some_and(|node| member.needs.admit(&node, &pool.agent, requested).is_ok())
-            && fit_on(&member.shape, &pool.left, pool.agent.topology.as_deref()).is_ok_and(|part| pool.left.subtract(&part).is_ok())
+        pool.claim
+            .as_ref()
+            .is_none_or(|claim| *claim == member.claim)
+            && watched
+                .node(name)
+                .is_some_and(|node| member.needs.admit(&node, &pool.agent, requested).is_ok())
+            && fit_on(&member.shape, &pool.left, pool.agent.topology.as_deref())
+                .is_ok_and(|part| pool.left.subtract(&part).is_ok())
     })
 }

@@ -42,7 +42,9 @@ const MAX_CONCURRENT: usize = 16;
 
 /// Whether a run was granted as part of a gang's minimum.
 pub(crate) fn is_gang_run(info: &RunInfo) -> bool {
-    info.claim.as_ref().is_some_and(|it| it.as_str().starts_with(CLAIM_PREFIX))
+    info.claim
+        .as_ref()
+        .is_some_and(|it| it.as_str().starts_with(CLAIM_PREFIX))
 }
 
 /// Whether another attempt would probably fail in the same way.
@@ -65,20 +67,33 @@ impl Gang {
     ///
     /// # Errors
     /// Why the gang waits.
-    async fn step(&mut self, shared: &Shared, group: &Group, pending: &[Arc<Pod>], missing: usize) -> Result<(), Refusal> {
+    async fn step(
+        &mut self,
+        shared: &Shared,
+        group: &Group,
+        pending: &[Arc<Pod>],
+        missing: usize,
+    ) -> Result<(), Refusal> {
         self.claims.clear();
         self.failure.take_if(|(_, at)| at.elapsed() > BACKOFF);
         if let Some((why, _)) = self.failure.as_ref().filter(|(why, _)| needs_backoff(why)) {
             return Err(why.clone());
         }
-        let mut attempt = match self.attempt.take().or_else(|| Attempt::recover(shared, pending)) {
+        let mut attempt = match self
+            .attempt
+            .take()
+            .or_else(|| Attempt::recover(shared, pending))
+        {
             Some(attempt) => attempt,
             None => self.claim(shared, group, pending, missing).await?,
         };
         self.claims = attempt.claims().collect();
         if let Err(why) = attempt.advance(shared, pending, missing).await {
             attempt.abort(shared).await;
-            let why = group.refusal(why.code.unwrap_or(Code::Unknown), format!("could not start and will try again ({why})"));
+            let why = group.refusal(
+                why.code.unwrap_or(Code::Unknown),
+                format!("could not start and will try again ({why})"),
+            );
             if needs_backoff(&why) {
                 self.failure = Some((why.clone(), Instant::now()));
             }
@@ -89,26 +104,54 @@ impl Gang {
     }
 
     /// Declares the gang's claims, and plans an attempt once all of them have offers.
-    async fn claim(&mut self, shared: &Shared, group: &Group, pending: &[Arc<Pod>], missing: usize) -> Result<Attempt, Refusal> {
+    async fn claim(
+        &mut self,
+        shared: &Shared,
+        group: &Group,
+        pending: &[Arc<Pod>],
+        missing: usize,
+    ) -> Result<Attempt, Refusal> {
         if pending.len() < missing {
-            let text = format!("waits for {} more of its pods to be created or ungated", missing - pending.len());
+            let text = format!(
+                "waits for {} more of its pods to be created or ungated",
+                missing - pending.len()
+            );
             return Err(group.refusal(Code::GangBelowMinimum, text));
         }
-        let members = with_cluster(shared, &[], |cluster| sets::choose(shared, cluster, group, pending, missing))?;
-        if !members.iter().map(|it| shared.role_for(&it.pod)).is_sorted_by(|a, b| a == b) {
+        let members = with_cluster(shared, &[], |cluster| {
+            sets::choose(shared, cluster, group, pending, missing)
+        })?;
+        if !members
+            .iter()
+            .map(|it| shared.role_for(&it.pod))
+            .is_sorted_by(|a, b| a == b)
+        {
             return Err(group.refusal(Code::Invalid, "mixes node overhead with other pods"));
         }
         let no_layout = |nodes: &str| {
             let rules = "affinity, spread constraints, host ports or extended resources";
-            group.refusal(Code::Constrained, format!("cannot place {missing} pods on {nodes}, because of their {rules}"))
+            group.refusal(
+                Code::Constrained,
+                format!("cannot place {missing} pods on {nodes}, because of their {rules}"),
+            )
         };
-        let densest = layout::densest(shared, &members).ok_or_else(|| no_layout("the cluster's nodes"))?;
+        let densest =
+            layout::densest(shared, &members).ok_or_else(|| no_layout("the cluster's nodes"))?;
         sets::declare(shared, &members, &densest).await?;
         let sizes = sets::sizes(&members);
         self.claims = sizes.keys().map(|id| (*id).to_owned()).collect();
-        let offered = |id: &str| shared.capacity.lock().offers().filter(|it| it.claim.iter().any(|claim| claim.as_str() == id)).map(|it| it.slots).sum::<u32>();
+        let offered = |id: &str| {
+            shared
+                .capacity
+                .lock()
+                .offers()
+                .filter(|it| it.claim.iter().any(|claim| claim.as_str() == id))
+                .map(|it| it.slots)
+                .sum::<u32>()
+        };
         if sizes.iter().any(|(id, size)| offered(id) < *size) {
-            let text = format!("waits for room for {missing} of its pods at once; see `mete why pod`");
+            let text =
+                format!("waits for room for {missing} of its pods at once; see `mete why pod`");
             let earlier = self.failure.as_ref().map(|(why, _)| why.clone());
             return Err(earlier.unwrap_or_else(|| group.refusal(Code::GangBelowMinimum, text)));
         }
@@ -123,9 +166,19 @@ impl Gang {
 
     async fn decline(&self, shared: &Shared, why: &str) {
         let is_own = |claim: &str| self.claims.iter().any(|it| it == claim);
-        let offers: Vec<_> = shared.capacity.lock().offers().filter(|it| it.claim.iter().any(|id| is_own(id.as_str()))).map(|it| it.id).collect();
+        let offers: Vec<_> = shared
+            .capacity
+            .lock()
+            .offers()
+            .filter(|it| it.claim.iter().any(|id| is_own(id.as_str())))
+            .map(|it| it.id)
+            .collect();
         shared.capacity.lock().withdraw(&offers);
-        if let Err(error) = shared.session.decline(&offers, why, Refuse::For(BACKOFF)).await {
+        if let Err(error) = shared
+            .session
+            .decline(&offers, why, Refuse::For(BACKOFF))
+            .await
+        {
             tracing::debug!(%error, "cannot decline a gang's offers; they will expire");
         }
     }
@@ -153,21 +206,34 @@ impl Controller {
             if pods.is_empty() {
                 continue;
             }
-            pods.sort_by_cached_key(|pod| (Reverse(pod.spec.as_ref().and_then(|it| it.priority)), pod.creation_timestamp(), pod.name_any()));
+            pods.sort_by_cached_key(|pod| {
+                (
+                    Reverse(pod.spec.as_ref().and_then(|it| it.priority)),
+                    pod.creation_timestamp(),
+                    pod.name_any(),
+                )
+            });
             let common = match self.minimums.get(&shared.client, &group, &pods).await {
                 Err(why) => Verdict::Wait(why),
                 Ok(min) if min <= started.max(1) => Verdict::Alone,
                 Ok(min) => {
                     let mut gang = before.remove(&group).unwrap_or_default();
-                    let why = Box::pin(gang.step(shared, &group, &pods, min - started)).await.err();
+                    let why = Box::pin(gang.step(shared, &group, &pods, min - started))
+                        .await
+                        .err();
                     self.gangs.insert(group.clone(), gang);
-                    Verdict::Wait(why.unwrap_or_else(|| group.refusal(Code::GangBelowMinimum, "starts its minimum before this pod")))
+                    Verdict::Wait(why.unwrap_or_else(|| {
+                        group.refusal(Code::GangBelowMinimum, "starts its minimum before this pod")
+                    }))
                 }
             };
             let attempt = self.gangs.get(&group).and_then(|it| it.attempt.as_ref());
             verdicts.extend(pods.iter().map(|pod| {
                 let own = attempt.and_then(|it| it.verdict(uid_of(pod)));
-                (uid_of(pod).to_owned(), own.unwrap_or_else(|| common.clone()))
+                (
+                    uid_of(pod).to_owned(),
+                    own.unwrap_or_else(|| common.clone()),
+                )
             }));
         }
         for gang in before.into_values() {
@@ -193,7 +259,11 @@ pub(super) async fn run(shared: &Arc<Shared>) {
             shared.requests.notify();
             tokio::spawn(retry(Arc::clone(shared), uids));
         }
-        let wanted: BTreeSet<String> = controller.gangs.values().flat_map(|it| it.claims.clone()).collect();
+        let wanted: BTreeSet<String> = controller
+            .gangs
+            .values()
+            .flat_map(|it| it.claims.clone())
+            .collect();
         if has_recovered && let Err(error) = sets::retire(shared, &wanted).await {
             tracing::warn!(%error, "cannot withdraw a gang's claim; retrying");
         }
@@ -211,5 +281,7 @@ async fn retry(shared: Arc<Shared>, uids: Vec<String>) {
             shared.kubelet.gangs.retry_failed(&uid);
         }
     };
-    stream::iter(uids).for_each_concurrent(MAX_CONCURRENT, one).await;
+    stream::iter(uids)
+        .for_each_concurrent(MAX_CONCURRENT, one)
+        .await;
 }

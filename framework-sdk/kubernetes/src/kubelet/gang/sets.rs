@@ -34,30 +34,60 @@ pub(super) struct Member {
 }
 
 /// The first `count` of the pending pods that have a node, the most constrained first.
-pub(super) fn choose(shared: &Shared, cluster: &Cluster<'_>, group: &Group, pending: &[Arc<Pod>], count: usize) -> Result<Vec<Member>, Refusal> {
+pub(super) fn choose(
+    shared: &Shared,
+    cluster: &Cluster<'_>,
+    group: &Group,
+    pending: &[Arc<Pod>],
+    count: usize,
+) -> Result<Vec<Member>, Refusal> {
     let (mut members, mut obstacle) = (Vec::new(), None);
     let mut nodes_by_request = BTreeMap::new();
     for pod in pending {
         let member = Needs::of(shared, pod).and_then(|needs| {
-            let shape = demand_of(shared, pod).ok_or_else(|| Refusal::new(Code::NotFound, "a ResourceClaim is missing"))?;
+            let shape = demand_of(shared, pod)
+                .ok_or_else(|| Refusal::new(Code::NotFound, "a ResourceClaim is missing"))?;
             let request = current_request(shared, pod, &shape);
             let candidates = shared.kubelet.pending.candidates(pod);
             let key = (request.id.clone(), candidates.is_some());
             let nodes = Arc::clone(nodes_by_request.entry(key).or_insert_with(|| {
-                let (mut nodes, (eligible, _)) = (slots(shared, &[uid_of(pod)]), cluster.eligible(&request.rules));
+                let (mut nodes, (eligible, _)) = (
+                    slots(shared, &[uid_of(pod)]),
+                    cluster.eligible(&request.rules),
+                );
                 nodes.retain(|node, _| eligible.contains(node.as_str()));
                 Arc::new(nodes)
             }));
             if nodes.is_empty() {
-                let names: Vec<&str> = candidates.iter().flat_map(|it| it.first()).map(String::as_str).collect();
-                let why = check(shared, uid_of(pod), &needs, &names).into_values().next();
-                return Err(why.unwrap_or_else(|| Refusal::new(Code::Constrained, "the scheduler has found no node for it")));
+                let names: Vec<&str> = candidates
+                    .iter()
+                    .flat_map(|it| it.first())
+                    .map(String::as_str)
+                    .collect();
+                let why = check(shared, uid_of(pod), &needs, &names)
+                    .into_values()
+                    .next();
+                return Err(why.unwrap_or_else(|| {
+                    Refusal::new(Code::Constrained, "the scheduler has found no node for it")
+                }));
             }
-            Ok(Member { pod: Arc::clone(pod), needs, shape, request, nodes, claim: String::new() })
+            Ok(Member {
+                pod: Arc::clone(pod),
+                needs,
+                shape,
+                request,
+                nodes,
+                claim: String::new(),
+            })
         });
         match member {
             Ok(member) => members.push(member),
-            Err(why) => obstacle = obstacle.or(Some(format!("waits for pod {} ({why})", namespace_and_name(pod).1))),
+            Err(why) => {
+                obstacle = obstacle.or(Some(format!(
+                    "waits for pod {} ({why})",
+                    namespace_and_name(pod).1
+                )))
+            }
         }
         if members.len() == count {
             name_sets(group, &mut members)?;
@@ -74,22 +104,37 @@ fn name_sets(group: &Group, members: &mut [Member]) -> Result<(), Refusal> {
     for by_nodes in [true, false] {
         let mut sets: Vec<&Member> = Vec::new();
         let names = members.iter().map(|member| {
-            let is_same = |it: &&Member| it.request.claim == member.request.claim && (!by_nodes || it.nodes.keys().eq(member.nodes.keys()));
+            let is_same = |it: &&Member| {
+                it.request.claim == member.request.claim
+                    && (!by_nodes || it.nodes.keys().eq(member.nodes.keys()))
+            };
             if !sets.iter().any(is_same) {
                 sets.push(member);
             }
             // Named by shape, so that a replacement joins the claim of the running members.
-            let index = sets.iter().filter(|it| it.shape == member.shape).position(is_same);
+            let index = sets
+                .iter()
+                .filter(|it| it.shape == member.shape)
+                .position(is_same);
             let key = serde_json::to_string(&(&member.shape, index)).unwrap_or_default();
             format!("{}{:016x}", group.claim_prefix(), hash(&key))
         });
         let names: Vec<String> = names.collect();
         if sets.len() <= Sets::MOST {
-            members.iter_mut().zip(names).for_each(|(member, name)| member.claim = name);
+            members
+                .iter_mut()
+                .zip(names)
+                .for_each(|(member, name)| member.claim = name);
             return Ok(());
         }
     }
-    Err(group.refusal(Code::Unsupported, format!("has pods of more than {} different sizes or priorities", Sets::MOST)))
+    Err(group.refusal(
+        Code::Unsupported,
+        format!(
+            "has pods of more than {} different sizes or priorities",
+            Sets::MOST
+        ),
+    ))
 }
 
 /// The number of members in each set.
@@ -107,25 +152,46 @@ fn tally<T: Ord>(items: impl Iterator<Item = T>) -> BTreeMap<T, u32> {
 pub(super) fn live_runs(shared: &Shared) -> BTreeMap<String, u32> {
     let mut runs = Vec::new();
     shared.session.for_each_run(|info| {
-        let claim = info.claim.as_ref().filter(|it| it.as_str().starts_with(CLAIM_PREFIX));
+        let claim = info
+            .claim
+            .as_ref()
+            .filter(|it| it.as_str().starts_with(CLAIM_PREFIX));
         let is_live = info.phase != TaskPhase::Finishing && !info.phase.is_terminal();
-        runs.extend(claim.filter(|_| is_live).map(|claim| (info.run.clone(), claim.to_string())));
+        runs.extend(
+            claim
+                .filter(|_| is_live)
+                .map(|claim| (info.run.clone(), claim.to_string())),
+        );
     });
-    tally(runs.into_iter().filter(|(run, _)| !shared.runs.is_released(run)).map(|(_, claim)| claim))
+    tally(
+        runs.into_iter()
+            .filter(|(run, _)| !shared.runs.is_released(run))
+            .map(|(_, claim)| claim),
+    )
 }
 
 /// Declares the sets. `densest` is each member's node if resources were unlimited.
-pub(super) async fn declare(shared: &Shared, members: &[Member], densest: &[String]) -> Result<(), Refusal> {
+pub(super) async fn declare(
+    shared: &Shared,
+    members: &[Member],
+    densest: &[String],
+) -> Result<(), Refusal> {
     let (sizes, live) = (sizes(members), live_runs(shared));
     let ids: Vec<&str> = sizes.keys().copied().collect();
     let claims = sizes.iter().map(|(&id, &size)| {
         let own = members.iter().zip(densest).filter(|(it, _)| it.claim == id);
-        let nodes = own.clone().flat_map(|(it, _)| it.nodes.keys()).map(String::as_str).collect();
+        let nodes = own
+            .clone()
+            .flat_map(|(it, _)| it.nodes.keys())
+            .map(String::as_str)
+            .collect();
         let launched = shared.session.claim(id).map_or(0, |it| it.launched);
         let running = live.get(id).map_or(0, |live| launched.min(*live));
         let claim = claim_on(shared, &own.clone().next()?.0.request, &nodes)?;
         let mut claim = claim.count(launched + size).together(running + size);
-        let per_node = tally(own.clone().map(|(_, node)| node)).into_values().max()?;
+        let per_node = tally(own.clone().map(|(_, node)| node))
+            .into_values()
+            .max()?;
         if per_node < size && running == 0 {
             claim = claim.spread(&format!("node:{per_node}"));
         }
@@ -134,7 +200,9 @@ pub(super) async fn declare(shared: &Shared, members: &[Member], densest: &[Stri
         }
         Some((id, name_pods(claim, own.map(|(it, _)| &*it.pod))))
     });
-    let claims: Vec<_> = claims.collect::<Option<_>>().ok_or(crate::capacity::Obstacle::Away)?;
+    let claims: Vec<_> = claims
+        .collect::<Option<_>>()
+        .ok_or(crate::capacity::Obstacle::Away)?;
     let declared = shared.session.want_all(claims).await;
     declared.map_err(|error| Refusal::new(error.code().unwrap_or(Code::Invalid), error))
 }
@@ -148,7 +216,10 @@ pub(super) async fn retire(shared: &Shared, wanted: &BTreeSet<String>) -> mete_s
         if !id.starts_with(CLAIM_PREFIX) || wanted.contains(id) {
             continue;
         }
-        if !live.get_or_insert_with(|| live_runs(shared)).contains_key(id) {
+        if !live
+            .get_or_insert_with(|| live_runs(shared))
+            .contains_key(id)
+        {
             shared.session.withdraw([id]).await?;
         } else if info.remaining() > 0 {
             let idle = Claim::from_shape(info.claim.shape.clone()).role(info.claim.role.as_str());

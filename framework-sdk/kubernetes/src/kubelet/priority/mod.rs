@@ -44,19 +44,34 @@ pub(super) async fn run(shared: &Shared) {
     let mut proposed = BTreeSet::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let pods = shared.pods.lock().pods().values().cloned().collect::<Vec<_>>();
-        let (pending, others): (Vec<_>, Vec<_>) = pods.into_iter().partition(|pod| shared.is_ours(pod));
+        let pods = shared
+            .pods
+            .lock()
+            .pods()
+            .values()
+            .cloned()
+            .collect::<Vec<_>>();
+        let (pending, others): (Vec<_>, Vec<_>) =
+            pods.into_iter().partition(|pod| shared.is_ours(pod));
         if shared.kubelet.nominations.prune(&pending) {
             shared.requests.notify();
         }
         let mut roles: BTreeMap<&str, Vec<Arc<Pod>>> = BTreeMap::new();
         for pod in pending.iter().filter(|pod| may_preempt(shared, pod)) {
-            roles.entry(shared.role_for(pod)).or_default().push(Arc::clone(pod));
+            roles
+                .entry(shared.role_for(pod))
+                .or_default()
+                .push(Arc::clone(pod));
         }
         let before = std::mem::take(&mut proposed);
         for (role, preemptors) in roles {
-            let bound = others.iter().filter(|pod| node_of(pod).is_some() && !is_over(pod) && !is_overhead(&shared.config, pod));
-            let bound: Vec<_> = bound.filter(|pod| shared.role_for(pod) == role).cloned().collect();
+            let bound = others.iter().filter(|pod| {
+                node_of(pod).is_some() && !is_over(pod) && !is_overhead(&shared.config, pod)
+            });
+            let bound: Vec<_> = bound
+                .filter(|pod| shared.role_for(pod) == role)
+                .cloned()
+                .collect();
             match pass(shared, preemptors, &bound, &before).await {
                 Ok(plans) => proposed.extend(plans),
                 Err(why) => tracing::warn!(why, role, "cannot preempt pods by priority; retrying"),
@@ -66,15 +81,27 @@ pub(super) async fn run(shared: &Shared) {
 }
 
 fn may_preempt(shared: &Shared, pod: &Pod) -> bool {
-    pod.spec.as_ref().and_then(|it| it.preemption_policy.as_deref()) != Some("Never")
+    pod.spec
+        .as_ref()
+        .and_then(|it| it.preemption_policy.as_deref())
+        != Some("Never")
         && !shared.kubelet.nominations.contains(uid_of(pod))
         && !shared.kubelet.gangs.holds(pod)
         && reached_extender(pod) == Some(true)
 }
 
 /// Carries out one role's plans that were `proposed` before, and returns the new ones.
-async fn pass(shared: &Shared, mut preemptors: Vec<Arc<Pod>>, bound: &[Arc<Pod>], proposed: &BTreeSet<PlanKey>) -> Result<Vec<PlanKey>, String> {
-    let lowest = bound.iter().map(|it| priority(it)).min().unwrap_or(i32::MAX);
+async fn pass(
+    shared: &Shared,
+    mut preemptors: Vec<Arc<Pod>>,
+    bound: &[Arc<Pod>],
+    proposed: &BTreeSet<PlanKey>,
+) -> Result<Vec<PlanKey>, String> {
+    let lowest = bound
+        .iter()
+        .map(|it| priority(it))
+        .min()
+        .unwrap_or(i32::MAX);
     preemptors.retain(|pod| priority(pod) > lowest);
     preemptors.sort_by_key(|pod| (Reverse(priority(pod)), pod.creation_timestamp()));
     let plans = |budgets| {
@@ -86,15 +113,23 @@ async fn pass(shared: &Shared, mut preemptors: Vec<Arc<Pod>>, bound: &[Arc<Pod>]
     if preemptors.is_empty() || plans(Budgets::default()).is_empty() {
         return Ok(new);
     }
-    let budgets = Api::<PodDisruptionBudget>::all(shared.client.clone()).list(&ListParams::default()).await;
+    let budgets = Api::<PodDisruptionBudget>::all(shared.client.clone())
+        .list(&ListParams::default())
+        .await;
     let budgets = Budgets::new(budgets.map_err(|error| error.to_string())?.items);
     // A plan may count on the victims of earlier plans for its node.
     let mut postponed = BTreeSet::new();
     for plan in plans(budgets) {
-        let key: PlanKey = [&plan.pod].into_iter().chain(&plan.victims).map(|it| uid_of(it).to_owned()).collect();
+        let key: PlanKey = [&plan.pod]
+            .into_iter()
+            .chain(&plan.victims)
+            .map(|it| uid_of(it).to_owned())
+            .collect();
         let is_due = proposed.contains(&key) && !postponed.contains(&plan.node);
         if is_due && !is_left_to_masters(shared, &plan.claim).await? {
-            preempt(shared, &plan).await.inspect_err(|_| shared.kubelet.nominations.remove(uid_of(&plan.pod)))?;
+            preempt(shared, &plan)
+                .await
+                .inspect_err(|_| shared.kubelet.nominations.remove(uid_of(&plan.pod)))?;
         } else {
             postponed.insert(plan.node);
             new.push(key);
@@ -109,30 +144,85 @@ async fn is_left_to_masters(shared: &Shared, claim: &str) -> Result<bool, String
         return Ok(true);
     };
     // A pod that lacks what only the kubelet counts has no claim.
-    let Some(framework) = shared.session.claim(claim).and(shared.session.framework_id()) else {
+    let Some(framework) = shared
+        .session
+        .claim(claim)
+        .and(shared.session.framework_id())
+    else {
         return Ok(false);
     };
-    let request = ExplainRequest { subject: Subject::Claim.into(), name: format!("{framework}/{claim}"), ..ExplainRequest::default() };
-    let channel = shared.config.session.dial.dial(&address).await.map_err(|error| error.to_string())?;
-    let answer = tokio::time::timeout(API_TIMEOUT, ExplainServiceClient::new(channel).explain(request)).await;
-    let answer = answer.map_err(|late| late.to_string())?.map_err(|status| status.to_string())?;
-    let codes = [Code::Reclaiming, Code::Earmarked, Code::Ending, Code::NotDecided];
-    Ok(answer.get_ref().reasons.iter().any(|it| codes.iter().any(|code| it.code == code.as_str())))
+    let request = ExplainRequest {
+        subject: Subject::Claim.into(),
+        name: format!("{framework}/{claim}"),
+        ..ExplainRequest::default()
+    };
+    let channel = shared
+        .config
+        .session
+        .dial
+        .dial(&address)
+        .await
+        .map_err(|error| error.to_string())?;
+    let answer = tokio::time::timeout(
+        API_TIMEOUT,
+        ExplainServiceClient::new(channel).explain(request),
+    )
+    .await;
+    let answer = answer
+        .map_err(|late| late.to_string())?
+        .map_err(|status| status.to_string())?;
+    let codes = [
+        Code::Reclaiming,
+        Code::Earmarked,
+        Code::Ending,
+        Code::NotDecided,
+    ];
+    Ok(answer
+        .get_ref()
+        .reasons
+        .iter()
+        .any(|it| codes.iter().any(|code| it.code == code.as_str())))
 }
 
-async fn preempt(shared: &Shared, Plan { pod, node, victims, .. }: &Plan) -> Result<(), String> {
-    if !shared.pods.get(uid_of(pod)).is_some_and(|pod| shared.is_ours(&pod) && may_preempt(shared, &pod)) {
+async fn preempt(
+    shared: &Shared,
+    Plan {
+        pod, node, victims, ..
+    }: &Plan,
+) -> Result<(), String> {
+    if !shared
+        .pods
+        .get(uid_of(pod))
+        .is_some_and(|pod| shared.is_ours(&pod) && may_preempt(shared, &pod))
+    {
         return Ok(());
     }
-    let grace = victims.iter().filter_map(|it| it.spec.as_ref()?.termination_grace_period_seconds).max();
-    shared.kubelet.nominations.insert(uid_of(pod), node, Duration::from_secs(grace.unwrap_or(0).unsigned_abs()));
+    let grace = victims
+        .iter()
+        .filter_map(|it| it.spec.as_ref()?.termination_grace_period_seconds)
+        .max();
+    shared.kubelet.nominations.insert(
+        uid_of(pod),
+        node,
+        Duration::from_secs(grace.unwrap_or(0).unsigned_abs()),
+    );
     shared.requests.notify();
-    let message = format!("preempted by pod {} on node {node}, which has a higher priority", name_of(pod));
+    let message = format!(
+        "preempted by pod {} on node {node}, which has a higher priority",
+        name_of(pod)
+    );
     for victim in victims {
         disrupt(shared, victim, "PreemptionByScheduler", &message, None).await?;
         shared.publish_event(victim, ("Preempted", &message), false);
     }
     let names: Vec<String> = victims.iter().map(|it| name_of(it)).collect();
-    shared.publish_event(pod, ("Preempting", &format!("making room on {node} by deleting {}", names.join(", "))), false);
+    shared.publish_event(
+        pod,
+        (
+            "Preempting",
+            &format!("making room on {node} by deleting {}", names.join(", ")),
+        ),
+        false,
+    );
     Ok(())
 }

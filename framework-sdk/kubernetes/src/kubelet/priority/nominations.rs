@@ -30,7 +30,11 @@ pub(crate) struct Nominations(Mutex<BTreeMap<String, Nomination>>);
 
 impl Nominations {
     pub(super) fn insert(&self, uid: &str, node: &str, grace: Duration) {
-        let nomination = Nomination { node: node.to_owned(), since: Instant::now(), lasts: grace.saturating_add(BIND_TIMEOUT) };
+        let nomination = Nomination {
+            node: node.to_owned(),
+            since: Instant::now(),
+            lasts: grace.saturating_add(BIND_TIMEOUT),
+        };
         self.0.lock().insert(uid.to_owned(), nomination);
     }
 
@@ -42,7 +46,10 @@ impl Nominations {
     pub(super) fn prune(&self, pending: &[Arc<Pod>]) -> bool {
         let mut all = self.0.lock();
         let had_any = !all.is_empty();
-        all.retain(|uid, it| it.since.elapsed() < it.lasts.saturating_add(BACKOFF) && pending.iter().any(|pod| uid_of(pod) == uid));
+        all.retain(|uid, it| {
+            it.since.elapsed() < it.lasts.saturating_add(BACKOFF)
+                && pending.iter().any(|pod| uid_of(pod) == uid)
+        });
         had_any
     }
 
@@ -53,15 +60,35 @@ impl Nominations {
 
     /// The pods that wait for their victims, with their nodes.
     pub(super) fn active(&self, shared: &Shared) -> Vec<(Arc<Pod>, String)> {
-        let active: Vec<_> = self.0.lock().iter().filter(|(_, it)| it.since.elapsed() < it.lasts).map(|(uid, it)| (uid.clone(), it.node.clone())).collect();
-        active.into_iter().filter_map(|(uid, node)| Some((shared.pods.get(&uid).filter(|pod| shared.is_ours(pod))?, node))).collect()
+        let active: Vec<_> = self
+            .0
+            .lock()
+            .iter()
+            .filter(|(_, it)| it.since.elapsed() < it.lasts)
+            .map(|(uid, it)| (uid.clone(), it.node.clone()))
+            .collect();
+        active
+            .into_iter()
+            .filter_map(|(uid, node)| {
+                Some((
+                    shared.pods.get(&uid).filter(|pod| shared.is_ours(pod))?,
+                    node,
+                ))
+            })
+            .collect()
     }
 
     /// The nodes that a pod must leave to more important pods of its role.
     pub(crate) fn closed_to(&self, shared: &Shared, uid: &str) -> BTreeSet<String> {
         let yields_to = |other: &Pod| {
-            shared.pods.get(uid).is_some_and(|pod| priority(&pod) < priority(other) && shared.role_for(&pod) == shared.role_for(other))
+            shared.pods.get(uid).is_some_and(|pod| {
+                priority(&pod) < priority(other) && shared.role_for(&pod) == shared.role_for(other)
+            })
         };
-        self.active(shared).into_iter().filter(|(other, _)| yields_to(other)).map(|(_, node)| node).collect()
+        self.active(shared)
+            .into_iter()
+            .filter(|(other, _)| yields_to(other))
+            .map(|(_, node)| node)
+            .collect()
     }
 }

@@ -55,7 +55,11 @@ impl<'a> Planner<'a> {
         let (mut nodes, mut gangs) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
         let mut leaving = BTreeSet::new();
         for pod in bound {
-            let run = shared.runs.run_of(uid_of(pod)).ok().and_then(|(_, info)| info);
+            let run = shared
+                .runs
+                .run_of(uid_of(pod))
+                .ok()
+                .and_then(|(_, info)| info);
             let gang = Group::of(pod).filter(|_| run.as_ref().is_some_and(is_gang_run));
             if pod.metadata.deletion_timestamp.is_some() {
                 leaving.insert(uid_of(pod).to_owned());
@@ -63,74 +67,151 @@ impl<'a> Planner<'a> {
                 gangs.entry(gang.clone()).or_default().push(Arc::clone(pod));
             }
             let granted = run.map(|it| it.resources).unwrap_or_default();
-            nodes.entry(node_of(pod).unwrap_or_default()).or_default().push(Bound { pod, requests: requests(pod), granted, gang });
+            nodes
+                .entry(node_of(pod).unwrap_or_default())
+                .or_default()
+                .push(Bound {
+                    pod,
+                    requests: requests(pod),
+                    granted,
+                    gang,
+                });
         }
         let mut arriving = shared.kubelet.nominations.active(shared);
-        arriving.retain(|(pod, _)| bound.first().is_some_and(|it| shared.role_for(it) == shared.role_for(pod)));
-        Self { shared, budgets, nodes, gangs, leaving, arriving }
+        arriving.retain(|(pod, _)| {
+            bound
+                .first()
+                .is_some_and(|it| shared.role_for(it) == shared.role_for(pod))
+        });
+        Self {
+            shared,
+            budgets,
+            nodes,
+            gangs,
+            leaving,
+            arriving,
+        }
     }
 
     /// The plans for these pods, in their order. A plan has no victims if enough pods are leaving.
     pub(super) fn plans(mut self, preemptors: &[Arc<Pod>]) -> Vec<Plan> {
         let mut skipped_claims = BTreeSet::new();
         let plans = preemptors.iter().filter_map(|pod| {
-            let needs = Needs::of(self.shared, pod).ok().filter(|it| !skipped_claims.contains(&it.claim))?;
+            let needs = Needs::of(self.shared, pod)
+                .ok()
+                .filter(|it| !skipped_claims.contains(&it.claim))?;
             let Some((node, victims)) = self.best_node(pod, &needs) else {
                 skipped_claims.insert(needs.claim);
                 return None;
             };
             self.budgets.spend(&victims);
-            self.leaving.extend(victims.iter().map(|it| uid_of(it).to_owned()));
+            self.leaving
+                .extend(victims.iter().map(|it| uid_of(it).to_owned()));
             self.arriving.push((Arc::clone(pod), node.clone()));
-            Some(Plan { pod: Arc::clone(pod), claim: needs.claim, node, victims })
+            Some(Plan {
+                pod: Arc::clone(pod),
+                claim: needs.claim,
+                node,
+                victims,
+            })
         });
         plans.take(MAX_PLANS).collect()
     }
 
     fn best_node(&self, pod: &Pod, needs: &Needs) -> Option<(String, Vec<Arc<Pod>>)> {
         let pending = &self.shared.kubelet.pending;
-        let candidates = pending.candidates(pod).filter(|_| pending.over_quota(uid_of(pod)).is_none())?;
+        let candidates = pending
+            .candidates(pod)
+            .filter(|_| pending.over_quota(uid_of(pod)).is_none())?;
         let mut names: Vec<&str> = candidates.iter().map(String::as_str).collect();
         let refused = check(self.shared, uid_of(pod), needs, &names);
-        if refused.len() < names.len() || refused.values().any(|why| matches!(why.code, Some(Code::Busy | Code::NoLeader))) {
+        if refused.len() < names.len()
+            || refused
+                .values()
+                .any(|why| matches!(why.code, Some(Code::Busy | Code::NoLeader)))
+        {
             return None;
         }
         if depends_on_other_pods(pod) {
-            let assumed: Vec<_> = self.arriving.iter().map(|(pod, node)| bound_to(pod, node)).collect();
-            let labels = self.shared.watched.get()?.labels_of(namespace_and_name(pod).0);
-            let rules = self.shared.requests.with_terms(|terms| Rules::of(pod, BTreeMap::new(), terms, labels));
+            let assumed: Vec<_> = self
+                .arriving
+                .iter()
+                .map(|(pod, node)| bound_to(pod, node))
+                .collect();
+            let labels = self
+                .shared
+                .watched
+                .get()?
+                .labels_of(namespace_and_name(pod).0);
+            let rules = self
+                .shared
+                .requests
+                .with_terms(|terms| Rules::of(pod, BTreeMap::new(), terms, labels));
             with_cluster(self.shared, &assumed, |cluster| {
                 let (eligible, _) = cluster.eligible(&rules);
                 names.retain(|name| eligible.contains(name));
             });
         }
-        let choices = names.into_iter().filter_map(|name| Some((name.to_owned(), self.victims_on(name, pod, needs)?)));
-        choices.take(MAX_NODES).min_by_key(|(_, victims)| self.budgets.cost(victims))
+        let choices = names
+            .into_iter()
+            .filter_map(|name| Some((name.to_owned(), self.victims_on(name, pod, needs)?)));
+        choices
+            .take(MAX_NODES)
+            .min_by_key(|(_, victims)| self.budgets.cost(victims))
     }
 
     fn victims_on(&self, name: &str, pod: &Pod, needs: &Needs) -> Option<Vec<Arc<Pod>>> {
         let (shared, here) = (self.shared, self.nodes.get(name)?);
-        let (node, place) = pair(shared, &shared.capacity.lock(), name).map(|(node, place)| (node, place.clone())).ok()?;
-        let ahead = self.arriving.iter().filter(|(_, node)| node == name).map(|(pod, _)| &**pod);
-        let shapes: Vec<_> = ahead.clone().chain([pod]).map(|pod| demand_of(shared, pod)).collect::<Option<_>>()?;
+        let (node, place) = pair(shared, &shared.capacity.lock(), name)
+            .map(|(node, place)| (node, place.clone()))
+            .ok()?;
+        let ahead = self
+            .arriving
+            .iter()
+            .filter(|(_, node)| node == name)
+            .map(|(pod, _)| &**pod);
+        let shapes: Vec<_> = ahead
+            .clone()
+            .chain([pod])
+            .map(|pod| demand_of(shared, pod))
+            .collect::<Option<_>>()?;
         let ahead: Vec<Amounts> = ahead.map(requests).collect();
         let fits = |victims: &[Arc<Pod>]| {
-            let gone = here.iter().filter(|it| self.leaving.contains(uid_of(it.pod)) || victims.iter().any(|pod| Arc::ptr_eq(pod, it.pod)));
+            let gone = here.iter().filter(|it| {
+                self.leaving.contains(uid_of(it.pod))
+                    || victims.iter().any(|pod| Arc::ptr_eq(pod, it.pod))
+            });
             let requested = |resource: &str| {
                 let all = shared.kubelet.usage.lock().requested(name, resource).all;
-                let staying = gone.clone().filter_map(|it| it.requests.get(resource).copied()).fold(all, u64::saturating_sub);
-                ahead.iter().filter_map(|it| it.get(resource).copied()).fold(staying, u64::saturating_add)
+                let staying = gone
+                    .clone()
+                    .filter_map(|it| it.requests.get(resource).copied())
+                    .fold(all, u64::saturating_sub);
+                ahead
+                    .iter()
+                    .filter_map(|it| it.get(resource).copied())
+                    .fold(staying, u64::saturating_add)
             };
             let mut room = place.room.clone();
             gone.clone().for_each(|it| room.add(&it.granted));
             needs.admit(&node, &place.agent, requested).is_ok()
-                && shapes.iter().all(|shape| fit_on(shape, &room, place.agent.topology.as_deref()).is_ok_and(|part| room.subtract(&part).is_ok()))
+                && shapes.iter().all(|shape| {
+                    fit_on(shape, &room, place.agent.topology.as_deref())
+                        .is_ok_and(|part| room.subtract(&part).is_ok())
+                })
         };
         let mut seen = BTreeSet::new();
-        let units = here.iter().filter(|it| !self.leaving.contains(uid_of(it.pod))).filter_map(|it| match &it.gang {
-            Some(gang) => self.gangs.get(gang).filter(|_| seen.insert(gang)).map(Vec::as_slice),
-            None => Some(std::slice::from_ref(it.pod)),
-        });
+        let units = here
+            .iter()
+            .filter(|it| !self.leaving.contains(uid_of(it.pod)))
+            .filter_map(|it| match &it.gang {
+                Some(gang) => self
+                    .gangs
+                    .get(gang)
+                    .filter(|_| seen.insert(gang))
+                    .map(Vec::as_slice),
+                None => Some(std::slice::from_ref(it.pod)),
+            });
         let lower = units.filter(|unit| unit.iter().all(|it| priority(it) < priority(pod)));
         select(lower.collect(), &self.budgets, fits)
     }

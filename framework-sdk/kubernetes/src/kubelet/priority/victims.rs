@@ -21,7 +21,10 @@ impl Budgets {
     pub(super) fn new(budgets: Vec<PodDisruptionBudget>) -> Self {
         let budgets = budgets.into_iter().filter_map(|budget| {
             let selector = Selector::try_from(budget.spec?.selector?).ok()?;
-            let allowed = budget.status.and_then(|it| it.disruptions_allowed).unwrap_or(0);
+            let allowed = budget
+                .status
+                .and_then(|it| it.disruptions_allowed)
+                .unwrap_or(0);
             Some((budget.metadata.namespace, selector, allowed))
         });
         Self(budgets.collect())
@@ -31,7 +34,9 @@ impl Budgets {
     pub(super) fn spend(&mut self, pods: &[Arc<Pod>]) -> usize {
         let mut violations = 0;
         for (namespace, selector, allowed) in &mut self.0 {
-            for _ in pods.iter().filter(|pod| pod.metadata.namespace == *namespace && selector.matches(pod.labels())) {
+            for _ in pods.iter().filter(|pod| {
+                pod.metadata.namespace == *namespace && selector.matches(pod.labels())
+            }) {
                 *allowed -= 1;
                 violations += usize::from(*allowed < 0);
             }
@@ -41,23 +46,40 @@ impl Budgets {
 
     /// Orders choices of victims: by violations, their highest priority and their number.
     pub(super) fn cost(&self, victims: &[Arc<Pod>]) -> (usize, Option<i32>, usize) {
-        (self.clone().spend(victims), victims.iter().map(|it| priority(it)).max(), victims.len())
+        (
+            self.clone().spend(victims),
+            victims.iter().map(|it| priority(it)).max(),
+            victims.len(),
+        )
     }
 }
 
 /// A minimal choice of `units`, each a pod or a whole gang, without which the preemptor `fits`.
-pub(super) fn select(mut units: Vec<&[Arc<Pod>]>, budgets: &Budgets, fits: impl Fn(&[Arc<Pod>]) -> bool) -> Option<Vec<Arc<Pod>>> {
+pub(super) fn select(
+    mut units: Vec<&[Arc<Pod>]>,
+    budgets: &Budgets,
+    fits: impl Fn(&[Arc<Pod>]) -> bool,
+) -> Option<Vec<Arc<Pod>>> {
     if !fits(&units.concat()) {
         return None;
     }
     units.sort_by_cached_key(|unit| {
         let oldest = unit.iter().map(|it| it.creation_timestamp()).min();
-        (unit.iter().map(|it| priority(it)).max(), unit.len(), Reverse(oldest))
+        (
+            unit.iter().map(|it| priority(it)).max(),
+            unit.len(),
+            Reverse(oldest),
+        )
     });
     // One large victim can spare several small ones.
-    let single = units.iter().filter(|unit| fits(unit)).min_by_key(|unit| budgets.cost(unit)).map(|unit| unit.to_vec());
+    let single = units
+        .iter()
+        .filter(|unit| fits(unit))
+        .min_by_key(|unit| budgets.cost(unit))
+        .map(|unit| unit.to_vec());
     let mut left = budgets.clone();
-    let (mut units, protected): (Vec<_>, Vec<_>) = units.into_iter().partition(|unit| left.spend(unit) == 0);
+    let (mut units, protected): (Vec<_>, Vec<_>) =
+        units.into_iter().partition(|unit| left.spend(unit) == 0);
     units.extend(protected);
     for index in (0..units.len()).rev() {
         let unit = units.remove(index);
@@ -65,7 +87,10 @@ pub(super) fn select(mut units: Vec<&[Arc<Pod>]>, budgets: &Budgets, fits: impl 
             units.insert(index, unit);
         }
     }
-    [units.concat()].into_iter().chain(single).min_by_key(|victims| budgets.cost(victims))
+    [units.concat()]
+        .into_iter()
+        .chain(single)
+        .min_by_key(|victims| budgets.cost(victims))
 }
 
 #[cfg(test)]
@@ -81,16 +106,28 @@ mod tests {
         let budgets = json!([{ "spec": { "selector": { "matchLabels": { "app": protected } } } }]);
         let budgets = Budgets::new(from_value(budgets).expect("budgets"));
         let names = |pods: &[Arc<Pod>]| pods.iter().map(|it| it.name_any()).collect::<String>();
-        select(pods.chunks(1).collect(), &budgets, |gone| names(gone).len() >= needed).map(|it| names(&it))
+        select(pods.chunks(1).collect(), &budgets, |gone| {
+            names(gone).len() >= needed
+        })
+        .map(|it| names(&it))
     }
 
     #[test]
     fn keeps_budgets_then_high_priorities_then_the_most_pods() {
         let pods = [("a", 1), ("bb", 2), ("ccc", 3)];
-        for (protected, needed, expected) in [("", 0, ""), ("", 2, "bb"), ("", 3, "abb"), ("a", 3, "ccc"), ("a", 6, "bbccca")] {
+        for (protected, needed, expected) in [
+            ("", 0, ""),
+            ("", 2, "bb"),
+            ("", 3, "abb"),
+            ("a", 3, "ccc"),
+            ("a", 6, "bbccca"),
+        ] {
             assert_eq!(victims(&pods, protected, needed).as_deref(), Some(expected));
         }
         assert_eq!(victims(&pods, "", 7), None);
-        assert_eq!(victims(&[("a", 1), ("b", 1), ("cc", 1)], "", 2).as_deref(), Some("cc"));
+        assert_eq!(
+            victims(&[("a", 1), ("b", 1), ("cc", 1)], "", 2).as_deref(),
+            Some("cc")
+        );
     }
 }
