@@ -25,6 +25,13 @@ const KUBELET_DELAY: Duration = Duration::from_secs(4);
 #[derive(Debug, Default)]
 pub(crate) struct Evictions(BTreeMap<(TicketId, RunId), JoinHandle<()>>);
 
+/// A sidecar's process outlives its session, and would not learn that a ticket was cancelled.
+impl Drop for Evictions {
+    fn drop(&mut self) {
+        self.0.values().for_each(JoinHandle::abort);
+    }
+}
+
 impl Evictions {
     /// Evicts the pods that a notice names, as disruption budgets permit, and spares those that its
     /// ticket no longer names. The masters stop whatever remains at the deadline.
@@ -37,6 +44,11 @@ impl Evictions {
         });
         for run in notice.runs {
             let (shared, uid) = (Arc::clone(shared), run.task.to_string());
+            // A drain also names released runs, whose pods may run on another node by now.
+            let newest = shared.newest_run(&uid);
+            if shared.runs.is_released(&run) || newest.is_some_and(|it| it.attempt > run.attempt) {
+                continue;
+            }
             // The Eviction API writes its own message, so an event names the ticket and the rule.
             if let Some(pod) = shared.pods.get(&uid) {
                 let text = format!("preempted by {}", notice.because);

@@ -36,12 +36,23 @@ struct ExtenderArgs<'a, P> {
     pod: P,
     #[serde(borrow)]
     node_names: Option<Vec<&'a str>>,
+    #[serde(skip)]
+    has_workload_ref: bool,
 }
 
 /// Just enough of a pod to find it in the cache.
 #[derive(Debug, Deserialize)]
 struct Named {
     metadata: Version,
+    #[serde(default)]
+    spec: OldSpec,
+}
+
+/// The gang field of Kubernetes 1.35, which [`Pod`] no longer has.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct OldSpec {
+    workload_ref: Option<serde::de::IgnoredAny>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -57,8 +68,10 @@ impl<'a> ExtenderArgs<'a, Arc<Pod>> {
     /// Parses the whole pod only if the cache lacks this version.
     fn read(shared: &Shared, body: &'a [u8]) -> Answer<Self> {
         let bad = |error: serde_json::Error| (StatusCode::BAD_REQUEST, error.to_string());
-        let ExtenderArgs::<Named> { pod, node_names } =
-            serde_json::from_slice(body).map_err(bad)?;
+        let ExtenderArgs::<Named> {
+            pod, node_names, ..
+        } = serde_json::from_slice(body).map_err(bad)?;
+        let has_workload_ref = pod.spec.workload_ref.is_some();
         let Version {
             uid,
             resource_version,
@@ -72,7 +85,11 @@ impl<'a> ExtenderArgs<'a, Arc<Pod>> {
                     .pod,
             ),
         };
-        Ok(Self { pod, node_names })
+        Ok(Self {
+            pod,
+            node_names,
+            has_workload_ref,
+        })
     }
 }
 
@@ -141,7 +158,14 @@ async fn filtered<'a>(shared: &Shared, asked: ExtenderArgs<'a, Arc<Pod>>) -> Fil
         return answer;
     };
     if shared.is_kubelet_mode() {
-        let refused = kubelet::filter(shared, &asked.pod, &names).await;
+        let refused = if asked.has_workload_ref && kubelet::gang::Group::of(&asked.pod).is_none() {
+            let why = "mete does not read spec.workloadRef; add the labels mete/gang and \
+                       mete/gang-size, with size 1 for a pod that may start alone";
+            let why = Refusal::new(Code::Unsupported, why);
+            names.iter().map(|name| (*name, why.clone())).collect()
+        } else {
+            kubelet::filter(shared, &asked.pod, &names).await
+        };
         answer.node_names = names
             .into_iter()
             .filter(|it| !refused.contains_key(it))
@@ -214,6 +238,15 @@ async fn bound(State(shared): State<Arc<Shared>>, Json(asked): Json<Binding>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn finds_a_workload_reference() {
+        let pod = r#"{"metadata":{},"spec":{"workloadRef":{"name":"a","podGroup":"b"}}}"#;
+        for (pod, expected) in [(pod, true), (r#"{"metadata":{},"spec":{}}"#, false)] {
+            let pod: Named = serde_json::from_str(pod).expect("a pod");
+            assert_eq!(pod.spec.workload_ref.is_some(), expected);
+        }
+    }
 
     #[test]
     fn the_words_are_those_of_the_scheduler() {

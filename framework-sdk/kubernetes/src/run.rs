@@ -160,6 +160,10 @@ async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
             Event::Disconnected(why) => {
                 _connection = Some(readiness(|| Err("not connected to a master".to_owned())));
                 shared.capacity.lock().withdraw_all();
+                if shared.is_kubelet_mode() {
+                    // The next stream repeats the open notices, but not a cancellation.
+                    evictions = Evictions::default();
+                }
                 tracing::warn!(why, "disconnected from the master; pods keep running");
             }
             Event::AgentChanged(_) => shared.nodes.notify(),

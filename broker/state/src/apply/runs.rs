@@ -217,16 +217,22 @@ pub(crate) fn kill(
         .then(|| state.ticket_of_run(framework, id))
         .flatten()
         .map(Ticket::reclaim);
+    // After an earlier kill, the agent waits for the framework to delete the pod. Only the
+    // teardown's reason ends that wait.
+    let is_live_pod = |run: &Run| !run.phase.is_terminal() && state.is_pod(&run.spec);
+    let abandons_pod =
+        request.by == Code::KilledByTeardown && state.run(framework, id).is_some_and(is_live_pod);
     let runs = state.runs.get_mut(&framework);
     let Some(run) = runs.and_then(|runs| runs.get_mut(id)) else {
         return;
     };
-    if !kill_changes(run, request.grace) {
+    if !abandons_pod && !kill_changes(run, request.grace) {
         return;
     }
     let run = Arc::make_mut(run);
     let before = Stage::of(run);
     match &mut run.kill {
+        Some(kill) if abandons_pod => kill.by = request.by,
         Some(kill) => kill.grace = request.grace,
         None => {
             state.ledger.leave(run);

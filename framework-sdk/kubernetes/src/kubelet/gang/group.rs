@@ -18,6 +18,14 @@ use crate::util::hash;
 const NAME: &str = "mete/gang";
 const SIZE: &str = "mete/gang-size";
 const COSCHEDULING: &str = "scheduling.x-k8s.io/pod-group";
+const KUEUE_NAME: &str = "kueue.x-k8s.io/pod-group-name";
+const KUEUE_SIZE: &str = "kueue.x-k8s.io/pod-group-total-count";
+
+/// These mark Kueue groups, such as a StatefulSet, whose later pods may wait for the first to run.
+const KUEUE_GRADUAL: [&str; 2] = [
+    "kueue.x-k8s.io/pod-group-fast-admission",
+    "kueue.x-k8s.io/pod-group-serving",
+];
 
 /// The masters' limit for one launch.
 const MAX_SIZE: usize = 10_000;
@@ -35,6 +43,8 @@ enum Source {
     Native,
     /// The PodGroup of the coscheduling plugin.
     Coscheduling,
+    /// Kueue's annotation on each pod.
+    Kueue,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,6 +72,11 @@ fn setting<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
         .or_else(|| note(pod, key))
 }
 
+fn kueue_group(pod: &Pod) -> Option<&str> {
+    let is_set = |key: &str| setting(pod, key) == Some("true");
+    setting(pod, KUEUE_NAME).filter(|it| !it.is_empty() && !KUEUE_GRADUAL.into_iter().any(is_set))
+}
+
 impl Group {
     pub(crate) fn of(pod: &Pod) -> Option<Self> {
         let native = pod
@@ -71,10 +86,10 @@ impl Group {
         let (source, name) = match native {
             _ if has_gang_labels(pod) => (Source::Labels, setting(pod, NAME).unwrap_or_default()),
             Some(name) => (Source::Native, name),
-            None => (
-                Source::Coscheduling,
-                setting(pod, COSCHEDULING).filter(|it| !it.is_empty())?,
-            ),
+            None => match setting(pod, COSCHEDULING).filter(|it| !it.is_empty()) {
+                Some(name) => (Source::Coscheduling, name),
+                None => (Source::Kueue, kueue_group(pod)?),
+            },
         };
         Some(Self {
             namespace: namespace_and_name(pod).0.to_owned(),
@@ -100,18 +115,22 @@ impl Group {
                 format!("the label {NAME} must name the pod's gang"),
             ));
         }
+        let (kind, key) = match self.source == Source::Kueue {
+            true => ("annotation", KUEUE_SIZE),
+            false => ("label", SIZE),
+        };
         let mut first = None;
         for pod in pods {
             let name = namespace_and_name(pod).1;
-            let size = setting(pod, SIZE).and_then(|it| it.parse().ok());
+            let size = setting(pod, key).and_then(|it| it.parse().ok());
             let size = size.filter(|it| (1..=MAX_SIZE).contains(it)).ok_or_else(|| {
-                self.refusal(Code::Invalid, format!("needs the label {SIZE} on pod {name}, with a number from 1 to {MAX_SIZE}"))
+                self.refusal(Code::Invalid, format!("needs the {kind} {key} on pod {name}, with a number from 1 to {MAX_SIZE}"))
             })?;
             let (min, other) = *first.get_or_insert((size, name));
             if min != size {
                 return Err(self.refusal(
                     Code::Invalid,
-                    format!("has {SIZE}={min} on pod {other} but {size} on pod {name}"),
+                    format!("has {key}={min} on pod {other} but {size} on pod {name}"),
                 ));
             }
         }
@@ -187,7 +206,7 @@ impl Minimums {
             return min.clone();
         }
         let (api, versions): (_, &[&str]) = match group.source {
-            Source::Labels => return group.min_of_labels(pending),
+            Source::Labels | Source::Kueue => return group.min_of_labels(pending),
             Source::Native => ("scheduling.k8s.io", &["v1beta1", "v1alpha3", "v1alpha2"]),
             Source::Coscheduling => ("scheduling.x-k8s.io", &["v1alpha1"]),
         };
@@ -198,7 +217,8 @@ impl Minimums {
 }
 
 /// How many members count towards the minimum already. One that succeeded counts for the later pods
-/// of its owner, such as a Job's last completions, but not for a new gang of the same name.
+/// of its owner, such as a Job's last completions, but not for a new gang of the same name. In a
+/// Kueue group, whose pods often have no owner, it always counts.
 pub(super) fn started(members: &[Arc<Pod>]) -> usize {
     let pending = members.iter().filter(|pod| is_waiting(pod));
     let owners: Vec<_> = pending
@@ -206,11 +226,9 @@ pub(super) fn started(members: &[Arc<Pod>]) -> usize {
         .map(|it| &it.uid)
         .collect();
     let has_done_its_part = |pod: &Pod| {
+        let mut own = pod.owner_references().iter();
         pod.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Succeeded")
-            && pod
-                .owner_references()
-                .iter()
-                .any(|it| owners.contains(&&it.uid))
+            && (kueue_group(pod).is_some() || own.any(|it| owners.contains(&&it.uid)))
     };
     let bound = members
         .iter()
@@ -253,6 +271,18 @@ mod tests {
         ] {
             assert_eq!(min(&[bad]), None);
         }
+    }
+
+    #[test]
+    fn a_kueue_group_is_a_gang_unless_it_starts_gradually() {
+        let min = |flag: &str| {
+            let pod = pod(json!({ "metadata": { "labels": { KUEUE_NAME: "a" },
+                "annotations": { KUEUE_SIZE: "3", flag: "true" } } }));
+            let group = Group::of(&pod)?;
+            group.min_of_labels(&[pod]).ok()
+        };
+        assert_eq!(min("other"), Some(3));
+        assert_eq!(KUEUE_GRADUAL.map(min), [None, None]);
     }
 
     #[test]

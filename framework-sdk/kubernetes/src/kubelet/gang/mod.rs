@@ -56,6 +56,8 @@ fn needs_backoff(why: &Refusal) -> bool {
 #[derive(Default)]
 struct Gang {
     attempt: Option<Attempt>,
+    /// The minimum that was last read.
+    min: usize,
     /// Why and when the last attempt failed.
     failure: Option<(Refusal, Instant)>,
     /// The claims that it needs.
@@ -213,11 +215,16 @@ impl Controller {
                     pod.name_any(),
                 )
             });
-            let common = match self.minimums.get(&shared.client, &group, &pods).await {
+            let min = self.minimums.get(&shared.client, &group, &pods).await;
+            // A failed read must not abort an attempt, since some members may be bound already.
+            let starting = before.get(&group).filter(|it| it.attempt.is_some());
+            let min = min.or_else(|why| starting.map(|it| it.min).ok_or(why));
+            let common = match min {
                 Err(why) => Verdict::Wait(why),
                 Ok(min) if min <= started.max(1) => Verdict::Alone,
                 Ok(min) => {
                     let mut gang = before.remove(&group).unwrap_or_default();
+                    gang.min = min;
                     let why = Box::pin(gang.step(shared, &group, &pods, min - started))
                         .await
                         .err();
