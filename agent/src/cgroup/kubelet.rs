@@ -35,6 +35,10 @@ pub(super) struct KubeletPods {
     tree: Option<PodTree>,
     /// False if the kubelet writes cpusets itself.
     sets_cpusets: bool,
+    /// The pods are left alone while none has a grant.
+    needs_grant: bool,
+    /// This process has weighted the tasks against the pods.
+    is_weighted: bool,
     /// By run.
     pub(super) grants: BTreeMap<String, PodGrant>,
     names: ContainerNames,
@@ -44,6 +48,10 @@ pub(super) struct KubeletPods {
 }
 
 impl KubeletPods {
+    fn is_spared(&self) -> bool {
+        self.needs_grant && self.grants.is_empty()
+    }
+
     fn writable_tree(&self) -> Option<&PodTree> {
         self.tree.as_ref().filter(|_| self.sets_cpusets)
     }
@@ -62,6 +70,11 @@ impl KubeletPods {
 }
 
 impl Isolation {
+    /// Leaves the pods alone while none has a grant, because the masters then keep no CPU for them.
+    pub(crate) fn spare_unaccounted_pods(&self) {
+        self.registry.lock().kubelet.needs_grant = true;
+    }
+
     /// Sets the cgroups of the paired kubelet. Writes nothing.
     pub(crate) fn attach_kubelet(&self, tree: Option<PodTree>, sets_cpusets: bool) {
         let kubelet = &mut self.registry.lock().kubelet;
@@ -102,10 +115,11 @@ impl Isolation {
     pub(crate) fn grant_kubelet_pod(&self, run: &str, grant: PodGrant) -> Result<(), IsolateError> {
         let mut registry = self.registry.lock();
         if !grant.limits.cores.is_empty() {
-            self.check_pod_pool(&registry, run, &grant.limits)?;
+            self.check_cpu_is_left(&registry, run, &grant.limits)?;
             registry.enter(run, &only_cores(&grant), self.cpus().as_ref())?;
         }
-        let (changes_cores, is_bound) = (registry.knows(run), !grant.limits.mems.is_empty());
+        let changes_cores = registry.knows(run) || registry.kubelet.is_spared();
+        let is_bound = !grant.limits.mems.is_empty();
         drop(registry);
         let uid = grant.uid.clone();
         self.know_kubelet_pod(run, grant);
@@ -194,8 +208,12 @@ impl Isolation {
             .map(|_| 1000)
             .sum();
         let tasks = registry.shared_cpu_milli();
+        let is_weighted = !registry.kubelet.is_spared();
+        let was_weighted = std::mem::replace(&mut registry.kubelet.is_weighted, is_weighted);
         drop(registry);
-        self.weigh_tasks(&tree, tasks, shared);
+        if is_weighted || was_weighted {
+            self.weigh_tasks(&tree, if is_weighted { tasks } else { 0 }, shared);
+        }
     }
 
     /// Drops what is remembered about cgroups that the kubelet has removed.
@@ -212,6 +230,18 @@ impl Isolation {
 
     /// Refuses exclusive cores that would leave the pods no CPU. The kubelet may start one at any time.
     pub(super) fn check_pod_pool(
+        &self,
+        registry: &Registry,
+        name: &str,
+        limits: &Limits,
+    ) -> Result<(), IsolateError> {
+        if registry.kubelet.is_spared() {
+            return Ok(());
+        }
+        self.check_cpu_is_left(registry, name, limits)
+    }
+
+    fn check_cpu_is_left(
         &self,
         registry: &Registry,
         name: &str,
@@ -245,8 +275,11 @@ impl Isolation {
         registry: &mut Registry,
         pod: Option<&Path>,
     ) -> Result<(), IsolateError> {
-        let (files, exclusive) = (&*self.files, registry.own(""));
+        let (files, mut exclusive) = (&*self.files, registry.own(""));
         let kubelet = &mut registry.kubelet;
+        if kubelet.is_spared() {
+            exclusive.clear();
+        }
         let is_needed =
             kubelet.sets_cpusets && (kubelet.restricted.is_some() || !exclusive.is_empty());
         let Some(tree) = kubelet.tree.as_ref().filter(|_| is_needed) else {

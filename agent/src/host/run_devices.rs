@@ -93,6 +93,7 @@ impl RunDevices {
         };
         let starts = found.iter().filter_map(|found| found.start.as_ref());
         for start in starts {
+            run_devices.note_pod(start);
             if let Some(hold) = run_devices.holds(start) {
                 run_devices.devices.adopt(&hold);
             }
@@ -160,6 +161,13 @@ impl RunDevices {
         })
     }
 
+    /// The first run of a kubelet's pod turns on device sharing.
+    fn note_pod(&self, start: &StartTask) {
+        if mete_proto::kubelet::is_pod(&start.spec) {
+            self.devices.want_sharing();
+        }
+    }
+
     fn holds(&mut self, start: &StartTask) -> Option<Arc<Hold>> {
         let shares = &start.resources.devices;
         if shares.is_empty() {
@@ -186,6 +194,7 @@ impl RunDevices {
     /// Starts looking up a run's user and allocating its devices. A run with neither is returned at
     /// once, unless the cluster is secure.
     pub(super) fn allocate(&mut self, start: StartTask) -> Option<StartTask> {
+        self.note_pod(&start);
         if start.resources.devices.is_empty() && start.spec.user.is_empty() && self.policy.is_none()
         {
             return Some(start);
@@ -475,6 +484,9 @@ pub(super) fn devices(config: &Config, folded: &Folded, pairing: Pairing) -> Dev
         Discovery::start(config, locks),
     );
     devices.set_pairing(pairing);
+    if config.kubelet.share == crate::kubelet::Share::On {
+        devices.want_sharing();
+    }
     devices
 }
 

@@ -48,7 +48,7 @@ use crate::discover::DiscoverError;
 use crate::discover::lock::LockError;
 use crate::discover::part::{Part, PartError};
 use crate::driver::{AgentState, Channels, Host, drive};
-use crate::kubelet::{PodRuntime, pairing};
+use crate::kubelet::{PodRuntime, Share, pairing};
 use crate::link::{Identity, LinkSettings, Rejection, link};
 use crate::runtime::contact::ContactFile;
 use crate::runtime::process::{ProcessConfig, ProcessRuntime};
@@ -511,6 +511,9 @@ fn runtimes(
     };
     let containers = CriRuntime::new(settings, Arc::clone(isolation), processes.sender(), handle)?;
     containers.load_pulled_images(instance.home.join(state_dir::IMAGES));
+    if config.kubelet.share == Share::Auto {
+        isolation.spare_unaccounted_pods();
+    }
     let runtimes = Runtimes {
         processes,
         containers,

@@ -81,6 +81,21 @@ fn pods_and_tasks_keep_off_each_others_cores_through_a_resize() {
 }
 
 #[test]
+fn pods_keep_their_cpus_while_none_has_a_grant() {
+    let (fake, isolation) = paired(true);
+    isolation.spare_unaccounted_pods();
+    isolation.create(NAME, &pinned(&[3])).expect("free");
+    isolation.reconcile();
+    assert_eq!(cpus(&fake), [""; 6]);
+
+    grant(&isolation, "b-2", Limits::default()).expect("shared");
+    assert_eq!(cpus(&fake)[0], "0-2");
+    isolation.release_kubelet_pod("b-2");
+    isolation.reconcile();
+    assert_eq!(cpus(&fake)[0], "0-3");
+}
+
+#[test]
 fn pods_take_part_in_numa_zones() {
     let (fake, isolation) = paired(true);
     let mems = || [PINNED, PLAIN].map(|it| fake.content(&format!("{V2}/{it}/cpuset.mems")));

@@ -143,7 +143,7 @@ impl Devices {
                 Some("the agent has only part of the machine, and devices.gpus is not set")
             }
             // Only root may look into a kubelet's directory.
-            Selector::Auto if self.sharing().is_some() || kubelet.try_exists().unwrap_or(true) => {
+            Selector::Auto if self.is_paired() || kubelet.try_exists().unwrap_or(true) => {
                 Some("a kubelet uses this machine, and devices.gpus is not set")
             }
             Selector::Auto | Selector::All => None,

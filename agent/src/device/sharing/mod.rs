@@ -27,6 +27,7 @@ mod view;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -47,6 +48,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(super) struct State {
     pairing: OnceLock<Pairing>,
+    /// Sharing was asked for: by the settings, a pod's run or the directory for plugins.
+    is_wanted: AtomicBool,
     records: Mutex<Records>,
     /// The records on disk, once they are loaded. Locked for the whole of a sync.
     saved: Mutex<Option<Records>>,
@@ -69,25 +72,45 @@ pub(crate) struct Sharing {
 }
 
 impl Devices {
-    /// Shares the devices as soon as the agent is paired.
+    /// Shares the devices as soon as the agent is paired and sharing is wanted.
     pub(crate) fn set_pairing(&self, pairing: Pairing) {
         self.0.sharing.pairing.get_or_init(|| pairing);
     }
 
-    /// `None` while the agent is not paired.
+    /// Lets the paired kubelet use the devices from now on.
+    pub(crate) fn want_sharing(&self) {
+        self.0.sharing.is_wanted.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_paired(&self) -> bool {
+        let pairing = self.0.sharing.pairing.get();
+        pairing.is_some_and(|it| it.borrow().is_some())
+    }
+
+    /// `None` until the agent is paired and sharing is wanted.
     pub(crate) fn sharing(&self) -> Option<Sharing> {
         let kubelet = self.0.sharing.pairing.get()?.borrow().clone()?;
         let devices = self.clone();
-        Some(Sharing { devices, kubelet })
+        let sharing = Sharing { devices, kubelet };
+        let is_wanted = self.0.sharing.is_wanted.load(Ordering::Relaxed);
+        if !is_wanted && !sharing.own_directory().exists() {
+            return None;
+        }
+        self.want_sharing();
+        Some(sharing)
     }
 
-    /// Waits until the agent is paired.
+    /// Waits until the devices are shared.
     pub(crate) async fn paired(&self) -> Sharing {
         if let Some(mut pairing) = self.0.sharing.pairing.get().cloned()
             && pairing.wait_for(Option::is_some).await.is_ok()
-            && let Some(sharing) = self.sharing()
         {
-            return sharing;
+            loop {
+                if let Some(sharing) = self.sharing() {
+                    return sharing;
+                }
+                tokio::time::sleep(SYNC_INTERVAL).await;
+            }
         }
         std::future::pending().await
     }

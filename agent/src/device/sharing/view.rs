@@ -14,13 +14,16 @@ use crate::device::{Devices, Listed, RESOURCE, of_plugin};
 use crate::kubelet::podresources::ContainerDevices;
 
 /// The extended resources that can yield a device: its plugin's, its class and the class's
-/// ancestors.
+/// ancestors. Only a plugin's device gets a vendor's name, which would otherwise displace a plugin
+/// that is registered with the kubelet.
 pub(super) fn resources_of(device: &Device) -> BTreeSet<String> {
     let class = Some(device.class.as_str());
     let classes = std::iter::successors(class, |it| Some(it.rsplit_once('/')?.0));
     let names = classes.filter_map(|it| Some(resource_of(&it.parse().ok()?)));
+    let plugin = device.attributes.get(RESOURCE);
     names
-        .chain(device.attributes.get(RESOURCE).cloned())
+        .filter(|it| plugin.is_some() || it.starts_with("mete/"))
+        .chain(plugin.cloned())
         .collect()
 }
 
@@ -175,5 +178,25 @@ impl Devices {
             }
         }
         all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_plugins_device_has_a_vendors_name() {
+        let mut device = Device {
+            id: DeviceId::new("0").expect("an id"),
+            class: "gpu/nvidia.com".parse().expect("a class"),
+            attributes: BTreeMap::new(),
+            healthy: true,
+        };
+        assert_eq!(Vec::from_iter(resources_of(&device)), ["mete/gpu"]);
+        device
+            .attributes
+            .insert(RESOURCE.into(), "nvidia.com/gpu".into());
+        assert!(resources_of(&device).contains("nvidia.com/gpu"));
     }
 }
