@@ -381,8 +381,16 @@ async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
 
 async fn remove(client: &Client, name: &str) -> Outcome {
     let framework = target(client, name).await?;
+    let (fate, action) = if framework
+        .labels
+        .contains_key(mete_kubernetes::why::SCHEDULER_LABEL)
+    {
+        ("released (their pods keep running)", "release")
+    } else {
+        ("killed", "kill")
+    };
     let what = format!(
-        "framework {} ({}) will be torn down: its {} tasks will be killed and its store ({}) \
+        "framework {} ({}) will be torn down: its {} tasks will be {fate} and its store ({}) \
          deleted",
         framework.name,
         framework.state,
@@ -399,7 +407,7 @@ async fn remove(client: &Client, name: &str) -> Outcome {
     let killing: Vec<String> = answer.killing.iter().map(display::run).collect();
     let (name, tasks) = (&framework.name, killing.len());
     let word = client.word("is", "would be");
-    let text = format!("framework {name} {word} torn down; {tasks} tasks to kill");
+    let text = format!("framework {name} {word} torn down; {tasks} tasks to {action}");
     let item = FrameworkRemovedView::new(name, killing, request.dry_run);
     item.print(&client.style, answer.revision, &text)
 }

@@ -47,6 +47,15 @@ pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome
             None => return Err(error),
         },
     };
+    // The task of a kubelet's pod ends without the pod's result.
+    let task = task.filter(|task| {
+        let is_released = task.reason == Code::KilledByFramework.as_str();
+        match known.phase.as_str() {
+            "Succeeded" => !is_released,
+            "Failed" => !is_released && !task.reason.is_empty(),
+            _ => true,
+        }
+    });
     if let (Some(task), true) = (&task, known.node.is_some()) {
         return placed(client, task, &title).await;
     }

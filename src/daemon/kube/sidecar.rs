@@ -28,8 +28,10 @@ pub(super) async fn start(mut settings: Kube) -> Outcome {
     let stop = stop_signal().shared();
     let client = settings.config().client().await;
     let client = client.map_err(|error| advised(&error, &settings.role))?;
-    let home = tempfile::tempdir()
-        .map_err(|error| CliError::file("write", &std::env::temp_dir(), &error))?;
+    // Every pod has this tmpfs. An emptyDir would make `kubectl drain` refuse the node.
+    let memory = std::path::Path::new("/dev/shm");
+    let home =
+        tempfile::tempdir_in(memory).map_err(|error| CliError::file("write", memory, &error))?;
     let stored = StoredCredentials::new(&client, home.path());
     let cluster = tokio::select! {
         cluster = Box::pin(connect(&mut settings, &stored)) => cluster?,

@@ -97,7 +97,8 @@ fn the_ledger_follows_pods_from_installation_to_teardown() {
     retries_when_quota_frees(&mut bed);
     ends_runs_and_pods_together(&bed);
 
-    bed.site.cli("framework rm kubernetes --yes").done();
+    let removed = bed.site.cli("framework rm kubernetes --yes").done();
+    assert!(removed.contains("tasks to release"), "{removed:?}");
     bed.site.daemon("kube").wait();
     let older = bed.get("-n team-a pod/older").expect("the pod");
     assert!(
@@ -175,4 +176,6 @@ fn ends_runs_and_pods_together(bed: &Bed) {
         it["status"]["phase"] == "Succeeded"
     });
     until_ledger_matches(bed);
+    let why = bed.sh(super::bed::CONTROL, "mete why pod team-a/brief");
+    assert!(why.code == 0 && !why.stdout.contains("killed"), "{why:?}");
 }

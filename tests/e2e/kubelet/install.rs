@@ -222,6 +222,7 @@ fn install_and_remove(kubernetes: &str, scheduler: &str, meanwhile: impl Fn(&Bed
     let options = Options {
         kubernetes,
         secure: true,
+        agent_flags: &[],
         services: true,
         framework: false,
         ..Options::default()

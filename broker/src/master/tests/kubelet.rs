@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mete_model::container::{ContainerGroup, KUBELET_HANDLER};
+use mete_model::container::{Container, ContainerGroup, KUBELET_HANDLER};
 use mete_model::quota::RolePatch;
 use mete_model::task::{ADOPTED, NODE_OVERHEAD};
 use mete_model::{Code, Size, Span, TaskPhase};
@@ -62,9 +62,15 @@ impl Node {
         let mut launch = task(name, milli);
         let group = ContainerGroup {
             handler: KUBELET_HANDLER.to_owned(),
-            ..ContainerGroup::default()
+            ..ContainerGroup::single(Container {
+                name: "main".to_owned(),
+                image: "pod".to_owned(),
+                ..Container::default()
+            })
         };
-        Arc::make_mut(&mut launch.spec).containers = Some(group.into());
+        let spec = Arc::make_mut(&mut launch.spec);
+        spec.command.clear();
+        spec.containers = Some(group.into());
         let labels = labels.iter().map(|it| ((*it).to_owned(), String::new()));
         launch.labels.extend(labels);
         self.launch("pods", launch)

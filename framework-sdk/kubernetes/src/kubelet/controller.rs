@@ -161,7 +161,7 @@ async fn stop(shared: &Shared, pod: &Pod) -> Result<(), String> {
     if static_uid(pod).is_some() {
         return Ok(());
     }
-    let message = "mete stopped the pod's task, at a preemption deadline or for an operator";
+    let message = "mete stopped the pod's task; mete why pod has the cause";
     disrupt(shared, pod, "TerminationByMete", message, Some(STOP_GRACE)).await
 }
 

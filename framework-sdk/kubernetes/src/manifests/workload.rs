@@ -129,7 +129,6 @@ impl Workload {
             "containers": [scheduler],
             "volumes": [
                 { "name": SCHEDULER, "configMap": { "name": SCHEDULER } },
-                { "name": "tmp", "emptyDir": { "medium": "Memory" } },
             ],
         })
     }
@@ -151,7 +150,6 @@ impl Workload {
         ]);
         framework["restartPolicy"] = "Always".into();
         framework["ports"] = json!([{ "name": "metrics", "containerPort": METRICS_PORT }]);
-        framework["volumeMounts"] = json!([{ "name": "tmp", "mountPath": "/tmp" }]);
         framework["startupProbe"] = probe("/readyz", 1, 900);
         framework["readinessProbe"] = probe("/readyz", 3, 3);
         framework["livenessProbe"] = probe("/healthz", 5, 6);

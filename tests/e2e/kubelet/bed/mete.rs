@@ -44,7 +44,9 @@ impl Bed {
                 run_on(&self.site, &node, &join).done();
             }
             let mut start = vec!["agent", "start", "--state-dir", &state, "--name", &name];
-            start.extend(["--view=host", "--kubelet=on"]);
+            start.push("--view=host");
+            // Only an agent that has the whole machine pairs by default.
+            start.extend((!flags.is_empty()).then_some("--kubelet=on"));
             start.extend(flags.iter().map(String::as_str));
             self.serve(
                 &node,
