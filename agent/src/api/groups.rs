@@ -13,7 +13,7 @@ use mete_proto::convert::{At, Faults, read_framework, write_run_ref};
 use mete_proto::internal::v1::CheckpointRun;
 use mete_proto::node::v1::group_service_server::{GroupService, GroupServiceServer};
 use mete_proto::node::v1::{
-    ForwardOutput, GroupState, GroupUse, GroupsRequest, NodeHealth, NodeHealthRequest, ResourceUse,
+    ForwardOutput, GroupState, GroupUse, GroupsRequest, HealthRequest, NodeHealth, ResourceUse,
     SupplyRequest, SupplyResponse, TunnelRequest, UsageRequest, UsageResponse, forward_output,
     tunnel_begin, tunnel_request,
 };
@@ -122,7 +122,7 @@ impl GroupService for GroupApi {
 
     async fn health(
         &self,
-        _request: Request<NodeHealthRequest>,
+        _request: Request<HealthRequest>,
     ) -> Result<Response<Self::HealthStream>, Status> {
         let (api, place) = (self.clone(), self.node.sessions.enter()?);
         let (sender, receiver) = mpsc::channel(1);

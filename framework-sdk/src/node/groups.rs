@@ -209,7 +209,7 @@ impl NodeClient {
         let answer = self
             .groups_client()
             .await?
-            .health(pb::NodeHealthRequest {})
+            .health(pb::HealthRequest {})
             .await;
         answer
             .map(tonic::Response::into_inner)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mete_model::container::{Container, ContainerGroup, KUBELET_HANDLER};
 use mete_model::quota::RolePatch;
 use mete_model::task::{ADOPTED, NODE_OVERHEAD};
-use mete_model::{Code, Size, Span, TaskPhase};
+use mete_model::{Code, ContainerSize, Size, Span, TaskPhase};
 use mete_proto::kubelet::NODE_LABEL;
 use mete_state::{Command, Drain};
 
@@ -153,9 +153,13 @@ fn a_pod_grows_beyond_its_node_and_only_tasks_leave() {
     let mut node = Node::with(&[("job", "guest", 3000)]);
     assert_eq!(node.pod("web", 1000, &[ADOPTED]), Code::Ok);
     node.report("web", TaskPhase::Running);
-    let size = Box::new(Size {
+    let mut size = Box::new(Size {
         resources: cpu(5000),
         ..Size::default()
+    });
+    size.group.containers.push(ContainerSize {
+        name: "main".to_owned(),
+        ..ContainerSize::default()
     });
     let resize = FrameworkAction::Resize {
         run: run("web"),
