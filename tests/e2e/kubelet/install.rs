@@ -161,8 +161,9 @@ fn policy_leaves_other_pods_alone(bed: &Bed) {
     assert_eq!(sh(bed, can_read).stdout.trim(), "no");
 }
 
-/// Runs `fault` on the active framework's node, with its process ID in `$pid`.
-fn standby_takes_over(bed: &Bed, fault: &str) {
+/// Runs `fault` on the active framework's node, with its process ID in `$pid`, and waits for an
+/// election and a passing check. Returns whether another pod is active then.
+fn recover_from(bed: &Bed, fault: &str) -> bool {
     let lease = "-n mete-system lease/scheduler-mete";
     let holder = |lease: &Value| {
         Some(
@@ -173,7 +174,8 @@ fn standby_takes_over(bed: &Bed, fault: &str) {
                 .to_owned(),
         )
     };
-    let active = holder(&bed.get(lease).expect("a Lease")).expect("a leader");
+    let before = bed.get(lease).expect("a Lease");
+    let active = holder(&before).expect("a leader");
     let pod = bed
         .get(&format!("-n mete-system pod/{active}"))
         .expect("its pod");
@@ -184,10 +186,11 @@ fn standby_takes_over(bed: &Bed, fault: &str) {
         &format!("{pid}; {fault}"),
     )
     .done();
-    bed.until(lease, "to move", |it| {
-        holder(it).is_some_and(|it| it != active)
+    bed.until(lease, "to be acquired again", |it| {
+        holder(it).is_some() && it["spec"]["holderIdentity"] != before["spec"]["holderIdentity"]
     });
     until_healthy(bed);
+    holder(&bed.get(lease).expect("a Lease")).is_some_and(|it| it != active)
 }
 
 /// The new pods have only the stored credentials, and wait for their new role.
@@ -265,7 +268,8 @@ fn installs_with_a_mutating_policy_on_the_newest_kubernetes() {
         bed.kubectl(&format!(
             r#"patch {secret} --patch '{{"data":{{"masters":null}}}}'"#
         ));
-        standby_takes_over(bed, "kill -STOP $pid");
+        // The restarted scheduler competes with the standby, so either pod may win.
+        recover_from(bed, "kill -STOP $pid");
         bed.until(secret, "to be saved", |it| {
             it["data"]["masters"].is_string()
         });
@@ -278,10 +282,8 @@ fn installs_with_a_validating_policy_on_the_oldest_kubernetes() {
     install_and_remove("kubernetes-oldest/bin", "mete", |bed| {
         assert!(admit(bed, "web", &json!({})).contains("set schedulerName: mete"));
         // Cuts the pod off from the master, but not from the API server's Service address.
-        standby_takes_over(
-            bed,
-            &format!("nsenter --net --target $pid ip route add blackhole {CONTROL}"),
-        );
+        let cut = format!("nsenter --net --target $pid ip route add blackhole {CONTROL}");
+        assert!(recover_from(bed, &cut), "the standby takes over");
         replace_revoked_credentials(bed);
     });
 }
