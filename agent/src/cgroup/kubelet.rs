@@ -44,6 +44,8 @@ pub(super) struct KubeletPods {
     names: ContainerNames,
     /// The CPUs last given to `kubepods`, while any cpuset in the tree may be restricted.
     restricted: Option<BTreeSet<u32>>,
+    /// A file that exists for as long, to tell the agent's own restriction from an operator's.
+    marker: Option<PathBuf>,
     properties: BTreeMap<PathBuf, BTreeSet<u32>>,
 }
 
@@ -75,17 +77,19 @@ impl Isolation {
         self.registry.lock().kubelet.needs_grant = true;
     }
 
+    /// Keeps the file `marker` while pods are restricted, so that the next process can undo that.
+    pub(crate) fn mark_restricted_pods_in(&self, marker: PathBuf) {
+        let kubelet = &mut self.registry.lock().kubelet;
+        kubelet.restricted = marker.exists().then(BTreeSet::new);
+        kubelet.marker = Some(marker);
+    }
+
     /// Sets the cgroups of the paired kubelet. Writes nothing.
     pub(crate) fn attach_kubelet(&self, tree: Option<PodTree>, sets_cpusets: bool) {
         let kubelet = &mut self.registry.lock().kubelet;
         kubelet.sets_cpusets = sets_cpusets;
-        if let Some(tree) = tree.filter(|it| Some(it) != kubelet.tree.as_ref()) {
-            // An earlier agent process may have narrowed it.
-            let [.., best_effort] = tree.classes();
-            let pool = cpuset::read(&*self.files, &tree.cpuset(&best_effort), CPUS);
-            kubelet.restricted =
-                (!pool.is_empty() && pool != self.pod_cpus(&tree)).then(BTreeSet::new);
-            kubelet.tree = Some(tree);
+        if tree.is_some() {
+            kubelet.tree = tree;
         }
     }
 
@@ -285,6 +289,11 @@ impl Isolation {
         let Some(tree) = kubelet.tree.as_ref().filter(|_| is_needed) else {
             return Ok(());
         };
+        if let (None, Some(marker)) = (&kubelet.restricted, &kubelet.marker)
+            && let Err(error) = std::fs::write(marker, "")
+        {
+            tracing::warn!(%error, "cannot record that the CPUs of pods are restricted");
+        }
         let online = self.pod_cpus(tree);
         let pinned = kubelet
             .grants
@@ -312,6 +321,9 @@ impl Isolation {
         let written = pass.write(&top);
         kubelet.restricted =
             (written.is_err() || !exclusive.is_empty()).then(|| pass.cpus(&top, &BTreeSet::new()));
+        if let (None, Some(marker)) = (&kubelet.restricted, &kubelet.marker) {
+            let _may_be_missing = std::fs::remove_file(marker);
+        }
         written
     }
 

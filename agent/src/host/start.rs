@@ -511,6 +511,7 @@ fn runtimes(
     };
     let containers = CriRuntime::new(settings, Arc::clone(isolation), processes.sender(), handle)?;
     containers.load_pulled_images(instance.home.join(state_dir::IMAGES));
+    isolation.mark_restricted_pods_in(instance.home.join(state_dir::PODS_RESTRICTED));
     if config.kubelet.share == Share::Auto {
         isolation.spare_unaccounted_pods();
     }

@@ -42,6 +42,9 @@ pub(super) const IMAGES: &str = "images";
 /// Who may use each private image.
 pub(super) const IMAGE_ACCESS: &str = "image-access";
 
+/// Exists while the agent restricts the CPUs of a kubelet's pods.
+pub(super) const PODS_RESTRICTED: &str = "pods-restricted";
+
 /// Written and removed to test the disk.
 pub(super) const PROBE: &str = "probe";
 

@@ -96,6 +96,24 @@ fn pods_keep_their_cpus_while_none_has_a_grant() {
 }
 
 #[test]
+fn a_new_process_lifts_its_own_restriction_and_keeps_an_operators() {
+    let home = tempfile::tempdir().expect("a directory");
+    let marker = home.path().join("marker");
+    let cpus_after_restart = || {
+        let (fake, isolation) = paired(true);
+        fake.put(&Path::new(V2).join(TOP).join("cpuset.cpus"), "0-2");
+        isolation.mark_restricted_pods_in(marker.clone());
+        isolation.reconcile();
+        cpus(&fake)[0].clone()
+    };
+    let (_, isolation) = paired(true);
+    isolation.mark_restricted_pods_in(marker.clone());
+    isolation.create(NAME, &pinned(&[3])).expect("free");
+    assert_eq!(cpus_after_restart(), "0-3");
+    assert_eq!(cpus_after_restart(), "0-2");
+}
+
+#[test]
 fn pods_take_part_in_numa_zones() {
     let (fake, isolation) = paired(true);
     let mems = || [PINNED, PLAIN].map(|it| fake.content(&format!("{V2}/{it}/cpuset.mems")));
