@@ -22,7 +22,7 @@ use mete_sdk::model::constraints::TAINT;
 use mete_sdk::{AgentCondition, Resources};
 use serde_json::{Value, json};
 
-use self::ownership::{VERSION_MARK, create, delete, disown, is_kubelets, is_virtual};
+use self::ownership::{VERSION_MARK, create, delete, disown, is_virtual};
 use crate::capacity::NodeCapacity;
 use crate::endpoint::Endpoint;
 use crate::facts::facts;
@@ -110,7 +110,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         let (begun, basis) = (Instant::now(), (&common, serving.as_ref()));
         let mut looks = sync_inputs(shared, &mut kept);
         for look in looks.extract_if(.., |it| {
-            is_kubelets(&it.name, it.place.as_ref(), it.observed.as_deref())
+            it.observed.as_deref().is_some_and(|node| !is_virtual(node))
         }) {
             disown(shared, &look.name);
             if skipped.insert(look.name.clone()) {

@@ -3,7 +3,6 @@
 use k8s_openapi::api::core::v1::Node;
 use kube::api::PostParams;
 use kube::{Api, ResourceExt as _};
-use mete_proto::kubelet::NODE_LABEL;
 
 use crate::capacity::NodeCapacity;
 use crate::node_object::{AGENT, created};
@@ -19,18 +18,6 @@ pub(super) fn is_virtual(node: &Node) -> bool {
     let info = node.status.as_ref().and_then(|it| it.node_info.as_ref());
     let version = info.map_or("", |it| &it.kubelet_version);
     node.labels().contains_key(AGENT) && (version.is_empty() || version.contains(VERSION_MARK))
-}
-
-/// Whether an agent's Node name is taken by a kubelet, which may not have registered yet.
-pub(super) fn is_kubelets(
-    name: &str,
-    place: Option<&NodeCapacity>,
-    observed: Option<&Node>,
-) -> bool {
-    let paired = place.and_then(|it| it.agent.labels.get(NODE_LABEL));
-    observed.map_or(paired.is_some_and(|it| it == name), |node| {
-        !is_virtual(node)
-    })
 }
 
 pub(super) async fn create(
