@@ -5,7 +5,15 @@ use serde_json::{Value, json};
 use super::bed::{Bed, Options, TIMEOUT, condition, container, is_running, pod};
 use crate::support::{holds, within};
 
-pub(super) const MAPPED: &[&str] = &["--namespace", "default=ml"];
+const MAPPED: &[&str] = &["--namespace", "default=ml"];
+
+pub(super) fn one_node() -> Option<Bed> {
+    Bed::start(Options {
+        nodes: 1,
+        kube_flags: MAPPED,
+        ..Options::default()
+    })
+}
 
 pub(super) fn sized(name: &str, cpu: &str) -> Value {
     pod(
@@ -184,11 +192,7 @@ fn members_keep_their_anti_affinity_and_get_their_resource_claims() {
 
 #[test]
 fn no_member_is_bound_while_one_waits_for_its_volume() {
-    let Some(bed) = Bed::start(Options {
-        nodes: 1,
-        kube_flags: MAPPED,
-        ..Options::default()
-    }) else {
+    let Some(bed) = one_node() else {
         return;
     };
     bed.apply(json!({ "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": { "name": "never" },

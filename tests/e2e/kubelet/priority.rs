@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::bed::{Bed, Options, condition};
-use super::gangs::{MAPPED, member, sized, until_refused, until_running, until_tasks};
+use super::bed::{Bed, condition};
+use super::gangs::{member, one_node, sized, until_refused, until_running, until_tasks};
 
 fn of_class(class: &str, mut pod: Value) -> Value {
     pod["spec"]["priorityClassName"] = class.into();
@@ -26,11 +26,7 @@ fn remaining(bed: &Bed) -> String {
 
 #[test]
 fn a_pod_preempts_only_what_it_needs_and_gets_that_room() {
-    let Some(bed) = Bed::start(Options {
-        nodes: 1,
-        kube_flags: MAPPED,
-        ..Options::default()
-    }) else {
+    let Some(bed) = one_node() else {
         return;
     };
     for class in [

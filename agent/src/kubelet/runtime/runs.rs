@@ -18,7 +18,7 @@ use crate::runtime::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The poll interval of runs that are stopping, whose resources somebody may be waiting for.
+/// The poll interval of runs that are stopping, whose resources a claim may be waiting for.
 const STOP_INTERVAL: Duration = Duration::from_millis(100);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 

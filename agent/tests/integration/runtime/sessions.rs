@@ -112,16 +112,19 @@ fn it_sees_the_groups_the_view_the_cores_and_the_variables_of_its_task() {
         let mut node = Node::open(&directory, groups);
         let look = "cat /proc/self/cgroup; grep Cpus_allowed_list /proc/self/status; \
                     readlink /proc/self/ns/mnt /proc/self/ns/pid /proc/self/ns/ipc; pwd; \
-                    ulimit -n; umask; cat /tmp/own 2>/dev/null; echo $OWN $METE_RUN; \
+                    ulimit -n; umask; cat $FILE 2>/dev/null; echo $OWN $METE_RUN; \
                     grep NoNewPrivs /proc/self/status; id -u";
-        let script = format!("echo mine > /tmp/own; {look}; echo ready; exec sleep 4711");
+        let script = format!("echo mine > $FILE; {look}; echo ready; exec sleep 4711");
         let mut launch = node.launch("place", &script);
         launch.cores = vec![0];
         if groups != Groups::Without {
             launch.limits.cores = vec![0];
         }
         let variable = ("OWN".to_owned(), "task's".to_owned());
-        launch.environment.extend([variable]);
+        // A task without a private /tmp writes the host's.
+        let file = tempfile::NamedTempFile::new_in("/tmp").expect("a file");
+        let path = ("FILE".to_owned(), file.path().display().to_string());
+        launch.environment.extend([variable, path]);
         let run = node.prepare(launch);
         wait_for("it has looked", || {
             node.output("place").ends_with("ready\n")

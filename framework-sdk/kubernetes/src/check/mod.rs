@@ -170,7 +170,7 @@ async fn permissions(client: &Client) -> Result<Finding, Error> {
         ("", "persistentvolumes", &["update"]),
     ];
     let account = format!("ServiceAccount {SYSTEM_NAMESPACE}/{NAME}");
-    for right in access::rights(Mode::Kubelet).iter().chain(SCHEDULER) {
+    for right in access::rights(Mode::Kubelet).chain(SCHEDULER) {
         let refused = refused_verbs(client, right, Mode::Kubelet).await?;
         if !refused.is_empty() {
             return Ok(fail(

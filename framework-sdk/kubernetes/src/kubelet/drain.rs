@@ -98,7 +98,7 @@ async fn sync(
     match next_step(node, agent) {
         None => {}
         Some(Step::SetCordon(cordoned)) => {
-            // The version keeps a cordon that somebody has just set from being marked as ours.
+            // The version keeps a cordon that an operator has just set from being marked as ours.
             let patch = Patch::Merge(json!({
                 "metadata": {
                     "resourceVersion": node.resource_version(),

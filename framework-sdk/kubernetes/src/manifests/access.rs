@@ -10,39 +10,14 @@ const RBAC: &str = "rbac.authorization.k8s.io";
 /// An API group, a resource and verbs.
 pub(crate) type Right = (&'static str, &'static str, &'static [&'static str]);
 
-const VIRTUAL_RIGHTS: &[Right] = &[
-    (
-        "",
-        "nodes",
-        &["get", "list", "watch", "create", "patch", "delete"],
-    ),
-    ("", "nodes/status", &["patch"]),
+const COMMON_RIGHTS: &[Right] = &[
     // Pod affinity can select namespaces by label.
     ("", "namespaces", &["list", "watch"]),
     ("", "pods", &["get", "list", "watch", "delete"]),
     ("", "pods/status", &["patch"]),
     ("", "pods/binding", &["create"]),
     ("", "pods/eviction", &["create"]),
-    (
-        "coordination.k8s.io",
-        "leases",
-        &["get", "create", "patch", "update"],
-    ),
-    ("", "resourcequotas", &["get", "create", "patch"]),
-    // What pods are given: files, variables, logins, tokens.
-    ("", "configmaps", &["get"]),
-    ("", "secrets", &["get"]),
-    ("", "services", &["get", "list"]),
-    ("", "serviceaccounts/token", &["create"]),
     ("events.k8s.io", "events", &["create", "patch"]),
-    ("node.k8s.io", "runtimeclasses", &["get"]),
-    ("certificates.k8s.io", "clustertrustbundles", &["list"]),
-    ("", "serviceaccounts", &["get"]),
-    (
-        "certificates.k8s.io",
-        "podcertificaterequests",
-        &["get", "create"],
-    ),
     // Devices; a choice of the scheduler that could not be granted is taken back.
     (
         "resource.k8s.io",
@@ -61,51 +36,57 @@ const VIRTUAL_RIGHTS: &[Right] = &[
     ),
     ("resource.k8s.io", "resourceclaims/status", &["patch"]),
     ("resource.k8s.io", "resourceclaims/binding", &["patch"]),
+];
+
+const VIRTUAL_RIGHTS: &[Right] = &[
+    (
+        "",
+        "nodes",
+        &["get", "list", "watch", "create", "patch", "delete"],
+    ),
+    ("", "nodes/status", &["patch"]),
+    (
+        "coordination.k8s.io",
+        "leases",
+        &["get", "create", "patch", "update"],
+    ),
+    ("", "resourcequotas", &["get", "create", "patch"]),
+    // What pods are given: files, variables, logins, tokens.
+    ("", "configmaps", &["get"]),
+    ("", "secrets", &["get"]),
+    ("", "services", &["get", "list"]),
+    ("", "serviceaccounts/token", &["create"]),
+    ("node.k8s.io", "runtimeclasses", &["get"]),
+    ("certificates.k8s.io", "clustertrustbundles", &["list"]),
+    ("", "serviceaccounts", &["get"]),
+    (
+        "certificates.k8s.io",
+        "podcertificaterequests",
+        &["get", "create"],
+    ),
     // Who may ask a node for logs and sessions, and who may call the extender.
     ("authorization.k8s.io", "subjectaccessreviews", &["create"]),
 ];
 
 const KUBELET_RIGHTS: &[Right] = &[
     ("", "nodes", &["get", "list", "watch", "patch"]),
-    ("", "namespaces", &["list", "watch"]),
-    ("", "pods", &["get", "list", "watch", "delete"]),
-    ("", "pods/status", &["patch"]),
-    ("", "pods/binding", &["create"]),
-    ("", "pods/eviction", &["create"]),
     (
         "",
         "resourcequotas",
         &["get", "list", "create", "patch", "delete"],
     ),
-    ("events.k8s.io", "events", &["create", "patch"]),
     ("scheduling.k8s.io", "podgroups", &["get"]),
     ("scheduling.x-k8s.io", "podgroups", &["get"]),
     ("policy", "poddisruptionbudgets", &["list"]),
-    (
-        "resource.k8s.io",
-        "resourceslices",
-        &["list", "watch", "create", "patch", "delete"],
-    ),
-    (
-        "resource.k8s.io",
-        "deviceclasses",
-        &["list", "watch", "create", "patch"],
-    ),
-    (
-        "resource.k8s.io",
-        "resourceclaims",
-        &["get", "list", "watch"],
-    ),
-    ("resource.k8s.io", "resourceclaims/status", &["patch"]),
-    ("resource.k8s.io", "resourceclaims/binding", &["patch"]),
 ];
 
 /// What the framework does across the cluster.
-pub(crate) fn rights(mode: Mode) -> &'static [Right] {
-    match mode {
+pub(crate) fn rights(mode: Mode) -> impl Iterator<Item = &'static Right> {
+    let own = match mode {
         Mode::Virtual => VIRTUAL_RIGHTS,
         Mode::Kubelet => KUBELET_RIGHTS,
-    }
+    };
+    own.iter().chain(COMMON_RIGHTS)
 }
 
 pub(super) fn objects(mode: Mode) -> Vec<Value> {
@@ -130,7 +111,7 @@ pub(super) fn objects(mode: Mode) -> Vec<Value> {
         role(
             "ClusterRole",
             &json!({ "name": name }),
-            rights(mode).iter().map(rule).collect(),
+            rights(mode).map(rule).collect(),
         ),
         binding("ClusterRole", json!({ "name": name }), name),
     ];
