@@ -98,7 +98,9 @@ impl Cluster {
         }
         trio.wait_for_leader();
         for role in ROLES {
-            trio.site.mete(&["quota", "set", role]).done();
+            // While nodes are cut off, fair share could preempt the service on the others.
+            let set = ["quota", "set", role, "--reclaim", "guarantee"];
+            trio.site.mete(&set).done();
         }
         for name in AGENTS {
             cluster.start_agent(name);
