@@ -271,6 +271,8 @@ pub struct SubscribeRequest {
     pub incarnation: u64,
     /// The last revision this process has seen; 0 = it has seen nothing.
     pub resume_revision: u64,
+    /// Offers on this stream state the resources of each slot.
+    pub describe_slots: bool,
     /// Roles and the rest.
     pub settings: FrameworkSettings,
 }

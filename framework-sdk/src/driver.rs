@@ -189,6 +189,8 @@ impl Driver {
             labels: config.labels.clone(),
             service_address: config.service_address.clone(),
             resume_revision,
+            describe_slots: false,
+            report_waiting: false,
         }
     }
 

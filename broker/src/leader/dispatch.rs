@@ -259,6 +259,7 @@ impl Dispatched {
             let mergeable = (!status.phase.is_terminal()).then(|| run.clone());
             let event = framework_wire::Event {
                 revision,
+                waiting: Vec::new(),
                 event: Some(framework_wire::event::Event::Status(
                     crate::preemption_text::status(state, record, status),
                 )),
@@ -291,6 +292,7 @@ impl Dispatched {
         }
         let event = framework_wire::Event {
             revision,
+            waiting: Vec::new(),
             event: Some(framework_wire::event::Event::RunsReplaceable(news)),
         };
         told.push(ToFramework::Event(Box::new(event), None));
@@ -306,6 +308,7 @@ impl Dispatched {
             .filter(|(_, victim)| victim.framework == framework);
         let event = framework_wire::Event {
             revision,
+            waiting: Vec::new(),
             event: Some(framework_wire::event::Event::Reclaim(
                 framework_wire::Reclaim {
                     ticket: id.to_string(),
@@ -338,6 +341,7 @@ impl Dispatched {
         });
         let event = framework_wire::Event {
             revision,
+            waiting: Vec::new(),
             event: Some(event),
         };
         self.tell(framework, ToFramework::Event(Box::new(event), None));

@@ -83,6 +83,7 @@ pub(super) fn subscribe(
             name: request.name,
             incarnation: request.incarnation,
             resume_revision: request.resume_revision,
+            describe_slots: request.describe_slots,
             settings: settings?,
         })
     })

@@ -281,6 +281,7 @@ impl FrameworkQueue {
 fn soft_event(event: event::Event) -> Event {
     Event {
         revision: 0,
+        waiting: Vec::new(),
         event: Some(event),
     }
 }

@@ -41,7 +41,7 @@ pub use ids::{
     read_roles, read_run, read_run_ref, write_offer_id, write_run, write_run_ref,
 };
 pub use inventory::{read_enforcement, read_inventory, write_enforcement, write_inventory};
-pub use offer::write_offer;
+pub use offer::{offer_topology, write_offer};
 pub use quantity::{read_amount, read_count, read_span};
 pub use quota::{
     read_band, read_role_change, read_role_patch, read_root_patch, write_band, write_role_change,

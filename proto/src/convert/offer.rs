@@ -1,6 +1,8 @@
 //! Converts offers for frameworks.
 
-use mete_model::{Inventory, Offer, Timestamp};
+use std::sync::Arc;
+
+use mete_model::{Inventory, Offer, Timestamp, Topology};
 
 use super::device::write_device;
 use super::ids::write_offer_id;
@@ -8,7 +10,6 @@ use super::inventory::write_enforcement;
 use super::resources::write_resources;
 use super::topology::write_topology;
 use crate::framework::v1 as wire;
-use crate::types::v1::Topology;
 
 /// Writes an offer. `node` and `inventory` describe its agent, the remaining lifetime counts from
 /// `now`, and `bundled` is the number of offers in its bundle.
@@ -43,23 +44,21 @@ pub fn write_offer(
         bundle: offer.bundle.map(write_offer_id),
         bundle_offers: bundled,
         longest_ms: None,
-        topology: topology(offer, inventory),
+        slot_groups: Vec::new(),
+        topology: offer_topology(offer, inventory).as_deref().map(write_topology),
         devices: described.map(write_device).collect(),
     }
 }
 
-/// The topology, if a framework needs it to divide the offer among its tasks.
-fn topology(offer: &Offer, inventory: &Inventory) -> Option<Topology> {
+/// The topology by which the master and frameworks divide the offer among tasks, if they need one.
+#[must_use]
+pub fn offer_topology(offer: &Offer, inventory: &Inventory) -> Option<Arc<Topology>> {
     let resources = &offer.resources;
     let has_places = !resources.cores.is_empty() || !resources.local.is_empty();
     let has_choice = offer.slots != 1 && resources.devices.len() > (offer.slots as usize).max(1);
     if !has_choice {
-        return inventory
-            .topology
-            .as_deref()
-            .filter(|_| has_places)
-            .map(write_topology);
+        return inventory.topology.clone().filter(|_| has_places);
     }
     let linked = inventory.linked_topology()?;
-    (has_places || !linked.links.is_empty()).then(|| write_topology(&linked))
+    (has_places || !linked.links.is_empty()).then_some(linked)
 }

@@ -210,6 +210,7 @@ fn together() -> Vec<Sample> {
     };
     let event = framework::v1::Event {
         revision: 0,
+        waiting: Vec::new(),
         event: Some(framework::v1::event::Event::Offers(offers)),
     };
     let accept = framework::v1::AcceptRequest {
@@ -251,6 +252,7 @@ fn while_apart() -> Vec<Sample> {
     };
     let event = framework::v1::Event {
         revision: 88_214,
+        waiting: Vec::new(),
         event: Some(framework::v1::event::Event::RunsReplaceable(replaceable)),
     };
     let accept = framework::v1::AcceptRequest {
@@ -273,6 +275,7 @@ fn while_apart() -> Vec<Sample> {
     };
     let snapshot = framework::v1::Event {
         revision: 88_215,
+        waiting: Vec::new(),
         event: Some(framework::v1::event::Event::Snapshot(snapshot)),
     };
     let beacon = agent::v1::MasterBeacon {
@@ -337,6 +340,7 @@ fn of_frameworks() -> Vec<Sample> {
     };
     let event = framework::v1::Event {
         revision: 88_213,
+        waiting: Vec::new(),
         event: Some(framework::v1::event::Event::Status(status.clone())),
     };
     let hello = agent::v1::AgentMessage {

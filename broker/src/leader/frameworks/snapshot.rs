@@ -77,6 +77,7 @@ impl SnapshotSource {
     fn event(&self, event: event::Event) -> Step {
         Step::Event(Box::new(Event {
             revision: self.part.revision(),
+            waiting: Vec::new(),
             event: Some(event),
         }))
     }

@@ -99,6 +99,7 @@ impl LeaderTerm {
             heartbeat_ms: self.timing.heartbeat.0,
             known,
             max_message_bytes: MESSAGE_BYTES,
+            divides_offers: true,
             changes_only: false,
             masters: self.masters.clone(),
         };

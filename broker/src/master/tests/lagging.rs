@@ -11,6 +11,7 @@ use crate::session::OUTBOX_BYTES;
 fn filler() -> wire::Event {
     wire::Event {
         revision: 1,
+        waiting: Vec::new(),
         event: Some(event::Event::AgentChanged(wire::AgentChanged {
             node: "x".repeat(OUTBOX_BYTES),
             ..wire::AgentChanged::default()

@@ -107,6 +107,7 @@ fn what_is_told_again_is_all_that_is_owed_and_none_of_it_waits_in_the_outbox() {
     framework.hears();
     let filler = wire::Event {
         revision: 1,
+        waiting: Vec::new(),
         event: Some(event::Event::AgentChanged(wire::AgentChanged {
             node: "x".repeat(OUTBOX_BYTES),
             ..wire::AgentChanged::default()

@@ -442,6 +442,7 @@ impl World {
                 name: name.to_owned(),
                 incarnation,
                 resume_revision: 0,
+                describe_slots: false,
                 settings: FrameworkSettings {
                     roles,
                     failover_timeout: Some(self.failover_timeout),

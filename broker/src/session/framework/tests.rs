@@ -10,6 +10,7 @@ fn run(name: &str) -> RunId {
 fn status(sequence: u64) -> Event {
     Event {
         revision: sequence,
+        waiting: Vec::new(),
         event: Some(event::Event::Status(Status {
             sequence,
             message: "m".repeat(100),
@@ -62,6 +63,7 @@ fn what_is_put_together_comes_before_what_waits_and_ends_with_the_stream() {
     let mut queue = FrameworkQueue::new(1 << 20);
     let event = |revision| Event {
         revision,
+        waiting: Vec::new(),
         event: None,
     };
     assert!(queue.push_firm(status(9), None).queued);
@@ -78,7 +80,8 @@ fn what_is_put_together_comes_before_what_waits_and_ends_with_the_stream() {
             last[..],
             [Event {
                 revision: 0,
-                event: Some(event::Event::Moved(_))
+                event: Some(event::Event::Moved(_)),
+                ..
             }]
         ),
         "{last:?}"
@@ -91,6 +94,7 @@ fn offers_pass_a_backlog_of_statuses_but_not_the_snapshot() {
     let mut queue = FrameworkQueue::new(1 << 20);
     queue.open(Box::new(Slow(vec![Event {
         revision: 9,
+        waiting: Vec::new(),
         event: Some(event::Event::SnapshotEnd(Default::default())),
     }])));
     for sequence in 1..=5 {

@@ -211,6 +211,7 @@ pub(crate) fn subscribed(incarnation: u64) -> fw::Subscribed {
         heartbeat_ms: 3_000,
         known: incarnation > 1,
         max_message_bytes: 4 << 20,
+        divides_offers: true,
         changes_only: false,
         masters: Vec::new(),
     }
@@ -230,6 +231,7 @@ impl Stream {
     pub(crate) async fn send_at(&self, revision: u64, event: Wire) {
         let event = fw::Event {
             revision,
+            waiting: Vec::new(),
             event: Some(event),
         };
         // A client that has hung up is the test's to find out.

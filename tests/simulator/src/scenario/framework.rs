@@ -80,6 +80,7 @@ impl Framework {
             name: role.as_str().to_owned(),
             incarnation: 0,
             resume_revision: 0,
+            describe_slots: false,
             settings: FrameworkSettings {
                 roles: vec![role],
                 failover_timeout: Some(Span::days(7)),

@@ -272,6 +272,7 @@ impl World {
             name: World::framework_name(process.framework),
             incarnation: process.incarnation,
             resume_revision: process.resume_revision(),
+            describe_slots: false,
             settings: FrameworkSettings {
                 roles: vec![role(process.framework)],
                 failover_timeout: Some(self.plan.failover_timeout),
