@@ -311,7 +311,9 @@ impl Session {
             header: None,
             roles: roles.iter().map(|role| (*role).to_owned()).collect(),
         };
-        ask(&self.core, request).await?;
+        if ask(&self.core, request).await?.suppressed_by_operator {
+            tracing::warn!(?roles, "offers stay suppressed until an operator revives them");
+        }
         let mut view = self.core.view();
         view.suppressed
             .retain(|role| !roles.is_empty() && !roles.contains(&role.as_str()));

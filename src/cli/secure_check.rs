@@ -132,6 +132,7 @@ async fn suppress(client: &Client, frameworks: &[&Framework]) -> Outcome<bool> {
         let request = SetFrameworkRequest {
             framework: it.id.clone(),
             suppress: it.roles.clone(),
+            until_restart: true,
             ..SetFrameworkRequest::default()
         };
         let call = |channel| async { admin(channel).set_framework(request.clone()).await };

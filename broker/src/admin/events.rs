@@ -166,6 +166,7 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
             suppress,
             revive,
             actor,
+            ..
         } => [(suppress, true), (revive, false)]
             .into_iter()
             .filter(|(roles, _)| !roles.is_empty())

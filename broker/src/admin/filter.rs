@@ -1,6 +1,8 @@
 //! Filters for lists and watches. Every field that is set must match; a list field matches any of
 //! its values.
 
+mod kinds;
+
 use std::collections::BTreeMap;
 
 use mete_proto::admin::v1::{self as wire, object::Object as Row};
@@ -16,8 +18,10 @@ const MAX_STATES: usize = 32;
 /// A checked filter.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
-    /// The filter as received; page tokens are bound to it.
+    /// The filter with its states normalized; page tokens are bound to it.
     pub wire: wire::Filter,
+    /// Parts of the filter that match nothing.
+    pub warnings: Vec<String>,
 }
 
 /// Whether a row matches a filter.
@@ -32,9 +36,9 @@ pub enum Match {
 }
 
 impl Filter {
-    /// Checks a filter.
-    pub fn read(filter: Option<wire::Filter>, faults: &mut Faults) -> Option<Self> {
-        let filter = filter.unwrap_or_default();
+    /// Checks a filter for objects of these kinds; empty = all that can be watched.
+    pub fn read(filter: Option<wire::Filter>, of: &[wire::Kind], faults: &mut Faults) -> Option<Self> {
+        let mut filter = filter.unwrap_or_default();
         let at = At::root("filter");
         let texts = [
             ("name", &filter.name),
@@ -54,10 +58,23 @@ impl Filter {
         if filter.states.len() > MAX_STATES {
             let fault = format_args!("more than {MAX_STATES} states");
             faults.add(at.field("states"), fault);
+            return None;
         }
+        let warnings = kinds::check(&mut filter, of, faults);
         let labels = read_labels(filter.labels.clone(), at.field("labels"), faults)?;
         Some(Self {
             wire: wire::Filter { labels, ..filter },
+            warnings,
+        })
+    }
+
+    /// A warning if the name is only a prefix of one of these matching rows.
+    #[must_use]
+    pub fn prefix_warning(&self, rows: &[wire::Object]) -> Option<String> {
+        let name = &self.wire.name;
+        let mut rows = rows.iter().filter_map(|it| it.object.as_ref());
+        (!name.is_empty() && rows.any(|row| !Facets::of(row).is_named(name))).then(|| {
+            format!("filter.name: '{name}' matches longer names; set filter.exact to exclude them")
         })
     }
 
@@ -98,11 +115,11 @@ impl Filter {
         };
         let filter = &self.wire;
         let facets = Facets::of(row);
-        let named = filter.name.is_empty()
-            || facets
-                .names
-                .iter()
-                .any(|name| name.starts_with(&filter.name));
+        let named = if filter.exact {
+            facets.is_named(&filter.name)
+        } else {
+            filter.name.is_empty() || facets.names.iter().any(|it| it.starts_with(&filter.name))
+        };
         let placed = is_one_of(&filter.framework, &facets.framework)
             && is_one_of(&filter.node, &facets.node);
         if !named || !placed {
@@ -130,6 +147,8 @@ impl Filter {
 /// The fields of a row that a filter compares.
 struct Facets<'a> {
     names: Vec<String>,
+    /// The names end in `#attempt`.
+    is_run: bool,
     framework: Vec<&'a str>,
     node: Vec<&'a str>,
     roles: Vec<&'a str>,
@@ -138,9 +157,15 @@ struct Facets<'a> {
 }
 
 impl<'a> Facets<'a> {
+    fn is_named(&self, wanted: &str) -> bool {
+        let is_task = |name: &str| name.rsplit_once('#').is_some_and(|it| it.0 == wanted);
+        self.names.iter().any(|name| name == wanted || self.is_run && is_task(name))
+    }
+
     fn of(row: &'a Row) -> Self {
         let none = Self {
             names: Vec::new(),
+            is_run: false,
             framework: Vec::new(),
             node: Vec::new(),
             roles: Vec::new(),
@@ -226,6 +251,7 @@ impl<'a> Facets<'a> {
                 format!("{}/{id}", task.framework_id),
                 id,
             ],
+            is_run: true,
             framework: vec![&task.framework, &task.framework_id],
             node: vec![&task.node, &task.agent_id],
             roles: vec![&task.role],
@@ -286,6 +312,7 @@ mod tests {
                     states,
                     ..wire::Filter::default()
                 },
+                ..Filter::default()
             }
         };
         for state in ["notified", "earmarked", "draining"] {
@@ -311,7 +338,7 @@ mod tests {
     fn on(change: impl FnOnce(&mut wire::Filter)) -> Match {
         let mut filter = wire::Filter::default();
         change(&mut filter);
-        Filter { wire: filter }.on(&task())
+        Filter { wire: filter, ..Filter::default() }.on(&task())
     }
 
     #[test]

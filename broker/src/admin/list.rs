@@ -91,7 +91,10 @@ pub async fn list(
     } else {
         page.fill(handle, feed, kind, after).await?
     };
+    let mut warnings = page.filter.warnings.clone();
+    warnings.extend(page.filter.prefix_warning(&page.rows));
     Ok(wire::ListResponse {
+        warnings,
         revision: page.state.revision(),
         next_page_token: next
             .map(|after| page_token::write(kind, &page.filter.wire, &after))
@@ -110,7 +113,7 @@ fn read_request(request: wire::ListRequest) -> Result<Asked, ReadError> {
             let fault = format_args!("{} is not an object kind: expected 1 to 8", request.kind);
             faults.add(At::root("kind"), fault);
         }
-        let filter = Filter::read(request.filter, faults)?;
+        let filter = Filter::read(request.filter, &[kind], faults)?;
         let after = if request.page_token.is_empty() {
             Some(PagePosition::default())
         } else {
@@ -172,6 +175,26 @@ pub async fn wait_for(feed: &Feed, revision: u64) -> Result<(), ReadError> {
         feed.revision()
     );
     Err(ReadError::refused(mete_model::Code::Busy, detail))
+}
+
+/// Checks that the cluster has reached the revision from which a watch starts.
+///
+/// # Errors
+/// `INVALID` if it has not. Only the leader can tell, so a follower that lags redirects.
+pub async fn check_reached(handle: &Handle, feed: &Feed, revision: u64) -> Result<(), ReadError> {
+    if wait_for(feed, revision).await.is_ok() {
+        return Ok(());
+    }
+    read_barrier(handle).await?;
+    let applied = super::cluster::raft(handle).await?.applied_index;
+    if revision <= applied {
+        return Ok(());
+    }
+    let fault = format!(
+        "is {revision}, but the cluster is at revision {applied}; list again and watch from the \
+         list's revision"
+    );
+    Err(ReadError::field("from_revision", fault))
 }
 
 struct Page {
@@ -369,53 +392,52 @@ fn collect(
     taken
 }
 
-/// Live runs by framework and run, then those in history.
+/// Runs by framework and id. A run keeps its position when it ends, so no list has it twice.
 fn take_runs(state: &State, filter: &Filter, after: &PagePosition, room: usize) -> RowBatch {
     let mut taken = RowBatch::default();
-    let (from_framework, from_run) = split(&after.key);
-    for section in after.section..2 {
-        for framework in state.frameworks_with_runs() {
-            let here = section == after.section && from_framework == Some(framework);
-            if section == after.section && from_framework.is_some_and(|from| framework < from) {
-                continue;
+    let (section, (from_framework, from_run)) = (after.section, split(&after.key));
+    let frameworks = state.frameworks_with_runs().into_iter();
+    for framework in frameworks.filter(|it| Some(*it) >= from_framework) {
+        let from = from_run.clone().filter(|_| from_framework == Some(framework));
+        for run in runs_of(state, framework, section, from) {
+            let place = PagePosition {
+                section,
+                key: task_key(framework, &run.id),
+            };
+            taken.looked_at += 1;
+            if !filter.rules_out(state, run) {
+                let change = Change::Run(framework, run.id.clone());
+                taken.rows.push(wire::Object {
+                    revision: run.revision,
+                    object: Some(wire::object::Object::Task(rows::task(state, run))),
+                });
+                taken.changes.push(change);
+                taken.afters.push(place.clone());
             }
-            let from = if here { from_run.clone() } else { None };
-            for run in runs_of(state, framework, section, from) {
-                let place = PagePosition {
-                    section,
-                    key: task_key(framework, &run.id),
-                };
-                taken.looked_at += 1;
-                if !filter.rules_out(state, run) {
-                    let change = Change::Run(framework, run.id.clone());
-                    taken.rows.push(wire::Object {
-                        revision: run.revision,
-                        object: Some(wire::object::Object::Task(rows::task(state, run))),
-                    });
-                    taken.changes.push(change);
-                    taken.afters.push(place.clone());
-                }
-                if taken.rows.len() >= room || taken.looked_at >= SCAN_BATCH {
-                    taken.next = Some(place);
-                    return taken;
-                }
+            if taken.rows.len() >= room || taken.looked_at >= SCAN_BATCH {
+                taken.next = Some(place);
+                return taken;
             }
         }
     }
     taken
 }
 
+/// Merges a framework's live runs and its history by id.
 fn runs_of(
     state: &State,
     framework: FrameworkId,
     section: u8,
     after: Option<RunId>,
-) -> Box<dyn Iterator<Item = &Run> + '_> {
+) -> impl Iterator<Item = &Run> {
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-    if section == 0 {
-        return Box::new(state.runs_from(framework, from));
-    }
-    Box::new(state.history_from(framework, from))
+    let live = state.runs_from(framework, from.clone());
+    let mut live = live.take_while(move |_| section == 0).peekable();
+    let mut past = state.history_from(framework, from).peekable();
+    std::iter::from_fn(move || {
+        live.next_if(|run| past.peek().is_none_or(|ended| run.id < ended.id))
+            .or_else(|| past.next())
+    })
 }
 
 fn split(key: &str) -> (Option<FrameworkId>, Option<RunId>) {

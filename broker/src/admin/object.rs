@@ -10,9 +10,6 @@ use super::rows::{self, RoleSums};
 use super::{Feed, ReadError, find, leader_state, list, role_watch};
 use crate::handle::Handle;
 
-/// Maximum number of runs that a response lists as being killed.
-const MAX_KILLING: usize = 10_000;
-
 /// The row of the object of `kind` that `name` means.
 ///
 /// # Errors
@@ -116,12 +113,12 @@ fn named(handle: &Handle, kind: wire::Kind, field: &str, name: &str) -> Result<C
     find::find_strict(&handle.state(), kind, name)
 }
 
-/// A framework's live runs, up to the response limit.
+/// A framework's live runs.
 #[must_use]
 pub fn still_ending(handle: &Handle, framework: FrameworkId) -> Vec<RunId> {
     let state = handle.state();
     let live = state.runs(framework).filter(|run| !run.phase.is_terminal());
-    live.map(|run| run.id.clone()).take(MAX_KILLING).collect()
+    live.map(|run| run.id.clone()).collect()
 }
 
 /// How many runs on a node have not ended.

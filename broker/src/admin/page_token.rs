@@ -9,7 +9,7 @@ use prost::Message;
 /// The position after which a list continues.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PagePosition {
-    /// 0 = what is live, 1 = history.
+    /// 0 = all rows; 1 = only the task history, in a token from an older release's master.
     pub section: u8,
     /// The key of the last row that was looked at.
     pub key: String,

@@ -39,6 +39,7 @@ pub struct Watch {
     place: Cursor,
     /// Everything up to here has been sent.
     sent: u64,
+    has_warned_of_prefix: bool,
 }
 
 impl Watch {
@@ -66,6 +67,7 @@ impl Watch {
             from,
             place,
             sent: from,
+            has_warned_of_prefix: false,
         })
     }
 
@@ -90,7 +92,7 @@ impl Watch {
             let (message, at_end) = self.step(handle, feed, &mut latest).await?;
             let progressed = message.revision > self.sent;
             self.sent = self.sent.max(message.revision);
-            if !message.put.is_empty() || !message.removed.is_empty() {
+            if !message.put.is_empty() || !message.removed.is_empty() || !message.warnings.is_empty() {
                 return Ok(message);
             }
             if !at_end {
@@ -167,6 +169,7 @@ impl Watch {
             .map_err(|compacted| ReadError::compacted(self.sent, compacted))?;
         let mut message = wire::WatchResponse {
             revision: complete.max(self.from),
+            warnings: std::mem::take(&mut self.filter.warnings),
             ..wire::WatchResponse::default()
         };
         let sums = if entries
@@ -181,6 +184,10 @@ impl Watch {
             if *revision > self.from && self.is_wanted(change) {
                 self.add(state, feed, (*revision, change), &sums, &mut message);
             }
+        }
+        if !self.has_warned_of_prefix && let Some(warning) = self.filter.prefix_warning(&message.put) {
+            message.warnings.push(warning);
+            self.has_warned_of_prefix = true;
         }
         self.place = next;
         Ok((message, at_end))
@@ -261,6 +268,7 @@ pub fn cut(message: wire::WatchResponse, sent: u64) -> Vec<wire::WatchResponse> 
     if let Some(last) = parts.last_mut() {
         last.revision = message.revision;
         last.removed = message.removed;
+        last.warnings = message.warnings;
     }
     parts
 }

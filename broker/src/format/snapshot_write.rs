@@ -19,7 +19,7 @@ use prost::bytes::Bytes;
 
 use super::accounting::{put_usage, put_window};
 use super::edit::put_edit;
-use super::read::{Positions, put_condition, put_seat, put_span, put_uuid};
+use super::read::{Positions, put_condition, put_roles, put_seat, put_span, put_uuid};
 use super::settings::put_settings;
 use super::status::put_status;
 use super::ticket::{put_drain, put_ticket};
@@ -137,6 +137,7 @@ fn put_framework(framework: &Framework) -> stored::SnapshotFramework {
         name: framework.name.clone(),
         incarnation: framework.incarnation,
         settings: put_settings(&framework.settings),
+        suppressed_by_operator: put_roles(&framework.suppressed_by_operator),
         subscribed_ms: framework.subscribed.0,
         away_ms: framework.away.map(|since| since.0),
         demand_version: framework.demand_version,

@@ -2,6 +2,7 @@
 
 pub mod call_order;
 pub(crate) mod call_orders;
+mod fingerprint;
 mod notices;
 mod resend;
 pub mod snapshot;

@@ -5,7 +5,7 @@
 
 use mete_model::quota::{RolePatch, RootPatch};
 use mete_model::{Code, RolePath};
-use mete_state::{Caller, Command, Preview, Stamped, State};
+use mete_state::{Caller, Command, Preview, Stamped, State, Verdict};
 
 use crate::guard;
 use crate::leader::counters::Counters;
@@ -90,6 +90,21 @@ pub(crate) fn framework_command(caller: Caller, action: FrameworkAction) -> Opti
         | FrameworkAction::Decline { .. }
         | FrameworkAction::Read => return None,
     })
+}
+
+/// The verdict for a dry run of an operator's command that would change the state.
+pub(crate) fn dry_run_verdict(state: &State, command: &Command) -> Verdict {
+    let is_new = |path| state.role(path).is_none();
+    if let Command::KillByOperator { runs, .. } = command {
+        Verdict::Killed(runs.iter().map(|(id, run)| state.kill_verdict(*id, run)).collect())
+    } else if let Command::SetRole { path, .. } = command {
+        Verdict::RoleSet { created: is_new(path) }
+    } else if let Command::ChangeRoles(change) = command {
+        let created = change.roles.iter().any(|(path, patch)| patch.is_some() && is_new(path));
+        Verdict::RoleSet { created }
+    } else {
+        Verdict::Done
+    }
 }
 
 /// The role and its weight, if the change sets nothing else.

@@ -11,16 +11,17 @@ use mete_proto::admin::v1 as wire;
 use mete_proto::admin::v1::admin_service_server::AdminService;
 use mete_proto::convert::{
     At, Faults, read_amount, read_extras_change, read_role, read_role_change, read_roles,
-    read_root_patch, read_run_ref, read_text, write_run,
+    read_root_patch, read_run_ref, read_text,
 };
 use mete_proto::types::v1::{RoleChange, RootQuota};
 use mete_state::DesiredMembership::{Learner, Leaving, Voter};
 use mete_state::command::{AddMaster, SetMaster};
-use mete_state::{ChangeRoles, Command, Drain, Verdict};
+use mete_state::{ChangeRoles, Command, Drain, OPERATOR_LEVEL, Verdict};
 use tonic::{Request, Response, Status};
 
 use super::feed_stream::{Answers, SendError, Sink, stream};
-use super::reply::{applied, offer_verdicts, validate, verdict, verdicts, wrong_reply};
+use super::malformed::Malformed;
+use super::reply::{applied, bounded, offer_verdicts, validate, verdicts, wrong_reply};
 use super::save_snapshot::Saves;
 use super::status;
 use crate::admin::filter::Filter;
@@ -203,8 +204,12 @@ impl AdminService for Admin {
                     }
                 }
             }
-            Some((kinds, Filter::read(request.filter, faults)?))
+            let watched: Vec<_> = request.kinds().collect();
+            Some((kinds, Filter::read(request.filter, &watched, faults)?))
         })?;
+        if let Some(from) = request.from_revision {
+            list::check_reached(&self.handle, &self.feed, from).await?;
+        }
         let (handle, feed) = (self.handle.clone(), Arc::clone(&self.feed));
         let watch = Watch::begin(&handle, &feed, kinds, filter, request.from_revision)?;
         let answers = stream(move |sink| feed_watch(handle, feed, watch, caller, sink));
@@ -313,7 +318,8 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::KillTasksRequest>,
     ) -> Result<Response<wire::KillTasksResponse>, Status> {
-        let (caller, actor, request) = with_actor(request);
+        let (caller, actor, mut request) = with_actor(request);
+        let malformed = Malformed::take(&mut request.runs, "runs", |run, at, faults| read_run_ref(Some(run.clone()), at, faults));
         let dry_run = request.dry_run;
         let count = request.runs.len();
         let command = validate(|faults| {
@@ -338,14 +344,10 @@ impl AdminService for Admin {
             })
         })?;
         let (revision, outcome) = self.apply(&caller, command, dry_run).await?;
-        let runs = if let Verdict::Killed(items) = outcome {
-            verdicts(items)
-        } else if dry_run && outcome == Verdict::Done {
-            // A dry run that would change something has one verdict for all runs.
-            vec![verdict(Code::Ok, String::new()); count]
-        } else {
+        let Verdict::Killed(items) = outcome else {
             return Err(wrong_reply());
         };
+        let runs = malformed.among(verdicts(items));
         caller.report(&runs);
         Ok(Response::new(wire::KillTasksResponse { revision, runs }))
     }
@@ -367,14 +369,16 @@ impl AdminService for Admin {
             Some((suppress?, revive?))
         })?;
         let framework = object::framework(&self.handle, "framework", &request.framework)?;
+        let persists = !request.until_restart && !suppress.is_empty() && self.handle.state().level() >= OPERATOR_LEVEL;
         let command = Command::SuppressByOperator {
             framework,
             suppress,
             revive,
+            persists,
             actor,
         };
         let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
-        Ok(Response::new(wire::SetFrameworkResponse { revision }))
+        Ok(Response::new(wire::SetFrameworkResponse { revision, persists }))
     }
 
     async fn remove_framework(
@@ -392,7 +396,8 @@ impl AdminService for Admin {
         };
         Ok(Response::new(wire::RemoveFrameworkResponse {
             revision,
-            killing: killing.iter().map(write_run).collect(),
+            killing: bounded(&killing),
+            killing_total: killing.len() as u64,
         }))
     }
 
@@ -400,7 +405,11 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::RescindOffersRequest>,
     ) -> Result<Response<wire::RescindOffersResponse>, Status> {
-        let (caller, request) = (Caller::of(&request), request.into_inner());
+        let (caller, mut request) = (Caller::of(&request), request.into_inner());
+        let read = |offer: &String, at: At<'_>, faults: &mut Faults| {
+            offer.parse::<OfferId>().map_err(|bad| faults.add(at, bad)).ok()
+        };
+        let malformed = Malformed::take(&mut request.offers, "offers", read);
         let offers = validate(|faults| {
             if too_many(request.offers.len(), "offers", faults) {
                 return None;
@@ -408,17 +417,14 @@ impl AdminService for Admin {
             let list = At::root("offers");
             let mut offers = Vec::with_capacity(request.offers.len());
             for (index, offer) in request.offers.iter().enumerate() {
-                match offer.parse::<OfferId>() {
-                    Ok(offer) => offers.push(offer),
-                    Err(bad) => faults.add(list.index(index), bad),
-                }
+                offers.extend(read(offer, list.index(index), faults));
             }
             Some(offers)
         })?;
         let dry_run = request.dry_run;
         caller.describe(|| format!("offers {}; dry run: {dry_run}", request.offers.join(", ")));
         let rescind = LoopRequest::RescindOffers { offers, dry_run };
-        let offers = offer_verdicts(self.handle.call(rescind).await?)?;
+        let offers = malformed.among(offer_verdicts(self.handle.call(rescind).await?)?);
         caller.report(&offers);
         Ok(Response::new(wire::RescindOffersResponse { offers }))
     }
@@ -464,6 +470,9 @@ impl AdminService for Admin {
             Some((Span(within), grace))
         })?;
         let runs = self.handle.state().drainable_on(agent).count();
+        let now = self.handle.read(|master| master.now().at).await?;
+        let drain = self.handle.state().agent(agent).and_then(|it| it.drain().cloned());
+        let since = drain.filter(|it| !it.is_cordon()).map_or(now, |it| it.since);
         let command = if request.cancel {
             Command::EndDrain { agent, actor }
         } else {
@@ -478,6 +487,7 @@ impl AdminService for Admin {
         Ok(Response::new(wire::DrainNodeResponse {
             revision,
             runs: u32::try_from(runs).unwrap_or(u32::MAX),
+            evicts_at_once: !request.cancel && since.after(within) <= now,
         }))
     }
 

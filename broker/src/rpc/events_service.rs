@@ -14,7 +14,7 @@ use super::status;
 use crate::admin::events::Names;
 use crate::admin::feed::Cursor;
 use crate::admin::rows::framework_name;
-use crate::admin::{Feed, ReadError};
+use crate::admin::{Feed, ReadError, list};
 use crate::handle::Handle;
 
 /// Events written out under one lock.
@@ -42,9 +42,18 @@ impl Events {
                     let fault = "cannot be combined with from_revision";
                     faults.add(At::root("since_ms_ago"), fault);
                 }
+            } else if request.from_revision.is_none() && !request.follow {
+                let fault = "must be given unless since_ms_ago or follow is set";
+                faults.add(At::root("from_revision"), fault);
             }
             Some(())
         })?;
+        match request.from_revision {
+            // From a revision that does not come, the stream delivers all new events.
+            Some(from) if request.follow => drop(list::wait_for(&self.feed, from).await),
+            Some(from) => list::check_reached(&self.handle, &self.feed, from).await?,
+            None => {}
+        }
         if let Some(ago) = request.since_ms_ago {
             let now = self.handle.read(|master| master.now().at).await?;
             return Ok((0, self.feed.events_since(Span(ago), now)));

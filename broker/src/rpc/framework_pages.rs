@@ -11,10 +11,10 @@ use mete_state::{State, StoreRecord};
 use prost::Message as _;
 
 use crate::leader::frameworks::snapshot::write_run_status;
-use crate::leader::offers::free::Page;
+use crate::leader::offers::free::{Page, PageCursor};
 
 /// Bytes of one page, roughly; far below the limit of a message.
-const PAGE_BYTES: usize = 3 << 20;
+pub(super) const PAGE_BYTES: usize = 3 << 20;
 
 /// Default and maximum number of items per page.
 const ITEMS: usize = 1_000;
@@ -55,7 +55,9 @@ pub(super) fn free(state: &State, page: Page) -> wire::ViewResponse {
         next_page_token: page.next.map_or_else(String::new, |next| next.to_string()),
         ..wire::ViewResponse::default()
     };
+    let mut bytes: usize = 0;
     for (id, free) in page.agents {
+        let listed = view.agents.len();
         match state.agent(id).zip(free) {
             Some((agent, free)) => view.agents.push(wire::FreeAgent {
                 agent_id: id.to_string(),
@@ -73,6 +75,11 @@ pub(super) fn free(state: &State, page: Page) -> wire::ViewResponse {
                 devices: agent.inventory.devices.iter().map(write_device).collect(),
             }),
             None => view.gone.push(id.to_string()),
+        }
+        bytes += view.agents.get(listed).map_or(0, |it| it.encoded_len());
+        if bytes >= PAGE_BYTES {
+            view.next_page_token = PageCursor { basis: page.basis, since: page.since, after: id }.to_string();
+            break;
         }
     }
     view
@@ -118,7 +125,7 @@ pub(super) fn all_runs(
 pub(super) fn named_runs(
     state: &State,
     framework: FrameworkId,
-    runs: &[RunId],
+    runs: &[Result<RunId, wire::ReconcileMiss>],
     from: usize,
     size: usize,
     is_recovering: &dyn Fn(mete_model::AgentId) -> bool,
@@ -133,13 +140,17 @@ pub(super) fn named_runs(
             page.next_page_token = at.to_string();
             break;
         }
-        match state.run(framework, id) {
-            Some(run) => {
+        let find = |id| state.run(framework, &id).ok_or_else(|| Box::new(miss(state, framework, &id)));
+        match id.clone().map_err(Box::new).and_then(find) {
+            Ok(run) => {
                 let shown = write_run_status(state, run, is_recovering);
                 bytes = bytes.saturating_add(shown.encoded_len());
                 page.runs.push(shown);
             }
-            None => page.misses.push(miss(state, framework, id)),
+            Err(miss) => {
+                bytes = bytes.saturating_add(miss.encoded_len());
+                page.misses.push(*miss);
+            }
         }
     }
     page

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mete_client::Caller;
 use mete_model::{Code, RunId};
 use mete_proto::call_stream::Answers;
-use mete_proto::convert::{At, Faults, write_run};
+use mete_proto::convert::{At, Faults, read_offer_id, read_run, write_run};
 use mete_proto::framework::v1 as wire;
 use mete_proto::framework::v1::framework_service_server::FrameworkService;
 use mete_state::{State, StoreVerdict, Verdict};
@@ -16,7 +16,8 @@ use tonic::{Request, Response, Status, Streaming};
 use super::framework_client::Client;
 use super::framework_pages as pages;
 use super::framework_read as read;
-use super::reply::{offer_verdicts, validate, verdict, verdicts, wrong_reply};
+use super::malformed::Malformed;
+use super::reply::{bounded, offer_verdicts, validate, verdict, verdicts, wrong_reply};
 use super::status;
 use crate::handle::Handle;
 use crate::leader::LeaderTerm;
@@ -63,6 +64,10 @@ fn launched(applied: Verdict) -> Result<Vec<wire::LaunchVerdict>, Status> {
         verdict: Some(verdict(launch.code, launch.detail)),
     });
     Ok(launches.collect())
+}
+
+fn malformed_runs(runs: &mut Vec<mete_proto::types::v1::Run>) -> Malformed {
+    Malformed::take(runs, "runs", |run, at, faults| read_run(Some(run.clone()), at, faults))
 }
 
 type Events = Pin<Box<dyn Stream<Item = Result<wire::Event, Status>> + Send>>;
@@ -168,7 +173,9 @@ impl FrameworkService for Frameworks {
         let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
+        let malformed = Malformed::take(&mut request.offers, "offers", |id, at, faults| read_offer_id(*id, at, faults));
         let offers = offer_verdicts(client.call(header, request, read::decline).await?)?;
+        let offers = malformed.among(offers);
         Ok(Response::new(wire::DeclineResponse { offers }))
     }
 
@@ -189,9 +196,16 @@ impl FrameworkService for Frameworks {
     ) -> Result<Response<wire::ReviveResponse>, Status> {
         let client = self.client(&request);
         let request = request.into_inner();
-        let read = |roles: Vec<String>, faults: &mut Faults| read::suppress(&roles, false, faults);
-        let (revision, _) = client.change(request.header, request.roles, read).await?;
-        Ok(Response::new(wire::ReviveResponse { revision }))
+        let id = request.header.as_ref().and_then(|it| it.framework_id.parse().ok());
+        let roles = &request.roles;
+        let read = |(), faults: &mut Faults| read::suppress(roles, false, faults);
+        let (revision, _) = client.change(request.header, (), read).await?;
+        let state = self.handle.state();
+        let suppressed_by_operator = id.and_then(|id| state.framework(id)).is_some_and(|it| {
+            let mut held = it.suppressed_by_operator.iter();
+            held.any(|role| roles.is_empty() || roles.contains(&role.to_string()))
+        });
+        Ok(Response::new(wire::ReviveResponse { revision, suppressed_by_operator }))
     }
 
     async fn update_framework(
@@ -214,13 +228,14 @@ impl FrameworkService for Frameworks {
         let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
+        let malformed = malformed_runs(&mut request.runs);
         let (revision, applied) = client.change(header, request, read::kill).await?;
         let Verdict::Killed(items) = applied else {
             return Err(wrong_reply());
         };
         Ok(Response::new(wire::KillResponse {
             revision,
-            runs: verdicts(items),
+            runs: malformed.among(verdicts(items)),
         }))
     }
 
@@ -272,13 +287,16 @@ impl FrameworkService for Frameworks {
         let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
+        let malformed = Malformed::take(&mut request.items, "items", |item, at, faults| {
+            read_run(item.run.clone(), at.field("run"), faults)
+        });
         let (revision, applied) = client.change(header, request, read::acknowledge).await?;
         let Verdict::Acknowledged(items) = applied else {
             return Err(wrong_reply());
         };
         Ok(Response::new(wire::AcknowledgeResponse {
             revision,
-            items: verdicts(items),
+            items: malformed.among(verdicts(items)),
         }))
     }
 
@@ -289,11 +307,17 @@ impl FrameworkService for Frameworks {
         let client = self.client(&request);
         let request = request.into_inner();
         let token = request.page_token;
+        let mut runs = request.runs.clone();
+        let malformed = malformed_runs(&mut runs);
         let (caller, runs) = validate(|faults| {
             let caller = read::header(request.header, faults);
-            let runs = read::runs(request.runs, faults);
+            let runs = read::runs(runs, faults);
             Some((caller?, runs?))
         })?;
+        let runs = malformed.merge(runs.into_iter().map(Ok).collect(), |index, verdict| {
+            let (run, verdict) = (request.runs.get(index).cloned(), Some(verdict));
+            Err(wire::ReconcileMiss { run, verdict })
+        });
         let bad_token =
             || status::invalid_field("page_token", "is not a token from an earlier response");
         let after: Option<RunId> = match token.as_str() {
@@ -408,7 +432,8 @@ impl FrameworkService for Frameworks {
         };
         Ok(Response::new(wire::TeardownResponse {
             revision,
-            killing: killing.iter().map(write_run).collect(),
+            killing: bounded(&killing),
+            killing_total: killing.len() as u64,
         }))
     }
 }

@@ -16,6 +16,7 @@ mod framework_pages;
 mod framework_read;
 pub mod framework_service;
 mod low_priority;
+mod malformed;
 pub mod peer_service;
 pub mod redirect;
 mod refusal;

@@ -1,8 +1,8 @@
 //! Validates requests and unpacks the event loop's replies, for the framework and admin services.
 
-use mete_model::Code;
-use mete_proto::convert::{Faults, whole};
-use mete_proto::types::v1::Verdict as WireVerdict;
+use mete_model::{Code, RunId};
+use mete_proto::convert::{Faults, whole, write_run};
+use mete_proto::types::v1::{Run, Verdict as WireVerdict};
 use mete_state::{ItemVerdict, Verdict};
 use tonic::Status;
 
@@ -28,6 +28,16 @@ pub(super) fn offer_verdicts(reply: Reply) -> Result<Vec<WireVerdict>, Status> {
         return Err(wrong_reply());
     };
     Ok(verdicts(items))
+}
+
+/// The first runs, as many as fit in a page.
+pub(super) fn bounded(runs: &[RunId]) -> Vec<Run> {
+    let mut bytes = 0;
+    let fits = |run: &Run| {
+        bytes += prost::encoding::message::encoded_len(1, run);
+        bytes <= super::framework_pages::PAGE_BYTES
+    };
+    runs.iter().map(write_run).take_while(fits).collect()
 }
 
 /// The error for a reply of the wrong kind.

@@ -108,6 +108,8 @@ pub enum Command {
         suppress: Vec<RolePath>,
         /// To revive.
         revive: Vec<RolePath>,
+        /// Only an operator can lift the suppression. Ignored below [`crate::OPERATOR_LEVEL`].
+        persists: bool,
         /// Who requested it.
         actor: String,
     },

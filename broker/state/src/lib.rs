@@ -59,6 +59,9 @@ pub const LEVEL: u32 = 4;
 /// The level that sharing nodes with kubelets needs.
 pub const KUBELET_LEVEL: u32 = 4;
 
+/// The level from which reconnecting undoes neither an operator's suppression nor a node's removal.
+pub const OPERATOR_LEVEL: u32 = 5;
+
 /// The level that a secure cluster needs.
 pub const ACCESS_LEVEL: u32 = 3;
 

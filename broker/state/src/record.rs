@@ -174,6 +174,8 @@ pub struct Framework {
     pub incarnation: u64,
     /// Roles, suppressed roles and the rest.
     pub settings: FrameworkSettings,
+    /// Roles that only an operator can revive, sorted. Leaving a role does not remove it here.
+    pub suppressed_by_operator: Vec<RolePath>,
     /// When it first subscribed.
     pub subscribed: Timestamp,
     /// Since when it has no stream; `None` = it has one.
@@ -184,6 +186,23 @@ pub struct Framework {
     pub answered: u64,
     /// The log index of the last change.
     pub revision: u64,
+}
+
+impl Framework {
+    /// Whether the framework or an operator has suppressed offers for the role.
+    #[must_use]
+    pub fn is_suppressed(&self, role: &RolePath) -> bool {
+        self.settings.suppressed.contains(role) || self.suppressed_by_operator.contains(role)
+    }
+
+    /// All such roles, sorted.
+    #[must_use]
+    pub fn suppressed(&self) -> Vec<RolePath> {
+        let mut roles = [&self.settings.suppressed[..], &self.suppressed_by_operator].concat();
+        roles.sort();
+        roles.dedup();
+        roles
+    }
 }
 
 /// A role.

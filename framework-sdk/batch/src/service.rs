@@ -44,6 +44,9 @@ const ANSWERS: u32 = 2 << 20;
 /// Records of answers in one page.
 const MAX_RECORDS: usize = 1_024;
 
+/// Size limit of a page of jobs or elements, which always has at least one.
+const PAGE_BYTES: usize = 3 << 20;
+
 /// The default and maximum page size.
 const PAGE: (u32, u32) = (1_000, 10_000);
 
@@ -332,29 +335,28 @@ impl BatchService for Api {
         let request = request.into_inner();
         let below = read_token(&request.page_token, u64::MAX)?;
         let most = page(request.page_size);
+        if !request.states.is_empty() && request.states().all(|it| it == wire::JobState::Unspecified) {
+            return Err(Refused::field("states", "names no job state").into());
+        }
         let wanted = |job: &&Job| {
             (request.user.is_empty() || job.spec.user == request.user)
                 && (request.states.is_empty() || request.states.contains(&job.state().into()))
         };
         let response = self.shared.read(|queue| {
-            let mut jobs = queue
-                .jobs()
-                .rev()
-                .filter(|job| job.number < below)
-                .filter(wanted);
-            let page: Vec<&Job> = jobs.by_ref().take(most).collect();
-            let more = jobs.next().is_some();
-            let last = page
-                .last()
-                .map(|job| job.number.to_string())
-                .unwrap_or_default();
-            wire::ListResponse {
-                jobs: page
-                    .into_iter()
-                    .map(|job| redact::row(&caller, job.row()))
-                    .collect(),
-                next_page_token: if more { last } else { String::new() },
+            let (mut page, mut bytes, mut last) = (wire::ListResponse::default(), 0, None);
+            let jobs = queue.jobs().rev().filter(|job| job.number < below);
+            for job in jobs.filter(wanted) {
+                let row = redact::row(&caller, job.row());
+                bytes += row.encoded_len();
+                if let Some(last) = last.replace(job.number)
+                    && (page.jobs.len() >= most || bytes > PAGE_BYTES)
+                {
+                    page.next_page_token = last.to_string();
+                    break;
+                }
+                page.jobs.push(row);
             }
+            page
         });
         Ok(Response::new(response))
     }
@@ -383,23 +385,24 @@ impl BatchService for Api {
                 }
                 None => listed.by_ref().take(most).collect(),
             };
-            let next = positions.last().map_or(0, |at| at.saturating_add(1));
-            let more = index.is_none() && listed.next().is_some();
-            let framework = self.shared.framework();
-            Ok(wire::GetResponse {
+            let mut page = wire::GetResponse {
                 row: Some(job.row()),
                 spec: Some(job.spec.clone()),
-                elements: positions
-                    .iter()
-                    .filter_map(|at| job.element(*at, framework))
-                    .collect(),
-                next_page_token: if more {
-                    next.to_string()
-                } else {
-                    String::new()
-                },
                 past: past(job, from, index.and(positions.first())),
-            })
+                ..wire::GetResponse::default()
+            };
+            let (mut bytes, mut next) = (page.encoded_len(), listed.next().filter(|_| index.is_none()));
+            for at in positions {
+                if bytes > PAGE_BYTES && !page.elements.is_empty() {
+                    next = Some(at);
+                    break;
+                }
+                let element = job.element(at, self.shared.framework());
+                bytes += element.as_ref().map_or(0, |it| it.encoded_len());
+                page.elements.extend(element);
+            }
+            page.next_page_token = next.map(|at| at.to_string()).unwrap_or_default();
+            Ok(page)
         });
         Ok(Response::new(redact::get(&caller, response?)))
     }

@@ -112,6 +112,7 @@ async fn find(
     let name = &config.session.name;
     let filter = Filter {
         name: name.clone(),
+        exact: true,
         ..Filter::default()
     };
     let (_, objects) = cluster.list(Kind::Framework, filter).await?;

@@ -373,6 +373,7 @@ fn of_frameworks() -> Vec<Sample> {
         )),
     };
     let list = admin::v1::ListResponse {
+        warnings: Vec::new(),
         freshness: None,
         revision: 7,
         objects: vec![admin::v1::Object {

@@ -11,7 +11,7 @@ use crate::cli::support::client::Client;
 use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome};
 use crate::output::progress::Progress;
-use crate::output::{View, display};
+use crate::output::{View, display, note};
 
 const DEFAULT_DEADLINE: Span = Span::seconds(600);
 const DEFAULT_GRACE: Span = Span::seconds(10);
@@ -57,11 +57,16 @@ pub(super) async fn drain(client: Client, flags: NodeDrain) -> Outcome {
         DrainNodeResponse {
             revision,
             runs: tasks_left(&node),
+            evicts_at_once: false,
         }
     } else {
         let call = |channel| async { admin(channel).drain_node(request.clone()).await };
         client.cluster.call(call).await?
     };
+    if answer.evicts_at_once && answer.runs > 0 {
+        let are = client.word("are", "would be");
+        note(&format!("warning: the deadline has passed, so the tasks {are} evicted at once"));
+    }
     if flags.wait && !request.dry_run {
         let client = client.with_default_timeout();
         let limit = client.globals.timeout.map_or(Duration::MAX, Duration::from);

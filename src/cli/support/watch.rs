@@ -46,6 +46,7 @@ pub async fn show(
     if client.globals.watch != Some(Span::ZERO) {
         let mut listing = shape(revision, objects);
         listing.warnings.extend(client.cluster.behind());
+        listing.warnings.extend(client.cluster.warnings());
         return listing.print(&client.style);
     }
     let mut table = Table::new(objects);
@@ -58,6 +59,9 @@ pub async fn show(
                 match stream.message().await {
                     Ok(Some(change)) => {
                         after = after.max(change.revision);
+                        for warning in &change.warnings {
+                            note(&format!("warning: {warning}"));
+                        }
                         table.take(client, change, &shape)?;
                     }
                     Ok(None) => break None,
@@ -130,6 +134,7 @@ impl Changes {
                 revision,
                 put: put.collect(),
                 removed: removed.collect(),
+                warnings: Vec::new(),
             }
         }))
     }

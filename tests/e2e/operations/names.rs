@@ -69,12 +69,13 @@ fn removing_a_node_by_its_old_id_spares_its_successor() {
     site.mete(&["node", "rm", &old, "--yes"]).done();
     let successor = until("the agent to register as a new node", || {
         let node = node();
-        holds(node["state"] == "ready", || node.to_string()).map(|()| node)
+        holds(node["state"] == "deactivated", || node.to_string()).map(|()| node)
     });
 
     site.mete(&["node", "rm", &old, "--yes"]).done();
 
     let id = successor["agent_id"].as_str().expect("an id");
+    site.mete(&["node", "reactivate", id]).done();
     assert_eq!(site.json(&["node", "show", id]).one()["state"], "ready");
 }
 

@@ -82,6 +82,7 @@ fn state() -> State {
                 roles: vec![role()],
                 ..FrameworkSettings::default()
             },
+            suppressed_by_operator: Vec::new(),
             subscribed: Timestamp(0),
             away: None,
             demand_version: 0,
@@ -116,15 +117,14 @@ fn all(state: &State, filter: &Filter, room: usize) -> Vec<String> {
 }
 
 #[test]
-fn pages_of_tasks_hold_each_run_once_live_ones_first() {
+fn pages_of_tasks_hold_each_run_once_in_key_order() {
     let state = state();
     for room in [1, 7, 25, 1000] {
         let found = all(&state, &Filter::default(), room);
         assert_eq!(found.len(), 70, "with pages of {room}");
         let distinct: std::collections::BTreeSet<&String> = found.iter().collect();
         assert_eq!(distinct.len(), 70, "with pages of {room}");
-        assert!(found[..50].iter().all(|key| key.ends_with("#1")));
-        assert!(found[50..].iter().all(|key| key.ends_with("#9")));
+        assert!(found.is_sorted_by_key(|key| split(key)));
     }
 }
 
@@ -137,6 +137,7 @@ fn a_filter_leaves_out_before_rows_are_made_and_pages_still_go_on() {
             states: vec!["finished".to_owned()],
             ..wire::Filter::default()
         },
+        ..Filter::default()
     };
     for room in [1, 3, 1000] {
         assert_eq!(all(&state, &filter, room).len(), 10, "with pages of {room}");

@@ -291,7 +291,11 @@ fn others(
     let framework = state.framework(record.framework);
     let suppressed = framework
         .is_some_and(|framework| framework.settings.suppressed.contains(&record.claim.role));
-    let (code, text) = if suppressed {
+    let role = &record.claim.role;
+    let (code, text) = if framework.is_some_and(|it| it.suppressed_by_operator.contains(role)) {
+        let text = format!("an operator has suppressed role {role} of {name}");
+        (Code::FrameworkAway.as_str(), text)
+    } else if suppressed {
         let text = format!("{name} has suppressed role {}", record.claim.role);
         (Code::FrameworkAway.as_str(), text)
     } else if known.connected {

@@ -126,7 +126,7 @@ pub(super) async fn framework(
         told.since_ms = known.away.map_or(0, |at| at.0);
         reasons.push(told);
     }
-    for role in &settings.suppressed {
+    for role in known.suppressed() {
         let text = format!("role {role} is suppressed");
         reasons.push(reason(Code::FrameworkAway.as_str(), "framework", text));
     }

@@ -6,6 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
+use mete_state::Caller;
+
+use super::fingerprint;
 use crate::byte_budget::{Budget, BytePermit};
 use crate::event::{Monotonic, ReplyTo};
 use crate::request::FrameworkAction;
@@ -62,6 +65,8 @@ pub struct CallOrder {
     again: BTreeSet<u64>,
     /// Calls in flight, each with the reply channels of its duplicates.
     in_flight: BTreeMap<u64, Vec<ReplyTo>>,
+    /// The fingerprints of the unanswered calls that this leader has received.
+    fingerprints: BTreeMap<u64, u64>,
 }
 
 impl CallOrder {
@@ -74,7 +79,26 @@ impl CallOrder {
             held: BTreeMap::new(),
             again: BTreeSet::new(),
             in_flight: BTreeMap::new(),
+            fingerprints: BTreeMap::new(),
         }
+    }
+
+    /// Whether a different call with this number is pending or applied. If not, records this one.
+    pub fn is_reused(&mut self, caller: Caller, action: &FrameworkAction, is_applied: impl FnOnce() -> bool) -> bool {
+        let (call, Some(new)) = (caller.call, fingerprint::of(action)) else {
+            return false;
+        };
+        if self.fingerprints.get(&call).is_some_and(|old| *old != new)
+            && (self.in_flight.contains_key(&call) || self.held.contains_key(&call) || is_applied())
+        {
+            return true;
+        }
+        self.fingerprints.insert(call, new);
+        self.fingerprints = self.fingerprints.split_off(&caller.answered.saturating_add(1));
+        if self.fingerprints.len() as u64 > WINDOW {
+            self.fingerprints.pop_last();
+        }
+        false
     }
 
     /// Takes a newly received call. `call` is not 0.

@@ -131,8 +131,8 @@ impl Offers {
         self.stale.framework(caller.framework);
     }
 
-    /// Lifts all declines of the roles that an operator has revived.
-    pub(crate) fn revived_by_operator(&mut self, framework: FrameworkId, roles: &[RolePath]) {
+    /// Lifts all declines of these roles.
+    pub(crate) fn lift_declines(&mut self, framework: FrameworkId, roles: &[RolePath]) {
         for role in roles {
             self.declines
                 .revived(framework, role, CallPosition::default());

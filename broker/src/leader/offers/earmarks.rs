@@ -86,12 +86,12 @@ impl Offers {
 
     fn offer_earmark(&mut self, ticket: &Ticket, claimant: &Claimant, cx: Context<'_>) {
         let (framework, claim) = (claimant.framework, &claimant.claim);
-        let settings = cx.state.framework(framework).map(|known| &known.settings);
-        let (Some(record), Some(settings)) = (cx.state.claim(framework, claim), settings) else {
+        let known = cx.state.framework(framework);
+        let (Some(record), Some(known)) = (cx.state.claim(framework, claim), known) else {
             return;
         };
         let role = &record.claim.role;
-        if !cx.frameworks.is_connected(framework) || settings.suppressed.contains(role) {
+        if !cx.frameworks.is_connected(framework) || known.is_suppressed(role) {
             return;
         }
         let parts = if cx.state.missing_sets(record) > 1 {

@@ -82,10 +82,10 @@ pub struct PageRequest {
 /// The cursor for the next page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageCursor {
-    basis: ViewVersion,
+    pub(crate) basis: ViewVersion,
     /// For a change listing, the change that it starts after.
-    since: Option<u64>,
-    after: AgentId,
+    pub(crate) since: Option<u64>,
+    pub(crate) after: AgentId,
 }
 
 /// One page of free resources.
@@ -97,6 +97,8 @@ pub struct Page {
     pub basis: ViewVersion,
     /// The listing covers all agents, not only the changed ones.
     pub whole: bool,
+    /// The change after which agents are listed, unless the view is whole.
+    pub(crate) since: Option<u64>,
     /// Free resources by agent; `None` if the agent cannot start tasks.
     pub agents: Vec<(AgentId, Option<Resources>)>,
     /// The cursor for the next page, if there is one.
@@ -165,6 +167,7 @@ impl Offers {
             revision: state.revision(),
             basis,
             whole,
+            since,
             agents: free.collect(),
             next,
         })

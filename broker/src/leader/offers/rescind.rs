@@ -109,7 +109,7 @@ impl Offers {
         self.rescind(&left, RescindReason::RoleLeft, cx.frameworks, cx.now);
         let suppressed = self
             .book
-            .open_of_framework(framework, |offer| settings.suppressed.contains(&offer.role));
+            .open_of_framework(framework, |offer| record.is_suppressed(&offer.role));
         self.rescind(
             &suppressed,
             RescindReason::Suppressed,

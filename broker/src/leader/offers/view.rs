@@ -468,7 +468,7 @@ fn framework_view(facts: ViewSources<'_>, id: FrameworkId) -> Option<FrameworkVi
         connected: (facts.framework_is_here)(id),
         plain_offers: settings.plain_offers,
         roles: roles
-            .map(|role| (role.clone(), settings.suppressed.contains(role)))
+            .map(|role| (role.clone(), framework.is_suppressed(role)))
             .collect(),
         held,
         offered,

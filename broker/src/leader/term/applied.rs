@@ -348,16 +348,24 @@ impl LeaderTerm {
                 let framework = state.framework_of_name(&subscribe.principal, &subscribe.name);
                 if let Some(framework) = framework {
                     self.settings_changed(framework.id, state, now);
+                    self.offers.lift_declines(framework.id, &subscribe.settings.suppressed);
                 }
             }
-            Command::UpdateFramework { caller, .. } | Command::Suppress { caller, .. } => {
+            // Suppressing a role drops its declines, so none is left however it is revived.
+            Command::UpdateFramework { caller, settings } => {
                 self.settings_changed(caller.framework, state, now);
+                self.offers.lift_declines(caller.framework, &settings.suppressed);
             }
-            Command::SuppressByOperator {
-                framework, revive, ..
-            } => {
+            Command::Suppress { caller, roles, suppressed } => {
+                self.settings_changed(caller.framework, state, now);
+                if *suppressed {
+                    self.offers.revived(*caller, roles);
+                }
+            }
+            Command::SuppressByOperator { framework, suppress, revive, .. } => {
                 self.settings_changed(*framework, state, now);
-                self.offers.revived_by_operator(*framework, revive);
+                self.offers.lift_declines(*framework, suppress);
+                self.offers.lift_declines(*framework, revive);
             }
             Command::Teardown { caller } => self.framework_removed(caller.framework, now),
             Command::RemoveFramework { framework, .. } => self.framework_removed(*framework, now),

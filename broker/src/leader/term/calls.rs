@@ -15,7 +15,7 @@ use crate::leader::offers::accept::{self, MAX_OFFERS_PER_ACCEPT, Validated};
 use crate::leader::offers::grants::{LaunchCall, offers_stopped_refusal};
 use crate::leader::offers::launches::PendingLaunch;
 use crate::leader::pending::{Call, CallKind, UnloggedAnswer, Waiting};
-use crate::leader::preflight::{framework_command, operator_command};
+use crate::leader::preflight::{dry_run_verdict, framework_command, operator_command};
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Grant, Refusal, Reply, Request};
 
 /// Whether a call could be evaluated.
@@ -72,6 +72,14 @@ impl LeaderTerm {
         }
         self.end_order(caller.framework, caller.incarnation);
         let order = self.orders.of(caller);
+        let is_applied = || matches!(state.answered(&caller), Ok(Some(_)));
+        if order.is_reused(caller, &action, is_applied) {
+            let fault = format!(
+                "{} is the number of a different call; nothing was changed, use a new number",
+                caller.call
+            );
+            return self.refuse_all(vec![reply], &Refusal::field("header.call", fault));
+        }
         match order.arrive(caller.call, caller.answered, action, reply, now.monotonic) {
             Arrived::Now(action, reply) => {
                 self.judge_in_order(caller, action, vec![reply], state, now);
@@ -471,10 +479,13 @@ impl LeaderTerm {
         match checked {
             Err(refusal) => self.refuse_confirmed(None, vec![reply], refusal),
             Ok(Preview::NoChange(verdict) | Preview::Repeat { verdict, .. }) => {
+                if !dry_run && let Command::SuppressByOperator { framework, revive, .. } = &command {
+                    self.offers.lift_declines(*framework, revive);
+                }
                 self.answer_confirmed(None, vec![reply], Ok(Reply::Applied { revision, verdict }));
             }
             Ok(Preview::Change) if dry_run => {
-                let verdict = Verdict::Done;
+                let verdict = dry_run_verdict(state, &command);
                 self.answer_confirmed(None, vec![reply], Ok(Reply::Applied { revision, verdict }));
             }
             Ok(Preview::Change) => {

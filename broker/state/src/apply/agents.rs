@@ -12,7 +12,9 @@ use mete_model::{AgentId, Code, FrameworkId, Inventory, Resources, RunId, Status
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, preview_of, replace, runs};
+use crate::OPERATOR_LEVEL;
 use crate::command::{AdmitAgent, AgentCondition, HeldRun};
+use crate::deactivation::Deactivation;
 use crate::effect::{Change, Effect, Verdict};
 use crate::limits::AGENTS;
 use crate::record::{Agent, Run};
@@ -283,6 +285,24 @@ impl Plan for Admission<'_> {
     }
 }
 
+/// Keeps new tasks off a removed machine that registers again, unless it was enrolled again.
+/// Refusing it instead would leave its old tasks running.
+fn after_removal(state: &State, ctx: &ApplyContext, admit: &AdmitAgent) -> Option<Deactivation> {
+    // `by_node` has no removed agents, and which of them `by_key` has differs between replicas.
+    let was_removed = state.level() >= OPERATOR_LEVEL
+        && state.agents.len() > state.by_node.len()
+        && state.agents().any(|it| it.node_key == admit.node_key);
+    let member = crate::access::member_key("agent", &admit.node_name);
+    (was_removed && !state.access.contains_key(&member)).then(|| Deactivation {
+        since: ctx.at,
+        until: None,
+        ended: None,
+        actor: "node rm".to_owned(),
+        reason: "the agent registered again after its node was removed".to_owned(),
+        times: 0,
+    })
+}
+
 /// Writes the agent's record. Returns whether it was already known and ready.
 fn put_agent(state: &mut State, ctx: &mut ApplyContext, id: AgentId, admit: &AdmitAgent) -> bool {
     let before = state.agents.get(&id);
@@ -294,7 +314,10 @@ fn put_agent(state: &mut State, ctx: &mut ApplyContext, id: AgentId, admit: &Adm
         agent.condition == AgentCondition::Gone || agent.inventory.total != admit.inventory.total
     });
     let admitted = before.map_or(ctx.at, |agent| agent.admitted);
-    let activity = before.map_or_else(Default::default, |agent| agent.activity.clone());
+    let activity = before.map_or_else(
+        || after_removal(state, ctx, admit).into(),
+        |agent| agent.activity.clone(),
+    );
     let draining = before.map_or_else(Default::default, |agent| agent.draining.clone());
     if let Some(before) = before {
         let (key, name) = (before.node_key, before.node_name.clone());

@@ -44,8 +44,8 @@ macro_rules! plan {
                 demand::update($state, caller.framework, *version, upsert, remove)?,
             Command::Suppress { caller, roles, suppressed } =>
                 frameworks::suppress($state, caller.framework, roles, *suppressed)?,
-            Command::SuppressByOperator { framework, suppress, revive, actor } =>
-                frameworks::suppress_by_operator($state, *framework, suppress, revive, actor)?,
+            Command::SuppressByOperator { framework, suppress, revive, persists, actor } =>
+                frameworks::suppress_by_operator($state, *framework, suppress, revive, *persists, actor)?,
             Command::Launch(launch) => launch::launch($state, launch)?,
             Command::LaunchTogether(together) => launch::together($state, together)?,
             Command::Kill { caller, runs, grace, reason } =>

@@ -9,6 +9,7 @@ use mete_model::{ClaimId, Code, FrameworkId, RolePath};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, calls, preview_of};
+use crate::OPERATOR_LEVEL;
 use crate::command::{FrameworkSettings, Subscribe};
 use crate::effect::{Change, Effect, Verdict};
 use crate::limits::{
@@ -154,6 +155,7 @@ impl Plan for Subscription<'_> {
                 name: subscribe.name.clone(),
                 incarnation: self.incarnation,
                 settings: FrameworkSettings::default(),
+                suppressed_by_operator: Vec::new(),
                 subscribed: ctx.at,
                 away: None,
                 demand_version: 0,
@@ -186,6 +188,7 @@ impl Plan for Subscription<'_> {
 pub(crate) struct SettingsChange {
     framework: FrameworkId,
     settings: FrameworkSettings,
+    suppressed_by_operator: Vec<RolePath>,
     changes: bool,
 }
 
@@ -198,6 +201,7 @@ pub(crate) fn update(
     let settings = settings(state, Faults::default(), given)?;
     Ok(SettingsChange {
         framework,
+        suppressed_by_operator: present.suppressed_by_operator.clone(),
         changes: present.settings != settings,
         settings,
     })
@@ -230,6 +234,7 @@ pub(crate) fn suppress_by_operator(
     framework: FrameworkId,
     suppress: &[RolePath],
     revive: &[RolePath],
+    persists: bool,
     actor: &str,
 ) -> Result<SettingsChange, Rejection> {
     let mut faults = Faults::default();
@@ -238,7 +243,19 @@ pub(crate) fn suppress_by_operator(
         faults.add(format!("revive[{at}]"), "is suppressed by the same call");
     }
     faults.result()?;
-    flag(state, framework, suppress, revive, ["suppress", "revive"])
+    let mut change = flag(state, framework, suppress, revive, ["suppress", "revive"])?;
+    let present = calls::find(state, framework)?;
+    let (own, held) = (&mut change.settings.suppressed, &mut change.suppressed_by_operator);
+    held.retain(|role| !revive.contains(role));
+    if persists && state.level() >= OPERATOR_LEVEL {
+        // Not in the settings as well: a framework sends those back when it reconnects.
+        own.retain(|role| present.settings.suppressed.contains(role));
+        held.extend_from_slice(suppress);
+        held.sort();
+        held.dedup();
+    }
+    change.changes = *own != present.settings.suppressed || *held != present.suppressed_by_operator;
+    Ok(change)
 }
 
 /// The same settings with some roles suppressed and some revived.
@@ -253,7 +270,8 @@ fn flag(
     let mut faults = Faults::default();
     for (field, roles) in fields.into_iter().zip([suppress, revive]) {
         for (at, role) in roles.iter().enumerate() {
-            if present.settings.roles.binary_search(role).is_err() {
+            let lifts = revive.contains(role) && present.suppressed_by_operator.contains(role);
+            if present.settings.roles.binary_search(role).is_err() && !lifts {
                 let fault = format!("framework '{}' does not hold role '{role}'", present.name);
                 faults.add(format!("{field}[{at}]"), fault);
             }
@@ -268,6 +286,7 @@ fn flag(
     settings.suppressed.dedup();
     Ok(SettingsChange {
         framework,
+        suppressed_by_operator: present.suppressed_by_operator.clone(),
         changes: present.settings != settings,
         settings,
     })
@@ -279,7 +298,10 @@ impl Plan for SettingsChange {
     }
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
-        if self.changes {
+        if self.changes
+            && let Some(framework) = state.frameworks.get_mut(&self.framework)
+        {
+            framework.suppressed_by_operator = self.suppressed_by_operator;
             put_settings(state, ctx, self.framework, self.settings);
         }
         Verdict::Done

@@ -92,6 +92,14 @@ fn plan<'a>(
     })
 }
 
+impl State {
+    /// The verdict that a kill of this run would get.
+    #[must_use]
+    pub fn kill_verdict(&self, framework: FrameworkId, run: &RunId) -> ItemVerdict {
+        judge(self, framework, run)
+    }
+}
+
 fn judge(state: &State, framework: FrameworkId, id: &RunId) -> ItemVerdict {
     let over = |phase| ItemVerdict {
         code: Code::AlreadyTerminal,

@@ -527,6 +527,7 @@ impl SuppressionStep {
                 framework,
                 suppress: set(suppress),
                 revive: set(revive),
+                persists: false,
                 actor: String::new(),
             },
         }

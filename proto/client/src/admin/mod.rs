@@ -4,6 +4,7 @@
 mod error;
 mod retry;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -68,6 +69,7 @@ struct Shared {
     channel: Option<Channel>,
     /// Describes how stale the last list may be; `None` if the leader served it.
     behind: Option<String>,
+    warnings: BTreeSet<String>,
 }
 
 impl Cluster {
@@ -90,6 +92,7 @@ impl Cluster {
             connector: Connector::new(masters.clone(), dialer.clone().shared(), policy),
             channel: None,
             behind: None,
+            warnings: BTreeSet::new(),
         };
         Self {
             probes: masters.len() > 1,
@@ -119,6 +122,12 @@ impl Cluster {
     #[must_use]
     pub fn behind(&self) -> Option<String> {
         self.shared.lock().behind.clone()
+    }
+
+    /// The master's warnings about the filter of the last list.
+    #[must_use]
+    pub fn warnings(&self) -> BTreeSet<String> {
+        self.shared.lock().warnings.clone()
     }
 
     /// The request timeout.
@@ -204,7 +213,7 @@ impl Cluster {
             .await
     }
 
-    /// Rows of a kind, all pages.
+    /// Rows of a kind, all pages, and the first page's revision: a watch from it misses nothing.
     ///
     /// # Errors
     /// As [`Cluster::call`].
@@ -224,6 +233,8 @@ impl Cluster {
     ) -> Result<(u64, Vec<Object>), Error> {
         let mut objects = Vec::new();
         let mut page_token = String::new();
+        let mut first_revision = None;
+        self.shared.lock().warnings.clear();
         loop {
             let request = ListRequest {
                 kind: kind.into(),
@@ -240,13 +251,15 @@ impl Cluster {
                 })
                 .await?;
             objects.extend(page.objects);
+            let revision = *first_revision.get_or_insert(page.revision);
+            self.shared.lock().warnings.extend(page.warnings);
             let behind = page
                 .freshness
                 .and_then(|known| known.sentence(page.revision));
             self.shared.lock().behind = behind;
             if page.next_page_token.is_empty() || objects.len() >= most {
                 objects.truncate(most);
-                return Ok((page.revision, objects));
+                return Ok((revision, objects));
             }
             page_token = page.next_page_token;
         }

@@ -204,6 +204,7 @@ impl Script {
                 framework: args.framework(),
                 suppress: args.roles("suppress"),
                 revive: args.roles("revive"),
+                persists: true,
                 actor: actor(),
             },
             "launch" => self.launch(args),

@@ -367,6 +367,7 @@ fn of_operators(state: &State, step: &Step) -> Option<Command> {
             framework: framework_of(state, framework),
             suppress: roles(suppress & 3)[1..].to_vec(),
             revive: roles(revive & 3).into_iter().take(1).collect(),
+            persists: suppress & 4 == 0,
             actor,
         },
         Step::KillByOperator {
