@@ -54,7 +54,10 @@ mod timers;
 
 /// The highest feature level that this release supports. Any change in behaviour is gated on a new
 /// level, so that two releases never apply a command differently.
-pub const LEVEL: u32 = 4;
+pub const LEVEL: u32 = 5;
+
+/// The feature level from which agents offer network ports and claims request them.
+pub const PORTS_LEVEL: u32 = 5;
 
 /// The level that sharing nodes with kubelets needs.
 pub const KUBELET_LEVEL: u32 = 4;
