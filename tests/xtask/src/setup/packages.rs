@@ -15,6 +15,7 @@ const GATE: &[Package] = &[
     ("git", "git"),
     ("ip", "iproute2"),
     ("iptables", "iptables"),
+    ("jq", "jq"),
     ("/usr/share/doc/libnss-systemd/copyright", "libnss-systemd"),
     ("mpicc.openmpi", "libopenmpi-dev"),
     ("mpirun.openmpi", "openmpi-bin"),
