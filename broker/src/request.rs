@@ -167,7 +167,7 @@ pub struct AcceptLaunch {
     pub claim: Option<ClaimId>,
     /// Which agent of a bundle or a grant; `None` = the only one there is.
     pub agent: Option<AgentId>,
-    /// What it holds.
+    /// What it holds. If this is empty and there is a claim, the leader picks it.
     pub resources: Resources,
     /// How it runs.
     pub spec: Arc<TaskSpec>,
@@ -199,7 +199,12 @@ pub enum Refuse {
     UntilDemandChanges,
     /// So long, at most [`MAX_DECLINE`].
     For(Span),
+    /// After a refused accept: [`MIN_BACKOFF`], or longer if the framework has many.
+    Backoff,
 }
+
+/// The shortest [`Refuse::Backoff`].
+pub const MIN_BACKOFF: Span = Span::seconds(1);
 
 /// A longer decline lasts until the demand changes.
 pub const MAX_DECLINE: Span = Span::days(7);

@@ -133,7 +133,14 @@ impl Accepting {
     pub async fn verdicts(self) -> Vec<LaunchVerdict> {
         let runs = self.runs.clone();
         self.await.unwrap_or_else(|error| {
-            let code = error.code().unwrap_or(Code::Unknown);
+            let is_overtaken = matches!(&error, Error::Invalid(faults)
+                if faults.fields.iter().any(|it| it.field == "header.call"));
+            // The launches of a call that a later one has overtaken are not at fault.
+            let code = if is_overtaken {
+                Code::CallGap
+            } else {
+                error.code().unwrap_or(Code::Unknown)
+            };
             let reason = Reason::new(code, error.to_string());
             let refused = |run| LaunchVerdict {
                 run,
@@ -235,6 +242,9 @@ fn settle(
                 Some(verdict) => (verdict.verdict, GrantId(verdict.grant_id)),
                 None => (None, GrantId::default()),
             };
+            if let Some(verdict) = &verdict {
+                warn(core, &run, verdict);
+            }
             let outcome = wire::verdict_from(verdict).map(|()| grant);
             match &outcome {
                 Ok(_) => view.launched(&run, revision),
@@ -251,6 +261,13 @@ fn settle(
             LaunchVerdict { run, outcome }
         })
         .collect()
+}
+
+/// Passes on the master's warning about a granted launch.
+fn warn(core: &Core, run: &RunId, verdict: &mete_proto::types::v1::Verdict) {
+    if verdict.code == Code::Ok.as_str() && !verdict.detail.is_empty() {
+        core.warnings.warn(&verdict.detail, &format!("{run}: {}", verdict.detail));
+    }
 }
 
 fn settle_refused(core: &Core, runs: &[RunId]) {

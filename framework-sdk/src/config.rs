@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mete_model::RolePath;
-use mete_proto::convert::{At, Faults, check_framework_name, read_roles};
+use mete_proto::convert::{At, Faults, check_framework_name, read_roles, read_spec, write_spec};
 
 use crate::client::SharedDial;
 use crate::error::{Error, FieldError, Result};
@@ -65,6 +65,13 @@ impl SessionConfig {
         check_roles(&self.roles, &mut faults);
         refuse(&faults)
     }
+}
+
+/// Validates a task spec as the master does when it reads a launch.
+pub(crate) fn check_spec(spec: &mete_model::TaskSpec) -> Result<()> {
+    let mut faults = Faults::new();
+    let _spec = read_spec(write_spec(spec), At::root("spec"), &mut faults);
+    refuse(&faults)
 }
 
 fn check_roles(roles: &[String], faults: &mut Faults) {

@@ -132,6 +132,11 @@ pub(crate) struct Core {
     pub(crate) redirect_bell: Notify,
     /// Somebody wants the runner's `tick` soon.
     pub(crate) wake: Notify,
+    pub(crate) warnings: crate::warnings::Warnings,
+    /// A mistake that ends the runner once the current handler has returned.
+    pub(crate) fatal: Mutex<Option<Error>>,
+    /// The end of the last default decline filter, unless a task was launched since.
+    pub(crate) declined_until: Mutex<Option<tokio::time::Instant>>,
     run_number: AtomicU64,
     teardown_asked: AtomicBool,
 }
@@ -162,6 +167,9 @@ impl Core {
             redirect: Mutex::default(),
             redirect_bell: Notify::new(),
             wake: Notify::new(),
+            warnings: Default::default(),
+            fatal: Mutex::default(),
+            declined_until: Mutex::default(),
             run_number: AtomicU64::new(0),
             teardown_asked: AtomicBool::new(false),
         })

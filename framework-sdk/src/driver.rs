@@ -66,10 +66,11 @@ pub(crate) struct Driver {
     address: String,
     identity: Option<Identity>,
     generation: u64,
+    report_waiting: bool,
 }
 
 impl Driver {
-    pub(crate) fn new(core: Arc<Core>) -> Self {
+    pub(crate) fn new(core: Arc<Core>, report_waiting: bool) -> Self {
         let masters = core.config.masters.clone();
         let connector = Connector::new(masters, Arc::clone(core.dial()), RETRY);
         Self {
@@ -78,6 +79,7 @@ impl Driver {
             address: String::new(),
             identity: None,
             generation: 0,
+            report_waiting,
         }
     }
 
@@ -190,7 +192,7 @@ impl Driver {
             service_address: config.service_address.clone(),
             resume_revision,
             describe_slots: false,
-            report_waiting: false,
+            report_waiting: self.report_waiting,
         }
     }
 
@@ -354,6 +356,9 @@ impl Driver {
                 .map_err(|_| lost("heartbeat timeout"))?
                 .map_err(|status| End::from(advise(&status)))?
                 .ok_or_else(|| lost("the master ended the stream"))?;
+            for waiting in event.waiting.into_iter().filter_map(wire::waiting_from) {
+                self.core.events.push(Event::Waiting(waiting));
+            }
             // An empty event is one of a newer release.
             if let Some(message) = event.event {
                 return Ok((event.revision, message));

@@ -1,10 +1,10 @@
 //! The events that a session delivers to its framework.
 
 use mete_model::quota::{Cause, TicketId};
-use mete_model::{AgentId, OfferId, RunId, Timestamp};
+use mete_model::{AgentId, ClaimId, OfferId, RunId, Timestamp};
 use tokio::time::Instant;
 
-use crate::error::Error;
+use crate::error::{Error, Reason};
 use crate::offer::Offer;
 use crate::task::{AgentCondition, ClaimInfo, RunInfo, TaskUpdate};
 
@@ -85,6 +85,19 @@ pub struct Reclaim {
     pub because: String,
 }
 
+/// A change in why a claim waits. After a reconnection, the reasons that still hold come again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Waiting {
+    /// The claim.
+    pub claim: ClaimId,
+    /// The reason that `mete why` gives; `None` if the claim no longer waits.
+    pub reason: Option<Reason>,
+    /// No registered node could run the claim even when empty and ready, or the request alone
+    /// exceeds a quota limit. The claim stays, and runs if nodes or limits change.
+    pub infeasible: bool,
+}
+
 /// One event of a session.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -107,4 +120,6 @@ pub enum Event {
     Disconnected(String),
     /// The session is closed. This is the last event.
     Closed(Error),
+    /// Why a claim waits. See [`crate::Session::open_with_waiting`].
+    Waiting(Waiting),
 }

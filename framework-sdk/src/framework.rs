@@ -6,9 +6,11 @@
 
 use std::future::Future;
 
+use mete_model::Code;
+
 use crate::accept::LaunchVerdict;
-use crate::error::Result;
-use crate::event::{AgentChanged, Connected, Reclaim, Replaceable, Rescinded};
+use crate::error::{Error, Reason, Result};
+use crate::event::{AgentChanged, Connected, Reclaim, Replaceable, Rescinded, Waiting};
 use crate::offers::Offers;
 use crate::session::Session;
 use crate::task::TaskUpdate;
@@ -26,7 +28,9 @@ pub trait Framework: Send + 'static {
         std::future::ready(Ok(()))
     }
 
-    /// Handles the current offers. On return, launches are sent and unused offers are declined.
+    /// Handles the current offers. On return, launches are sent and unused offers are declined for
+    /// a short time; see [`Offers::decline`].
+    ///
     /// After an error the launches recorded so far are still sent; after a panic none are.
     fn offers(
         &mut self,
@@ -51,7 +55,7 @@ pub trait Framework: Send + 'static {
         updates: Vec<TaskUpdate>,
     ) -> impl Future<Output = Result<()>> + Send {
         async move {
-            let mut failed: Vec<(mete_model::RunId, crate::Error)> = Vec::new();
+            let mut failed: Vec<(mete_model::RunId, Error)> = Vec::new();
             for update in updates {
                 let (run, sequence) = (update.run(), update.sequence);
                 // What comes after a failed status of the same run waits for it.
@@ -72,12 +76,37 @@ pub trait Framework: Send + 'static {
 
     /// Handles refused launches. They do not count against their tasks or claims, and the master
     /// makes new offers for the remaining demand.
+    ///
+    /// By default, `INVALID` and `DENIED` end the runner with the error, because a retry cannot
+    /// succeed, and other likely mistakes cause a warning. One invalid launch gets its whole accept
+    /// refused, so pass specs from users to [`Offers::try_launch`].
     fn refused(
         &mut self,
         session: &Session,
         launches: Vec<LaunchVerdict>,
     ) -> impl Future<Output = Result<()>> + Send {
-        let _ = (session, launches);
+        for verdict in &launches {
+            let error = match warn_of_refusal(session, verdict) {
+                Some(reason) if reason.is(Code::Invalid) => {
+                    Error::field(format!("launch {}", verdict.run), &reason.detail)
+                }
+                Some(reason) if reason.is(Code::Denied) => Error::Denied(reason.clone()),
+                Some(_) | None => continue,
+            };
+            session.core.fatal.lock().get_or_insert(error);
+        }
+        std::future::ready(Ok(()))
+    }
+
+    /// Called when the reason why a claim waits changes. By default it warns if the claim is
+    /// infeasible or none of its nodes is ready: through `tracing`, or on stderr if there is no
+    /// subscriber.
+    fn waiting(
+        &mut self,
+        session: &Session,
+        waiting: Waiting,
+    ) -> impl Future<Output = Result<()>> + Send {
+        warn_of_waiting(session, &waiting);
         std::future::ready(Ok(()))
     }
 
@@ -140,5 +169,35 @@ pub trait Framework: Send + 'static {
     fn tick(&mut self, session: &Session) -> impl Future<Output = Result<()>> + Send {
         let _ = session;
         std::future::ready(Ok(()))
+    }
+}
+
+/// Warns of a refusal that a new offer is unlikely to fix, and returns its reason.
+pub(crate) fn warn_of_refusal<'a>(session: &Session, verdict: &'a LaunchVerdict) -> Option<&'a Reason> {
+    const MISTAKES: [Code; 6] = [
+        Code::Invalid,
+        Code::Denied,
+        Code::Unsupported,
+        Code::AlreadyExists,
+        Code::GangBelowMinimum,
+        Code::BundleSplit,
+    ];
+    let reason = verdict.outcome.as_ref().err()?;
+    MISTAKES.contains(&reason.known_code()?).then(|| {
+        let message = format!("launch {} was refused: {reason}", verdict.run);
+        session.core.warnings.warn(&reason.code, &message);
+        reason
+    })
+}
+
+pub(crate) fn warn_of_waiting(session: &Session, waiting: &Waiting) {
+    let (claim, Some(reason)) = (&waiting.claim, &waiting.reason) else {
+        return;
+    };
+    if waiting.infeasible || reason.is(Code::NoAgents) {
+        let message = format!("claim {claim} cannot run: {reason}");
+        session.core.warnings.warn(&message, &message);
+    } else {
+        tracing::debug!(%claim, %reason, "the claim waits");
     }
 }

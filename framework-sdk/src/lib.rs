@@ -23,7 +23,7 @@
 //!         s.want("greetings", Claim::cpus(1).memory_mib(128).count(3)).await
 //!     }
 //!
-//!     // Resources offered for the claim. Unused offers are declined.
+//!     // Resources offered for the claim. Unused offers come again a little later.
 //!     async fn offers(&mut self, _: &Session, offers: &mut Offers) -> Result<()> {
 //!         while let Some(slot) = offers.take("greetings") {
 //!             offers.launch(slot, TaskSpec::command("hello", ["echo", "hi"]));
@@ -72,6 +72,8 @@
 //!   the store, use [`store::Store::write_within`].
 //! - **Launches** are each granted, or refused with a reason. A refused launch counts against
 //!   nothing, and the master makes new offers for the remaining demand.
+//! - **Mistakes** are reported: an invalid launch ends the runner with the error, and a claim that
+//!   cannot run causes a warning. See [`Framework::refused`] and [`Framework::waiting`].
 //! - **Errors and panics** in a handler kill no task. Only [`Session::teardown`] does.
 //! - **A newer process** with the same name takes over; the older one ends with
 //!   [`Error::Superseded`].
@@ -126,6 +128,7 @@ mod task_pool;
 mod time_limit;
 mod util;
 mod view;
+mod warnings;
 mod wire;
 
 pub use self::core::Connection;
@@ -133,7 +136,7 @@ pub use accept::{Accept, Accepting, LaunchVerdict, Mode, Place, Placed, Refuse};
 pub use claims::Claim;
 pub use config::SessionConfig;
 pub use error::{Error, Reason, Result};
-pub use event::{AgentChanged, Connected, Event, Reclaim, Replaceable, Rescinded, Snapshot};
+pub use event::{AgentChanged, Connected, Event, Reclaim, Replaceable, Rescinded, Snapshot, Waiting};
 pub use event_stream::Events;
 pub use framework::Framework;
 pub use free::{FreeAgent, FreeView, Grant, Spot};

@@ -2,7 +2,7 @@
 //!
 //! [`Offers`] is a batch of current offers. It records launches and sends them when the handler
 //! returns or on [`Offers::submit`], as concurrent accepts, one per agent or bundle. Unused offers
-//! are declined with the framework's reason. Fitting uses `mete_model::fit`, as the allocator does.
+//! are declined, by default for a short time. Fitting uses `mete_model::fit`, as the master does.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -22,6 +22,15 @@ use crate::task::{Launch, TaskSpec};
 
 /// Launches in one accept; the master refuses more.
 const MAX_LAUNCHES: usize = 10_000;
+
+/// The default decline filter. Plain offers cover every idle node, so they are repeated less often.
+const MIN_DECLINE: Duration = Duration::from_secs(1);
+const MIN_PLAIN_DECLINE: Duration = Duration::from_secs(5);
+const MAX_DECLINE: Duration = Duration::from_secs(60);
+
+/// The time between the ends of consecutive filters. Each hides only its nodes, so with a fixed
+/// length an unused claim would cycle through a large cluster without pause.
+const DECLINE_SPACING: Duration = Duration::from_millis(50);
 
 impl Offer {
     fn place(&self) -> Place {
@@ -105,7 +114,8 @@ pub struct Offers {
     spread: HashMap<String, u32>,
     specs: Vec<(TaskSpec, Arc<mete_model::TaskSpec>)>,
     reason: String,
-    refuse: Refuse,
+    /// `None` for the default.
+    refuse: Option<Refuse>,
     unsent: Vec<LaunchVerdict>,
     submitted: bool,
 }
@@ -128,7 +138,7 @@ impl Offers {
             spread: HashMap::new(),
             specs: Vec::new(),
             reason: String::new(),
-            refuse: Refuse::default(),
+            refuse: None,
             unsent: Vec::new(),
             submitted: false,
         }
@@ -264,19 +274,34 @@ impl Offers {
     }
 
     /// Launches a task with the generated id `name-incarnation-number`. The outcome arrives as
-    /// status updates or in `refused`. An invalid name returns `None` and puts the slot back.
+    /// status updates or in `refused`.
+    ///
+    /// An invalid name returns `None`, and the runner ends with the error after this handler.
     pub fn launch(&mut self, slot: Slot, spec: TaskSpec) -> Option<RunId> {
-        let run = match self.session.new_run(&spec.name) {
-            Ok(run) => run,
-            Err(error) => {
-                tracing::error!(%error, name = spec.name, "invalid task name");
-                self.put_back(slot);
-                return None;
-            }
+        let launched = self.launch_named(slot, spec);
+        let report = |error| {
+            let core = &self.session.core;
+            core.warnings.warn("name", &format!("cannot launch a task: {error}"));
+            core.fatal.lock().get_or_insert(error);
         };
+        launched.map_err(report).ok()
+    }
+
+    /// Like [`Offers::launch`], but validates the spec first and leaves errors to the caller.
+    ///
+    /// # Errors
+    /// [`crate::Error::Invalid`] if the name or the spec is invalid. The slot is then declined.
+    pub fn try_launch(&mut self, slot: Slot, spec: TaskSpec) -> Result<RunId> {
+        crate::config::check_spec(&spec.run)?;
+        self.launch_named(slot, spec)
+    }
+
+    /// An error does not put the slot back, or a loop over [`Offers::take`] would never end.
+    fn launch_named(&mut self, slot: Slot, spec: TaskSpec) -> Result<RunId> {
+        let run = self.session.new_run(&spec.name)?;
         let spec = self.shared(spec);
         self.launch_as(slot, Launch::new(run.clone(), spec));
-        Some(run)
+        Ok(run)
     }
 
     /// One copy of equal specs: hundreds of slots usually get the same one.
@@ -309,10 +334,31 @@ impl Offers {
     }
 
     /// Sets the reason for declining the unused offers, which `mete why` shows, and how long their
-    /// resources are withheld from this framework.
+    /// resources are withheld from this framework. The default is 1 s, or 5 s with plain offers. It
+    /// grows to at most a minute while more than 20 batches a second go unused.
     pub fn decline(&mut self, reason: &str, refuse: Refuse) {
         reason.clone_into(&mut self.reason);
-        self.refuse = refuse;
+        self.refuse = Some(refuse);
+    }
+
+    /// Like [`Offers::decline`], for the default time.
+    pub(crate) fn decline_briefly(&mut self, reason: &str) {
+        reason.clone_into(&mut self.reason);
+        self.refuse = None;
+    }
+
+    fn default_refuse(&self) -> Refuse {
+        let has_plain = self.iter().any(|offer| offer.claim.is_none());
+        let min = if has_plain { MIN_PLAIN_DECLINE } else { MIN_DECLINE };
+        let mut last = self.session.core.declined_until.lock();
+        if self.open.iter().any(|open| !open.launches.is_empty()) {
+            *last = None;
+        }
+        let now = Instant::now();
+        let spaced = last.map_or(now, |last| last + DECLINE_SPACING);
+        let duration = spaced.saturating_duration_since(now).clamp(min, MAX_DECLINE);
+        *last = Some(now + duration);
+        Refuse::For(duration)
     }
 
     /// Takes back every launch noted so far; everything will be declined.
@@ -349,6 +395,7 @@ impl Offers {
 
     fn plan(&mut self) -> Plan {
         self.submitted = true;
+        let refuse = self.refuse.unwrap_or_else(|| self.default_refuse());
         let now = Instant::now();
         let mut unsent = std::mem::take(&mut self.unsent);
         let mut declined = Vec::new();
@@ -380,7 +427,7 @@ impl Offers {
             let accept = groups.entry(key).or_insert_with(|| open.accept());
             accept.offers.push(open.offer.id);
             if partly {
-                accept.unused_refuse = Some(self.refuse);
+                accept.unused_refuse = Some(refuse);
                 self.reason.clone_into(&mut accept.unused_reason);
             }
             let room = MAX_LAUNCHES.saturating_sub(accept.launches.len());
@@ -395,7 +442,7 @@ impl Offers {
             accepts: groups.into_values().collect(),
             declined,
             reason: std::mem::take(&mut self.reason),
-            refuse: self.refuse,
+            refuse,
             unsent,
         }
     }

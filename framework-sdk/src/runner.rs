@@ -1,8 +1,8 @@
 //! Layer 2: runs a [`Framework`] by opening its session, calling its handlers and cleaning up.
 //!
 //! The runner exits when the framework is torn down, a newer process takes over, the cluster is
-//! restored or it is asked to stop. Only teardown kills tasks. It recovers from leader loss,
-//! handler errors and panics.
+//! restored, a launch is invalid or it is asked to stop. Only teardown kills tasks. It recovers from
+//! leader loss, handler errors and panics.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -121,7 +121,8 @@ impl Runner {
     ///
     /// # Errors
     /// [`Error::Superseded`], `Error::Restored`, [`Error::TornDown`] if someone else tore it down,
-    /// or [`Error::Invalid`] or [`Error::Denied`] if the master refuses the registration.
+    /// or [`Error::Invalid`] or [`Error::Denied`] if the master refuses the registration or a
+    /// launch; see [`crate::Offers::launch`] and [`Framework::refused`].
     pub async fn run<F: Framework>(self, framework: F) -> Result<()> {
         self.run_until(framework, told_to_stop()).await
     }
@@ -135,7 +136,7 @@ impl Runner {
         framework: F,
         stop: impl Future<Output = ()> + Send,
     ) -> Result<()> {
-        let (session, events) = Session::open(self.config)?;
+        let (session, events) = Session::open_with_waiting(self.config)?;
         Handlers::new(framework, session, events, self.tick)
             .run(stop)
             .await
@@ -150,7 +151,7 @@ impl Runner {
         framework: F,
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> Result<(Session, tokio::task::JoinHandle<Result<()>>)> {
-        let (session, events) = Session::open(self.config)?;
+        let (session, events) = Session::open_with_waiting(self.config)?;
         let handlers = Handlers::new(framework, session.clone(), events, self.tick);
         Ok((session, tokio::spawn(handlers.run(stop))))
     }

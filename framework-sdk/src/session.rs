@@ -34,6 +34,9 @@ const MAX_CLAIM_COUNT: u32 = 100_000;
 
 const KILLS_AT_ONCE: usize = 4_096;
 
+/// Offers in one decline; the master refuses more.
+const DECLINES_AT_ONCE: usize = 1_000;
+
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A session with the master. Dropping every handle does not close it: it runs until a fatal error,
@@ -50,6 +53,18 @@ impl Session {
     /// # Errors
     /// [`Error::Invalid`] if there is no master or no role, or if a name is invalid.
     pub fn open(config: SessionConfig) -> Result<(Self, Events)> {
+        Self::start(config, false)
+    }
+
+    /// Like [`Session::open`], with [`crate::Event::Waiting`] events. Older masters send none.
+    ///
+    /// # Errors
+    /// As [`Session::open`].
+    pub fn open_with_waiting(config: SessionConfig) -> Result<(Self, Events)> {
+        Self::start(config, true)
+    }
+
+    fn start(config: SessionConfig, report_waiting: bool) -> Result<(Self, Events)> {
         if config.masters.is_empty() {
             return Err(Error::field("masters", "at least one address is needed"));
         }
@@ -57,7 +72,7 @@ impl Session {
         let roles = roles_of(&config.roles)?;
         let (bell, rung) = mpsc::channel(1);
         let core = Core::new(config, roles, bell);
-        tokio::spawn(Driver::new(Arc::clone(&core)).run());
+        tokio::spawn(Driver::new(Arc::clone(&core), report_waiting).run());
         let events = Events::new(Arc::clone(&core), rung);
         Ok((Self { core }, events))
     }
@@ -253,12 +268,10 @@ impl Session {
     /// # Errors
     /// As [`Session::accept`]. Declining an expired offer is not an error.
     pub async fn decline(&self, offers: &[OfferId], reason: &str, refuse: Refuse) -> Result<()> {
-        if offers.is_empty() {
-            return Ok(());
+        for offers in offers.chunks(DECLINES_AT_ONCE) {
+            ask(&self.core, decline_request(offers, reason, refuse)).await?;
         }
-        ask(&self.core, decline_request(offers, reason, refuse))
-            .await
-            .map(drop)
+        Ok(())
     }
 
     /// Gives a decline its place in the order of calls, and does not wait for its answer.
@@ -268,11 +281,11 @@ impl Session {
         reason: &str,
         refuse: Refuse,
     ) -> Result<()> {
-        if offers.is_empty() {
-            return Ok(());
+        for offers in offers.chunks(DECLINES_AT_ONCE) {
+            let request = decline_request(offers, reason, refuse);
+            drop(crate::calls::submit(&self.core, request).await?);
         }
-        let request = decline_request(offers, reason, refuse);
-        crate::calls::submit(&self.core, request).await.map(drop)
+        Ok(())
     }
 
     /// Stops offers for these roles (all roles if empty) until [`Session::revive`].

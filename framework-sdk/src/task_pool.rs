@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use crate::accept::LaunchVerdict;
 use crate::claims::Claim;
 use crate::error::{Error, FieldError, Result};
-use crate::event::{AgentChanged, Connected, Reclaim, Replaceable};
-use crate::framework::Framework;
+use crate::event::{AgentChanged, Connected, Reclaim, Replaceable, Waiting};
+use crate::framework::{Framework, warn_of_refusal, warn_of_waiting};
 use crate::offers::Offers;
 use crate::session::Session;
 use crate::task::{Launch, RunInfo, TaskSpec, TaskUpdate};
@@ -87,6 +87,7 @@ pub struct GroupStatus {
 struct Shared {
     wanted: BTreeMap<String, Wanted>,
     status: BTreeMap<String, GroupStatus>,
+    waiting: BTreeMap<String, Waiting>,
     session: Option<Session>,
 }
 
@@ -106,7 +107,7 @@ impl PoolHandle {
     ///
     /// # Errors
     /// [`crate::Error::Invalid`] if the name is not a valid claim or task name, or if the claim or
-    /// the task's partition policy is invalid.
+    /// the task's spec is invalid.
     pub fn set(&self, name: &str, wanted: Wanted) -> Result<()> {
         mete_model::TaskId::new(name)?;
         let faults = wanted.task.run.partition.faults().into_iter();
@@ -119,6 +120,7 @@ impl PoolHandle {
         if !fields.is_empty() {
             return Err(Error::fields(fields));
         }
+        crate::config::check_spec(&wanted.task.run)?;
         wanted.claim.shape()?;
         self.shared().wanted.insert(name.to_owned(), wanted);
         self.wake();
@@ -136,6 +138,12 @@ impl PoolHandle {
     #[must_use]
     pub fn status(&self) -> Vec<GroupStatus> {
         self.shared().status.values().cloned().collect()
+    }
+
+    /// Returns why tasks of this kind wait for resources, if any do.
+    #[must_use]
+    pub fn waiting(&self, name: &str) -> Option<Waiting> {
+        self.shared().waiting.get(name).cloned()
     }
 
     /// Returns whether the pool is connected to a master.
@@ -275,6 +283,7 @@ impl TaskPool {
 impl Framework for TaskPool {
     async fn connected(&mut self, session: &Session, connected: Connected) -> Result<()> {
         self.handle.shared().session = Some(session.clone());
+        self.handle.shared().waiting.clear();
         // The master repeats the notices of drains that are still in effect.
         self.drains.clear();
         // As the session knows it now: the snapshot may be older than the last launches.
@@ -386,11 +395,22 @@ impl Framework for TaskPool {
 
     async fn refused(&mut self, session: &Session, launches: Vec<LaunchVerdict>) -> Result<()> {
         for verdict in launches {
+            warn_of_refusal(session, &verdict);
             for group in self.groups.values_mut() {
                 group.not_granted(&verdict.run);
             }
         }
         self.settle(session).await
+    }
+
+    async fn waiting(&mut self, session: &Session, waiting: Waiting) -> Result<()> {
+        warn_of_waiting(session, &waiting);
+        let (name, mut shared) = (waiting.claim.to_string(), self.handle.shared());
+        match waiting.reason {
+            Some(_) => shared.waiting.insert(name, waiting),
+            None => shared.waiting.remove(&name),
+        };
+        Ok(())
     }
 
     async fn agent_changed(&mut self, session: &Session, _change: AgentChanged) -> Result<()> {

@@ -184,6 +184,19 @@ pub(crate) fn replaceable_from(wire: fw::RunsReplaceable) -> Result<Replaceable>
     })
 }
 
+pub(crate) fn waiting_from(waiting: fw::ClaimWaiting) -> Option<crate::event::Waiting> {
+    let reason = Reason {
+        code: waiting.code,
+        detail: waiting.detail,
+        ..Reason::default()
+    };
+    Some(crate::event::Waiting {
+        claim: mete_model::ClaimId::new(&waiting.claim).ok()?,
+        reason: Some(reason).filter(|reason| !reason.code.is_empty()),
+        infeasible: waiting.infeasible,
+    })
+}
+
 pub(crate) fn reclaim_from(wire: fw::Reclaim) -> Result<Reclaim> {
     let runs = wire.runs.into_iter().map(|run| run_from(Some(run)));
     let word = |_| malformed("preemption notice", "has an invalid ticket or cause");

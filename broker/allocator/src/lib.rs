@@ -73,6 +73,7 @@ mod scratch;
 mod search;
 mod share;
 mod slot_map;
+pub mod unavailable;
 pub mod view;
 
 pub use allocate::allocate;

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use mete_model::quota::Charge;
 use mete_model::{AgentId, ClaimId, FrameworkId};
 
-use crate::allocate;
 use crate::explain::{Explanation, explain};
 use crate::round::{Dirty, Limits, Placement, Waiting};
 use crate::view::{Change, ClaimView, View};
+use crate::{allocate, unavailable};
 
 /// Maximum rounds. The offer cap splits a large claim over several.
 const ROUNDS: usize = 64;
@@ -70,6 +70,7 @@ pub fn preview(
         .map(|id| {
             let mut preview = previews.remove(id).unwrap_or_default();
             preview.waiting = preview.waiting.filter(|_| waits(id));
+            unavailable::refine(&view, preview.waiting.as_mut_slice());
             let waiting = preview.waiting.as_ref();
             preview.explanation = waiting.and_then(|_| explain(&view, framework, id));
             preview

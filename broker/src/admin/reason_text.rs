@@ -180,7 +180,7 @@ fn plain(code: Code) -> String {
             Code::Declined,
             "its framework declined every offer that fits, and the declines have not expired",
         ),
-        (Code::NoAgents, "no agent is ready"),
+        (Code::NoAgents, "no node that could run it is ready"),
         (
             Code::NotDecided,
             "the allocator has not evaluated it yet; the next round is within a second",

@@ -10,6 +10,7 @@ mod others;
 mod overhead;
 pub(super) mod preemption;
 mod quota;
+pub(crate) mod report;
 mod task;
 
 use mete_allocator::explain::Explanation;

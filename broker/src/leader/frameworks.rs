@@ -38,6 +38,7 @@ struct Stream {
     demand: Option<(u64, u64)>,
     /// The revision of the first dropped event that has not been resent.
     missed: Option<u64>,
+    describe_slots: bool,
 }
 
 /// A stream whose subscription is in flight.
@@ -50,6 +51,7 @@ pub(crate) struct PendingSubscription {
     pub(crate) reply: SubscribeTo,
     /// Set if the framework resumes an earlier stream.
     resume: Option<Resume>,
+    describe_slots: bool,
 }
 
 impl PendingSubscription {
@@ -71,6 +73,7 @@ impl PendingSubscription {
             outbox,
             reply,
             resume,
+            describe_slots: request.describe_slots,
         }
     }
 
@@ -166,6 +169,7 @@ impl Frameworks {
             incarnation,
             outbox: Outbox::new(FrameworkQueue::new(usize::MAX)),
             heartbeat_due: Monotonic(u64::MAX),
+            describe_slots: false,
             demand: None,
             missed: None,
         };
@@ -184,6 +188,11 @@ impl Frameworks {
     /// The incarnation of the framework's stream, if it has one.
     pub(crate) fn incarnation(&self, framework: FrameworkId) -> Option<u64> {
         self.of(framework).map(|stream| stream.incarnation)
+    }
+
+    /// Whether the framework has asked for the slots of its offers.
+    pub(crate) fn describes_slots(&self, framework: FrameworkId) -> bool {
+        self.of(framework).is_some_and(|stream| stream.describe_slots)
     }
 
     /// Whether frameworks still have time to reconnect after the failover.
@@ -222,6 +231,7 @@ impl Frameworks {
             framework,
             incarnation,
             outbox: opened.outbox,
+            describe_slots: opened.describe_slots,
             // Send one at once, so that the client learns its demand version.
             heartbeat_due: now.monotonic,
             demand: None,

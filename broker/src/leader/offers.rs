@@ -15,10 +15,12 @@ pub mod free;
 pub mod grants;
 pub(crate) mod launches;
 pub(crate) mod overcommit;
+mod pacing;
 mod penalties;
 pub mod reasons;
 mod rescind;
 pub(crate) mod round;
+pub(crate) mod slots;
 pub mod targets;
 pub mod view;
 
@@ -35,6 +37,7 @@ use book::OfferBook;
 use declines::Declines;
 use earmarks::Earmarks;
 use grants::Grants;
+use pacing::Pacing;
 use penalties::Penalties;
 use reasons::Reasons;
 use targets::PublishedTargets;
@@ -73,6 +76,7 @@ pub(crate) struct Offers {
     declines: Declines,
     earmarks: Earmarks,
     grants: Grants,
+    pacing: Pacing,
     penalties: Penalties,
     cache: ViewCache,
     stale: Stale,
@@ -104,6 +108,7 @@ impl Offers {
             declines,
             earmarks: Earmarks::default(),
             grants: Grants::default(),
+            pacing: Pacing::default(),
             penalties: Penalties::default(),
             cache,
             stale: Stale::default(),

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use mete_model::FrameworkId;
+use mete_model::{Code, FrameworkId};
 use mete_proto::convert::Faults;
 use mete_proto::framework::v1 as wire;
 use mete_state::{Caller, Verdict};
@@ -11,7 +11,7 @@ use tonic::Status;
 use super::framework_read as read;
 use super::reply::{applied, validate, wrong_reply};
 use crate::handle::Handle;
-use crate::request::{FrameworkAction, Reply};
+use crate::request::{FrameworkAction, Refuse, Reply};
 use crate::security::frameworks;
 
 #[derive(Debug)]
@@ -80,6 +80,31 @@ impl Client {
         applied(self.call(header, request, read).await?)
     }
 
+    /// Passes on an accept, and releases its offers if it is refused as a whole. They would otherwise
+    /// be withheld from all frameworks until they expire.
+    pub(super) async fn accept(&self, mut request: wire::AcceptRequest) -> Result<(u64, Verdict), Status> {
+        let (header, offers) = (request.header.take(), request.offers.clone());
+        let answer = self.change(header.clone(), request, read::accept).await;
+        if let Some(why) = refusal_of(&answer) {
+            let decline = wire::DeclineRequest {
+                offers,
+                reason: format!("the accept was refused: {why:.500}"),
+                ..wire::DeclineRequest::default()
+            };
+            let read = |decline, faults: &mut Faults| {
+                let mut action = read::decline(decline, faults)?;
+                if let FrameworkAction::Decline { refuse, .. } = &mut action {
+                    *refuse = Refuse::Backoff;
+                }
+                Some(action)
+            };
+            let unnumbered = header.map(|header| wire::CallHeader { call: 0, answered: 0, ..header });
+            // If this fails too, the offers expire.
+            drop(Box::pin(self.call(unnumbered, decline, read)).await);
+        }
+        answer
+    }
+
     /// Checks the caller's incarnation and waits for a read barrier.
     pub(super) async fn fence(&self, caller: Caller) -> Result<(), Status> {
         let mut action = FrameworkAction::Read;
@@ -89,5 +114,19 @@ impl Client {
             return Err(wrong_reply());
         };
         Ok(())
+    }
+}
+
+/// Why an accept launched nothing; `None` if it did, or if a retry still may.
+fn refusal_of(answer: &Result<(u64, Verdict), Status>) -> Option<&str> {
+    use tonic::Code::{InvalidArgument, PermissionDenied, Unimplemented};
+    match answer {
+        Ok((_, Verdict::Launched(all))) if all.iter().all(|it| it.code != Code::Ok) => {
+            Some(&all.iter().find(|it| it.code != Code::NotAlone)?.detail)
+        }
+        Err(status) if matches!(status.code(), InvalidArgument | PermissionDenied | Unimplemented) => {
+            Some(status.message())
+        }
+        Ok(_) | Err(_) => None,
     }
 }

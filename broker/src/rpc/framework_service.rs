@@ -19,6 +19,7 @@ use super::framework_read as read;
 use super::malformed::Malformed;
 use super::reply::{bounded, offer_verdicts, validate, verdict, verdicts, wrong_reply};
 use super::status;
+use crate::admin::why::report::Reporter;
 use crate::handle::Handle;
 use crate::leader::LeaderTerm;
 use crate::leader::offers::free::PageRequest;
@@ -35,6 +36,7 @@ const MAX_GET_KEYS: usize = 8;
 #[derive(Clone, Debug)]
 pub struct Frameworks {
     handle: Handle,
+    reporter: Reporter,
     /// In the copy that serves a `Calls` stream, whose inner requests name no sender: its client.
     stream: Option<Arc<Client>>,
 }
@@ -45,6 +47,7 @@ impl Frameworks {
     pub fn new(handle: Handle) -> Self {
         Self {
             handle,
+            reporter: Reporter::default(),
             stream: None,
         }
     }
@@ -83,6 +86,7 @@ impl FrameworkService for Frameworks {
     ) -> Result<Response<Self::CallsStream>, Status> {
         let service = Arc::new(Self {
             handle: self.handle.clone(),
+            reporter: self.reporter.clone(),
             stream: Some(self.client(&request)),
         });
         let stopped = self.handle.clone().ended();
@@ -96,6 +100,7 @@ impl FrameworkService for Frameworks {
     ) -> Result<Response<Events>, Status> {
         let caller = Caller::of(&request);
         let principal = frameworks::principal(caller.rights().as_deref()).to_owned();
+        let report_waiting = request.get_ref().report_waiting;
         let asked = read::subscribe(request.into_inner(), principal);
         let asked = asked.map_err(|faults| status::invalid(&faults))?;
         caller.describe(|| format!("framework {}", asked.name));
@@ -104,7 +109,10 @@ impl FrameworkService for Frameworks {
         let (stream, listener) = self.handle.new_stream();
         // Create the reader first, so that the loop learns if the caller goes away meanwhile.
         let reader = outbox.reader(listener);
-        self.handle.subscribe(stream, asked, outbox).await?;
+        let framework = self.handle.subscribe(stream, asked, Arc::clone(&outbox)).await?;
+        if report_waiting {
+            tokio::spawn(self.reporter.clone().run(self.handle.clone(), framework, outbox));
+        }
         Ok(Response::new(Box::pin(reader)))
     }
 
@@ -127,9 +135,7 @@ impl FrameworkService for Frameworks {
         request: Request<wire::AcceptRequest>,
     ) -> Result<Response<wire::AcceptResponse>, Status> {
         let client = self.client(&request);
-        let mut request = request.into_inner();
-        let header = request.header.take();
-        let (revision, applied) = client.change(header, request, read::accept).await?;
+        let (revision, applied) = client.accept(request.into_inner()).await?;
         let launches = launched(applied)?;
         Ok(Response::new(wire::AcceptResponse { revision, launches }))
     }

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use mete_model::{OfferId, RunId};
-use mete_proto::framework::v1::{Event, Heartbeat, Moved, Offers, Rescinded, event};
+use mete_proto::framework::v1::{ClaimWaiting, Event, Heartbeat, Moved, Offers, Rescinded, event};
 use prost::Message as _;
 
 use super::outbox::{Outbox, Popped, Queue};
@@ -139,6 +139,24 @@ impl FrameworkQueue {
         let event = soft_event(event::Event::Rescinded(rescinded));
         let bytes = event.encoded_len();
         if !self.ended && self.bytes.saturating_add(bytes) <= self.most_bytes {
+            self.push_soft(event, bytes, Vec::new());
+        }
+    }
+
+    /// Whether this many bytes fit without delaying or displacing much else.
+    #[must_use]
+    pub fn has_room(&self, bytes: usize) -> bool {
+        !self.ended && self.bytes.saturating_add(bytes) <= self.most_bytes / 2
+    }
+
+    /// Queues changed waiting reasons. They are never dropped, so ask [`Self::has_room`] first.
+    pub fn push_waiting(&mut self, waiting: Vec<ClaimWaiting>) {
+        if !waiting.is_empty() {
+            let event = Event {
+                waiting,
+                ..Event::default()
+            };
+            let bytes = event.encoded_len();
             self.push_soft(event, bytes, Vec::new());
         }
     }

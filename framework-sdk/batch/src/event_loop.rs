@@ -238,7 +238,7 @@ impl EventLoop {
             Event::Disconnected(why) => tracing::info!(why, "lost the connection to the master"),
             Event::Reclaim(notice) => self.on_reclaim(notice),
             Event::AgentChanged(change) => self.mark_unreachable(Some(change.agent)),
-            Event::Rescinded(_) => {}
+            Event::Rescinded(_) | Event::Waiting(_) => {}
             // The enum may grow: an event of a newer SDK means nothing to this queue.
             _ => {}
         }
@@ -391,9 +391,7 @@ impl EventLoop {
             });
             self.shared.change(|queue| queue.touch_demand(name));
         }
-        if self.shared.credentials.is_some()
-            && let Some((job, why)) = self.suspects.judge(verdicts, now)
-        {
+        if let Some((job, why)) = self.suspects.judge(verdicts, now) {
             tracing::warn!(job, code = %why.0, "failing a job whose launches the masters reject");
             self.shared
                 .change(|queue| queue.fail_waiting(job, why, now));

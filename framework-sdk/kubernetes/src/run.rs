@@ -169,7 +169,7 @@ async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
             Event::AgentChanged(_) => shared.nodes.notify(),
             Event::Closed(error) => return Err(error.into()),
             // Where another run may take a pod's place, Kubernetes decides.
-            Event::Replaceable(_) | _ => {}
+            Event::Replaceable(_) | Event::Waiting(_) | _ => {}
         }
     }
     Ok(())

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::redelivery::Held;
-use crate::accept::{LaunchVerdict, Refuse};
+use crate::accept::LaunchVerdict;
 use crate::core::backoff;
 use crate::error::{Error, Result};
 use crate::event::{Connected, Event};
@@ -23,15 +23,13 @@ use crate::offer::Offer;
 use crate::offers::Offers;
 use crate::session::Session;
 use crate::task::TaskUpdate;
+use crate::warnings::print_without_logger;
 
 /// Statuses handed over at once.
 const UPDATES_AT_ONCE: usize = 4_096;
 
 /// Refusals that wait for the handler.
 const REFUSALS_WAITING: usize = 1_024;
-
-/// How long offers are refused after a handler fails, to avoid a tight loop.
-const REFUSE_AFTER_FAILURE: Refuse = Refuse::For(Duration::from_secs(1));
 
 /// How long a handler may go on after the process was told to stop.
 const HANDLER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -114,6 +112,11 @@ impl<F: Framework> Handlers<F> {
             if let Some(error) = over {
                 break error;
             }
+            let fatal = session.core.fatal.lock().take();
+            if let Some(error) = fatal {
+                session.disconnect().await;
+                break error;
+            }
         };
         let ended_by_us = session.core.teardown_asked() && matches!(closed, Error::TornDown);
         if ended_by_us || matches!(closed, Error::Closed) {
@@ -194,6 +197,9 @@ impl<F: Framework> Handlers<F> {
             Event::Reclaim(notice) => {
                 watched("reclaim", self.framework.reclaim(session, notice)).await
             }
+            Event::Waiting(waiting) => {
+                watched("waiting", self.framework.waiting(session, waiting)).await
+            }
             Event::Disconnected(why) => {
                 tracing::info!(framework = session.name(), why, "stream lost; reconnecting");
                 watched("disconnected", self.framework.disconnected(session, why)).await
@@ -228,11 +234,11 @@ impl<F: Framework> Handlers<F> {
         match outcome {
             Outcome::Done => {}
             Outcome::Failed => {
-                offers.decline("the framework's handler failed", REFUSE_AFTER_FAILURE)
+                offers.decline_briefly("the framework's handler failed")
             }
             Outcome::Panicked => {
                 offers.forget_launches();
-                offers.decline("the framework's handler panicked", REFUSE_AFTER_FAILURE);
+                offers.decline_briefly("the framework's handler panicked");
             }
         }
         self.note(&outcome);
@@ -369,6 +375,7 @@ async fn watched(name: &str, call: impl Future<Output = Result<()>>) -> Outcome 
             // A session that is over fails every handler; that is told once, at its end.
             if !error.is_final() {
                 tracing::warn!(handler = name, %error, "handler failed");
+                print_without_logger(&format!("the {name} handler failed: {error}"));
             }
             Outcome::Failed
         }

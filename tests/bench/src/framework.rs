@@ -180,7 +180,7 @@ impl BenchFramework {
                 | Event::Reclaim(_)
                 | Event::Disconnected(_)
                 | Event::Closed(_)
-                | _ => {}
+                | Event::Waiting(_) | _ => {}
             }
         }
         self.session.acknowledged(TIMEOUT).await;

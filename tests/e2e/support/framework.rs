@@ -97,7 +97,7 @@ impl Raw {
             }
             Event::Closed(error) => panic!("the session is over: {error}"),
             // Others say nothing that a story asks for.
-            Event::AgentChanged(_) | Event::Disconnected(_) | _ => {}
+            Event::AgentChanged(_) | Event::Disconnected(_) | Event::Waiting(_) | _ => {}
         }
     }
 

@@ -84,7 +84,12 @@ async fn known(
         let now = master.now().at;
         Some(ClaimDetails {
             unavailable: if code == Code::NoAgents || explanation.is_some() {
-                master.read_state(|state| unavailable_nodes(state, leader, now))
+                master
+                    .read_state(|state| {
+                        let claim = &state.claim(framework, &claim)?.claim;
+                        Some(unavailable_nodes(state, leader, claim, now))
+                    })
+                    .unwrap_or_default()
             } else {
                 Vec::new()
             },

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mete_allocator::unavailable::room_when_empty;
 use mete_model::resources::Shortage;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, Resources, RolePath, Timestamp};
 use mete_proto::explain::v1 as wire;
@@ -396,14 +397,14 @@ fn obstacles(agent: &Agent, leader: &LeaderTerm, now: Timestamp) -> Vec<wire::Re
 pub(super) fn unavailable_nodes(
     state: &State,
     leader: &LeaderTerm,
+    claim: &mete_model::Claim,
     now: Timestamp,
 ) -> Vec<wire::Reason> {
-    let agents = state
-        .agents()
-        .filter(|agent| agent.condition != AgentCondition::Gone);
-    let named = agents.flat_map(|agent| {
+    let could_run = |id| room_when_empty(leader.view(), &claim.shape, &claim.terms, id) > 0;
+    let named = state.agents().flat_map(|agent| {
         obstacles(agent, leader, now)
             .into_iter()
+            .filter(move |_| could_run(agent.id))
             .map(|it| wire::Reason {
                 detail: format!("node {}: {}", agent.node_name, it.detail),
                 ..it

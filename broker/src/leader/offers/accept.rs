@@ -10,6 +10,7 @@ use mete_state::command::{Launch, LaunchTask, LaunchTogether};
 use mete_state::{Caller, Command, LaunchVerdict};
 
 use super::book::{OfferBook, OfferOutcome, RescindReason};
+use super::slots;
 use crate::request::{Accept, AcceptLaunch};
 
 /// The maximum number of offers in one accept.
@@ -18,7 +19,8 @@ pub const MAX_OFFERS_PER_ACCEPT: usize = 1_000;
 /// The result of validating an accept or a direct grant.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Validated {
-    /// The whole call is refused, with one verdict per launch. The offers stay outstanding.
+    /// The whole call is refused, with one verdict per launch. The offers stay outstanding until
+    /// the RPC layer releases them.
     Refused(Vec<LaunchVerdict>),
     /// The call may be proposed.
     Passed(ValidLaunches),
@@ -237,6 +239,9 @@ pub fn why_gone(
             Code::OfferRescinded,
             format!("offer {id} was used by another accept"),
         ),
+        OfferOutcome::Declined(reason) if !reason.is_empty() => {
+            (Code::OfferRescinded, format!("offer {id} was declined: {reason}"))
+        }
         OfferOutcome::Declined(_) => (Code::OfferRescinded, format!("offer {id} was declined")),
     }
 }
@@ -329,6 +334,9 @@ fn judge_launch(
             "the launch names {named}, which matches none of the offers"
         ));
     }
+    if let Some(claim) = slots::to_pick(launch) {
+        return Some(format!("the offers have no slot left for claim {claim}"));
+    }
     let Some(agent) = agent_of(launch, offers) else {
         return Some(
             "the launch must name its agent, because the offers span several agents".to_owned(),
@@ -389,6 +397,15 @@ pub fn merge(
         })
     });
     merged.collect()
+}
+
+/// Adds each granted launch's warning, if any, to its verdict.
+pub(crate) fn warn(verdicts: &mut [LaunchVerdict], warnings: impl IntoIterator<Item = Option<String>>) {
+    for (verdict, warning) in verdicts.iter_mut().zip(warnings) {
+        if let Some(warning) = warning.filter(|_| verdict.code == Code::Ok) {
+            verdict.detail = warning;
+        }
+    }
 }
 
 /// Reconstructs the verdicts of a repeated accept. The state remembers verdicts only for the

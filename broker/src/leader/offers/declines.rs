@@ -12,7 +12,7 @@ use mete_model::{AgentId, FrameworkId, Resources, RolePath, Shape};
 use mete_state::Caller;
 
 use crate::event::Monotonic;
-use crate::request::Refuse;
+use crate::request::{MIN_BACKOFF, Refuse};
 
 /// Declines per key. Beyond this, the one that would end first is dropped.
 const MAX_PER_KEY: usize = 8;
@@ -133,6 +133,7 @@ impl Declines {
         let until = match refuse {
             Refuse::UntilDemandChanges => None,
             Refuse::For(span) => Some(now.after(span.0)),
+            Refuse::Backoff => Some(now.after(MIN_BACKOFF.0)),
         };
         let new = Decline {
             resources,

@@ -50,6 +50,10 @@ impl Offers {
             verdicts.push(ItemVerdict { code, detail });
         }
         verdicts.truncate(offers.len());
+        if returned.is_empty() {
+            return verdicts;
+        }
+        let refuse = self.pacing.resolve(caller.framework, refuse, now.monotonic);
         for (key, resources) in returned {
             let returned = self.declined_resources(state, key.2, resources, made);
             self.declines

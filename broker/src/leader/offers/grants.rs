@@ -19,7 +19,7 @@ use mete_state::{Caller, Command, LaunchVerdict, State};
 use super::accept::{self, ValidLaunches, Validated, refusal};
 use super::book::{OfferSpec, RescindReason};
 use super::round::PatchMode;
-use super::{Context, Offers, view};
+use super::{Context, Offers, slots, view};
 use crate::leader::counters::Counters;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Grant, Refusal};
 
@@ -143,6 +143,33 @@ fn unsuitable_device(
     Some(refusal(Code::Invalid, detail))
 }
 
+/// Picks from `free` for a launch that has a claim and no resources, or refuses it.
+fn pick(
+    framework: FrameworkId,
+    launch: &mut AcceptLaunch,
+    free: &Resources,
+    state: &State,
+) -> Option<LaunchVerdict> {
+    let (id, agent) = (slots::to_pick(launch)?, state.agent(launch.agent?)?);
+    let Some(record) = state.claim(framework, id) else {
+        let detail = format!("claim '{id}' is not declared, or was withdrawn");
+        return Some(refusal(Code::NotOffered, detail));
+    };
+    let (claim, inventory) = (&record.claim, &agent.inventory);
+    let suitable = claim.terms.constraints.suitable(free, &inventory.devices);
+    let topology = inventory.linked_topology().or_else(|| inventory.topology.clone());
+    match mete_model::fit_on(&claim.shape, &suitable, topology.as_deref()) {
+        Ok(resources) => {
+            launch.resources = slots::for_launch(resources);
+            None
+        }
+        Err(miss) => {
+            let detail = format!("agent '{}': {miss}; read the view again", agent.node_name);
+            Some(refusal(Code::NotEnough, detail))
+        }
+    }
+}
+
 /// An agent's resources after the earlier launches of the same call.
 struct AgentCapacity {
     /// Free, or offered to the calling framework.
@@ -182,13 +209,13 @@ impl Offers {
             labels: adopted.into_iter().collect(),
             replaces: None,
         };
-        let grant = Grant {
+        let mut grant = Grant {
             role: run.role.clone(),
             launches: vec![launch],
             each_alone: false,
             topology_epochs: BTreeMap::new(),
         };
-        if let Validated::Refused(verdicts) = self.judge_grant(*caller, &grant, cx)
+        if let Validated::Refused(verdicts) = self.judge_grant(*caller, &mut grant, cx)
             && let Some(no) = verdicts.into_iter().next()
         {
             return Err(Refusal::new(
@@ -199,22 +226,26 @@ impl Offers {
         Ok(Some(self.hold(*caller, &grant, &[None], cx)))
     }
 
-    /// Validates a direct grant.
+    /// Validates a direct grant, after picking the resources that it leaves open.
     pub(crate) fn judge_grant(
         &mut self,
         caller: Caller,
-        grant: &Grant,
+        grant: &mut Grant,
         cx: Context<'_>,
     ) -> Validated {
         let mut here: BTreeMap<AgentId, AgentCapacity> = BTreeMap::new();
-        let placed = grant.launches.iter().map(|launch| {
+        let mut refused: Vec<Option<LaunchVerdict>> = vec![None; grant.launches.len()];
+        let mut named_first: Vec<_> = grant.launches.iter_mut().zip(&mut refused).collect();
+        named_first.sort_by_key(|(launch, _)| launch.resources.is_zero());
+        for (launch, no) in named_first {
             let agent = agent_of(launch);
             let found = here.entry(agent);
             let here = found.or_insert_with(|| self.free_for(caller.framework, agent, cx.state));
-            unsuitable_device(caller.framework, launch, cx.state)
-                .or_else(|| self.place(launch, agent, here, cx).err())
-        });
-        let mut refused: Vec<Option<LaunchVerdict>> = placed.collect();
+            *no = pick(caller.framework, launch, &here.left, cx.state)
+                .or_else(|| unsuitable_device(caller.framework, launch, cx.state))
+                .or_else(|| self.place(launch, agent, here, cx).err());
+        }
+        let grant = &*grant;
         let launches = &grant.launches;
         if let Some(no) = accept::none_if_one_is_refused(launches, &refused, grant.each_alone) {
             return Validated::Refused(no);

@@ -8,7 +8,7 @@ use mete_state::{Caller, LaunchVerdict, State};
 use super::accept::{self, ValidLaunches, Validated};
 use super::declines::CallPosition;
 use super::grants::{self, LaunchCall};
-use super::{Context, Offers};
+use super::{Context, Offers, slots};
 use crate::leader::agents::Agents;
 use crate::leader::clock::Now;
 use crate::leader::counters::Counters;
@@ -26,6 +26,8 @@ pub(crate) struct PendingLaunch {
     /// Each proposed task's agent and resources.
     asked: Vec<(AgentId, Resources)>,
     refused: Vec<Option<LaunchVerdict>>,
+    /// One entry per requested launch.
+    warnings: Vec<Option<String>>,
     unused_reason: String,
     unused_refuse: Option<Refuse>,
 }
@@ -40,7 +42,13 @@ impl PendingLaunch {
         basis: &LaunchCall,
         passed: ValidLaunches,
         asked: Vec<(AgentId, Resources)>,
+        (framework, state): (FrameworkId, &State),
     ) -> Self {
+        let launches = match basis {
+            LaunchCall::Offers(accept) => &accept.launches,
+            LaunchCall::Grant(grant) => &grant.launches,
+        };
+        let warnings = launches.iter().map(|it| slots::warning(framework, it, state));
         let (offers, unused_reason, unused_refuse) = match basis {
             LaunchCall::Offers(accept) => (
                 accept.offers.clone(),
@@ -56,6 +64,7 @@ impl PendingLaunch {
             offered: passed.offered,
             asked,
             refused: passed.refused,
+            warnings: warnings.collect(),
             unused_reason,
             unused_refuse,
         }
@@ -63,14 +72,18 @@ impl PendingLaunch {
 }
 
 impl Offers {
-    /// Validates an accept, after adding the rest of any bundle that it names.
+    /// Validates an accept, after adding the rest of any bundle that it names and picking the
+    /// resources that it leaves open.
     pub(crate) fn judge_accept(
         &self,
         framework: FrameworkId,
         accept: &mut Accept,
         agents: &Agents,
+        state: &State,
     ) -> Validated {
         accept.offers = self.book.with_bundles(&accept.offers);
+        let offers = accept.offers.iter().filter_map(|id| Some(&self.book.get(*id)?.offer));
+        slots::pick(offers, &mut accept.launches, state);
         accept::judge(&self.book, framework, accept, &|agent| {
             agents.is_available(agent)
         })
@@ -108,7 +121,7 @@ impl Offers {
     }
 
     /// Finishes a launch call: releases its offers, records a decline for the unused part if the
-    /// call asked for one, and returns all verdicts.
+    /// call asked for one or would fail again, and returns all verdicts.
     pub(crate) fn settle(
         &mut self,
         caller: Caller,
@@ -131,28 +144,37 @@ impl Offers {
         if granted > 0 {
             self.penalties.accepted(caller.framework);
         }
+        let is_empty = verdicts.is_empty();
+        let mut all = accept::merge(accept.refused, verdicts);
+        accept::warn(&mut all, accept.warnings);
+        let (mut reason, mut refuse) = (accept.unused_reason, accept.unused_refuse);
+        let fault = all.iter().find(|verdict| is_callers_fault(verdict.code));
+        let fault = fault.filter(|_| granted == 0 && !accept.direct);
+        if let Some(fault) = fault {
+            reason = format!("the accept was refused: {}", fault.detail);
+            refuse = Some(Refuse::Backoff);
+        }
         let made = self.book.last_made(&accept.offers);
         for offer in &accept.offers {
-            if granted == 0 && verdicts.is_empty() && self.book.decline_accepted(*offer) {
-                self.book.decline(*offer, &accept.unused_reason, now.at);
+            if (is_empty || fault.is_some()) && self.book.decline_accepted(*offer) {
+                self.book.decline(*offer, &reason, now.at);
             } else {
                 self.book.settle(*offer, granted > 0, now.at);
             }
         }
         unused.retain(|_, unused| !unused.is_zero());
-        if let Some(refuse) = accept.unused_refuse
+        if let Some(refuse) = refuse
             && state.framework(caller.framework).is_some()
         {
+            let refuse = self.pacing.resolve(caller.framework, refuse, now.monotonic);
             for (agent, unused) in unused {
                 let key = (caller.framework, accept.role.clone(), agent);
-                let reason = &accept.unused_reason;
                 let made = (made, Some(CallPosition::of(caller)));
                 let returned = self.declined_resources(state, agent, unused, made);
                 self.declines
-                    .note(key, returned, refuse, reason, now.monotonic);
+                    .note(key, returned, refuse, &reason, now.monotonic);
             }
         }
-        let all = accept::merge(accept.refused, verdicts);
         self.count_launches(caller.framework, accept.direct, &all, state, counters);
         if accept.direct {
             grants::with_direct_advice(all)
@@ -160,4 +182,9 @@ impl Offers {
             all
         }
     }
+}
+
+/// Whether the same launch would be refused on a new offer too.
+fn is_callers_fault(code: Code) -> bool {
+    matches!(code, Code::NotOffered | Code::AlreadyExists | Code::GangBelowMinimum)
 }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_allocator::{Limits, Placement, Round, Targets, Waiting, allocate};
+use mete_allocator::{Limits, Placement, Round, Targets, Waiting, allocate, unavailable};
 use mete_model::quota::Charge;
 use mete_model::{ClaimId, FrameworkId, OfferId, Span};
 use mete_proto::convert::write_offer;
@@ -15,7 +15,7 @@ use prost::Message as _;
 use super::balance::above_limit;
 use super::book::OfferSpec;
 use super::view::ViewSources;
-use super::{Context, Offers};
+use super::{Context, Offers, slots};
 use crate::leader::counters::Counters;
 
 /// Bounds the work of one round. The next round continues it.
@@ -126,7 +126,7 @@ impl Offers {
 
     fn carry_out(
         &mut self,
-        round: Round,
+        mut round: Round,
         cx: Context<'_>,
         explain: impl Fn(Waiting, &Targets, &Charge) -> Waiting,
     ) {
@@ -166,6 +166,7 @@ impl Offers {
             self.send_offers(framework, (&offers, &round.holes), cx);
         }
         let free = self.cache.view().free();
+        unavailable::refine(self.cache.view(), &mut round.waiting);
         for waiting in round.waiting {
             let waiting = explain(waiting, &self.published.targets, &free);
             self.reasons.note(waiting, now.at);
@@ -193,6 +194,8 @@ impl Offers {
         let mut bytes: usize = 0;
         // The most recent bundle and its size.
         let mut counted: (Option<OfferId>, u32) = (None, 0);
+        let describes = cx.frameworks.describes_slots(framework);
+        let mut budget = slots::DESCRIPTION_BYTES;
         for id in ids {
             let Some(booked) = self.book.get(*id) else {
                 continue;
@@ -213,6 +216,10 @@ impl Offers {
                 .clone()
                 .and_then(|claim| holes.get(&(framework, claim)));
             offer.longest_ms = hole.map(|hole| hole.0);
+            if describes {
+                offer.slot_groups = slots::describe(&booked.offer, cx.state, &mut budget);
+                offer.slots = offer.slot_groups.iter().map(|group| group.count).sum();
+            }
             bytes = bytes.saturating_add(offer.encoded_len());
             event.push(offer);
             event_ids.push(*id);

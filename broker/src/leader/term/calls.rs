@@ -14,6 +14,7 @@ use crate::leader::offers::Context;
 use crate::leader::offers::accept::{self, MAX_OFFERS_PER_ACCEPT, Validated};
 use crate::leader::offers::grants::{LaunchCall, offers_stopped_refusal};
 use crate::leader::offers::launches::PendingLaunch;
+use crate::leader::offers::slots;
 use crate::leader::pending::{Call, CallKind, UnloggedAnswer, Waiting};
 use crate::leader::preflight::{dry_run_verdict, framework_command, operator_command};
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Grant, Refusal, Reply, Request};
@@ -310,7 +311,7 @@ impl LeaderTerm {
         }
         let judged = self
             .offers
-            .judge_accept(caller.framework, &mut accept, &self.agents);
+            .judge_accept(caller.framework, &mut accept, &self.agents, state);
         self.launch_judged(
             caller,
             (LaunchCall::Offers(accept), judged),
@@ -323,7 +324,7 @@ impl LeaderTerm {
     fn grant(
         &mut self,
         caller: Caller,
-        grant: Grant,
+        mut grant: Grant,
         replies: Vec<ReplyTo>,
         state: &State,
         now: Now,
@@ -336,7 +337,7 @@ impl LeaderTerm {
             return Handled::Yes;
         }
         let cx = Context::new(&self.agents, &self.frameworks, state, now);
-        let judged = self.offers.judge_grant(caller, &grant, cx);
+        let judged = self.offers.judge_grant(caller, &mut grant, cx);
         self.launch_judged(
             caller,
             (LaunchCall::Grant(grant), judged),
@@ -368,8 +369,10 @@ impl LeaderTerm {
                         .or_else(|| state.past_run(caller.framework, run))
                         .map(|run| run.grant)
                 };
-                let verdict = Verdict::Launched(accept::recall(launches, first, &grant_of));
-                (revision, verdict)
+                let mut verdicts = accept::recall(launches, first, &grant_of);
+                let warning = |launch| slots::warning(caller.framework, launch, state);
+                accept::warn(&mut verdicts, launches.iter().map(warning));
+                (revision, Verdict::Launched(verdicts))
             }
             Ok(Some(first)) => first,
         };
@@ -412,7 +415,7 @@ impl LeaderTerm {
     ) -> Handled {
         let asked = passed.asked();
         let command = passed.command(caller, basis.each_alone());
-        let mut on_the_way = PendingLaunch::new(&basis, passed, asked);
+        let mut on_the_way = PendingLaunch::new(&basis, passed, asked, (caller.framework, state));
         let Some(command) = command else {
             // Nothing to launch: the offers are declined.
             self.settle_unlogged(caller, on_the_way, Vec::new(), replies, state, now);

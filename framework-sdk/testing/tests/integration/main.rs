@@ -3,3 +3,4 @@
 mod broker;
 mod cluster;
 mod direct;
+mod mistakes;

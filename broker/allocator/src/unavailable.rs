@@ -1,0 +1,58 @@
+//! Distinguishes claims that can never run from claims whose nodes take no tasks at present.
+//!
+//! A round searches only schedulable agents, so it calls both `INFEASIBLE`.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use mete_model::fit::carve_on;
+use mete_model::{AgentId, ClaimTerms, Code, Shape};
+
+use crate::round::Waiting;
+use crate::view::View;
+
+/// Replaces `INFEASIBLE` with `NO_AGENTS` where unschedulable agents have the missing room. It
+/// ignores a gang's topology constraints on those agents, and so errs towards `NO_AGENTS`.
+pub fn refine(view: &View, waiting: &mut [Waiting]) {
+    let mut infeasible = waiting.iter_mut().filter(|it| it.reason == Code::Infeasible).peekable();
+    if infeasible.peek().is_none() {
+        return;
+    }
+    let agents: Vec<_> = view.agents().filter(|(_, it)| !it.schedulable).collect();
+    let max_cpu = agents.iter().map(|(_, it)| it.total.cpu).max();
+    let max_memory = agents.iter().map(|(_, it)| it.total.memory).max();
+    let mut known = BTreeMap::new();
+    for entry in infeasible {
+        let Some(claim) = view.claim(entry.framework, &entry.claim) else {
+            continue;
+        };
+        let (shape, terms) = (&claim.shape, &claim.terms);
+        if Some(shape.cpu_in_all()) > max_cpu || Some(shape.memory) > max_memory {
+            continue;
+        }
+        let mut tasks = match &entry.short {
+            Some(short) if short.kind.starts_with("count/") => continue,
+            Some(short) if short.kind == "tasks" => short.have,
+            Some(_) | None => 0,
+        };
+        let would_start = known.entry((shape, terms)).or_insert_with(|| {
+            agents.iter().any(|(id, _)| {
+                tasks = tasks.saturating_add(room_when_empty(view, shape, terms, *id).into());
+                tasks >= u64::from(terms.min.max(1))
+            })
+        });
+        if *would_start {
+            (entry.reason, entry.short) = (Code::NoAgents, None);
+        }
+    }
+}
+
+/// How many tasks an agent could run if it were empty and ready, up to the gang's minimum.
+#[must_use]
+pub fn room_when_empty(view: &View, shape: &Shape, terms: &ClaimTerms, id: AgentId) -> u32 {
+    let Some(agent) = view.agent(id).filter(|_| view.admits(terms, id)) else {
+        return 0;
+    };
+    let total = view.suitable(terms, id, Cow::Borrowed(&agent.total));
+    carve_on(shape, &total, view.topology_to_count(shape, id), terms.min.max(1)).1
+}
