@@ -205,7 +205,7 @@ impl AdminService for Admin {
                 }
             }
             let watched: Vec<_> = request.kinds().collect();
-            Some((kinds, Filter::read(request.filter, &watched, faults)?))
+            Some((kinds, Filter::read(request.filter.clone(), &watched, faults)?))
         })?;
         if let Some(from) = request.from_revision {
             list::check_reached(&self.handle, &self.feed, from).await?;

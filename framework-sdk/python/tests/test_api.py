@@ -129,7 +129,8 @@ def test_a_task_that_ends_between_pages_is_listed_once(admin, framework):
         return len(live) == 1
 
     wait_until(have_ended, "two tasks to enter the history")
-    rest = admin("List", page_token=page.next_page_token, **request)
+    now = admin("GetStatus").revision
+    rest = admin("List", page_token=page.next_page_token, min_revision=now, **request)
     assert names(page) + names(rest) == ["a", "b", "c"]
 
 
@@ -207,7 +208,8 @@ def test_a_drain_without_notice_warns(cluster, framework):
 def test_job_lists_fit_in_a_message(admin):
     address = admin("Get", kind="KIND_FRAMEWORK", name="batch").object.framework.service_address
     batch = Service(batch_pb2_grpc.BatchServiceStub, batch_pb2, address)
-    spec = {"name": "j", "role": "batch", "command": ["x" * 60_000], "shape": SIZE, "held": True}
+    spec = {"name": "j", "role": "batch", "command": ["x" * 60_000], "shape": SIZE}
+    spec["conditions"] = {"held": True}
     jobs = [batch("Submit", spec=spec, key=str(n)).job for n in range(75)]
     page = batch("List")
     rest = batch("List", page_token=page.next_page_token)
