@@ -80,6 +80,8 @@ mete framework show batch
 mete framework set batch --suppress=ml
 mete framework set batch --revive
 mete framework rm web --dry-run
+mete framework test --tasks 3 --ends -- python hello.py
+mete framework test --tasks 4 --kind always --script node-lost -- ./web
 mete offer list --framework batch
 mete offer history --state declined,expired --limit 20
 mete offer show o-3-17

@@ -13,11 +13,13 @@ use mete_proto::admin::v1::{
 use mete_proto::convert::{At, read_terms, whole};
 use mete_proto::types::v1::{Claim, ClaimStatus};
 
+use super::framework_test::{self, FrameworkTest};
 use super::support::client::Client;
 use super::support::confirm::confirm;
 use super::support::watch;
 use crate::client::{admin, completions};
 use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
 use crate::output::shared::{ResourcesView, ShapeView};
 use crate::output::view::{Time, non_empty};
 use crate::output::{Listing, Table, View, display, view};
@@ -41,6 +43,8 @@ pub enum Command {
         #[arg(value_name = "FRAMEWORK", add = completions::frameworks())]
         framework: String,
     },
+    /// Run a framework's program through scripted faults, without a cluster
+    Test(FrameworkTest),
 }
 
 /// `framework set`.
@@ -63,14 +67,17 @@ pub struct FrameworkSet {
     pub revive: Vec<String>,
 }
 
-/// Runs the subcommand.
-pub async fn run(client: &Client, command: Command) -> Outcome {
+/// Runs the subcommand and returns its exit code.
+pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
+    let client = || Client::new(globals);
     match command {
-        Command::List => watch::show(client, Kind::Framework, Filter::default(), listing).await,
-        Command::Show { framework } => show(client, &framework).await,
-        Command::Set(flags) => set(client, flags).await,
-        Command::Rm { framework } => remove(client, &framework).await,
+        Command::List => watch::show(&client()?, Kind::Framework, Filter::default(), listing).await,
+        Command::Show { framework } => show(&client()?, &framework).await,
+        Command::Set(flags) => set(&client()?, flags).await,
+        Command::Rm { framework } => remove(&client()?, &framework).await,
+        Command::Test(flags) => return framework_test::run(&flags, globals).await,
     }
+    .map(|()| 0)
 }
 
 /// Checks that a framework exists, to tell a mistyped name from an empty result.
@@ -94,6 +101,7 @@ view! {
         state_since: Time = Time(framework.state_since_ms),
         roles: Vec<String>,
         suppressed_roles: Vec<String>,
+        suppressed_by_operator: Vec<String>,
         plain_offers: bool,
         failover_timeout_ms: u64,
         labels: BTreeMap<String, String>,
@@ -152,6 +160,7 @@ view! {
     struct FrameworkRemovedView as "FrameworkRemoved" {
         name: String,
         killing: Vec<String>,
+        killing_total: u64,
         dry_run: bool,
     }
 }
@@ -269,6 +278,7 @@ async fn show(client: &Client, name: &str) -> Outcome {
         ("state", format!("{} for {since}", framework.state)),
         ("roles", framework.roles.join(", ")),
         ("suppressed", framework.suppressed_roles.join(", ")),
+        ("by operator", framework.suppressed_by_operator.join(", ")),
         ("tasks", framework.tasks.to_string()),
         ("waiting", waiting),
         ("offers", offers(&framework)),
@@ -363,6 +373,7 @@ async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
         framework: framework.id.clone(),
         suppress: roles(flags.suppress),
         revive: roles(flags.revive),
+        until_restart: false,
         dry_run: client.globals.dry_run,
     };
     let call = |channel| async { admin(channel).set_framework(request.clone()).await };
@@ -374,6 +385,9 @@ async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
         if !roles.is_empty() {
             text += &format!("{name} {would}{word} in {}\n", roles.join(", "));
         }
+    }
+    if !suppressed.is_empty() && !answer.persists {
+        crate::output::note("warning: until all masters are upgraded, restarting the framework lifts this");
     }
     let item = FrameworkSetView::new(name, suppressed, revived, request.dry_run);
     item.print(&client.style, answer.revision, &text)
@@ -405,10 +419,11 @@ async fn remove(client: &Client, name: &str) -> Outcome {
     let call = |channel| async { admin(channel).remove_framework(request.clone()).await };
     let answer = client.cluster.call(call).await?;
     let killing: Vec<String> = answer.killing.iter().map(display::run).collect();
-    let (name, tasks) = (&framework.name, killing.len());
+    // Older masters send no total.
+    let (name, tasks) = (&framework.name, answer.killing_total.max(killing.len() as u64));
     let word = client.word("is", "would be");
     let text = format!("framework {name} {word} torn down; {tasks} tasks to {action}");
-    let item = FrameworkRemovedView::new(name, killing, request.dry_run);
+    let item = FrameworkRemovedView::new(name, killing, tasks, request.dry_run);
     item.print(&client.style, answer.revision, &text)
 }
 

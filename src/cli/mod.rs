@@ -42,6 +42,7 @@ pub mod context;
 pub mod events;
 mod examples;
 pub mod framework;
+pub mod framework_test;
 pub mod help;
 pub mod node;
 pub mod offer;
@@ -172,7 +173,7 @@ pub enum Command {
     /// Inspect, drain and remove nodes
     #[command(subcommand)]
     Node(node::Command),
-    /// Inspect, suppress and remove frameworks
+    /// Inspect, suppress, remove and test frameworks
     #[command(subcommand)]
     Framework(framework::Command),
     /// Inspect and rescind resource offers
@@ -388,7 +389,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Why(flags) => why::run(&client()?, flags).await.map(done),
         Command::Events(flags) => events::run(&client()?, flags).await.map(done),
         Command::Node(command) => node::run(globals, command).await.map(done),
-        Command::Framework(command) => framework::run(&client()?, command).await.map(done),
+        Command::Framework(command) => Box::pin(framework::run(globals, command)).await,
         Command::Offer(command) => offer::run(&client()?, command).await.map(done),
         Command::Ticket(command) => ticket::run(&client()?, command).await.map(done),
         Command::Task(command) => Box::pin(task::run(globals, command)).await,
@@ -593,7 +594,7 @@ mod tests {
         kube:start,manifests,check \
         batch:start,submit,run,list,show,logs,exec,wait,cancel run submit ps logs status top why \
         events node:list,show,topo,fit,capture,drain,rm \
-        framework:list,show,set,rm offer:list,show,rescind \
+        framework:list,show,set,rm,test offer:list,show,rescind \
         ticket:list,show,cancel \
         task:list,show,kill,logs,exec,attach,port-forward,cp \
         quota:tree,show,set,plan,apply,export,history,rm,simulate \

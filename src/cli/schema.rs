@@ -58,6 +58,7 @@ const VIEWS: &[fn(&mut Builder)] = &[
     item::<super::framework::FrameworkRemovedView>,
     item::<super::framework::FrameworkSetView>,
     item::<super::framework::FrameworkView>,
+    item::<super::framework_test::FaultScriptView>,
     item::<super::help::CodeView>,
     item::<super::node::NodeActivityView>,
     item::<super::node::NodeDrainedView>,

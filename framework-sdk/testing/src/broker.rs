@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use mete_proto::dial::{Dial as _, SharedDial};
 use mete_proto::framework::v1::framework_service_client::FrameworkServiceClient;
 use mete_proto::framework::v1::framework_service_server::FrameworkServiceServer;
 use mete_sdk::{Claim, Framework, Result, Runner, Session, TaskPool, TaskSpec, Wanted};
+use tokio::net::TcpListener;
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -55,6 +57,7 @@ pub struct Builder {
     nodes: Vec<(String, NodeBuilder)>,
     roles: Vec<String>,
     seed: u64,
+    advertise: String,
 }
 
 impl Builder {
@@ -94,6 +97,12 @@ impl Builder {
         self
     }
 
+    /// Makes the master report this address as its own; see [`TestBroker::serve_tcp`].
+    pub(crate) fn advertise(mut self, address: SocketAddr) -> Self {
+        self.advertise = address.to_string();
+        self
+    }
+
     /// Starts the broker and waits until every node is connected.
     ///
     /// # Panics
@@ -102,7 +111,7 @@ impl Builder {
         let net = MemoryNet::new();
         let disk = MemoryDisk::new();
         let config = Config {
-            advertise: ADDRESS.to_owned(),
+            advertise: self.advertise,
             ..Config::single(Storage::Memory)
         };
         let cluster = [7; 16];
@@ -206,6 +215,7 @@ impl TestBroker {
             nodes: Vec::new(),
             roles: vec!["dev".to_owned()],
             seed: 1,
+            advertise: ADDRESS.to_owned(),
         }
     }
 
@@ -213,6 +223,20 @@ impl TestBroker {
     #[must_use]
     pub fn dial(&self) -> SharedDial {
         Arc::new(self.net.clone())
+    }
+
+    /// Forwards the listener's connections to the proxy.
+    pub(crate) fn serve_tcp(&self, listener: TcpListener) -> impl Future<Output = ()> + use<> {
+        let net = self.net.clone();
+        async move {
+            while let Ok((mut socket, _)) = listener.accept().await {
+                let pipe = net.connect(ADDRESS);
+                tokio::spawn(async move {
+                    socket.set_nodelay(true)?;
+                    tokio::io::copy_bidirectional(&mut socket, &mut pipe?).await
+                });
+            }
+        }
     }
 
     /// Returns a runner for a framework called `name`, in role `dev`.

@@ -1,25 +1,30 @@
 //! Runs a framework through fault scripts and checks for lost or duplicated tasks and updates.
 //!
-//! Each script gets its own broker with two nodes. After the script, the faults are cleared and the
+//! Each script gets its own broker with two nodes. After the script, outages end and the
 //! framework must converge: every granted task has ended or is running as expected, every terminal
 //! update is acknowledged, and the task count matches. A wrapper around the framework, the witness,
 //! checks the updates that it receives.
 //!
 //! [`conformance()`] tests an implementation of [`Framework`]. For a framework with its own event
 //! loop, such as batch, use [`conformance_of`], which omits the witness and the scripts that make
-//! handlers fail.
+//! handlers fail. [`Program`] tests a framework in another process.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mete_sdk::{Error, Framework, TaskPhase};
 
-use crate::broker::{Running, TestBroker};
+use crate::broker::{Builder, Running, TestBroker};
 use crate::wait;
 
+mod child;
+mod program;
+mod remote_witness;
 mod scripts;
 mod witness;
 
+use child::Child;
+pub use program::{Program, Verdict};
 pub use scripts::{SCRIPTS, Script};
 pub use witness::{Failures, Log, Witness};
 
@@ -90,105 +95,156 @@ impl Expect {
         self.ends = true;
         self
     }
+
+    fn cluster(self) -> Builder {
+        TestBroker::builder().nodes("n", NODES, |node| {
+            let node = node.cpus(CPUS).memory_gib(16).gpus(2, "a100");
+            match self.work {
+                Work::Once | Work::UntilFinished => node,
+                Work::Always => node.tasks_run(Duration::ZERO, 0),
+            }
+        })
+    }
 }
 
-/// Starts one process of the framework under test.
-trait Subject: Send + Sync {
-    fn start(&self, broker: &TestBroker, log: &Log) -> Running;
+/// One process of the framework under test.
+enum Process {
+    Simulated(Running),
+    External(Child),
+}
 
-    /// Its handlers are called by a runner, with the witness around them.
-    fn is_watched(&self) -> bool;
+impl Process {
+    fn is_over(&self) -> bool {
+        match self {
+            Self::Simulated(running) => running.is_over(),
+            Self::External(child) => child.exit_code().is_some(),
+        }
+    }
+
+    /// The exit code of an external process that has ended.
+    fn exit_code(&self) -> Option<i32> {
+        match self {
+            Self::Simulated(_) => None,
+            Self::External(child) => child.exit_code(),
+        }
+    }
+}
+
+/// Starts the processes of the framework under test.
+trait Subject: Send + Sync {
+    fn start(&self, broker: &TestBroker, log: &Log) -> Result<Process, String>;
+
+    /// How long each wait may take.
+    fn timeout(&self) -> Duration {
+        CONVERGE_TIMEOUT
+    }
 }
 
 /// A factory for a [`Framework`], called once per process.
 struct FromFactory<M>(M);
 
 impl<F: Framework, M: Fn() -> F + Send + Sync> Subject for FromFactory<M> {
-    fn start(&self, broker: &TestBroker, log: &Log) -> Running {
-        broker.run_as(NAME, Witness::new((self.0)(), log.clone()))
-    }
-
-    fn is_watched(&self) -> bool {
-        true
+    fn start(&self, broker: &TestBroker, log: &Log) -> Result<Process, String> {
+        let framework = Witness::new((self.0)(), log.clone());
+        Ok(Process::Simulated(broker.run_as(NAME, framework)))
     }
 }
 
 struct WithOwnLoop<S>(S);
 
 impl<S: Fn(&TestBroker) -> Running + Send + Sync> Subject for WithOwnLoop<S> {
-    fn start(&self, broker: &TestBroker, _: &Log) -> Running {
-        (self.0)(broker)
-    }
-
-    fn is_watched(&self) -> bool {
-        false
+    fn start(&self, broker: &TestBroker, _: &Log) -> Result<Process, String> {
+        Ok(Process::Simulated((self.0)(broker)))
     }
 }
 
 /// One framework in one script.
 struct Trial<'a> {
-    broker: TestBroker,
     /// The present process of the framework.
-    running: Running,
+    running: Process,
+    broker: TestBroker,
     /// What the framework was told, over all its processes.
     log: Log,
     subject: &'a dyn Subject,
 }
 
 impl<'a> Trial<'a> {
-    async fn start(subject: &'a dyn Subject, failures: Failures, expect: Expect) -> Self {
-        let broker = TestBroker::builder()
-            .nodes("n", NODES, |node| {
-                let node = node.cpus(CPUS).memory_gib(16).gpus(2, "a100");
-                match expect.work {
-                    Work::Once | Work::UntilFinished => node,
-                    Work::Always => node.tasks_run(Duration::ZERO, 0),
-                }
-            })
-            .start()
-            .await;
-        let log = Log::new(failures);
-        let running = subject.start(&broker, &log);
-        Self {
+    async fn run(
+        broker: TestBroker,
+        log: Log,
+        subject: &'a dyn Subject,
+        script: Script,
+        expect: Expect,
+    ) -> Result<Log, String> {
+        let mut trial = Self {
+            running: subject.start(&broker, &log)?,
             broker,
-            running,
             log,
             subject,
+        };
+        let result = async {
+            script.play(&mut trial).await?;
+            if !script.keeps_faults() {
+                trial.broker.heal();
+            }
+            trial.judge(expect).await
+        };
+        match result.await {
+            Ok(()) => Ok(trial.log),
+            Err(why) => Err(format!("{why}\n{}", trial.describe())),
         }
     }
 
-    /// Another process of the same name starts.
-    fn next_process(&mut self) -> Running {
-        let next = self.subject.start(&self.broker, &self.log);
-        std::mem::replace(&mut self.running, next)
+    /// Starts another process of the same name, and returns the older one.
+    fn next_process(&mut self) -> Result<Process, String> {
+        self.check_exit_code()?;
+        let next = self.subject.start(&self.broker, &self.log)?;
+        Ok(std::mem::replace(&mut self.running, next))
     }
 
     /// The process dies on the spot and another one of the same name starts.
-    fn restart(&mut self) {
-        self.next_process().crash();
+    fn restart(&mut self) -> Result<(), String> {
+        match self.next_process()? {
+            Process::Simulated(running) => running.crash(),
+            Process::External(child) => drop(child),
+        }
+        Ok(())
     }
 
     /// Another process starts while the first one lives: the first one must stop, and say why.
     async fn take_over(&mut self) -> Result<(), String> {
-        let mut older = self.next_process();
+        let older = self.next_process()?;
         self.until("the older process to stop", || older.is_over())
             .await?;
+        // A program chooses its own exit code.
+        let Process::Simulated(mut older) = older else {
+            return Ok(());
+        };
         match older.ended(Duration::ZERO).await {
             Err(Error::Superseded) => Ok(()),
             other => Err(format!("the older process ended with {other:?}")),
         }
     }
 
-    async fn until(&self, what: &str, condition: impl FnMut() -> bool) -> Result<(), String> {
-        wait::try_until(what, CONVERGE_TIMEOUT, condition)
-            .await
-            .map_err(|late| format!("{late}\n{}", self.picture()))
+    fn check_exit_code(&self) -> Result<(), String> {
+        match self.running.exit_code() {
+            None | Some(0) => Ok(()),
+            Some(code) => Err(format!("the program exited with code {code}")),
+        }
     }
 
-    async fn judge(&mut self, expect: Expect) -> Result<(), String> {
-        self.broker.heal();
+    async fn until(&self, what: &str, mut condition: impl FnMut() -> bool) -> Result<(), String> {
+        let is_decided = || condition() || self.check_exit_code().is_err();
+        let waited = wait::try_until(what, self.subject.timeout(), is_decided).await;
+        self.check_exit_code()?;
+        waited.map_err(|late| match self.running.exit_code() {
+            Some(_) => format!("the program exited while the script waited for {what}"),
+            None => late,
+        })
+    }
+
+    async fn judge(&self, expect: Expect) -> Result<(), String> {
         let (faults, log) = (self.broker.faults().clone(), self.log.clone());
-        let watched = self.subject.is_watched();
         match expect.work {
             Work::Once | Work::UntilFinished => {
                 let all = |count: usize| count >= expect.tasks;
@@ -198,7 +254,7 @@ impl<'a> Trial<'a> {
                         Work::UntilFinished => tasks.finished(),
                         Work::Once | Work::Always => tasks.launched(),
                     };
-                    all(over) && tasks.live() == 0 && (!watched || all(log.ended()))
+                    all(over) && tasks.live() == 0 && (!log.is_watching() || all(log.ended()))
                 })
                 .await?;
             }
@@ -211,7 +267,7 @@ impl<'a> Trial<'a> {
         }
         if expect.ends {
             let running = &self.running;
-            self.until("the framework to tear itself down", || running.is_over())
+            self.until("the framework to tear itself down", || running.is_over() && faults.any_teardown())
                 .await?;
         } else {
             self.until("every terminal update to be acknowledged", || {
@@ -224,19 +280,24 @@ impl<'a> Trial<'a> {
 
     /// Waits until exactly so many tasks run, as their framework was told and as the nodes have it.
     async fn steady(&self, tasks: usize, what: &str) -> Result<(), String> {
-        let faults = self.broker.faults().clone();
-        self.until(what, || {
-            let told = faults.tasks();
-            told.running() == tasks && told.live() == tasks
-        })
-        .await?;
-        let nodes = self.broker.running_on_nodes().await;
-        if nodes == tasks {
-            Ok(())
-        } else {
-            Err(format!(
-                "{nodes} tasks run on the nodes, but {tasks} were reported as running"
-            ))
+        let began = tokio::time::Instant::now();
+        loop {
+            self.until(what, || {
+                let told = self.broker.tasks();
+                told.running() == tasks && told.live() == tasks && self.running.exit_code().is_none()
+            })
+            .await?;
+            let nodes = self.broker.running_on_nodes().await;
+            if nodes == tasks {
+                return Ok(());
+            }
+            if began.elapsed() >= self.subject.timeout() {
+                return Err(format!(
+                    "{nodes} tasks run on the nodes, but {tasks} were reported as running"
+                ));
+            }
+            // The framework may be reconnecting, with updates still to come.
+            self.broker.advance(Duration::from_millis(100)).await;
         }
     }
 
@@ -274,19 +335,31 @@ impl<'a> Trial<'a> {
         if wrong.is_empty() {
             Ok(())
         } else {
-            Err(format!("{}\n{}", wrong.join("\n"), self.picture()))
+            Err(wrong.join("\n"))
         }
     }
 
-    fn picture(&self) -> String {
-        format!(
-            "tasks: {:?}\nlive for the SDK: {}, wanted: {}, closed: {:?}\nreceived: {:?}",
-            self.broker.tasks(),
-            self.running.session.live_tasks(),
-            self.running.session.wanted(),
-            self.running.session.closed(),
-            self.log
-        )
+    /// The state of the tasks and the framework, for a failure report.
+    fn describe(&self) -> String {
+        let tasks = self.broker.tasks().by_run.into_iter();
+        let tasks: Vec<_> = tasks.map(|((_, run), phase)| format!("{run} {phase}")).collect();
+        let mut lines = vec![format!("tasks: [{}]", tasks.join(", "))];
+        if self.log.is_watching() {
+            let log = &self.log;
+            lines.push(format!(
+                "handler calls: {} connected, {} offers, {} update; runs seen to end: {}",
+                log.connected(), log.offers(), log.updates(), log.ended()
+            ));
+        }
+        if let Process::Simulated(Running { session, .. }) = &self.running {
+            lines.push(format!(
+                "live for the SDK: {}, wanted: {}, closed: {:?}",
+                session.live_tasks(), session.wanted(), session.closed()
+            ));
+        } else if self.broker.faults().registrations() == 0 {
+            lines.push("the program never subscribed at the address in METE_MASTER".to_owned());
+        }
+        lines.join("\n")
     }
 }
 
@@ -300,7 +373,7 @@ where
     F: Framework,
     M: Fn() -> F + Send + Sync,
 {
-    all(&FromFactory(make), expect).await;
+    all(SCRIPTS, &FromFactory(make), expect).await;
 }
 
 /// Runs a framework with its own event loop through the scripts. `start` must start one process
@@ -312,17 +385,15 @@ pub async fn conformance_of<S>(start: S, expect: Expect)
 where
     S: Fn(&TestBroker) -> Running + Send + Sync,
 {
-    all(&WithOwnLoop(start), expect).await;
+    let mut scripts = SCRIPTS.to_vec();
+    scripts.retain(|script| script.failures() == Failures::default());
+    all(&scripts, &WithOwnLoop(start), expect).await;
 }
 
-async fn all(subject: &dyn Subject, expect: Expect) {
+async fn all(scripts: &[Script], subject: &dyn Subject, expect: Expect) {
     let mut failed = Vec::new();
-    let mut tried: usize = 0;
-    for script in SCRIPTS {
-        if !subject.is_watched() && script.failures() != Failures::default() {
-            continue;
-        }
-        tried += 1;
+    let tried = scripts.len();
+    for script in scripts {
         if let Err(why) = try_one(*script, subject, expect).await {
             failed.push(format!("{}: {why}", script.name()));
         }
@@ -359,8 +430,6 @@ where
 }
 
 async fn try_one(script: Script, subject: &dyn Subject, expect: Expect) -> Result<Log, String> {
-    let mut trial = Trial::start(subject, script.failures(), expect).await;
-    script.play(&mut trial).await?;
-    trial.judge(expect).await?;
-    Ok(trial.log)
+    let broker = expect.cluster().start().await;
+    Box::pin(Trial::run(broker, Log::new(script.failures()), subject, script, expect)).await
 }

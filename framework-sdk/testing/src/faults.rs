@@ -81,6 +81,12 @@ struct Rules {
     tasks: Tasks,
     offers: BTreeSet<OfferId>,
     acknowledged: BTreeMap<(String, RunId), u64>,
+    /// The sequence number of each ended run's terminal update.
+    ends: BTreeMap<(String, RunId), u64>,
+    /// The frameworks whose teardown has reached the master.
+    torn_down: BTreeSet<String>,
+    /// The subscriptions with incarnation 0, which is how a new process begins.
+    registrations: u64,
     doubled: Vec<RunId>,
 }
 
@@ -213,17 +219,13 @@ impl Faults {
         self.rules().tasks.clone()
     }
 
-    /// Runs whose terminal update was reported but not acknowledged.
+    /// Runs whose terminal update was reported but not acknowledged. A teardown acknowledges all.
     #[must_use]
     pub fn unacknowledged_ends(&self) -> Vec<RunId> {
         let rules = self.rules();
-        let ended = rules
-            .tasks
-            .by_run
-            .iter()
-            .filter(|(_, phase)| phase.is_terminal());
-        ended
-            .filter(|(key, _)| !rules.acknowledged.contains_key(*key))
+        let ends = rules.ends.iter();
+        ends.filter(|((framework, _), _)| !rules.torn_down.contains(framework))
+            .filter(|(key, end)| rules.acknowledged.get(*key) < Some(*end))
             .map(|((_, run), _)| run.clone())
             .collect()
     }
@@ -324,7 +326,7 @@ impl Faults {
             Some(Event::Status(status)) => self.saw_status(framework, status),
             Some(Event::Snapshot(page)) => {
                 for run in &page.runs {
-                    self.saw_phase(framework, run.run.as_ref(), run.phase);
+                    self.saw_phase(framework, run.run.as_ref(), run.phase, run.last_sequence);
                 }
             }
             Some(Event::Offers(offers)) => {
@@ -354,10 +356,10 @@ impl Faults {
 
     fn saw_status(&self, framework: &str, status: &pb::Status) {
         let run = status.run.as_ref().and_then(|run| run.run.as_ref());
-        self.saw_phase(framework, run, status.phase);
+        self.saw_phase(framework, run, status.phase, status.sequence);
     }
 
-    fn saw_phase(&self, framework: &str, run: Option<&pb::Run>, phase: i32) {
+    fn saw_phase(&self, framework: &str, run: Option<&pb::Run>, phase: i32, sequence: u64) {
         let Some(run) = run.and_then(run_id) else {
             return;
         };
@@ -376,13 +378,32 @@ impl Faults {
                 }
             }
             Some(_) | None => {
+                if phase.is_terminal() {
+                    rules.ends.insert(key.clone(), sequence);
+                }
                 rules.tasks.by_run.insert(key, phase);
             }
         }
     }
 
     pub(crate) fn saw_granted(&self, framework: &str, run: Option<&pb::Run>) {
-        self.saw_phase(framework, run, pb::TaskPhase::Staging.into());
+        self.saw_phase(framework, run, pb::TaskPhase::Staging.into(), 0);
+    }
+
+    pub(crate) fn saw_subscribe(&self, request: &fw::SubscribeRequest) {
+        self.rules().registrations += u64::from(request.incarnation == 0);
+    }
+
+    pub(crate) fn registrations(&self) -> u64 {
+        self.rules().registrations
+    }
+
+    pub(crate) fn saw_teardown(&self, framework: String) {
+        self.rules().torn_down.insert(framework);
+    }
+
+    pub(crate) fn any_teardown(&self) -> bool {
+        !self.rules().torn_down.is_empty()
     }
 
     pub(crate) fn saw_acknowledged(&self, framework: &str, items: &[fw::RunSequence]) {

@@ -58,7 +58,7 @@ impl MemoryNet {
         self.listeners().remove(address);
     }
 
-    fn connect(&self, address: &str) -> io::Result<DuplexStream> {
+    pub(crate) fn connect(&self, address: &str) -> io::Result<DuplexStream> {
         let listener = self.listeners().get(address).cloned();
         let refused = || {
             let text = format!("nothing listens at {address} in the test network");

@@ -53,7 +53,7 @@ impl Proxy {
 }
 
 macro_rules! proxied {
-    ($($method:ident $name:ident $request:ident $answer:ident $note:ident;)*) => {
+    ($($method:ident $name:ident $request:ident $answer:ident $note:ident $($sent:ident)?;)*) => {
         #[tonic::async_trait]
         impl FrameworkService for Proxy {
             type SubscribeStream = ReceiverStream<Result<fw::Event, Status>>;
@@ -73,6 +73,7 @@ macro_rules! proxied {
                 &self,
                 request: Request<fw::SubscribeRequest>,
             ) -> Result<Response<Self::SubscribeStream>, Status> {
+                self.faults.saw_subscribe(request.get_ref());
                 self.faults.while_silent().await;
                 let mut broker = self.broker.clone();
                 let mut request = request.into_inner();
@@ -101,6 +102,7 @@ macro_rules! proxied {
                 let answer = self
                     .pass(Method::$name, || {
                         let mut broker = self.broker.clone();
+                        $($sent(&request, &self.faults);)?
                         let request = request.clone();
                         async move { broker.$method(request).await }
                     })
@@ -114,6 +116,7 @@ macro_rules! proxied {
     };
 }
 
+// The last columns record a call: when its reply is delivered, and optionally when it is forwarded.
 proxied! {
     update_demand UpdateDemand UpdateDemandRequest UpdateDemandResponse nothing;
     accept Accept AcceptRequest AcceptResponse accepted;
@@ -126,12 +129,12 @@ proxied! {
     kill Kill KillRequest KillResponse nothing;
     resize Resize ResizeRequest ResizeResponse nothing;
     answer_reclaim AnswerReclaim AnswerReclaimRequest AnswerReclaimResponse nothing;
-    acknowledge Acknowledge AcknowledgeRequest AcknowledgeResponse acknowledged;
+    acknowledge Acknowledge AcknowledgeRequest AcknowledgeResponse nothing acknowledged;
     reconcile Reconcile ReconcileRequest ReconcileResponse nothing;
     store_get StoreGet StoreGetRequest StoreGetResponse nothing;
     store_list StoreList StoreListRequest StoreListResponse nothing;
     store_write StoreWrite StoreWriteRequest StoreWriteResponse nothing;
-    teardown Teardown TeardownRequest TeardownResponse nothing;
+    teardown Teardown TeardownRequest TeardownResponse nothing torn_down;
 }
 
 /// What went through and tells nothing of tasks.
@@ -160,7 +163,11 @@ fn saw(
     }
 }
 
-fn acknowledged(request: &fw::AcknowledgeRequest, _: &fw::AcknowledgeResponse, faults: &Faults) {
+fn torn_down(request: &fw::TeardownRequest, faults: &Faults) {
+    faults.saw_teardown(request.header.clone().unwrap_or_default().framework_id);
+}
+
+fn acknowledged(request: &fw::AcknowledgeRequest, faults: &Faults) {
     let header = request.header.clone().unwrap_or_default();
     faults.saw_acknowledged(&header.framework_id, &request.items);
 }

@@ -88,6 +88,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
         "master init", "node capture", "admin snapshot restore", "bench",
         "master secure", "join",
     ]),
+    (OUTPUT | PROGRESS | ROWS, &["framework test"]),
     (OUTPUT | PROGRESS, &["simulate"]),
     (READ_ONLY, &["config default", "completion"]),
     (0, &["dev", "demo", "master start", "login start", "man"]),

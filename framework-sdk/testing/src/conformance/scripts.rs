@@ -140,6 +140,38 @@ scripts! {
 }
 
 impl Script {
+    /// The script's name on the command line, such as `leader-dies-early`.
+    #[must_use]
+    pub fn id(self) -> String {
+        let mut id = String::new();
+        for letter in format!("{self:?}").chars() {
+            if letter.is_ascii_uppercase() && !id.is_empty() {
+                id.push('-');
+            }
+            id.push(letter.to_ascii_lowercase());
+        }
+        id
+    }
+
+    /// Whether the framework must converge under the script's rules. These scripts return before
+    /// the calls that they affect are made.
+    pub(super) fn keeps_faults(self) -> bool {
+        matches!(
+            self,
+            Self::DemandRequestLost
+                | Self::DemandReplyLost
+                | Self::AcceptRequestLost
+                | Self::AcceptReplyLost
+                | Self::AcceptTwice
+                | Self::AcknowledgeReplyLost
+                | Self::AcknowledgeRequestLost
+                | Self::AcknowledgeSlow
+                | Self::UpdatesTwice
+                | Self::UpdatesTwiceAndDrops
+                | Self::TeardownReplyLost
+        )
+    }
+
     pub(super) fn failures(self) -> Failures {
         let mut failures = Failures::default();
         if self == Self::UpdateFails {
@@ -170,7 +202,10 @@ impl Script {
             | Self::OffersFail
             | Self::OffersPanic
             | Self::ConnectedFails => {}
-            Self::LeaderDiesEarly => trial.broker.kill_leader().await,
+            Self::LeaderDiesEarly => {
+                before_offers(trial).await?;
+                trial.broker.kill_leader().await;
+            }
             Self::LeaderDiesRunning => {
                 running(trial).await?;
                 trial.broker.kill_leader().await;
@@ -193,7 +228,10 @@ impl Script {
                 trial.broker.advance(Duration::from_secs(60)).await;
                 trial.broker.start_leader().await;
             }
-            Self::StreamDropsEarly => trial.broker.drop_stream(),
+            Self::StreamDropsEarly => {
+                before_offers(trial).await?;
+                trial.broker.drop_stream();
+            }
             Self::StreamDropsRunning => {
                 running(trial).await?;
                 trial.broker.drop_stream();
@@ -294,16 +332,16 @@ impl Script {
                 let seen = faults.clone();
                 let declared = move || seen.calls(Method::UpdateDemand) > 0;
                 trial.until("a demand", declared).await?;
-                trial.restart();
+                trial.restart()?;
             }
             Self::ProcessDiesRunning => {
                 running(trial).await?;
-                trial.restart();
+                trial.restart()?;
             }
             Self::ProcessAndLeaderDie => {
                 running(trial).await?;
                 trial.broker.stop_leader().await;
-                trial.restart();
+                trial.restart()?;
                 trial.broker.start_leader().await;
             }
             Self::NewerProcess => {
@@ -313,14 +351,16 @@ impl Script {
             Self::NewerProcessUnheard => {
                 running(trial).await?;
                 faults.silence();
-                let older = trial.next_process();
+                let older = trial.next_process()?;
                 trial.broker.advance(Duration::from_secs(3)).await;
                 trial.broker.heal();
+                hold_teardown(trial);
                 trial
                     .until("the older process to stop", || older.is_over())
                     .await?;
             }
             Self::Everything => {
+                hold_teardown(trial);
                 faults.duplicate_updates();
                 each_launch(|it| faults.lose_replies(it, 2));
                 faults.refuse(Method::UpdateDemand, Code::Busy, 2);
@@ -328,7 +368,7 @@ impl Script {
                 running(trial).await?;
                 trial.broker.rescind_all().await;
                 faults.replay_updates();
-                trial.restart();
+                trial.restart()?;
                 trial.broker.kill_leader().await;
                 faults.lose_replies(Method::StoreWrite, 2);
                 faults.answer_resumes(Resumes::WithChanges);
@@ -336,7 +376,7 @@ impl Script {
                 trial.broker.drop_stream();
                 trial.broker.fill_disk();
                 trial.broker.advance(Duration::from_secs(3)).await;
-                trial.restart();
+                trial.restart()?;
                 faults.replay_updates();
                 trial.broker.advance(Duration::from_secs(3)).await;
             }
@@ -364,9 +404,26 @@ impl Script {
     }
 }
 
+/// Keeps the framework from ending before a later process subscribes. That process would register
+/// as a new framework, and rightly launch all tasks again.
+fn hold_teardown(trial: &Trial<'_>) {
+    trial.broker.faults().lose_requests(Method::Teardown, u32::MAX);
+}
+
+/// Waits for the first request for resources, and keeps claims from reaching the master.
+async fn before_offers(trial: &Trial<'_>) -> Result<(), String> {
+    let faults = trial.broker.faults();
+    faults.lose_requests(Method::UpdateDemand, u32::MAX);
+    let requests = [Method::UpdateDemand, Method::Accept, Method::Grant];
+    let asked = || requests.iter().any(|method| faults.calls(*method) > 0);
+    trial.until("a claim or a launch", asked).await
+}
+
 async fn running(trial: &Trial<'_>) -> Result<(), String> {
-    let faults = trial.broker.faults().clone();
-    trial
-        .until("a task to run", || faults.tasks().running() > 0)
-        .await
+    // A framework that was reconnecting may first hear of a task when it has finished.
+    let has_run = || {
+        let tasks = trial.broker.tasks();
+        tasks.running() + tasks.finished() > 0
+    };
+    trial.until("a task to run", has_run).await
 }

@@ -24,6 +24,32 @@ pub struct Failures {
     pub connected_errors: u32,
 }
 
+/// The failure to inject into a handler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Injected {
+    Nothing,
+    Error,
+    Panic,
+}
+
+impl Injected {
+    fn raise(self) -> Result<()> {
+        match self {
+            Self::Nothing => Ok(()),
+            Self::Error => Err(Error::handler("injected failure")),
+            Self::Panic => panic!("injected panic"),
+        }
+    }
+}
+
+/// A status update that is given to the `update` handler.
+#[derive(Debug)]
+pub(super) struct Delivery {
+    pub(super) run: RunId,
+    pub(super) sequence: u64,
+    pub(super) is_terminal: bool,
+}
+
 #[derive(Debug, Default)]
 struct Observed {
     /// Highest sequence handled, and whether it was an end, by process: another one knows nothing
@@ -90,7 +116,16 @@ impl Log {
         self.told().wrong.clone()
     }
 
-    fn new_process(&self) -> u32 {
+    pub(super) fn add_violation(&self, text: String) {
+        self.told().wrong.push(text);
+    }
+
+    /// Whether any process reports its handler calls.
+    pub(super) fn is_watching(&self) -> bool {
+        self.told().processes > 0
+    }
+
+    pub(super) fn new_process(&self) -> u32 {
         let mut told = self.told();
         told.processes += 1;
         told.processes
@@ -104,30 +139,59 @@ impl Log {
         fails
     }
 
-    /// Checks a status that is about to be handled against those that were handled before.
-    fn delivered(&self, process: u32, update: &TaskUpdate) {
+    pub(super) fn before_connected(&self) -> Injected {
+        if self.fails(|left| &mut left.connected_errors) {
+            return Injected::Error;
+        }
+        self.told().connected += 1;
+        Injected::Nothing
+    }
+
+    pub(super) fn before_offers(&self) -> Injected {
+        self.told().offers += 1;
+        if self.fails(|left| &mut left.offers_errors) {
+            return Injected::Error;
+        }
+        Injected::Nothing
+    }
+
+    pub(super) fn after_offers(&self) -> Injected {
+        if self.fails(|left| &mut left.offers_panics) {
+            return Injected::Panic;
+        }
+        Injected::Nothing
+    }
+
+    /// Checks an update against those that were handled before. A terminal one is counted here,
+    /// since its handler may end the framework.
+    pub(super) fn before_update(&self, process: u32, update: &Delivery) -> Injected {
+        if self.fails(|left| &mut left.update_errors) {
+            return Injected::Error;
+        }
+        if self.fails(|left| &mut left.update_panics) {
+            return Injected::Panic;
+        }
         let mut told = self.told();
         told.updates += 1;
-        let run = update.run();
-        let terminal = update.is_terminal();
+        let (run, sequence) = (&update.run, update.sequence);
         if let Some((before, over)) = told.by_run.get(&(process, run.clone())).copied() {
             if over {
-                let text = format!("{run}: {} arrived after its terminal update", update.phase);
+                let text = format!("{run}: sequence {sequence} arrived after its terminal update");
                 told.wrong.push(text);
-            } else if update.sequence <= before && update.sequence > 0 {
-                let text = format!("{run}: sequence {} came after {before}", update.sequence);
-                told.wrong.push(text);
+            } else if sequence <= before && sequence > 0 {
+                told.wrong.push(format!("{run}: sequence {sequence} came after {before}"));
             }
         }
-        if terminal {
-            *told.ended.entry(run).or_default() += 1;
+        if update.is_terminal {
+            *told.ended.entry(run.clone()).or_default() += 1;
         }
+        Injected::Nothing
     }
 
     /// Notes that the handler succeeded. Until then the SDK may deliver the status again.
-    fn handled(&self, process: u32, update: &TaskUpdate) {
-        let handled = (update.sequence, update.is_terminal());
-        self.told().by_run.insert((process, update.run()), handled);
+    pub(super) fn after_update(&self, process: u32, update: Delivery) {
+        let handled = (update.sequence, update.is_terminal);
+        self.told().by_run.insert((process, update.run), handled);
     }
 }
 
@@ -152,43 +216,34 @@ impl<F> Witness<F> {
 
 impl<F: Framework> Framework for Witness<F> {
     async fn connected(&mut self, session: &Session, connected: Connected) -> Result<()> {
-        if self.log.fails(|left| &mut left.connected_errors) {
-            return Err(Error::handler("injected failure"));
-        }
-        self.log.told().connected += 1;
+        self.log.before_connected().raise()?;
         self.inner.connected(session, connected).await
     }
 
     async fn offers(&mut self, session: &Session, offers: &mut Offers) -> Result<()> {
-        self.log.told().offers += 1;
-        if self.log.fails(|left| &mut left.offers_errors) {
-            return Err(Error::handler("injected failure"));
-        }
+        self.log.before_offers().raise()?;
         self.inner.offers(session, offers).await?;
-        assert!(
-            !self.log.fails(|left| &mut left.offers_panics),
-            "injected panic"
-        );
-        Ok(())
+        self.log.after_offers().raise()
     }
 
     async fn update(&mut self, session: &Session, update: TaskUpdate) -> Result<()> {
-        if self.log.fails(|left| &mut left.update_errors) {
-            return Err(Error::handler("injected failure"));
-        }
-        assert!(
-            !self.log.fails(|left| &mut left.update_panics),
-            "injected panic"
-        );
-        // Before the framework may end itself over it.
-        self.log.delivered(self.process, &update);
-        self.inner.update(session, update.clone()).await?;
-        self.log.handled(self.process, &update);
+        let delivery = Delivery {
+            run: update.run(),
+            sequence: update.sequence,
+            is_terminal: update.is_terminal(),
+        };
+        self.log.before_update(self.process, &delivery).raise()?;
+        self.inner.update(session, update).await?;
+        self.log.after_update(self.process, delivery);
         Ok(())
     }
 
     async fn refused(&mut self, session: &Session, launches: Vec<LaunchVerdict>) -> Result<()> {
         self.inner.refused(session, launches).await
+    }
+
+    async fn waiting(&mut self, session: &Session, waiting: mete_sdk::Waiting) -> Result<()> {
+        self.inner.waiting(session, waiting).await
     }
 
     async fn rescinded(&mut self, session: &Session, rescinded: Rescinded) -> Result<()> {

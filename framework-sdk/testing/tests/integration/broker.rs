@@ -6,8 +6,8 @@ use mete_sdk::{
     Claim, Connected, Framework, Offers, PoolHandle, Result, Session, TaskPool, TaskSpec,
     TaskUpdate, Wanted,
 };
-use mete_testing::conformance::{Script, conform_to};
-use mete_testing::{Expect, TestBroker, conformance};
+use mete_testing::conformance::{NAME, Script, conform_process_to, conform_to};
+use mete_testing::{Expect, Method, TestBroker, conformance};
 
 /// The framework of `framework-sdk/examples/hello.rs`, without its output.
 #[derive(Debug)]
@@ -257,4 +257,22 @@ async fn the_scripts_do_what_they_say() {
     assert!(connected(Script::UpdatePanics).await >= 2);
     assert!(connected(Script::Resumed).await >= 3);
     assert!(connected(Script::NewerProcess).await >= 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_calls_are_injected_and_retried() {
+    for (script, method) in [
+        (Script::DemandRequestLost, Method::UpdateDemand),
+        (Script::AcceptRequestLost, Method::Accept),
+        (Script::AcceptReplyLost, Method::Accept),
+    ] {
+        let faults = std::sync::OnceLock::new();
+        let start = |broker: &TestBroker| {
+            faults.get_or_init(|| broker.faults().clone());
+            broker.run_as(NAME, Hello)
+        };
+        let result = conform_process_to(script, start, Expect::once(3)).await;
+        result.expect("hello retries");
+        assert!(faults.get().expect("it ran").calls(method) >= 3, "{script:?}");
+    }
 }

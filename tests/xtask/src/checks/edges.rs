@@ -100,6 +100,7 @@ const BINARY: &[&str] = &[
     "mete-broker",
     "mete-agent",
     "mete-sdk",
+    "mete-testing",
     "mete-simulator",
     "mete-bench",
     "mete-batch",
