@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mete_client::security::Credentials;
 pub use mete_common::values::check_node_name;
-use mete_model::{Device, Pages, Span};
+use mete_model::{Device, Pages, PortSet, Span};
 use mete_proto::dial::SharedDial;
 
 use crate::cri;
@@ -102,6 +102,8 @@ pub struct Config {
     pub reserved_memory: Option<u64>,
     /// Huge pages by size that are never offered: programs of the host use them.
     pub reserved_pages: Pages,
+    /// The network ports to offer; `None` = the default range, or a block of it for a part.
+    pub ports: Option<PortSet>,
     /// The size at which a task's log rotates, unless its spec sets one.
     pub log_file_bytes: u64,
     /// The number of log files kept per task, unless its spec sets one.
@@ -169,6 +171,7 @@ impl Config {
             reserved_cpus: None,
             reserved_memory: None,
             reserved_pages: Pages::NONE,
+            ports: None,
             log_file_bytes: 10 << 20,
             log_files: 5,
             pids_limit: 0,

@@ -19,6 +19,7 @@ mod instance;
 mod inventory;
 mod kubelet_node;
 mod launch;
+mod ports;
 mod private_state;
 mod run_devices;
 mod runtimes;
@@ -362,6 +363,9 @@ impl Host for NodeHost {
             let text = "another run has the same directory name; choose another task id";
             return self.fail(start.key, Ending::ExecFailed(text.to_owned()));
         }
+        if let Err(text) = self.hardware.update_ports(|ports| ports.acquire(&start)) {
+            return self.fail(start.key, Ending::PrepareFailed(text));
+        }
         self.know(&start.key);
         // An earlier run of this name may have left one.
         self.early_resizes.remove(&start.key);
@@ -428,6 +432,7 @@ impl Host for NodeHost {
         // A pod's run can be released without a stop.
         self.run_devices.give_up(key);
         self.run_devices.forget(key);
+        self.hardware.update_ports(|ports| ports.release(key));
         self.early_resizes.remove(key);
         let run = run_name(key);
         self.keys.remove(&run);
@@ -470,7 +475,10 @@ impl Host for NodeHost {
                     self.kubelet.label(&mut self.hardware);
                     self.label_containers();
                 }
-                _ = self.isolation_checks.tick() => self.check_isolation(),
+                _ = self.isolation_checks.tick() => {
+                    self.check_isolation();
+                    self.hardware.update_ports(ports::Ports::scan);
+                }
                 Ok(()) = self.problems.changed() => {
                     if let Some(event) = self.look_at_disk() {
                         return event;

@@ -161,6 +161,23 @@ impl Claim {
         self
     }
 
+    /// Requests `count` network ports per task, which the master picks. They are in the slot's
+    /// `resources.ports()`, and in the task's `METE_PORT` and `METE_PORTS`.
+    #[must_use]
+    pub fn ports(mut self, count: u16) -> Self {
+        let fixed = self.shape.ports().fixed.clone();
+        self.shape = self.shape.with_ports(count, fixed);
+        self
+    }
+
+    /// Also requests this port, so each task runs on a different node that offers it.
+    #[must_use]
+    pub fn fixed_port(mut self, port: u16) -> Self {
+        let want = self.shape.ports().clone();
+        self.shape = self.shape.with_ports(want.count, want.fixed.iter().chain([port]).collect());
+        self
+    }
+
     /// Requests `count` whole devices of a class or any of its subclasses.
     #[must_use]
     pub fn device(mut self, class: &str, count: u32) -> Self {

@@ -12,7 +12,7 @@ use mete_model::{Bytes, ClassPath, Code, Counters, Counts, Device, DeviceId};
 
 use super::kinds::{
     ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNT_U32, COUNTER, CPU_SET, DEVICE, DEVICE_PART,
-    DIRECTORY, DRAW, GPU, GPUS, KUBELET, KUBELET_NODE, Kind, NODE, PAGES, PLUGINS, SHARE, SIZE,
+    DIRECTORY, DRAW, GPU, GPUS, KUBELET, KUBELET_NODE, Kind, NODE, PAGES, PLUGINS, PORTS, SHARE, SIZE,
     SOCKET, TEXT, TIME, ULIMIT, VIEW,
 };
 use super::{Daemon, common};
@@ -382,7 +382,7 @@ fn node() -> Vec<Setting> {
     ]
 }
 
-/// Resources reserved for the host when the agent manages the whole machine.
+/// Divides resources between the host and tasks.
 fn reserved() -> Vec<Setting> {
     vec![
         Setting::maybe(
@@ -407,6 +407,14 @@ fn reserved() -> Vec<Setting> {
             PAGES,
             &["2MiB=512"],
             |agent| &mut agent.reserved_pages,
+        ),
+        Setting::maybe(
+            "node.ports",
+            "Network ports that tasks can request; by default 61000-65535, or 64 of those when \
+             the agent has part of the machine",
+            PORTS,
+            "8080,61000-65535",
+            |agent| &mut agent.agent.ports,
         ),
     ]
 }

@@ -355,6 +355,9 @@ pub const KUBELET_LISTEN: Kind<KubeletListen> = Kind {
 /// `NAME=SOFT:HARD` of a resource limit.
 pub const ULIMIT: Kind<mete_agent::runtime::ResourceLimit> = parsed();
 
+/// Ranges of ports.
+pub const PORTS: Kind<mete_model::PortSet> = parsed();
+
 /// The socket of a container runtime.
 pub const SOCKET: Kind<Socket> = Kind {
     read: |text| match text {

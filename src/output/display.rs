@@ -1,5 +1,6 @@
 //! Formats amounts, times and states as text.
 
+use mete_model::ports::{ANY_KIND, FIXED_KIND};
 use mete_model::quota::{Band, Kind};
 use mete_model::{Bytes, MilliCpu, Span, Timestamp};
 use mete_proto::convert::write_band;
@@ -72,6 +73,9 @@ pub fn amounts(resources: &Option<types::Resources>) -> String {
     if !resources.cores.is_empty() {
         words.push(format!("cores {}", resources.cores));
     }
+    if !resources.ports.is_empty() {
+        words.push(format!("ports {}", resources.ports));
+    }
     for (class, milli) in by_class(&resources) {
         words.push(format!("{} {class}", MilliCpu(milli)));
     }
@@ -99,10 +103,15 @@ pub fn layout(shape: &types::Shape) -> Vec<String> {
     words
 }
 
-/// Cluster-wide counted resources as text: `2 matlab`.
+/// Cluster-wide counted resources and requested ports as text: `2 matlab`, `port 8080`.
 pub fn counted(amounts: &[types::Amount]) -> impl Iterator<Item = String> {
     amounts.iter().map(|it| {
         let amount = it.amount.unwrap_or(0);
+        if it.kind == ANY_KIND {
+            return count(usize::try_from(amount).unwrap_or(usize::MAX), "port");
+        } else if let Some(port) = it.kind.strip_prefix(FIXED_KIND) {
+            return format!("port {port}");
+        }
         let kind = it.kind.parse::<Kind>();
         kind.map_or_else(|_| it.kind.clone(), |kind| kind.amount(amount))
     })

@@ -11,6 +11,7 @@ view! {
         memory_bytes: u64,
         disk_bytes: u64,
         cores: String,
+        ports: String,
         devices: Vec<ShareView> = resources.devices.iter().map(ShareView::new).collect(),
         counted: Counts,
         local: Vec<LocalView> = resources.local.iter().map(LocalView::new).collect(),

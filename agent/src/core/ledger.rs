@@ -67,9 +67,9 @@ impl AgentCore {
         self.tasks.get(key).map(|task| task.phase)
     }
 
-    /// The first run that holds a core or device which `wanted` names; it must end first.
+    /// The first run that holds a core, port or device which `wanted` names; it must end first.
     pub(super) fn exclusive_holder(&self, wanted: &Resources) -> Option<&RunKey> {
-        if wanted.cores.is_empty() && wanted.devices.is_empty() {
+        if wanted.cores.is_empty() && wanted.devices.is_empty() && wanted.ports().is_empty() {
             return None;
         }
         self.tasks
@@ -80,7 +80,7 @@ impl AgentCore {
     }
 
     fn names_collide(&self, a: &Resources, b: &Resources) -> bool {
-        if !a.cores.intersection(&b.cores).is_empty() {
+        if !a.cores.intersection(&b.cores).is_empty() || !a.ports().intersection(b.ports()).is_empty() {
             return true;
         }
         if self.counters_conflict(a, b) {

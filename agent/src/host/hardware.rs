@@ -13,6 +13,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::foreign_pages::ForeignPages;
 use super::inventory;
+use super::ports::Ports;
 use crate::cgroup::{Enforcement, Isolation};
 use crate::config::Config;
 use crate::device::Listed;
@@ -29,6 +30,7 @@ pub(super) struct Hardware {
     machine: discover::Inventory,
     foreign_pages: ForeignPages,
     devices: Vec<Listed>,
+    ports: Ports,
     reported: Inventory,
     /// Machine or devices have changed since.
     is_stale: bool,
@@ -64,6 +66,7 @@ impl Hardware {
             machine: machine.clone(),
             foreign_pages,
             devices,
+            ports: Ports::default(),
             reported,
             is_stale: false,
             looks,
@@ -118,6 +121,18 @@ impl Hardware {
         self.is_stale = true;
     }
 
+    /// Adds the ports to the first inventory, which must not have been sent yet.
+    pub(super) fn report_ports(&mut self, ports: Ports) {
+        self.reported.total.set_ports(ports.offered());
+        self.ports = ports;
+    }
+
+    pub(super) fn update_ports<T>(&mut self, update: impl FnOnce(&mut Ports) -> T) -> T {
+        let result = update(&mut self.ports);
+        self.is_stale |= self.ports.offered() != *self.reported.total.ports();
+        result
+    }
+
     pub(super) fn set_devices(&mut self, devices: Vec<Listed>) {
         self.is_stale |= self.devices != devices;
         self.devices = devices;
@@ -159,6 +174,7 @@ impl Hardware {
         let enforcement = &self.enforcement;
         let has = (pages, self.devices.as_slice());
         let mut next = inventory::describe(&self.config, machine, enforcement, has, epoch);
+        next.total.set_ports(self.ports.offered());
         if next == self.reported {
             return None;
         }

@@ -153,6 +153,7 @@ fn grant(start: &StartTask, own: &Path) -> GrantFile {
         "memory_bytes": resources.memory.0,
         "disk_bytes": resources.disk.0,
         "cores": resources.cores.iter().collect::<Vec<u32>>(),
+        "ports": resources.ports().iter().collect::<Vec<u16>>(),
         "numa_nodes": memory_nodes(resources),
         "local": local.collect::<Vec<_>>(),
         "devices": devices.collect::<Vec<_>>(),
@@ -217,5 +218,11 @@ fn environment(
         .map(|share| share.id.as_str())
         .collect();
     about("METE_DEVICES", devices.join(","));
+    let ports: Vec<String> = start.resources.ports().iter().map(|port| port.to_string()).collect();
+    about("METE_PORT", ports.first().cloned().unwrap_or_default());
+    about("METE_PORTS", ports.join(","));
+    for (index, port) in ports.into_iter().enumerate() {
+        about(&format!("METE_PORT_{index}"), port);
+    }
     all
 }

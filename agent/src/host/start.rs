@@ -29,6 +29,7 @@ use super::health::Health;
 use super::instance::{CONTAINER_RUNS, Instance};
 use super::inventory::ReserveError;
 use super::kubelet_node::KubeletNode;
+use super::ports::Ports;
 use super::run_devices::RunDevices;
 use super::runtimes::Runtimes;
 use super::store::{SharedStore, Store};
@@ -260,6 +261,7 @@ async fn run_until(
     // Registering without the labels would look like the end of the pairing.
     kubelet.label(&mut hardware);
     hardware.report_labels();
+    hardware.report_ports(Ports::new(&config, recovered.agent_id, &folded.runs()));
 
     let mut core = AgentCore::new(hardware.reported().clone());
     let (recorded, rebooted) = (folded.runs(), recovered.rebooted);

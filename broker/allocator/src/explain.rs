@@ -143,7 +143,7 @@ fn judge(
     }
     let topology = view.topology(id);
     if let Err(miss) = fit_on(&claim.shape, &agent.total, topology) {
-        let none = matches!(&miss, Miss::Devices { class, .. }
+        let none = matches!(&miss, Miss::Devices { class, milli: 1.., .. }
             if !agent.total.devices.iter().any(|device| device.class.is_within(class)));
         let code = if none { Code::NoDevice } else { Code::TooSmall };
         return (Some(code), Some(short_of(&miss)));

@@ -1,6 +1,7 @@
 //! Finds the agent that comes closest to fitting a shape, for the figures in a waiting reason.
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
 
 use mete_model::{Resources, Shape};
 
@@ -9,7 +10,7 @@ use crate::view::View;
 use crate::view::agent_tree::{Entry, Tree};
 use crate::view::free::Free;
 
-/// Agents that are looked at for the one with the most huge pages.
+/// Agents that are looked at for the one with the most huge pages and ports.
 const MAX_SCANNED_AGENTS: usize = 4096;
 
 impl Scratch<'_> {
@@ -58,15 +59,15 @@ fn first_of_most<K: PartialOrd>(agents: impl Iterator<Item = (K, Entry)>) -> Opt
     agents.reduce(|best, next| if next.0 > best.0 { next } else { best })
 }
 
-/// Of the agents whose numbers all reach the need, the one that comes closest with its huge pages:
-/// those are in no tree. `first` is the closest by numbers.
+/// Of the agents whose numbers all reach the need, the one that comes closest with its huge pages
+/// and ports: those are in no tree. `first` is the closest by numbers.
 fn with_most_pages<'a, 'r>(
     shape: &ShapeState<'_>,
     trees: impl Iterator<Item = &'a Tree>,
     first: Progress,
     has: impl Fn(&Entry) -> Option<Cow<'r, Resources>>,
 ) -> Entry {
-    if shape.shape.pages.is_empty() || first.0 != Free::ALL {
+    if shape.shape.pages.is_empty() && shape.shape.ports().is_empty() || first.0 != Free::ALL {
         return first.1;
     }
     let need = &shape.entry.need;
@@ -77,7 +78,9 @@ fn with_most_pages<'a, 'r>(
     });
     let pages = alike.take(MAX_SCANNED_AGENTS).filter_map(|entry| {
         let has = has(entry)?;
-        Some((progress_of_pages(shape.shape, &has), *entry))
+        let missing = shape.shape.ports().fixed.difference(has.ports()).len();
+        let others = has.ports().len().saturating_mul(u32::from(shape.shape.ports().count > 0));
+        Some(((progress_of_pages(shape.shape, &has), Reverse(missing), others), *entry))
     });
     first_of_most(pages).map_or(first.1, |(_, entry)| entry)
 }

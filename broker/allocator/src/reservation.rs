@@ -497,6 +497,10 @@ impl<'a> Reserver<'a> {
         let mut free = known.free.clone();
         for end in self.ends_by(agent, at) {
             free.add(end.resources);
+            // Unlike CPUs, a port does not accumulate: the agent would idle behind a service.
+            if end.at == NEVER && !end.resources.ports().is_empty() {
+                free.set_ports(free.ports().difference(end.resources.ports()));
+            }
         }
         let before = view.reservations_on(agent);
         for other in before.filter(|other| view.goes_before(other, head.key)) {

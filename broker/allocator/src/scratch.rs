@@ -57,7 +57,7 @@ pub(crate) struct ShapeState<'a> {
     pub(crate) dead: bool,
     /// Fits on none of the dirty agents any more.
     pub(crate) dead_dirty: bool,
-    /// It matters where on a machine its tasks lie, or what its devices have in common.
+    /// The fit depends on the topology, on ports or on the counters of devices.
     has_places: bool,
 }
 
@@ -207,6 +207,7 @@ impl<'a> Scratch<'a> {
             dead: false,
             dead_dirty: false,
             has_places: !shape.is_anywhere()
+                || !shape.ports().is_empty()
                 || self.view.has_isolated()
                 || self.view.minds_counters(shape),
         }

@@ -12,6 +12,10 @@ pub(super) fn amount(kind: &str, value: u64) -> String {
         "mem" => format!("{} memory", Bytes(value)),
         "disk" => format!("{} disk", Bytes(value)),
         "cores" => format!("{value} exclusive cores"),
+        "ports" if value == 1 => "1 port".to_owned(),
+        port if port.starts_with("port/") => {
+            format!("{}{}", if value == 0 { "no " } else { "" }, port.replace('/', " "))
+        }
         other => {
             let name = other
                 .split_once('/')
@@ -71,6 +75,14 @@ fn about_places(code: Code, short: &Short) -> Option<String> {
             Some("its constraints exclude every node that is large enough".to_owned())
         }
         "nodes" => Some("its constraints exclude the nodes that have free capacity".to_owned()),
+        port if port.starts_with("port/") => {
+            let port = amount(port, 1);
+            Some(if never {
+                format!("needs {port}, which no suitable node offers: it is not in the agents' node.ports, or another program listens on it")
+            } else {
+                format!("needs {port}, which is not free on any node that has room")
+            })
+        }
         counted if counted.starts_with("count/") => {
             let want = amount(counted, want);
             Some(if never {

@@ -124,6 +124,7 @@ pub fn since(agent: &Agent) -> Timestamp {
 pub fn overcommitted(state: &State, agent: &Agent) -> Option<Resources> {
     let mut beyond = state.granted(agent.id)?.clone();
     beyond.saturating_subtract(&agent.inventory.total);
+    // Neither licences nor ports that are no longer offered overcommit a node.
     beyond.counted = Counts::NONE;
     (!beyond.is_zero()).then_some(beyond)
 }

@@ -229,6 +229,7 @@ fn names_and_amounts(state: &State, found: &mut Found) {
 
 fn one_agent(state: &State, id: AgentId, holdings: &Holdings, found: &mut Found) {
     let mut cores = CpuSet::new();
+    let mut ports = mete_model::PortSet::default();
     let mut devices: BTreeMap<&DeviceId, u32> = BTreeMap::new();
     for run in state.runs_on(id) {
         let twice = cores.intersection(&run.resources.cores);
@@ -239,6 +240,9 @@ fn one_agent(state: &State, id: AgentId, holdings: &Holdings, found: &mut Found)
             )
         });
         cores = cores.union(&run.resources.cores);
+        let twice = ports.intersection(run.resources.ports());
+        found.expect(twice.is_empty(), "I1", || format!("ports {twice} of agent {id} are granted twice"));
+        ports = ports.union(run.resources.ports());
         for share in &run.resources.devices {
             let sum = devices.entry(&share.id).or_default();
             *sum = sum.saturating_add(share.milli);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mete_model::device::DeviceId;
 use mete_model::task::FakeTask;
-use mete_model::{Bytes, ClassPath, CpuSet, Device, DeviceShare, Inventory, MilliCpu};
+use mete_model::{Bytes, ClassPath, CpuSet, Device, DeviceShare, Inventory, MilliCpu, PortSet};
 
 /// Describes a simulated node. The defaults are 4 CPUs, 8 GiB of memory and 100 GiB of disk.
 #[derive(Clone, Debug)]
@@ -12,6 +12,7 @@ pub struct NodeBuilder {
     cpus: u32,
     memory: Bytes,
     disk: Bytes,
+    ports: PortSet,
     devices: Vec<(String, u32)>,
     labels: Vec<(String, String)>,
     pub(crate) start_delay: Duration,
@@ -30,6 +31,7 @@ impl NodeBuilder {
             cpus: 4,
             memory: Bytes(8 << 30),
             disk: Bytes(100 << 30),
+            ports: mete_model::ports::DEFAULT_RANGE.into(),
             devices: Vec::new(),
             labels: Vec::new(),
             start_delay: Duration::from_millis(5),
@@ -65,6 +67,13 @@ impl NodeBuilder {
     #[must_use]
     pub fn disk_gib(mut self, gib: u64) -> Self {
         self.disk = Bytes(gib.saturating_mul(1 << 30));
+        self
+    }
+
+    /// Sets the network ports, such as `8000..=8009`. The default is 61000 to 65535.
+    #[must_use]
+    pub fn ports(mut self, ports: impl IntoIterator<Item = u16>) -> Self {
+        self.ports = ports.into_iter().collect();
         self
     }
 
@@ -138,7 +147,7 @@ impl NodeBuilder {
                 cores: (0..self.cpus).collect::<CpuSet>(),
                 devices: shares.collect(),
                 ..mete_model::Resources::default()
-            },
+            }.with_ports(self.ports.clone()),
             devices,
             labels: self.labels.iter().cloned().collect(),
             topology_epoch: 1,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ports::PortWant;
 use crate::text::{BadText, is_word};
 
 /// Name of a kind that is only counted, for example `matlab`.
@@ -48,12 +49,17 @@ impl<'de> Deserialize<'de> for CountedName {
     }
 }
 
-/// An immutable, shared map of amounts. The empty value takes one word and does not affect hashes,
+/// An immutable, shared map of amounts. The empty value allocates nothing and does not affect hashes,
 /// so records without amounts keep their digests.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 #[serde(bound(serialize = "K: Serialize", deserialize = "K: Ord + Deserialize<'de>"))]
-pub struct Amounts<K>(Option<Arc<BTreeMap<K, u64>>>);
+pub struct Amounts<K>(
+    Option<Arc<BTreeMap<K, u64>>>,
+    /// The [ports](crate::ports) of the enclosing shape or resources.
+    #[serde(skip)]
+    pub(crate) Option<Arc<PortWant>>,
+);
 
 /// Amounts of cluster-wide counted resources, such as floating licences.
 pub type Counts = Amounts<CountedName>;
@@ -69,6 +75,9 @@ impl<K: Hash> Hash for Amounts<K> {
         if let Some(counts) = &self.0 {
             counts.hash(hash);
         }
+        if let Some(ports) = &self.1 {
+            ports.hash(hash);
+        }
     }
 }
 
@@ -82,10 +91,15 @@ impl<K: Clone + Ord> FromIterator<(K, u64)> for Amounts<K> {
 
 impl<K> Amounts<K> {
     /// Nothing.
-    pub const NONE: Self = Self(None);
+    pub const NONE: Self = Self(None, None);
 
     fn of(amounts: BTreeMap<K, u64>) -> Self {
-        Self((!amounts.is_empty()).then(|| Arc::new(amounts)))
+        Self((!amounts.is_empty()).then(|| Arc::new(amounts)), None)
+    }
+
+    /// Removes all amounts.
+    pub fn clear(&mut self) {
+        self.0 = None;
     }
 
     /// Whether there is none of anything.
@@ -161,7 +175,7 @@ impl<K: Clone + Ord> Amounts<K> {
             let sum = sums.entry(name.clone()).or_default();
             *sum = sum.saturating_add(more);
         }
-        *self = Self::of(sums);
+        self.0 = Self::of(sums).0;
     }
 
     /// Subtracts `taken`, saturating at zero.
@@ -170,9 +184,9 @@ impl<K: Clone + Ord> Amounts<K> {
             return;
         }
         let left = self.iter();
-        *self = left
+        self.0 = left
             .map(|(name, amount)| (name.clone(), amount.saturating_sub(taken.get(name))))
-            .collect();
+            .collect::<Self>().0;
     }
 }
 

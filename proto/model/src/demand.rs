@@ -37,7 +37,8 @@ pub struct Shape {
     /// Devices, sorted by class, each class once.
     pub devices: Vec<DeviceWant>,
     /// Cluster-wide counted resources, such as licences. The shape must also need a node resource.
-    #[serde(default, skip_serializing_if = "Counts::is_empty")]
+    /// The field also stores [`Self::ports`].
+    #[serde(flatten, with = "crate::ports::fields")]
     pub counted: Counts,
     /// Huge pages by size, in addition to `memory`.
     #[serde(default, skip_serializing_if = "Pages::is_empty")]
@@ -60,10 +61,10 @@ impl Shape {
         self.pages.is_empty() && self.layout.is_any()
     }
 
-    /// Whether amounts alone decide the fit, with no devices or topology to consider.
+    /// Whether amounts alone decide the fit, with no devices, ports or topology to consider.
     #[must_use]
     pub fn is_numbers(&self) -> bool {
-        self.devices.is_empty() && self.is_anywhere()
+        self.devices.is_empty() && self.is_anywhere() && self.ports().is_empty()
     }
 
     /// Whether the shape needs no node resource.
@@ -194,6 +195,13 @@ fn hash_of_claim(claim: &Claim) -> u64 {
         for part in shape.layout.texts() {
             bytes(&length(part.len()));
             bytes(part.as_bytes());
+        }
+    }
+    // Ports come last, if there are any: their count and each fixed one, as 16-bit numbers.
+    let ports = shape.ports();
+    if !ports.is_empty() {
+        for number in [ports.count].into_iter().chain(ports.fixed.iter()) {
+            bytes(&number.to_le_bytes());
         }
     }
     hash

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::text_ids;
+use crate::ports::{ANY_KIND, FIXED_KIND};
 use crate::text::{BadText, is_printable, is_word};
 
 /// Thousandths of one whole device.
@@ -27,6 +28,11 @@ fn is_class_path(text: &str) -> bool {
 }
 
 impl ClassPath {
+    /// Names a fixed port, or any ports, in a shortage.
+    pub(crate) fn of_ports(fixed: Option<u16>) -> Self {
+        Self(fixed.map_or(ANY_KIND.to_owned(), |port| format!("{FIXED_KIND}{port}")).into())
+    }
+
     /// Whether this class is `other` or lies below it.
     #[must_use]
     pub fn is_within(&self, other: &Self) -> bool {
@@ -48,6 +54,11 @@ pub struct DeviceShare {
 }
 
 impl DeviceShare {
+    /// Stands for a port in a shortage.
+    pub(crate) fn of_port(port: u16) -> Self {
+        Self { id: DeviceId(port.to_string().into()), class: ClassPath::of_ports(None), milli: 0 }
+    }
+
     /// Whether it is an NVIDIA MIG instance, which has no links to other GPUs.
     #[must_use]
     pub fn is_mig_instance(&self) -> bool {

@@ -66,7 +66,8 @@ pub enum Miss {
         /// The nearest possible larger count, if any.
         next: Option<u32>,
     },
-    /// Too few devices of the class with enough left on each.
+    /// Too few devices of the class with enough left on each. With a `milli` of 0, too few ports:
+    /// the class is then `ports`, or `port/8080` for a fixed one.
     Devices {
         /// The class asked for.
         class: ClassPath,
@@ -99,6 +100,10 @@ impl Miss {
     /// What [`Self::Apart`] lacks on a machine whose domains are unknown.
     const NO_DOMAIN: Self = Self::Cores { want: 0, have: 0 };
 
+    pub(crate) fn ports(fixed: Option<u16>, want: u32, have: u32) -> Self {
+        Self::Devices { class: ClassPath::of_ports(fixed), milli: 0, want, have }
+    }
+
     /// The stable code, as nodes are grouped by it.
     #[must_use]
     pub fn code(&self) -> Code {
@@ -107,6 +112,7 @@ impl Miss {
             Self::Memory { .. } => Code::MemoryShort,
             Self::Disk { .. } => Code::DiskShort,
             Self::Cores { .. } | Self::WholeCores { .. } => Code::CoresShort,
+            Self::Devices { milli: 0, .. } => Code::PortsShort,
             Self::Devices { .. } => Code::DeviceShort,
             Self::Pages { .. } => Code::PagesShort,
             Self::Apart { .. } => Code::NotAligned,
@@ -123,6 +129,7 @@ impl Miss {
             Self::Cores { want, have } | Self::WholeCores { want, have, .. } => {
                 ("cores".to_owned(), u64::from(*want), u64::from(*have))
             }
+            Self::Devices { class, milli: 0, want, have } => (class.to_string(), u64::from(*want), u64::from(*have)),
             Self::Devices {
                 class, want, have, ..
             } => (format!("dev/{class}"), u64::from(*want), u64::from(*have)),
@@ -151,7 +158,7 @@ impl fmt::Display for Miss {
                 milli,
                 want,
                 have,
-            } if *milli == WHOLE => {
+            } if matches!(*milli, 0 | WHOLE) => {
                 write!(f, "want {want} {class}, have {have}")
             }
             Self::Devices {
@@ -209,6 +216,16 @@ fn fit_under(
     topology: Option<&Topology>,
 ) -> Result<Resources, Miss> {
     amounts(shape, free, topology)?;
+    let task = pick_hardware(rules, shape, free, topology)?;
+    Ok(task.with_ports(shape.ports().pick(free.ports())?))
+}
+
+fn pick_hardware(
+    rules: Rules,
+    shape: &Shape,
+    free: &Resources,
+    topology: Option<&Topology>,
+) -> Result<Resources, Miss> {
     let has_only_links =
         |it: &Topology| it.cores.is_empty() && it.nodes.len() == 1 && !it.links.is_empty();
     if let Some(topology) = topology.filter(|it| minds_places(shape) && !has_only_links(it)) {
@@ -422,7 +439,7 @@ fn carve_under(
     // What one task takes may be in the way of other devices.
     let are_alone = free.counters.is_empty() && links(topology).is_empty();
     let has_choice = !are_alone && !shape.devices.is_empty();
-    if !has_places && !has_choice {
+    if !has_places && !has_choice && shape.ports().is_empty() {
         return carve_at_once(shape, free, topology, most);
     }
     // Where only CPUs are to lie together, all of them can be picked at once.

@@ -21,6 +21,7 @@ pub mod ids;
 mod interconnect;
 pub mod offer;
 pub mod partition;
+pub mod ports;
 pub mod quantity;
 pub mod quota;
 pub mod reason;
@@ -46,6 +47,7 @@ pub use ids::{
 };
 pub use offer::Offer;
 pub use partition::{Keep, Partition};
+pub use ports::{PortSet, PortWant};
 pub use quantity::{Bytes, DeviceMilli, MilliCpu};
 pub use reason::Code;
 pub use resources::{Enforcement, Inventory, Resources};

@@ -321,6 +321,10 @@ codes! {
         /// The task's log is incomplete.
         LogIncomplete "LOG_INCOMPLETE";
     }
+    Node {
+        /// The node has too few free ports for one task, or a requested port is taken.
+        PortsShort "PORTS_SHORT";
+    }
 }
 
 impl Code {

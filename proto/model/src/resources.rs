@@ -36,7 +36,8 @@ pub struct Resources {
     pub devices: Vec<DeviceShare>,
     /// Cluster-wide counted resources, such as licences. They are added and subtracted, but never
     /// compared.
-    #[serde(default, skip_serializing_if = "Counts::is_empty")]
+    /// The field also stores [`Self::ports`].
+    #[serde(flatten, with = "crate::ports::fields")]
     pub counted: Counts,
     /// Per NUMA node: bound memory, which `memory` includes, and huge pages, which it does not.
     /// Unbound memory appears only in `memory`.
@@ -73,7 +74,8 @@ pub enum Shortage {
     },
     /// These cores are not free.
     Cores(CpuSet),
-    /// The device is missing, or too little of it is free.
+    /// The device is missing, or too little of it is free. With a share of 0, `want.id` is a port
+    /// that is not free.
     Device {
         /// Asked for.
         want: DeviceShare,
@@ -100,6 +102,7 @@ impl fmt::Display for Shortage {
             Self::Memory { want, have } => write!(f, "wants {want} memory, {have} free"),
             Self::Disk { want, have } => write!(f, "wants {want} disk, {have} free"),
             Self::Cores(cores) => write!(f, "cores {cores} are not free"),
+            Self::Device { want, .. } if want.milli == 0 => write!(f, "port {} is not free", want.id),
             Self::Device { want, have } => {
                 write!(
                     f,
@@ -176,6 +179,9 @@ impl Resources {
                 have,
             });
         }
+        if let Some(port) = wanted.ports().difference(self.ports()).first() {
+            return Some(Shortage::Device { want: DeviceShare::of_port(port), have: 0 });
+        }
         if wanted.devices.is_empty() {
             return None;
         }
@@ -225,6 +231,7 @@ impl Resources {
         if !taken.cores.is_empty() {
             self.cores = self.cores.difference(&taken.cores);
         }
+        self.take_ports(taken);
         self.take_devices(taken);
         Ok(())
     }
@@ -238,7 +245,14 @@ impl Resources {
         self.counted.subtract(&taken.counted);
         self.local.subtract(&taken.local);
         self.cores = self.cores.difference(&taken.cores);
+        self.take_ports(taken);
         self.take_devices(taken);
+    }
+
+    fn take_ports(&mut self, taken: &Self) {
+        if !taken.ports().is_empty() {
+            self.set_ports(self.ports().difference(taken.ports()));
+        }
     }
 
     fn take_devices(&mut self, taken: &Self) {
@@ -246,7 +260,7 @@ impl Resources {
         self.counters.take(&mut self.devices, shares);
     }
 
-    /// Adds the amounts, saturating, and merges the cores and devices.
+    /// Adds the amounts, saturating, and merges the cores, ports and devices.
     pub fn add(&mut self, added: &Self) {
         self.cpu = self.cpu.saturating_add(added.cpu);
         self.memory = self.memory.saturating_add(added.memory);
@@ -255,6 +269,9 @@ impl Resources {
         self.local.add(&added.local);
         if !added.cores.is_empty() {
             self.cores = self.cores.union(&added.cores);
+        }
+        if !added.ports().is_empty() {
+            self.set_ports(self.ports().union(added.ports()));
         }
         let shares = (added.devices.as_slice(), &added.counters);
         self.counters.put(&mut self.devices, shares);

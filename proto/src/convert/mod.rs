@@ -17,6 +17,7 @@ pub mod faults;
 pub mod ids;
 pub mod inventory;
 pub mod offer;
+mod ports;
 pub mod quantity;
 pub mod quota;
 pub mod resources;
@@ -42,6 +43,7 @@ pub use ids::{
 };
 pub use inventory::{read_enforcement, read_inventory, write_enforcement, write_inventory};
 pub use offer::{offer_topology, write_offer};
+pub use ports::write_ports;
 pub use quantity::{read_amount, read_count, read_span};
 pub use quota::{
     read_band, read_role_change, read_role_patch, read_root_patch, write_band, write_role_change,

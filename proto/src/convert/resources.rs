@@ -29,6 +29,7 @@ pub fn read_resources(
     let counted = read_counts(resources.counted, at.field("counted"), faults);
     let local = read_local(&resources.local, at.field("local"), faults);
     let counters = read_counters(resources.counters, at.field("counters"), faults);
+    let ports = resources.ports.parse().map_err(|error| faults.add(at.field("ports"), error));
     let read = Resources {
         cpu: cpu?,
         memory: memory?,
@@ -50,7 +51,7 @@ pub fn read_resources(
         );
         return None;
     }
-    Some(read)
+    Some(read.with_ports(ports.ok()?))
 }
 
 fn read_cores(text: &str, at: At<'_>, faults: &mut Faults) -> Option<CpuSet> {
@@ -76,5 +77,6 @@ pub fn write_resources(resources: &Resources) -> wire::Resources {
         counted: write_counts(&resources.counted),
         local: write_local(&resources.local),
         counters: write_counters(&resources.counters),
+        ports: resources.ports().to_string(),
     }
 }

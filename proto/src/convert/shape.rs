@@ -5,6 +5,7 @@ use mete_model::{DeviceWant, Shape};
 
 use super::device::{read_want, write_want};
 use super::faults::{At, Faults};
+use super::ports::{take_ports, write_ports};
 use super::quantity::{read_bytes, read_count, read_cpu};
 use super::quota::{read_counts, write_counts};
 use super::topology::{read_layout, read_pages, write_layout, write_pages};
@@ -15,7 +16,7 @@ pub const MOST_CLASSES: usize = 64;
 
 /// Reads a shape: something must be asked for.
 pub fn read_shape(shape: Option<wire::Shape>, at: At<'_>, faults: &mut Faults) -> Option<Shape> {
-    let Some(shape) = shape else {
+    let Some(mut shape) = shape else {
         faults.add(at, "must be given");
         return None;
     };
@@ -24,6 +25,7 @@ pub fn read_shape(shape: Option<wire::Shape>, at: At<'_>, faults: &mut Faults) -
     let disk = read_bytes(shape.disk_bytes, at.field("disk_bytes"), faults);
     let cores = read_count(shape.cores, 0, LARGEST_CPU + 1, at.field("cores"), faults);
     let devices = read_wants(&shape.devices, at.field("devices"), faults);
+    let ports = take_ports(&mut shape.counted, at.field("counted"), faults);
     let counted = read_counts(shape.counted, at.field("counted"), faults);
     let pages = read_pages(&shape.pages, at.field("pages"), faults);
     let layout = read_layout(shape.layout, at.field("layout"), faults);
@@ -52,7 +54,7 @@ pub fn read_shape(shape: Option<wire::Shape>, at: At<'_>, faults: &mut Faults) -
         );
         return None;
     }
-    Some(read)
+    ports.map(|(count, fixed)| read.with_ports(count, fixed))
 }
 
 fn read_wants(
@@ -89,13 +91,15 @@ fn read_wants(
 /// Writes a shape.
 #[must_use]
 pub fn write_shape(shape: &Shape) -> wire::Shape {
+    let mut counted = write_counts(&shape.counted);
+    counted.extend(write_ports(shape.ports().count, &shape.ports().fixed));
     wire::Shape {
         cpu_milli: shape.cpu.0,
         memory_bytes: shape.memory.0,
         disk_bytes: shape.disk.0,
         cores: shape.cores,
         devices: shape.devices.iter().map(write_want).collect(),
-        counted: write_counts(&shape.counted),
+        counted,
         pages: write_pages(&shape.pages),
         layout: write_layout(shape.layout),
     }

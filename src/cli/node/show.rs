@@ -193,6 +193,7 @@ fn sheet(node: &Node) -> String {
         "{} {} at {}",
         node.agent_id, node.version, node.node_address
     );
+    let ports = |of: &Option<types::Resources>| of.clone().unwrap_or_default().ports;
     let admitted = format!("{} ago", display::ago(node.admitted_ms));
     display::sheet(&[
         ("node", node.name.clone()),
@@ -204,6 +205,8 @@ fn sheet(node: &Node) -> String {
         ("pinned", pinned(node).to_owned()),
         ("memory", format!("{} granted", memory(node))),
         ("disk", format!("{disk} granted")),
+        ("ports", ports(&node.total)),
+        ("ports granted", ports(&node.granted)),
         ("devices", devices(node)),
         ("counters", display::counters(&node.granted, &node.total)),
         ("offered", display::amounts(&node.offered)),

@@ -239,12 +239,18 @@ pub(super) fn missing(
     missing.collect()
 }
 
+/// Whether a unit has ports that the claim could use.
+fn holds_wanted_ports(judge: &Judge<'_>, unit: usize) -> bool {
+    let (want, held) = (judge.claim.shape.ports(), judge.planner.unit(unit).resources.ports());
+    !held.is_empty() && (want.count > 0 || !want.fixed.intersection(held).is_empty())
+}
+
 /// Whether one unit is as good a victim as another for tasks on these agents.
 fn are_alike(judge: &Judge<'_>, agents: &[usize], one: usize, other: usize) -> bool {
     let class = |place: usize| {
         let unit = judge.planner.unit(place);
         let agent = agents.contains(&unit.agent).then_some(unit.agent);
-        let has_names = !unit.resources.devices.is_empty() || !unit.resources.cores.is_empty();
+        let has_names = !unit.resources.devices.is_empty() || !unit.resources.cores.is_empty() || holds_wanted_ports(judge, place);
         let identity = agent.filter(|_| has_names).map(|_| place);
         (unit.role, unit.band, unit.gang, agent, identity)
     };

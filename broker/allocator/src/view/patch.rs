@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mete_model::quota::Charge;
-use mete_model::{AgentId, ClaimId, ClassPath, Counts, FrameworkId, Resources, RolePath};
+use mete_model::{AgentId, ClaimId, ClassPath, FrameworkId, Resources, RolePath};
 
 use super::agent_tree::Entry;
 use super::free::Free;
@@ -49,8 +49,8 @@ impl View {
         }
         if let Some(mut view) = agent {
             // What came back with tasks is no agent's.
-            view.free.counted = Counts::NONE;
-            view.total.counted = Counts::NONE;
+            view.free.counted.clear();
+            view.total.counted.clear();
             let slot = old.map(|old| old.slot);
             let slot = slot.or_else(|| self.spare_slots.pop()).unwrap_or(next);
             self.count_agent((id, slot), &view, true);

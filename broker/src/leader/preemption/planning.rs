@@ -169,10 +169,16 @@ impl<'a> Planning<'a> {
                 if !seen.schedulable && !is_asked && ends.is_none() {
                     cluster.capacity.add(&Charge::of(&run.resources));
                 }
+                // Preemption cannot free a port that the node no longer offers.
+                let mut resources = Cow::Borrowed(&run.resources);
+                let ports = run.resources.ports().intersection(seen.total.ports());
+                if ports != *run.resources.ports() {
+                    resources.to_mut().set_ports(ports);
+                }
                 cluster.units.push(Unit {
                     role: self.roles.leaf_of(role),
                     agent: place,
-                    resources: Cow::Borrowed(&run.resources),
+                    resources,
                     band: run.terms.band,
                     gang,
                     age,

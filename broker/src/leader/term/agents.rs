@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use mete_model::{AgentId, FrameworkId, RunId};
+use mete_model::{AgentId, FrameworkId, PortSet, RunId};
 use mete_state::command::AdmitAgent;
-use mete_state::{AgentCondition, Command, Effect, Preview, State};
+use mete_state::{AgentCondition, Command, Effect, PORTS_LEVEL, Preview, State};
 
 use super::LeaderTerm;
 use crate::event::LinkId;
@@ -53,7 +53,11 @@ impl LeaderTerm {
     }
 
     /// Proposes the admission, unless it changes nothing.
-    fn admit(&mut self, link: LinkId, hello: AdmitAgent, state: &State, now: Now) {
+    fn admit(&mut self, link: LinkId, mut hello: AdmitAgent, state: &State, now: Now) {
+        if state.level() < PORTS_LEVEL {
+            // Older masters would apply the command without the ports, and diverge.
+            hello.inventory.total.set_ports(PortSet::default());
+        }
         let known = hello.agent;
         // Only a confirmed leader may welcome an agent. A commit or a quorum read confirms it.
         let is_confirmed = self.agents.may_welcome(link);
@@ -80,6 +84,17 @@ impl LeaderTerm {
     /// being marked unreachable.
     pub(super) fn admit_again(&mut self, agent: AgentId, state: &State, now: Now) {
         if let Some((link, hello)) = self.agents.readmission(agent, state) {
+            self.admit(link, hello, state, now);
+        }
+    }
+
+    /// Logs the ports of a connected agent that was admitted below [`PORTS_LEVEL`].
+    pub(super) fn admit_ports(&mut self, agent: AgentId, state: &State, now: Now) {
+        if state.level() >= PORTS_LEVEL
+            && state.inventory(agent).is_some_and(|it| it.total.ports().is_empty())
+            && let Some((link, hello)) = self.agents.readmission(agent, state)
+            && !hello.inventory.total.ports().is_empty()
+        {
             self.admit(link, hello, state, now);
         }
     }

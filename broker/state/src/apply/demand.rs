@@ -63,6 +63,9 @@ pub(crate) fn update<'a>(
             "not every master runs a release that supports claim terms; upgrade the others first",
         ));
     }
+    if upsert.iter().any(|claim| !claim.shape.ports().is_empty()) {
+        super::masters::all_know(state, crate::PORTS_LEVEL, "ports")?;
+    }
     for (at, id) in remove.iter().enumerate() {
         if named.contains(id) {
             faults.add(format!("remove[{at}]"), "is also upserted by this call");

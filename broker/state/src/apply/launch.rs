@@ -71,6 +71,9 @@ fn judge<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching<'a>, 
     }
     let held = state.runs.get(&framework.id).map_or(0, CowMap::len);
     let tasks = launches.iter().flat_map(|launch| &launch.tasks);
+    if tasks.clone().any(|task| !task.resources.ports().is_empty()) {
+        super::masters::all_know(state, crate::PORTS_LEVEL, "ports")?;
+    }
     if held.saturating_add(tasks.clone().count()) > RUNS_OF_A_FRAMEWORK {
         return Err(Rejection::new(
             Code::Busy,
@@ -375,6 +378,9 @@ impl<'a> Judge<'a> {
                 name.as_str()
             ));
         }
+        if let Err(miss) = record.claim.shape.ports().pick(task.resources.ports()) {
+            return no(format!("the launch lacks the ports of claim '{id}': {miss}"));
+        }
         let left = self.claimed.get(id).copied();
         match left.unwrap_or_else(|| record.remaining()) {
             0 => no(format!(
@@ -429,11 +435,11 @@ impl<'a> Judge<'a> {
         if !cores.is_empty() {
             return Err(self.refuse(Code::NamesTaken, &Shortage::Cores(cores)));
         }
-        let only_devices = Resources {
+        let names = Resources {
             devices: wanted.devices.clone(),
             ..Resources::default()
-        };
-        if let Some(shortage) = self.here.left.shortage(&only_devices) {
+        }.with_ports(wanted.ports().clone());
+        if let Some(shortage) = self.here.left.shortage(&names) {
             return Err(self.refuse(Code::NamesTaken, &shortage));
         }
         match self.here.left.subtract(wanted) {
@@ -445,15 +451,17 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Refuses cores and devices that the agent does not have at its current epoch.
+    /// Refuses cores, ports and devices that the agent does not have at its current epoch.
     fn gone(&self, wanted: &Resources) -> Result<(), LaunchVerdict> {
         let cores = wanted.cores.difference(&self.here.total.cores);
         let device = wanted.devices.iter().find(|want| {
             let mut has = self.here.total.devices.iter();
             !has.any(|has| has.id == want.id && has.class == want.class)
         });
+        let ports = wanted.ports().difference(self.here.total.ports());
         let what = match device {
             _ if !cores.is_empty() => format!("cores {cores}"),
+            _ if !ports.is_empty() => format!("ports {ports}"),
             Some(device) => format!("device {} of class {}", device.id, device.class),
             None => return Ok(()),
         };

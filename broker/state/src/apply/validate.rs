@@ -147,6 +147,8 @@ impl Faults {
         }
         if resources.is_zero() {
             self.add(field, "requests no resources");
+        } else if resources.cpu.is_zero() && resources.clone().with_ports(Default::default()).is_zero() {
+            self.add(field, "requests only ports");
         }
         let least = u64::from(resources.cores.len()).saturating_mul(1000);
         if resources.cpu.0 < least {

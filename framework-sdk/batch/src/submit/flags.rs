@@ -7,7 +7,7 @@ use clap::Args;
 use mete_proto::types::v1::Mount;
 use mete_sdk::model::constraints::DevicePredicate;
 use mete_sdk::model::quota::{Band, CountedName};
-use mete_sdk::model::{Align, Bytes, Level, MilliCpu, Span};
+use mete_sdk::model::{Align, Bytes, Level, MilliCpu, PortSet, Span};
 
 use super::rules;
 use super::values::{self, DeviceCount};
@@ -45,6 +45,12 @@ pub struct Needs {
     /// Disk space per element
     #[arg(long, value_name = "SIZE", value_parser = values::bytes)]
     pub disk: Option<Bytes>,
+    /// Network ports per element, which it finds in `METE_PORT`, `METE_PORT_1` and so on
+    #[arg(long, value_name = "N")]
+    pub ports: Option<u16>,
+    /// Specific network ports for each element, such as 8080,9000-9003; its node must offer them
+    #[arg(long, value_name = "PORTS")]
+    pub fixed_ports: Option<PortSet>,
     /// GPUs per element, such as 1, 0.5 or 2:a100
     #[arg(long, value_name = "N[:MODEL]", value_parser = values::gpus)]
     pub gpus: Option<DeviceCount>,

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use mete_proto::batch::v1::JobSpec;
-use mete_proto::convert::write_band;
+use mete_proto::convert::{write_band, write_ports};
 use mete_proto::types::v1::{Amount, DeviceWant, Layout, Pages, Shape};
+use mete_sdk::model::ports::{ANY_KIND, FIXED_KIND, PortSet};
 use mete_sdk::model::quota::{CountedName, Kind};
 use mete_sdk::model::{Bytes, Code, MilliCpu};
 
@@ -124,6 +125,14 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
         let licence = want_licence(licence);
         shape.counted.retain(|want| want.kind != licence.kind);
         shape.counted.push(licence);
+    }
+    if let Some(count) = flags.needs.ports {
+        shape.counted.retain(|want| want.kind != ANY_KIND);
+        shape.counted.extend(write_ports(count, &PortSet::default()));
+    }
+    if let Some(fixed) = &flags.needs.fixed_ports {
+        shape.counted.retain(|want| !want.kind.starts_with(FIXED_KIND));
+        shape.counted.extend(write_ports(0, fixed));
     }
     spec.cpu_limit_milli = flags
         .cpu_limit

@@ -5,11 +5,11 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::num::NonZeroU32;
+use std::num::{NonZeroU16, NonZeroU32};
 use std::path::Path;
 
 use mete_proto::batch::v1::JobSpec;
-use mete_proto::convert::write_band;
+use mete_proto::convert::{write_band, write_ports};
 use mete_proto::types::v1::{Layout, Shape};
 use mete_sdk::model::{Align, Bytes, Code, Level, MilliCpu, Span};
 use schemars::generate::SchemaSettings;
@@ -118,6 +118,10 @@ struct Task {
     memory: Option<Spanned<Amount>>,
     /// Disk space
     disk: Option<Spanned<Amount>>,
+    /// Number of network ports, which the master picks
+    ports: Option<u16>,
+    /// Specific network ports, such as `[8080]`
+    fixed_ports: Vec<NonZeroU16>,
     /// GPUs, such as 1, 0.5 or `{ count = 2, model = "a100" }`. In the table,
     /// `model = ["v100", "t4"]` accepts any of several, `memory = "40GB"` is the minimum of each
     /// GPU, and `same_numa = true` means `align = "numa"`
@@ -427,6 +431,8 @@ impl Reader<'_> {
             let licence = values::licence(&text).map_err(|fault| self.wrong(amount, fault))?;
             shape.counted.push(job::want_licence(&licence));
         }
+        let fixed = task.fixed_ports.iter().map(|port| port.get()).collect();
+        shape.counted.extend(write_ports(task.ports.unwrap_or(0), &fixed));
         Ok(shape)
     }
 

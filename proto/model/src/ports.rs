@@ -1,0 +1,286 @@
+//! Network ports of a node. A port stands for its number in TCP and UDP, on all addresses.
+//!
+//! Programs build [`Shape`] and [`Resources`] with struct literals, so those cannot gain fields.
+//! Both keep their ports in a private part of `counted`, which its arithmetic and quota ignore.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::text::BadText;
+use crate::{Counts, Miss, Resources, Shape};
+
+/// What a node offers by default: the ports above Linux's ephemeral range.
+pub const DEFAULT_RANGE: RangeInclusive<u16> = 61_000..=65_535;
+
+/// The name of "any ports" in requests and shortages.
+pub const ANY_KIND: &str = "ports";
+
+/// The prefix of a fixed port's name in requests and shortages: `port/8080`.
+pub const FIXED_KIND: &str = "port/";
+
+/// A set of ports, written `8080,61000-61009`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct PortSet {
+    /// Inclusive and ascending, with gaps between them.
+    ranges: Vec<(u16, u16)>,
+}
+
+impl PortSet {
+    fn merged(mut ranges: Vec<(u16, u16)>) -> Self {
+        ranges.retain(|(first, last)| first <= last);
+        ranges.sort_unstable();
+        ranges.dedup_by(|next, kept| {
+            let touches = next.0 <= kept.1.saturating_add(1);
+            if touches {
+                kept.1 = kept.1.max(next.1);
+            }
+            touches
+        });
+        Self { ranges }
+    }
+
+    /// The ports, ascending.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = u16> + '_ {
+        self.ranges.iter().flat_map(|&(first, last)| first..=last)
+    }
+
+    /// The lowest port.
+    #[must_use]
+    pub fn first(&self) -> Option<u16> {
+        self.iter().next()
+    }
+
+    /// The number of ports.
+    #[must_use]
+    pub fn len(&self) -> u32 {
+        let len = |&(first, last): &(u16, u16)| u32::from(last.abs_diff(first)).saturating_add(1);
+        self.ranges.iter().map(len).sum()
+    }
+
+    /// Whether there are none.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
+    /// The ports in either set.
+    #[must_use]
+    pub fn union(&self, other: &Self) -> Self {
+        Self::merged([self.ranges.as_slice(), &other.ranges].concat())
+    }
+
+    /// The ports in both sets.
+    #[must_use]
+    pub fn intersection(&self, other: &Self) -> Self {
+        self.difference(&self.difference(other))
+    }
+
+    /// The ports in this set and not in the other.
+    #[must_use]
+    pub fn difference(&self, other: &Self) -> Self {
+        let mut ranges = Vec::new();
+        'ranges: for &(mut first, last) in &self.ranges {
+            let below = other.ranges.partition_point(|hole| hole.1 < first);
+            for hole in other.ranges.iter().skip(below).take_while(|hole| hole.0 <= last) {
+                if hole.0 > first {
+                    ranges.push((first, hole.0.saturating_sub(1)));
+                }
+                if hole.1 >= last {
+                    continue 'ranges;
+                }
+                first = hole.1.saturating_add(1);
+            }
+            ranges.push((first, last));
+        }
+        Self { ranges }
+    }
+}
+
+impl From<RangeInclusive<u16>> for PortSet {
+    fn from(range: RangeInclusive<u16>) -> Self {
+        Self::merged(vec![range.into_inner()])
+    }
+}
+
+impl FromIterator<u16> for PortSet {
+    fn from_iter<I: IntoIterator<Item = u16>>(ports: I) -> Self {
+        Self::merged(ports.into_iter().map(|port| (port, port)).collect())
+    }
+}
+
+impl fmt::Display for PortSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (at, (first, last)) in self.ranges.iter().enumerate() {
+            write!(f, "{}{first}", if at == 0 { "" } else { "," })?;
+            if first < last {
+                write!(f, "-{last}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl FromStr for PortSet {
+    type Err = BadText;
+
+    fn from_str(text: &str) -> Result<Self, BadText> {
+        let range = |part: &str| {
+            let (first, last) = part.split_once('-').unwrap_or((part, part));
+            match (first.trim().parse(), last.trim().parse()) {
+                (Ok(first), Ok(last)) if 0 < first && first <= last => Ok((first, last)),
+                _ => Err(BadText::new("port range", part, "ports from 1 to 65535, such as 8080,9000-9009")),
+            }
+        };
+        let ranges = text.split_terminator(',').map(range);
+        ranges.collect::<Result<_, _>>().map(Self::merged)
+    }
+}
+
+impl From<PortSet> for String {
+    fn from(ports: PortSet) -> Self {
+        ports.to_string()
+    }
+}
+
+impl TryFrom<String> for PortSet {
+    type Error = BadText;
+
+    fn try_from(text: String) -> Result<Self, BadText> {
+        text.parse()
+    }
+}
+
+/// The ports that one task needs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PortWant {
+    /// How many ports the master picks, in addition to the fixed ones.
+    pub count: u16,
+    /// Exactly these ports.
+    pub fixed: PortSet,
+}
+
+impl PortWant {
+    /// Whether no port is needed.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.count == 0 && self.fixed.is_empty()
+    }
+
+    /// Picks one task's ports. It takes the highest, because fixed requests are mostly low.
+    ///
+    /// # Errors
+    /// A fixed port is not free, or too few others are.
+    pub fn pick(&self, free: &PortSet) -> Result<PortSet, Miss> {
+        if self.is_empty() {
+            return Ok(PortSet::default());
+        }
+        if let Some(port) = self.fixed.difference(free).first() {
+            return Err(Miss::ports(Some(port), 1, 0));
+        }
+        let others = free.difference(&self.fixed);
+        if others.len() < self.count.into() {
+            return Err(Miss::ports(None, self.count.into(), others.len()));
+        }
+        let picked = others.iter().rev().take(self.count.into());
+        Ok(picked.chain(self.fixed.iter()).collect())
+    }
+}
+
+impl Counts {
+    fn ports(&self) -> &PortWant {
+        static NONE: PortWant = PortWant { count: 0, fixed: PortSet { ranges: Vec::new() } };
+        self.1.as_deref().unwrap_or(&NONE)
+    }
+
+    fn set_ports(&mut self, ports: PortWant) {
+        self.1 = (!ports.is_empty()).then(|| Arc::new(ports));
+    }
+}
+
+impl Shape {
+    /// The ports that one task needs.
+    #[must_use]
+    pub fn ports(&self) -> &PortWant {
+        self.counted.ports()
+    }
+
+    /// Requests the `fixed` ports and `count` more. Assigning to `counted` removes the request.
+    #[must_use]
+    pub fn with_ports(mut self, count: u16, fixed: PortSet) -> Self {
+        self.counted.set_ports(PortWant { count, fixed });
+        self
+    }
+}
+
+impl Resources {
+    /// The network ports.
+    #[must_use]
+    pub fn ports(&self) -> &PortSet {
+        &self.counted.ports().fixed
+    }
+
+    /// Replaces the ports. Assigning to `counted` removes them.
+    pub fn set_ports(&mut self, ports: PortSet) {
+        self.counted.set_ports(PortWant { count: 0, fixed: ports });
+    }
+
+    /// These resources with other ports.
+    #[must_use]
+    pub fn with_ports(mut self, ports: PortSet) -> Self {
+        self.set_ports(ports);
+        self
+    }
+}
+
+/// Serializes `counted` and its ports as two optional fields.
+pub(crate) mod fields {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::{Counts, PortWant};
+
+    #[derive(Default, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Fields {
+        #[serde(skip_serializing_if = "Counts::is_empty")]
+        counted: Counts,
+        #[serde(skip_serializing_if = "PortWant::is_empty")]
+        ports: PortWant,
+    }
+
+    pub(crate) fn serialize<S: Serializer>(counted: &Counts, to: S) -> Result<S::Ok, S::Error> {
+        let (counted, ports) = (counted.clone(), counted.ports().clone());
+        Fields { counted, ports }.serialize(to)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Counts, D::Error> {
+        let Fields { mut counted, ports } = Fields::deserialize(from)?;
+        counted.set_ports(ports);
+        Ok(counted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::btree_set;
+
+    use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn ranges_behave_like_a_set(a in btree_set(65_520_u16.., 0..12), b in btree_set(65_520_u16.., 0..12)) {
+            let [x, y] = [a.clone(), b.clone()].map(PortSet::from_iter);
+            assert!(x.iter().eq(a.iter().copied()));
+            assert_eq!(x.len() as usize, a.len());
+            assert_eq!(x.union(&y), a.union(&b).copied().collect());
+            assert_eq!(x.difference(&y), a.difference(&b).copied().collect());
+            assert_eq!(x.intersection(&y), a.intersection(&b).copied().collect());
+            assert_eq!(x.to_string().parse().ok(), Some(x));
+        }
+    }
+}
