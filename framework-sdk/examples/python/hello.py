@@ -75,6 +75,9 @@ def main(address):
             if code in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.PERMISSION_DENIED):
                 raise
             print("subscribing again after", code or type(error).__name__, flush=True)
+            trailers = dict(error.trailing_metadata() or ()) if code else {}
+            target = trailers.get("leader-addr") or address
+            broker = FrameworkServiceStub(grpc.insecure_channel(target))
             time.sleep(0.5)
 
 
