@@ -1,0 +1,56 @@
+"""Write frameworks for the mete resource broker: subclass `Framework` and pass it to `run`.
+
+Sizes are bytes or text such as "4GiB". Durations are seconds, timedeltas or text such as "1h30m".
+See also `mete.admin`, `mete.batch`, `mete.dask` and `mete.testing`.
+"""
+
+from mete._claim import Claim
+from mete._errors import (
+    ClosedError,
+    ConflictError,
+    DeniedError,
+    InvalidError,
+    MeteError,
+    NotFoundError,
+    RestoredError,
+    SupersededError,
+    TornDownError,
+    UnavailableError,
+)
+from mete._events import AgentChange, ClaimStatus, Phase, Reclaim, Resources, Run, Update, Waiting
+from mete._framework import Framework
+from mete._offers import Offers, Slot
+from mete._runner import run, start
+from mete._session import Session
+from mete._store import Store
+from mete._task import Task
+
+__all__ = [
+    "AgentChange",
+    "Claim",
+    "ClaimStatus",
+    "ClosedError",
+    "ConflictError",
+    "DeniedError",
+    "Framework",
+    "InvalidError",
+    "MeteError",
+    "NotFoundError",
+    "Offers",
+    "Phase",
+    "Reclaim",
+    "Resources",
+    "RestoredError",
+    "Run",
+    "Session",
+    "Slot",
+    "Store",
+    "SupersededError",
+    "Task",
+    "TornDownError",
+    "UnavailableError",
+    "Update",
+    "Waiting",
+    "run",
+    "start",
+]

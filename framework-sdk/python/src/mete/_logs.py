@@ -1,0 +1,50 @@
+"""Reads a task's output from its agent. A broken stream resumes without loss or duplicates."""
+
+import copy
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+
+from mete._connection import Backoff, Connection
+from mete._errors import UnavailableError, error
+from mete.node.v1 import node_pb2
+
+log = logging.getLogger("mete")
+
+MAX_ATTEMPTS = 8
+
+
+def read_logs(connection: Connection, address: str, request: node_pb2.LogsRequest) -> Iterator[str]:
+    """Yields whole lines, without their newlines."""
+    partial: defaultdict[int, bytearray] = defaultdict(bytearray)
+    for line in _entries(connection, address, copy.copy(request)):
+        partial[line.stream] += line.text
+        if not line.partial:
+            yield partial.pop(line.stream).decode(errors="replace")
+    yield from (rest.decode(errors="replace") for rest in partial.values())
+
+
+def _entries(connection: Connection, address: str, request: node_pb2.LogsRequest) -> Iterator[node_pb2.LogLine]:
+    failures, backoff = 0, Backoff(5)
+    while True:
+        agent = connection.at(address, "agent")
+        try:
+            with agent.stream(request, node_pb2.LogChunk) as chunks:
+                for chunk in chunks:
+                    if chunk.HasField("end"):
+                        if chunk.end.incomplete:
+                            log.warning("the log of %s is incomplete: %s", request.run.run.task, chunk.end.incomplete)
+                        return
+                    failures, backoff = 0, Backoff(5)
+                    yield from chunk.lines.lines
+                    if chunk.position:
+                        request.resume = chunk.position
+                        request.ClearField("tail_lines")
+            raise error("UNREACHABLE", f"the agent at {address} closed the log stream early")
+        except UnavailableError as failure:
+            failures += 1
+            if failures == MAX_ATTEMPTS:
+                raise
+            agent.reset()
+            time.sleep(max(backoff.next(), failure.retry_after))
