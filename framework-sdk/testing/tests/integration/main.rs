@@ -4,3 +4,11 @@ mod broker;
 mod cluster;
 mod direct;
 mod mistakes;
+#[expect(
+    dead_code,
+    clippy::cast_possible_truncation,
+    clippy::print_stdout,
+    clippy::wildcard_enum_match_arm,
+    reason = "a whole program from the tutorial"
+)]
+mod worklist;
