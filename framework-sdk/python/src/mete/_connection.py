@@ -106,7 +106,9 @@ class Connection:
             failure.may_have_applied = change and reply_lost
             raise
 
-    def stream(self, request: Message, response: type[R], *, method: str = "", wait: bool = True) -> Stream[R]:
+    def stream(
+        self, request: Message, response: type[R], *, method: str = "", wait: bool = True, timeout: float | None = None
+    ) -> Stream[R]:
         """Opens a stream at the leader. With `wait`, the leader has the request on return."""
 
         def attempt(master: Endpoint, leader: str, _remaining: float) -> Stream[R]:
@@ -118,7 +120,7 @@ class Connection:
                 stream.wait_until_open()
             return stream
 
-        return self._retry(attempt, self.timeout)
+        return self._retry(attempt, self.timeout if timeout is None else timeout)
 
     def failed(self, address: str, failure: MeteError) -> None:
         """Chooses the next master after a failure at `address`."""

@@ -87,6 +87,7 @@ CLASSES: dict[str, type[MeteError]] = {
     "STALE_INCARNATION": SupersededError,
     "RESTORED": RestoredError,
     "TORN_DOWN": TornDownError,
+    "FRAMEWORK_AWAY": UnavailableError,
     **dict.fromkeys(["NOT_LEADER", "NO_LEADER", "BUSY", "CALL_GAP", "UNKNOWN", "UNREACHABLE"], UnavailableError),
 }
 

@@ -6,7 +6,7 @@ import logging
 import threading
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Literal
+from typing import Literal, final
 
 from mete._calls import Calls
 from mete._claim import Claim
@@ -29,6 +29,7 @@ KILLS_PER_CALL = 4096
 STOP_TIMEOUT = 5
 
 
+@final
 class Session:
     """A framework's connection, from `mete.run` or `mete.start`. Any thread may use it.
 

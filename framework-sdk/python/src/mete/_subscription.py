@@ -100,7 +100,7 @@ class Subscription:
         link, snapshot = self._link, pb.Snapshot()
         while not (event := self._next(stream)).HasField("snapshot_end"):
             if event.HasField("subscribed"):
-                self._identify(event.subscribed)
+                self._identify(stream, event.subscribed)
             snapshot.MergeFrom(event.snapshot)
         with link.lock:
             link.check()
@@ -110,11 +110,15 @@ class Subscription:
             link.stream = stream
             link.lock.notify_all()
 
-    def _identify(self, subscribed: pb.Subscribed) -> None:
+    def _identify(self, stream: EventStream, subscribed: pb.Subscribed) -> None:
         link = self._link
         if not subscribed.divides_offers:
             detail = "the leading master is too old to divide offers into slots; upgrade the masters"
             if not link.framework_id:
+                if not subscribed.known:
+                    # Undoes the registration that this attempt has created.
+                    header = pb.CallHeader(framework_id=subscribed.framework_id, incarnation=subscribed.incarnation)
+                    stream.endpoint.call(pb.TeardownRequest(header=header), pb.TeardownResponse)
                 raise error("UNSUPPORTED", detail)
             # An old master leads during a rolling upgrade.
             failure = UnavailableError("UNSUPPORTED", detail)
