@@ -84,6 +84,8 @@ def test_python_tutorial(terminal, cluster, tmp_path):
 
 @pytest.mark.long
 def test_python_tutorial_from_a_git_url(terminal):
+    # Older versions of pip reject a URL without a host.
+    terminal.env["REPO"] = ROOT.as_uri().replace("//", "//localhost", 1)
     terminal.run(blocks(PYTHON)[0].text)
     assert "/.venv/" in terminal.run("python -c 'import mete; print(mete.__file__)'")
     terminal.follow(PYTHON)
