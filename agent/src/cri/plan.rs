@@ -7,9 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mete_model::container::{GroupNetwork, HostPort, Propagation, PullImage, Restart};
-use mete_model::{Container, ContainerGroup, GroupSize, MilliCpu};
+use mete_model::{Container, ContainerGroup, GroupSize, MilliCpu, PortSet};
 use mete_proto::convert::{At, read_group, whole, write_group};
-use mete_proto::internal::v1::{ContainerPull, ContainerRestart, ContainerRun, ContainerStep};
+use mete_proto::internal::v1::{CheckpointRun, ContainerPull, ContainerRestart, ContainerRun, ContainerStep};
 use prost::Message;
 
 use super::api::port_mapping::Protocol;
@@ -289,7 +289,7 @@ fn sandbox(
         },
         log_directory: text(&launch.log_directory),
         dns_config,
-        port_mappings: group.ports.iter().map(port).collect(),
+        port_mappings: group.ports.iter().chain(&granted_ports(launch, group)).map(port).collect(),
         labels: labels_of_run(agent, run),
         linux: Some(LinuxPodSandboxConfig {
             cgroup_parent: String::new(),
@@ -303,6 +303,25 @@ fn sandbox(
             sysctls: group.sysctls.clone(),
         }),
     }
+}
+
+/// Forwards the granted ports to a group with its own network, unless it maps them itself.
+fn granted_ports(launch: &Launch, group: &ContainerGroup) -> Vec<HostPort> {
+    if group.network == GroupNetwork::Host {
+        return Vec::new();
+    }
+    let run = CheckpointRun::decode(&*launch.reference).unwrap_or_default();
+    let granted: PortSet = run.resources.unwrap_or_default().ports.parse().unwrap_or_default();
+    let mapped = group.ports.iter().map(|it| it.host_port).collect();
+    let forward = |port| {
+        ["TCP", "UDP"].map(|protocol| HostPort {
+            protocol: protocol.to_owned(),
+            port,
+            host_port: port,
+            host_address: String::new(),
+        })
+    };
+    granted.difference(&mapped).iter().flat_map(forward).collect()
 }
 
 fn port(port: &HostPort) -> PortMapping {

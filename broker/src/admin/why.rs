@@ -285,6 +285,12 @@ fn helps(
     if let Some(helps) = helps_of_quota(state, code, role, (short, bound)) {
         return helps;
     }
+    if short.is_some_and(|short| short.kind.starts_with("port")) {
+        let wait = (code != Code::Infeasible).then(free);
+        let change = help("change", "ask for other or fewer ports", "mete node show NODE");
+        let admin = help("admin", "add ports to an agent's node.ports", "");
+        return wait.into_iter().chain([change, admin]).collect();
+    }
     if code == Code::Infeasible {
         let text = short.map_or_else(|| "ask for less per task".to_owned(), less);
         return vec![

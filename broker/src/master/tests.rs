@@ -31,6 +31,7 @@ mod offers;
 mod overhead;
 mod pair;
 mod plans;
+mod ports;
 mod queues;
 mod quota;
 mod readmitted;

@@ -8,6 +8,7 @@ use mete_sdk::{Offers, RunId};
 
 use super::{EventLoop, place_of};
 use crate::element::{Element, State};
+use crate::job::run_id;
 use crate::launch::LaunchTemplate;
 use crate::queue::Queue;
 
@@ -17,7 +18,7 @@ struct RankMap {
     /// The highest attempt of any rank; it increases with each restart.
     generation: u32,
     nodes: String,
-    /// A port for each rank, the same in every attempt.
+    /// Each rank's first granted port, or else a suggestion that is the same in every attempt.
     ports: String,
     /// Where the first rank can be reached.
     first: (String, u16),
@@ -37,7 +38,7 @@ fn port(job: u64, rank: usize) -> u16 {
 }
 
 impl RankMap {
-    fn of(queue: &Queue, name: &str) -> Self {
+    fn of(queue: &Queue, name: &str, granted: impl Fn(&RunId) -> Option<u16>) -> Self {
         let job = queue.find(name).ok();
         let number = job.map_or(0, |job| job.number);
         let elements = job.into_iter().flat_map(|job| job.elements.iter());
@@ -45,12 +46,16 @@ impl RankMap {
             .clone()
             .enumerate()
             .filter(|(_, it)| it.state == State::Running);
+        let ports = running.clone().map(|(rank, element)| {
+            let run = job.and_then(|job| run_id(&job.task(rank), element.attempt()));
+            run.and_then(|run| granted(&run)).unwrap_or_else(|| port(number, rank))
+        });
+        let ports: Vec<u16> = ports.collect();
         let ranks = running.map(|(rank, element)| {
             let place = element.present.as_deref().cloned().unwrap_or_default();
             (rank, place.node, place.node_address)
         });
         let ranks: Vec<(usize, String, String)> = ranks.collect();
-        let ports: Vec<u16> = ranks.iter().map(|(rank, ..)| port(number, *rank)).collect();
         // Prefer the host of the node's address, because a node name need not resolve.
         let host = ranks.first().map(|(_, node, address)| {
             let host = address.rsplit_once(':').map(|(host, _)| host);
@@ -115,7 +120,12 @@ impl EventLoop {
         let slots = offers.take_gang(name);
         let places = slots.iter().map(place_of).collect();
         let starts = self.shared.change(|queue| queue.start_gang(name, places));
-        let map = self.shared.read(|queue| RankMap::of(queue, name));
+        let starting: HashMap<_, _> = starts.iter().map(|start| &start.run).zip(&slots).collect();
+        let granted = |run: &RunId| match starting.get(run) {
+            Some(slot) => slot.resources.ports().first(),
+            None => self.session.run(run)?.resources.ports().first(),
+        };
+        let map = self.shared.read(|queue| RankMap::of(queue, name, granted));
         let launched = u32::try_from(starts.len()).unwrap_or(u32::MAX);
         let mut starts = starts.iter();
         for slot in slots {

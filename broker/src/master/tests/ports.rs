@@ -1,0 +1,132 @@
+//! Network ports: the feature level, the ledger, preemption and backfill.
+
+use std::collections::BTreeMap;
+
+use mete_model::quota::{Kind, RolePatch};
+use mete_model::{Claim, ClaimTerms, Code, Inventory, PortSet, Span, TaskPhase};
+use mete_state::{PORTS_LEVEL, State};
+
+use super::world::*;
+use crate::event::Event;
+use crate::request::{AcceptLaunch, FrameworkAction, Grant};
+
+fn offer_ports(world: &mut World, agent: &Agent, ports: &str) {
+    let inventory = Box::new(Inventory {
+        total: cpu(4000).with_ports(ports.parse().unwrap()),
+        boot_id: "boot".to_owned(),
+        ..Inventory::default()
+    });
+    world.step(vec![Event::AgentInventory { link: agent.link, inventory }]);
+}
+
+fn wanting(role: &str, count: u16, fixed: &str) -> Claim {
+    let mut claim = claim("c", role, 1000, 1);
+    claim.shape = claim.shape.with_ports(count, fixed.parse().unwrap());
+    claim
+}
+
+/// Grants a task of role `a` one CPU and these ports.
+fn grant(world: &mut World, framework: &mut Framework, name: &str, ports: &str) -> Code {
+    let task = AcceptLaunch {
+        claim: None,
+        agent: world.read(|state| state.agents().next().map(|it| it.id)),
+        resources: cpu(1000).with_ports(ports.parse().unwrap()),
+        ..launch(name, "none", 1000)
+    };
+    let grant = Grant {
+        role: role("a"),
+        launches: vec![task],
+        each_alone: false,
+        topology_epochs: BTreeMap::new(),
+    };
+    match world.call(framework, FrameworkAction::Grant(grant)) {
+        Err(refusal) => refusal.code(),
+        answer => launched(answer)[0].code,
+    }
+}
+
+/// A node with four CPUs, where the tasks `80`, `81` and `82` hold all ports.
+fn all_taken() -> (World, Agent, Framework) {
+    let mut world = World::new();
+    let agent = world.agent("n1", 4000);
+    offer_ports(&mut world, &agent, "80-82");
+    let mut holder = world.framework("holder", &["a"]);
+    for port in ["80", "81", "82"] {
+        assert_eq!(grant(&mut world, &mut holder, port, port), Code::Ok);
+    }
+    (world, agent, holder)
+}
+
+#[test]
+fn ports_enter_the_log_only_when_the_level_rises() {
+    let mut world = World::unsettled();
+    world.master.level = PORTS_LEVEL - 1;
+    world.pass(3000);
+    world.set_role("a");
+    let mut agent = world.agent("n1", 4000);
+    offer_ports(&mut world, &agent, "80-82");
+    let total = |state: &State| state.agents().next().unwrap().inventory.total.clone();
+    assert_eq!(world.read(total).ports(), &PortSet::default());
+    let mut framework = world.framework("f", &["a"]);
+    assert_eq!(grant(&mut world, &mut framework, "t", "80"), Code::Unsupported);
+    let demand = FrameworkAction::UpdateDemand {
+        version: 1,
+        upsert: vec![wanting("a", 1, "")],
+        remove: Vec::new(),
+    };
+    assert_eq!(world.call(&mut framework, demand).unwrap_err().code(), Code::Unsupported);
+
+    world.master.level = PORTS_LEVEL;
+    world.pass_alive(3000, &mut [&mut agent]);
+    assert_eq!(grant(&mut world, &mut framework, "t", "80"), Code::Ok);
+}
+
+#[test]
+fn a_port_stays_with_its_task_while_the_range_changes() {
+    let (mut world, mut agent, mut holder) = all_taken();
+    for range in ["90", "80-82"] {
+        offer_ports(&mut world, &agent, range);
+        assert_ne!(grant(&mut world, &mut holder, "again", "81"), Code::Ok);
+    }
+    world.demand(&mut holder, vec![wanting("a", 1, "")]);
+    world.pass_alive(2000, &mut [&mut agent]);
+    assert_eq!(holder.offers(), []);
+    world.report(&agent, holder.id, "81", TaskPhase::Finished);
+    let (id, offer) = holder.offers().remove(0);
+    assert_eq!(offer.resources.unwrap().ports, "81");
+    let without = world.accept(&mut holder, &[id], vec![launch("t", "c", 1000)]);
+    assert_eq!(codes(&without), [Code::NotOffered]);
+}
+
+#[test]
+fn only_a_task_that_frees_a_needed_port_is_preempted() {
+    for (range, count, fixed, expected) in [
+        ("80-82", 0, "81", vec!["81"]),
+        ("80-82", 0, "90", vec![]),
+        ("81", 1, "", vec!["81"]),
+    ] {
+        let (mut world, mut agent, _holder) = all_taken();
+        offer_ports(&mut world, &agent, range);
+        let guarantee = BTreeMap::from([(Kind::Cpu, Some(4000))]);
+        world.change_role("b", RolePatch { guarantee, ..RolePatch::default() });
+        let mut owner = world.framework("owner", &["b"]);
+        world.demand(&mut owner, vec![wanting("b", count, fixed)]);
+        world.pass_alive(3000, &mut [&mut agent]);
+        let victims: Vec<String> = world.read(|state| {
+            let victims = state.open_tickets().flat_map(|ticket| ticket.live());
+            victims.map(|(_, it)| it.run.task.to_string()).collect()
+        });
+        assert_eq!(victims, expected, "{range} {count} {fixed}");
+    }
+}
+
+#[test]
+fn waiting_for_the_port_of_a_service_reserves_no_cpu() {
+    let (mut world, mut agent, mut holder) = all_taken();
+    let mut blocked = wanting("a", 0, "81");
+    blocked.terms = ClaimTerms { reserve_after: Some(Span::ZERO), ..ClaimTerms::default() }.into();
+    world.demand(&mut holder, vec![blocked]);
+    world.pass_alive(2000, &mut [&mut agent]);
+    world.demand(&mut holder, vec![claim("later", "a", 1000, 1)]);
+    assert_eq!(holder.offers().len(), 1);
+}
