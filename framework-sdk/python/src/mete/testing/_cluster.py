@@ -14,9 +14,12 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mete.testing._wait import TIMEOUT, wait_until
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 Argument = str | os.PathLike[str]
 
@@ -130,7 +133,7 @@ class Cluster:
             self.close()
             raise
 
-    def __enter__(self) -> Cluster:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
