@@ -1,0 +1,151 @@
+"""Decides which workers to start, replace, retire and release. Runs in the scheduler's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import pickle
+import time
+from collections import deque
+from collections.abc import Collection
+
+from distributed import Scheduler
+
+import mete
+from mete.dask._tasks import Worker, WorkerTasks
+
+logger = logging.getLogger("mete.dask")
+
+MAX_FAILED_STARTS = 3
+RETIRE_RETRY_INTERVAL = 5.0
+
+
+class WorkerError(RuntimeError):
+    """Workers cannot start, or fit no node or quota limit."""
+
+
+class Supervisor:
+    def __init__(self, scheduler: Scheduler, session: mete.Session, tasks: WorkerTasks, death_timeout: float) -> None:
+        self.error: str | None = None
+        self.log: deque[str] = deque(maxlen=1000)
+        self._scheduler = scheduler
+        self._session = session
+        self._tasks = tasks
+        self._workers = tasks.workers
+        self._death_timeout = death_timeout
+        self._failed_starts: deque[str] = deque(maxlen=MAX_FAILED_STARTS)
+        self._wait_reason: mete.Waiting | None = None
+        self._retirements: set[asyncio.Task[None]] = set()
+
+    def needs_replacement(self, name: str) -> bool:
+        """Check a planned worker. If it is lost or reclaimed, the caller plans another instead."""
+        worker = self._workers.get(name)
+        if not worker or not (run := worker.run):
+            return False
+        if worker.reclaimed:
+            self._report(logging.WARNING, f"{name} on {run.node} {worker.reclaimed}")
+            return True
+        if not (loss := worker.ended or self._check_connection(name, worker)):
+            return False
+        message = f"{name} on {run.node} {loss}"
+        self._report(logging.WARNING, message)
+        self._tasks.back_off(run.node)
+        if not worker.joined:
+            self._failed_starts.append(message)
+        return True
+
+    def apply(self, plan: Collection[str]) -> None:
+        """Request the planned workers, and release the others once their data has moved."""
+        before = set(self._workers)
+        self._workers.update({name: Worker() for name in plan if name not in before})
+        self._shrink_to(plan)
+        if set(self._workers) != before and not self._session.closed:
+            self._session.wake()
+        if not plan:
+            self._failed_starts.clear()
+        self._report_problems()
+
+    def stop(self) -> None:
+        for retirement in self._retirements:
+            retirement.cancel()
+
+    def _check_connection(self, name: str, worker: Worker) -> str | None:
+        if name in self._scheduler.aliases:
+            if not worker.joined:
+                self._failed_starts.clear()
+            worker.joined, worker.absent_since = True, None
+        elif worker.absent_since is None:
+            worker.absent_since = time.monotonic()
+        elif time.monotonic() - worker.absent_since > self._death_timeout:
+            address = self._scheduler.contact_address or self._scheduler.address
+            return f"has had no connection to the scheduler at {address} for {self._death_timeout:g} s"
+        return None
+
+    def _shrink_to(self, plan: Collection[str]) -> None:
+        connected = {state.name: state for state in self._scheduler.workers.values()}
+        has_recipient = any(state.name in plan for state in self._scheduler.running)
+        leaving = {}
+        for name in self._workers.keys() - plan:
+            worker, state = self._workers[name], connected.get(name)
+            if not state or worker.ended or (state.has_what and not plan):
+                del self._workers[name]
+            # Without a recipient it keeps working: a replacement may arrive before its deadline.
+            elif not worker.retiring and (has_recipient or not state.has_what):
+                worker.retiring = True
+                leaving[name] = worker
+        if leaving:
+            retirement = asyncio.create_task(self._retire(leaving))
+            self._retirements.add(retirement)
+            retirement.add_done_callback(self._retirements.discard)
+
+    async def _retire(self, workers: dict[str, Worker]) -> None:
+        try:
+            retired = await self._scheduler.retire_workers(names=list(workers), close_workers=True)
+            for identity in retired.values():
+                self._report(logging.INFO, f"{identity['name']} is retired")
+        except Exception:
+            logger.exception("cannot retire %s", ", ".join(workers))
+        await asyncio.sleep(RETIRE_RETRY_INTERVAL)
+        for worker in workers.values():
+            worker.retiring = False
+
+    def _report_problems(self) -> None:
+        waiting = self._tasks.wait_reason
+        if waiting and waiting != self._wait_reason:
+            self._report(logging.INFO, f"workers wait with {waiting.code}: {waiting.detail}")
+        self._wait_reason = waiting
+        previous, self.error = self.error, self._find_error()
+        if self.error and self.error != previous:
+            self._report(logging.ERROR, self.error)
+        if self.error and not self._scheduler.workers:
+            self._fail_computations(WorkerError(self.error))
+
+    def _find_error(self) -> str | None:
+        if self._session.closed:
+            try:
+                self._session.wait(0)
+            except TimeoutError:
+                return None
+            except Exception as error:  # noqa: BLE001 - reported to the user as a WorkerError
+                return f"framework {self._session.name} has ended: {error}"
+            return f"framework {self._session.name} has ended"
+        missing = [worker for worker in self._workers.values() if not worker.joined]
+        if not missing or any(worker.run for worker in missing):
+            return None
+        if self._wait_reason and self._wait_reason.infeasible:
+            return f"workers can never run ({self._wait_reason.code}): {self._wait_reason.detail}"
+        if len(self._failed_starts) == MAX_FAILED_STARTS:
+            return f"workers cannot start: {self._failed_starts[-1]}"
+        return None
+
+    def _fail_computations(self, error: WorkerError) -> None:
+        """Fail the Dask tasks that would otherwise wait for a worker forever."""
+        scheduler, stimulus = self._scheduler, f"mete-no-workers-{time.time()}"
+        exception, follow_ups = pickle.dumps(error), {}
+        for task in [*scheduler.unrunnable, *scheduler.queued]:
+            follow_ups.update(scheduler.transition(task.key, "erred", stimulus, exception=exception, cause=task.key))
+        scheduler.transitions(follow_ups, stimulus)
+
+    def _report(self, level: int, message: str) -> None:
+        logger.log(level, "%s", message)
+        self.log.append(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {message}")

@@ -1,0 +1,106 @@
+"""The framework that runs one task for each worker in a table, and kills all others.
+
+Its handlers run in the session's thread. The supervisor edits the table from Dask's event loop and
+never waits for a master, so computations continue while there is no leader.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+
+from distributed.deploy.spec import ProcessInterface
+
+import mete
+
+CLAIM = "workers"
+MAX_BACKOFF = 60.0
+BACKOFF_RESET = 300.0
+
+
+class Worker(ProcessInterface):
+    """A requested worker. Its name is its task's id and is never used again."""
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        # Written by the framework.
+        self.run: mete.Run | None = None
+        self.reclaimed: str | None = None
+        self.ended: str | None = None
+        # Written by the supervisor.
+        self.joined = False
+        self.absent_since: float | None = None
+        self.retiring = False
+
+
+@dataclass(frozen=True)
+class Backoff:
+    delay: float = 0.0
+    until: float = 0.0
+
+
+class WorkerTasks(mete.Framework):
+    def __init__(self, claim: mete.Claim, task: mete.Task) -> None:
+        self.workers: dict[str, Worker] = {}
+        self.task = task
+        self.wait_reason: mete.Waiting | None = None
+        self._claim = claim
+        self._backoffs: dict[str, Backoff] = {}
+        self._killed: set[mete.Run] = set()
+
+    def back_off(self, node: str) -> None:
+        """Avoid a node for twice as long as last time, so that other nodes get a chance."""
+        now, last = time.monotonic(), self._backoffs.get(node, Backoff())
+        if now >= last.until:
+            is_recent = last.delay and now < last.until + BACKOFF_RESET
+            delay = min(2 * last.delay, MAX_BACKOFF) if is_recent else 1.0
+            self._backoffs[node] = Backoff(delay, now + delay)
+
+    def tick(self, session: mete.Session) -> None:
+        if (missing := len(self._unlaunched())) != session.wanted:
+            session.want_remaining(CLAIM, self._claim, missing)
+        released = {run for run in session.runs if run.task not in self.workers}
+        if new := released - self._killed:
+            session.kill(*new, reason="the Dask cluster released this worker")
+        self._killed = released
+
+    def offers(self, session: mete.Session, offers: mete.Offers) -> None:
+        now, slots, delays = time.monotonic(), [], []
+        for slot in offers.slots(CLAIM):
+            if (delay := self._backoffs.get(slot.node, Backoff()).until - now) > 0:
+                delays.append(delay)
+            else:
+                slots.append(slot)
+        for (name, worker), slot in zip(self._unlaunched(), slots, strict=False):
+            worker.run = slot.launch(self.task, id=name)
+        if delays:
+            offers.decline("a Dask worker failed on this node", duration=max(min(delays), 1.0))
+
+    def refused(self, session: mete.Session, run: mete.Run, error: mete.MeteError) -> None:
+        if worker := self.workers.get(run.task):
+            worker.run = None
+        super().refused(session, run, error)
+
+    def update(self, session: mete.Session, update: mete.Update) -> None:
+        worker = self.workers.get(update.run.task)
+        if worker and update.terminal:
+            lines = [f"ended with {update.reason}: {update.message or f'exit code {update.exit_code}'}"]
+            if update.phase == mete.Phase.FAILED:
+                with suppress(mete.MeteError):
+                    lines += session.logs(update.run, stream="stderr", tail=20)
+            worker.ended = "\n".join(lines)
+
+    def reclaim(self, session: mete.Session, notice: mete.Reclaim) -> None:
+        for run in notice.runs:
+            if worker := self.workers.get(run.task):
+                worker.reclaimed = f"is reclaimed within {notice.within:.0f} s ({notice.ticket}): {notice.because}"
+
+    def waiting(self, session: mete.Session, waiting: mete.Waiting) -> None:
+        self.wait_reason = waiting if waiting.code else None
+
+    def connected(self, session: mete.Session) -> None:
+        self.wait_reason = None
+
+    def _unlaunched(self) -> list[tuple[str, Worker]]:
+        return [(name, worker) for name, worker in self.workers.copy().items() if not worker.run]

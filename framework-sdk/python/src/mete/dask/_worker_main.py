@@ -1,0 +1,38 @@
+"""Runs a Dask worker under a nanny. The task carries this source, so nodes need only Dask."""
+
+import asyncio
+import base64
+import os
+import pickle
+import sys
+from contextlib import suppress
+
+import dask
+from distributed import Nanny
+
+
+async def main() -> None:
+    scratch = dask.config.get("temporary-directory", None) or os.getcwd()
+    with suppress(OSError):  # The node may not have the client's directory.
+        os.chdir(os.environ.pop("METE_DASK_DIRECTORY"))
+        sys.path.insert(0, os.getcwd())
+    options = {
+        "name": os.environ["METE_TASK"],
+        "worker_port": int(os.environ["METE_PORT_0"]),
+        "port": int(os.environ["METE_PORT_1"]),
+        "local_directory": scratch,
+        **pickle.loads(base64.b64decode(os.environ.pop("METE_DASK_OPTIONS"))),
+    }
+    async with Nanny(sys.argv[1], **options) as nanny:
+        await nanny.finished()
+
+
+if __name__ == "__main__":
+    try:
+        asyncio.run(main())
+    except RuntimeError as error:
+        # The client shows only the end of stderr, where "Nanny failed to start" would hide the cause.
+        cause: BaseException = error
+        while cause.__cause__:
+            cause = cause.__cause__
+        sys.exit(f"cannot start a worker for {sys.argv[1]}: {type(cause).__name__}: {cause}")
