@@ -157,3 +157,26 @@ def test_signal_leaves_tasks_running(cluster, number, code):
     assert process.wait(60) == code
     with running(Recorder(), name="hello") as session:
         assert mete.Run(task) in session.runs
+
+
+@pytest.mark.parametrize("gang", [0, 2])
+def test_launches_in_flight_get_no_second_slot(cluster, monkeypatch, gang):
+    def busy(*_):
+        raise mete.UnavailableError("BUSY", "delays every call")
+
+    class Delayed(Recorder):
+        def offers(self, session, offers):
+            monkeypatch.setattr(session._calls, "_begin", busy)
+            super().offers(session, offers)
+
+    recorder = Delayed()
+    with running(recorder) as session:
+        session.want("c", small(2, gang=gang))
+        wait_until(lambda: session._calls._queue, "the accept")
+        # On a new stream, the master offers the same demand again.
+        session._link.drop(session._link.stream, mete.UnavailableError("UNREACHABLE", "cut"))
+        wait_until(lambda: len(session._calls._queue) > 1, "an answer to the second offer")
+        runs, recorder.__class__ = session.runs, Recorder
+        monkeypatch.delattr(session._calls, "_begin")
+        assert len(runs) == 2
+        recorder.reached("running", 2)

@@ -95,14 +95,12 @@ class Dispatcher:
                 self._inbox.connect_at = time.monotonic() + self._connect_backoff.next()
 
     def _offers(self) -> None:
-        if offers := self._launcher.open():
-            try:
-                if not self._call("offers", offers):
-                    offers.decline("the framework's handler failed")
-            finally:
-                with self._link.lock:
-                    if not self._link.end:
-                        self._launcher.submit()
+        offers = self._launcher.open()
+        try:
+            if offers and not self._call("offers", offers):
+                offers.decline("the framework's handler failed")
+        finally:
+            self._launcher.submit()
 
     def _update(self, update: Update) -> None:
         updates, _ = self._held.setdefault(update.run, (deque(), Backoff(MAX_RETRY_DELAY)))

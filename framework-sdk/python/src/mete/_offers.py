@@ -6,7 +6,7 @@ import functools
 import itertools
 import logging
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 
 from mete._calls import Calls
@@ -132,8 +132,10 @@ class Launcher:
     def open(self) -> Offers:
         with self._link.lock:
             self._received, self._planned = self._inbox.take_offers(), []
+            uncovered = self._view.uncovered()
         groups = ((offer, group) for offer in self._received for group in offer.slot_groups)
-        self._offers = Offers([Slot(self, offer, it.resources) for offer, it in groups for _ in range(it.count)])
+        slots = [Slot(self, offer, it.resources) for offer, it in groups for _ in range(it.count)]
+        self._offers = Offers(_limit(slots, uncovered))
         return self._offers
 
     def new_id(self, name: str) -> str:
@@ -151,6 +153,8 @@ class Launcher:
 
     def submit(self) -> None:
         with self._link.lock:
+            if self._link.end or not self._received:
+                return
             refuse, reason = self._filter(), self._offers._reason
             groups: defaultdict[int, list[Planned]] = defaultdict(list)
             for planned in self._planned:
@@ -223,6 +227,22 @@ class Launcher:
             self._view.amend(run.replaces, replaceable=False)
         if self._view.refused(run):
             self._inbox.push("refused", run, refusal)
+
+
+def _limit(slots: list[Slot], limits: dict[str, int]) -> list[Slot]:
+    """Drops the slots beyond each claim's limit, and a bundle only as a whole.
+
+    While an accept is delayed, its offer can expire, and the master offers the same demand again.
+    """
+    counts: Counter[str] = Counter()
+    kept, broken = [], set()
+    for slot in slots:
+        counts[slot.claim] += 1
+        if counts[slot.claim] <= limits.get(slot.claim, len(slots)):
+            kept.append(slot)
+        elif slot._offer.HasField("bundle"):
+            broken.add(_group(slot._offer))
+    return [slot for slot in kept if _group(slot._offer) not in broken]
 
 
 def _group(offer: pb.Offer) -> int:

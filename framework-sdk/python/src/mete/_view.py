@@ -51,6 +51,10 @@ class View:
         known = self.claims.get(claim, types_pb2.ClaimStatus())
         return ClaimStatus(known.claim.count, known.launched + self._launching[claim])
 
+    def uncovered(self) -> dict[str, int]:
+        """For each claim with launches in flight, the tasks that it wants beyond them."""
+        return {claim: self.status(claim).remaining for claim in self._launching}
+
     def is_used(self, run: Run) -> bool:
         return run in self.entries or str(run) in self._ended
 
