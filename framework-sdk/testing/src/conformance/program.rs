@@ -157,6 +157,8 @@ impl Subject for Launcher<'_> {
             .env("METE_MASTER", self.master.to_string())
             .env("METE_TEST_WITNESS", self.witness.to_string())
             .env("TMPDIR", self.directory.join("tmp"))
+            // Buffered output would be lost when the process is killed.
+            .env("PYTHONUNBUFFERED", "1")
             // Hide the user's real clusters.
             .env("METE_CONFIG", self.directory.join("config.toml"))
             .env("METE_SOCKET_DIR", self.directory.join("sockets"))

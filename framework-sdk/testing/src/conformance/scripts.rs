@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mete_sdk::Code;
 
-use super::{CPUS, Failures, NODES, Trial};
+use super::{CONVERGE_TIMEOUT, CPUS, Failures, NODES, Trial};
 use crate::faults::{Method, Resumes};
 
 /// Calls that launch: on offers, and without.
@@ -227,6 +227,8 @@ impl Script {
                 trial.broker.stop_leader().await;
                 trial.broker.advance(Duration::from_secs(60)).await;
                 trial.broker.start_leader().await;
+                // The agents back off for up to a minute, which is not the framework's delay.
+                trial.broker.until_nodes_connect(CONVERGE_TIMEOUT).await?;
             }
             Self::StreamDropsEarly => {
                 before_offers(trial).await?;

@@ -62,7 +62,7 @@ class Cluster:
         roles: Roles to create besides `dev` and `batch`.
         secure: Whether to use TLS and permissions. Clients act as the admin `tester`. Tasks run
             as the calling user, or as `nobody` if that is root.
-        settings: Settings of the masters, such as `{"liveness.silence": "5s"}`.
+        settings: Settings of the masters, such as `{"liveness.silence": "6s"}`.
         binary: The `mete` binary.
 
     Attributes:
@@ -152,9 +152,7 @@ class Cluster:
         env["PATH"] = os.pathsep.join([str(self._root / "bin"), *os.get_exec_path()])
         return env | self.variables
 
-    def run(
-        self, *args: Argument, check: bool = True, timeout: float = TIMEOUT
-    ) -> subprocess.CompletedProcess[str]:
+    def run(self, *args: Argument, check: bool = True, timeout: float = TIMEOUT) -> subprocess.CompletedProcess[str]:
         """Run `mete` in `directory` and capture its output. Raises `CommandError` if `check`."""
         result = subprocess.run(
             [self.binary, *args],
@@ -174,9 +172,7 @@ class Cluster:
         """Run `mete -o json` and return the items that it prints."""
         return list(json.loads(self.run("-o", "json", *args).stdout)["items"])
 
-    def spawn(
-        self, *command: Argument, env: Mapping[str, str] | None = None, **options: Any
-    ) -> subprocess.Popen[str]:
+    def spawn(self, *command: Argument, env: Mapping[str, str] | None = None, **options: Any) -> subprocess.Popen[str]:
         """Start a client of this cluster, such as a framework. `close` kills it.
 
         `env` adds variables, and `options` are passed to `subprocess.Popen`.
@@ -359,7 +355,7 @@ class Cluster:
         path = self._root / f"{name}.log"
         with path.open("ab") as log:
             offset = log.tell()
-            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
             self._daemons[name] = self.spawn(*command, cwd=self.directory, **(streams | options))
         self._wait(f"{name} to start", lambda: ready.encode() in path.read_bytes()[offset:])
 

@@ -50,7 +50,7 @@ def conformance(
         args.append(f"--jobs={jobs}")
     if step_timeout is not None:
         args.append(f"--step-timeout={round(step_timeout * 1000)}ms")
-    args += ["--", *map(os.fspath, command)]
+    args += ["--", *(os.fspath(word) for word in command)]
     with subprocess.Popen(args, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as child:
         try:
             stdout, stderr = child.communicate()
