@@ -52,7 +52,7 @@ async fn an_invalid_launch_ends_the_runner() {
     let broker = one_node().await;
     for (spec, fault) in [
         (TaskSpec::command("say hello", ["true"]), "say hello"),
-        (TaskSpec::command("work", [""; 0]), "command"),
+        (TaskSpec::command("work", [""]), "command"),
     ] {
         let mut run = broker.run(each(move |offers, slot| drop(offers.launch(slot, spec.clone()))));
         let error = run.ended(MINUTE).await.expect_err("an invalid launch");
@@ -63,7 +63,7 @@ async fn an_invalid_launch_ends_the_runner() {
 #[tokio::test(start_paused = true)]
 async fn slots_that_try_launch_left_unused_are_offered_again() {
     let broker = one_node().await;
-    let mut invalid = vec![TaskSpec::command("a b", ["true"]), TaskSpec::command("a", [""; 0])];
+    let mut invalid = vec![TaskSpec::command("a b", ["true"]), TaskSpec::command("a", [""])];
     let run = broker.run(each(move |offers, slot| {
         drop(offers.try_launch(slot, invalid.pop().unwrap_or_else(valid)));
     }));
@@ -96,7 +96,7 @@ async fn a_pool_learns_why_its_tasks_wait() {
     let pool = TaskPool::new();
     let handle = pool.handle();
     let set = |cpus, spec| handle.set("web", Wanted::new(1, Claim::cpus(cpus), spec));
-    assert!(set(1, TaskSpec::command("web", [""; 0])).is_err());
+    assert!(set(1, TaskSpec::command("web", [""])).is_err());
     set(999, valid()).expect("a valid task");
     let _run = broker.run(pool);
     broker.until("a reason", || handle.waiting("web").is_some()).await;
