@@ -12,7 +12,7 @@ use clap::builder::PossibleValuesParser;
 use crate::checks::{clippy_config, dependencies, edges, links, protobuf, scripts, semver};
 use crate::process::{self, cargo};
 use crate::tally::Tally;
-use crate::{conformance, nextest, setup, vm};
+use crate::{conformance, nextest, python, setup, vm};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -42,6 +42,7 @@ const GATE: &[Step] = &[
     ("api", protobuf::run),
     ("clippy", clippy),
     ("tests", nextest::run_gate),
+    ("python", python::run_gate),
     ("doctests", || {
         check(&mut cargo("test --locked --workspace --doc"))
     }),
@@ -50,6 +51,7 @@ const GATE: &[Step] = &[
 const LONG: &[Step] = &[
     ("setup-long", || setup::run(true)),
     ("long-tests", nextest::run_long),
+    ("python-long", python::run_long),
     ("fresh-seeds", nextest::run_gate_with_fresh_seed),
     ("oracle", nextest::run_oracle),
     ("conformance", conformance::run_subset),

@@ -1,7 +1,13 @@
-//! Reads JUnit reports, which both nextest and Ginkgo write.
+//! Reads JUnit reports, which nextest, pytest and Ginkgo write.
+
+use std::path::Path;
+use std::process::Command;
 
 use anyhow::Result;
 use roxmltree::{Document, Node};
+
+use crate::process;
+use crate::tally::Tally;
 
 /// A test case that ran.
 #[derive(Debug, PartialEq, Eq)]
@@ -25,6 +31,38 @@ pub(crate) fn parse(report: &str) -> Result<Vec<Case>> {
         stderr: text(node, "system-err").unwrap_or_default().to_owned(),
     };
     Ok(ran.map(case).collect())
+}
+
+/// The name of each skipped case, with the reason.
+pub(crate) fn skipped(report: &str) -> Result<Vec<String>> {
+    let document = Document::parse(report)?;
+    let nodes = document.descendants();
+    let skips = nodes.filter(|node| node.has_tag_name("skipped"));
+    let describe = |skip: Node<'_, '_>| {
+        let [suite, name, reason] = ["classname", "name", "message"].map(|key| {
+            let value = skip.ancestors().find_map(|node| node.attribute(key));
+            value.unwrap_or_default()
+        });
+        format!("{suite} {name}: {reason}")
+    };
+    Ok(skips.map(describe).collect())
+}
+
+/// Runs a test runner and counts its report. It is an error if the runner fails but no test did.
+pub(crate) fn run(
+    runner: &mut Command,
+    report: &Path,
+    tally: fn(&str) -> Result<Tally>,
+) -> Result<Tally> {
+    if report.exists() {
+        std::fs::remove_file(report)?;
+    }
+    let result = process::run(runner);
+    let tally = process::read(report).and_then(|report| tally(&report));
+    match (result, tally) {
+        (Err(_), Ok(tally)) if !tally.failed.is_empty() => Ok(tally),
+        (result, tally) => result.and(tally),
+    }
 }
 
 /// The text of the child element `tag`, if there is such an element.

@@ -13,6 +13,7 @@ mod junit;
 mod nextest;
 mod package;
 mod process;
+mod python;
 mod setup;
 mod tally;
 mod vm;
@@ -37,6 +38,12 @@ enum Cli {
         #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
         args: Vec<String>,
     },
+    /// Run the Python package's tests, from the gate or the long suite
+    Pytest {
+        /// Arguments for pytest, such as `-k dask`
+        #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
+        args: Vec<String>,
+    },
     /// Install what the gate needs
     Setup {
         /// Also install what the long suite needs
@@ -55,6 +62,7 @@ fn main() -> Result<ExitCode> {
     let tally = match Cli::parse() {
         Cli::Ci(args) => ci::run(&args),
         Cli::Test { args } => nextest::run_selected(&args)?,
+        Cli::Pytest { args } => python::run_selected(&args)?,
         Cli::Setup { long } => setup::run(long)?,
         Cli::Conformance(args) => conformance::run(&args)?,
         Cli::Image(args) => {

@@ -76,23 +76,15 @@ pub(crate) fn run_selected(args: &[String]) -> Result<Tally> {
 
 fn run(mut nextest: Command, profile: &str) -> Result<Tally> {
     let report = root().join(format!("target/nextest/{profile}/junit.xml"));
-    if report.exists() {
-        std::fs::remove_file(&report)?;
-    }
     // Two slots per core: a test that computes takes both, and one that mostly waits takes one.
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
         let slots = std::thread::available_parallelism()?.get() * 2;
         nextest.env("NEXTEST_TEST_THREADS", slots.to_string());
     }
-    let result = process::run(nextest.env("NEXTEST_PROFILE", profile));
-    let tally = process::read(&report).and_then(|report| tally(&report));
-    match (result, tally) {
-        (Err(_), Ok(tally)) if !tally.failed.is_empty() => Ok(tally),
-        (result, tally) => result.and(tally),
-    }
+    junit::run(nextest.env("NEXTEST_PROFILE", profile), &report, tally)
 }
 
-fn tally(report: &str) -> Result<Tally> {
+pub(crate) fn tally(report: &str) -> Result<Tally> {
     let mut tally = Tally::default();
     for case in junit::parse(report)? {
         let name = format!("{} {}", case.suite, case.name);
@@ -114,10 +106,21 @@ pub(crate) fn parse_skip(line: &str) -> Option<(&str, &str)> {
 
 /// Builds the tests and returns the path of one test binary, such as `mete::e2e`.
 pub(crate) fn test_binary(id: &str) -> Result<PathBuf> {
+    find_binary(&mut nextest("list")?, id)
+}
+
+fn find_binary(list: &mut Command, id: &str) -> Result<PathBuf> {
     let args = ["--list-type=binaries-only", "--message-format=json"];
-    let list: Value = serde_json::from_str(&process::output(nextest("list")?.args(args))?)?;
+    let list: Value = serde_json::from_str(&process::output(list.args(args))?)?;
     let path = list["rust-binaries"][id]["binary-path"].as_str();
     Ok(path.with_context(|| format!("no test binary {id}"))?.into())
+}
+
+/// Builds `mete` as the end-to-end tests do, because `cargo build` would select other features.
+pub(crate) fn mete_binary() -> Result<PathBuf> {
+    let tests = find_binary(nextest("list")?.arg("--test=e2e"), "mete::e2e")?;
+    let deps = tests.parent().context("the tests are in no directory")?;
+    Ok(deps.with_file_name("mete"))
 }
 
 #[cfg(test)]

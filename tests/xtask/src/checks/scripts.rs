@@ -1,10 +1,12 @@
 //! Lints scripts: ruff for Python, mypy for Python that is not a test, shellcheck for shell.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::Result;
 
 use crate::process::{self, command, is_installed, root, source_files};
+use crate::python;
 use crate::setup::Tool;
 use crate::tally::Tally;
 
@@ -32,6 +34,7 @@ const EXEMPT: &[&str] = &[
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Scripts {
     python: Vec<PathBuf>,
+    /// Without tests, and without the package, which mypy checks as a whole.
     python_source: Vec<PathBuf>,
     shell: Vec<PathBuf>,
 }
@@ -48,7 +51,8 @@ impl Scripts {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if name.ends_with(".py") || runs(&["python", "python3"]) {
             self.python.push(path.to_owned());
-            if !name.starts_with("test_") && !path.iter().any(|part| part == "tests") {
+            let is_test = name.starts_with("test_") || path.iter().any(|part| part == "tests");
+            if !is_test && !path.starts_with(Path::new(python::PACKAGE).join("src")) {
                 self.python_source.push(path.to_owned());
             }
         } else if name.ends_with(".sh") || runs(&["sh", "bash"]) {
@@ -63,23 +67,26 @@ pub(crate) fn run() -> Result<Tally> {
         scripts.add(&file, &std::fs::read(root().join(&file))?);
     }
     let mut tally = Tally::default();
-    let mut lint = |linter: PathBuf, args: &str, files: &[PathBuf]| {
-        let error = process::run(command(linter).args(args.split(' ')).args(files)).err();
+    let mut lint = |linter: &mut Command| {
+        let error = process::run(linter).err();
         let failure = error.map(|error| format!("{error:#}"));
         tally.add(Tally::from_failures(failure.into_iter().collect()));
     };
     let has_shellcheck = is_installed("shellcheck");
     if has_shellcheck && !scripts.shell.is_empty() {
-        lint("shellcheck".into(), "--", &scripts.shell);
+        lint(command("shellcheck").arg("--").args(&scripts.shell));
     }
     if !is_installed(Tool::Python.installer()) {
         tally.add(Tally::skipped("ruff and mypy need Python"));
     } else if !scripts.python.is_empty() {
-        let bin = Tool::Python.install()?.join("bin");
-        lint(bin.join("ruff"), "check --no-cache", &scripts.python);
+        let mut ruff = command(Tool::Python.install()?.join("bin/ruff"));
+        lint(ruff.args(["check", "--no-cache"]).args(&scripts.python));
+        python::install_package()?;
+        let mypy = || python::module("mypy --strict --cache-dir=../../target/mypy");
+        lint(mypy().args(["--package", "mete"]));
         // One at a time: mypy refuses two modules of the same name.
-        for file in scripts.python_source.chunks(1) {
-            lint(bin.join("mypy"), "--strict --cache-dir=target/mypy", file);
+        for file in &scripts.python_source {
+            lint(mypy().arg(root().join(file)));
         }
     }
     if !has_shellcheck {

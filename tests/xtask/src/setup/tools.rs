@@ -16,8 +16,7 @@ const SEMVER_CHECKS: &str = "0.51.0";
 const BUF: &str = "@bufbuild/buf@1.75.0";
 const OLDEST_KUBERNETES: &str =
     "kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3";
-const PYTHON_LINTERS: &str = "ruff==0.17.8 mypy==2.5.0";
-const PYTHON_EXAMPLE: &str = "framework-sdk/examples/python/requirements.txt";
+const PYTHON_REQUIREMENTS: &str = "tests/xtask/requirements.txt";
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Tool {
@@ -25,7 +24,7 @@ pub(crate) enum Tool {
     Deny,
     SemverChecks,
     Buf,
-    /// A virtual environment with the linters and the Python example's requirements.
+    /// A virtual environment with the linters and what the Python package and its tests need.
     Python,
     /// The programs of the Go module `tests/NAME`, which its file `build` lists.
     Go(&'static str),
@@ -43,6 +42,7 @@ impl Tool {
         Self::Deny,
         Self::Buf,
         Self::Python,
+        Self::Conda("grpcurl", "grpcurl=1.9.3"),
         Self::Go("containerd"),
         Self::Go("kubernetes"),
     ];
@@ -110,7 +110,7 @@ impl Tool {
             Self::Deny => DENY.to_owned(),
             Self::SemverChecks => SEMVER_CHECKS.to_owned(),
             Self::Buf => BUF.to_owned(),
-            Self::Python => read(&root().join(PYTHON_EXAMPLE))? + PYTHON_LINTERS,
+            Self::Python => read(&root().join(PYTHON_REQUIREMENTS))?,
             Self::Conda(_, packages) => packages.to_owned(),
             Self::LastRelease => LAST_RELEASE.to_owned(),
             Self::Go(module) => {
@@ -165,8 +165,7 @@ fn pip_install(to: &Path) -> Result<()> {
     run(command("python3").args(["-m", "venv"]).arg(to))?;
     run(command(to.join("bin/pip"))
         .args(["install", "--quiet", "--disable-pip-version-check"])
-        .args(["--requirement", PYTHON_EXAMPLE])
-        .args(PYTHON_LINTERS.split(' ')))
+        .args(["--requirement", PYTHON_REQUIREMENTS]))
 }
 
 /// Each line of `build` is a flag or a package; `PACKAGE.test` builds that package's test binary.

@@ -1,0 +1,99 @@
+//! Installs this checkout's Python package and runs its tests with pytest.
+//!
+//! All checkouts share the cached environment of [`Tool::Python`], so the package goes into a second
+//! one, `target/python`, which sees the cached packages through a `.pth` file. Unlike `PYTHONPATH`,
+//! that also works in tasks, which inherit no variables.
+
+use std::path::Path;
+use std::process::Command;
+use std::{env, fs};
+
+use anyhow::Result;
+
+use crate::process::{self, command, is_installed, root};
+use crate::setup::Tool;
+use crate::tally::Tally;
+use crate::{junit, nextest};
+
+pub(crate) const PACKAGE: &str = "framework-sdk/python";
+const ENVIRONMENT: &str = "target/python";
+
+/// Recreates `target/python` with an editable install, which generates the stubs again.
+pub(crate) fn install_package() -> Result<()> {
+    let (tools, own) = (Tool::Python.install()?, root().join(ENVIRONMENT));
+    let venv = ["-m", "venv", "--clear", "--without-pip"];
+    process::run(command(tools.join("bin/python")).args(venv).arg(&own))?;
+    let link = Path::new(&site_packages(&own)?).join("tools.pth");
+    fs::write(link, site_packages(&tools)?)?;
+    // Without an index, this also checks that the pins cover the package's requirements.
+    process::run(&mut module(
+        "pip install --quiet --no-index --no-build-isolation --editable .[dask]",
+    ))
+}
+
+fn site_packages(environment: &Path) -> Result<String> {
+    let script = "import sysconfig; print(sysconfig.get_path('purelib'), end='')";
+    process::output(command(environment.join("bin/python")).args(["-c", script]))
+}
+
+/// `python -m` in the package's directory, with arguments that are split at spaces.
+pub(crate) fn module(args: &str) -> Command {
+    let mut python = command(root().join(ENVIRONMENT).join("bin/python"));
+    python.arg("-m").args(args.split(' '));
+    python.current_dir(root().join(PACKAGE));
+    python.env_remove("PYTHONPATH");
+    python
+}
+
+pub(crate) fn run_gate() -> Result<Tally> {
+    run(module("pytest --timeout=300").args(["-m", "not long"]))
+}
+
+pub(crate) fn run_long() -> Result<Tally> {
+    let earlier = Tool::LastRelease.install()?.join("bin/mete");
+    run(module("pytest --timeout=1200 -m long").env("METE_EARLIER", earlier))
+}
+
+/// `cargo xtask pytest`.
+pub(crate) fn run_selected(args: &[String]) -> Result<Tally> {
+    run(module("pytest --timeout=1200").args(args))
+}
+
+fn run(pytest: &mut Command) -> Result<Tally> {
+    if !is_installed(Tool::Python.installer()) {
+        return Ok(Tally::skipped("the Python package's tests need Python"));
+    }
+    install_package()?;
+    let path = env::var_os("PATH").unwrap_or_default();
+    let tools = [ENVIRONMENT, "target/tools/grpcurl"].map(|it| root().join(it).join("bin"));
+    let path = tools.into_iter().chain(env::split_paths(&path));
+    pytest.env("PATH", env::join_paths(path)?);
+    pytest.env("METE_BINARY", nextest::mete_binary()?);
+    let report = root().join(ENVIRONMENT).join("junit.xml");
+    pytest.args(["--strict-markers", "--durations=10", "--junit-xml"]);
+    junit::run(pytest.arg(&report), &report, tally)
+}
+
+fn tally(report: &str) -> Result<Tally> {
+    let mut tally = nextest::tally(report)?;
+    tally.skipped.extend(junit::skipped(report)?);
+    Ok(tally)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_skips_and_fixture_errors() {
+        let report = r#"<testsuite><testcase classname="m" name="ok"/>
+<testcase classname="m" name="tool"><skipped message="needs grpcurl">m.py:3</skipped></testcase>
+<testcase classname="m" name="setup"><error message="failed on setup"/></testcase></testsuite>"#;
+        let expected = Tally {
+            passed: 1,
+            failed: vec!["m setup".to_owned()],
+            skipped: vec!["m tool: needs grpcurl".to_owned()],
+        };
+        assert_eq!(tally(report).expect("valid XML"), expected);
+    }
+}
