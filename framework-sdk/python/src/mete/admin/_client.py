@@ -1,0 +1,351 @@
+"""The admin client. Results are the API's protobuf messages."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar, overload
+
+from google.protobuf.message import Message
+
+from mete._connection import Connection, Stream
+from mete._errors import MeteError, error, from_verdict, invalid
+from mete._units import Duration, enum_value, milli, milliseconds, optional_ms, strings
+from mete.admin._quota import Amounts, add_amounts
+from mete.admin._resume import Subscription, deadline_after
+from mete.admin._streams import Change, EventReader, Informer, key_of, pages, rows_of
+from mete.admin._warnings import warn
+from mete.admin.v1 import accounting_pb2
+from mete.admin.v1 import admin_pb2 as pb
+from mete.events.v1 import events_pb2
+from mete.explain.v1 import explain_pb2
+from mete.types.v1 import types_pb2
+
+if TYPE_CHECKING:
+    from typing_extensions import Self, Unpack
+
+Response = TypeVar("Response", bound=Message)
+
+READS = ("Get", "List", "Explain", "Preview", "Check", "Plan", "WhoAmI")
+"""Prefixes of the requests that change nothing."""
+
+WATCHED = ("node", "framework", "role", "claim", "task", "ticket")
+
+
+class Filter(TypedDict, total=False):
+    name: str
+    prefix: str
+    state: str | Iterable[str]
+    role: str
+    framework: str
+    node: str
+    labels: Mapping[str, str]
+
+
+class WatchOptions(Filter, total=False):
+    existing: bool
+    timeout: Duration | None
+
+
+def filters(
+    *,
+    name: str | None = None,
+    prefix: str = "",
+    state: str | Iterable[str] = (),
+    role: str = "",
+    framework: str = "",
+    node: str = "",
+    labels: Mapping[str, str] | None = None,
+) -> pb.Filter:
+    if name == "" or (name and prefix):
+        raise invalid("name", "must not be empty or combined with prefix")
+    states = [it.lower() for it in strings(state)]
+    return pb.Filter(
+        name=name or prefix, exact=bool(name), states=states, role=role, framework=framework, node=node, labels=labels
+    )
+
+
+def past_ms(value: datetime | Duration | None, field: str) -> int | None:
+    if isinstance(value, datetime):
+        return int(value.timestamp() * 1000)
+    return None if value is None else max(0, int(time.time() * 1000) - milliseconds(value, field))
+
+
+class Admin:
+    """A thread-safe client that finds the masters and credentials as the `mete` command does.
+
+    Each call follows the leader and is retried for `timeout`. Lists take the filters `name`,
+    `prefix`, `state`, `role`, `framework`, `node` and `labels`.
+    """
+
+    def __init__(
+        self,
+        masters: str | Sequence[str] | None = None,
+        *,
+        context: str | None = None,
+        credentials: str | os.PathLike[str] | None = None,
+        timeout: Duration = 30,
+    ) -> None:
+        seconds = milliseconds(timeout, "timeout") / 1000
+        self._connection = Connection(masters, context=context, credentials=credentials, timeout=seconds)
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def call(self, request: Message, response: type[Response]) -> Response:
+        """Makes any unary call of the masters. The type of the request selects the RPC."""
+        change = not request.DESCRIPTOR.name.startswith(READS)
+        answer = self._connection.call(request, response, change=change)
+        # The warnings of a status describe the cluster, not the call.
+        if not isinstance(request, pb.GetStatusRequest):
+            warn(getattr(answer, "warnings", ()))
+        return answer
+
+    def stream(self, request: Message, response: type[Response]) -> Stream[Response]:
+        """Opens any server stream at the leader. It raises `UnavailableError` if it breaks."""
+        return self._connection.stream(request, response)
+
+    def status(self) -> pb.GetStatusResponse:
+        return self.call(pb.GetStatusRequest(), pb.GetStatusResponse)
+
+    def _rows(self, kind: str, where: Filter) -> Iterator[Any]:
+        wanted = filters(**where)
+        for page in pages(self._connection, kind, wanted):
+            yield from rows_of(page.objects, wanted)
+
+    def _get(self, kind: str, name: str, *, strict: bool = False) -> pb.Object:
+        return self.call(pb.GetRequest(kind=kind, name=name, strict=strict), pb.GetResponse).object
+
+    def nodes(self, **where: Unpack[Filter]) -> list[pb.Node]:
+        return list(self._rows("KIND_NODE", where))
+
+    def frameworks(self, **where: Unpack[Filter]) -> list[pb.Framework]:
+        return list(self._rows("KIND_FRAMEWORK", where))
+
+    def roles(self, **where: Unpack[Filter]) -> list[pb.Role]:
+        return list(self._rows("KIND_ROLE", where))
+
+    def claims(self, **where: Unpack[Filter]) -> list[pb.ClaimRow]:
+        return list(self._rows("KIND_CLAIM", where))
+
+    def tasks(self, **where: Unpack[Filter]) -> list[pb.Task]:
+        return list(self._rows("KIND_TASK", where))
+
+    def offers(self, **where: Unpack[Filter]) -> list[pb.OfferRow]:
+        return list(self._rows("KIND_OFFER", where))
+
+    def tickets(self, **where: Unpack[Filter]) -> list[pb.Ticket]:
+        return list(self._rows("KIND_TICKET", where))
+
+    def node(self, name: str) -> pb.Node:
+        return self._get("KIND_NODE", name).node
+
+    def framework(self, name: str) -> pb.Framework:
+        return self._get("KIND_FRAMEWORK", name).framework
+
+    def role(self, name: str) -> pb.Role:
+        return self._get("KIND_ROLE", name).role
+
+    def claim(self, name: str) -> pb.ClaimRow:
+        return self._get("KIND_CLAIM", name).claim
+
+    def task(self, name: str) -> pb.Task:
+        return self._get("KIND_TASK", name).task
+
+    def ticket(self, name: str) -> pb.Ticket:
+        return self._get("KIND_TICKET", name).ticket
+
+    @overload
+    def watch(self, kind: Literal["node"], **options: Unpack[WatchOptions]) -> Subscription[Change[pb.Node]]: ...
+    @overload
+    def watch(
+        self, kind: Literal["framework"], **options: Unpack[WatchOptions]
+    ) -> Subscription[Change[pb.Framework]]: ...
+    @overload
+    def watch(self, kind: Literal["role"], **options: Unpack[WatchOptions]) -> Subscription[Change[pb.Role]]: ...
+    @overload
+    def watch(self, kind: Literal["claim"], **options: Unpack[WatchOptions]) -> Subscription[Change[pb.ClaimRow]]: ...
+    @overload
+    def watch(self, kind: Literal["task"], **options: Unpack[WatchOptions]) -> Subscription[Change[pb.Task]]: ...
+    @overload
+    def watch(self, kind: Literal["ticket"], **options: Unpack[WatchOptions]) -> Subscription[Change[pb.Ticket]]: ...
+    def watch(
+        self, kind: str, *, existing: bool = True, timeout: Duration | None = None, **where: Any
+    ) -> Subscription[Change[Any]]:
+        """Yields the matching objects, unless `existing` is false, and then their changes.
+
+        Changes in quick succession are merged. The latest value always arrives.
+        """
+        if kind not in WATCHED:
+            raise invalid("kind", f"cannot watch {kind!r}; use one of {', '.join(WATCHED)}")
+        deadline = deadline_after(timeout)
+        informer = Informer(self._connection, f"KIND_{kind.upper()}", filters(**where), existing)
+        return Subscription(informer.open, informer.read, deadline, f"the {kind} watch timed out")
+
+    def events(
+        self,
+        *,
+        since: Duration | None = None,
+        after_revision: int | None = None,
+        follow: bool = True,
+        timeout: Duration | None = None,
+    ) -> Subscription[events_pb2.Event]:
+        """Yields each event once and in order, from now by default. A gap raises `COMPACTED`."""
+        deadline = deadline_after(timeout)
+        if since is not None and after_revision is not None:
+            raise invalid("since", "cannot be combined with after_revision")
+        if since is None and after_revision is None and not follow:
+            raise invalid("follow", "must be true unless since or after_revision is given")
+        now = self.status().revision
+        request = events_pb2.WatchRequest(
+            from_revision=now if after_revision is None else after_revision, follow=follow
+        )
+        if since is not None:
+            # An age would name another starting point on each reconnection.
+            recent = events_pb2.WatchRequest(since_ms_ago=milliseconds(since, "since"))
+            probe = EventReader(self._connection, recent)
+            with Subscription(probe.open, probe.read, deadline, "the event stream timed out") as events:
+                if first := next(events, None):
+                    request.from_revision = first.revision - 1
+        reader = EventReader(self._connection, request)
+        return Subscription(reader.open, reader.read, deadline, "the event stream timed out")
+
+    def explain(
+        self, subject: Literal["job", "task", "framework", "role", "node", "claim"], name: str, *, nodes: bool = False
+    ) -> explain_pb2.ExplainResponse:
+        """Explains an object's state, as `mete why` does. The main reason comes first."""
+        kind = enum_value(explain_pb2.Subject, subject, "subject")
+        return self.call(explain_pb2.ExplainRequest(subject=kind, name=name, nodes=nodes), explain_pb2.ExplainResponse)
+
+    def usage(
+        self,
+        *,
+        since: datetime | Duration | None = None,
+        until: datetime | Duration | None = None,
+        user: str | None = None,
+        role: str = "",
+        by_user: bool = True,
+        by_role: bool = True,
+    ) -> accounting_pb2.GetUsageResponse:
+        """Sums CPU, memory and GPU hours. A duration counts back from now."""
+        request = accounting_pb2.GetUsageRequest(
+            since_ms=past_ms(since, "since"),
+            until_ms=past_ms(until, "until"),
+            user=user,
+            role=role,
+            by_user=by_user,
+            by_role=by_role,
+        )
+        return self.call(request, accounting_pb2.GetUsageResponse)
+
+    def quota(self, role: str) -> types_pb2.RoleQuota:
+        """A role's settings. `role(name).numbers` has its usage."""
+        return self.role(role).quota
+
+    def set_quota(
+        self,
+        role: str,
+        *,
+        guarantee: Amounts | None = None,
+        reserve: Amounts | None = None,
+        limit: Amounts | None = None,
+        weight: float | None = None,
+        tier: int | None = None,
+        grace: Duration | None = None,
+        reclaim: Literal["never", "guarantee", "fair"] | None = None,
+        max_band: str | None = None,
+        dry_run: bool = False,
+    ) -> pb.ChangeRolesResponse:
+        """Creates a role or changes the given settings: `limit={"cpu": 8, "memory": "50%", "gpu": None}`."""
+        quota = types_pb2.RoleQuota(
+            weight_milli=None if weight is None else milli(weight, "weight"),
+            tier=tier,
+            grace_ms=optional_ms(grace, "grace"),
+            reclaim=enum_value(types_pb2.ReclaimPolicy, reclaim, "reclaim"),
+            max_band=enum_value(types_pb2.Band, max_band, "max_band"),
+        )
+        for setting, amounts in (("guarantee", guarantee), ("reserve", reserve), ("limit", limit)):
+            add_amounts(quota, setting, amounts)
+        request = pb.ChangeRolesRequest(roles=[types_pb2.RoleChange(path=role, quota=quota)], dry_run=dry_run)
+        return self.call(request, pb.ChangeRolesResponse)
+
+    def remove_role(self, role: str, *, dry_run: bool = False) -> None:
+        self.call(pb.RemoveRoleRequest(path=role, dry_run=dry_run), pb.RemoveRoleResponse)
+
+    def drain(
+        self, node: str, *, deadline: Duration = "10m", grace: Duration = "10s", dry_run: bool = False
+    ) -> pb.DrainNodeResponse:
+        """Stops placing tasks on a node, and evicts those left `deadline` after the drain's start."""
+        within, grace_ms = milliseconds(deadline, "deadline"), max(1, milliseconds(grace, "grace"))
+        request = pb.DrainNodeRequest(node=node, within_ms=within, kill_grace_ms=grace_ms, dry_run=dry_run)
+        answer = self.call(request, pb.DrainNodeResponse)
+        if answer.evicts_at_once and within:
+            warn([f"the deadline of the drain of {node} has already passed, so its tasks are evicted at once"])
+        return answer
+
+    def wait_drained(self, node: str, timeout: Duration | None = None) -> None:
+        """Waits for a drain to finish. Fails if it is cancelled or the node is lost."""
+        deadline = deadline_after(timeout)
+        while (row := self.node(node)).state != "drained":
+            if row.state in ("gone", "unreachable"):
+                raise error("NODE_UNREACHABLE", f"node {node} is {row.state}")
+            if not row.HasField("drain_deadline_ms"):
+                raise error("CONFLICT", f"node {node} is not being drained")
+            if row.tasks == row.tasks_staying:
+                return
+            if time.monotonic() >= deadline:
+                raise TimeoutError(f"node {node} still has {row.tasks} tasks")
+            time.sleep(0.2)
+
+    def cancel_drain(self, node: str) -> None:
+        self.call(pb.DrainNodeRequest(node=node, cancel=True), pb.DrainNodeResponse)
+
+    def deactivate(self, node: str, reason: str = "") -> None:
+        """Stops placing tasks on a node. Running tasks continue."""
+        self.call(pb.DeactivateNodeRequest(node=node, reason=reason), pb.DeactivateNodeResponse)
+
+    def reactivate(self, node: str) -> None:
+        self.call(pb.ReactivateNodeRequest(node=node), pb.ReactivateNodeResponse)
+
+    def remove_node(self, node: str, *, dry_run: bool = False) -> pb.RemoveNodeResponse:
+        """Declares a node gone for good. Its tasks are lost."""
+        # By id, so that a retry cannot remove a successor of the same name.
+        agent = self._get("KIND_NODE", node, strict=True).node.agent_id
+        return self.call(pb.RemoveNodeRequest(node=agent, dry_run=dry_run), pb.RemoveNodeResponse)
+
+    def suppress(self, framework: str, *roles: str) -> None:
+        """Stops a framework's offers in these roles, by default in all, until `revive`."""
+        request = pb.SetFrameworkRequest(framework=framework, suppress=roles or self.framework(framework).roles)
+        if not self.call(request, pb.SetFrameworkResponse).persists:
+            warn([f"a master runs an older release, so a restart of {framework} lifts the suppression"])
+
+    def revive(self, framework: str, *roles: str) -> None:
+        request = pb.SetFrameworkRequest(framework=framework, revive=roles or self.framework(framework).roles)
+        self.call(request, pb.SetFrameworkResponse)
+
+    def remove_framework(self, framework: str, *, dry_run: bool = False) -> pb.RemoveFrameworkResponse:
+        """Kills a framework's tasks and deletes its store."""
+        found = self._get("KIND_FRAMEWORK", framework, strict=True).framework.id
+        return self.call(pb.RemoveFrameworkRequest(framework=found, dry_run=dry_run), pb.RemoveFrameworkResponse)
+
+    def kill(self, *tasks: pb.Task | str, grace: Duration | None = None, reason: str = "") -> None:
+        """Kills tasks, ignoring those that have ended. A refusal is raised after all were tried."""
+        rows = [self._get("KIND_TASK", it, strict=True).task if isinstance(it, str) else it for it in tasks]
+        refused: dict[str, MeteError] = {}
+        for start in range(0, len(rows), 1000):
+            part = rows[start : start + 1000]
+            runs = [types_pb2.RunRef(framework_id=it.framework_id, run=it.run) for it in part]
+            request = pb.KillTasksRequest(runs=runs, grace_ms=optional_ms(grace, "grace"), reason=reason)
+            for row, verdict in zip(part, self.call(request, pb.KillTasksResponse).runs, strict=True):
+                if (refusal := from_verdict(verdict)) and refusal.code != "ALREADY_TERMINAL":
+                    refused[key_of(row)] = refusal
+        for key, first in refused.items():
+            raise error(first.code, f"cannot kill {len(refused)} of {len(rows)} tasks; {key}: {first.detail}")

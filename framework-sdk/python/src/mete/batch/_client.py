@@ -1,0 +1,106 @@
+"""The batch client."""
+
+from __future__ import annotations
+
+import os
+import re
+import uuid
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from google.protobuf.message import Message
+
+from mete._connection import Connection
+from mete._errors import MeteError, error, invalid
+from mete._units import Duration, enum_value, milliseconds, strings
+from mete.admin._warnings import warn
+from mete.batch._job import Job
+from mete.batch._service import Response, Service
+from mete.batch._spec import JobOptions, job_spec
+from mete.batch.v1 import batch_pb2 as pb
+from mete.explain.v1 import explain_pb2
+
+if TYPE_CHECKING:
+    from typing_extensions import Self, Unpack
+
+
+class Batch:
+    """A thread-safe client that finds the cluster and its batch framework as the `mete` command does.
+
+    Each call is retried for `timeout`. `framework` selects one of several batch frameworks.
+    """
+
+    def __init__(
+        self,
+        masters: str | Sequence[str] | None = None,
+        *,
+        context: str | None = None,
+        credentials: str | os.PathLike[str] | None = None,
+        framework: str | None = None,
+        timeout: Duration = 30,
+    ) -> None:
+        seconds = milliseconds(timeout, "timeout") / 1000
+        self._connection = Connection(masters, context=context, credentials=credentials, timeout=seconds)
+        self._service = Service(self._connection, framework)
+
+    def close(self) -> None:
+        """Closes the connections. Jobs continue."""
+        self._connection.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def call(self, request: Message, response: type[Response]) -> Response:
+        """Makes any unary call of the batch API. A call that is not idempotent is sent once."""
+        return self._service.call(request, response)
+
+    def submit(
+        self, command: Sequence[str | os.PathLike[str]] = (), *, key: str | None = None, **options: Unpack[JobOptions]
+    ) -> Job:
+        """Submits a job once, with the defaults of `mete submit`.
+
+        A `key` that was used before returns the earlier job, whatever the other arguments are.
+        """
+        spec = job_spec(command, options, secure=self._connection.secure)
+        if spec.gang or spec.band:
+            warn(self._check_quota(spec))
+        return self._submit(spec, key)
+
+    def _submit(self, spec: pb.JobSpec, key: str | None = None) -> Job:
+        request = pb.SubmitRequest(spec=spec, key=key or str(uuid.uuid4()))
+        return Job(self.call(request, pb.SubmitResponse).job, self._service)
+
+    def _check_quota(self, spec: pb.JobSpec) -> Sequence[str]:
+        """Validates a job and returns the leader's warnings about its role's quota."""
+        claim = self.call(pb.SubmitRequest(spec=spec, dry_run=True), pb.SubmitResponse).claim
+        if spec.band and claim.terms.band != spec.band:
+            raise error("UNSUPPORTED", "the batch framework is too old for band; upgrade it")
+        try:
+            return self._connection.call(
+                explain_pb2.CheckClaimRequest(claim=claim), explain_pb2.CheckClaimResponse
+            ).warnings
+        except MeteError as refusal:
+            if refusal.code != "UNSUPPORTED":
+                raise
+            return ()
+
+    def job(self, name: str | int) -> Job:
+        """Finds a job by its id, its number or a unique prefix."""
+        row = Job(str(name), self._service).status()
+        if "/" in str(name) or re.fullmatch(r"\d+_\d+", str(name)):
+            raise invalid("name", f"{name} is an element; use {row.job} and pass the index to its methods")
+        return Job(row.job, self._service)
+
+    def jobs(self, *, user: str = "", state: str | Iterable[str] = ()) -> list[pb.JobRow]:
+        """Lists jobs, newest first: by default those of all users, including ended ones."""
+        request = pb.ListRequest(user=user, states=[enum_value(pb.JobState, it, "state") for it in strings(state)])
+        rows: list[pb.JobRow] = []
+        while True:
+            page = self.call(request, pb.ListResponse)
+            rows += page.jobs
+            if not page.next_page_token:
+                return rows
+            request.page_token = page.next_page_token

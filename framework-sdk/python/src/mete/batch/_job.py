@@ -1,0 +1,206 @@
+"""A handle to one batch job."""
+
+import contextlib
+import dataclasses
+import time
+from collections.abc import Generator, Iterable, Iterator
+from typing import Literal
+
+from mete._connection import Backoff, Stream
+from mete._errors import MeteError, NotFoundError, UnavailableError, error, from_verdict
+from mete._logs import read_logs
+from mete._units import Duration, enum_value
+from mete.admin._resume import Subscription, deadline_after
+from mete.admin._warnings import warn
+from mete.batch._service import Service
+from mete.batch.v1 import batch_pb2 as pb
+from mete.explain.v1 import explain_pb2
+from mete.node.v1 import node_pb2
+from mete.types.v1 import types_pb2
+
+ACTIVE = (pb.JOB_STATE_PENDING, pb.JOB_STATE_RUNNING)
+Output = Literal["stdout", "stderr"] | None
+
+
+class JobFailedError(MeteError):
+    """A job ended in another state than `completed`. `code` is the reason, such as `EXIT_CODE`."""
+
+
+def state_name(state: int) -> str:
+    return str(pb.JobState.Name(state)).removeprefix("JOB_STATE_").lower()
+
+
+def describe_end(name: str, element: pb.Element) -> str:
+    how = {"code": f" with exit code {element.exit.code}", "signal": f" with signal {element.exit.signal}"}
+    text = f"{name} ended as {state_name(element.state)}{how.get(element.exit.WhichOneof('how') or '', '')}"
+    return f"{text}: {element.message}" if element.message not in text else text
+
+
+def check(verdicts: Iterable[types_pb2.Verdict], *, ignore: str = "") -> None:
+    for verdict in verdicts:
+        refusal = from_verdict(verdict)
+        if refusal is None:
+            warn(filter(None, [verdict.detail]))
+        elif refusal.code != ignore:
+            raise refusal
+
+
+@dataclasses.dataclass(frozen=True)
+class Job:
+    """A job from `Batch.submit` or `Batch.job`. Every method asks the cluster."""
+
+    id: str
+    _service: Service = dataclasses.field(repr=False, compare=False)
+
+    def __str__(self) -> str:
+        return self.id
+
+    def _name(self, index: int | None) -> str:
+        return self.id if index is None else f"{self.id}/{index}"
+
+    def _get(self, index: int | None = None, timeout: float | None = None) -> pb.GetResponse:
+        return self._service.call(pb.GetRequest(job=self._name(index), page_size=1), pb.GetResponse, timeout)
+
+    def status(self) -> pb.JobRow:
+        """The job's times, exit code and element counts."""
+        return self._get().row
+
+    def state(self) -> str:
+        """`pending`, `running`, `completed`, `failed`, `cancelled` or another Slurm state."""
+        return state_name(self.status().state)
+
+    def elements(self) -> list[pb.Element]:
+        return list(self._elements(None))
+
+    def _elements(self, index: int | None) -> Iterator[pb.Element]:
+        request = pb.GetRequest(job=self._name(index))
+        while True:
+            page = self._service.call(request, pb.GetResponse)
+            yield from page.elements
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
+
+    def _watch(self, deadline: float) -> Subscription[pb.JobRow]:
+        def open_stream(timeout: float) -> Stream[pb.WatchResponse]:
+            return self._service.find(timeout).stream(pb.WatchRequest(job=self.id), pb.WatchResponse)
+
+        def read(stream: Iterable[pb.WatchResponse]) -> Iterator[pb.JobRow]:
+            yield from (response.row for response in stream)
+            raise UnavailableError("FRAMEWORK_AWAY", "the batch framework closed the watch")
+
+        return Subscription(open_stream, read, deadline, f"job {self.id} has not ended")
+
+    def wait(self, timeout: Duration | None = None, *, check: bool = True) -> pb.JobRow:
+        """Waits for the job to end, through outages of any length.
+
+        Raises `TimeoutError`, or with `check`, `JobFailedError` if the job did not complete.
+        """
+        try:
+            with self._watch(deadline_after(timeout)) as rows:
+                row = next(row for row in rows if row.state not in ACTIVE)
+        except TimeoutError as late:
+            try:  # A short timeout may pass before the first answer.
+                row = self._get(timeout=2).row
+            except UnavailableError as cause:
+                raise late from cause
+            if row.state in ACTIVE:
+                raise
+        if check and row.state != pb.JOB_STATE_COMPLETED:
+            reason = self._end_reason(row)
+            raise JobFailedError(reason.code, reason.detail)
+        return row
+
+    def _end_reason(self, row: pb.JobRow) -> explain_pb2.Reason:
+        if row.state == pb.JOB_STATE_COMPLETED:
+            return explain_pb2.Reason(code="OK", detail=f"{self.id} completed")
+        element = next((it for it in self._elements(None) if it.state == row.state), pb.Element(state=row.state))
+        code = element.reason or row.reason or state_name(row.state).upper()
+        return explain_pb2.Reason(
+            code=code, detail=describe_end(self._name(element.index if row.array else None), element)
+        )
+
+    def why(self) -> explain_pb2.Reason:
+        """The main reason why the job waits or has ended, with a `code` and a `detail`."""
+        row = self.status()
+        if row.state not in ACTIVE:
+            return self._end_reason(row)
+        if not row.pending:
+            return explain_pb2.Reason(code="NOTHING_WAITS", detail=f"{self.id} is running")
+        if row.waits:
+            return explain_pb2.Reason(code=row.waits, detail=row.waits_detail)
+        if 0 < row.throttle <= row.running:
+            return explain_pb2.Reason(code="THROTTLED", detail=f"the job's throttle is {row.throttle}")
+        request = explain_pb2.ExplainRequest(subject="SUBJECT_JOB", name=row.in_session or row.job)
+        try:
+            return self._service.connection.call(request, explain_pb2.ExplainResponse).reasons[0]
+        except NotFoundError:
+            return explain_pb2.Reason(code="NOT_DECIDED", detail="the job has not asked for resources yet")
+
+    def logs(self, index: int | None = None, *, stream: Output = None, tail: int | None = None) -> str:
+        """The output so far of the latest attempt: of one element, or of all in index order."""
+        self._require_logs()
+        lines = (line for it in self._elements(index) for line in self._read(it, stream, tail, follow=False))
+        return "".join(f"{line}\n" for line in lines)
+
+    def follow(self, index: int | None = None, *, stream: Output = None) -> Iterator[str]:
+        """Yields output lines until the job ends, through retries. Elements come in index order."""
+        self._require_logs()
+        for element in self._elements(index):
+            seen, backoff = 0, Backoff()
+            while True:
+                is_unread = not seen or element.run.run.attempt > seen
+                if is_unread and (yield from self._read(element, stream, None, follow=True)):
+                    seen, backoff = element.run.run.attempt, Backoff()
+                if element.state not in ACTIVE:
+                    break
+                time.sleep(backoff.next())
+                with contextlib.suppress(UnavailableError):
+                    element = self._get(element.index).elements[0]
+
+    def _require_logs(self) -> None:
+        job = self._get()
+        if job.row.in_session:
+            raise error("UNSUPPORTED", f"{self.id} writes to the logs of {job.row.in_session}")
+        if job.spec.files.output:
+            warn([f"{self.id} writes its output to {job.spec.files.output} on its node"])
+
+    def _read(
+        self, element: pb.Element, stream: Output, tail: int | None, *, follow: bool
+    ) -> Generator[str, None, bool]:
+        """Yields the lines of an attempt, and returns whether it has a log yet."""
+        if element.details_dropped:
+            raise error("LOG_INCOMPLETE", f"the node of {self._name(element.index)} is no longer recorded")
+        which = enum_value(node_pb2.LogStream, stream, "stream")
+        request = node_pb2.LogsRequest(run=element.run, stream=which, tail_lines=tail, follow=follow)
+        if not element.node_address:
+            return False
+        try:
+            yield from read_logs(self._service.connection, element.node_address, request)
+        except NotFoundError:
+            if element.started_ms and element.state not in ACTIVE:
+                raise
+            return False  # The task has not reached its agent.
+        return True
+
+    def cancel(self, index: int | None = None) -> None:
+        """Cancels the job or one element, unless it has ended."""
+        request = pb.CancelRequest(jobs=[self._name(index)])
+        check(self._service.call(request, pb.CancelResponse).jobs, ignore="ALREADY_TERMINAL")
+
+    def hold(self) -> None:
+        """Starts no more elements until `release`."""
+        self._change(pb.Changes(held=True))
+
+    def release(self) -> None:
+        self._change(pb.Changes(held=False))
+
+    def _change(self, changes: pb.Changes) -> None:
+        check(self._service.call(pb.ChangeRequest(jobs=[self.id], changes=changes), pb.ChangeResponse).jobs)
+
+    def requeue(self, index: int | None = None) -> None:
+        """Runs the job or one element again."""
+        check(self._service.call(pb.RequeueRequest(jobs=[self._name(index)]), pb.RequeueResponse).jobs)
+
+    def signal(self, signal: int, index: int | None = None) -> None:
+        check(self._service.call(pb.SignalRequest(jobs=[self._name(index)], signal=signal), pb.SignalResponse).jobs)

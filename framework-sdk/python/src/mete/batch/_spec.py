@@ -1,0 +1,215 @@
+"""Builds a `JobSpec` from keyword arguments, with the defaults of `mete submit`."""
+
+import contextlib
+import difflib
+import getpass
+import os
+import re
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import Any, Literal, TypedDict
+
+from mete._claim import Claim
+from mete._errors import invalid
+from mete._task import Task
+from mete._units import Duration, Size, milliseconds, strings, whole
+from mete.batch._job import Job
+from mete.batch.v1 import batch_pb2
+from mete.types.v1 import types_pb2
+
+DEFAULT_CPUS = 0.5
+INHERITED = ("PATH", "HOME", "USER", "LANG", "SHELL", "TMPDIR")
+
+
+class ClaimOptions(TypedDict, total=False):
+    """As in `mete.Claim`."""
+
+    cpus: float
+    cores: int
+    memory: Size
+    disk: Size
+    gpus: float
+    gpu_model: str | Sequence[str]
+    gpu_memory: Size
+    devices: Mapping[str, float]
+    huge_pages: Mapping[str, int]
+    licences: Mapping[str, int]
+    ports: int
+    fixed_ports: Sequence[int]
+    whole_cores: bool
+    align: str
+    spread_cores: str
+    role: str
+    priority: int
+    band: Literal["spill", "batch", "production", "system"]
+    where: str | Sequence[str]
+    tolerate: str | Sequence[str]
+
+
+class TaskOptions(TypedDict, total=False):
+    """As in `mete.Task`."""
+
+    env: Mapping[str, str]
+    cwd: str | os.PathLike[str]
+    image: str
+    mounts: Sequence[str]
+    time_limit: Duration
+    kill_grace: Duration
+    cpu_limit: float
+    pids_limit: int
+
+
+class WorkerOptions(ClaimOptions, TaskOptions, total=False):
+    name: str
+
+
+class JobOptions(WorkerOptions, total=False):
+    array: int | str | Iterable[int]
+    throttle: int
+    reuse: int
+    gang: int
+    gang_min: int
+    launcher: bool
+    together: str | Sequence[str]
+    spread: str
+    after: Job | str | Iterable[Job | str]
+    dependency: str
+    keep_unmet: bool
+    hold: bool
+    begin: datetime | Duration
+    deadline: datetime | Duration
+    retries: int
+    retry_on: int | str | Iterable[int | str]
+    success_codes: Iterable[int]
+    requeue: bool
+    out: str | os.PathLike[str]
+    err: str | os.PathLike[str]
+    append: bool
+
+
+def check_names(options: Iterable[str], known: Iterable[str]) -> None:
+    for name in sorted({*options} - {*known}):
+        hint = "".join(f"; did you mean {it!r}?" for it in difflib.get_close_matches(name, known, 1, 0.5))
+        raise TypeError(f"unexpected keyword argument {name!r}{hint}")
+
+
+def job_spec(command: Sequence[str | os.PathLike[str]], given: Mapping[str, Any], *, secure: bool) -> batch_pb2.JobSpec:
+    check_names(given, JobOptions.__annotations__)
+    options = {name: value for name, value in given.items() if value is not None}
+    spec = batch_pb2.JobSpec(user=user_name())
+    add_program(spec, command, options)
+    add_resources(spec, options)
+    add_elements(spec, options)
+    add_rules(spec, options)
+    # In an open cluster, a strict umask would hide the agent's files from their submitter.
+    with contextlib.suppress(OSError):
+        if secure and (umask := re.search(rb"Umask:\s*(\d+)", Path("/proc/self/status").read_bytes())):
+            spec.environment["METE_UMASK"] = umask[1].decode()
+    return spec
+
+
+def user_name() -> str:
+    try:
+        return os.environ.get("USER") or getpass.getuser()
+    except (KeyError, OSError):
+        return str(os.getuid())
+
+
+def add_program(spec: batch_pb2.JobSpec, command: Sequence[str | os.PathLike[str]], options: dict[str, Any]) -> None:
+    own = {name: options[name] for name in TaskOptions.__annotations__ if name in options}
+    image = own.get("image")
+    if not command and not image:
+        raise invalid("command", "must name a program, as in ['echo', 'hi']")
+    if not image:
+        own["env"] = {name: os.environ[name] for name in INHERITED if name in os.environ} | dict(own.get("env", {}))
+        own["cwd"] = os.path.abspath(own.get("cwd", "."))
+    task = types_pb2.TaskSpec.FromString(Task("job", command, **own)._encoded)
+    if "time_limit" in own and not task.time_limit_ms:
+        raise invalid("time_limit", "must be above 0")
+    spec.environment.update(task.environment)
+    spec.command.extend(os.fspath(it) for it in command)
+    spec.working_directory = os.fspath(own.get("cwd", ""))
+    for field in ("time_limit_ms", "kill_grace_ms", "cpu_limit_milli", "pids_limit"):
+        setattr(spec, field, getattr(task, field))
+    if image:
+        # A job's command is appended to the image's entry point.
+        task.containers.containers[0].ClearField("command")
+        spec.containers.CopyFrom(task.containers)
+    base = re.split("[:@]", os.path.basename(image))[0] if image else os.path.basename(spec.command[0])
+    spec.name = options.get("name") or re.sub(r"[^A-Za-z0-9_.]", "-", base)[:64].strip("-.") or "job"
+    if "name" not in options and base != spec.name and base.isprintable():
+        spec.full_name = base
+
+
+def add_resources(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
+    own = {name: options[name] for name in (*ClaimOptions.__annotations__, "together", "spread") if name in options}
+    if not own.get("cores") and not own.setdefault("cpus", DEFAULT_CPUS):
+        raise invalid("cpus", "must be above 0")
+    if "gpu_model" in own or "gpu_memory" in own:
+        own.setdefault("gpus", 1)
+    claim = Claim(**own)._message
+    spec.shape.CopyFrom(claim.shape)
+    spec.role, spec.priority, spec.band = claim.role, claim.priority, claim.terms.band
+    if claim.terms.HasField("constraints"):
+        spec.constraints.CopyFrom(claim.terms.constraints)
+
+
+def add_elements(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
+    for field in ("throttle", "reuse", "gang_min", "retries"):
+        setattr(spec, field, whole(options.get(field, 0), field))
+    spec.launcher = options.get("launcher", False)
+    if "gang" in options:
+        if "array" in options:
+            raise invalid("gang", "cannot be combined with array")
+        spec.gang, spec.array = True, array_text(whole(options["gang"], "gang", 1))
+    elif "array" in options:
+        spec.array = array_text(options["array"])
+        if not spec.array:
+            raise invalid("array", "must have at least one element")
+
+
+def array_text(array: int | str | Iterable[int]) -> str:
+    if isinstance(array, str):
+        return array
+    if not isinstance(array, Iterable):
+        array = range(whole(array, "array"))
+    if isinstance(array, range) and array and array.start >= 0 and array.step > 0:
+        return f"{array[0]}-{array[-1]}" + (f":{array.step}" if array.step > 1 else "")
+    return ",".join(str(whole(index, "array")) for index in array)
+
+
+def listed(value: Any) -> list[str]:
+    return [str(it) for it in (strings(value) if isinstance(value, Iterable) else [value])]
+
+
+def future_ms(value: datetime | Duration | None, field: str) -> int:
+    if isinstance(value, datetime):
+        return max(1, int(value.timestamp() * 1000))
+    return 0 if value is None else int(time.time() * 1000) + milliseconds(value, field)
+
+
+def add_rules(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
+    get = options.get
+    after = [f"afterok:{job}" for job in listed(get("after", ()))]
+    parts = {
+        "conditions": batch_pb2.Conditions(
+            dependency=",".join(filter(None, [get("dependency"), *after])),
+            keep_unmet=get("keep_unmet", False),
+            held=get("hold", False),
+            begin_ms=future_ms(get("begin"), "begin"),
+            deadline_ms=future_ms(get("deadline"), "deadline"),
+        ),
+        "ends": batch_pb2.Ends(
+            success_codes=[whole(it, "success_codes", 0, 255) for it in get("success_codes", ())],
+            retry_on=listed(get("retry_on", ())),
+            no_requeue=not get("requeue", True),
+        ),
+        "files": batch_pb2.OutputFiles(
+            output=os.fspath(get("out", "")), error=os.fspath(get("err", "")), append=get("append", False)
+        ),
+    }
+    for field, part in parts.items():
+        if part.ByteSize():
+            getattr(spec, field).CopyFrom(part)

@@ -1,0 +1,171 @@
+"""The program of an executor's worker job. It needs only the standard library and cloudpickle.
+
+It listens on a loopback port and prints the number. The client connects through the agent's port
+forwarding, sends a secret whose hash is the program's argument, and then sends one call at a time:
+
+    request   HEADER (call number, length), then the pickled callable and arguments
+    ack       one byte, as soon as the header has arrived
+    reply     HEADER (length of the traceback, of the value), the traceback, the pickled value
+
+A call that is repeated after a reconnection gets its first reply again. Call 1 is the
+initializer, and call 0 ends the worker.
+"""
+
+import contextlib
+import hashlib
+import io
+import os
+import pickle
+import queue
+import socket
+import struct
+import sys
+import threading
+import time
+import traceback
+from typing import Any
+
+import cloudpickle
+
+HEADER = struct.Struct("!QQ")
+SECRET_BYTES = 32
+BANNER = "mete worker listens on port "
+
+
+def python_version() -> str:
+    return f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
+
+
+class Loader(pickle.Unpickler):
+    """Collects the fresh globals that cloudpickle gives to functions sent by value."""
+
+    namespaces: list[dict[str, Any]]
+
+    def find_class(self, module: str, name: str) -> Any:
+        found, namespaces = super().find_class(module, name), self.namespaces
+
+        def set_state(function: Any, state: Any) -> None:
+            found(function, state)
+            namespaces.append(function.__globals__)
+
+        return set_state if name == "_function_setstate" else found
+
+
+initialized: dict[str | None, dict[str, Any]] = {}
+"""The globals that the initializer has used, by module. They replace the client's values."""
+
+
+def invoke(payload: bytes, is_initializer: bool) -> Any:
+    pickles, call = io.BytesIO(payload), []
+    namespaces: list[dict[str, Any]] = []
+    while pickles.tell() < len(payload):
+        loader = Loader(pickles)
+        loader.namespaces = namespaces
+        call.append(loader.load())
+    scopes = [(it, initialized.setdefault(it.get("__name__"), {})) for it in namespaces]
+    for namespace, kept in scopes:
+        namespace.update(kept)
+    try:
+        return call[0](*call[1:])
+    finally:
+        changes = [
+            (kept, name, value)
+            for namespace, kept in scopes
+            for name, value in namespace.items()
+            if is_initializer or kept.get(name, value) is not value
+        ]
+        for kept, name, value in changes:
+            kept[name] = value
+
+
+def execute(payload: bytes, is_initializer: bool) -> tuple[bytes, bytes]:
+    """Runs a call. The traceback is empty unless the value is an exception."""
+    try:
+        return b"", cloudpickle.dumps(invoke(payload, is_initializer))
+    except BaseException as error:  # noqa: BLE001
+        trace = traceback.format_exc().encode(errors="backslashreplace")
+        try:
+            return trace, cloudpickle.dumps(error)
+        except BaseException as cause:  # noqa: BLE001
+            message = f"cannot pickle the {type(error).__name__} that the call raised: {cause!r}"
+            return trace, pickle.dumps(pickle.PicklingError(message))
+
+
+class Server:
+    """Reads requests in background threads, so that calls can run in the main thread."""
+
+    def __init__(self, secret_hash: str, lease: float) -> None:
+        self.secret_hash = secret_hash
+        self.lease = lease
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.clients: set[socket.socket] = set()
+        self.requests: queue.SimpleQueue[tuple[socket.socket, int, bytes]] = queue.SimpleQueue()
+
+    def run(self) -> None:
+        for target in (self.accept, self.watch_lease):
+            threading.Thread(target=target, daemon=True).start()
+        print(f"\n{BANNER}{self.listener.getsockname()[1]}", flush=True)
+        done, trace, value = 0, b"", b""
+        while True:
+            client, number, payload = self.requests.get()
+            if number == 0:
+                return
+            if number > done:
+                done, value = number, b""
+                trace, value = execute(payload, number == 1)
+            del payload
+            with contextlib.suppress(OSError):
+                client.sendall(HEADER.pack(len(trace), len(value)) + trace)
+                client.sendall(value)
+
+    def watch_lease(self) -> None:
+        """Frees the job's resources if the client has died."""
+        unattended = 0
+        while unattended < self.lease:
+            time.sleep(1)
+            unattended = 0 if self.clients else unattended + 1
+        os.write(2, b"the executor's client is gone\n")
+        os._exit(1)
+
+    def accept(self) -> None:
+        while True:
+            try:
+                client, _ = self.listener.accept()
+                threading.Thread(target=self.read, args=(client,), daemon=True).start()
+            except (OSError, RuntimeError):  # Out of descriptors or threads.
+                time.sleep(1)
+
+    def read(self, client: socket.socket) -> None:
+        with client, client.makefile("rb") as stream, contextlib.suppress(OSError):
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            client.settimeout(10)
+            if hashlib.sha256(stream.read(SECRET_BYTES)).hexdigest() != self.secret_hash:
+                return
+            client.settimeout(None)
+            self.clients.add(client)
+            try:
+                while len(header := stream.read(HEADER.size)) == HEADER.size:
+                    client.sendall(b"\0")
+                    number, size = HEADER.unpack(header)
+                    payload = stream.read(size)
+                    if len(payload) == size:
+                        self.requests.put((client, number, payload))
+                    del payload
+            except MemoryError:
+                traceback.print_exc()
+                os._exit(1)
+            finally:
+                self.clients.discard(client)
+
+
+def main() -> None:
+    version, secret_hash, lease = sys.argv[1:]
+    if version != python_version():
+        sys.exit(f"the worker runs {python_version()}, but the client runs {version}")
+    del sys.argv[1:]
+    sys.path[:0] = filter(None, os.environ.pop("METE_WORKER_PATH").split(os.pathsep))
+    Server(secret_hash, float(lease)).run()
+
+
+if __name__ == "__main__":
+    main()
