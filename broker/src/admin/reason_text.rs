@@ -83,6 +83,9 @@ fn about_places(code: Code, short: &Short) -> Option<String> {
                 format!("needs {port}, which is not free on any node that has room")
             })
         }
+        "ports" if !never => {
+            Some(format!("one task wants {}; the best node with room has {have} free", amount("ports", want)))
+        }
         counted if counted.starts_with("count/") => {
             let want = amount(counted, want);
             Some(if never {

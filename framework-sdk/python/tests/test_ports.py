@@ -56,7 +56,7 @@ def held(cluster, tasks):
 
 def await_reason(cluster, job, *words):
     def matches():
-        text = " ".join(cluster.run("why", "job", job, check=False).stdout.split())
+        text = cluster.run("why", "claim", f"batch/{job}", "--nodes", check=False).stdout
         return all(word in text for word in words)
 
     wait_until(matches, f"mete why to say {words}")
@@ -73,7 +73,7 @@ def test_jobs_get_ports_that_they_can_bind(cluster):
     (cluster.directory / "job.toml").write_text(f"[task]\nfixed_ports = [{fixed}]\n")
     await_reason(cluster, hold(cluster, "-f", "job.toml"), "PORTS_SHORT", f"port {fixed}")
     await_reason(cluster, hold(cluster, "--fixed-ports=80"), "INFEASIBLE", "port 80")
-    cluster.run("cancel", first)
+    cluster.run("batch", "cancel", first)
     assert held(cluster, 2)[1] == [fixed]
     assert "1 to 1024" in cluster.run("submit", "--ports=2000", "--", "true", check=False).stderr
 

@@ -122,11 +122,12 @@ fn only_a_task_that_frees_a_needed_port_is_preempted() {
 
 #[test]
 fn waiting_for_the_port_of_a_service_reserves_no_cpu() {
-    let (mut world, mut agent, mut holder) = all_taken();
-    let mut blocked = wanting("a", 0, "81");
-    blocked.terms = ClaimTerms { reserve_after: Some(Span::ZERO), ..ClaimTerms::default() }.into();
-    world.demand(&mut holder, vec![blocked]);
-    world.pass_alive(2000, &mut [&mut agent]);
-    world.demand(&mut holder, vec![claim("later", "a", 1000, 1)]);
-    assert_eq!(holder.offers().len(), 1);
+    for (mut blocked, offers) in [(claim("c", "a", 2000, 1), 0), (wanting("a", 0, "81"), 1)] {
+        let (mut world, mut agent, mut holder) = all_taken();
+        blocked.terms = ClaimTerms { reserve_after: Some(Span::ZERO), ..ClaimTerms::default() }.into();
+        world.demand(&mut holder, vec![blocked]);
+        world.pass_alive(2000, &mut [&mut agent]);
+        world.demand(&mut holder, vec![claim("later", "a", 1000, 1)]);
+        assert_eq!(holder.offers().len(), offers);
+    }
 }
