@@ -40,7 +40,7 @@ def test_watches_follow_a_task_until_it_is_killed(admin):
     admin.revive("batch")
     task = next(tasks)
     assert len(admin.tasks(name=f"batch/{task.object.run.task}")) == len(admin.tasks(name=task.key)) == 1
-    admin.drain("n1")
+    assert not admin.drain("n1").evicts_at_once
     with pytest.raises(TimeoutError):
         admin.wait_drained("n1", timeout=0)
     assert not admin.task(task.key).kill_owed

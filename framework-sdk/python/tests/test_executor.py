@@ -60,6 +60,7 @@ def test_limit_cancellation_and_shutdown(new_pool, tmp_path):
         queued = [pool.submit(int) for _ in range(20)]
         with pytest.raises(futures.TimeoutError):
             next(pool.map(abs, [1], timeout=0.5))
+        assert len(Batch().jobs(state=["pending", "running"])) <= 2
         assert queued[-1].cancel() and not running[0].cancel()
         pool.shutdown(wait=False, cancel_futures=True)
         wait_until(queued[-2].cancelled, "the cancellation")
