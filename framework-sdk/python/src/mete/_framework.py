@@ -59,7 +59,8 @@ class Framework:
         By default it is logged, as a warning if the claim cannot run.
         """
         if waiting.infeasible or waiting.code == "NO_AGENTS":
-            log.warning("claim %s cannot run: %s (code %s)", waiting.claim, waiting.detail, waiting.code)
+            verb = "cannot run" if waiting.infeasible else "waits"
+            log.warning("claim %s %s: %s (code %s)", waiting.claim, verb, waiting.detail, waiting.code)
         elif waiting.code:
             log.info("claim %s waits: %s (code %s)", waiting.claim, waiting.detail, waiting.code)
 

@@ -50,7 +50,7 @@ class Runner:
         labels: Mapping[str, str] | None = None,
         service_address: str = "",
         tick: Duration | None = None,
-        connect_timeout: Duration | None = 60,
+        connect_timeout: Duration | None = None,
     ) -> None:
         _check_handlers(framework)
         registration = pb.SubscribeRequest(
@@ -184,7 +184,7 @@ def run(runner: Runner) -> None:
         ephemeral: Tears the framework down when it disconnects.
         service_address: The "host:port" of the framework's own API, if it has one.
         tick: The interval of the `tick` handler.
-        connect_timeout: The limit for the first connection, or None. Reconnecting has no limit.
+        connect_timeout: A limit for the first connection. By default it warns and keeps trying.
 
     Raises:
         SupersededError: A newer process has taken over.
