@@ -62,6 +62,8 @@ pub(crate) struct Cluster {
     /// Streams so far.
     streams: u64,
     machines: BTreeMap<String, Machine>,
+    /// Machines that have ever joined. A new one must not get the key of a removed one.
+    joined: u64,
     frameworks: BTreeMap<RolePath, Framework>,
     operator: Vec<oneshot::Receiver<Result<Reply, Refusal>>>,
     refused: Vec<Refused>,
@@ -93,6 +95,7 @@ impl Cluster {
             inbox: Vec::new(),
             streams: 0,
             machines: BTreeMap::new(),
+            joined: 0,
             frameworks: BTreeMap::new(),
             operator: Vec::new(),
             refused: Vec::new(),
@@ -307,8 +310,8 @@ impl Cluster {
         let now = self.wall();
         match deed {
             ScenarioAction::Join { node, inventory } => {
-                let number = u64::try_from(self.machines.len()).unwrap_or(u64::MAX);
-                let mut machine = Machine::new(number + 1, node.clone(), (**inventory).clone());
+                self.joined += 1;
+                let mut machine = Machine::new(self.joined, node.clone(), (**inventory).clone());
                 machine.is_deaf = self.is_deaf;
                 self.machines.insert(node.clone(), machine);
                 self.connect(node);
