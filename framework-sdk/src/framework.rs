@@ -195,7 +195,8 @@ pub(crate) fn warn_of_waiting(session: &Session, waiting: &Waiting) {
         return;
     };
     if waiting.infeasible || reason.is(Code::NoAgents) {
-        let message = format!("claim {claim} cannot run: {reason}");
+        let verb = if waiting.infeasible { "cannot run" } else { "waits" };
+        let message = format!("claim {claim} {verb}: {reason}");
         session.core.warnings.warn(&message, &message);
     } else {
         tracing::debug!(%claim, %reason, "the claim waits");

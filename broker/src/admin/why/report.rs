@@ -28,6 +28,9 @@ const INTERVAL_MS: u64 = 500;
 /// Nodes that are examined per interval, over all streams.
 const MAX_SCANNED_NODES: usize = 10_000;
 
+/// After an election, `NO_AGENTS` is not reported for this long while agents still reconnect.
+const RECONNECT_MS: u64 = 10_000;
+
 /// The size of one report. The next one continues it.
 const REPORT_BYTES: usize = 256 << 10;
 
@@ -83,6 +86,8 @@ impl Reporter {
         });
         let mut changes: Vec<ClaimWaiting> = served.collect();
         let mut bytes: usize = changes.iter().map(ClaimWaiting::encoded_len).sum();
+        let is_recovering = now.monotonic.since(leader.began().monotonic) < RECONNECT_MS
+            && leader.recovering_agents().next().is_some();
         for declared in state.claims(framework).filter(|it| it.remaining() > 0) {
             if bytes >= REPORT_BYTES {
                 break;
@@ -92,6 +97,9 @@ impl Reporter {
                 continue;
             };
             let (code, infeasible) = (record.reason, is_infeasible(record));
+            if code == Code::NoAgents && is_recovering {
+                continue;
+            }
             let kind = record.short.as_ref().map(|short| &short.kind);
             if sent.get(&claim.id).is_some_and(|it| {
                 (it.code, it.infeasible, it.kind.as_ref()) == (code, infeasible, kind)

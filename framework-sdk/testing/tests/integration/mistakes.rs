@@ -106,3 +106,22 @@ async fn a_pool_learns_why_its_tasks_wait() {
     set(1, valid()).expect("a valid task");
     broker.until("no reason", || handle.waiting("web").is_none()).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_away_after_an_election_makes_no_claim_infeasible() {
+    let broker = TestBroker::builder().nodes("n", 2, |it| it).start().await;
+    broker.stop_leader().await;
+    assert!(broker.lose_node("n1").await);
+    broker.start_leader().await;
+    let pool = TaskPool::new();
+    let handle = pool.handle();
+    let wanted = Wanted::new(1, Claim::cpus(1).only_where("node=n1"), valid());
+    handle.set("web", wanted).expect("a valid task");
+    let _run = broker.run(pool);
+    broker.advance(Duration::from_secs(4)).await;
+    assert_eq!(handle.waiting("web"), None, "it may still reconnect");
+
+    broker.until("a reason", || handle.waiting("web").is_some()).await;
+    let waiting = handle.waiting("web").expect("a reason");
+    assert!(!waiting.infeasible && waiting.reason.is_some_and(|it| it.is(Code::NoAgents)));
+}
