@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mete_sdk::Code;
 
-use super::{CONVERGE_TIMEOUT, CPUS, Failures, NODES, Trial};
+use super::{CONVERGE_TIMEOUT, CPUS, Failures, NODES, Process, Trial};
 use crate::faults::{Method, Resumes};
 
 /// Calls that launch: on offers, and without.
@@ -225,7 +225,7 @@ impl Script {
             Self::NoLeaderForLong => {
                 running(trial).await?;
                 trial.broker.stop_leader().await;
-                trial.broker.advance(Duration::from_secs(60)).await;
+                outage(trial, Duration::from_secs(60)).await;
                 trial.broker.start_leader().await;
                 // The agents back off for up to a minute, which is not the framework's delay.
                 trial.broker.until_nodes_connect(CONVERGE_TIMEOUT).await?;
@@ -247,7 +247,7 @@ impl Script {
             Self::Silence => {
                 running(trial).await?;
                 faults.silence();
-                trial.broker.advance(Duration::from_secs(30)).await;
+                outage(trial, Duration::from_secs(30)).await;
             }
             Self::DemandRequestLost => faults.lose_requests(Method::UpdateDemand, 2),
             Self::DemandReplyLost => faults.lose_replies(Method::UpdateDemand, 2),
@@ -275,7 +275,7 @@ impl Script {
                 faults.delay_updates(Duration::from_secs(10));
                 running(trial).await?;
                 trial.broker.kill_leader().await;
-                trial.broker.advance(Duration::from_secs(15)).await;
+                outage(trial, Duration::from_secs(15)).await;
             }
             Self::UpdatesTwiceAndDrops => {
                 faults.duplicate_updates();
@@ -296,18 +296,18 @@ impl Script {
             }
             Self::BusyForLong => {
                 each_launch(|it| faults.refuse(it, Code::Busy, u32::MAX));
-                trial.broker.advance(Duration::from_secs(15)).await;
+                outage(trial, Duration::from_secs(15)).await;
                 faults.refuse(Method::UpdateDemand, Code::Busy, u32::MAX);
-                trial.broker.advance(Duration::from_secs(15)).await;
+                outage(trial, Duration::from_secs(15)).await;
             }
             Self::DiskFullEarly => {
                 trial.broker.fill_disk();
-                trial.broker.advance(Duration::from_secs(20)).await;
+                outage(trial, Duration::from_secs(20)).await;
             }
             Self::DiskFullRunning => {
                 running(trial).await?;
                 trial.broker.fill_disk();
-                trial.broker.advance(Duration::from_secs(20)).await;
+                outage(trial, Duration::from_secs(20)).await;
             }
             Self::Resumed => {
                 faults.answer_resumes(Resumes::WithChanges);
@@ -403,6 +403,21 @@ impl Script {
             Self::TeardownReplyLost => faults.lose_replies(Method::Teardown, 2),
         }
         Ok(())
+    }
+}
+
+/// Lets a long fault last for `time` on the framework's clock. On a loaded machine virtual time
+/// lags, and an external process would reach timeouts that the script does not mean to test.
+async fn outage(trial: &Trial<'_>, time: Duration) {
+    const STEP: Duration = Duration::from_millis(100);
+    if matches!(trial.running, Process::Simulated(_)) {
+        return trial.broker.advance(time).await;
+    }
+    // The first step lasts until the process has started.
+    trial.broker.advance(STEP).await;
+    let began = std::time::Instant::now();
+    while began.elapsed() < time && !trial.running.is_over() {
+        trial.broker.advance(STEP).await;
     }
 }
 
