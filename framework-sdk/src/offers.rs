@@ -216,6 +216,10 @@ impl Offers {
     /// [`crate::Error::Invalid`] if the claim is invalid.
     pub fn fit_by(&mut self, claim: &Claim, strategy: &Strategy) -> Result<Option<Slot>> {
         let (shape, terms) = (claim.shape()?, claim.terms()?);
+        if !shape.ports().is_empty() {
+            let fault = "plain offers have no ports; declare the claim with `Session::want`";
+            return Err(crate::Error::field("ports", fault));
+        }
         let now = Instant::now();
         let candidates = self.open.iter().enumerate().filter(|(_, open)| {
             open.offer.claim.is_none()

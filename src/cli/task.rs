@@ -264,7 +264,6 @@ pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
         .wide()
         .column("MESSAGE", |task| &task.message)
         .column("CORES", |task| resources(task).cores)
-        .column("PORTS", |task| resources(task).ports)
         .column("COMMAND", |task| task.command.join(" "))
         .problem(problem)
         .finish(revision)

@@ -27,6 +27,9 @@ pub(super) struct Ports {
     range: PortSet,
     /// The ports of the range that other programs listen on.
     foreign: PortSet,
+    /// Ports whose new listeners are found only when a task starts. Clients' sockets come and go
+    /// there, and each change of the inventory is logged and rescinds the node's offers.
+    ephemeral: PortSet,
     granted: BTreeMap<RunKey, PortSet>,
     procfs: PathBuf,
     scanned: Option<Instant>,
@@ -49,6 +52,9 @@ impl Ports {
             ..Self::default()
         };
         ports.scan();
+        if config.ports.is_none() {
+            ports.ephemeral = ephemeral(&ports.procfs).unwrap_or_default();
+        }
         ports
     }
 
@@ -82,7 +88,8 @@ impl Ports {
         }
         self.scanned = Some(Instant::now());
         let granted = self.granted.values().flat_map(PortSet::iter).collect();
-        self.set_foreign(self.range.difference(&granted).intersection(&listening(&self.procfs)));
+        let ignored = self.ephemeral.difference(&self.foreign).union(&granted);
+        self.set_foreign(self.range.difference(&ignored).intersection(&listening(&self.procfs)));
     }
 
     fn set_foreign(&mut self, foreign: PortSet) {
@@ -109,6 +116,12 @@ fn lock_block(agent: Uuid) -> (PortSet, Option<UnixDatagram>) {
     (PortSet::default(), None)
 }
 
+/// The range from which the kernel picks ports.
+fn ephemeral(procfs: &Path) -> Option<PortSet> {
+    let text = std::fs::read_to_string(procfs.join("sys/net/ipv4/ip_local_port_range")).ok()?;
+    text.split_whitespace().collect::<Vec<_>>().join("-").parse().ok()
+}
+
 /// The ports of TCP listeners and unconnected UDP sockets.
 fn listening(procfs: &Path) -> PortSet {
     const LISTEN: &str = "0A";
@@ -130,4 +143,28 @@ fn listening(procfs: &Path) -> PortSet {
         }
     }
     ports.into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scan_ignores_new_sockets_in_the_ephemeral_range() {
+        let procfs = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| {
+            let path = procfs.path().join(name);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        };
+        write("sys/net/ipv4/ip_local_port_range", "1024\t65000\n");
+        let mut config = Config::new(Vec::new(), mete_client::dialer(), PathBuf::new());
+        config.roots.procfs = procfs.path().to_owned();
+        let mut ports = Ports::new(&config, Uuid::nil(), &[]);
+
+        write("net/udp", "header\n0: 0:F000 0:0 07\n1: 0:FFFF 0:0 07\n");
+        ports.scanned = None;
+        ports.scan();
+        assert_eq!(ports.offered().to_string(), "61000-65534");
+    }
 }

@@ -172,6 +172,7 @@ async fn packing_a_plain_offer_respects_gpu_models() {
             break Offers::new(&session, list);
         }
     };
+    assert!(offers.fit(&Claim::cpus(1).ports(1)).is_err());
     let claim = Claim::cpus(1).gpus(1).gpu_models(["v100", "t4"]);
     let slots = std::iter::from_fn(|| offers.fit(&claim).expect("a valid claim"));
     let classes: BTreeSet<_> = slots
