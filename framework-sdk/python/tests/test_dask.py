@@ -91,7 +91,7 @@ def test_scheduler_refuses_clients_without_the_key(cluster):
 def test_bad_arguments_leave_no_framework(cluster):
     before = frameworks(cluster)
     for options, error, text in [
-        ({"memory": 4}, ValueError, "4 bytes"),
+        ({"memory": "16MiB"}, ValueError, "at least 128MiB"),
         ({"cores": 0.5}, ValueError, "cores"),
         ({"worker_options": {"name": "w"}}, ValueError, "name"),
         ({"role": "absent"}, mete.MeteError, "absent"),
@@ -137,7 +137,7 @@ def test_asynchronous_cluster_adapts_from_and_to_zero(cluster):
                 future = client.submit(abs, -number)
                 assert await future.result(TIMEOUT) == number
                 future.release()
-                await asyncio.to_thread(until, lambda: not tasks(cluster, dasks.name), "no workers")
+                await asyncio.to_thread(until, lambda: not (dasks.plan or tasks(cluster, dasks.name)), "no workers")
 
     asyncio.run(main())
 

@@ -37,6 +37,7 @@ from mete.dask._supervisor import Supervisor, WorkerError, logger
 from mete.dask._tasks import WorkerTasks
 
 POLL_INTERVAL = 0.2
+CONNECT_TIMEOUT = 60.0
 TEARDOWN_TIMEOUT = 30.0
 MIN_MEMORY = 128 << 20
 # Dask's HTTP servers authenticate no caller.
@@ -178,7 +179,9 @@ class MeteCluster(SpecCluster):
         options = self.scheduler_spec["options"]
         if not (options.get("host") or options.get("interface")):
             options["host"] = reachable_host(**self._target)
-        self._session = mete.start(self._tasks, tick=1, **self._framework, **self._target)
+        self._session = mete.start(
+            self._tasks, tick=1, connect_timeout=CONNECT_TIMEOUT, **self._framework, **self._target
+        )
         # Dask closes the cluster later at exit, and needs the session for the teardown.
         atexit.unregister(self._session.close)
         if self.status != Status.created:  # The caller was interrupted.
