@@ -12,7 +12,7 @@ from recorder import Recorder, running, small
 import mete
 from mete._connection import Connection
 from mete.access.v1 import access_pb2
-from mete.testing import Cluster
+from mete.testing import Cluster, wait_until
 
 DAY = 86_400
 
@@ -56,6 +56,14 @@ def test_framework_runs_and_reads_logs_across_a_renewal(cluster, monkeypatch):
         assert list(session.logs(recorder.reached("finished")[0].run)) == ["hi"]
     assert certificate.read_text() != before and certificate.stat().st_mode & 0o777 == 0o600
     cluster.run("node", "list")
+
+
+def test_close_disconnects_after_a_renewal(cluster, monkeypatch):
+    with running(Recorder(), ephemeral=True) as session:
+        advance_clock(monkeypatch, 20 * DAY)
+        session.store["key"] = "sent on a new channel"
+        session.close()
+    wait_until(lambda: not any(it.is_alive() for it in session._link.threads), "the threads' end")
 
 
 def test_logs_in_at_the_hosts_socket_and_again_later(cluster, monkeypatch):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, Generic, TypeVar
 
@@ -77,6 +78,8 @@ class Endpoint:
         self._lock = threading.Lock()
         self._channel: grpc.Channel | None = None
         self._presented: grpc.ChannelCredentials | None = None
+        # Streams can outlive the current channel, so closing that does not end them all.
+        self._streams: weakref.WeakSet[Any] = weakref.WeakSet()
         self._closed = False
 
     @property
@@ -106,7 +109,12 @@ class Endpoint:
         self, request: Message | Iterator[Message], response: type[R], *, method: str = "", timeout: float | None = None
     ) -> Stream[R]:
         kind = "unary_stream" if isinstance(request, Message) else "stream_stream"
-        return Stream(self, self._invoke(kind, request, response, method, lambda rpc: rpc(request, timeout)))
+        started = self._invoke(kind, request, response, method, lambda rpc: rpc(request, timeout))
+        with self._lock:
+            self._streams.add(started)
+        if self._closed:
+            started.cancel()
+        return Stream(self, started)
 
     def reset(self) -> None:
         """Makes the next call connect again, where gRPC would repeat its last connection error."""
@@ -115,7 +123,9 @@ class Endpoint:
 
     def close(self) -> None:
         with self._lock:
-            self._closed, channel = True, self._channel
+            self._closed, channel, streams = True, self._channel, list(self._streams)
+        for stream in streams:
+            stream.cancel()
         if channel:
             channel.close()
 
