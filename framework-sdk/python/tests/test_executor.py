@@ -12,8 +12,9 @@ from concurrent import futures
 
 import pytest
 
+from mete import UnavailableError
 from mete.admin import Admin
-from mete.batch import Batch, Executor, WorkerLostError
+from mete.batch import Batch, Executor, Job, WorkerLostError
 from mete.testing import wait_until
 
 
@@ -112,6 +113,18 @@ def test_a_lost_worker_fails_only_its_call(cluster):
         idle.cancel()
         idle.wait(check=False)
         assert "Odd: odd" in str(pool.submit(fail).exception().__cause__)
+
+
+def test_starting_worker_waits_out_an_outage(cluster, monkeypatch):
+    get = Job._get
+
+    def fail_once(*_, **__):
+        monkeypatch.setattr(Job, "_get", get)
+        raise UnavailableError("FRAMEWORK_AWAY", "the batch framework is not connected")
+
+    monkeypatch.setattr(Job, "_get", fail_once)
+    with Executor(1) as pool:
+        assert pool.submit(abs, -1).result() == 1
 
 
 def test_worker_needs_its_secret_and_ends_on_interrupt(cluster, tmp_path):

@@ -146,13 +146,16 @@ class Worker:
             waited = time.monotonic() - begun
             if self._interrupted.wait(min(0.05 + waited / 10, 2)) or not is_needed():
                 return False
-            self._require_alive()
-            if self._element.node_address:
-                self._read_port(job)
-            elif waited > 0.5:
-                reason = self._require_feasible(job)
-                if waited > REPORT_WAIT_AFTER:
-                    report_wait(reason.code, reason.detail)
+            try:
+                self._require_alive()
+                if self._element.node_address:
+                    self._read_port(job)
+                elif waited > 0.5:
+                    reason = self._require_feasible(job)
+                    if waited > REPORT_WAIT_AFTER:
+                        report_wait(reason.code, reason.detail)
+            except UnavailableError as failure:  # The job stays queued through an outage.
+                report_wait(failure.code, failure.detail)
             if not self._port and time.monotonic() > deadline:
                 raise error("TIMED_OUT", f"worker {job} did not start within start_timeout: {job.why().detail}")
         if (raised := decode(*self.call([self._initializer]))[1]) is not None:
