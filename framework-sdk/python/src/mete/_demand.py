@@ -59,8 +59,10 @@ class Demand:
             for claim in upsert:
                 launched = view.claims[claim.id].launched if claim.id in view.claims else 0
                 view.claims[claim.id] = types_pb2.ClaimStatus(claim=claim, launched=launched)
+                view.recount(claim.id)
             for id in remove:
                 view.claims.pop(id, None)
+                view.recount(id)
 
         with self._changing:
             with self._link.lock:

@@ -85,12 +85,13 @@ class Session:
     @property
     def claims(self) -> dict[str, ClaimStatus]:
         with self._link.lock:
-            return {id: self._view.status(id) for id in self._view.claims}
+            return self._view.statuses.copy()
 
     @property
     def wanted(self) -> int:
         """The number of tasks that the claims still ask for."""
-        return sum(status.remaining for status in self.claims.values())
+        with self._link.lock:
+            return self._view.wanted
 
     @property
     def idle(self) -> bool:

@@ -36,6 +36,9 @@ class View:
     def __init__(self) -> None:
         self.entries: dict[Run, Entry] = {}
         self.claims: dict[str, types_pb2.ClaimStatus] = {}
+        # Derived from `claims` and the launches in flight, by `recount`.
+        self.statuses: dict[str, ClaimStatus] = {}
+        self.wanted = 0
         self.demand_version = 0
         # The run whose last update is in its handler now.
         self.ending: Run | None = None
@@ -45,11 +48,22 @@ class View:
         self._ended: OrderedDict[str, None] = OrderedDict()
 
     def live(self) -> Iterable[Run]:
-        return (entry.run for entry in self.entries.values() if entry.run != self.ending)
+        ending = self.ending and self.entries.get(self.ending)
+        return (entry.run for entry in self.entries.values() if entry is not ending)
 
     def status(self, claim: str) -> ClaimStatus:
         known = self.claims.get(claim, types_pb2.ClaimStatus())
         return ClaimStatus(known.claim.count, known.launched + self._launching[claim])
+
+    def recount(self, claim: str) -> None:
+        """Must follow every change to a claim or to its launches."""
+        if old := self.statuses.get(claim):
+            self.wanted -= old.remaining
+        if claim in self.claims:
+            new = self.statuses[claim] = self.status(claim)
+            self.wanted += new.remaining
+        elif old:
+            del self.statuses[claim]
 
     def uncovered(self) -> dict[str, int]:
         """For each claim with launches in flight, the tasks that it wants beyond them."""
@@ -67,12 +81,14 @@ class View:
     def launching(self, run: Run) -> None:
         self.entries[run] = Entry(run, launching=True)
         self._launching[run.claim] += 1
+        self.recount(run.claim)
         self.unsent[run] = []
 
     def launched(self, run: Run) -> None:
         if known := self._settle(run):
             if known.claim in self.claims:
                 self.claims[known.claim].launched += 1
+                self.recount(known.claim)
             if known.replaces:
                 self.amend(known.replaces, replaceable=False)
 
@@ -90,6 +106,7 @@ class View:
         self._launching[entry.run.claim] -= 1
         if not self._launching[entry.run.claim]:
             del self._launching[entry.run.claim]
+        self.recount(entry.run.claim)
         return entry.run
 
     def receive(self, status: types_pb2.Status) -> Update | None:
@@ -143,6 +160,8 @@ class View:
                 message = "the master no longer knows this run"
                 updates.append(Update(run=run, sequence=0, phase=Phase.LOST, reason="NOT_FOUND", message=message))
         self.claims = {status.claim.id: status for status in snapshot.claims}
+        for claim in {**self.statuses, **self.claims}:
+            self.recount(claim)
         self.demand_version = max(self.demand_version, snapshot.demand_version)
         return updates
 
