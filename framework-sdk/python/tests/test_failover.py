@@ -109,7 +109,8 @@ def test_outage_then_restore():
 
 @pytest.mark.long
 def test_old_master_is_a_clear_error():
-    with Cluster(agents=0, binary=os.environ["METE_EARLIER"]) as cluster:
+    binary = os.environ.get("METE_EARLIER") or pytest.skip("METE_EARLIER is not set")
+    with Cluster(agents=0, binary=binary) as cluster:
         with pytest.raises(mete.MeteError, match="too old"):
             mete.start(Recorder(), name="new", role="dev", masters=cluster.masters)
         assert cluster.json("framework", "list") == []
