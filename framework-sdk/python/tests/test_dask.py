@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import dask
 import pages
@@ -145,12 +146,12 @@ def test_asynchronous_cluster_adapts_from_and_to_zero(cluster):
 @long
 def test_options_reach_the_worker_and_scaling_down_keeps_data(cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "local_module.py").write_text("value = 7")
+    (tmp_path / "input").write_text("7")
     with dask.config.set({"test.value": 5}):
         dasks = manager(cluster, cores=2, env={"COLOUR": "red"}, worker_options={"resources": {"disk": 1}})
 
     def look():
-        return dict(os.environ), dask.config.get("test.value"), __import__("local_module").value
+        return dict(os.environ), dask.config.get("test.value"), int(Path("input").read_text())
 
     with dasks, Client(dasks) as client:
         with pytest.raises(asyncio.TimeoutError, match="0 are requested"):
@@ -239,3 +240,20 @@ with mete.testing.Cluster(agents=0) as cluster:
     command = ["unshare", "--net", "sh", "-c", network, "sh", sys.executable, "-c", program]
     printed = subprocess.check_output(command, text=True, timeout=TIMEOUT)
     assert printed.split() == ["tls://192.0.2.1", "tls://192.0.2.1", "http://127.0.0.1"]
+
+
+@long
+def test_workers_import_the_clients_modules_or_report_why_not(cluster, tmp_path, monkeypatch):
+    for name in ("helper", "removed_helper"):
+        (tmp_path / f"{name}.py").write_text("def answer(): return 42")
+    monkeypatch.syspath_prepend(tmp_path)
+    helper, removed = __import__("helper"), __import__("removed_helper")
+    os.remove(removed.__file__)
+    with manager(cluster, 1) as dasks, Client(dasks) as client:
+        assert client.submit(helper.answer).result(TIMEOUT) == 42
+        future = client.submit(removed.answer)
+        until(lambda: "worker-0" not in dasks.plan, "the worker's end")
+        future.cancel()
+        log = dasks.get_logs(workers=False)["Cluster"]
+        assert "ended: exit code 0" in log
+        assert "No module named 'removed_helper'" in log

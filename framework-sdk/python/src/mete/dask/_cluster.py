@@ -13,7 +13,9 @@ import logging
 import math
 import os
 import secrets
+import site
 import sys
+import sysconfig
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -258,11 +260,18 @@ def _task(
         "DASK_INTERNAL_INHERIT_CONFIG": dask.config.serialize(config),
         "METE_DASK_MAIN": files("mete.dask").joinpath("_worker_main.py").read_text(),
         "METE_DASK_DIRECTORY": "." if options.get("cwd") else os.getcwd(),
+        "METE_DASK_PATH": os.pathsep.join(_import_path()),
         # This holds the TLS key. Other users can read a process's arguments, but not its environment.
         "METE_DASK_OPTIONS": base64.b64encode(cloudpickle.dumps(nanny)).decode(),
     }
     command = [os.fspath(python), "-c", "import os; exec(os.environ.pop('METE_DASK_MAIN'))"]
     return mete.Task("worker", command, env={**variables, **env}, **options)
+
+
+def _import_path() -> list[str]:
+    """`sys.path` without this interpreter's libraries, because the workers may run another one."""
+    libraries = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+    return [path for path in map(os.path.abspath, sys.path) if not path.startswith(libraries)]
 
 
 def _tear_down(session: mete.Session) -> None:

@@ -85,8 +85,10 @@ class WorkerTasks(mete.Framework):
     def update(self, session: mete.Session, update: mete.Update) -> None:
         worker = self.workers.get(update.run.task)
         if worker and update.terminal:
-            lines = [f"ended with {update.reason}: {update.message or f'exit code {update.exit_code}'}"]
-            if update.phase == mete.Phase.FAILED:
+            reason = f" with {update.reason}" if update.reason else ""
+            lines = [f"ended{reason}: {update.message or f'exit code {update.exit_code}'}"]
+            # A Dask worker exits with 0 even after an error.
+            if update.phase in (mete.Phase.FAILED, mete.Phase.FINISHED):
                 with suppress(mete.MeteError):
                     lines += session.logs(update.run, stream="stderr", tail=20)
             worker.ended = "\n".join(lines)

@@ -15,7 +15,7 @@ async def main() -> None:
     scratch = dask.config.get("temporary-directory", None) or os.getcwd()
     with suppress(OSError):  # The node may not have the client's directory.
         os.chdir(os.environ.pop("METE_DASK_DIRECTORY"))
-        sys.path.insert(0, os.getcwd())
+    sys.path[:0] = os.environ.pop("METE_DASK_PATH").split(os.pathsep)
     options = {
         "name": os.environ["METE_TASK"],
         "worker_port": int(os.environ["METE_PORT_0"]),
