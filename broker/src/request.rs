@@ -201,7 +201,13 @@ pub enum Refuse {
     For(Span),
     /// After a refused accept: [`MIN_BACKOFF`], or longer if the framework has many.
     Backoff,
+    /// After an accept that lost a race: not at all.
+    Release,
 }
+
+/// The fault of a call under the number of another.
+pub(crate) const REUSED_NUMBER: &str =
+    "is the number of a different call; nothing was changed, use a new number";
 
 /// The shortest [`Refuse::Backoff`].
 pub const MIN_BACKOFF: Span = Span::seconds(1);

@@ -9,7 +9,7 @@ use std::future::Future;
 use mete_model::Code;
 
 use crate::accept::LaunchVerdict;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Result};
 use crate::event::{AgentChanged, Connected, Reclaim, Replaceable, Rescinded, Waiting};
 use crate::offers::Offers;
 use crate::session::Session;
@@ -77,23 +77,16 @@ pub trait Framework: Send + 'static {
     /// Handles refused launches. They do not count against their tasks or claims, and the master
     /// makes new offers for the remaining demand.
     ///
-    /// By default, `INVALID` and `DENIED` end the runner with the error, because a retry cannot
-    /// succeed, and other likely mistakes cause a warning. One invalid launch gets its whole accept
-    /// refused, so pass specs from users to [`Offers::try_launch`].
+    /// By default, likely mistakes such as `INVALID` and `DENIED` cause a warning: through `tracing`,
+    /// or on stderr if there is no subscriber. One invalid launch gets its whole accept refused, so
+    /// pass specs from users to [`Offers::try_launch`].
     fn refused(
         &mut self,
         session: &Session,
         launches: Vec<LaunchVerdict>,
     ) -> impl Future<Output = Result<()>> + Send {
         for verdict in &launches {
-            let error = match warn_of_refusal(session, verdict) {
-                Some(reason) if reason.is(Code::Invalid) => {
-                    Error::field(format!("launch {}", verdict.run), &reason.detail)
-                }
-                Some(reason) if reason.is(Code::Denied) => Error::Denied(reason.clone()),
-                Some(_) | None => continue,
-            };
-            session.core.fatal.lock().get_or_insert(error);
+            warn_of_refusal(session, verdict);
         }
         std::future::ready(Ok(()))
     }
@@ -172,8 +165,8 @@ pub trait Framework: Send + 'static {
     }
 }
 
-/// Warns of a refusal that a new offer is unlikely to fix, and returns its reason.
-pub(crate) fn warn_of_refusal<'a>(session: &Session, verdict: &'a LaunchVerdict) -> Option<&'a Reason> {
+/// Warns of a refusal that a new offer is unlikely to fix.
+pub(crate) fn warn_of_refusal(session: &Session, verdict: &LaunchVerdict) {
     const MISTAKES: [Code; 6] = [
         Code::Invalid,
         Code::Denied,
@@ -182,12 +175,10 @@ pub(crate) fn warn_of_refusal<'a>(session: &Session, verdict: &'a LaunchVerdict)
         Code::GangBelowMinimum,
         Code::BundleSplit,
     ];
-    let reason = verdict.outcome.as_ref().err()?;
-    MISTAKES.contains(&reason.known_code()?).then(|| {
+    if let Err(reason) = &verdict.outcome && MISTAKES.iter().any(|code| reason.is(*code)) {
         let message = format!("launch {} was refused: {reason}", verdict.run);
         session.core.warnings.warn(&reason.code, &message);
-        reason
-    })
+    }
 }
 
 pub(crate) fn warn_of_waiting(session: &Session, waiting: &Waiting) {

@@ -72,8 +72,9 @@
 //!   the store, use [`store::Store::write_within`].
 //! - **Launches** are each granted, or refused with a reason. A refused launch counts against
 //!   nothing, and the master makes new offers for the remaining demand.
-//! - **Mistakes** are reported: an invalid launch ends the runner with the error, and a claim that
-//!   cannot run causes a warning. See [`Framework::refused`] and [`Framework::waiting`].
+//! - **Mistakes** are reported: an invalid task name ends the runner with the error. Other invalid
+//!   launches and claims that cannot run cause warnings; see [`Framework::refused`] and
+//!   [`Framework::waiting`].
 //! - **Errors and panics** in a handler kill no task. Only [`Session::teardown`] does.
 //! - **A newer process** with the same name takes over; the older one ends with
 //!   [`Error::Superseded`].

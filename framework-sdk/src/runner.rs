@@ -1,8 +1,8 @@
 //! Layer 2: runs a [`Framework`] by opening its session, calling its handlers and cleaning up.
 //!
 //! The runner exits when the framework is torn down, a newer process takes over, the cluster is
-//! restored, a launch is invalid or it is asked to stop. Only teardown kills tasks. It recovers from
-//! leader loss, handler errors and panics.
+//! restored, a task name is invalid or it is asked to stop. Only teardown kills tasks. It recovers
+//! from leader loss, handler errors and panics.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -121,8 +121,8 @@ impl Runner {
     ///
     /// # Errors
     /// [`Error::Superseded`], `Error::Restored`, [`Error::TornDown`] if someone else tore it down,
-    /// or [`Error::Invalid`] or [`Error::Denied`] if the master refuses the registration or a
-    /// launch; see [`crate::Offers::launch`] and [`Framework::refused`].
+    /// or [`Error::Invalid`] or [`Error::Denied`] if the master refuses the registration.
+    /// [`Error::Invalid`] also if [`crate::Offers::launch`] gets an invalid task name.
     pub async fn run<F: Framework>(self, framework: F) -> Result<()> {
         self.run_until(framework, told_to_stop()).await
     }

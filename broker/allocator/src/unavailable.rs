@@ -1,6 +1,7 @@
 //! Distinguishes claims that can never run from claims whose nodes take no tasks at present.
 //!
-//! A round searches only schedulable agents, so it calls both `INFEASIBLE`.
+//! A round searches only schedulable agents, so it calls both `INFEASIBLE`. An agent that is only
+//! disconnected still counts as capacity, and looks full.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,9 +12,47 @@ use mete_model::{AgentId, ClaimTerms, Code, Shape};
 use crate::round::Waiting;
 use crate::view::View;
 
+/// Agents examined in one pass over the claims. An undecided claim is not called infeasible.
+const MAX_EXAMINED: usize = 50_000;
+
+/// Gives the reason `NO_AGENTS` to claims that need an agent which is not schedulable.
+pub fn refine(view: &View, waiting: &mut [Waiting]) {
+    refine_infeasible(view, waiting);
+    refine_disconnected(view, waiting);
+}
+
+/// Replaces a lack of room with `NO_AGENTS` if even empty, the schedulable agents would not do.
+fn refine_disconnected(view: &View, waiting: &mut [Waiting]) {
+    if view.agents.len() == view.schedulable {
+        return;
+    }
+    let lacks_room = |it: &&mut Waiting| matches!(it.reason, Code::NoShape | Code::NoCapacity);
+    let mut short = waiting.iter_mut().filter(lacks_room).peekable();
+    if short.peek().is_none() || !view.agents().any(|(_, it)| it.active && !it.schedulable) {
+        return;
+    }
+    let mut known = BTreeMap::new();
+    let mut budget = MAX_EXAMINED;
+    for entry in short {
+        let Some(claim) = view.claim(entry.framework, &entry.claim) else {
+            continue;
+        };
+        let (shape, terms) = (&claim.shape, &claim.terms);
+        let has_node = known.entry((shape, terms)).or_insert_with(|| {
+            view.agents().any(|(id, agent)| {
+                budget = budget.saturating_sub(1);
+                budget == 0 || agent.schedulable && room_when_empty(view, shape, terms, id) > 0
+            })
+        });
+        if !*has_node {
+            (entry.reason, entry.short) = (Code::NoAgents, None);
+        }
+    }
+}
+
 /// Replaces `INFEASIBLE` with `NO_AGENTS` where unschedulable agents have the missing room. It
 /// ignores a gang's topology constraints on those agents, and so errs towards `NO_AGENTS`.
-pub fn refine(view: &View, waiting: &mut [Waiting]) {
+fn refine_infeasible(view: &View, waiting: &mut [Waiting]) {
     let mut infeasible = waiting.iter_mut().filter(|it| it.reason == Code::Infeasible).peekable();
     if infeasible.peek().is_none() {
         return;
@@ -22,6 +61,7 @@ pub fn refine(view: &View, waiting: &mut [Waiting]) {
     let max_cpu = agents.iter().map(|(_, it)| it.total.cpu).max();
     let max_memory = agents.iter().map(|(_, it)| it.total.memory).max();
     let mut known = BTreeMap::new();
+    let mut budget = MAX_EXAMINED;
     for entry in infeasible {
         let Some(claim) = view.claim(entry.framework, &entry.claim) else {
             continue;
@@ -38,7 +78,8 @@ pub fn refine(view: &View, waiting: &mut [Waiting]) {
         let would_start = known.entry((shape, terms)).or_insert_with(|| {
             agents.iter().any(|(id, _)| {
                 tasks = tasks.saturating_add(room_when_empty(view, shape, terms, *id).into());
-                tasks >= u64::from(terms.min.max(1))
+                budget = budget.saturating_sub(1);
+                budget == 0 || tasks >= u64::from(terms.min.max(1))
             })
         });
         if *would_start {

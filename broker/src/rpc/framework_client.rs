@@ -11,7 +11,7 @@ use tonic::Status;
 use super::framework_read as read;
 use super::reply::{applied, validate, wrong_reply};
 use crate::handle::Handle;
-use crate::request::{FrameworkAction, Refuse, Reply};
+use crate::request::{FrameworkAction, REUSED_NUMBER, Refuse, Reply};
 use crate::security::frameworks;
 
 #[derive(Debug)]
@@ -85,7 +85,7 @@ impl Client {
     pub(super) async fn accept(&self, mut request: wire::AcceptRequest) -> Result<(u64, Verdict), Status> {
         let (header, offers) = (request.header.take(), request.offers.clone());
         let answer = self.change(header.clone(), request, read::accept).await;
-        if let Some(why) = refusal_of(&answer) {
+        if let Some((why, filter)) = refusal_of(&answer) {
             let decline = wire::DeclineRequest {
                 offers,
                 reason: format!("the accept was refused: {why:.500}"),
@@ -94,7 +94,7 @@ impl Client {
             let read = |decline, faults: &mut Faults| {
                 let mut action = read::decline(decline, faults)?;
                 if let FrameworkAction::Decline { refuse, .. } = &mut action {
-                    *refuse = Refuse::Backoff;
+                    *refuse = filter;
                 }
                 Some(action)
             };
@@ -117,15 +117,17 @@ impl Client {
     }
 }
 
-/// Why an accept launched nothing; `None` if it did, or if a retry still may.
-fn refusal_of(answer: &Result<(u64, Verdict), Status>) -> Option<&str> {
+/// Why an accept launched nothing, and the filter for its offers; `None` if they must stay.
+fn refusal_of(answer: &Result<(u64, Verdict), Status>) -> Option<(&str, Refuse)> {
     use tonic::Code::{InvalidArgument, PermissionDenied, Unimplemented};
     match answer {
         Ok((_, Verdict::Launched(all))) if all.iter().all(|it| it.code != Code::Ok) => {
-            Some(&all.iter().find(|it| it.code != Code::NotAlone)?.detail)
+            let first = all.iter().find(|it| it.code != Code::NotAlone)?;
+            let is_race = matches!(first.code, Code::OfferExpired | Code::OfferRescinded | Code::AgentUnavailable);
+            Some((&first.detail, if is_race { Refuse::Release } else { Refuse::Backoff }))
         }
         Err(status) if matches!(status.code(), InvalidArgument | PermissionDenied | Unimplemented) => {
-            Some(status.message())
+            Some((status.message(), Refuse::Backoff)).filter(|(why, _)| !why.contains(REUSED_NUMBER))
         }
         Ok(_) | Err(_) => None,
     }

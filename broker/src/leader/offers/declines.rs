@@ -133,6 +133,7 @@ impl Declines {
         let until = match refuse {
             Refuse::UntilDemandChanges => None,
             Refuse::For(span) => Some(now.after(span.0)),
+            Refuse::Release => Some(now),
             Refuse::Backoff => Some(now.after(MIN_BACKOFF.0)),
         };
         let new = Decline {

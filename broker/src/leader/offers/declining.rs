@@ -34,7 +34,9 @@ impl Offers {
                 .book
                 .get(*id)
                 .is_some_and(|booked| booked.offer.framework == caller.framework);
-            let declined = if is_ours {
+            // Declining an earmark cancels its ticket, which a refused accept must not do.
+            let stays = matches!(refuse, Refuse::Backoff | Refuse::Release) && self.earmarks.is_earmarked(*id);
+            let declined = if is_ours && !stays {
                 self.book.decline(*id, reason, now.at)
             } else {
                 None
@@ -50,7 +52,7 @@ impl Offers {
             verdicts.push(ItemVerdict { code, detail });
         }
         verdicts.truncate(offers.len());
-        if returned.is_empty() {
+        if returned.is_empty() || refuse == Refuse::Release {
             return verdicts;
         }
         let refuse = self.pacing.resolve(caller.framework, refuse, now.monotonic);

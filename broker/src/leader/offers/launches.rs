@@ -156,7 +156,10 @@ impl Offers {
         }
         let made = self.book.last_made(&accept.offers);
         for offer in &accept.offers {
-            if (is_empty || fault.is_some()) && self.book.decline_accepted(*offer) {
+            if fault.is_some() && self.earmarks.is_earmarked(*offer) {
+                // Declining it would cancel its ticket, and a new one would be offered at once.
+                self.book.reopen(*offer);
+            } else if (is_empty || fault.is_some()) && self.book.decline_accepted(*offer) {
                 self.book.decline(*offer, &reason, now.at);
             } else {
                 self.book.settle(*offer, granted > 0, now.at);

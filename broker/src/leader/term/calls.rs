@@ -75,10 +75,7 @@ impl LeaderTerm {
         let order = self.orders.of(caller);
         let is_applied = || matches!(state.answered(&caller), Ok(Some(_)));
         if order.is_reused(caller, &action, is_applied) {
-            let fault = format!(
-                "{} is the number of a different call; nothing was changed, use a new number",
-                caller.call
-            );
+            let fault = format!("{} {}", caller.call, crate::request::REUSED_NUMBER);
             return self.refuse_all(vec![reply], &Refusal::field("header.call", fault));
         }
         match order.arrive(caller.call, caller.answered, action, reply, now.monotonic) {

@@ -8,7 +8,7 @@ use mete_state::{PORTS_LEVEL, State};
 
 use super::world::*;
 use crate::event::Event;
-use crate::request::{AcceptLaunch, FrameworkAction, Grant};
+use crate::request::{AcceptLaunch, FrameworkAction, Grant, Refuse};
 
 fn offer_ports(world: &mut World, agent: &Agent, ports: &str) {
     let inventory = Box::new(Inventory {
@@ -118,6 +118,26 @@ fn only_a_task_that_frees_a_needed_port_is_preempted() {
         });
         assert_eq!(victims, expected, "{range} {count} {fixed}");
     }
+}
+
+#[test]
+fn a_refused_accept_keeps_the_ticket() {
+    let (mut world, mut agent, holder) = all_taken();
+    let guarantee = BTreeMap::from([(Kind::Cpu, Some(4000))]);
+    world.change_role("b", RolePatch { guarantee, ..RolePatch::default() });
+    let mut owner = world.framework("owner", &["b"]);
+    world.demand(&mut owner, vec![wanting("b", 0, "81")]);
+    world.pass_alive(3000, &mut [&mut agent]);
+    world.report(&agent, holder.id, "81", TaskPhase::Finished);
+    world.pass(100);
+    let (id, _) = owner.offers().remove(0);
+    // What the RPC layer sends after an invalid accept.
+    let release = FrameworkAction::Decline { offers: vec![id], reason: String::new(), refuse: Refuse::Backoff };
+    world.call(&mut owner, release).unwrap();
+    let without_port = world.accept(&mut owner, &[id], vec![launch("t", "c", 1000)]);
+    assert_eq!(codes(&without_port), [Code::NotOffered]);
+    world.pass(100);
+    assert_eq!(world.read(|state| state.open_tickets().count()), 1);
 }
 
 #[test]

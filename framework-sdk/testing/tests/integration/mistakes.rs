@@ -48,16 +48,16 @@ async fn one_node() -> TestBroker {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_invalid_launch_ends_the_runner() {
+async fn an_invalid_name_ends_the_runner_and_a_refused_spec_does_not() {
     let broker = one_node().await;
-    for (spec, fault) in [
-        (TaskSpec::command("say hello", ["true"]), "say hello"),
-        (TaskSpec::command("work", [""]), "command"),
-    ] {
-        let mut run = broker.run(each(move |offers, slot| drop(offers.launch(slot, spec.clone()))));
-        let error = run.ended(MINUTE).await.expect_err("an invalid launch");
-        assert!(matches!(error, Error::Invalid(_)) && error.to_string().contains(fault), "{error}");
-    }
+    let run = |spec: TaskSpec| broker.run(each(move |offers, slot| drop(offers.launch(slot, spec.clone()))));
+    let ended = run(TaskSpec::command("say hello", ["true"])).ended(MINUTE).await;
+    let error = ended.expect_err("an invalid name");
+    assert!(matches!(error, Error::Invalid(_)) && error.to_string().contains("say hello"), "{error}");
+
+    let refused = run(TaskSpec::command("work", [""]));
+    broker.advance(MINUTE).await;
+    assert!(!refused.is_over() && broker.tasks().launched() == 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -123,5 +123,5 @@ async fn a_node_that_is_away_after_an_election_makes_no_claim_infeasible() {
 
     broker.until("a reason", || handle.waiting("web").is_some()).await;
     let waiting = handle.waiting("web").expect("a reason");
-    assert!(!waiting.infeasible && waiting.reason.is_some_and(|it| it.is(Code::NoAgents)));
+    assert!(!waiting.infeasible && waiting.reason.as_ref().is_some_and(|it| it.is(Code::NoAgents)), "{waiting:?}");
 }
