@@ -56,6 +56,31 @@ def test_watches_follow_a_task_until_it_is_killed(admin):
     assert "task_ended" in [it.kind for it in admin.events(since="1h", follow=False)]
 
 
+def test_a_prefix_names_nothing(admin):
+    admin.set_quota("research-old", weight=3)
+    job = Batch().submit(["sleep", "1000"], name="train")
+    wait_until(lambda: admin.tasks(state="running"), "the task")
+    nodes = (admin.node, admin.drain, admin.cancel_drain, admin.deactivate, admin.reactivate, admin.remove_node)
+    for prefix, methods in {
+        "resea": (admin.quota, admin.remove_role, lambda it: admin.explain("role", it)),
+        "bat": (admin.remove_framework, lambda it: admin.suppress(it, "batch"), lambda it: admin.revive(it, "batch")),
+        "tra": (admin.kill, Batch().job, lambda it: admin.explain("job", it)),
+        admin.node("n1").agent_id[:8]: nodes,
+    }.items():
+        for method in methods:
+            with pytest.raises(mete.NotFoundError):
+                method(prefix)
+    assert admin.explain("job", job.id).state == "running"
+    assert admin.role("/")
+    job.cancel()
+    admin.remove_role("research-old")
+
+
+def test_memory_quota_needs_a_unit(admin):
+    with pytest.raises(mete.InvalidError, match="give a unit"):
+        admin.set_quota("ml", limit={"memory": 64})
+
+
 def test_streams_end_by_timeout_or_close(admin):
     with pytest.raises(TimeoutError):
         next(admin.watch("role", name="dev", existing=False, timeout=0.2))

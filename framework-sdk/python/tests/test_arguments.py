@@ -18,6 +18,7 @@ from mete._units import milliseconds, size_bytes
         ("gpus", lambda: Claim(gpus=1.5)),
         ("gpus", lambda: Claim(gpu_model="a100")),
         ("count", lambda: Claim(cpus=1, gang=3, count=2)),
+        ("fixed_ports", lambda: Claim(fixed_ports=8080)),
         ("band", lambda: Claim(band="urgent")),
         ("where", lambda: Claim(where={"zone": "a"})),
         ("name", lambda: Task("two words", ["true"])),
@@ -51,3 +52,8 @@ def test_rejects_handlers_that_cannot_be_called():
         framework = type("Broken", (mete.Framework,), {"update": update})()
         with pytest.raises(TypeError, match=message):
             mete.run(framework, name="a", role="dev", masters="no-port")
+
+
+def test_duration_text_needs_a_unit():
+    with pytest.raises(mete.InvalidError, match="'2s'"):
+        Task("a", ["true"], time_limit="2")

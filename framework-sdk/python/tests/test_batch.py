@@ -4,6 +4,7 @@ import signal
 import pytest
 
 import mete
+from mete.admin import ServerWarning
 from mete.batch import Batch, JobFailedError
 from mete.batch.v1 import batch_pb2
 from mete.testing import wait_until
@@ -39,7 +40,7 @@ def test_job_equals_that_of_the_command(cluster, batch, monkeypatch, flags, opti
 
 def test_dependent_jobs(batch):
     first = batch.submit(["sh", "-c", "echo $METE_INDEX; echo e >&2"], array=[1, 5], hold=True, key="k")
-    assert batch.submit(["true"], key="k") == first == batch.job(first.id.split("-")[1])
+    assert batch.submit(list(first.status().command), key="k") == first == batch.job(first.id.split("-")[1])
     second = batch.submit(["pwd"], after=first)
     assert (first.why().code, second.why().code) == ("HELD", "DEPENDENCY")
     with pytest.raises(TimeoutError):
@@ -98,3 +99,18 @@ def test_bad_arguments_submit_nothing(batch):
     with pytest.raises(mete.UnavailableError):
         Batch(framework="other", timeout=0.5).submit(["true"])
     assert len(batch.jobs()) == before
+
+
+def test_key_of_another_command_is_refused(batch):
+    job = batch.submit(["echo", "a"], key="taken", hold=True)
+    with pytest.raises(mete.ConflictError, match=job.id):
+        batch.submit(["echo", "b"], key="taken")
+
+
+def test_wait_reports_an_infeasible_job(batch, monkeypatch):
+    monkeypatch.setattr("mete.batch._job.FIRST_CHECK", 0.05, raising=False)
+    job = batch.submit(["true"], gpus=8)
+    wait_until(lambda: job.why().code == "INFEASIBLE", "the reason")
+    with pytest.warns(ServerWarning, match="gpu") as caught, pytest.raises(TimeoutError, match="INFEASIBLE"):
+        job.wait(3)
+    assert len(caught) == 1

@@ -61,7 +61,11 @@ def test_clients_survive_the_loss_of_every_daemon(secure):
         assert ended.result().completed == late.result().wait().completed == 1
         pool.shutdown()
         assert (home / "runs").read_text() == "private-payload\n"
-        assert "private-payload" not in batch.job("executor").logs() + cluster.logs()
+        assert (
+            "private-payload"
+            not in batch.job(next(it.job for it in batch.jobs() if it.job.startswith("executor"))).logs()
+            + cluster.logs()
+        )
         assert len(batch.jobs()) == len(batch.jobs(state="completed", user="tester" if secure else "")) == 3
         if secure:
             cluster.run("access", "grant", "user", "--user", "other")

@@ -98,6 +98,25 @@ def test_calls_see_the_globals_of_the_initializer(cluster):
         assert list(pool.map(script["count"], "ab")) == [41, 42]
 
 
+def test_cached_script_functions_keep_their_cache_in_the_worker(cluster):
+    script = """if True:
+        import functools, os
+        from mete.batch import Executor
+        @functools.lru_cache
+        def fib(n): return n if n < 2 else fib(n - 1) + fib(n - 2)
+        @functools.cache
+        def load(): return os.urandom(8)
+        class Model:
+            @functools.cache
+            def size(self): return 3
+        with Executor(1) as pool:
+            assert list(pool.map(fib, [10, 60])) == [55, 1548008755920]
+            assert pool.submit(load).result() == pool.submit(lambda: load()).result() != load()
+            assert pool.submit(Model).result().size() == 3
+    """
+    assert cluster.spawn(sys.executable, "-c", script).wait() == 0
+
+
 def test_a_lost_worker_fails_only_its_call(cluster):
     class Odd(Exception):
         def __init__(self, _first, _second):

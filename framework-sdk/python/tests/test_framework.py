@@ -180,3 +180,32 @@ def test_launches_in_flight_get_no_second_slot(cluster, monkeypatch, gang):
         monkeypatch.delattr(session._calls, "_begin")
         assert len(runs) == 2
         recorder.reached("running", 2)
+
+
+def test_warns_once_about_ignored_offers(cluster, caplog, monkeypatch):
+    class Ignores(Recorder):
+        def offers(self, session, offers):
+            self.seen.append(caplog.text.count("keeps ignoring"))
+            if len(self.seen) <= 3:
+                offers.decline("not yet")
+
+    monkeypatch.setattr("mete._offers.MIN_DECLINE", 0.01)
+    with running(framework := Ignores()) as session:
+        session.want("c", small())
+        wait_until(lambda: len(framework.seen) >= 10, "ten offers")
+    assert framework.seen[:10] == [0] * 6 + [1] * 4
+
+
+def test_warns_about_used_up_claims_after_a_restart(cluster, caplog):
+    recorder = Recorder(mete.Task("t", ["true"]))
+    with mete.start(recorder, name="again", role="dev") as session:
+        session.want("c", small())
+        recorder.reached("finished")
+    assert "used up" not in caplog.text
+    with running(Recorder(), name="again"):
+        wait_until(lambda: "`mete framework rm again`" in caplog.text, "the warning", timeout=30)
+
+
+def test_names_an_invalid_claim_id(cluster):
+    with running(Recorder()) as session, pytest.raises(mete.InvalidError, match=r"claim id .* not 'lr 0\.1'"):
+        session.want("lr 0.1", small())

@@ -50,23 +50,17 @@ class Client:
             "terms": terms,
         }
         version = next(self.versions)
-        self.stub.UpdateDemand(
-            fw.UpdateDemandRequest(header=self.header, version=version, upsert=[claim])
-        )
+        self.stub.UpdateDemand(fw.UpdateDemandRequest(header=self.header, version=version, upsert=[claim]))
 
     def offers(self):
-        return next(
-            event.offers.offers for event in self.events if event.HasField("offers")
-        )
+        return next(event.offers.offers for event in self.events if event.HasField("offers"))
 
     def reason(self):
         return next(reason for event in self.events for reason in event.waiting)
 
     def accept(self, offer, *launches, call=0, spec=SPEC, **options):
         header = self.header | {"call": call}
-        request = fw.AcceptRequest(
-            header=header, offers=[offer.id], launches=launches, specs=[spec], **options
-        )
+        request = fw.AcceptRequest(header=header, offers=[offer.id], launches=launches, specs=[spec], **options)
         return list(self.stub.Accept(request).launches)
 
     def runs(self):
@@ -95,15 +89,10 @@ def test_picked_slots_are_the_described_ones_and_a_retry_changes_nothing(client)
     client.want(GPU | {"counted": [{"kind": "ports", "amount": 2}]}, 3, **ON_FIRST)
     (offer,) = client.offers()
     slots = [group.resources for group in offer.slot_groups]
-    assert (
-        len({it.cores for it in slots}) == len({it.devices[0].id for it in slots}) == 3
-    )
+    assert len({it.cores for it in slots}) == len({it.devices[0].id for it in slots}) == 3
     assert len({it.ports for it in slots}) == 3
     launches = launch("b"), launch("a", resources=slots[0]), launch("c"), launch("d")
-    first, again = (
-        client.accept(offer, *launches, call=1, mode=fw.ACCEPT_MODE_EACH)
-        for _ in range(2)
-    )
+    first, again = (client.accept(offer, *launches, call=1, mode=fw.ACCEPT_MODE_EACH) for _ in range(2))
     assert codes(first) == codes(again) == ["OK", "OK", "OK", "NOT_OFFERED"]
     assert first[:3] == again[:3]
     assert [run.resources for run in client.runs()] == slots
@@ -112,9 +101,7 @@ def test_picked_slots_are_the_described_ones_and_a_retry_changes_nothing(client)
 def test_equal_slots_form_one_group_and_only_on_request(client):
     client.want(CPU, 50, **ON_FIRST)
     (offer,) = client.offers()
-    assert [(it.count, it.resources.cpu_milli) for it in offer.slot_groups] == [
-        (50, 100)
-    ]
+    assert [(it.count, it.resources.cpu_milli) for it in offer.slot_groups] == [(50, 100)]
     client.subscribe()
     assert not client.offers()[0].slot_groups
 
@@ -155,9 +142,7 @@ def test_a_refused_accept_ends_its_offer(client):
     client.want(CPU, **ON_FIRST)
     good = launch("a", resources=CPU)
     (offer,) = client.offers()
-    assert codes(client.accept(offer, launch("a", resources={"cpu_milli": 999}))) == [
-        "NOT_OFFERED"
-    ]
+    assert codes(client.accept(offer, launch("a", resources={"cpu_milli": 999}))) == ["NOT_OFFERED"]
     assert codes(client.accept(offer, good)) == ["OFFER_RESCINDED"]
     (offer,) = client.offers()
     with pytest.raises(grpc.RpcError, match="command"):

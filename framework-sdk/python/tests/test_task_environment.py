@@ -82,7 +82,10 @@ def test_gangs(cluster):
 
 def test_slurm_scripts(cluster):
     received = set()
-    for options in ("--array=0-0 --mem=64M -A batch -q batch -p batch", "-c1 --ntasks-per-node=1 --mem-per-cpu=64M -G1"):
+    for options in (
+        "--array=0-0 --mem=64M -A batch -q batch -p batch",
+        "-c1 --ntasks-per-node=1 --mem-per-cpu=64M -G1",
+    ):
         (cluster.directory / "job.sh").write_text(f"#!/bin/sh\n#SBATCH -o slurm {options}\n{DUMP}\n")
         job(cluster, "--file=job.sh")
         received |= names((cluster.directory / "slurm").read_text())

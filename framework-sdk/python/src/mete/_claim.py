@@ -3,16 +3,27 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
 from mete._errors import invalid
-from mete._units import Duration, Size, enum_value, milli, optional_ms, size_bytes, string_map, strings, whole
+from mete._units import (
+    MIB,
+    Duration,
+    Size,
+    enum_value,
+    memory_bytes,
+    milli,
+    optional_ms,
+    size_bytes,
+    string_map,
+    strings,
+    whole,
+)
 from mete.types.v1 import types_pb2
 
 MAX_COUNT = 100_000
-MIB = 1 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,14 +119,12 @@ class Claim:
         layout = types_pb2.Layout(whole_cores=self.whole_cores, align=self.align, spread=self.spread_cores)
         shape = types_pb2.Shape(
             cpu_milli=milli(self.cpus, "cpus"),
-            memory_bytes=size_bytes(self.memory, "memory"),
+            memory_bytes=memory_bytes(self.memory, "memory"),
             disk_bytes=size_bytes(self.disk, "disk"),
             cores=whole(self.cores, "cores"),
             devices=[_device(name, amount, "devices") for name, amount in (self.devices or {}).items()],
             layout=layout if layout.ByteSize() else None,
         )
-        if 0 < shape.memory_bytes < MIB:
-            raise invalid("memory", f"{shape.memory_bytes} bytes is too little; give a unit, as in '512MiB'")
         if self.gpus:
             name = f"gpu/{self.gpu_model}" if isinstance(self.gpu_model, str) else "gpu"
             shape.devices.append(_device(name, self.gpus, "gpus"))
@@ -127,6 +136,8 @@ class Claim:
             shape.counted.add(kind=f"count/{name}", amount=whole(count, "licences"))
         if self.ports:
             shape.counted.add(kind="ports", amount=whole(self.ports, "ports", 0, 65535))
+        if isinstance(self.fixed_ports, str) or not isinstance(self.fixed_ports, Iterable):
+            raise invalid("fixed_ports", f"expected a list such as [8080], not {self.fixed_ports!r}")
         for port in self.fixed_ports:
             shape.counted.add(kind=f"port/{whole(port, 'fixed_ports', 1, 65535)}", amount=1)
         return shape

@@ -10,6 +10,7 @@ from mete._calls import Calls
 from mete._claim import MAX_COUNT, Claim
 from mete._errors import MeteError, error, invalid
 from mete._link import Link
+from mete._units import MAX_ID_BYTES
 from mete._view import View
 from mete.framework.v1 import framework_pb2 as pb
 from mete.types.v1 import types_pb2
@@ -25,6 +26,8 @@ class Demand:
     def build(self, id: str, claim: Claim) -> types_pb2.Claim:
         if not isinstance(id, str) or not isinstance(claim, Claim):
             raise invalid("claim", f"expected an id and a mete.Claim, not {id!r} and a {type(claim).__name__}")
+        if id.split() != [id] or len(id.encode()) > MAX_ID_BYTES:
+            raise invalid("id", f"expected a claim id of 1 to {MAX_ID_BYTES} bytes without white space, not {id!r}")
         with self._link.lock:
             roles = list(self._link.registration.roles)
         if not claim.role and len(roles) > 1:

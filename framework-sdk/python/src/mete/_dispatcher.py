@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import logging
 import math
+import shlex
 import time
 from collections import deque
 from dataclasses import replace
@@ -14,7 +15,7 @@ from mete._errors import ClosedError, DeniedError, InvalidError
 from mete._events import Run, Update
 from mete._framework import Framework
 from mete._inbox import Event
-from mete._offers import Launcher
+from mete._offers import Launcher, Offers
 from mete._session import Session
 
 log = logging.getLogger("mete")
@@ -23,6 +24,7 @@ MISTAKES = (InvalidError, DeniedError, TypeError, NameError, AttributeError, Imp
 MAX_RETRY_DELAY = 5
 # A signal that another thread receives does not interrupt a wait.
 MAX_WAIT = 1
+IGNORED_OFFERS_WARNING = 3
 
 
 class Dispatcher:
@@ -37,6 +39,8 @@ class Dispatcher:
         # A run's failed update and those after it, and a heap of the times to retry them.
         self._held: dict[Run, tuple[deque[Update], Backoff]] = {}
         self._retries: list[tuple[float, Run]] = []
+        self._has_connected = False
+        self._ignored_offers = 0
 
     def run(self) -> None:
         """Returns when the session ends or is asked to. Raises a handler's mistake."""
@@ -90,17 +94,43 @@ class Dispatcher:
     def _connected(self) -> None:
         if self._call("connected"):
             self._connect_backoff = Backoff(MAX_RETRY_DELAY)
+            if not self._has_connected:
+                self._has_connected = True
+                self._warn_if_used_up()
         else:
             with self._link.lock:
                 self._inbox.connect_at = time.monotonic() + self._connect_backoff.next()
 
+    def _warn_if_used_up(self) -> None:
+        session = self._session
+        if session.claims and session.idle and not (session.closed or session._stopping):
+            log.warning(
+                "framework %s has no runs and gets no offers, because an earlier process used up its claims; "
+                "raise their counts, or start over with `mete framework rm %s`",
+                session.name,
+                shlex.quote(session.name),
+            )
+
     def _offers(self) -> None:
         offers = self._launcher.open()
         try:
-            if offers and not self._call("offers", offers):
-                offers.decline("the framework's handler failed")
+            if offers:
+                if not self._call("offers", offers):
+                    offers.decline("the framework's handler failed")
+                self._warn_if_ignored(offers)
         finally:
             self._launcher.submit()
+
+    def _warn_if_ignored(self, offers: Offers) -> None:
+        if self._ignored_offers == IGNORED_OFFERS_WARNING:
+            return
+        self._ignored_offers = 0 if offers._answered else self._ignored_offers + 1
+        if self._ignored_offers == IGNORED_OFFERS_WARNING:
+            log.warning(
+                "the offers handler keeps ignoring the slots of claim %s; "
+                "call `slot.launch`, `offers.decline` or `session.withdraw`",
+                offers.slots()[0].claim,
+            )
 
     def _update(self, update: Update) -> None:
         updates, _ = self._held.setdefault(update.run, (deque(), Backoff(MAX_RETRY_DELAY)))

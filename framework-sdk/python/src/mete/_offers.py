@@ -93,6 +93,7 @@ class Offers:
 
     def __init__(self, slots: list[Slot]) -> None:
         self._unused = dict.fromkeys(slots)
+        self._answered = False
         self._reason = ""
         self._decline_ms: int | None = None
 
@@ -108,6 +109,7 @@ class Offers:
 
     def decline(self, reason: str, duration: Duration | None = None) -> None:
         """Gives `mete why` the reason for unused slots. They return after `duration`, or about 1 s."""
+        self._answered = True
         self._reason = reason.encode()[:MAX_REASON_BYTES].decode(errors="ignore")
         self._decline_ms = optional_ms(duration, "duration")
 
@@ -148,6 +150,7 @@ class Launcher:
             if self._view.is_used(run):
                 raise invalid("id", f"run {run} was already launched; use another id or attempt")
             del self._offers._unused[slot]
+            self._offers._answered = True
             self._view.launching(run)
             self._planned.append((slot, run, task))
 

@@ -21,6 +21,7 @@ BYTES: dict[str, int] = {"": 1, "B": 1} | {
     for power, prefix in enumerate("KMGTP", 1)
     for suffix, base in (("B", 1000), ("iB", 1024))
 }
+MIB = 1 << 20
 MAX_AMOUNT = 2**53
 MAX_ID_BYTES = 253
 
@@ -40,6 +41,8 @@ def milli(value: float, field: str) -> int:
 
 def milliseconds(value: Duration, field: str) -> int:
     if isinstance(value, str):
+        if re.fullmatch(NUMBER, value):
+            raise invalid(field, f"{value!r} has no unit; for seconds, write '{value}s' or the number {value}")
         part = f"{NUMBER}({'|'.join(MILLISECONDS)})"
         if not re.fullmatch(f"(?:{part})+", value):
             raise invalid(field, f"expected seconds or a duration such as '1h30m', not {value!r}")
@@ -62,6 +65,12 @@ def size_bytes(value: Size, field: str) -> int:
             raise invalid(field, f"expected a size such as '512MiB' or '4GB', not {value!r}")
         value = math.ceil(Fraction(match[1]) * BYTES[match[2]])
     return whole(value, field, high=MAX_AMOUNT)
+
+
+def memory_bytes(value: Size, field: str) -> int:
+    if 0 < (size := size_bytes(value, field)) < MIB:
+        raise invalid(field, f"{size} bytes is too little; give a unit, as in '512MiB'")
+    return size
 
 
 def enum_value(enum: Any, name: str | None, field: str) -> Any:

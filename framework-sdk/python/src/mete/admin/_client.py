@@ -15,7 +15,7 @@ from mete._errors import MeteError, error, from_verdict, invalid
 from mete._units import Duration, enum_value, milli, milliseconds, optional_ms, strings
 from mete.admin._quota import Amounts, add_amounts
 from mete.admin._resume import Subscription, deadline_after
-from mete.admin._streams import Change, EventReader, Informer, key_of, pages, rows_of
+from mete.admin._streams import Change, EventReader, Informer, key_of, names_of, pages, rows_of
 from mete.admin._warnings import warn
 from mete.admin.v1 import accounting_pb2
 from mete.admin.v1 import admin_pb2 as pb
@@ -73,11 +73,15 @@ def past_ms(value: datetime | Duration | None, field: str) -> int | None:
     return None if value is None else max(0, int(time.time() * 1000) - milliseconds(value, field))
 
 
+def not_named(kind: str, name: str, similar: str) -> MeteError:
+    return error("NOT_FOUND", f"no {kind} is called {name!r}; did you mean {similar!r}?")
+
+
 class Admin:
     """A thread-safe client that finds the masters and credentials as the `mete` command does.
 
     Each call follows the leader and is retried for `timeout`. Lists take the filters `name`,
-    `prefix`, `state`, `role`, `framework`, `node` and `labels`.
+    `prefix`, `state`, `role`, `framework`, `node` and `labels`. Names and ids must match in full.
     """
 
     def __init__(
@@ -121,8 +125,13 @@ class Admin:
         for page in pages(self._connection, kind, wanted):
             yield from rows_of(page.objects, wanted)
 
-    def _get(self, kind: str, name: str, *, strict: bool = False) -> pb.Object:
-        return self.call(pb.GetRequest(kind=kind, name=name, strict=strict), pb.GetResponse).object
+    def _get(self, kind: str, name: str) -> pb.Object:
+        """Finds an object by its full name or id. The master would also accept a prefix."""
+        found = self.call(pb.GetRequest(kind=kind, name=name), pb.GetResponse).object
+        field = kind.removeprefix("KIND_").lower()
+        if name not in (names := names_of(getattr(found, field))):
+            raise not_named(field, name, names[0])
+        return found
 
     def nodes(self, **where: Unpack[Filter]) -> list[pb.Node]:
         return list(self._rows("KIND_NODE", where))
@@ -223,6 +232,8 @@ class Admin:
     ) -> explain_pb2.ExplainResponse:
         """Explains an object's state, as `mete why` does. The main reason comes first."""
         kind = enum_value(explain_pb2.Subject, subject, "subject")
+        if subject != "job":
+            self._get(f"KIND_{subject.upper()}", name)
         return self.call(explain_pb2.ExplainRequest(subject=kind, name=name, nodes=nodes), explain_pb2.ExplainResponse)
 
     def usage(
@@ -278,14 +289,16 @@ class Admin:
         return self.call(request, pb.ChangeRolesResponse)
 
     def remove_role(self, role: str, *, dry_run: bool = False) -> None:
-        self.call(pb.RemoveRoleRequest(path=role, dry_run=dry_run), pb.RemoveRoleResponse)
+        self.call(pb.RemoveRoleRequest(path=self.role(role).path, dry_run=dry_run), pb.RemoveRoleResponse)
 
     def drain(
         self, node: str, *, deadline: Duration = "10m", grace: Duration = "10s", dry_run: bool = False
     ) -> pb.DrainNodeResponse:
         """Stops placing tasks on a node, and evicts those left `deadline` after the drain's start."""
         within, grace_ms = milliseconds(deadline, "deadline"), max(1, milliseconds(grace, "grace"))
-        request = pb.DrainNodeRequest(node=node, within_ms=within, kill_grace_ms=grace_ms, dry_run=dry_run)
+        request = pb.DrainNodeRequest(
+            node=self.node(node).agent_id, within_ms=within, kill_grace_ms=grace_ms, dry_run=dry_run
+        )
         answer = self.call(request, pb.DrainNodeResponse)
         if answer.evicts_at_once and within:
             warn([f"the deadline of the drain of {node} has already passed, so its tasks are evicted at once"])
@@ -306,39 +319,41 @@ class Admin:
             time.sleep(0.2)
 
     def cancel_drain(self, node: str) -> None:
-        self.call(pb.DrainNodeRequest(node=node, cancel=True), pb.DrainNodeResponse)
+        self.call(pb.DrainNodeRequest(node=self.node(node).agent_id, cancel=True), pb.DrainNodeResponse)
 
     def deactivate(self, node: str, reason: str = "") -> None:
         """Stops placing tasks on a node. Running tasks continue."""
-        self.call(pb.DeactivateNodeRequest(node=node, reason=reason), pb.DeactivateNodeResponse)
+        self.call(pb.DeactivateNodeRequest(node=self.node(node).agent_id, reason=reason), pb.DeactivateNodeResponse)
 
     def reactivate(self, node: str) -> None:
-        self.call(pb.ReactivateNodeRequest(node=node), pb.ReactivateNodeResponse)
+        self.call(pb.ReactivateNodeRequest(node=self.node(node).agent_id), pb.ReactivateNodeResponse)
 
     def remove_node(self, node: str, *, dry_run: bool = False) -> pb.RemoveNodeResponse:
         """Declares a node gone for good. Its tasks are lost."""
         # By id, so that a retry cannot remove a successor of the same name.
-        agent = self._get("KIND_NODE", node, strict=True).node.agent_id
+        agent = self.node(node).agent_id
         return self.call(pb.RemoveNodeRequest(node=agent, dry_run=dry_run), pb.RemoveNodeResponse)
 
     def suppress(self, framework: str, *roles: str) -> None:
         """Stops a framework's offers in these roles, by default in all, until `revive`."""
-        request = pb.SetFrameworkRequest(framework=framework, suppress=roles or self.framework(framework).roles)
+        found = self.framework(framework)
+        request = pb.SetFrameworkRequest(framework=found.id, suppress=roles or found.roles)
         if not self.call(request, pb.SetFrameworkResponse).persists:
             warn([f"a master runs an older release, so a restart of {framework} lifts the suppression"])
 
     def revive(self, framework: str, *roles: str) -> None:
-        request = pb.SetFrameworkRequest(framework=framework, revive=roles or self.framework(framework).roles)
+        found = self.framework(framework)
+        request = pb.SetFrameworkRequest(framework=found.id, revive=roles or found.roles)
         self.call(request, pb.SetFrameworkResponse)
 
     def remove_framework(self, framework: str, *, dry_run: bool = False) -> pb.RemoveFrameworkResponse:
         """Kills a framework's tasks and deletes its store."""
-        found = self._get("KIND_FRAMEWORK", framework, strict=True).framework.id
+        found = self.framework(framework).id
         return self.call(pb.RemoveFrameworkRequest(framework=found, dry_run=dry_run), pb.RemoveFrameworkResponse)
 
     def kill(self, *tasks: pb.Task | str, grace: Duration | None = None, reason: str = "") -> None:
         """Kills tasks, ignoring those that have ended. A refusal is raised after all were tried."""
-        rows = [self._get("KIND_TASK", it, strict=True).task if isinstance(it, str) else it for it in tasks]
+        rows = [self.task(it) if isinstance(it, str) else it for it in tasks]
         refused: dict[str, MeteError] = {}
         for start in range(0, len(rows), 1000):
             part = rows[start : start + 1000]

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from mete._errors import invalid
-from mete._units import milli, size_bytes
+from mete._units import memory_bytes, milli, size_bytes
 from mete.types.v1 import types_pb2
 
 Amounts = Mapping[str, float | str | None]
@@ -35,7 +35,8 @@ def add_amounts(quota: types_pb2.RoleQuota, setting: str, amounts: Amounts | Non
         elif isinstance(value, str) and value.endswith("%"):
             amount, target = milli(number(value[:-1], field), field), f"{setting}_percent"
         elif kind in ("mem", "disk"):
-            amount = size_bytes(value if isinstance(value, str) else whole(value, field), field)
+            convert = memory_bytes if kind == "mem" else size_bytes
+            amount = convert(value if isinstance(value, str) else whole(value, field), field)
         elif kind == "cpu" or kind.startswith("dev/"):
             amount = milli(number(value, field), field)
         else:

@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from mete._connection import Connection
 from mete._errors import MeteError, error, invalid
 from mete._units import Duration, enum_value, milliseconds, strings
+from mete.admin._client import not_named
 from mete.admin._warnings import warn
 from mete.batch._job import Job
 from mete.batch._service import Response, Service
@@ -62,12 +63,16 @@ class Batch:
     ) -> Job:
         """Submits a job once, with the defaults of `mete submit`.
 
-        A `key` that was used before returns the earlier job, whatever the other arguments are.
+        A `key` that was used before returns the earlier job, or raises `ConflictError` if that has
+        another command. The other arguments are not compared.
         """
         spec = job_spec(command, options, secure=self._connection.secure)
         if spec.gang or spec.band:
             warn(self._check_quota(spec))
-        return self._submit(spec, key)
+        job = self._submit(spec, key)
+        if key and (earlier := list(job._get().spec.command)) != list(spec.command):
+            raise error("CONFLICT", f"key {key!r} belongs to job {job}, which has another command: {earlier}")
+        return job
 
     def _submit(self, spec: pb.JobSpec, key: str | None = None) -> Job:
         request = pb.SubmitRequest(spec=spec, key=key or str(uuid.uuid4()))
@@ -88,10 +93,12 @@ class Batch:
             return ()
 
     def job(self, name: str | int) -> Job:
-        """Finds a job by its id, its number or a unique prefix."""
+        """Finds a job by its full id or its number."""
         row = Job(str(name), self._service).status()
         if "/" in str(name) or re.fullmatch(r"\d+_\d+", str(name)):
             raise invalid("name", f"{name} is an element; use {row.job} and pass the index to its methods")
+        if str(name) not in (row.job, row.job.rpartition("-")[2]):
+            raise not_named("job", str(name), row.job)
         return Job(row.job, self._service)
 
     def jobs(self, *, user: str = "", state: str | Iterable[str] = ()) -> list[pb.JobRow]:

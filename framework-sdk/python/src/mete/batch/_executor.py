@@ -11,14 +11,13 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-import cloudpickle
-
 from mete._errors import error
 from mete._units import Duration, milliseconds, optional_seconds, whole
 from mete.batch._client import Batch
 from mete.batch._pool import Pool
 from mete.batch._spec import WorkerOptions, check_names
 from mete.batch._worker import Worker, worker_spec
+from mete.batch._worker_main import dumps
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -81,7 +80,7 @@ class Executor(concurrent.futures.Executor):
         # Dask and others read this attribute of the standard executors.
         self._max_workers = whole(max_workers or DEFAULT_WORKERS, "max_workers")
         self._pool = Pool(
-            functools.partial(Worker, client, spec, cloudpickle.dumps(initialize), start_timeout),
+            functools.partial(Worker, client, spec, dumps(initialize), start_timeout),
             (lambda: None) if batch else client.close,
             size=self._max_workers,
             idle_timeout=milliseconds(idle_timeout, "idle_timeout") / 1000,
@@ -96,9 +95,9 @@ class Executor(concurrent.futures.Executor):
         self._pool.check_open()
         try:
             if isinstance(fn, Pickled):
-                pickles = [fn, cloudpickle.dumps(args[0])]
+                pickles = [fn, dumps(args[0])]
             else:
-                pickles = [cloudpickle.dumps(functools.partial(fn, *args, **kwargs))]
+                pickles = [dumps(functools.partial(fn, *args, **kwargs))]
         except Exception as failure:  # noqa: BLE001
             future: concurrent.futures.Future[T] = concurrent.futures.Future()
             future.set_exception(failure)
@@ -118,7 +117,7 @@ class Executor(concurrent.futures.Executor):
             raise ValueError("chunksize must be at least 1")
         items = zip(*iterables, strict=False)
         chunks = iter(lambda: list(itertools.islice(items, chunksize)), [])
-        run_chunk: Any = Pickled(cloudpickle.dumps(lambda chunk: [fn(*item) for item in chunk]))
+        run_chunk: Any = Pickled(dumps(lambda chunk: [fn(*item) for item in chunk]))
         return flatten(super().map(run_chunk, chunks, timeout=timeout, **options))
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:

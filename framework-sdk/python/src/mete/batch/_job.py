@@ -19,6 +19,10 @@ from mete.node.v1 import node_pb2
 from mete.types.v1 import types_pb2
 
 ACTIVE = (pb.JOB_STATE_PENDING, pb.JOB_STATE_RUNNING)
+# Seconds between the checks of `wait` for an infeasible job, and for each answer.
+FIRST_CHECK = 2
+CHECK_INTERVAL = 60
+CHECK_TIMEOUT = 2
 Output = Literal["stdout", "stderr"] | None
 
 
@@ -95,21 +99,33 @@ class Job:
         """Waits for the job to end, through outages of any length.
 
         Raises `TimeoutError`, or with `check`, `JobFailedError` if the job did not complete.
+        Warns once if no node can run the job. Returns the final `status()`, whose `state` is a
+        `batch_pb2.JobState` number; `state()` gives its name.
         """
-        try:
-            with self._watch(deadline_after(timeout)) as rows:
-                row = next(row for row in rows if row.state not in ACTIVE)
-        except TimeoutError as late:
-            try:  # A short timeout may pass before the first answer.
-                row = self._get(timeout=2).row
-            except UnavailableError as cause:
-                raise late from cause
-            if row.state in ACTIVE:
-                raise
+        row = self._wait(deadline_after(timeout))
         if check and row.state != pb.JOB_STATE_COMPLETED:
             reason = self._end_reason(row)
             raise JobFailedError(reason.code, reason.detail)
         return row
+
+    def _wait(self, deadline: float) -> pb.JobRow:
+        interval, has_warned = FIRST_CHECK, False
+        while True:
+            with contextlib.suppress(TimeoutError), self._watch(min(deadline, time.monotonic() + interval)) as rows:
+                return next(row for row in rows if row.state not in ACTIVE)
+            try:  # A short timeout may pass before the first answer.
+                row = self._get(timeout=CHECK_TIMEOUT).row
+                if row.state not in ACTIVE:
+                    return row
+                reason = self._why(row, CHECK_TIMEOUT)
+            except MeteError as failure:
+                reason = explain_pb2.Reason(code=failure.code, detail=failure.detail)
+            if time.monotonic() >= deadline:
+                raise TimeoutError(f"job {self.id} has not ended: {reason.detail} (code {reason.code})")
+            if reason.code == "INFEASIBLE" and not has_warned:
+                has_warned = True
+                warn([f"job {self.id} cannot run on the current nodes: {reason.detail} (code {reason.code})"])
+            interval = min(2 * interval, CHECK_INTERVAL)
 
     def _end_reason(self, row: pb.JobRow) -> explain_pb2.Reason:
         if row.state == pb.JOB_STATE_COMPLETED:
@@ -122,7 +138,9 @@ class Job:
 
     def why(self) -> explain_pb2.Reason:
         """The main reason why the job waits or has ended, with a `code` and a `detail`."""
-        row = self.status()
+        return self._why(self.status())
+
+    def _why(self, row: pb.JobRow, timeout: float | None = None) -> explain_pb2.Reason:
         if row.state not in ACTIVE:
             return self._end_reason(row)
         if not row.pending:
@@ -133,7 +151,7 @@ class Job:
             return explain_pb2.Reason(code="THROTTLED", detail=f"the job's throttle is {row.throttle}")
         request = explain_pb2.ExplainRequest(subject="SUBJECT_JOB", name=row.in_session or row.job)
         try:
-            return self._service.connection.call(request, explain_pb2.ExplainResponse).reasons[0]
+            return self._service.connection.call(request, explain_pb2.ExplainResponse, timeout=timeout).reasons[0]
         except NotFoundError:
             return explain_pb2.Reason(code="NOT_DECIDED", detail="the job has not asked for resources yet")
 

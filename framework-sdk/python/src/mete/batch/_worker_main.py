@@ -12,6 +12,7 @@ initializer, and call 0 ends the worker.
 """
 
 import contextlib
+import functools
 import hashlib
 import io
 import os
@@ -23,6 +24,7 @@ import sys
 import threading
 import time
 import traceback
+import weakref
 from typing import Any
 
 import cloudpickle
@@ -34,6 +36,44 @@ BANNER = "mete worker listens on port "
 
 def python_version() -> str:
     return f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
+
+
+CACHED_FUNCTION = type(functools.cache(len))
+cache_keys: "weakref.WeakKeyDictionary[Any, bytes]" = weakref.WeakKeyDictionary()
+
+
+def is_importable(function: Any) -> bool:
+    found = None if function.__module__ == "__main__" else sys.modules.get(function.__module__)
+    for name in getattr(function, "__qualname__", "").split("."):
+        found = getattr(found, name, None)
+    return found is function
+
+
+class Dumper(cloudpickle.CloudPickler):  # type: ignore[misc]
+    """Also sends a script's `lru_cache` functions by value. Each has one cache per process."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if type(value) is not CACHED_FUNCTION or is_importable(value):
+            return super().reducer_override(value)
+
+        # This module has another name at the other end, so `restore` travels by value too, and
+        # keeps its state in a module that both ends have.
+        def restore(key: bytes, function: Any, parameters: Any) -> Any:
+            caches = vars(cloudpickle).setdefault("_mete_caches", {})
+            if key not in caches:
+                # A miss calls the latest copy, which has the current globals.
+                caches[key] = functools.lru_cache(**parameters)(lambda *a, **k: caches[key].__wrapped__(*a, **k))
+            return functools.update_wrapper(caches[key], function)
+
+        received = (key for key, it in list(vars(cloudpickle).get("_mete_caches", {}).items()) if it is value)
+        key = cache_keys.setdefault(value, next(received, os.urandom(16)))
+        return restore, (key, value.__wrapped__, value.cache_parameters())
+
+
+def dumps(value: Any) -> bytes:
+    with io.BytesIO() as file:
+        Dumper(file).dump(value)
+        return file.getvalue()
 
 
 class Loader(pickle.Unpickler):
@@ -81,11 +121,11 @@ def invoke(payload: bytes, is_initializer: bool) -> Any:
 def execute(payload: bytes, is_initializer: bool) -> tuple[bytes, bytes]:
     """Runs a call. The traceback is empty unless the value is an exception."""
     try:
-        return b"", cloudpickle.dumps(invoke(payload, is_initializer))
+        return b"", dumps(invoke(payload, is_initializer))
     except BaseException as error:  # noqa: BLE001
         trace = traceback.format_exc().encode(errors="backslashreplace")
         try:
-            return trace, cloudpickle.dumps(error)
+            return trace, dumps(error)
         except BaseException as cause:  # noqa: BLE001
             message = f"cannot pickle the {type(error).__name__} that the call raised: {cause!r}"
             return trace, pickle.dumps(pickle.PicklingError(message))
