@@ -266,7 +266,8 @@ fn settle(
 /// Passes on the master's warning about a granted launch.
 fn warn(core: &Core, run: &RunId, verdict: &mete_proto::types::v1::Verdict) {
     if verdict.code == Code::Ok.as_str() && !verdict.detail.is_empty() {
-        core.warnings.warn(&verdict.detail, &format!("{run}: {}", verdict.detail));
+        core.warnings
+            .warn(&verdict.detail, &format!("{run}: {}", verdict.detail));
     }
 }
 

@@ -174,7 +174,9 @@ impl Claim {
     #[must_use]
     pub fn fixed_port(mut self, port: u16) -> Self {
         let want = self.shape.ports().clone();
-        self.shape = self.shape.with_ports(want.count, want.fixed.iter().chain([port]).collect());
+        self.shape = self
+            .shape
+            .with_ports(want.count, want.fixed.iter().chain([port]).collect());
         self
     }
 

@@ -175,7 +175,9 @@ pub(crate) fn warn_of_refusal(session: &Session, verdict: &LaunchVerdict) {
         Code::GangBelowMinimum,
         Code::BundleSplit,
     ];
-    if let Err(reason) = &verdict.outcome && MISTAKES.iter().any(|code| reason.is(*code)) {
+    if let Err(reason) = &verdict.outcome
+        && MISTAKES.iter().any(|code| reason.is(*code))
+    {
         let message = format!("launch {} was refused: {reason}", verdict.run);
         session.core.warnings.warn(&reason.code, &message);
     }
@@ -186,7 +188,11 @@ pub(crate) fn warn_of_waiting(session: &Session, waiting: &Waiting) {
         return;
     };
     if waiting.infeasible || reason.is(Code::NoAgents) {
-        let verb = if waiting.infeasible { "cannot run" } else { "waits" };
+        let verb = if waiting.infeasible {
+            "cannot run"
+        } else {
+            "waits"
+        };
         let message = format!("claim {claim} {verb}: {reason}");
         session.core.warnings.warn(&message, &message);
     } else {

@@ -137,7 +137,9 @@ pub use accept::{Accept, Accepting, LaunchVerdict, Mode, Place, Placed, Refuse};
 pub use claims::Claim;
 pub use config::SessionConfig;
 pub use error::{Error, Reason, Result};
-pub use event::{AgentChanged, Connected, Event, Reclaim, Replaceable, Rescinded, Snapshot, Waiting};
+pub use event::{
+    AgentChanged, Connected, Event, Reclaim, Replaceable, Rescinded, Snapshot, Waiting,
+};
 pub use event_stream::Events;
 pub use framework::Framework;
 pub use free::{FreeAgent, FreeView, Grant, Spot};

@@ -285,7 +285,8 @@ impl Offers {
         let launched = self.launch_named(slot, spec);
         let report = |error| {
             let core = &self.session.core;
-            core.warnings.warn("name", &format!("cannot launch a task: {error}"));
+            core.warnings
+                .warn("name", &format!("cannot launch a task: {error}"));
             core.fatal.lock().get_or_insert(error);
         };
         launched.map_err(report).ok()
@@ -353,14 +354,20 @@ impl Offers {
 
     fn default_refuse(&self) -> Refuse {
         let has_plain = self.iter().any(|offer| offer.claim.is_none());
-        let min = if has_plain { MIN_PLAIN_DECLINE } else { MIN_DECLINE };
+        let min = if has_plain {
+            MIN_PLAIN_DECLINE
+        } else {
+            MIN_DECLINE
+        };
         let mut last = self.session.core.declined_until.lock();
         if self.open.iter().any(|open| !open.launches.is_empty()) {
             *last = None;
         }
         let now = Instant::now();
         let spaced = last.map_or(now, |last| last + DECLINE_SPACING);
-        let duration = spaced.saturating_duration_since(now).clamp(min, MAX_DECLINE);
+        let duration = spaced
+            .saturating_duration_since(now)
+            .clamp(min, MAX_DECLINE);
         *last = Some(now + duration);
         Refuse::For(duration)
     }

@@ -325,7 +325,10 @@ impl Session {
             roles: roles.iter().map(|role| (*role).to_owned()).collect(),
         };
         if ask(&self.core, request).await?.suppressed_by_operator {
-            tracing::warn!(?roles, "offers stay suppressed until an operator revives them");
+            tracing::warn!(
+                ?roles,
+                "offers stay suppressed until an operator revives them"
+            );
         }
         let mut view = self.core.view();
         view.suppressed

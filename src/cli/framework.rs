@@ -387,7 +387,9 @@ async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
         }
     }
     if !suppressed.is_empty() && !answer.persists {
-        crate::output::note("warning: until all masters are upgraded, restarting the framework lifts this");
+        crate::output::note(
+            "warning: until all masters are upgraded, restarting the framework lifts this",
+        );
     }
     let item = FrameworkSetView::new(name, suppressed, revived, request.dry_run);
     item.print(&client.style, answer.revision, &text)
@@ -420,7 +422,10 @@ async fn remove(client: &Client, name: &str) -> Outcome {
     let answer = client.cluster.call(call).await?;
     let killing: Vec<String> = answer.killing.iter().map(display::run).collect();
     // Older masters send no total.
-    let (name, tasks) = (&framework.name, answer.killing_total.max(killing.len() as u64));
+    let (name, tasks) = (
+        &framework.name,
+        answer.killing_total.max(killing.len() as u64),
+    );
     let word = client.word("is", "would be");
     let text = format!("framework {name} {word} torn down; {tasks} tasks to {action}");
     let item = FrameworkRemovedView::new(name, killing, tasks, request.dry_run);

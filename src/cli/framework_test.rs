@@ -70,7 +70,10 @@ impl FrameworkTest {
     fn expectation(&self) -> Outcome<Expect> {
         let expect = match self.kind {
             Kind::Always if self.ends => {
-                return Err(CliError::new(Code::Usage, "--ends conflicts with --kind always"));
+                return Err(CliError::new(
+                    Code::Usage,
+                    "--ends conflicts with --kind always",
+                ));
             }
             Kind::Always => Expect::always(self.tasks.get()),
             Kind::Once => Expect::once(self.tasks.get()),
@@ -94,7 +97,11 @@ impl Row {
             Verdict::Skipped(why) => ("skipped", why),
             Verdict::Failed(why) => ("failed", why),
         };
-        Self { script, result, detail }
+        Self {
+            script,
+            result,
+            detail,
+        }
     }
 }
 
@@ -127,11 +134,19 @@ pub async fn run(flags: &FrameworkTest, globals: &Globals) -> Outcome<u8> {
     Table::new("FaultScriptList", &rows, FaultScriptView::new)
         .column("SCRIPT", |row| row.script.id())
         .column("RESULT", |row| row.result)
-        .column("DETAIL", |row| row.detail.lines().next().unwrap_or(row.script.name()))
-        .footer(format!("{passed} passed, {failed} failed, {skipped} skipped"))
+        .column("DETAIL", |row| {
+            row.detail.lines().next().unwrap_or(row.script.name())
+        })
+        .footer(format!(
+            "{passed} passed, {failed} failed, {skipped} skipped"
+        ))
         .finish(None)
         .print(&globals.style())?;
-    Ok(if failed == 0 { 0 } else { exit_of(Code::CheckFailed) })
+    Ok(if failed == 0 {
+        0
+    } else {
+        exit_of(Code::CheckFailed)
+    })
 }
 
 async fn run_scripts(
@@ -162,10 +177,16 @@ async fn run_scripts(
                 progress.set_fraction(rows.len() as u64, total as u64);
                 progress.say(&format!("{} of {total} done", rows.len()));
             }
-            let Some(row) = results.next().await else { break };
+            let Some(row) = results.next().await else {
+                break;
+            };
             if row.result == "failed" && !globals.style().format.is_machine() {
                 progress.clear();
-                note(&format!("{} failed: {}\n", row.script.id(), row.detail));
+                note(&format!(
+                    "the script `{}` failed: {}\n",
+                    row.script.id(),
+                    row.detail
+                ));
             }
             rows.push(row);
         }

@@ -12,8 +12,8 @@ use mete_model::{Bytes, ClassPath, Code, Counters, Counts, Device, DeviceId};
 
 use super::kinds::{
     ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNT_U32, COUNTER, CPU_SET, DEVICE, DEVICE_PART,
-    DIRECTORY, DRAW, GPU, GPUS, KUBELET, KUBELET_NODE, Kind, NODE, PAGES, PLUGINS, PORTS, SHARE, SIZE,
-    SOCKET, TEXT, TIME, ULIMIT, VIEW,
+    DIRECTORY, DRAW, GPU, GPUS, KUBELET, KUBELET_NODE, Kind, NODE, PAGES, PLUGINS, PORTS, SHARE,
+    SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
 };
 use super::{Daemon, common};
 use crate::error::{CliError, Outcome};

@@ -77,7 +77,9 @@ fn a_job_runs_in_an_image_on_the_node_that_can() {
         "the image's directory: {said}"
     );
     let serve = "busybox httpd -p 127.0.0.1:$METE_PORT && echo $METE_PORTS";
-    let port = site.mete(&[&small[..], &["--ports=1", "--", "sh", "-c", serve]].concat()).done();
+    let port = site
+        .mete(&[&small[..], &["--ports=1", "--", "sh", "-c", serve]].concat())
+        .done();
     assert!(port.parse::<u16>().is_ok(), "{port}");
     // Neither has the image: each fetches it, and says so.
     let image = containerd.serve_image("first");

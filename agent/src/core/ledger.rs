@@ -80,7 +80,9 @@ impl AgentCore {
     }
 
     fn names_collide(&self, a: &Resources, b: &Resources) -> bool {
-        if !a.cores.intersection(&b.cores).is_empty() || !a.ports().intersection(b.ports()).is_empty() {
+        if !a.cores.intersection(&b.cores).is_empty()
+            || !a.ports().intersection(b.ports()).is_empty()
+        {
             return true;
         }
         if self.counters_conflict(a, b) {

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use mete_model::container::{GroupNetwork, HostPort, Propagation, PullImage, Restart};
 use mete_model::{Container, ContainerGroup, GroupSize, MilliCpu, PortSet};
 use mete_proto::convert::{At, read_group, whole, write_group};
-use mete_proto::internal::v1::{CheckpointRun, ContainerPull, ContainerRestart, ContainerRun, ContainerStep};
+use mete_proto::internal::v1::{
+    CheckpointRun, ContainerPull, ContainerRestart, ContainerRun, ContainerStep,
+};
 use prost::Message;
 
 use super::api::port_mapping::Protocol;
@@ -289,7 +291,12 @@ fn sandbox(
         },
         log_directory: text(&launch.log_directory),
         dns_config,
-        port_mappings: group.ports.iter().chain(&granted_ports(launch, group)).map(port).collect(),
+        port_mappings: group
+            .ports
+            .iter()
+            .chain(&granted_ports(launch, group))
+            .map(port)
+            .collect(),
         labels: labels_of_run(agent, run),
         linux: Some(LinuxPodSandboxConfig {
             cgroup_parent: String::new(),
@@ -311,7 +318,12 @@ fn granted_ports(launch: &Launch, group: &ContainerGroup) -> Vec<HostPort> {
         return Vec::new();
     }
     let run = CheckpointRun::decode(&*launch.reference).unwrap_or_default();
-    let granted: PortSet = run.resources.unwrap_or_default().ports.parse().unwrap_or_default();
+    let granted: PortSet = run
+        .resources
+        .unwrap_or_default()
+        .ports
+        .parse()
+        .unwrap_or_default();
     let mapped = group.ports.iter().map(|it| it.host_port).collect();
     let forward = |port| {
         ["TCP", "UDP"].map(|protocol| HostPort {
@@ -321,7 +333,11 @@ fn granted_ports(launch: &Launch, group: &ContainerGroup) -> Vec<HostPort> {
             host_address: String::new(),
         })
     };
-    granted.difference(&mapped).iter().flat_map(forward).collect()
+    granted
+        .difference(&mapped)
+        .iter()
+        .flat_map(forward)
+        .collect()
 }
 
 fn port(port: &HostPort) -> PortMapping {

@@ -40,7 +40,8 @@ pub fn node(cpu: MilliCpu, memory: Bytes, devices: Vec<Device>) -> Inventory {
             cores: (0..u32::try_from(cpu.0 / 1000).unwrap_or(0)).collect(),
             devices: shares.collect(),
             ..Resources::default()
-        }.with_ports(mete_model::ports::DEFAULT_RANGE.into()),
+        }
+        .with_ports(mete_model::ports::DEFAULT_RANGE.into()),
         devices,
         boot_id: "simulated".to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),

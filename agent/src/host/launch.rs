@@ -218,7 +218,12 @@ fn environment(
         .map(|share| share.id.as_str())
         .collect();
     about("METE_DEVICES", devices.join(","));
-    let ports: Vec<String> = start.resources.ports().iter().map(|port| port.to_string()).collect();
+    let ports: Vec<String> = start
+        .resources
+        .ports()
+        .iter()
+        .map(|port| port.to_string())
+        .collect();
     about("METE_PORT", ports.first().cloned().unwrap_or_default());
     about("METE_PORTS", ports.join(","));
     for (index, port) in ports.into_iter().enumerate() {

@@ -43,7 +43,9 @@ impl Ports {
             None if config.part == Part::Whole => (DEFAULT_RANGE.into(), None),
             None => lock_block(agent),
         };
-        let granted = runs.iter().map(|run| (run.start.key.clone(), run.start.resources.ports().clone()));
+        let granted = runs
+            .iter()
+            .map(|run| (run.start.key.clone(), run.start.resources.ports().clone()));
         let mut ports = Self {
             range,
             granted: granted.collect(),
@@ -89,7 +91,11 @@ impl Ports {
         self.scanned = Some(Instant::now());
         let granted = self.granted.values().flat_map(PortSet::iter).collect();
         let ignored = self.ephemeral.difference(&self.foreign).union(&granted);
-        self.set_foreign(self.range.difference(&ignored).intersection(&listening(&self.procfs)));
+        self.set_foreign(
+            self.range
+                .difference(&ignored)
+                .intersection(&listening(&self.procfs)),
+        );
     }
 
     fn set_foreign(&mut self, foreign: PortSet) {
@@ -106,10 +112,17 @@ impl Ports {
 fn lock_block(agent: Uuid) -> (PortSet, Option<UnixDatagram>) {
     let starts = DEFAULT_RANGE.step_by(BLOCK_LEN.into());
     let count = starts.len();
-    for first in starts.cycle().skip(usize::from(agent.as_fields().1) % count).take(count) {
+    for first in starts
+        .cycle()
+        .skip(usize::from(agent.as_fields().1) % count)
+        .take(count)
+    {
         let name = SocketAddr::from_abstract_name(format!("mete/ports/{first}"));
         if let Ok(lock) = name.and_then(|name| UnixDatagram::bind_addr(&name)) {
-            return ((first..=first.saturating_add(BLOCK_LEN - 1)).into(), Some(lock));
+            return (
+                (first..=first.saturating_add(BLOCK_LEN - 1)).into(),
+                Some(lock),
+            );
         }
     }
     tracing::warn!("other agents on this machine have all default ports; set node.ports");
@@ -119,7 +132,11 @@ fn lock_block(agent: Uuid) -> (PortSet, Option<UnixDatagram>) {
 /// The range from which the kernel picks ports.
 fn ephemeral(procfs: &Path) -> Option<PortSet> {
     let text = std::fs::read_to_string(procfs.join("sys/net/ipv4/ip_local_port_range")).ok()?;
-    text.split_whitespace().collect::<Vec<_>>().join("-").parse().ok()
+    text.split_whitespace()
+        .collect::<Vec<_>>()
+        .join("-")
+        .parse()
+        .ok()
 }
 
 /// The ports of TCP listeners and unconnected UDP sockets.
@@ -127,13 +144,20 @@ fn listening(procfs: &Path) -> PortSet {
     const LISTEN: &str = "0A";
     const UNCONNECTED: &str = "07";
     let mut ports = Vec::new();
-    for (table, state) in [("tcp", LISTEN), ("tcp6", LISTEN), ("udp", UNCONNECTED), ("udp6", UNCONNECTED)] {
+    for (table, state) in [
+        ("tcp", LISTEN),
+        ("tcp6", LISTEN),
+        ("udp", UNCONNECTED),
+        ("udp6", UNCONNECTED),
+    ] {
         let Ok(file) = File::open(procfs.join("net").join(table)) else {
             continue;
         };
         for line in BufReader::new(file).lines().skip(1).map_while(Result::ok) {
             let mut columns = line.split_whitespace();
-            let local = columns.nth(1).and_then(|address| address.rsplit(':').next());
+            let local = columns
+                .nth(1)
+                .and_then(|address| address.rsplit(':').next());
             if columns.nth(1) == Some(state) {
                 ports.extend(local.and_then(|port| u16::from_str_radix(port, 16).ok()));
             } else if state == LISTEN {
@@ -151,11 +175,11 @@ mod tests {
 
     #[test]
     fn a_scan_ignores_new_sockets_in_the_ephemeral_range() {
-        let procfs = tempfile::tempdir().unwrap();
+        let procfs = tempfile::tempdir().expect("valid");
         let write = |name: &str, text: &str| {
             let path = procfs.path().join(name);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, text).unwrap();
+            std::fs::create_dir_all(path.parent().expect("valid")).expect("valid");
+            std::fs::write(path, text).expect("valid");
         };
         write("sys/net/ipv4/ip_local_port_range", "1024\t65000\n");
         let mut config = Config::new(Vec::new(), mete_client::dialer(), PathBuf::new());

@@ -79,8 +79,18 @@ fn with_most_pages<'a, 'r>(
     let pages = alike.take(MAX_SCANNED_AGENTS).filter_map(|entry| {
         let has = has(entry)?;
         let missing = shape.shape.ports().fixed.difference(has.ports()).len();
-        let others = has.ports().len().saturating_mul(u32::from(shape.shape.ports().count > 0));
-        Some(((progress_of_pages(shape.shape, &has), Reverse(missing), others), *entry))
+        let others = has
+            .ports()
+            .len()
+            .saturating_mul(u32::from(shape.shape.ports().count > 0));
+        Some((
+            (
+                progress_of_pages(shape.shape, &has),
+                Reverse(missing),
+                others,
+            ),
+            *entry,
+        ))
     });
     first_of_most(pages).map_or(first.1, |(_, entry)| entry)
 }

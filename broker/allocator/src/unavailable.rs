@@ -53,7 +53,10 @@ fn refine_disconnected(view: &View, waiting: &mut [Waiting]) {
 /// Replaces `INFEASIBLE` with `NO_AGENTS` where unschedulable agents have the missing room. It
 /// ignores a gang's topology constraints on those agents, and so errs towards `NO_AGENTS`.
 fn refine_infeasible(view: &View, waiting: &mut [Waiting]) {
-    let mut infeasible = waiting.iter_mut().filter(|it| it.reason == Code::Infeasible).peekable();
+    let mut infeasible = waiting
+        .iter_mut()
+        .filter(|it| it.reason == Code::Infeasible)
+        .peekable();
     if infeasible.peek().is_none() {
         return;
     }
@@ -95,5 +98,11 @@ pub fn room_when_empty(view: &View, shape: &Shape, terms: &ClaimTerms, id: Agent
         return 0;
     };
     let total = view.suitable(terms, id, Cow::Borrowed(&agent.total));
-    carve_on(shape, &total, view.topology_to_count(shape, id), terms.min.max(1)).1
+    carve_on(
+        shape,
+        &total,
+        view.topology_to_count(shape, id),
+        terms.min.max(1),
+    )
+    .1
 }

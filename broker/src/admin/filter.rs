@@ -37,7 +37,11 @@ pub enum Match {
 
 impl Filter {
     /// Checks a filter for objects of these kinds; empty = all that can be watched.
-    pub fn read(filter: Option<wire::Filter>, of: &[wire::Kind], faults: &mut Faults) -> Option<Self> {
+    pub fn read(
+        filter: Option<wire::Filter>,
+        of: &[wire::Kind],
+        faults: &mut Faults,
+    ) -> Option<Self> {
         let mut filter = filter.unwrap_or_default();
         let at = At::root("filter");
         let texts = [
@@ -159,7 +163,9 @@ struct Facets<'a> {
 impl<'a> Facets<'a> {
     fn is_named(&self, wanted: &str) -> bool {
         let is_task = |name: &str| name.rsplit_once('#').is_some_and(|it| it.0 == wanted);
-        self.names.iter().any(|name| name == wanted || self.is_run && is_task(name))
+        self.names
+            .iter()
+            .any(|name| name == wanted || self.is_run && is_task(name))
     }
 
     fn of(row: &'a Row) -> Self {
@@ -338,7 +344,11 @@ mod tests {
     fn on(change: impl FnOnce(&mut wire::Filter)) -> Match {
         let mut filter = wire::Filter::default();
         change(&mut filter);
-        Filter { wire: filter, ..Filter::default() }.on(&task())
+        Filter {
+            wire: filter,
+            ..Filter::default()
+        }
+        .on(&task())
     }
 
     #[test]

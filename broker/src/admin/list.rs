@@ -398,7 +398,9 @@ fn take_runs(state: &State, filter: &Filter, after: &PagePosition, room: usize) 
     let (section, (from_framework, from_run)) = (after.section, split(&after.key));
     let frameworks = state.frameworks_with_runs().into_iter();
     for framework in frameworks.filter(|it| Some(*it) >= from_framework) {
-        let from = from_run.clone().filter(|_| from_framework == Some(framework));
+        let from = from_run
+            .clone()
+            .filter(|_| from_framework == Some(framework));
         for run in runs_of(state, framework, section, from) {
             let place = PagePosition {
                 section,

@@ -14,7 +14,11 @@ pub(super) fn amount(kind: &str, value: u64) -> String {
         "cores" => format!("{value} exclusive cores"),
         "ports" if value == 1 => "1 port".to_owned(),
         port if port.starts_with("port/") => {
-            format!("{}{}", if value == 0 { "no " } else { "" }, port.replace('/', " "))
+            format!(
+                "{}{}",
+                if value == 0 { "no " } else { "" },
+                port.replace('/', " ")
+            )
         }
         other => {
             let name = other
@@ -78,14 +82,17 @@ fn about_places(code: Code, short: &Short) -> Option<String> {
         port if port.starts_with("port/") => {
             let port = amount(port, 1);
             Some(if never {
-                format!("needs {port}, which no suitable node offers: it is not in the agents' node.ports, or another program listens on it")
+                format!(
+                    "needs {port}, which no suitable node offers: it is not in the agents' node.ports, or another program listens on it"
+                )
             } else {
                 format!("needs {port}, which is not free on any node that has room")
             })
         }
-        "ports" if !never => {
-            Some(format!("one task wants {}; the best node with room has {have} free", amount("ports", want)))
-        }
+        "ports" if !never => Some(format!(
+            "one task wants {}; the best node with room has {have} free",
+            amount("ports", want)
+        )),
         counted if counted.starts_with("count/") => {
             let want = amount(counted, want);
             Some(if never {

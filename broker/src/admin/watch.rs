@@ -92,7 +92,10 @@ impl Watch {
             let (message, at_end) = self.step(handle, feed, &mut latest).await?;
             let progressed = message.revision > self.sent;
             self.sent = self.sent.max(message.revision);
-            if !message.put.is_empty() || !message.removed.is_empty() || !message.warnings.is_empty() {
+            if !message.put.is_empty()
+                || !message.removed.is_empty()
+                || !message.warnings.is_empty()
+            {
                 return Ok(message);
             }
             if !at_end {
@@ -185,7 +188,9 @@ impl Watch {
                 self.add(state, feed, (*revision, change), &sums, &mut message);
             }
         }
-        if !self.has_warned_of_prefix && let Some(warning) = self.filter.prefix_warning(&message.put) {
+        if !self.has_warned_of_prefix
+            && let Some(warning) = self.filter.prefix_warning(&message.put)
+        {
             message.warnings.push(warning);
             self.has_warned_of_prefix = true;
         }

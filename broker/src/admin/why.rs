@@ -287,7 +287,11 @@ fn helps(
     }
     if short.is_some_and(|short| short.kind.starts_with("port")) {
         let wait = (code != Code::Infeasible).then(free);
-        let change = help("change", "ask for other or fewer ports", "mete node show NODE");
+        let change = help(
+            "change",
+            "ask for other or fewer ports",
+            "mete node show NODE",
+        );
         let admin = help("admin", "add ports to an agent's node.ports", "");
         return wait.into_iter().chain([change, admin]).collect();
     }

@@ -22,7 +22,8 @@ use mete_state::{
 use super::accounting::{read_usage, read_window};
 use super::edit::read_edit;
 use super::read::{
-    agent, at_position, code, condition, each, framework, given, maybe_run, node_key, roles, seat, span,
+    agent, at_position, code, condition, each, framework, given, maybe_run, node_key, roles, seat,
+    span,
 };
 use super::settings::read_settings;
 use super::status::read_status;
@@ -196,7 +197,11 @@ fn read_framework(
         name: record.name,
         incarnation: record.incarnation,
         settings: read_settings(record.settings, at.field("settings"), faults)?,
-        suppressed_by_operator: roles(record.suppressed_by_operator, at.field("suppressed_by_operator"), faults)?,
+        suppressed_by_operator: roles(
+            record.suppressed_by_operator,
+            at.field("suppressed_by_operator"),
+            faults,
+        )?,
         subscribed: Timestamp(record.subscribed_ms),
         away: record.away_ms.map(Timestamp),
         demand_version: record.demand_version,

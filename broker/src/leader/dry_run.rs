@@ -465,5 +465,9 @@ fn shape_of(resources: &Resources) -> Shape {
         devices: devices.collect(),
         counted: resources.counted.clone(),
         ..Shape::default()
-    }.with_ports(u16::try_from(resources.ports().len()).unwrap_or(u16::MAX), Default::default())
+    }
+    .with_ports(
+        u16::try_from(resources.ports().len()).unwrap_or(u16::MAX),
+        Default::default(),
+    )
 }

@@ -192,7 +192,8 @@ impl Frameworks {
 
     /// Whether the framework has asked for the slots of its offers.
     pub(crate) fn describes_slots(&self, framework: FrameworkId) -> bool {
-        self.of(framework).is_some_and(|stream| stream.describe_slots)
+        self.of(framework)
+            .is_some_and(|stream| stream.describe_slots)
     }
 
     /// Whether frameworks still have time to reconnect after the failover.

@@ -96,11 +96,20 @@ pub(crate) fn framework_command(caller: Caller, action: FrameworkAction) -> Opti
 pub(crate) fn dry_run_verdict(state: &State, command: &Command) -> Verdict {
     let is_new = |path| state.role(path).is_none();
     if let Command::KillByOperator { runs, .. } = command {
-        Verdict::Killed(runs.iter().map(|(id, run)| state.kill_verdict(*id, run)).collect())
+        Verdict::Killed(
+            runs.iter()
+                .map(|(id, run)| state.kill_verdict(*id, run))
+                .collect(),
+        )
     } else if let Command::SetRole { path, .. } = command {
-        Verdict::RoleSet { created: is_new(path) }
+        Verdict::RoleSet {
+            created: is_new(path),
+        }
     } else if let Command::ChangeRoles(change) = command {
-        let created = change.roles.iter().any(|(path, patch)| patch.is_some() && is_new(path));
+        let created = change
+            .roles
+            .iter()
+            .any(|(path, patch)| patch.is_some() && is_new(path));
         Verdict::RoleSet { created }
     } else {
         Verdict::Done

@@ -205,7 +205,10 @@ impl AdminService for Admin {
                 }
             }
             let watched: Vec<_> = request.kinds().collect();
-            Some((kinds, Filter::read(request.filter.clone(), &watched, faults)?))
+            Some((
+                kinds,
+                Filter::read(request.filter.clone(), &watched, faults)?,
+            ))
         })?;
         if let Some(from) = request.from_revision {
             list::check_reached(&self.handle, &self.feed, from).await?;
@@ -319,7 +322,9 @@ impl AdminService for Admin {
         request: Request<wire::KillTasksRequest>,
     ) -> Result<Response<wire::KillTasksResponse>, Status> {
         let (caller, actor, mut request) = with_actor(request);
-        let malformed = Malformed::take(&mut request.runs, "runs", |run, at, faults| read_run_ref(Some(run.clone()), at, faults));
+        let malformed = Malformed::take(&mut request.runs, "runs", |run, at, faults| {
+            read_run_ref(Some(run.clone()), at, faults)
+        });
         let dry_run = request.dry_run;
         let count = request.runs.len();
         let command = validate(|faults| {
@@ -369,7 +374,9 @@ impl AdminService for Admin {
             Some((suppress?, revive?))
         })?;
         let framework = object::framework(&self.handle, "framework", &request.framework)?;
-        let persists = !request.until_restart && !suppress.is_empty() && self.handle.state().level() >= OPERATOR_LEVEL;
+        let persists = !request.until_restart
+            && !suppress.is_empty()
+            && self.handle.state().level() >= OPERATOR_LEVEL;
         let command = Command::SuppressByOperator {
             framework,
             suppress,
@@ -378,7 +385,10 @@ impl AdminService for Admin {
             actor,
         };
         let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
-        Ok(Response::new(wire::SetFrameworkResponse { revision, persists }))
+        Ok(Response::new(wire::SetFrameworkResponse {
+            revision,
+            persists,
+        }))
     }
 
     async fn remove_framework(
@@ -407,7 +417,10 @@ impl AdminService for Admin {
     ) -> Result<Response<wire::RescindOffersResponse>, Status> {
         let (caller, mut request) = (Caller::of(&request), request.into_inner());
         let read = |offer: &String, at: At<'_>, faults: &mut Faults| {
-            offer.parse::<OfferId>().map_err(|bad| faults.add(at, bad)).ok()
+            offer
+                .parse::<OfferId>()
+                .map_err(|bad| faults.add(at, bad))
+                .ok()
         };
         let malformed = Malformed::take(&mut request.offers, "offers", read);
         let offers = validate(|faults| {
@@ -471,8 +484,14 @@ impl AdminService for Admin {
         })?;
         let runs = self.handle.state().drainable_on(agent).count();
         let now = self.handle.read(|master| master.now().at).await?;
-        let drain = self.handle.state().agent(agent).and_then(|it| it.drain().cloned());
-        let since = drain.filter(|it| !it.is_cordon()).map_or(now, |it| it.since);
+        let drain = self
+            .handle
+            .state()
+            .agent(agent)
+            .and_then(|it| it.drain().cloned());
+        let since = drain
+            .filter(|it| !it.is_cordon())
+            .map_or(now, |it| it.since);
         let command = if request.cancel {
             Command::EndDrain { agent, actor }
         } else {

@@ -82,7 +82,10 @@ impl Client {
 
     /// Passes on an accept, and releases its offers if it is refused as a whole. They would otherwise
     /// be withheld from all frameworks until they expire.
-    pub(super) async fn accept(&self, mut request: wire::AcceptRequest) -> Result<(u64, Verdict), Status> {
+    pub(super) async fn accept(
+        &self,
+        mut request: wire::AcceptRequest,
+    ) -> Result<(u64, Verdict), Status> {
         let (header, offers) = (request.header.take(), request.offers.clone());
         let answer = self.change(header.clone(), request, read::accept).await;
         if let Some((why, filter)) = refusal_of(&answer) {
@@ -98,7 +101,11 @@ impl Client {
                 }
                 Some(action)
             };
-            let unnumbered = header.map(|header| wire::CallHeader { call: 0, answered: 0, ..header });
+            let unnumbered = header.map(|header| wire::CallHeader {
+                call: 0,
+                answered: 0,
+                ..header
+            });
             // If this fails too, the offers expire.
             drop(Box::pin(self.call(unnumbered, decline, read)).await);
         }
@@ -123,11 +130,27 @@ fn refusal_of(answer: &Result<(u64, Verdict), Status>) -> Option<(&str, Refuse)>
     match answer {
         Ok((_, Verdict::Launched(all))) if all.iter().all(|it| it.code != Code::Ok) => {
             let first = all.iter().find(|it| it.code != Code::NotAlone)?;
-            let is_race = matches!(first.code, Code::OfferExpired | Code::OfferRescinded | Code::AgentUnavailable);
-            Some((&first.detail, if is_race { Refuse::Release } else { Refuse::Backoff }))
+            let is_race = matches!(
+                first.code,
+                Code::OfferExpired | Code::OfferRescinded | Code::AgentUnavailable
+            );
+            Some((
+                &first.detail,
+                if is_race {
+                    Refuse::Release
+                } else {
+                    Refuse::Backoff
+                },
+            ))
         }
-        Err(status) if matches!(status.code(), InvalidArgument | PermissionDenied | Unimplemented) => {
-            Some((status.message(), Refuse::Backoff)).filter(|(why, _)| !why.contains(REUSED_NUMBER))
+        Err(status)
+            if matches!(
+                status.code(),
+                InvalidArgument | PermissionDenied | Unimplemented
+            ) =>
+        {
+            Some((status.message(), Refuse::Backoff))
+                .filter(|(why, _)| !why.contains(REUSED_NUMBER))
         }
         Ok(_) | Err(_) => None,
     }

@@ -78,7 +78,12 @@ pub(super) fn free(state: &State, page: Page) -> wire::ViewResponse {
         }
         bytes += view.agents.get(listed).map_or(0, |it| it.encoded_len());
         if bytes >= PAGE_BYTES {
-            view.next_page_token = PageCursor { basis: page.basis, since: page.since, after: id }.to_string();
+            view.next_page_token = PageCursor {
+                basis: page.basis,
+                since: page.since,
+                after: id,
+            }
+            .to_string();
             break;
         }
     }
@@ -140,7 +145,11 @@ pub(super) fn named_runs(
             page.next_page_token = at.to_string();
             break;
         }
-        let find = |id| state.run(framework, &id).ok_or_else(|| Box::new(miss(state, framework, &id)));
+        let find = |id| {
+            state
+                .run(framework, &id)
+                .ok_or_else(|| Box::new(miss(state, framework, &id)))
+        };
         match id.clone().map_err(Box::new).and_then(find) {
             Ok(run) => {
                 let shown = write_run_status(state, run, is_recovering);

@@ -70,7 +70,9 @@ fn launched(applied: Verdict) -> Result<Vec<wire::LaunchVerdict>, Status> {
 }
 
 fn malformed_runs(runs: &mut Vec<mete_proto::types::v1::Run>) -> Malformed {
-    Malformed::take(runs, "runs", |run, at, faults| read_run(Some(run.clone()), at, faults))
+    Malformed::take(runs, "runs", |run, at, faults| {
+        read_run(Some(run.clone()), at, faults)
+    })
 }
 
 type Events = Pin<Box<dyn Stream<Item = Result<wire::Event, Status>> + Send>>;
@@ -109,9 +111,16 @@ impl FrameworkService for Frameworks {
         let (stream, listener) = self.handle.new_stream();
         // Create the reader first, so that the loop learns if the caller goes away meanwhile.
         let reader = outbox.reader(listener);
-        let framework = self.handle.subscribe(stream, asked, Arc::clone(&outbox)).await?;
+        let framework = self
+            .handle
+            .subscribe(stream, asked, Arc::clone(&outbox))
+            .await?;
         if report_waiting {
-            tokio::spawn(self.reporter.clone().run(self.handle.clone(), framework, outbox));
+            tokio::spawn(
+                self.reporter
+                    .clone()
+                    .run(self.handle.clone(), framework, outbox),
+            );
         }
         Ok(Response::new(Box::pin(reader)))
     }
@@ -179,7 +188,9 @@ impl FrameworkService for Frameworks {
         let client = self.client(&request);
         let mut request = request.into_inner();
         let header = request.header.take();
-        let malformed = Malformed::take(&mut request.offers, "offers", |id, at, faults| read_offer_id(*id, at, faults));
+        let malformed = Malformed::take(&mut request.offers, "offers", |id, at, faults| {
+            read_offer_id(*id, at, faults)
+        });
         let offers = offer_verdicts(client.call(header, request, read::decline).await?)?;
         let offers = malformed.among(offers);
         Ok(Response::new(wire::DeclineResponse { offers }))
@@ -202,7 +213,10 @@ impl FrameworkService for Frameworks {
     ) -> Result<Response<wire::ReviveResponse>, Status> {
         let client = self.client(&request);
         let request = request.into_inner();
-        let id = request.header.as_ref().and_then(|it| it.framework_id.parse().ok());
+        let id = request
+            .header
+            .as_ref()
+            .and_then(|it| it.framework_id.parse().ok());
         let roles = &request.roles;
         let read = |(), faults: &mut Faults| read::suppress(roles, false, faults);
         let (revision, _) = client.change(request.header, (), read).await?;
@@ -211,7 +225,10 @@ impl FrameworkService for Frameworks {
             let mut held = it.suppressed_by_operator.iter();
             held.any(|role| roles.is_empty() || roles.contains(&role.to_string()))
         });
-        Ok(Response::new(wire::ReviveResponse { revision, suppressed_by_operator }))
+        Ok(Response::new(wire::ReviveResponse {
+            revision,
+            suppressed_by_operator,
+        }))
     }
 
     async fn update_framework(

@@ -241,7 +241,9 @@ fn one_agent(state: &State, id: AgentId, holdings: &Holdings, found: &mut Found)
         });
         cores = cores.union(&run.resources.cores);
         let twice = ports.intersection(run.resources.ports());
-        found.expect(twice.is_empty(), "I1", || format!("ports {twice} of agent {id} are granted twice"));
+        found.expect(twice.is_empty(), "I1", || {
+            format!("ports {twice} of agent {id} are granted twice")
+        });
         ports = ports.union(run.resources.ports());
         for share in &run.resources.devices {
             let sum = devices.entry(&share.id).or_default();

@@ -335,7 +335,9 @@ impl BatchService for Api {
         let request = request.into_inner();
         let below = read_token(&request.page_token, u64::MAX)?;
         let most = page(request.page_size);
-        if !request.states.is_empty() && request.states().all(|it| it == wire::JobState::Unspecified) {
+        if !request.states.is_empty()
+            && request.states().all(|it| it == wire::JobState::Unspecified)
+        {
             return Err(Refused::field("states", "names no job state").into());
         }
         let wanted = |job: &&Job| {
@@ -391,7 +393,10 @@ impl BatchService for Api {
                 past: past(job, from, index.and(positions.first())),
                 ..wire::GetResponse::default()
             };
-            let (mut bytes, mut next) = (page.encoded_len(), listed.next().filter(|_| index.is_none()));
+            let (mut bytes, mut next) = (
+                page.encoded_len(),
+                listed.next().filter(|_| index.is_none()),
+            );
             for at in positions {
                 if bytes > PAGE_BYTES && !page.elements.is_empty() {
                     next = Some(at);

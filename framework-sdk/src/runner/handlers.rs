@@ -233,9 +233,7 @@ impl<F: Framework> Handlers<F> {
         warn_when_close(&offers, began);
         match outcome {
             Outcome::Done => {}
-            Outcome::Failed => {
-                offers.decline_briefly("the framework's handler failed")
-            }
+            Outcome::Failed => offers.decline_briefly("the framework's handler failed"),
             Outcome::Panicked => {
                 offers.forget_launches();
                 offers.decline_briefly("the framework's handler panicked");

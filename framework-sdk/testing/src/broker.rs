@@ -480,10 +480,16 @@ impl TestBroker {
     }
 
     /// Waits until every running node is connected to the master.
-    pub(crate) async fn until_nodes_connect(&self, timeout: Duration) -> std::result::Result<(), String> {
+    pub(crate) async fn until_nodes_connect(
+        &self,
+        timeout: Duration,
+    ) -> std::result::Result<(), String> {
         let nodes = self.nodes.lock().await;
         let is_settled = |node: &Node| node.running.is_none() || node.state.borrow().linked;
-        wait::try_until("the nodes to connect", timeout, || nodes.values().all(is_settled)).await
+        wait::try_until("the nodes to connect", timeout, || {
+            nodes.values().all(is_settled)
+        })
+        .await
     }
 
     /// The number of tasks currently on the simulated agents.

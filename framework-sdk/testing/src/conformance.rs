@@ -267,8 +267,10 @@ impl<'a> Trial<'a> {
         }
         if expect.ends {
             let running = &self.running;
-            self.until("the framework to tear itself down", || running.is_over() && faults.any_teardown())
-                .await?;
+            self.until("the framework to tear itself down", || {
+                running.is_over() && faults.any_teardown()
+            })
+            .await?;
         } else {
             self.until("every terminal update to be acknowledged", || {
                 faults.unacknowledged_ends().is_empty()
@@ -284,7 +286,9 @@ impl<'a> Trial<'a> {
         loop {
             self.until(what, || {
                 let told = self.broker.tasks();
-                told.running() == tasks && told.live() == tasks && self.running.exit_code().is_none()
+                told.running() == tasks
+                    && told.live() == tasks
+                    && self.running.exit_code().is_none()
             })
             .await?;
             let nodes = self.broker.running_on_nodes().await;
@@ -342,19 +346,26 @@ impl<'a> Trial<'a> {
     /// The state of the tasks and the framework, for a failure report.
     fn describe(&self) -> String {
         let tasks = self.broker.tasks().by_run.into_iter();
-        let tasks: Vec<_> = tasks.map(|((_, run), phase)| format!("{run} {phase}")).collect();
+        let tasks: Vec<_> = tasks
+            .map(|((_, run), phase)| format!("{run} {phase}"))
+            .collect();
         let mut lines = vec![format!("tasks: [{}]", tasks.join(", "))];
         if self.log.is_watching() {
             let log = &self.log;
             lines.push(format!(
                 "handler calls: {} connected, {} offers, {} update; runs seen to end: {}",
-                log.connected(), log.offers(), log.updates(), log.ended()
+                log.connected(),
+                log.offers(),
+                log.updates(),
+                log.ended()
             ));
         }
         if let Process::Simulated(Running { session, .. }) = &self.running {
             lines.push(format!(
                 "live for the SDK: {}, wanted: {}, closed: {:?}",
-                session.live_tasks(), session.wanted(), session.closed()
+                session.live_tasks(),
+                session.wanted(),
+                session.closed()
             ));
         } else if self.broker.faults().registrations() == 0 {
             lines.push("the program never subscribed at the address in METE_MASTER".to_owned());
@@ -431,5 +442,12 @@ where
 
 async fn try_one(script: Script, subject: &dyn Subject, expect: Expect) -> Result<Log, String> {
     let broker = expect.cluster().start().await;
-    Box::pin(Trial::run(broker, Log::new(script.failures()), subject, script, expect)).await
+    Box::pin(Trial::run(
+        broker,
+        Log::new(script.failures()),
+        subject,
+        script,
+        expect,
+    ))
+    .await
 }

@@ -147,7 +147,8 @@ impl NodeBuilder {
                 cores: (0..self.cpus).collect::<CpuSet>(),
                 devices: shares.collect(),
                 ..mete_model::Resources::default()
-            }.with_ports(self.ports.clone()),
+            }
+            .with_ports(self.ports.clone()),
             devices,
             labels: self.labels.iter().cloned().collect(),
             topology_epoch: 1,

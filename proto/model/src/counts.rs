@@ -186,7 +186,8 @@ impl<K: Clone + Ord> Amounts<K> {
         let left = self.iter();
         self.0 = left
             .map(|(name, amount)| (name.clone(), amount.saturating_sub(taken.get(name))))
-            .collect::<Self>().0;
+            .collect::<Self>()
+            .0;
     }
 }
 

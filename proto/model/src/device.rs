@@ -30,7 +30,11 @@ fn is_class_path(text: &str) -> bool {
 impl ClassPath {
     /// Names a fixed port, or any ports, in a shortage.
     pub(crate) fn of_ports(fixed: Option<u16>) -> Self {
-        Self(fixed.map_or(ANY_KIND.to_owned(), |port| format!("{FIXED_KIND}{port}")).into())
+        Self(
+            fixed
+                .map_or(ANY_KIND.to_owned(), |port| format!("{FIXED_KIND}{port}"))
+                .into(),
+        )
     }
 
     /// Whether this class is `other` or lies below it.
@@ -56,7 +60,11 @@ pub struct DeviceShare {
 impl DeviceShare {
     /// Stands for a port in a shortage.
     pub(crate) fn of_port(port: u16) -> Self {
-        Self { id: DeviceId(port.to_string().into()), class: ClassPath::of_ports(None), milli: 0 }
+        Self {
+            id: DeviceId(port.to_string().into()),
+            class: ClassPath::of_ports(None),
+            milli: 0,
+        }
     }
 
     /// Whether it is an NVIDIA MIG instance, which has no links to other GPUs.

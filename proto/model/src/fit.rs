@@ -101,7 +101,12 @@ impl Miss {
     const NO_DOMAIN: Self = Self::Cores { want: 0, have: 0 };
 
     pub(crate) fn ports(fixed: Option<u16>, want: u32, have: u32) -> Self {
-        Self::Devices { class: ClassPath::of_ports(fixed), milli: 0, want, have }
+        Self::Devices {
+            class: ClassPath::of_ports(fixed),
+            milli: 0,
+            want,
+            have,
+        }
     }
 
     /// The stable code, as nodes are grouped by it.
@@ -129,7 +134,12 @@ impl Miss {
             Self::Cores { want, have } | Self::WholeCores { want, have, .. } => {
                 ("cores".to_owned(), u64::from(*want), u64::from(*have))
             }
-            Self::Devices { class, milli: 0, want, have } => (class.to_string(), u64::from(*want), u64::from(*have)),
+            Self::Devices {
+                class,
+                milli: 0,
+                want,
+                have,
+            } => (class.to_string(), u64::from(*want), u64::from(*have)),
             Self::Devices {
                 class, want, have, ..
             } => (format!("dev/{class}"), u64::from(*want), u64::from(*have)),

@@ -86,7 +86,12 @@ impl PortSet {
         let mut ranges = Vec::new();
         'ranges: for &(mut first, last) in &self.ranges {
             let below = other.ranges.partition_point(|hole| hole.1 < first);
-            for hole in other.ranges.iter().skip(below).take_while(|hole| hole.0 <= last) {
+            for hole in other
+                .ranges
+                .iter()
+                .skip(below)
+                .take_while(|hole| hole.0 <= last)
+            {
                 if hole.0 > first {
                     ranges.push((first, hole.0.saturating_sub(1)));
                 }
@@ -133,7 +138,11 @@ impl FromStr for PortSet {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             match (first.trim().parse(), last.trim().parse()) {
                 (Ok(first), Ok(last)) if 0 < first && first <= last => Ok((first, last)),
-                _ => Err(BadText::new("port range", part, "ports from 1 to 65535, such as 8080,9000-9009")),
+                _ => Err(BadText::new(
+                    "port range",
+                    part,
+                    "ports from 1 to 65535, such as 8080,9000-9009",
+                )),
             }
         };
         let ranges = text.split_terminator(',').map(range);
@@ -194,7 +203,10 @@ impl PortWant {
 
 impl Counts {
     fn ports(&self) -> &PortWant {
-        static NONE: PortWant = PortWant { count: 0, fixed: PortSet { ranges: Vec::new() } };
+        static NONE: PortWant = PortWant {
+            count: 0,
+            fixed: PortSet { ranges: Vec::new() },
+        };
         self.1.as_deref().unwrap_or(&NONE)
     }
 
@@ -227,7 +239,10 @@ impl Resources {
 
     /// Replaces the ports. Assigning to `counted` removes them.
     pub fn set_ports(&mut self, ports: PortSet) {
-        self.counted.set_ports(PortWant { count: 0, fixed: ports });
+        self.counted.set_ports(PortWant {
+            count: 0,
+            fixed: ports,
+        });
     }
 
     /// These resources with other ports.

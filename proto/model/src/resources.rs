@@ -102,7 +102,9 @@ impl fmt::Display for Shortage {
             Self::Memory { want, have } => write!(f, "wants {want} memory, {have} free"),
             Self::Disk { want, have } => write!(f, "wants {want} disk, {have} free"),
             Self::Cores(cores) => write!(f, "cores {cores} are not free"),
-            Self::Device { want, .. } if want.milli == 0 => write!(f, "port {} is not free", want.id),
+            Self::Device { want, .. } if want.milli == 0 => {
+                write!(f, "port {} is not free", want.id)
+            }
             Self::Device { want, have } => {
                 write!(
                     f,
@@ -180,7 +182,10 @@ impl Resources {
             });
         }
         if let Some(port) = wanted.ports().difference(self.ports()).first() {
-            return Some(Shortage::Device { want: DeviceShare::of_port(port), have: 0 });
+            return Some(Shortage::Device {
+                want: DeviceShare::of_port(port),
+                have: 0,
+            });
         }
         if wanted.devices.is_empty() {
             return None;

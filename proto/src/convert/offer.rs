@@ -45,7 +45,9 @@ pub fn write_offer(
         bundle_offers: bundled,
         longest_ms: None,
         slot_groups: Vec::new(),
-        topology: offer_topology(offer, inventory).as_deref().map(write_topology),
+        topology: offer_topology(offer, inventory)
+            .as_deref()
+            .map(write_topology),
         devices: described.map(write_device).collect(),
     }
 }

@@ -12,11 +12,20 @@ const MAX_COUNT: u16 = 1024;
 const MAX_FIXED: usize = 64;
 
 /// Removes the requests for ports from `amounts`. Returns their count and the fixed ports.
-pub(super) fn take_ports(amounts: &mut Vec<Amount>, at: At<'_>, faults: &mut Faults) -> Option<(u16, PortSet)> {
+pub(super) fn take_ports(
+    amounts: &mut Vec<Amount>,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<(u16, PortSet)> {
     let (mut count, mut fixed, mut is_valid) = (0, BTreeSet::new(), true);
-    for entry in amounts.extract_if(.., |it| it.kind == ANY_KIND || it.kind.starts_with(FIXED_KIND)) {
+    for entry in amounts.extract_if(.., |it| {
+        it.kind == ANY_KIND || it.kind.starts_with(FIXED_KIND)
+    }) {
         let amount = entry.amount.and_then(|it| u16::try_from(it).ok());
-        match (entry.kind.strip_prefix(FIXED_KIND).map(str::parse::<u16>), amount) {
+        match (
+            entry.kind.strip_prefix(FIXED_KIND).map(str::parse::<u16>),
+            amount,
+        ) {
             (None, Some(amount @ 1..=MAX_COUNT)) if count == 0 => count = amount,
             (Some(Ok(port @ 1..)), Some(1)) if fixed.insert(port) => {}
             _ => is_valid = false,
@@ -40,5 +49,11 @@ pub(super) fn take_ports(amounts: &mut Vec<Amount>, at: At<'_>, faults: &mut Fau
 pub fn write_ports(count: u16, fixed: &PortSet) -> Vec<Amount> {
     let any = (count > 0).then(|| (ANY_KIND.to_owned(), count.into()));
     let fixed = fixed.iter().map(|port| (format!("{FIXED_KIND}{port}"), 1));
-    fixed.chain(any).map(|(kind, amount)| Amount { kind, amount: Some(amount) }).collect()
+    fixed
+        .chain(any)
+        .map(|(kind, amount)| Amount {
+            kind,
+            amount: Some(amount),
+        })
+        .collect()
 }

@@ -29,7 +29,10 @@ pub fn read_resources(
     let counted = read_counts(resources.counted, at.field("counted"), faults);
     let local = read_local(&resources.local, at.field("local"), faults);
     let counters = read_counters(resources.counters, at.field("counters"), faults);
-    let ports = resources.ports.parse().map_err(|error| faults.add(at.field("ports"), error));
+    let ports = resources
+        .ports
+        .parse()
+        .map_err(|error| faults.add(at.field("ports"), error));
     let read = Resources {
         cpu: cpu?,
         memory: memory?,

@@ -65,7 +65,9 @@ pub(super) async fn drain(client: Client, flags: NodeDrain) -> Outcome {
     };
     if answer.evicts_at_once && answer.runs > 0 {
         let are = client.word("are", "would be");
-        note(&format!("warning: the deadline has passed, so the tasks {are} evicted at once"));
+        note(&format!(
+            "warning: the deadline has passed, so the tasks {are} evicted at once"
+        ));
     }
     if flags.wait && !request.dry_run {
         let client = client.with_default_timeout();

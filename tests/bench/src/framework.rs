@@ -180,7 +180,8 @@ impl BenchFramework {
                 | Event::Reclaim(_)
                 | Event::Disconnected(_)
                 | Event::Closed(_)
-                | Event::Waiting(_) | _ => {}
+                | Event::Waiting(_)
+                | _ => {}
             }
         }
         self.session.acknowledged(TIMEOUT).await;

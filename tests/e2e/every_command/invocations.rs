@@ -530,7 +530,12 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
         ),
         ("bench tenants", short, 0, Kind("BenchTenants")),
         ("simulate", seed.to_vec(), 0, Kind("Simulation")),
-        ("framework test", vec!["--tasks", "1", "--", "false"], 9, Kind("FaultScriptList")),
+        (
+            "framework test",
+            vec!["--tasks", "1", "--", "false"],
+            9,
+            Kind("FaultScriptList"),
+        ),
         ("quota simulate", vec![SCENARIO], 0, Kind("QuotaSteps")),
         ("context set", set[1..].to_vec(), 0, Kind("Context")),
         ("context use", vec!["other"], 0, Kind("Context")),

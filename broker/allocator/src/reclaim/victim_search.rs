@@ -241,7 +241,10 @@ pub(super) fn missing(
 
 /// Whether a unit has ports that the claim could use.
 fn holds_wanted_ports(judge: &Judge<'_>, unit: usize) -> bool {
-    let (want, held) = (judge.claim.shape.ports(), judge.planner.unit(unit).resources.ports());
+    let (want, held) = (
+        judge.claim.shape.ports(),
+        judge.planner.unit(unit).resources.ports(),
+    );
     !held.is_empty() && (want.count > 0 || !want.fixed.intersection(held).is_empty())
 }
 
@@ -250,7 +253,9 @@ fn are_alike(judge: &Judge<'_>, agents: &[usize], one: usize, other: usize) -> b
     let class = |place: usize| {
         let unit = judge.planner.unit(place);
         let agent = agents.contains(&unit.agent).then_some(unit.agent);
-        let has_names = !unit.resources.devices.is_empty() || !unit.resources.cores.is_empty() || holds_wanted_ports(judge, place);
+        let has_names = !unit.resources.devices.is_empty()
+            || !unit.resources.cores.is_empty()
+            || holds_wanted_ports(judge, place);
         let identity = agent.filter(|_| has_names).map(|_| place);
         (unit.role, unit.band, unit.gang, agent, identity)
     };

@@ -6,7 +6,14 @@ use mete_proto::convert::{At, Faults};
 use mete_state::TicketPhase;
 
 /// The kinds of a watch that names none.
-const WATCHED: [Kind; 6] = [Kind::Node, Kind::Framework, Kind::Role, Kind::Claim, Kind::Task, Kind::Ticket];
+const WATCHED: [Kind; 6] = [
+    Kind::Node,
+    Kind::Framework,
+    Kind::Role,
+    Kind::Claim,
+    Kind::Task,
+    Kind::Ticket,
+];
 
 /// An unknown state is quoted up to this length.
 const MAX_QUOTED_LEN: usize = 40;
@@ -35,7 +42,11 @@ pub(super) fn check(filter: &mut Filter, kinds: &[Kind], faults: &mut Faults) ->
         ("role", filter.role.is_empty(), &[Node]),
         ("framework", filter.framework.is_empty(), &[Node, Role]),
         ("node", filter.node.is_empty(), &[Framework, Role, Claim]),
-        ("labels", filter.labels.is_empty(), &[Role, Ticket, Offer, EndedOffer]),
+        (
+            "labels",
+            filter.labels.is_empty(),
+            &[Role, Ticket, Offer, EndedOffer],
+        ),
     ] {
         if !is_unset && kinds.iter().all(|kind| lacking.contains(kind)) {
             faults.add(at.field(field), "does not apply to this kind of object");
@@ -58,7 +69,11 @@ pub(super) fn check(filter: &mut Filter, kinds: &[Kind], faults: &mut Faults) ->
     if unknown.is_empty() || known.is_empty() {
         return Vec::new();
     }
-    let fault = format!("unknown state {}; expected {}", unknown.join(", "), known.join(", "));
+    let fault = format!(
+        "unknown state {}; expected {}",
+        unknown.join(", "),
+        known.join(", ")
+    );
     if unknown.len() == filter.states.len() {
         faults.add(at.field("states"), &fault);
     }

@@ -53,10 +53,19 @@ struct Sent {
 
 impl Reporter {
     /// Runs until the stream or the master ends.
-    pub(crate) async fn run(self, handle: Handle, framework: FrameworkId, outbox: Arc<FrameworkOutbox>) {
+    pub(crate) async fn run(
+        self,
+        handle: Handle,
+        framework: FrameworkId,
+        outbox: Arc<FrameworkOutbox>,
+    ) {
         let sent = Arc::new(Mutex::new(BTreeMap::new()));
         let interval = Duration::from_millis(INTERVAL_MS);
-        while tokio::time::timeout(interval, handle.clone().ended()).await.is_err() && !outbox.is_closed() {
+        while tokio::time::timeout(interval, handle.clone().ended())
+            .await
+            .is_err()
+            && !outbox.is_closed()
+        {
             let (reporter, sent, outbox) = (self.clone(), Arc::clone(&sent), Arc::clone(&outbox));
             let report = handle.read(move |master| {
                 let leader = master.leader()?;
@@ -103,7 +112,8 @@ impl Reporter {
             let kind = record.short.as_ref().map(|short| &short.kind);
             if sent.get(&claim.id).is_some_and(|it| {
                 (it.code, it.infeasible, it.kind.as_ref()) == (code, infeasible, kind)
-                    && (it.declared, &it.shape, &it.terms) == (declared.submitted, &claim.shape, &claim.terms)
+                    && (it.declared, &it.shape, &it.terms)
+                        == (declared.submitted, &claim.shape, &claim.terms)
             }) {
                 continue;
             }
@@ -128,7 +138,12 @@ impl Reporter {
         changes
     }
 
-    fn detail(&self, record: &Record, claim: &Claim, (state, leader, now): (&State, &LeaderTerm, Now)) -> String {
+    fn detail(
+        &self,
+        record: &Record,
+        claim: &Claim,
+        (state, leader, now): (&State, &LeaderTerm, Now),
+    ) -> String {
         let (code, sentence) = (record.reason, detail_of(record));
         if code == Code::NoAgents && self.may_scan(state, now) {
             let nodes = unavailable_nodes(state, leader, claim, now.at).into_iter();
@@ -138,7 +153,12 @@ impl Reporter {
             && self.may_scan(state, now)
             && let Some(nodes) = mete_allocator::explain(leader.view(), record.framework, &claim.id)
         {
-            return overhead::named(constraints::named(sentence, claim, &nodes), code, claim, state);
+            return overhead::named(
+                constraints::named(sentence, claim, &nodes),
+                code,
+                claim,
+                state,
+            );
         }
         sentence
     }

@@ -84,7 +84,12 @@ impl CallOrder {
     }
 
     /// Whether a different call with this number is pending or applied. If not, records this one.
-    pub fn is_reused(&mut self, caller: Caller, action: &FrameworkAction, is_applied: impl FnOnce() -> bool) -> bool {
+    pub fn is_reused(
+        &mut self,
+        caller: Caller,
+        action: &FrameworkAction,
+        is_applied: impl FnOnce() -> bool,
+    ) -> bool {
         let (call, Some(new)) = (caller.call, fingerprint::of(action)) else {
             return false;
         };
@@ -94,7 +99,9 @@ impl CallOrder {
             return true;
         }
         self.fingerprints.insert(call, new);
-        self.fingerprints = self.fingerprints.split_off(&caller.answered.saturating_add(1));
+        self.fingerprints = self
+            .fingerprints
+            .split_off(&caller.answered.saturating_add(1));
         if self.fingerprints.len() as u64 > WINDOW {
             self.fingerprints.pop_last();
         }

@@ -14,17 +14,28 @@ pub(super) fn of(action: &Action) -> Option<u64> {
         Action::Accept(Accept { launches, .. }) | Action::Grant(Grant { launches, .. }) => {
             launches.iter().for_each(|it| it.run.hash(hasher));
         }
-        Action::UpdateDemand { version, upsert, remove } => (version, upsert, remove).hash(hasher),
+        Action::UpdateDemand {
+            version,
+            upsert,
+            remove,
+        } => (version, upsert, remove).hash(hasher),
         Action::Suppress { roles, suppressed } => (roles, suppressed).hash(hasher),
         Action::UpdateFramework { settings } => settings.hash(hasher),
         Action::Kill { runs, grace, .. } => (runs, grace).hash(hasher),
-        Action::RecordTimeLimit { runs, limit, labels } => (runs, limit, labels).hash(hasher),
+        Action::RecordTimeLimit {
+            runs,
+            limit,
+            labels,
+        } => (runs, limit, labels).hash(hasher),
         Action::Resize { run, size } => (run, size).hash(hasher),
         Action::AnswerReclaim { ticket, said } => (ticket, said).hash(hasher),
         Action::WriteStore { puts, deletes } => {
             puts.len().hash(hasher);
-            puts.iter().for_each(|it| (&it.key, &it.value, it.expected).hash(hasher));
-            deletes.iter().for_each(|it| (&it.key, it.expected).hash(hasher));
+            puts.iter()
+                .for_each(|it| (&it.key, &it.value, it.expected).hash(hasher));
+            deletes
+                .iter()
+                .for_each(|it| (&it.key, it.expected).hash(hasher));
         }
         Action::Teardown => {}
     }

@@ -239,9 +239,10 @@ pub fn why_gone(
             Code::OfferRescinded,
             format!("offer {id} was used by another accept"),
         ),
-        OfferOutcome::Declined(reason) if !reason.is_empty() => {
-            (Code::OfferRescinded, format!("offer {id} was declined: {reason}"))
-        }
+        OfferOutcome::Declined(reason) if !reason.is_empty() => (
+            Code::OfferRescinded,
+            format!("offer {id} was declined: {reason}"),
+        ),
         OfferOutcome::Declined(_) => (Code::OfferRescinded, format!("offer {id} was declined")),
     }
 }
@@ -400,7 +401,10 @@ pub fn merge(
 }
 
 /// Adds each granted launch's warning, if any, to its verdict.
-pub(crate) fn warn(verdicts: &mut [LaunchVerdict], warnings: impl IntoIterator<Item = Option<String>>) {
+pub(crate) fn warn(
+    verdicts: &mut [LaunchVerdict],
+    warnings: impl IntoIterator<Item = Option<String>>,
+) {
     for (verdict, warning) in verdicts.iter_mut().zip(warnings) {
         if let Some(warning) = warning.filter(|_| verdict.code == Code::Ok) {
             verdict.detail = warning;

@@ -35,7 +35,8 @@ impl Offers {
                 .get(*id)
                 .is_some_and(|booked| booked.offer.framework == caller.framework);
             // Declining an earmark cancels its ticket, which a refused accept must not do.
-            let stays = matches!(refuse, Refuse::Backoff | Refuse::Release) && self.earmarks.is_earmarked(*id);
+            let stays = matches!(refuse, Refuse::Backoff | Refuse::Release)
+                && self.earmarks.is_earmarked(*id);
             let declined = if is_ours && !stays {
                 self.book.decline(*id, reason, now.at)
             } else {

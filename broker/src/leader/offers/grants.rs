@@ -157,7 +157,9 @@ fn pick(
     };
     let (claim, inventory) = (&record.claim, &agent.inventory);
     let suitable = claim.terms.constraints.suitable(free, &inventory.devices);
-    let topology = inventory.linked_topology().or_else(|| inventory.topology.clone());
+    let topology = inventory
+        .linked_topology()
+        .or_else(|| inventory.topology.clone());
     match mete_model::fit_on(&claim.shape, &suitable, topology.as_deref()) {
         Ok(resources) => {
             launch.resources = slots::for_launch(resources);

@@ -48,7 +48,9 @@ impl PendingLaunch {
             LaunchCall::Offers(accept) => &accept.launches,
             LaunchCall::Grant(grant) => &grant.launches,
         };
-        let warnings = launches.iter().map(|it| slots::warning(framework, it, state));
+        let warnings = launches
+            .iter()
+            .map(|it| slots::warning(framework, it, state));
         let (offers, unused_reason, unused_refuse) = match basis {
             LaunchCall::Offers(accept) => (
                 accept.offers.clone(),
@@ -82,7 +84,10 @@ impl Offers {
         state: &State,
     ) -> Validated {
         accept.offers = self.book.with_bundles(&accept.offers);
-        let offers = accept.offers.iter().filter_map(|id| Some(&self.book.get(*id)?.offer));
+        let offers = accept
+            .offers
+            .iter()
+            .filter_map(|id| Some(&self.book.get(*id)?.offer));
         slots::pick(offers, &mut accept.launches, state);
         accept::judge(&self.book, framework, accept, &|agent| {
             agents.is_available(agent)
@@ -189,5 +194,8 @@ impl Offers {
 
 /// Whether the same launch would be refused on a new offer too.
 fn is_callers_fault(code: Code) -> bool {
-    matches!(code, Code::NotOffered | Code::AlreadyExists | Code::GangBelowMinimum)
+    matches!(
+        code,
+        Code::NotOffered | Code::AlreadyExists | Code::GangBelowMinimum
+    )
 }

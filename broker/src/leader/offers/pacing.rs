@@ -19,13 +19,20 @@ pub(super) struct Pacing(BTreeMap<FrameworkId, Monotonic>);
 
 impl Pacing {
     /// Replaces [`Refuse::Backoff`] with a duration.
-    pub(super) fn resolve(&mut self, framework: FrameworkId, refuse: Refuse, now: Monotonic) -> Refuse {
+    pub(super) fn resolve(
+        &mut self,
+        framework: FrameworkId,
+        refuse: Refuse,
+        now: Monotonic,
+    ) -> Refuse {
         if refuse != Refuse::Backoff {
             return refuse;
         }
         self.0.retain(|_, end| *end > now);
         let end = self.0.entry(framework).or_insert(now);
-        *end = end.after(SPACING.0).clamp(now.after(MIN_BACKOFF.0), now.after(MAX_BACKOFF.0));
+        *end = end
+            .after(SPACING.0)
+            .clamp(now.after(MIN_BACKOFF.0), now.after(MAX_BACKOFF.0));
         Refuse::For(Span(end.since(now)))
     }
 }

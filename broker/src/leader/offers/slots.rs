@@ -168,7 +168,10 @@ pub(crate) fn warning(
     launch: &AcceptLaunch,
     state: &State,
 ) -> Option<String> {
-    let id = launch.claim.as_ref().filter(|_| to_pick(launch).is_none())?;
+    let id = launch
+        .claim
+        .as_ref()
+        .filter(|_| to_pick(launch).is_none())?;
     let (shape, has) = (&state.claim(framework, id)?.claim.shape, &launch.resources);
     let classes = shape.devices.iter().map(|want| &want.class);
     let mut missing: Vec<&str> = classes

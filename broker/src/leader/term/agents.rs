@@ -91,7 +91,9 @@ impl LeaderTerm {
     /// Logs the ports of a connected agent that was admitted below [`PORTS_LEVEL`].
     pub(super) fn admit_ports(&mut self, agent: AgentId, state: &State, now: Now) {
         if state.level() >= PORTS_LEVEL
-            && state.agent(agent).is_some_and(|it| it.inventory.total.ports().is_empty())
+            && state
+                .agent(agent)
+                .is_some_and(|it| it.inventory.total.ports().is_empty())
             && let Some((link, hello)) = self.agents.readmission(agent, state)
             && !hello.inventory.total.ports().is_empty()
         {

@@ -335,7 +335,9 @@ impl LeaderTerm {
                 }
             },
             Command::RaiseLevel { .. } => {
-                state.agents().for_each(|agent| self.admit_ports(agent.id, state, now));
+                state
+                    .agents()
+                    .for_each(|agent| self.admit_ports(agent.id, state, now));
             }
             Command::DrainAgent { agent, .. } | Command::EndDrain { agent, .. } => {
                 self.agent_changed(*agent, state, now);
@@ -352,21 +354,32 @@ impl LeaderTerm {
                 let framework = state.framework_of_name(&subscribe.principal, &subscribe.name);
                 if let Some(framework) = framework {
                     self.settings_changed(framework.id, state, now);
-                    self.offers.lift_declines(framework.id, &subscribe.settings.suppressed);
+                    self.offers
+                        .lift_declines(framework.id, &subscribe.settings.suppressed);
                 }
             }
             // Suppressing a role drops its declines, so none is left however it is revived.
             Command::UpdateFramework { caller, settings } => {
                 self.settings_changed(caller.framework, state, now);
-                self.offers.lift_declines(caller.framework, &settings.suppressed);
+                self.offers
+                    .lift_declines(caller.framework, &settings.suppressed);
             }
-            Command::Suppress { caller, roles, suppressed } => {
+            Command::Suppress {
+                caller,
+                roles,
+                suppressed,
+            } => {
                 self.settings_changed(caller.framework, state, now);
                 if *suppressed {
                     self.offers.revived(*caller, roles);
                 }
             }
-            Command::SuppressByOperator { framework, suppress, revive, .. } => {
+            Command::SuppressByOperator {
+                framework,
+                suppress,
+                revive,
+                ..
+            } => {
                 self.settings_changed(*framework, state, now);
                 self.offers.lift_declines(*framework, suppress);
                 self.offers.lift_declines(*framework, revive);

@@ -479,7 +479,11 @@ impl LeaderTerm {
         match checked {
             Err(refusal) => self.refuse_confirmed(None, vec![reply], refusal),
             Ok(Preview::NoChange(verdict) | Preview::Repeat { verdict, .. }) => {
-                if !dry_run && let Command::SuppressByOperator { framework, revive, .. } = &command {
+                if !dry_run
+                    && let Command::SuppressByOperator {
+                        framework, revive, ..
+                    } = &command
+                {
                     self.offers.lift_declines(*framework, revive);
                 }
                 self.answer_confirmed(None, vec![reply], Ok(Reply::Applied { revision, verdict }));

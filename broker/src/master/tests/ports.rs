@@ -16,7 +16,10 @@ fn offer_ports(world: &mut World, agent: &Agent, ports: &str) {
         boot_id: "boot".to_owned(),
         ..Inventory::default()
     });
-    world.step(vec![Event::AgentInventory { link: agent.link, inventory }]);
+    world.step(vec![Event::AgentInventory {
+        link: agent.link,
+        inventory,
+    }]);
 }
 
 fn wanting(role: &str, count: u16, fixed: &str) -> Claim {
@@ -68,13 +71,19 @@ fn ports_enter_the_log_only_when_the_level_rises() {
     let total = |state: &State| state.agents().next().unwrap().inventory.total.clone();
     assert_eq!(world.read(total).ports(), &PortSet::default());
     let mut framework = world.framework("f", &["a"]);
-    assert_eq!(grant(&mut world, &mut framework, "t", "80"), Code::Unsupported);
+    assert_eq!(
+        grant(&mut world, &mut framework, "t", "80"),
+        Code::Unsupported
+    );
     let demand = FrameworkAction::UpdateDemand {
         version: 1,
         upsert: vec![wanting("a", 1, "")],
         remove: Vec::new(),
     };
-    assert_eq!(world.call(&mut framework, demand).unwrap_err().code(), Code::Unsupported);
+    assert_eq!(
+        world.call(&mut framework, demand).unwrap_err().code(),
+        Code::Unsupported
+    );
 
     world.master.level = PORTS_LEVEL;
     world.pass_alive(3000, &mut [&mut agent]);
@@ -108,7 +117,13 @@ fn only_a_task_that_frees_a_needed_port_is_preempted() {
         let (mut world, mut agent, _holder) = all_taken();
         offer_ports(&mut world, &agent, range);
         let guarantee = BTreeMap::from([(Kind::Cpu, Some(4000))]);
-        world.change_role("b", RolePatch { guarantee, ..RolePatch::default() });
+        world.change_role(
+            "b",
+            RolePatch {
+                guarantee,
+                ..RolePatch::default()
+            },
+        );
         let mut owner = world.framework("owner", &["b"]);
         world.demand(&mut owner, vec![wanting("b", count, fixed)]);
         world.pass_alive(3000, &mut [&mut agent]);
@@ -124,7 +139,13 @@ fn only_a_task_that_frees_a_needed_port_is_preempted() {
 fn a_refused_accept_keeps_the_ticket() {
     let (mut world, mut agent, holder) = all_taken();
     let guarantee = BTreeMap::from([(Kind::Cpu, Some(4000))]);
-    world.change_role("b", RolePatch { guarantee, ..RolePatch::default() });
+    world.change_role(
+        "b",
+        RolePatch {
+            guarantee,
+            ..RolePatch::default()
+        },
+    );
     let mut owner = world.framework("owner", &["b"]);
     world.demand(&mut owner, vec![wanting("b", 0, "81")]);
     world.pass_alive(3000, &mut [&mut agent]);
@@ -132,7 +153,11 @@ fn a_refused_accept_keeps_the_ticket() {
     world.pass(100);
     let (id, _) = owner.offers().remove(0);
     // What the RPC layer sends after an invalid accept.
-    let release = FrameworkAction::Decline { offers: vec![id], reason: String::new(), refuse: Refuse::Backoff };
+    let release = FrameworkAction::Decline {
+        offers: vec![id],
+        reason: String::new(),
+        refuse: Refuse::Backoff,
+    };
     world.call(&mut owner, release).unwrap();
     let without_port = world.accept(&mut owner, &[id], vec![launch("t", "c", 1000)]);
     assert_eq!(codes(&without_port), [Code::NotOffered]);
@@ -144,7 +169,11 @@ fn a_refused_accept_keeps_the_ticket() {
 fn waiting_for_the_port_of_a_service_reserves_no_cpu() {
     for (mut blocked, offers) in [(claim("c", "a", 2000, 1), 0), (wanting("a", 0, "81"), 1)] {
         let (mut world, mut agent, mut holder) = all_taken();
-        blocked.terms = ClaimTerms { reserve_after: Some(Span::ZERO), ..ClaimTerms::default() }.into();
+        blocked.terms = ClaimTerms {
+            reserve_after: Some(Span::ZERO),
+            ..ClaimTerms::default()
+        }
+        .into();
         world.demand(&mut holder, vec![blocked]);
         world.pass_alive(2000, &mut [&mut agent]);
         world.demand(&mut holder, vec![claim("later", "a", 1000, 1)]);

@@ -245,7 +245,10 @@ pub(crate) fn suppress_by_operator(
     faults.result()?;
     let mut change = flag(state, framework, suppress, revive, ["suppress", "revive"])?;
     let present = calls::find(state, framework)?;
-    let (own, held) = (&mut change.settings.suppressed, &mut change.suppressed_by_operator);
+    let (own, held) = (
+        &mut change.settings.suppressed,
+        &mut change.suppressed_by_operator,
+    );
     held.retain(|role| !revive.contains(role));
     if persists && state.level() >= OPERATOR_LEVEL {
         // Not in the settings as well: a framework sends those back when it reconnects.

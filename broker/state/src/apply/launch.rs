@@ -379,7 +379,9 @@ impl<'a> Judge<'a> {
             ));
         }
         if let Err(miss) = record.claim.shape.ports().pick(task.resources.ports()) {
-            return no(format!("the launch lacks the ports of claim '{id}': {miss}"));
+            return no(format!(
+                "the launch lacks the ports of claim '{id}': {miss}"
+            ));
         }
         let left = self.claimed.get(id).copied();
         match left.unwrap_or_else(|| record.remaining()) {
@@ -438,7 +440,8 @@ impl<'a> Judge<'a> {
         let names = Resources {
             devices: wanted.devices.clone(),
             ..Resources::default()
-        }.with_ports(wanted.ports().clone());
+        }
+        .with_ports(wanted.ports().clone());
         if let Some(shortage) = self.here.left.shortage(&names) {
             return Err(self.refuse(Code::NamesTaken, &shortage));
         }

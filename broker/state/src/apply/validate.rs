@@ -147,7 +147,9 @@ impl Faults {
         }
         if resources.is_zero() {
             self.add(field, "requests no resources");
-        } else if resources.cpu.is_zero() && resources.clone().with_ports(Default::default()).is_zero() {
+        } else if resources.cpu.is_zero()
+            && resources.clone().with_ports(Default::default()).is_zero()
+        {
             self.add(field, "requests only ports");
         }
         let least = u64::from(resources.cores.len()).saturating_mul(1000);

@@ -48,7 +48,8 @@ impl RankMap {
             .filter(|(_, it)| it.state == State::Running);
         let ports = running.clone().map(|(rank, element)| {
             let run = job.and_then(|job| run_id(&job.task(rank), element.attempt()));
-            run.and_then(|run| granted(&run)).unwrap_or_else(|| port(number, rank))
+            run.and_then(|run| granted(&run))
+                .unwrap_or_else(|| port(number, rank))
         });
         let ports: Vec<u16> = ports.collect();
         let ranks = running.map(|(rank, element)| {

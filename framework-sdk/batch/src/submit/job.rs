@@ -128,10 +128,14 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
     }
     if let Some(count) = flags.needs.ports {
         shape.counted.retain(|want| want.kind != ANY_KIND);
-        shape.counted.extend(write_ports(count, &PortSet::default()));
+        shape
+            .counted
+            .extend(write_ports(count, &PortSet::default()));
     }
     if let Some(fixed) = &flags.needs.fixed_ports {
-        shape.counted.retain(|want| !want.kind.starts_with(FIXED_KIND));
+        shape
+            .counted
+            .retain(|want| !want.kind.starts_with(FIXED_KIND));
         shape.counted.extend(write_ports(0, fixed));
     }
     spec.cpu_limit_milli = flags

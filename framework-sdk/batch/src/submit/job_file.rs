@@ -432,7 +432,9 @@ impl Reader<'_> {
             shape.counted.push(job::want_licence(&licence));
         }
         let fixed = task.fixed_ports.iter().map(|port| port.get()).collect();
-        shape.counted.extend(write_ports(task.ports.unwrap_or(0), &fixed));
+        shape
+            .counted
+            .extend(write_ports(task.ports.unwrap_or(0), &fixed));
         Ok(shape)
     }
 

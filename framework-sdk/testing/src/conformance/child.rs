@@ -37,7 +37,8 @@ impl Child {
         let is_alive = move || exit_code(pid).is_none();
         let began = Instant::now();
         let starting = spawn_blocking(move || {
-            while faults.registrations() == earlier && is_alive() && began.elapsed() < START_TIMEOUT {
+            while faults.registrations() == earlier && is_alive() && began.elapsed() < START_TIMEOUT
+            {
                 std::thread::sleep(CLOCK_STEP);
             }
         });
@@ -75,5 +76,7 @@ fn exit_code(pid: Pid) -> Option<i32> {
         return Some(-1);
     };
     let status = status?;
-    status.exit_status().or_else(|| Some(128 + status.terminating_signal()?))
+    status
+        .exit_status()
+        .or_else(|| Some(128 + status.terminating_signal()?))
 }

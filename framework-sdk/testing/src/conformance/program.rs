@@ -149,7 +149,11 @@ struct Launcher<'a> {
 
 impl Subject for Launcher<'_> {
     fn start(&self, broker: &TestBroker, _: &Log) -> Result<Process, String> {
-        let (name, arguments) = self.program.command.split_first().ok_or("the command is empty")?;
+        let (name, arguments) = self
+            .program
+            .command
+            .split_first()
+            .ok_or("the command is empty")?;
         let failed = |error: io::Error| format!("cannot start {}: {error}", name.display());
         let mut command = Command::new(name);
         command

@@ -424,7 +424,10 @@ async fn outage(trial: &Trial<'_>, time: Duration) {
 /// Keeps the framework from ending before a later process subscribes. That process would register
 /// as a new framework, and rightly launch all tasks again.
 fn hold_teardown(trial: &Trial<'_>) {
-    trial.broker.faults().lose_requests(Method::Teardown, u32::MAX);
+    trial
+        .broker
+        .faults()
+        .lose_requests(Method::Teardown, u32::MAX);
 }
 
 /// Waits for the first request for resources, and keeps claims from reaching the master.

@@ -179,7 +179,8 @@ impl Log {
                 let text = format!("{run}: sequence {sequence} arrived after its terminal update");
                 told.wrong.push(text);
             } else if sequence <= before && sequence > 0 {
-                told.wrong.push(format!("{run}: sequence {sequence} came after {before}"));
+                told.wrong
+                    .push(format!("{run}: sequence {sequence} came after {before}"));
             }
         }
         if update.is_terminal {

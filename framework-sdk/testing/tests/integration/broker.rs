@@ -273,6 +273,9 @@ async fn lost_calls_are_injected_and_retried() {
         };
         let result = conform_process_to(script, start, Expect::once(3)).await;
         result.expect("hello retries");
-        assert!(faults.get().expect("it ran").calls(method) >= 3, "{script:?}");
+        assert!(
+            faults.get().expect("it ran").calls(method) >= 3,
+            "{script:?}"
+        );
     }
 }

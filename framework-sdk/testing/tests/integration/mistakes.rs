@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use mete_sdk::{
-    Claim, Code, Connected, Error, Framework, Launch, Offers, Result, RunId, Session, Slot,
-    TaskId, TaskPool, TaskSpec, TaskUpdate, Wanted,
+    Claim, Code, Connected, Error, Framework, Launch, Offers, Result, RunId, Session, Slot, TaskId,
+    TaskPool, TaskSpec, TaskUpdate, Wanted,
 };
 use mete_testing::TestBroker;
 
@@ -44,16 +44,28 @@ fn valid() -> TaskSpec {
 }
 
 async fn one_node() -> TestBroker {
-    TestBroker::builder().node("n1", |it| it.cpus(8)).start().await
+    TestBroker::builder()
+        .node("n1", |it| it.cpus(8))
+        .start()
+        .await
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_invalid_name_ends_the_runner_and_a_refused_spec_does_not() {
     let broker = one_node().await;
-    let run = |spec: TaskSpec| broker.run(each(move |offers, slot| drop(offers.launch(slot, spec.clone()))));
-    let ended = run(TaskSpec::command("say hello", ["true"])).ended(MINUTE).await;
+    let run = |spec: TaskSpec| {
+        broker.run(each(move |offers, slot| {
+            drop(offers.launch(slot, spec.clone()))
+        }))
+    };
+    let ended = run(TaskSpec::command("say hello", ["true"]))
+        .ended(MINUTE)
+        .await;
     let error = ended.expect_err("an invalid name");
-    assert!(matches!(error, Error::Invalid(_)) && error.to_string().contains("say hello"), "{error}");
+    assert!(
+        matches!(error, Error::Invalid(_)) && error.to_string().contains("say hello"),
+        "{error}"
+    );
 
     let refused = run(TaskSpec::command("work", [""]));
     broker.advance(MINUTE).await;
@@ -63,11 +75,16 @@ async fn an_invalid_name_ends_the_runner_and_a_refused_spec_does_not() {
 #[tokio::test(start_paused = true)]
 async fn slots_that_try_launch_left_unused_are_offered_again() {
     let broker = one_node().await;
-    let mut invalid = vec![TaskSpec::command("a b", ["true"]), TaskSpec::command("a", [""])];
+    let mut invalid = vec![
+        TaskSpec::command("a b", ["true"]),
+        TaskSpec::command("a", [""]),
+    ];
     let run = broker.run(each(move |offers, slot| {
         drop(offers.try_launch(slot, invalid.pop().unwrap_or_else(valid)));
     }));
-    broker.until("both tasks", || broker.tasks().launched() == 2).await;
+    broker
+        .until("both tasks", || broker.tasks().launched() == 2)
+        .await;
     assert!(!run.is_over());
 }
 
@@ -99,12 +116,16 @@ async fn a_pool_learns_why_its_tasks_wait() {
     assert!(set(1, TaskSpec::command("web", [""])).is_err());
     set(999, valid()).expect("a valid task");
     let _run = broker.run(pool);
-    broker.until("a reason", || handle.waiting("web").is_some()).await;
+    broker
+        .until("a reason", || handle.waiting("web").is_some())
+        .await;
     let waiting = handle.waiting("web").expect("a reason");
     assert!(waiting.infeasible && waiting.reason.is_some_and(|it| it.is(Code::Infeasible)));
 
     set(1, valid()).expect("a valid task");
-    broker.until("no reason", || handle.waiting("web").is_none()).await;
+    broker
+        .until("no reason", || handle.waiting("web").is_none())
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -121,7 +142,16 @@ async fn a_node_that_is_away_after_an_election_makes_no_claim_infeasible() {
     broker.advance(Duration::from_secs(4)).await;
     assert_eq!(handle.waiting("web"), None, "it may still reconnect");
 
-    broker.until("a reason", || handle.waiting("web").is_some()).await;
+    broker
+        .until("a reason", || handle.waiting("web").is_some())
+        .await;
     let waiting = handle.waiting("web").expect("a reason");
-    assert!(!waiting.infeasible && waiting.reason.as_ref().is_some_and(|it| it.is(Code::NoAgents)), "{waiting:?}");
+    assert!(
+        !waiting.infeasible
+            && waiting
+                .reason
+                .as_ref()
+                .is_some_and(|it| it.is(Code::NoAgents)),
+        "{waiting:?}"
+    );
 }

@@ -129,7 +129,8 @@ async fn play(session: Session, mut events: Events, lives: Lives, counts: Arc<Co
             | Event::AgentChanged(_)
             | Event::Replaceable(_)
             | Event::Disconnected(_)
-            | Event::Waiting(_) | _ => {}
+            | Event::Waiting(_)
+            | _ => {}
         }
     }
 }
