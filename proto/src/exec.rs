@@ -25,6 +25,19 @@ pub const OOM_COUNTER: &str = "METE_OOM_COUNTER";
 /// task's memory. It is set with [`Exec::mete`].
 pub const SMALL_HEAP: &str = "METE_SMALL_HEAP";
 
+/// The variable that names a private directory for the records of job steps. It is set with
+/// [`Exec::slurm`]. The commands are in its sibling `bin`.
+pub const STEPS: &str = "METE_STEPS";
+
+/// The names under which `mete` acts as a Slurm command.
+pub const SLURM_COMMANDS: [&str; 10] = [
+    "sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun",
+    "sshare",
+];
+
+/// The name under which `mete` starts the tasks of a job step.
+pub const STEP_HELPER: &str = "mete-step";
+
 const PROGRAM: &str = "mete:exec";
 
 /// A file that the agent writes for the task.
@@ -58,6 +71,8 @@ pub struct Exec {
     pub files: Vec<TaskFile>,
     /// Variables that hold the path of one of `files`: variable and file name.
     pub paths: Vec<(String, String)>,
+    /// Puts [`SLURM_COMMANDS`] and [`STEP_HELPER`] first on `PATH`.
+    pub slurm: bool,
     /// Where the output goes.
     pub redirect: Redirect,
     /// The script's arguments, or else the command.
@@ -87,6 +102,7 @@ impl Exec {
         for (variable, file) in &self.paths {
             words.extend(["--path", variable, file]);
         }
+        words.extend(self.slurm.then_some("--slurm"));
         words.extend(self.redirect.stdout.then_some("--stdout"));
         words.extend(self.redirect.stderr.then_some("--stderr"));
         words.extend(self.redirect.append.then_some("--append"));
@@ -117,6 +133,7 @@ impl Exec {
                 "--script" => exec.script = Some(task_file(next()?, next()?)?),
                 "--file" => exec.files.push(task_file(next()?, next()?)?),
                 "--path" => exec.paths.push((next()?, next()?)),
+                "--slurm" => exec.slurm = true,
                 "--stdout" => exec.redirect.stdout = true,
                 "--stderr" => exec.redirect.stderr = true,
                 "--append" => exec.redirect.append = true,
@@ -197,6 +214,7 @@ mod tests {
             mete: words("batch executor -- mete:exec --stdout --"),
             script: Some(file("--script")),
             files: vec![file("a"), file("b")],
+            slurm: true,
             paths: vec![("A".to_owned(), "a".to_owned())],
             redirect: Redirect {
                 stdout: false,

@@ -1,14 +1,17 @@
 //! Turns an encoded command ([`mete_proto::exec`]) into files and a plain argv.
 
-use std::fs::{OpenOptions, Permissions};
+use std::fs::{DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown, lchown, symlink};
 use std::path::Path;
 
-use mete_proto::exec::{Exec, OOM_COUNTER, SMALL_HEAP, TaskFile};
+use mete_proto::exec::{Exec, OOM_COUNTER, SLURM_COMMANDS, SMALL_HEAP, STEP_HELPER, STEPS, TaskFile};
 
 use super::Launch;
 use crate::cgroup::{Controller, TaskCgroup};
+
+/// Where a task's command is looked up unless it says otherwise.
+pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Writes the files of `exec` beside the task's log, and returns the launch that uses them.
 pub(super) fn prepare(launch: &Launch, exec: Exec, cgroup: &TaskCgroup) -> io::Result<Launch> {
@@ -20,6 +23,9 @@ pub(super) fn prepare(launch: &Launch, exec: Exec, cgroup: &TaskCgroup) -> io::R
     for (variable, name) in exec.paths {
         let path = files.join(name).display().to_string();
         prepared.environment.insert(variable, path);
+    }
+    if exec.slurm {
+        add_slurm_commands(&mut prepared)?;
     }
     let mut command = Vec::new();
     if !exec.mete.is_empty() {
@@ -40,6 +46,35 @@ pub(super) fn prepare(launch: &Launch, exec: Exec, cgroup: &TaskCgroup) -> io::R
     command.extend(exec.arguments);
     prepared.command = command;
     Ok(prepared)
+}
+
+/// Links Slurm's commands into a directory on the task's `PATH`, and creates the step directory.
+fn add_slurm_commands(launch: &mut Launch) -> io::Result<()> {
+    let Some(program) = launch.environment.get("METE_PROGRAM") else {
+        return Ok(());
+    };
+    let bin = launch.log_directory.with_file_name("bin");
+    std::fs::create_dir_all(&bin)?;
+    std::fs::set_permissions(&bin, Permissions::from_mode(0o755))?;
+    for name in SLURM_COMMANDS.into_iter().chain([STEP_HELPER]) {
+        match symlink(program, bin.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            linked => linked?,
+        }
+    }
+    let steps = bin.with_file_name("steps");
+    DirBuilder::new().recursive(true).mode(0o700).create(&steps)?;
+    if let Some(user) = &launch.user {
+        lchown(&steps, Some(user.uid), Some(user.gid))?;
+    }
+    let path = launch.environment.get("PATH");
+    let path = format!("{}:{}", bin.display(), path.map_or(PATH, String::as_str));
+    launch.environment.extend([
+        ("PATH".to_owned(), path),
+        (STEPS.to_owned(), steps.display().to_string()),
+        (SMALL_HEAP.to_owned(), "1".to_owned()),
+    ]);
+    Ok(())
 }
 
 /// Writes a file that only the task's user can read and execute, and returns its path.

@@ -25,8 +25,6 @@ use crate::device::access::{GpuIsolation, RDMA_DEVICES, gpu_nodes};
 use crate::device::slice;
 use crate::private_dir::inherited_mode;
 
-/// Where a task's command is looked up unless it says otherwise.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The variable that holds the path of a task's grant file.
 pub(crate) const GRANT_FILE: &str = "METE_GRANT_FILE";
 /// A pseudo resource limit that makes the shim drop the capability to exceed disk quotas.
@@ -291,7 +289,7 @@ fn spec(
     let gpu_groups = host_nodes.filter_map(|node| gpu_nodes::required_group(&node.host));
     environment
         .entry("PATH".to_owned())
-        .or_insert_with(|| PATH.to_owned());
+        .or_insert_with(|| exec::PATH.to_owned());
     let home = launch
         .user
         .as_ref()

@@ -151,7 +151,11 @@ fn kept_of_tmp(launch: &Launch) -> BTreeSet<PathBuf> {
         .get(CREDENTIALS_VARIABLE)
         .filter(|_| launch.secure)
         .map(Path::new);
+    // Slurm's commands are links to the agent's binary.
+    let has_steps = launch.environment.contains_key(mete_proto::exec::STEPS);
+    let mete = launch.environment.get("METE_PROGRAM").filter(|_| has_steps);
     let named = [
+        mete.map(Path::new),
         Some(launch.working_directory.as_path()),
         program,
         grant,
