@@ -54,6 +54,7 @@ pub mod secure_check;
 pub mod sessions;
 pub mod shell;
 pub mod simulate;
+pub mod slurm;
 pub mod snapshot;
 pub mod status;
 #[cfg(test)]
@@ -114,7 +115,8 @@ impl Cli {
         I: IntoIterator<Item = T>,
         T: Into<OsString>,
     {
-        let words = with_numbers(words.into_iter().map(Into::into));
+        let words = slurm::normalize(words.into_iter().map(Into::into).collect());
+        let words = with_numbers(words.into_iter());
         let mut matches = Self::command()
             .try_get_matches_from(&words)
             .or_else(|_| Self::documented().try_get_matches_from(&words))?;
@@ -162,6 +164,10 @@ pub enum Command {
     Ps(batch::list::List),
     /// Print a job's output (same as `batch logs`)
     Logs(batch::logs::Logs),
+    /// Run or install Slurm's commands: sbatch, srun, squeue and others
+    #[command(subcommand)]
+    #[command(after_help = "Examples:\n  mete slurm link ~/.local/bin\n  mete slurm sbatch job.sh")]
+    Slurm(slurm::Command),
     /// Show a summary of the cluster
     Status,
     /// Show a live view of roles, nodes and waiting claims
@@ -410,6 +416,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Submit(flags) => jobs(globals, Batch::Submit(flags)).await,
         Command::Ps(flags) => jobs(globals, Batch::List(flags)).await,
         Command::Logs(flags) => jobs(globals, Batch::Logs(flags)).await,
+        Command::Slurm(command) => Box::pin(slurm::run(globals, command)).await,
         Command::Context(command) => context::run(globals, command).map(done),
         Command::Config(command) => config::run(globals, command).map(done),
         Command::Completion(flags) => shell::completion(&flags.shell).map(done),

@@ -28,6 +28,7 @@ mod retry;
 mod service;
 mod shared;
 mod signals;
+pub mod slurm;
 pub mod standby;
 pub mod submit;
 mod task_records;

@@ -73,7 +73,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (CLIENT | OUTPUT | PROGRESS | LOCAL, &["admin snapshot save"]),
     (CLIENT | OUTPUT | PROGRESS, &["admin debug bundle"]),
     (CLIENT | OUTPUT, &["batch exec", "task exec", "task attach", "task port-forward", "task cp"]),
-    (CLIENT, &["batch remote", "batch executor"]),
+    (CLIENT, &["batch remote", "batch executor", "slurm"]),
     (MASTER | CONTEXT | OUTPUT | ROWS | READ_ONLY, &["agent check"]),
     (MASTER | CONTEXT, &["agent start", "batch start", "service start", "kube start"]),
     (MASTER | OUTPUT | DRY_RUN, &["context set"]),
@@ -91,13 +91,15 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (OUTPUT | PROGRESS | ROWS, &["framework test"]),
     (OUTPUT | PROGRESS, &["simulate"]),
     (READ_ONLY, &["config default", "completion"]),
-    (0, &["dev", "demo", "master start", "login start", "man"]),
+    (0, &["dev", "demo", "master start", "login start", "man", "slurm link"]),
 ];
 
-/// Looks up a command such as `node list`. All benchmarks share one entry.
+/// Looks up a command such as `node list`. All benchmarks share one entry, as do Slurm's commands.
 fn flags_of(path: &str) -> Option<FlagSet> {
     let path = if path.starts_with("bench ") {
         "bench"
+    } else if path.starts_with("slurm ") && path != "slurm link" {
+        "slurm"
     } else {
         path
     };
