@@ -459,6 +459,7 @@ impl Job {
             }),
             usage: present.usage.map(wire_usage),
             details_dropped,
+            nodes: Vec::new(),
         })
     }
 

@@ -156,6 +156,8 @@ fn record(job: &Job) -> wire::JobRecord {
         started_ms: job.started.map_or(0, |at| at.0),
         ended_ms: job.ended.map_or(0, |at| at.0),
         verified: job.ownership == Ownership::Verified,
+        slurm_shape: None,
+        has_fixed_layout: false,
         past: job.past.clone(),
         warned: job.warned.clone(),
         requeued: (job.requeued.iter().take(MAX_REQUEUED))
@@ -284,6 +286,7 @@ pub(crate) fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
             reason: present.reason.clone(),
             message: present.message.clone(),
             usage: present.usage.map(wire_usage),
+            nodes: Vec::new(),
         });
     }
     Some((ended_key(job.number, page), record.encode_to_vec()))

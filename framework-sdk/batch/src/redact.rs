@@ -49,18 +49,26 @@ pub(crate) fn watch(caller: &Caller, job: wire::WatchResponse) -> wire::WatchRes
     }
 }
 
-fn spec(spec: wire::JobSpec) -> wire::JobSpec {
+pub(crate) fn spec(mut spec: wire::JobSpec) -> wire::JobSpec {
+    spec.slurm = spec.slurm.map(|request| {
+        keep!(request as SlurmRequest:
+            min_nodes, max_nodes, tasks, tasks_per_node, cpus_per_task, min_cpus_per_node,
+            memory_per_node_bytes, memory_per_cpu_bytes, memory_per_gpu_bytes, gpus, gpus_per_node,
+            gpus_per_task, gpu_type, cpus_per_gpu, tasks_per_gpu, exclusive, overcommit,
+            required_nodes, extra, spread, partition, account, qos
+        )
+    });
     keep!(spec as JobSpec:
         name, role, user, shape, array, throttle, retries, time_limit_ms, time_min_ms, priority,
         band, gang, gang_min, launcher, conditions, constraints, session, in_session, reuse,
-        cpu_limit_milli, pids_limit
+        cpu_limit_milli, pids_limit, slurm, element_ids
     )
 }
 
-fn element(element: wire::Element) -> wire::Element {
+pub(crate) fn element(element: wire::Element) -> wire::Element {
     keep!(element as Element:
         index, state, attempt, node, agent_id, node_address, exit, reason, started_ms, ended_ms,
-        run, usage, details_dropped
+        run, usage, details_dropped, nodes
     )
 }
 

@@ -412,6 +412,13 @@ impl BatchService for Api {
         Ok(Response::new(redact::get(&caller, response?)))
     }
 
+    async fn query(
+        &self,
+        _request: Request<wire::QueryRequest>,
+    ) -> Result<Response<wire::QueryResponse>, Status> {
+        Err(Status::unimplemented("Query"))
+    }
+
     type WatchStream = Watching;
 
     async fn watch(
