@@ -403,6 +403,8 @@ impl Job {
                 .to_owned(),
             waits_detail: self.blocked.as_ref().map_or("", |it| &it.detail).to_owned(),
             redacted: false,
+            time_limit_ms: self.spec.time_limit_ms,
+            nodes: Vec::new(),
         }
     }
 

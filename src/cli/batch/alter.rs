@@ -147,8 +147,7 @@ pub async fn set(client: &Client, flags: Set) -> Outcome {
         begin_ms: flags.begin.map(|begin| begin.0),
         deadline_ms: flags.deadline.map(|deadline| deadline.0),
         dependency: flags.dependency,
-        closing: None,
-        owner: None,
+        ..Changes::default()
     };
     if changes == Changes::default() {
         let sentence = "no change given; pass a flag such as --priority 5";
