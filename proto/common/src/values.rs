@@ -40,7 +40,7 @@ pub fn once(
     Ok(all)
 }
 
-/// `32GiB`, `500MB`, `0`. A bare number is refused: hardly anybody means bytes by it.
+/// `32GiB`, `4G`, `500MB`, `0`. A bare number is refused: hardly anybody means bytes by it.
 pub fn bytes(text: &str) -> Result<Bytes, String> {
     let bare = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     if bare && text.bytes().any(|byte| byte != b'0') {
@@ -51,26 +51,51 @@ pub fn bytes(text: &str) -> Result<Bytes, String> {
     size(text)
 }
 
-/// Parses a size. `4G` is refused, because it is binary in Slurm and decimal in Kubernetes.
+/// Parses a size. `4G`, `4g` and `4Gi` are binary, as in Slurm and Docker. `4gb` is refused,
+/// because `4GB` is decimal here and binary there.
 fn size(text: &str) -> Result<Bytes, String> {
-    text.parse().map_err(|error| {
-        let short = text.trim_end_matches(['i', 'b', 'B']).to_uppercase();
+    text.parse().or_else(|error| {
+        let short = text.strip_suffix(['b', 'B']).unwrap_or(text);
+        let short = short.strip_suffix('i').unwrap_or(short).to_uppercase();
         match format!("{short}iB").parse::<Bytes>() {
-            Ok(_) => {
-                format!("invalid unit in '{text}'; use {short}iB, or {short}B for powers of 10")
-            }
-            Err(_) => format!("{error}"),
+            Ok(_) if text.ends_with(['b', 'B']) => Err(format!(
+                "invalid unit in '{text}'; use {short}iB, or {short}B for powers of 10"
+            )),
+            Ok(size) => Ok(size),
+            Err(_) => Err(format!("{error}")),
         }
     })
 }
 
-/// A positive duration.
+/// A positive duration: `1h30m`, `01:30:00` or `1-12:00:00`.
 pub fn some_time(text: &str) -> Result<Span, String> {
-    let span: Span = text.parse().map_err(|error| format!("{error}"))?;
+    let span = match clock_span(text) {
+        Some(span) => span,
+        None => text
+            .parse()
+            .map_err(|error| format!("{error}, or [DAYS-]HH:MM:SS"))?,
+    };
     if span == Span::ZERO {
         return Err("must be at least 1ms, such as 30s or 5m".to_owned());
     }
     Ok(span)
+}
+
+/// `H:M:S` or `D-H[:M[:S]]`. Slurm's `M` and `M:S` are left out: both are easily misread.
+fn clock_span(text: &str) -> Option<Span> {
+    let number = |digits: &str| {
+        let parsed = digits.parse::<u32>().ok();
+        parsed.filter(|_| !digits.starts_with('+')).map(u64::from)
+    };
+    let (days, clock) = text.split_once('-').unwrap_or(("0", text));
+    let fields: Vec<u64> = clock.split(':').map(number).collect::<Option<_>>()?;
+    if fields.len() > 3 || (fields.len() < 3 && clock == text) {
+        return None;
+    }
+    let fields = std::iter::once(number(days)?).chain(fields);
+    let seconds = fields.zip([86_400, 3_600, 60, 1]);
+    let seconds = seconds.map(|(count, unit)| count.saturating_mul(unit));
+    Some(Span::seconds(seconds.sum()))
 }
 
 /// A positive CPU amount.
@@ -161,8 +186,8 @@ pub fn device_count(text: &str) -> Result<DeviceCount, String> {
 pub fn pages(text: &str) -> Result<(Bytes, u64), String> {
     let form =
         "expected SIZE=N, such as 2MiB=512, where SIZE is a power of two and N is at least 1";
-    let (size, count) = text.split_once('=').ok_or(form)?;
-    let size: Bytes = size.parse().map_err(|bad: BadText| bad.to_string())?;
+    let (page, count) = text.split_once('=').ok_or(form)?;
+    let size = size(page)?;
     match count.parse() {
         Ok(count) if size.0.is_power_of_two() && (1..=LARGEST).contains(&count) => {
             Ok((size, count))
@@ -439,8 +464,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_size_unit_is_refused_with_its_full_spelling() {
-        for text in ["64G", "64g", "64Gi", "64gb"] {
+    fn reads_unambiguous_clock_durations() {
+        for (text, minutes) in [("01:30:00", 90), ("1-12:00:00", 2160), ("2-0", 2880), ("0-1:30", 90)] {
+            assert_eq!(some_time(text), Ok(Span::minutes(minutes)));
+        }
+        for bad in ["30", "1:30", "0:0:0", "1:2:3:4", "-1:00:00", "1-", "1::0", "1-+2"] {
+            assert!(some_time(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn short_size_units_are_binary_and_ambiguous_ones_are_refused() {
+        for text in ["64G", "64g", "64Gi", "65536M"] {
+            assert_eq!(bytes(text), Ok(Bytes(64 << 30)));
+        }
+        assert_eq!(bytes("64GB"), Ok(Bytes(64_000_000_000)));
+        for text in ["64gb", "64Gb", "64gib"] {
             let expected = format!("invalid unit in '{text}'; use 64GiB, or 64GB for powers of 10");
             assert_eq!(bytes(text), Err(expected.clone()));
             assert_eq!(quota_amount(&format!("mem={text}")), Err(expected));
