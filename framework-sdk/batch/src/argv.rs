@@ -19,6 +19,7 @@ pub(crate) fn command(job: &Job) -> Vec<String> {
             append: files.append && (stdout || stderr),
         },
         arguments: spec.command.clone(),
+        slurm: has_steps(spec),
         ..Exec::default()
     };
     if spec.script_is_file {
@@ -57,7 +58,13 @@ pub(crate) fn command(job: &Job) -> Vec<String> {
 pub(crate) fn needs_exec(spec: &JobSpec) -> bool {
     let files = spec.files.as_ref();
     let has_files = files.is_some_and(|it| !it.output.is_empty() || !it.error.is_empty());
-    has_files || spec.script_is_file || spec.launcher || spec.session.is_some()
+    has_files || spec.script_is_file || spec.launcher || spec.session.is_some() || has_steps(spec)
+}
+
+/// Whether the job gets Slurm's commands and can run steps.
+pub(crate) fn has_steps(spec: &JobSpec) -> bool {
+    let is_slurm = spec.slurm.is_some() || (spec.slurm_names && spec.script_is_file);
+    is_slurm && spec.containers.is_none() && spec.session.is_none()
 }
 
 /// The first word of the command names the script.

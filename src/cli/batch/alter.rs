@@ -187,6 +187,7 @@ pub async fn signal(client: &Client, flags: Signal) -> Outcome {
     let request = SignalRequest {
         jobs: names.clone(),
         signal: flags.signal.into(),
+        steps: String::new(),
         dry_run: client.globals.dry_run,
     };
     let answer = client

@@ -190,6 +190,7 @@ fn apply_ends(ends: &Ends, spec: &mut JobSpec) {
         spec.warning = Some(Warning {
             signal: ahead.signal.into(),
             before_ms: ahead.before.0,
+            steps: false,
         });
     }
     let mut all = spec.ends.take().unwrap_or_default();

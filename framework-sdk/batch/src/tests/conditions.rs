@@ -49,6 +49,7 @@ fn warned_job(time_limit_ms: u64) -> (Queue, String) {
         warning: Some(wire::Warning {
             signal: 10,
             before_ms: 2_000,
+            steps: false,
         }),
         time_limit_ms,
         ..wire::JobSpec::default()
