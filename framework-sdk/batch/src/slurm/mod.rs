@@ -1,6 +1,7 @@
 //! The logic of the Slurm-compatible commands and jobs.
 
 pub mod getopt;
+pub mod mpi;
 
 /// The Slurm release that the commands report, and whose behaviour they follow.
 pub const VERSION: &str = "22.05.8";
