@@ -20,7 +20,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 49] = [
+const REACHED: [(&str, &str); 50] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     (
         "AccountingService.SetUsageRetention",
@@ -76,6 +76,7 @@ const REACHED: [(&str, &str); 49] = [
     ("ExplainService.CheckClaim", "mete submit --gang 2 -- true"),
     ("EventService.Watch", "mete events -f --since 5m"),
     ("BatchService.Submit", "mete submit --array 0-9 -- true"),
+    ("BatchService.Partitions", "mete slurm sinfo"),
     ("BatchService.List", "mete ps"),
     ("BatchService.Get", "mete batch show train-41"),
     (

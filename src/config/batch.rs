@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use mete_batch::RoleSettings;
 use mete_batch::queue::LostNodes;
 use mete_client::security::Credentials;
 use mete_model::partition::{LEAST_SILENCE, MOST_PATIENCE};
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
-use super::kinds::{DURATION, Kind, LISTENER, ROLE, TIME};
+use super::kinds::{DURATION, Kind, LISTENER, ROLE, TEXT, TIME};
 use super::{Daemon, common};
 
 /// Whether jobs on a lost node fail.
@@ -43,6 +44,8 @@ pub struct Batch {
     pub name: String,
     /// The roles it serves; the first is the default of a job.
     pub roles: Vec<String>,
+    /// Further roles, and the Slurm names of roles.
+    pub role_settings: RoleSettings,
     /// How long its tasks live without it.
     pub failover_timeout: Duration,
     /// What happens to jobs on a node that stays unreachable.
@@ -61,6 +64,7 @@ impl Default for Batch {
             insecure: false,
             name: "batch".to_owned(),
             roles: vec!["batch".to_owned()],
+            role_settings: RoleSettings::default(),
             failover_timeout: Duration::from_secs(7 * 86_400),
             lost_nodes: LostNodes::default(),
         }
@@ -81,6 +85,7 @@ impl Batch {
         config.session.roles.clone_from(&self.roles);
         config.session.name.clone_from(&self.name);
         config.session.failover_timeout = Some(self.failover_timeout);
+        config.roles = self.role_settings.clone();
         config.lost_nodes = self.lost_nodes;
         config.steps_down = self.standby;
         config
@@ -115,6 +120,12 @@ impl Daemon for Batch {
             )
             .flag("role", "NAME"),
             Setting::switch(
+                "framework.all_roles",
+                "Let jobs use every role of the cluster, including those created later",
+                |batch| &mut batch.role_settings.all,
+            )
+            .flag("all-roles", ""),
+            Setting::switch(
                 "framework.standby",
                 "Stand by, and take over when no other process with this name is active",
                 |batch| &mut batch.standby,
@@ -144,6 +155,28 @@ impl Daemon for Batch {
                 |batch| &mut batch.lost_nodes.fail,
             )
             .flag("lost-node-action", "ACTION"),
+            Setting::maybe(
+                "slurm.default_partition",
+                "Partition of Slurm jobs that name none; by default the first role",
+                TEXT,
+                "batch",
+                |batch| &mut batch.role_settings.default_partition,
+            )
+            .flag("default-partition", "NAME"),
+            Setting::pairs(
+                "slurm.partitions",
+                "Role of a Slurm partition; by default the role of the same name",
+                &["debug=batch"],
+                |batch| &mut batch.role_settings.partitions,
+            )
+            .flag("partition", "NAME=ROLE"),
+            Setting::pairs(
+                "slurm.accounts",
+                "Role of a Slurm account, which overrides that of the job's partition",
+                &["physics=batch"],
+                |batch| &mut batch.role_settings.accounts,
+            )
+            .flag("account", "NAME=ROLE"),
         ]
     }
 
@@ -168,6 +201,20 @@ impl Daemon for Batch {
         if (self.lost_nodes.timeout).is_some_and(|timeout| !permitted.contains(&timeout)) {
             let fault = format!("must be between {LEAST_SILENCE} and {MOST_PATIENCE}");
             faults.push(("lost_nodes.timeout", fault));
+        }
+        let names = &self.role_settings;
+        let default = names.default_partition.iter();
+        let default = default.filter(|name| !names.partitions.contains_key(*name));
+        let roles = (default.map(|role| ("slurm.default_partition", role)))
+            .chain(names.partitions.values().map(|role| ("slurm.partitions", role)))
+            .chain(names.accounts.values().map(|role| ("slurm.accounts", role)));
+        for (key, role) in roles {
+            if let Err(fault) = (ROLE.read)(role) {
+                faults.push((key, fault));
+            } else if !names.all && !self.roles.contains(role) {
+                let fault = format!("role '{role}' is not served; add it with --role or --all-roles");
+                faults.push((key, fault));
+            }
         }
         faults
     }

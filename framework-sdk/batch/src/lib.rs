@@ -25,6 +25,7 @@ pub mod queue;
 mod records;
 mod redact;
 mod retry;
+mod roles;
 mod service;
 mod shared;
 mod signals;
@@ -54,6 +55,7 @@ use tonic::transport::server::Connected;
 
 use crate::event_loop::EventLoop;
 use crate::executor_service::Executors;
+pub use crate::roles::RoleSettings;
 use crate::service::Api;
 use crate::shared::Shared;
 
@@ -74,6 +76,10 @@ pub struct Config {
     /// Whether to end with [`Error::Closed`] when this process cannot do its work, so that a
     /// [`standby`] takes over.
     pub steps_down: bool,
+    /// Further roles that jobs may use, and the Slurm names of roles.
+    pub roles: RoleSettings,
+    /// The roles that the previous process was subscribed to.
+    previous_roles: Vec<String>,
 }
 
 impl Config {
@@ -91,6 +97,8 @@ impl Config {
             lost_nodes: queue::LostNodes::default(),
             credentials: None,
             steps_down: false,
+            roles: RoleSettings::default(),
+            previous_roles: Vec::new(),
         }
     }
 }
@@ -134,6 +142,13 @@ async fn run_until(
         let address = listener.local_addr().map_err(Error::handler)?;
         config.session.service_address = address.to_string();
     }
+    let mut shutdown = std::pin::pin!(shutdown);
+    if config.roles.all {
+        tokio::select! {
+            () = Box::pin(roles::recall(&mut config)) => {}
+            () = &mut shutdown => return Ok(()),
+        }
+    }
     let (session, running) = open(config, mete_client::incoming(listener))?;
     tokio::select! {
         result = running => result,
@@ -159,7 +174,7 @@ where
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let roles = config.session.roles.clone();
+    let roles = roles::Roles::new(&mut config);
     let credentials = config.credentials.take();
     if let Some(credentials) = &credentials {
         config.session.dial = credentials.dialer();
@@ -197,7 +212,7 @@ where
     if config.steps_down {
         watchdog.spawn(standby::watchdog(shared.clone()));
     }
-    let shell = EventLoop::new(session.clone(), shared, config.clock, config.lost_nodes);
+    let shell = EventLoop::new(session.clone(), shared.clone(), config.clock, config.lost_nodes);
     let opened = session.clone();
     let running = async move {
         let _registrations = registrations;
@@ -205,6 +220,7 @@ where
             Some(_) = watchdog.join_next() => Err(Error::Closed),
             result = shell.run(events, commands) => result,
             result = serving => result.map_err(Error::handler),
+            never = Box::pin(shared.roles.maintain(&shared)) => match never {},
             never = maintaining => match never {},
         };
         // Close the stream to the master, because nothing reads it any more.

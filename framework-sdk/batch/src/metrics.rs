@@ -52,7 +52,7 @@ fn collect(shared: &Shared, samples: &mut Samples) {
         queue.ended.clone()
     });
     // Every series starts at zero, or `rate` would miss its first increment.
-    for role in &shared.roles {
+    for role in &shared.roles.fixed {
         for state in State::ALL {
             jobs.entry((role.clone(), wire_state(state))).or_default();
             if state.is_final() {

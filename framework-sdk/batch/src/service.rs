@@ -226,28 +226,13 @@ impl Api {
         Ok(verdicts)
     }
 
-    /// Fills in defaults and validates the spec against this framework's roles and the launch
-    /// rules.
+    /// Fills in defaults and validates the spec against the launch rules.
     fn complete(&self, mut spec: wire::JobSpec, input: &Input) -> Result<wire::JobSpec, Refused> {
         self.shared
             .read(|queue| queue.join_session(&mut spec, input))?;
         if !spec.in_session.is_empty() {
             // A session's tasks make no claim.
             return Ok(spec);
-        }
-        if spec.role.is_empty() {
-            spec.role = self.shared.roles.first().cloned().unwrap_or_default();
-        }
-        if !self.shared.roles.contains(&spec.role) {
-            return Err(Refused::field(
-                "spec.role",
-                format!(
-                    "this framework does not serve role '{}'; it serves {}. An operator adds \
-                     a role by restarting it with one more --role",
-                    spec.role,
-                    self.shared.roles.join(", ")
-                ),
-            ));
         }
         demand::shape(&spec).map_err(|faults| {
             let first = faults.list().first();
@@ -283,9 +268,11 @@ impl BatchService for Api {
             spec.user.clone_from(&rights.user);
         }
         describe(&caller, request.dry_run, || spec.name.clone());
+        self.shared.roles.assign(&self.shared, &mut spec).await?;
         let spec = self.complete(spec, &input)?;
         self.shared
             .read(|queue| self.shared.access(&caller, queue).submit(&spec))?;
+        self.shared.roles.subscribe(&self.shared, &spec.role).await?;
         if request.dry_run {
             let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))?;
             self.shared.read(|queue| resolve(queue.table(), &mut job))?;
@@ -417,6 +404,14 @@ impl BatchService for Api {
         _request: Request<wire::QueryRequest>,
     ) -> Result<Response<wire::QueryResponse>, Status> {
         Err(Status::unimplemented("Query"))
+    }
+
+    async fn partitions(
+        &self,
+        _request: Request<wire::PartitionsRequest>,
+    ) -> Result<Response<wire::PartitionsResponse>, Status> {
+        self.load_profile().await?;
+        Ok(Response::new(self.shared.roles.partitions(&self.shared).await?))
     }
 
     type WatchStream = Watching;

@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::access::Access;
 use crate::input::Input;
 use crate::queue::{Alteration, Queue, Refused};
+use crate::roles::Roles;
 
 /// Capacity of the event loop's command channel.
 const MAX_CALLS: usize = 1024;
@@ -68,7 +69,7 @@ pub(crate) struct Shared {
     pub(crate) changed: watch::Sender<u64>,
     framework: OnceLock<String>,
     pub(crate) ready: watch::Sender<bool>,
-    pub(crate) roles: Vec<String>,
+    pub(crate) roles: Roles,
     pub(crate) session: Session,
     pub(crate) clock: fn() -> Timestamp,
     /// Held while a time limit is sent to agents, so that the last change wins everywhere.
@@ -82,7 +83,7 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn new(
         session: Session,
-        roles: Vec<String>,
+        roles: Roles,
         clock: fn() -> Timestamp,
         credentials: Option<Credentials>,
     ) -> (Arc<Self>, mpsc::Receiver<Command>) {

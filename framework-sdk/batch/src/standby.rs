@@ -70,7 +70,7 @@ async fn until_vacant(config: &mut Config) -> Result<(), Error> {
             Ok(None) => return Ok(()),
             Ok(Some(row)) => {
                 let roles = &config.session.roles;
-                if !is_known && let Some(role) = row.roles.iter().find(|it| !roles.contains(it)) {
+                if !is_known && !config.roles.all && let Some(role) = row.roles.iter().find(|it| !roles.contains(it)) {
                     tracing::warn!(
                         role,
                         "the framework has a role that this standby would not serve"
@@ -93,13 +93,13 @@ async fn until_vacant(config: &mut Config) -> Result<(), Error> {
     }
 }
 
-fn client(config: &Config) -> Cluster {
+pub(crate) fn client(config: &Config) -> Cluster {
     let dialer = Dialer::new(config.credentials.clone());
     Cluster::with_dialer(config.session.masters.clone(), REQUEST_TIMEOUT, dialer)
 }
 
 /// Refreshes the list of masters, and reads the framework's record from the leader.
-async fn find(
+pub(crate) async fn find(
     cluster: &mut Cluster,
     config: &mut Config,
 ) -> Result<Option<Framework>, admin::Error> {

@@ -1,0 +1,249 @@
+//! Decides which role a job is charged to, and keeps the framework subscribed to the roles in use.
+//!
+//! A Slurm account or partition is the role of the same name, unless a table says otherwise. With
+//! [`RoleSettings::all`], the framework subscribes to a role only while jobs use it, because a
+//! subscribed role cannot be removed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::time::Duration;
+
+use mete_client::admin::{Cluster, name_of};
+use mete_client::security::rights::is_within;
+use mete_proto::admin::v1::{Filter, Kind};
+use mete_proto::batch::v1::{JobSpec, Partition, PartitionsResponse};
+use mete_sdk::Code;
+use tokio::sync::{Mutex, oneshot};
+use tokio::time::{Instant, sleep};
+
+use crate::queue::Refused;
+use crate::shared::{Command, Shared};
+use crate::{Config, standby};
+
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a role stays subscribed after its last use.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Which roles jobs may use besides those of the session, and their Slurm names.
+#[derive(Clone, Debug, Default)]
+pub struct RoleSettings {
+    /// Jobs may use every role of the cluster.
+    pub all: bool,
+    /// The roles of partitions.
+    pub partitions: BTreeMap<String, String>,
+    /// The roles of accounts.
+    pub accounts: BTreeMap<String, String>,
+    /// Without it, the default partition is the first role.
+    pub default_partition: Option<String>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Roles {
+    /// Always subscribed. The first is the default.
+    pub(crate) fixed: Vec<String>,
+    settings: RoleSettings,
+    /// Only with [`RoleSettings::all`].
+    cluster: Option<Cluster>,
+    /// The other subscribed roles, and when each was last used.
+    added: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl Roles {
+    /// Also adds the previous process's roles to the session's settings.
+    pub(crate) fn new(config: &mut Config) -> Self {
+        let fixed = config.session.roles.clone();
+        let added = config.previous_roles.iter().filter(|it| !fixed.contains(it));
+        let added: BTreeMap<_, _> = added.map(|it| (it.clone(), Instant::now())).collect();
+        config.session.roles.extend(added.keys().cloned());
+        Self {
+            fixed,
+            settings: config.roles.clone(),
+            cluster: config.roles.all.then(|| standby::client(config)),
+            added: Mutex::new(added),
+        }
+    }
+
+    /// The roles that jobs may use.
+    async fn served(&self, shared: &Shared) -> Result<Vec<String>, Refused> {
+        let Some(cluster) = &self.cluster else {
+            return Ok(self.fixed.clone());
+        };
+        let listed = Box::pin(cluster.list(Kind::Role, Filter::default())).await;
+        let (_, roles) = listed
+            .map_err(|error| Refused::new(Code::NoLeader, format!("cannot list roles: {error}")))?;
+        let enrolled = shared.profile.get().map_or(&[][..], |it| &it.roles);
+        let others = roles.into_iter().filter_map(name_of).filter(|role| {
+            let is_enrolled = enrolled.is_empty() || enrolled.iter().any(|it| is_within(role, it));
+            is_enrolled && role != "/" && !self.fixed.contains(role)
+        });
+        Ok(self.fixed.iter().cloned().chain(others).collect())
+    }
+
+    async fn serves(&self, shared: &Shared, role: &String) -> Result<bool, Refused> {
+        let is_subscribed = self.fixed.contains(role) || self.added.lock().await.contains_key(role);
+        Ok(is_subscribed || self.served(shared).await?.contains(role))
+    }
+
+    fn default_partition(&self) -> Option<&String> {
+        self.settings.default_partition.as_ref().or(self.fixed.first())
+    }
+
+    pub(crate) async fn partitions(&self, shared: &Shared) -> Result<PartitionsResponse, Refused> {
+        let served = self.served(shared).await?;
+        let list = |table: &BTreeMap<String, String>| -> Vec<Partition> {
+            let unlisted = served.iter().filter(|role| !table.contains_key(*role));
+            let listed = table.iter().filter(|(_, role)| served.contains(role));
+            let all = listed.chain(unlisted.map(|role| (role, role)));
+            all.map(|(name, role)| Partition {
+                name: name.clone(),
+                role: role.clone(),
+            })
+            .collect()
+        };
+        let mut partitions = list(&self.settings.partitions);
+        partitions.sort_by_key(|it| Some(&it.name) != self.default_partition());
+        Ok(PartitionsResponse {
+            partitions,
+            accounts: list(&self.settings.accounts),
+        })
+    }
+
+    /// Fills in the job's role: that of its account, else that of its first partition, else the
+    /// default. A job that names its role, or that waits for nodes as mete's own jobs do, only
+    /// records Slurm's names.
+    pub(crate) async fn assign(&self, shared: &Shared, spec: &mut JobSpec) -> Result<(), Refused> {
+        if !spec.in_session.is_empty() {
+            return Ok(());
+        }
+        if let Some(slurm) = &mut spec.slurm
+            && spec.role.is_empty()
+            && !slurm.wait_for_nodes
+        {
+            if slurm.partition.is_empty() {
+                slurm.partition = self.default_partition().cloned().unwrap_or_default();
+            }
+            for name in slurm.partition.clone().rsplit(',') {
+                let (table, what) = (&self.settings.partitions, "partition name");
+                spec.role = self.look_up(shared, table, name, what).await?;
+                name.clone_into(&mut slurm.partition);
+            }
+            if !slurm.account.is_empty() {
+                let what = "account or account/partition combination";
+                let table = &self.settings.accounts;
+                spec.role = self.look_up(shared, table, &slurm.account, what).await?;
+            }
+        } else if spec.role.is_empty() {
+            spec.role = self.fixed.first().cloned().unwrap_or_default();
+        } else if !self.serves(shared, &spec.role).await? {
+            return Err(Refused::field("spec.role", self.not_served(&spec.role)));
+        }
+        Ok(())
+    }
+
+    async fn look_up(
+        &self,
+        shared: &Shared,
+        table: &BTreeMap<String, String>,
+        name: &str,
+        what: &str,
+    ) -> Result<String, Refused> {
+        let role = table.get(name).map_or(name, String::as_str).to_owned();
+        if self.serves(shared, &role).await? {
+            return Ok(role);
+        }
+        let detail = format!("Invalid {what} specified: {}", self.not_served(&role));
+        Err(Refused::field("spec.role", detail))
+    }
+
+    fn not_served(&self, role: &str) -> String {
+        if self.settings.all {
+            return format!(
+                "role '{role}' does not exist, or the batch framework is not enrolled for it. An \
+                 operator creates it with `mete quota set {role} --weight 1`"
+            );
+        }
+        format!(
+            "this framework does not serve role '{role}'; it serves {}. To serve every role, an \
+             operator restarts it as `mete batch start --all-roles` (framework.all_roles in \
+             batch.toml)",
+            self.fixed.join(", ")
+        )
+    }
+
+    /// Makes sure that the framework can make claims in a served role.
+    pub(crate) async fn subscribe(&self, shared: &Shared, role: &String) -> Result<(), Refused> {
+        if !self.settings.all || self.fixed.contains(role) {
+            return Ok(());
+        }
+        let mut added = self.added.lock().await;
+        if !added.contains_key(role) {
+            self.update(shared, added.keys().chain([role]).collect()).await?;
+            // Wakes the loop, which then retries the claims of a requeued job.
+            drop(shared.commands().try_send(Command::Ping(oneshot::channel().0)));
+        }
+        added.insert(role.clone(), Instant::now());
+        Ok(())
+    }
+
+    async fn update(&self, shared: &Shared, added: Vec<&String>) -> Result<(), Refused> {
+        let all: Vec<&str> = self.fixed.iter().chain(added).map(String::as_str).collect();
+        let updated = Box::pin(shared.session.update_roles(&all)).await;
+        updated.map_err(|error| {
+            let detail = format!("the batch framework cannot change its roles: {error}");
+            Refused::new(error.code().unwrap_or(Code::Internal), detail)
+        })
+    }
+
+    /// Subscribes to the roles of requeued jobs, and unsubscribes from idle roles.
+    pub(crate) async fn maintain(&self, shared: &Shared) -> Infallible {
+        if !self.settings.all {
+            return std::future::pending().await;
+        }
+        drop(shared.ready.subscribe().wait_for(|is_loaded| *is_loaded).await);
+        loop {
+            if let Err(refused) = self.reconcile(shared).await {
+                tracing::warn!(error = refused.detail, "cannot update roles; will retry");
+                sleep(IDLE_TIMEOUT).await;
+            }
+            sleep(RECONCILE_INTERVAL).await;
+        }
+    }
+
+    async fn reconcile(&self, shared: &Shared) -> Result<(), Refused> {
+        let used: BTreeSet<String> = shared.read(|queue| {
+            let live = queue.jobs().filter(|job| !job.is_over());
+            live.map(|job| job.spec.role.clone()).collect()
+        });
+        for role in &used {
+            if self.serves(shared, role).await? {
+                self.subscribe(shared, role).await?;
+            }
+        }
+        let mut added = self.added.lock().await;
+        let count = added.len();
+        added.retain(|role, last_used| used.contains(role) || last_used.elapsed() < IDLE_TIMEOUT);
+        if added.len() < count {
+            self.update(shared, added.keys().collect()).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Reads the roles that the previous process was subscribed to. Subscribing without them would
+/// withdraw their claims.
+pub(crate) async fn recall(config: &mut Config) {
+    let mut cluster = standby::client(config);
+    loop {
+        match standby::find(&mut cluster, config).await {
+            Ok(found) => {
+                config.previous_roles = found.map(|it| it.roles).unwrap_or_default();
+                return;
+            }
+            // The session reports this.
+            Err(error) if error.code() == Code::Denied => return,
+            Err(error) => tracing::warn!(%error, "cannot read the framework's roles; will retry"),
+        }
+        sleep(RECONCILE_INTERVAL).await;
+    }
+}
