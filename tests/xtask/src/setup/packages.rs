@@ -32,6 +32,7 @@ const LONG: &[Package] = &[
     ("dnsmasq", "dnsmasq-base"),
     ("dpkg-shlibdeps", "dpkg-dev"),
     ("mkfs.ext4", "e2fsprogs"),
+    ("mvn", "maven"),
     ("mpicc.mpich", "libmpich-dev"),
     ("mpirun.mpich", "mpich"),
     ("munged", "munge"),

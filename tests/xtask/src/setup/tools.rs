@@ -17,6 +17,8 @@ const BUF: &str = "@bufbuild/buf@1.75.0";
 const OLDEST_KUBERNETES: &str =
     "kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3";
 const PYTHON_REQUIREMENTS: &str = "tests/xtask/requirements.txt";
+const WORKFLOW_REQUIREMENTS: &str = "tests/slurm/tools/requirements.txt";
+const NEXTFLOW_POM: &str = "tests/slurm/tools/pom.xml";
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Tool {
@@ -26,6 +28,10 @@ pub(crate) enum Tool {
     Buf,
     /// A virtual environment with the linters and what the Python package and its tests need.
     Python,
+    /// A virtual environment with the workflow tools that call Slurm.
+    Workflows,
+    /// The jar files of Nextflow.
+    Nextflow,
     /// The programs of the Go module `tests/NAME`, which its file `build` lists.
     Go(&'static str),
     /// A name, and packages of conda-forge. Their programs are in `bin`.
@@ -54,6 +60,8 @@ impl Tool {
         Self::Go("conformance"),
         Self::COREDNS,
         Self::Conda("kubernetes-oldest", OLDEST_KUBERNETES),
+        Self::Workflows,
+        Self::Nextflow,
         Self::SemverChecks,
         Self::LastRelease,
     ];
@@ -65,6 +73,8 @@ impl Tool {
             Self::SemverChecks => "cargo-semver-checks",
             Self::Buf => "buf",
             Self::Python => "python",
+            Self::Workflows => "workflows",
+            Self::Nextflow => "nextflow",
             Self::Go(name) | Self::Conda(name, _) => name,
             Self::LastRelease => "last-release",
         }
@@ -75,7 +85,8 @@ impl Tool {
         match self {
             Self::Nextest | Self::Deny | Self::SemverChecks => "cargo",
             Self::Buf => "npm",
-            Self::Python => "python3",
+            Self::Python | Self::Workflows => "python3",
+            Self::Nextflow => "mvn",
             Self::Go(_) => "go",
             Self::Conda(..) => "micromamba",
             Self::LastRelease => "git",
@@ -89,7 +100,9 @@ impl Tool {
             Self::Nextest | Self::Deny => conda_or_cargo_install(name, &inputs, to),
             Self::SemverChecks => cargo_install(name, &inputs, to),
             Self::Buf => npm_install(BUF, to),
-            Self::Python => pip_install(to),
+            Self::Python => pip_install(PYTHON_REQUIREMENTS, to),
+            Self::Workflows => pip_install(WORKFLOW_REQUIREMENTS, to),
+            Self::Nextflow => maven_install(NEXTFLOW_POM, to),
             Self::Go(module) => go_build(&root().join("tests").join(module), to),
             Self::Conda(_, packages) => conda_install(packages, to),
             Self::LastRelease => build_last_release(to),
@@ -111,6 +124,8 @@ impl Tool {
             Self::SemverChecks => SEMVER_CHECKS.to_owned(),
             Self::Buf => BUF.to_owned(),
             Self::Python => read(&root().join(PYTHON_REQUIREMENTS))?,
+            Self::Workflows => read(&root().join(WORKFLOW_REQUIREMENTS))?,
+            Self::Nextflow => read(&root().join(NEXTFLOW_POM))?,
             Self::Conda(_, packages) => packages.to_owned(),
             Self::LastRelease => LAST_RELEASE.to_owned(),
             Self::Go(module) => {
@@ -161,11 +176,18 @@ fn npm_install(package: &str, to: &Path) -> Result<()> {
         .arg(to))
 }
 
-fn pip_install(to: &Path) -> Result<()> {
+fn maven_install(pom: &str, to: &Path) -> Result<()> {
+    run(command("mvn")
+        .args(["--batch-mode", "--quiet", "--file", pom])
+        .arg("dependency:copy-dependencies")
+        .arg(format!("-DoutputDirectory={}", to.display())))
+}
+
+fn pip_install(requirements: &str, to: &Path) -> Result<()> {
     run(command("python3").args(["-m", "venv"]).arg(to))?;
     run(command(to.join("bin/pip"))
         .args(["install", "--quiet", "--disable-pip-version-check"])
-        .args(["--requirement", PYTHON_REQUIREMENTS]))
+        .args(["--requirement", requirements]))
 }
 
 /// Each line of `build` is a flag or a package; `PACKAGE.test` builds that package's test binary.
