@@ -214,6 +214,7 @@ impl NodeHost {
                 bytes => format!("{bytes} bytes were dropped because the node's disk was full"),
             },
             log_bytes: crate::runtime::logs::size(&log_directory(&self.state_directory, run)),
+            start_discarded: false,
         };
         let path = task_directory(&self.state_directory, run).join(END_FILE);
         if let Err(error) = crate::private_dir::write(&path, &record.encode_to_vec()) {

@@ -134,6 +134,7 @@ impl NodeClient {
             failures: 0,
             ended: false,
             incomplete: String::new(),
+            start_discarded: false,
         }
     }
 }
@@ -150,6 +151,7 @@ pub struct Logs {
     failures: u32,
     ended: bool,
     incomplete: String,
+    start_discarded: bool,
 }
 
 impl Logs {
@@ -163,6 +165,12 @@ impl Logs {
     #[must_use]
     pub fn incomplete(&self) -> Option<&str> {
         (!self.incomplete.is_empty()).then_some(&self.incomplete)
+    }
+
+    /// After [`LogChunk::End`], whether rotation had deleted the start of the log before it was read.
+    #[must_use]
+    pub fn start_discarded(&self) -> bool {
+        self.start_discarded
     }
 
     /// Returns the next chunk, or `None` after [`LogChunk::End`].
@@ -223,6 +231,7 @@ impl Logs {
         }
         if let Some(pb::log_chunk::Chunk::End(end)) = &message.chunk {
             self.incomplete.clone_from(&end.incomplete);
+            self.start_discarded = end.start_discarded;
         }
         Ok(message.chunk.and_then(chunk_from))
     }

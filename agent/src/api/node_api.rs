@@ -295,6 +295,7 @@ impl NodeService for NodeApi {
             api: self.clone(),
             key,
             run,
+            start_discarded: reader.position().is_none() && directory.join(logs::DISCARDED).exists(),
             reader,
             request,
             sender,
@@ -396,6 +397,7 @@ struct Follower {
     key: RunKey,
     run: RunName,
     reader: LogReader,
+    start_discarded: bool,
     request: LogsRequest,
     sender: mpsc::Sender<Result<LogChunk, Status>>,
     /// What the node was last doing for a task that has not begun.
@@ -424,7 +426,8 @@ impl Follower {
                 self.tell_of_preparing().await;
             }
             if over || !self.request.follow {
-                let end = self.end(over);
+                let mut end = self.end(over);
+                end.start_discarded = self.start_discarded;
                 let chunk = self.chunk(log_chunk::Chunk::End(end));
                 let _reader_gone = self.sender.send(Ok(chunk)).await;
                 return;

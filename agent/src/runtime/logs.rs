@@ -21,6 +21,8 @@ pub const CURRENT: &str = "log";
 pub const CONTAINERS: &str = "containers";
 /// The file with launch progress, which the node API streams until the task starts.
 pub const PREPARING: &str = "preparing";
+/// An empty file that exists once rotation has deleted output.
+pub(crate) const DISCARDED: &str = "discarded";
 /// No task keeps more files.
 pub const MAX_FILES: u32 = 100;
 const READ_SIZE: usize = 64 << 10;
@@ -40,6 +42,10 @@ pub fn file_path(directory: &Path, number: u32) -> PathBuf {
 /// Renames each log file to the next number, so that `files` are kept once `log` is reopened.
 pub(crate) fn shift_files(directory: &Path, files: u32) -> io::Result<()> {
     let path = |number| file_path(directory, number);
+    if path(files.saturating_sub(1)).exists() {
+        // Rotation must go on when the disk is full.
+        let _best_effort = File::create_new(directory.join(DISCARDED));
+    }
     for number in (1..files).rev() {
         if_found(std::fs::rename(path(number - 1), path(number)))?;
     }
