@@ -211,7 +211,7 @@ impl WhatIf {
         let previews = previews.await.map_err(|_panicked| failed())?;
         let (revision, previews) = previews.ok_or_else(failed)?;
         let mut waiting = previews.iter().filter_map(|it| it.waiting.as_ref());
-        let mut preemptions = if waiting.any(|it| preemption::may_resolve(it.reason)) {
+        let mut preemptions = if !request.skip_preemption && waiting.any(|it| preemption::may_resolve(it.reason)) {
             self.preemptions(framework, claims.clone()).await
         } else {
             BTreeMap::new()

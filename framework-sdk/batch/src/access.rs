@@ -1,6 +1,7 @@
 //! Checks a caller's permission for a job. In an open cluster, every check passes.
 
 use mete_client::Caller;
+use mete_client::security::local::is_system_user;
 use mete_client::security::rights::RightsExt as _;
 use mete_client::security::wire::{Profile, Rank};
 use mete_proto::batch::v1::{Changes, JobSpec};
@@ -141,6 +142,22 @@ impl Access<'_> {
         };
         Err(self.caller.deny(action, why))
     }
+}
+
+/// Refuses a system account that the run-as list does not name. Agents refuse its tasks too, but
+/// only after the job has preempted others. An account that this host does not know passes.
+pub(crate) async fn refuse_system_account(caller: &Caller, profile: Option<&Profile>, user: &str) -> Result<(), Status> {
+    let user = user.to_owned();
+    if caller.rights().is_none() || profile.is_some_and(|it| it.privileged || it.run_as.contains(&user)) {
+        return Ok(());
+    }
+    let lookup = move || uzers::get_user_by_name(&user).is_some_and(|it| is_system_user(it.uid()));
+    if tokio::task::spawn_blocking(lookup).await.unwrap_or(false) {
+        let why = "its owner is a system account; an admin must name it in the batch framework's \
+                   run-as list";
+        return Err(caller.deny("submit a job", why));
+    }
+    Ok(())
 }
 
 /// Requires the job's owner or an admin.

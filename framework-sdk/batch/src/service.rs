@@ -20,7 +20,7 @@ use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::access::require_owner;
+use crate::access::{refuse_system_account, require_owner};
 use crate::demand;
 use crate::input::Input;
 use crate::job::Job;
@@ -272,6 +272,7 @@ impl BatchService for Api {
         let spec = self.complete(spec, &input)?;
         self.shared
             .read(|queue| self.shared.access(&caller, queue).submit(&spec))?;
+        refuse_system_account(&caller, self.shared.profile.get(), &spec.user).await?;
         self.shared.roles.subscribe(&self.shared, &spec.role).await?;
         if request.dry_run {
             let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))?;
@@ -306,9 +307,17 @@ impl BatchService for Api {
         let (job, elements) = self.ask(command, answer).await??;
         caller.describe(|| job.clone());
         let elements = u32::try_from(elements).unwrap_or(u32::MAX);
+        let claim = self.shared.read(|queue| {
+            let job = queue.find(&job).ok()?;
+            let grants = if job.spec.gang { elements } else { 1 };
+            let has_claim = job.spec.reuse > 0 || !job.is_in_session();
+            has_claim.then(|| demand::wire_claim(job, grants))
+        });
         Ok(Response::new(wire::SubmitResponse {
             job,
             elements,
+            claim,
+            framework_id: self.shared.framework().to_owned(),
             ..wire::SubmitResponse::default()
         }))
     }

@@ -1,28 +1,43 @@
-//! Prints the result of `submit --dry-run`: the leader's forecast of whether and where the job
-//! would start, or why it would wait.
+//! Prints the leader's forecast of whether and where a job starts, or why it waits: in full for
+//! `submit --dry-run`, and as a warning for a submitted job that cannot run.
 
 use mete_model::Code;
 use mete_proto::batch::v1::SubmitResponse;
-use mete_proto::explain::v1::{ClaimPreview, Outlook, PreviewRequest};
+use mete_proto::explain::v1::{ClaimPreview, Outlook, PreviewRequest, PreviewResponse};
 
 use super::submit::{SubmittedView, noun};
 use crate::cli::support::client::Client;
 use crate::cli::why;
 use crate::client::explain;
 use crate::error::{Outcome, exit};
-use crate::output::View;
+use crate::output::{View, note};
+
+async fn forecast(client: &Client, answer: &SubmitResponse, skip_preemption: bool) -> Outcome<PreviewResponse> {
+    let request = PreviewRequest {
+        framework: answer.framework_id.clone(),
+        claims: answer.claim.iter().cloned().collect(),
+        skip_preemption,
+    };
+    let call = |channel| async { explain(channel).preview(request.clone()).await };
+    client.cluster.read(call).await
+}
+
+/// Warns if a submitted job would not fit even an idle cluster. Without a forecast it is silent.
+pub async fn warn_if_infeasible(client: &Client, answer: &SubmitResponse) {
+    let claims = forecast(client, answer, true).await.unwrap_or_default().claims;
+    let never = claims.into_iter().find(|it| it.outlook() == Outlook::Never);
+    if let Some(reason) = never.and_then(|it| it.reason) {
+        let (job, detail) = (&answer.job, reason.detail);
+        note(&format!("warning: {job} cannot run on the current nodes: {detail}"));
+    }
+}
 
 /// Asks the leader to preview the claim of a dry-run submission, and prints the forecast.
 ///
 /// # Errors
 /// The leader rejected the request, or stdout cannot be written.
 pub async fn print(client: &Client, answer: &SubmitResponse) -> Outcome<u8> {
-    let request = PreviewRequest {
-        framework: answer.framework_id.clone(),
-        claims: answer.claim.iter().cloned().collect(),
-    };
-    let call = |channel| async { explain(channel).preview(request.clone()).await };
-    let response = client.cluster.read(call).await?;
+    let response = forecast(client, answer, false).await?;
     let preview = response.claims.into_iter().next().unwrap_or_default();
     let preview = with_conditions(preview, answer);
     let text = text(answer.elements, &preview);

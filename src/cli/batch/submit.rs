@@ -1,6 +1,7 @@
 //! `mete batch submit`: submits a job and prints only its id to stdout.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use mete_batch::submit::flags::JobFlags;
@@ -17,6 +18,9 @@ use crate::client::completions;
 use crate::client::preflight::check_claim;
 use crate::error::{CliError, Outcome};
 use crate::output::{View, display, note, out, view};
+
+/// How long a submitted job's warnings may delay the command.
+const WARNING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `submit`.
 #[derive(Clone, Debug, Args)]
@@ -100,6 +104,7 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
             Vec::new(),
         ),
     };
+    let is_checked = needs_trial(&spec);
     let answer = send_with(client, spec, input, tried).await?;
     if tried && answer.claim.is_none() {
         note(&format!("{} tasks would be accepted", answer.elements));
@@ -112,6 +117,15 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     // A user who does not see the id might submit the job again.
     print_id(client, &answer)
         .map_err(|error| error.fact(format!("job {job} was submitted anyway")))?;
+    if let Some(claim) = &answer.claim {
+        let warnings = async {
+            if !is_checked {
+                let _only_advice = check_claim(&client.cluster, claim).await;
+            }
+            dry_run::warn_if_infeasible(client, &answer).await;
+        };
+        let _late = tokio::time::timeout(WARNING_TIMEOUT, warnings).await;
+    }
     if flags.wait {
         return wait::ended(&client.clone().with_default_timeout(), job).await;
     }
@@ -130,15 +144,18 @@ pub async fn send(client: &Client, spec: JobSpec, dry_run: bool) -> Outcome<Subm
     send_with(client, spec, Vec::new(), dry_run).await
 }
 
+/// Whether the leader checks the job against its role's quota before it is submitted.
+fn needs_trial(spec: &JobSpec) -> bool {
+    spec.gang || spec.band != 0
+}
+
 async fn send_with(
     client: &Client,
     spec: JobSpec,
     input: Vec<u8>,
     dry_run: bool,
 ) -> Outcome<SubmitResponse> {
-    // The leader checks the claim against its role's quota. That costs two more calls, which a real
-    // submission makes only for a gang or a band.
-    if dry_run || spec.gang || spec.band != 0 {
+    if dry_run || needs_trial(&spec) {
         let trial = call(client, spec.clone(), input.clone(), true).await?;
         if let Some(claim) = &trial.claim {
             if claim.terms.as_ref().map_or(0, |terms| terms.band) != spec.band {

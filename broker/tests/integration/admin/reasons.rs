@@ -198,6 +198,7 @@ async fn a_preview_says_what_claims_would_get_and_changes_nothing() {
         let request = explain::PreviewRequest {
             framework: framework.to_owned(),
             claims,
+            skip_preemption: false,
         };
         let channel = master.channel.clone();
         async move {
