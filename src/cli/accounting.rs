@@ -248,7 +248,9 @@ fn parse_time(text: &str) -> Result<u64, String> {
     }
     let expected = "expected a date such as 2026-03-01, a time such as 2026-03-01T08:00, or an \
                     age such as 7d";
-    let age = values::some_time(text).map_err(|_| expected)?;
+    // `08:00:00` looks like a time of day, so it is not read as an age.
+    let age = text.parse().ok().filter(|age| *age != Span::ZERO);
+    let age: Span = age.ok_or(expected)?;
     Ok(display::now().0.saturating_sub(age.0) / HOUR_MS * HOUR_MS)
 }
 

@@ -63,8 +63,9 @@ pub struct Set {
     /// Number of retries after the command fails
     #[arg(long, value_name = "N")]
     pub retries: Option<u32>,
-    /// Time limit of each element, such as 4h; 0 for no limit
+    /// Time limit of each element, such as 4h or 04:00:00; 0 for no limit
     #[arg(long, value_name = "SPAN")]
+    #[arg(value_parser = |text: &str| text.parse::<Span>().or_else(|_| crate::values::some_time(text)))]
     pub time: Option<Span>,
     /// Earliest start time: now, now+2h, 16:00 or 2026-07-01T08:00
     #[arg(long, value_name = "WHEN")]

@@ -1,35 +1,54 @@
 //! `mete batch cancel`: cancels jobs or array elements.
 
 use clap::Args;
-use mete_proto::batch::v1::CancelRequest;
+use mete_proto::batch::v1::{CancelRequest, JobState};
 use mete_proto::types::v1::Verdict;
 
+use super::list;
 use crate::cli::support::client::Client;
 use crate::cli::support::confirm::confirm_protected;
 use crate::cli::support::verdicts;
 use crate::client::completions;
 use crate::error::{CliError, Outcome};
+use crate::output::note;
+use crate::values;
 
 /// `cancel`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "Example:\n  mete batch cancel train-41 sweep-42/1-3")]
 pub struct Cancel {
     /// Jobs or elements: train-41, train-41/7, train-41/1-3
-    #[arg(value_name = "JOB", required = true, add = completions::jobs())]
+    #[arg(value_name = "JOB", required_unless_present = "user", add = completions::jobs())]
     pub jobs: Vec<String>,
+    /// Cancel all pending and running jobs of this user
+    #[arg(long, value_name = "NAME", conflicts_with = "jobs", value_parser = values::some_text)]
+    pub user: Option<String>,
 }
 
-/// Cancels the named jobs or elements.
+/// Cancels the named jobs or elements, or all jobs of a user.
 ///
 /// # Errors
 /// The first rejected job; the others are still cancelled. `USAGE` if the context is protected and
 /// was not confirmed.
-pub async fn cancel(client: &Client, names: Vec<String>) -> Outcome {
+pub async fn cancel(client: &Client, mut names: Vec<String>, user: Option<String>) -> Outcome {
+    if let Some(user) = &user {
+        let states = [JobState::Pending, JobState::Running].map(i32::from);
+        let jobs = list::fetch(client, user, &states).await?;
+        names.extend(jobs.into_iter().map(|row| row.job));
+        if names.is_empty() {
+            note(&format!("{user} has no pending or running jobs"));
+            return verdicts::show(client, "CancelledJobs", &[], &[], "", 0);
+        }
+    }
     let ending = names
         .iter()
         .map(|job| format!("job {job} will be cancelled"));
     confirm_protected(client, &ending.collect::<Vec<_>>())?;
     let results = send(client, names.clone(), client.globals.dry_run).await?;
+    // A job that ended after it was listed is not an error.
+    let (names, results): (Vec<_>, Vec<_>) = std::iter::zip(names, results)
+        .filter(|(_, verdict)| user.is_none() || verdict.code != "ALREADY_TERMINAL")
+        .unzip();
     let word = client.word("is being cancelled", "would be cancelled");
     verdicts::show(client, "CancelledJobs", &names, &results, word, 0)
 }

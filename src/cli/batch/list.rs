@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use mete_batch::slurm::hostlist;
 use mete_batch::submit::job;
 use mete_client::admin::access;
 use mete_client::security::Credentials;
@@ -16,10 +17,12 @@ use crate::cli::support::client::Client;
 use crate::cli::why;
 use crate::error::{CliError, Outcome};
 use crate::output::view::{Time, non_zero};
-use crate::output::{Listing, Table, display, nearest, view};
+use crate::output::{Format, Listing, Table, display, nearest, view};
 
 /// The claim label that holds the job's id.
 const LABEL: &str = "job";
+
+const MAX_NODES_WIDTH: usize = 32;
 
 /// The states that `--state` accepts.
 const STATES: [JobState; 10] = [
@@ -79,6 +82,8 @@ view! {
         #[serde(flatten)]
         summary: JobSummary = JobSummary::new(row),
         waits: Option<String> = waits.get(&row.job).map(|(code, text)| format!("{code}: {text}")),
+        time_limit_ms: Option<u64>,
+        nodes: Vec<String>,
     }
 }
 
@@ -94,25 +99,8 @@ pub async fn list(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
         Some(user) => user,
         None => own_user(client).await?,
     };
-    let mut jobs = Vec::new();
-    let mut page_token = String::new();
-    loop {
-        let request = ListRequest {
-            user: user.clone(),
-            states: states.clone(),
-            page_token,
-            page_size: 0,
-        };
-        let page = client
-            .cluster
-            .ask_batch(|mut batch| async move { batch.list(request).await });
-        let page = page.await?;
-        jobs.extend(page.jobs.into_iter().filter(which));
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
+    let mut jobs = fetch(client, &user, &states).await?;
+    jobs.retain(which);
     let mut warnings = Vec::new();
     let mut waits = waits(client, &jobs).await.unwrap_or_else(|error| {
         let cause = error.message;
@@ -125,9 +113,32 @@ pub async fn list(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
         let held = why::held_back(job)?;
         Some((job.job.clone(), (held.code, held.detail)))
     }));
-    let mut listing = listing(&jobs, &waits);
+    let mut listing = listing(&jobs, &waits, client.style.format == Format::Wide);
     listing.warnings = warnings;
     listing.print(&client.style)
+}
+
+/// Fetches all pages. An empty user or list of states matches every job.
+pub(super) async fn fetch(client: &Client, user: &str, states: &[i32]) -> Outcome<Vec<JobRow>> {
+    let mut jobs = Vec::new();
+    let mut page_token = String::new();
+    loop {
+        let request = ListRequest {
+            user: user.to_owned(),
+            states: states.to_vec(),
+            page_token,
+            page_size: 0,
+        };
+        let page = client
+            .cluster
+            .ask_batch(|mut batch| async move { batch.list(request).await });
+        let page = page.await?;
+        jobs.extend(page.jobs);
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return Ok(jobs);
+        }
+    }
 }
 
 /// The user whom the caller's jobs belong to.
@@ -209,9 +220,9 @@ pub fn state_name(state: JobState) -> String {
     display::bare(state.as_str_name(), "JOB_STATE_")
 }
 
-fn listing(jobs: &[JobRow], waits: &Waits) -> Listing {
+fn listing(jobs: &[JobRow], waits: &Waits, is_wide: bool) -> Listing {
     let reason = |job: &JobRow| waits.get(&job.job).map_or(&job.reason, |it| &it.0).clone();
-    Table::new("JobList", jobs, |job| JobView::new(job, waits))
+    let mut table = Table::new("JobList", jobs, |job| JobView::new(job, waits))
         .column("JOB", |job| &job.job)
         .column("STATE", |job| state_name(job.state()))
         .column("USER", |job| &job.user)
@@ -220,15 +231,32 @@ fn listing(jobs: &[JobRow], waits: &Waits) -> Listing {
         .column("AGE", |job| display::ago(job.submitted_ms))
         .column("TIME", |job| display::elapsed(job.started_ms, job.ended_ms))
         .column("EXIT", exit)
-        .column("REASON", reason)
-        .wide()
-        .column("PENDING", |job| job.pending)
-        .column("RUNNING", |job| job.running)
-        .column("COMPLETED", |job| job.completed)
-        .column("FAILED", |job| job.failed)
-        .column("COMMAND", command)
+        .column("REASON", reason);
+    // LIMIT and NODES come last in both forms, because scripts count the other columns.
+    if is_wide {
+        table = table
+            .column("PENDING", |job| job.pending)
+            .column("RUNNING", |job| job.running)
+            .column("COMPLETED", |job| job.completed)
+            .column("FAILED", |job| job.failed)
+            .column("COMMAND", command);
+    }
+    table
+        .column("LIMIT", |job| non_zero(job.time_limit_ms).map(display::span).unwrap_or_default())
+        .column("NODES", nodes)
         .problem(|job| problem(job.state(), &reason(job)))
         .finish(None)
+}
+
+/// `n[1-3],gpu7`, and `+N` for those left out of a long list.
+fn nodes(row: &JobRow) -> String {
+    let mut nodes: Vec<&str> = row.nodes.iter().map(String::as_str).collect();
+    nodes.sort_by_key(|node| hostlist::sort_key(node));
+    let all = hostlist::compress(&nodes);
+    match nodes.split_first() {
+        Some((first, rest @ [_, ..])) if all.len() > MAX_NODES_WIDTH => format!("{first},+{}", rest.len()),
+        Some(_) | None => all,
+    }
 }
 
 /// The number of elements that have ended.
@@ -284,18 +312,20 @@ mod tests {
             failed: 1,
             started_ms: 1_000,
             ended_ms: 61_000,
+            time_limit_ms: 5_400_000,
+            nodes: ["n10", "n9"].map(str::to_owned).into(),
             exit_code: 7,
             exit_signal: 9,
             reason: "EXIT_CODE".to_owned(),
             ..JobRow::default()
         };
-        let text = listing(&[row], &Waits::new())
+        let text = listing(&[row], &Waits::new(), false)
             .text(&Style::default())
             .expect("a table");
         assert_eq!(
             text,
-            "JOB       STATE   USER  ROLE  DONE  AGE  TIME  EXIT  REASON\n\
-             train-41  FAILED  ada   ml    4/4   -    1m    7:9   EXIT_CODE\n"
+            "JOB       STATE   USER  ROLE  DONE  AGE  TIME  EXIT  REASON     LIMIT  NODES\n\
+             train-41  FAILED  ada   ml    4/4   -    1m    7:9   EXIT_CODE  1h30m  n[9-10]\n"
         );
     }
 
@@ -309,9 +339,9 @@ mod tests {
         };
         let why = ("NO_CAPACITY".to_owned(), "one task wants 2 cpu".to_owned());
         let waits = Waits::from([("train-41".to_owned(), why)]);
-        let listing = listing(&[row], &waits);
+        let listing = listing(&[row], &waits, false);
         let text = listing.text(&Style::default()).expect("a table");
-        assert!(text.trim_end().ends_with("NO_CAPACITY"), "{text}");
+        assert!(text.contains("NO_CAPACITY") && !text.contains("EXIT_CODE"), "{text}");
     }
 
     #[test]

@@ -100,7 +100,7 @@ pub async fn run(client: &Client, command: Session) -> Outcome<u8> {
         Session::Start(flags) => start(client, *flags).await?,
         Session::List(flags) => list::list(client, flags, |job| job.is_session).await?,
         Session::Stop(flags) if flags.drain => alter::close(client, &flags.sessions).await?,
-        Session::Stop(flags) => cancel::cancel(client, flags.sessions).await?,
+        Session::Stop(flags) => cancel::cancel(client, flags.sessions, None).await?,
     }
     Ok(0)
 }
