@@ -6,6 +6,8 @@ import sites
 
 @pytest.fixture(scope="session")
 def shared_mete():
+    if not sites.IS_ROOT:
+        pytest.skip("simulated nodes need root")
     with sites.start_mete() as site:
         yield site
 

@@ -24,6 +24,7 @@ HERE = Path(__file__).resolve().parent
 NODES = ("n1", "n2", "n3")
 ENDED = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "OUT_OF_MEMORY", "NODE_FAIL", "DEADLINE"}
 IS_ROOT = os.geteuid() == 0
+HOST_CPUS = len(os.sched_getaffinity(0))
 SYSTEM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -122,19 +123,21 @@ class NamedHostsCluster(Cluster):
     def spawn(self, *command, **options):
         if command[1:4] == ("agent", "start", "--name"):
             name, root = command[4], self.directory.parent
+            if HOST_CPUS < 4:
+                command = (HERE / "four-cpus", root / f"{name}.cpus", *command)
             command = (*as_node(name, root), HERE.parent / "gpu/simulate", root / f"{name}.gpus", *command)
         return super().spawn(*command, **options)
 
 
 @contextmanager
 def start_mete(**options):
-    """`options` are those of `Cluster`."""
+    """`options` are those of `Cluster`. A secure cluster's agents are not root, and may have fewer CPUs."""
     has_namespaces = IS_ROOT and not options.get("secure")
     kind = NamedHostsCluster if has_namespaces else Cluster
     with kind(**{"agents": 0, "batch": True, "roles": ["gpu"], **options}) as cluster:
         for node in NODES:
             gpus = ["--gpus=0,1"] if has_namespaces else [f"--device=gpu/a100={node}-{it}" for it in (0, 1)]
-            cluster.add_agent(*gpus, cpus=4, memory="8GiB")
+            cluster.add_agent(*gpus, cpus=4 if has_namespaces else min(4, HOST_CPUS), memory="8GiB")
         links = cluster.directory.parent / "slurm-bin"
         links.mkdir()
         cluster.run("slurm", "link", links)
@@ -155,11 +158,11 @@ SlurmdPidFile={home}/%n.pid
 SlurmdParameters=config_overrides
 ProctrackType=proctrack/linuxproc
 SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU_Memory
-DefMemPerCPU=1024
+SelectTypeParameters=CR_CPU
 SchedulerParameters=batch_sched_delay=0,sched_interval=1,bf_interval=1
 MessageTimeout=60
 MinJobAge=3600
+FirstJobId=20001
 MailProg=/bin/true
 GresTypes=gpu
 AccountingStorageType=accounting_storage/slurmdbd
