@@ -78,6 +78,7 @@ const REACHED: [(&str, &str); 50] = [
     ("BatchService.Submit", "mete submit --array 0-9 -- true"),
     ("BatchService.Partitions", "mete slurm sinfo"),
     ("BatchService.List", "mete ps"),
+    ("BatchService.Query", "mete slurm squeue"),
     ("BatchService.Get", "mete batch show train-41"),
     (
         "BatchService.Watch",

@@ -80,7 +80,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         | ("mete.events.v1.EventService", "Watch")
         | ("mete.explain.v1.ExplainService", "Explain" | "Preview" | "CheckClaim")
         | (NODE, "Ledger") => (PersonOrFramework(Viewer), Refusals),
-        (BATCH, "List" | "Partitions" | "Get" | "Watch") => (Person(Viewer), Refusals),
+        (BATCH, "List" | "Query" | "Partitions" | "Get" | "Watch") => (Person(Viewer), Refusals),
 
         (BATCH, "Answers") => (Person(User), Refusals),
         (BATCH, "Submit" | "Cancel" | "Requeue" | "Change" | "Signal")
