@@ -157,7 +157,6 @@ fn record(job: &Job) -> wire::JobRecord {
         ended_ms: job.ended.map_or(0, |at| at.0),
         verified: job.ownership == Ownership::Verified,
         slurm_shape: None,
-        has_fixed_layout: false,
         past: job.past.clone(),
         warned: job.warned.clone(),
         requeued: (job.requeued.iter().take(MAX_REQUEUED))
