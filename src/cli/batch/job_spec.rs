@@ -52,13 +52,18 @@ pub(super) fn build(
     command: Vec<String>,
 ) -> Outcome<JobSpec> {
     let mut spec = job::spec(flags, file, command, SUBMITTER)?;
+    add_umask(&mut spec);
+    Ok(spec)
+}
+
+/// Gives the job its submitter's umask in a secure cluster.
+pub(crate) fn add_umask(spec: &mut JobSpec) {
     // In an open cluster, a strict umask would hide the agent's files from their submitter.
     if Credentials::of_process().is_some()
         && let Some(umask) = umask()
     {
         spec.environment.insert(UMASK_VARIABLE.to_owned(), umask);
     }
-    Ok(spec)
 }
 
 fn umask() -> Option<String> {
@@ -78,7 +83,13 @@ pub fn convert(globals: &Globals, path: &Path) -> Outcome {
         return Err(CliError::new(Code::Usage, sentence));
     };
     let said = theirs.notes.iter().chain(&theirs.refused);
-    let notes: Vec<String> = said.cloned().collect();
+    let mut notes: Vec<String> = said.cloned().collect();
+    if theirs.job.is_some() {
+        notes.push("#BATCH lines cannot express this script; submit it as it is".to_owned());
+    } else {
+        let lost = theirs.environment_lines().1.join(", ");
+        notes.push(format!("the converted script does not set {lost}"));
+    }
     let script = script::converted(&text, &theirs);
     let item = ConvertedView::new(path.display().to_string(), &script, notes);
     let style = globals.style();

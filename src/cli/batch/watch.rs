@@ -26,7 +26,7 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 type Opening = Pin<Box<dyn Future<Output = Outcome<Streaming<WatchResponse>>> + Send>>;
 
 /// A reconnecting watch of one job.
-pub(super) struct JobWatch<'a> {
+pub(crate) struct JobWatch<'a> {
     client: &'a Client,
     request: WatchRequest,
     stream: Option<Streaming<WatchResponse>>,
@@ -40,7 +40,7 @@ pub(super) struct JobWatch<'a> {
 
 impl<'a> JobWatch<'a> {
     /// Watches a job; with `elements` also those that changed.
-    pub(super) fn new(client: &'a Client, job: &str, elements: bool) -> Self {
+    pub(crate) fn new(client: &'a Client, job: &str, elements: bool) -> Self {
         Self {
             client,
             request: WatchRequest {
@@ -57,7 +57,7 @@ impl<'a> JobWatch<'a> {
 
     /// Set `is_own` if this process just submitted the job. Transient errors are then retried even
     /// before the first response.
-    pub(super) fn submitted(mut self, is_own: bool) -> Self {
+    pub(crate) fn submitted(mut self, is_own: bool) -> Self {
         self.begun = is_own;
         self
     }
@@ -68,7 +68,7 @@ impl<'a> JobWatch<'a> {
     ///
     /// # Errors
     /// The request was rejected, or the framework stayed unreachable for too long.
-    pub(super) async fn next(&mut self) -> Outcome<Option<WatchResponse>> {
+    pub(crate) async fn next(&mut self) -> Outcome<Option<WatchResponse>> {
         loop {
             if self.over {
                 return Ok(None);

@@ -1,13 +1,20 @@
 //! The logic of the Slurm-compatible commands and jobs.
 
+pub mod directives;
+pub mod export;
 pub mod getopt;
+mod inputs;
+pub(crate) mod job_option;
+pub mod options;
+pub mod request;
+pub mod script;
+mod table;
+pub mod values;
+pub mod hostlist;
+pub mod time;
 pub mod mpi;
 
 /// The Slurm release that the commands report, and whose behaviour they follow.
 pub const VERSION: &str = "22.05.8";
 
-/// The commands that a link to the mete binary can name.
-pub const NAMES: [&str; 10] = [
-    "sbatch", "srun", "salloc", "squeue", "scancel", "sacct", "sinfo", "scontrol", "sacctmgr",
-    "sshare",
-];
+pub use mete_proto::exec::SLURM_COMMANDS as NAMES;

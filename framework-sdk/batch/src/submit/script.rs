@@ -9,6 +9,7 @@ use mete_sdk::model::Code;
 
 use super::flags::JobFlags;
 use super::{Outcome, SubmitError, Submitter, absolute, job, slurm};
+use crate::slurm::directives::{directives, foreign};
 
 /// How many more unsupported lines an error lists after the first.
 const MAX_LISTED_LINES: usize = 3;
@@ -21,73 +22,10 @@ struct DirectiveFlags {
     job: JobFlags,
 }
 
-/// One `#BATCH` or `#SBATCH` line.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Directive {
-    /// Counted from 1.
-    pub line: usize,
-    /// Its words, without the marker.
-    pub words: Vec<String>,
-    /// It is indented or follows the first command, so it does not count.
-    pub late: bool,
-}
-
 /// Whether the text starts with a shebang.
 #[must_use]
 pub fn is_script(text: &str) -> bool {
     text.starts_with("#!")
-}
-
-/// Finds the lines that start with `mark`.
-///
-/// # Errors
-/// A quote that is not closed, with its line.
-pub fn directives(text: &str, mark: &str) -> Result<Vec<Directive>, String> {
-    let mut found = Vec::new();
-    let mut late = false;
-    for (at, line) in text.lines().enumerate() {
-        let line_number = at.saturating_add(1);
-        let behind = line.trim_start().strip_prefix(mark);
-        if let Some(rest) = behind.filter(|rest| rest.is_empty() || rest.starts_with([' ', '\t'])) {
-            let words = split(rest).map_err(|fault| format!("line {line_number}: {fault}"))?;
-            found.push(Directive {
-                line: line_number,
-                words,
-                late: late || !line.starts_with(mark),
-            });
-        }
-        late |= !line.trim().is_empty() && !line.trim_start().starts_with('#');
-    }
-    Ok(found)
-}
-
-/// Splits words with shell quoting but no expansion. A `#` at the start of a word begins a comment.
-fn split(text: &str) -> Result<Vec<String>, String> {
-    let mut words = Vec::new();
-    let mut word: Option<String> = None;
-    let mut quote = None;
-    let mut letters = text.chars();
-    while let Some(letter) = letters.next() {
-        match (quote, letter) {
-            (Some(open), letter) if open == letter => quote = None,
-            (Some('"') | None, '\\') => {
-                word.get_or_insert_default().extend(letters.next());
-            }
-            (Some(_), letter) => word.get_or_insert_default().push(letter),
-            (None, '"' | '\'') => {
-                quote = Some(letter);
-                word.get_or_insert_default();
-            }
-            (None, '#') if word.is_none() => break,
-            (None, letter) if letter.is_whitespace() => words.extend(word.take()),
-            (None, letter) => word.get_or_insert_default().push(letter),
-        }
-    }
-    if let Some(open) = quote {
-        return Err(format!("the quote {open} is not closed"));
-    }
-    words.extend(word);
-    Ok(words)
 }
 
 /// Builds a job from a script and its directives. The script's name is the command's first word.
@@ -124,11 +62,22 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
     let theirs = translate(path, text, submitter)?;
     if let Some(theirs) = &theirs {
         report(path, theirs, lenient, submitter.warn)?;
-        let flags = theirs
-            .job_flags()
-            .map_err(|fault| faulty(format!("#SBATCH: {fault}")))?;
-        spec.environment.extend(theirs.environment.clone());
-        take(&flags, &mut spec)?;
+        if let Some(whole) = theirs.job.clone() {
+            spec = JobSpec { script: spec.script, command: spec.command, ..whole };
+            if spec.name.is_empty() {
+                job::name_after(&mut spec, stem);
+            }
+        } else {
+            let flags = theirs
+                .job_flags()
+                .map_err(|fault| faulty(format!("#SBATCH: {fault}")))?;
+            spec.environment.extend(theirs.environment.clone());
+            take(&flags, &mut spec)?;
+        }
+    }
+    let warn = |line, what: &str| (submitter.warn)(&format!("{}, line {line}: {what}", path.display()));
+    if let Some((line, mark)) = foreign(text) {
+        warn(line, &format!("{mark} lines are ignored; write #SBATCH or #BATCH lines"));
     }
     for directive in directives(text, "#BATCH").map_err(faulty)? {
         let line = directive.line;
@@ -136,6 +85,9 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
             let fault =
                 format!("line {line}: #BATCH must be unindented and come before the first command");
             return Err(faulty(fault));
+        }
+        if theirs.is_some() {
+            warn(line, "#BATCH applies here, but is a comment to sbatch; write ## to disable it");
         }
         let flags = parse(directive.words.into_iter());
         let flags = flags.map_err(|fault| faulty(format!("line {line}: {fault}")))?;
@@ -218,16 +170,20 @@ fn report(path: &Path, theirs: &slurm::Translated, lenient: bool, warn: fn(&str)
     Err(error.next(command, "ignore these lines"))
 }
 
-/// Puts all `#BATCH` lines at the position of the first `#SBATCH` line.
+/// Puts all `#BATCH` lines at the position of the first `#SBATCH` line. A script that they cannot
+/// express is left as it is.
 #[must_use]
 pub fn converted(text: &str, theirs: &slurm::Translated) -> String {
+    if theirs.job.is_some() {
+        return text.to_owned();
+    }
     let mut script = String::new();
     let mut open = true;
     for line in text.lines() {
         if !line.starts_with("#SBATCH") {
             script += &format!("{line}\n");
         } else if std::mem::take(&mut open) {
-            for flag in theirs.lines() {
+            for flag in theirs.lines().chain(theirs.environment_lines().0) {
                 let words: Vec<String> = flag.iter().map(|word| quoted(word)).collect();
                 script += &format!("#BATCH {}\n", words.join(" "));
             }

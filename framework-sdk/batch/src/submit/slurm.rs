@@ -1,32 +1,41 @@
-//! Translates the `#SBATCH` lines of a Slurm script into job options.
+//! Reads `#SBATCH` lines for `mete submit`, with the option table of `sbatch` but mete's defaults.
 //!
-//! Every `sbatch` option is in one table. It becomes a job option, is ignored with a note because it does
-//! not affect execution, or is rejected with an alternative.
+//! A script that mete's own flags can express becomes an ordinary job or gang, which every release
+//! runs. Any other, and one that calls Slurm's commands, carries its Slurm request.
 
 use std::collections::BTreeMap;
 
-use self::layout::{Flags, SbatchRequest};
-use self::option::JobOption;
-use self::table::{Rule, TABLE, Takes};
+use mete_proto::batch::v1::JobSpec;
+
+pub(super) use self::overrides::apply_overrides;
 use super::flags::JobFlags;
-use super::script::Directive;
+use crate::slurm::directives::{self, Directive};
+use crate::slurm::export;
+use crate::slurm::job_option::{self, JobOption};
+use crate::slurm::options::{Command, Environment, Options, environment};
+use crate::slurm::request::Request;
+use crate::slurm::values::is_gpu_model;
 
 mod layout;
-mod option;
-mod table;
+mod overrides;
 #[cfg(test)]
 mod tests;
-mod values;
 
 /// Maps Slurm partition, account and QOS names to roles.
 pub type Roles = BTreeMap<String, String>;
 
 /// The result of translating a script.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct Translated {
     options: Vec<JobOption>,
-    /// Variables that Slurm would set from these lines.
-    pub environment: BTreeMap<String, String>,
+    /// The variables that the lines set.
+    variables: Environment,
+    /// The value of `--export`.
+    export: Option<String>,
+    /// The job without its script, if flags cannot express it.
+    pub job: Option<JobSpec>,
+    /// Otherwise, the job's variables.
+    pub environment: Environment,
     /// Notes on lines that are ignored or behave differently.
     pub notes: Vec<String>,
     /// Unsupported lines, each with an alternative.
@@ -37,144 +46,129 @@ impl Translated {
     /// The job's options.
     ///
     /// # Errors
-    /// A value is invalid, or an option is given twice.
+    /// A value is invalid.
     pub fn job_flags(&self) -> Result<JobFlags, String> {
-        option::collect(&self.options)
+        job_option::collect(&self.options)
     }
 
     /// The words of one `#BATCH` line for each option.
     pub fn lines(&self) -> impl Iterator<Item = Vec<String>> {
         self.options.iter().map(JobOption::words)
     }
+
+    /// The `#BATCH` lines for the job's variables, and the variables that no line can set.
+    #[must_use]
+    pub fn environment_lines(&self) -> (Vec<Vec<String>>, Vec<&str>) {
+        let (mut lines, mut lost) = (Vec::new(), vec!["SLURM_SUBMIT_DIR"]);
+        let set = |assignment: String| vec!["--env".to_owned(), assignment];
+        for item in export::items(self.export.as_deref()) {
+            match item.to_uppercase().as_str() {
+                "ALL" => lines.push(vec!["--export-all".to_owned()]),
+                "NONE" | "NIL" | "" => {}
+                _ if item.contains('=') => lines.push(set(item.to_owned())),
+                _ => lost.push(item),
+            }
+        }
+        lines.extend(self.variables.iter().map(|(name, value)| set(format!("{name}={value}"))));
+        (lines, lost)
+    }
+
+    /// Picks the role: the first of account, QOS and partition that `roles` maps to one.
+    fn charge(&mut self, options: &Options, roles: &Roles) -> Option<JobOption> {
+        let kinds = ["account", "qos", "partition"].into_iter();
+        let named = kinds.filter_map(|kind| Some((kind, options.get(kind)?)));
+        let role = named.clone().find_map(|(_, name)| roles.get(name));
+        let unknown: Vec<String> = named.map(|(kind, name)| format!("{kind} {name}")).collect();
+        if role.is_none() && !unknown.is_empty() {
+            self.notes.push(format!(
+                "no role is configured for {}; the job is charged to the default role unless you \
+                 pass --role, use mete slurm sbatch, or map the name under [slurm_roles] in \
+                 ~/.config/mete/config.toml",
+                unknown.join(", ")
+            ));
+        }
+        role.cloned().map(JobOption::Role)
+    }
+
+    fn lay_out(&mut self, text: &str, options: &Options, request: Request) -> Result<(), String> {
+        request.check_gpu_models()?;
+        let needs_sbatch = calls_slurm(text) || options.has("export-file");
+        let Some(uniform) = layout::uniform(&request).filter(|_| !needs_sbatch) else {
+            let mut job = request.spec(options, &environment())?;
+            job.slurm.get_or_insert_default().wait_for_nodes = true;
+            self.job = Some(job);
+            return Ok(());
+        };
+        (self.options, self.variables) = uniform;
+        self.note_differences(options, &request);
+        self.export = options.get("export").map(str::to_owned);
+        self.environment = export::listed(options.get("export"), &environment())?;
+        self.environment.extend(self.variables.clone());
+        if let Ok(here) = std::env::current_dir() {
+            self.environment.insert("SLURM_SUBMIT_DIR".to_owned(), here.display().to_string());
+        }
+        Ok(())
+    }
+
+    fn note_differences(&mut self, options: &Options, request: &Request) {
+        for given in &options.given {
+            let difference = match given.name {
+                "comment" | "distribution" | "gpu-bind" | "wckey" => "is ignored",
+                "constraint" if request.has_gpus() && is_gpu_model(&given.value) => {
+                    "names a node label and not a GPU model"
+                }
+                _ => continue,
+            };
+            let (source, name) = (&given.source, given.name);
+            self.notes.push(format!("{source}--{name} {difference}, unless you use mete slurm sbatch"));
+        }
+        let slurm = &request.slurm;
+        if slurm.tasks > 1 && slurm.min_nodes == 0 && slurm.tasks_per_node == 0 {
+            self.notes.push(format!(
+                "all {} tasks will share one node; for more nodes, use -N or mete slurm sbatch",
+                slurm.tasks
+            ));
+        }
+    }
 }
 
 /// Translates the lines of a script.
 #[must_use]
-pub fn translate(text: &str, directives: &[Directive], roles: &Roles) -> Translated {
-    let mut done = Translated::default();
-    let mut asked = SbatchRequest::default();
-    for directive in directives {
-        let line = directive.line;
-        if directive.late {
-            let said = format!(
-                "line {line}: #SBATCH is ignored when it is indented or follows the first \
-                 command, as in Slurm; move it to the top if it should apply"
-            );
-            done.notes.push(said);
-            continue;
-        }
-        let mut words = directive.words.iter().map(String::as_str).peekable();
-        while let Some(word) = words.next() {
-            let next = || words.next_if(|next| !next.starts_with("--"));
-            if let Err(fault) = option(word, next, &mut asked, &mut done.notes, line) {
-                done.refused.push(format!("line {line}: {fault}"));
-            }
-        }
+pub fn translate(text: &str, found: &[Directive], roles: &Roles) -> Translated {
+    let (mut done, mut options) = (Translated::default(), Options::new(Command::Sbatch));
+    (done.notes, done.refused) = directives::apply(found, &mut options);
+    done.notes.extend(options.notes());
+    for given in &options.given {
+        let flag = match given.name {
+            "wait" => "--wait",
+            "test-only" => "--dry-run",
+            _ => continue,
+        };
+        let (source, name) = (&given.source, given.name);
+        done.refused.push(format!("{source}--{name} is not supported: use mete submit {flag}"));
     }
-    done.refused.extend(steps(text));
-    let mut flags = Flags::default();
-    if let Err(fault) = asked.lay_out(roles, &mut flags, &mut done.notes) {
-        done.refused.push(fault);
+    let (mut request, errors) = Request::read(&options);
+    done.refused.extend(errors);
+    request.options.extend(done.charge(&options, roles));
+    // What `--lenient` keeps if the layout fails.
+    done.options = [&request.options[..], &[JobOption::SlurmNames]].concat();
+    if let Err(error) = done.lay_out(text, &options, request) {
+        done.refused.push(error);
     }
-    (done.options, done.environment) = (flags.options, flags.environment);
     done
 }
 
-/// Translates one option; `next` yields the following word.
-fn option<'a>(
-    word: &'a str,
-    next: impl FnOnce() -> Option<&'a str>,
-    asked: &mut SbatchRequest,
-    notes: &mut Vec<String>,
-    line: usize,
-) -> Result<(), String> {
-    let (shown, known, attached) = if let Some(long) = word.strip_prefix("--") {
-        let (name, value) = match long.split_once('=') {
-            Some((name, value)) => (name, Some(value)),
-            None => (long, None),
-        };
-        (format!("--{name}"), by_name(name), value)
-    } else if let Some(letter) = word.strip_prefix('-').and_then(|rest| rest.chars().next()) {
-        let value = word.get(letter.len_utf8().saturating_add(1)..);
-        let known = TABLE.iter().find(|option| option.short == letter);
-        (
-            format!("-{letter}"),
-            known,
-            value.filter(|value| !value.is_empty()),
-        )
-    } else {
-        return Err(format!(
-            "'{word}' is not an option; if it is a comment, put # before it"
-        ));
-    };
-    let known = known.ok_or_else(|| format!("sbatch has no option {shown}"))?;
-    let value = match known.takes {
-        Takes::Nothing => String::new(),
-        Takes::OptionalValue => attached.unwrap_or_default().to_owned(),
-        Takes::Value => attached
-            .or_else(next)
-            .ok_or_else(|| format!("{shown} needs a value"))?
-            .to_owned(),
-    };
-    match known.rule {
-        Rule::Translate(read) => {
-            read(asked, &value).map_err(|fault| format!("{shown} {value}: {fault}"))
-        }
-        Rule::Implied => Ok(()),
-        Rule::Noted(what) => {
-            notes.push(format!("line {line}: {shown} is ignored: {what}"));
-            Ok(())
-        }
-        Rule::Refused(what) => Err(format!("{shown} is not supported: {what}")),
-    }
-}
-
-/// Finds an option by its name or a unique prefix.
-fn by_name(name: &str) -> Option<&'static table::SbatchOption> {
-    let exact = TABLE.iter().find(|known| known.long == name);
-    exact.or_else(|| {
-        let mut near = TABLE.iter().filter(|known| known.long.starts_with(name));
-        near.next()
-            .filter(|_| near.next().is_none() && !name.is_empty())
-    })
-}
-
-/// Reports calls of Slurm commands in the script, which would fail under mete.
-fn steps(text: &str) -> Vec<String> {
-    const COMMANDS: [(&str, &str); 5] = [
-        (
-            "srun",
-            "run the command directly, or with mpirun if it uses MPI",
-        ),
-        ("sbcast", "use cp, or mete task cp from outside the job"),
-        ("sbatch", "use mete submit"),
-        ("scancel", "use mete batch cancel"),
-        ("scontrol", "use mete batch show, set or requeue"),
-    ];
+/// Whether the script calls a command that needs a Slurm job around it.
+fn calls_slurm(text: &str) -> bool {
+    const COMMANDS: [&str; 4] = ["srun", "sbatch", "scancel", "scontrol"];
     const BEFORE: [&str; 11] = [
         "time", "exec", "if", "then", "elif", "else", "while", "until", "do", "!", "{",
     ];
-    let mut said = Vec::new();
-    for (at, line) in text.lines().enumerate() {
-        let code = line.trim_start();
-        if code.starts_with('#') {
-            continue;
-        }
-        // Split wherever a new command can start.
-        let parts = code.split(['|', ';', '&', '(', '`']);
-        let first = parts.filter_map(|part| {
-            let assigns = |word: &&str| word.contains('=') || BEFORE.contains(word);
-            part.split_whitespace().find(|word| !assigns(word))
-        });
-        for word in first {
-            let known = COMMANDS.iter().find(|(command, _)| *command == word);
-            if let Some((command, instead)) = known {
-                let line = at.saturating_add(1);
-                said.push(format!(
-                    "line {line}: {command} is not available: {instead}"
-                ));
-            }
-        }
-    }
-    said
+    let code = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+    // Split wherever a new command can start.
+    code.flat_map(|line| line.split(['|', ';', '&', '(', '`'])).any(|part| {
+        let mut words = part.split_whitespace();
+        let first = words.find(|word| !word.contains('=') && !BEFORE.contains(word));
+        first.is_some_and(|word| COMMANDS.contains(&word))
+    })
 }

@@ -7,11 +7,13 @@ use mete_proto::batch::v1::JobSpec;
 use mete_sdk::model::Code;
 
 use super::{Translated, translate};
+use crate::slurm::directives::directives;
 use crate::submit::flags::JobFlags;
-use crate::submit::script::{directives, is_script, parse, read};
+use crate::submit::script::{is_script, parse, read};
 use crate::submit::{SUBMITTER, job};
 
 /// The script after `#!/bin/bash`, the expected flags, and the noted and rejected line numbers.
+/// No flags mean that the job carries its Slurm request.
 type Case = (
     &'static str,
     &'static str,
@@ -107,11 +109,7 @@ const SCRIPTS: [Case; 40] = [
         &[],
     ),
     (
-        "#SBATCH --array=1-4\n#SBATCH --nodes=2\nmpirun ./a",
-        "",
-        &[],
-        &[0],
-    ),
+        "#SBATCH --array=1-4\n#SBATCH --nodes=2\nmpirun ./a", "", &[], &[]),
     // MPI.
     (
         "#SBATCH --nodes=4\n#SBATCH --ntasks-per-node=16\n#SBATCH --time=02:00:00\nmpirun ./solver",
@@ -132,18 +130,10 @@ const SCRIPTS: [Case; 40] = [
         &[],
     ),
     (
-        "#SBATCH --nodes=2\n#SBATCH --ntasks=5\nmpirun ./a",
-        "",
-        &[],
-        &[0],
-    ),
+        "#SBATCH --nodes=2\n#SBATCH --ntasks=5\nmpirun ./a", "", &[], &[]),
     (
-        "#SBATCH --nodes=2\n#SBATCH --exclusive\nmpirun ./a",
-        "--cpus 1 --gang 2 --launcher --spread node:1",
-        &[],
-        &[3],
-    ),
-    ("#SBATCH -n 64\nsrun ./wrf.exe", "--cores 64", &[0], &[3]),
+        "#SBATCH --nodes=2\n#SBATCH --exclusive\nmpirun ./a", "", &[], &[]),
+    ("#SBATCH -n 64\nsrun ./wrf.exe", "", &[], &[]),
     (
         "#SBATCH --hint=nomultithread\n#SBATCH --distribution=block\n#SBATCH -n 16 -N 1\nmpirun a",
         "--whole-cores --cores 16",
@@ -157,11 +147,7 @@ const SCRIPTS: [Case; 40] = [
         &[2],
     ),
     (
-        "#SBATCH --threads-per-core=1\n#SBATCH --mem=0\n#SBATCH -N 2\nmpirun ./a",
-        "--whole-cores --cpus 1 --gang 2 --launcher --spread node:1",
-        &[],
-        &[3],
-    ),
+        "#SBATCH --threads-per-core=1\n#SBATCH --mem=0\n#SBATCH -N 2\nmpirun ./a", "", &[], &[]),
     // GPUs.
     (
         "#SBATCH --gres=gpu:a100:2\n#SBATCH -c 16 --mem=120G\npython train.py",
@@ -176,11 +162,7 @@ const SCRIPTS: [Case; 40] = [
         &[],
     ),
     (
-        "#SBATCH -G v100:1\n#SBATCH --mem-per-gpu=30G\npython train.py",
-        "--cpus 1 --gpus 1:v100",
-        &[],
-        &[3],
-    ),
+        "#SBATCH -G v100:1\n#SBATCH --mem-per-gpu=30G\npython train.py", "", &[], &[]),
     (
         "#SBATCH -N 2 --ntasks-per-node=4 --gpus-per-task=1\nmpirun python train.py",
         "--cores 4 --gpus 4 --gang 2 --launcher --spread node:1",
@@ -188,11 +170,7 @@ const SCRIPTS: [Case; 40] = [
         &[],
     ),
     (
-        "#SBATCH --gres=gpu:1,lscratch:100\n#SBATCH --gpu-bind=closest\npython a.py",
-        "--cpus 1 --gpus 1",
-        &[],
-        &[2, 3],
-    ),
+        "#SBATCH --gres=gpu:1,lscratch:100\n#SBATCH --gpu-bind=closest\npython a.py", "", &[], &[]),
     // Dependencies and time.
     (
         "#SBATCH --dependency=afterok:41:42\n#SBATCH --kill-on-invalid-dep=no\n./post",
@@ -213,11 +191,7 @@ const SCRIPTS: [Case; 40] = [
         &[],
     ),
     (
-        "#SBATCH --signal=USR1@60\n#SBATCH --deadline=2026-07-01T08:00:00\n./a",
-        "--deadline=2026-07-01T08:00:00 --cpus 1",
-        &[],
-        &[2],
-    ),
+        "#SBATCH --signal=USR1@60\n#SBATCH --deadline=2026-07-01T08:00:00\n./a", "", &[], &[]),
     (
         "#SBATCH --time-min=60 --time=1-00:00:00\n#SBATCH --reservation=course\n./a",
         "--time-min=1h --time=1d --cpus 1",
@@ -293,6 +267,7 @@ fn every_line_of_forty_scripts_is_done_noted_or_refused() {
         );
         let words = done.lines().flatten();
         let words: Vec<String> = words.filter(|word| word != "--slurm-names").collect();
+        assert_eq!(done.job.is_some(), flags.is_empty(), "{script}");
         if !flags.is_empty() {
             assert_eq!(words.join(" "), flags, "{script}");
         }
@@ -302,7 +277,6 @@ fn every_line_of_forty_scripts_is_done_noted_or_refused() {
 #[test]
 fn options_and_their_converted_flags_give_the_same_job_or_error() {
     let invalid = [
-        "#SBATCH --begin=soon",
         "#SBATCH --job-name=",
         "#SBATCH --chdir=",
         "#SBATCH --constraint=a&&b",
@@ -310,8 +284,6 @@ fn options_and_their_converted_flags_give_the_same_job_or_error() {
         "#SBATCH --priority=high",
         "#SBATCH --priority=3000000000",
         "#SBATCH --mem=9000T",
-        "#SBATCH --hold --hold",
-        "#SBATCH --spread-job -N 2",
     ];
     let spec = |flags: JobFlags| {
         let mut spec = JobSpec::default();
@@ -332,18 +304,6 @@ fn options_and_their_converted_flags_give_the_same_job_or_error() {
 }
 
 #[test]
-fn what_is_refused_says_what_to_write_instead() {
-    for option in super::TABLE {
-        let (super::Rule::Refused(what) | super::Rule::Noted(what)) = option.rule else {
-            continue;
-        };
-        assert!(what.split(' ').count() > 1, "--{}: {what}", option.long);
-    }
-    let names: Vec<&str> = super::TABLE.iter().map(|option| option.long).collect();
-    assert!(names.is_sorted(), "by_name and readers look through it");
-}
-
-#[test]
 fn a_script_for_slurm_is_a_job_and_strict_unless_told_otherwise() {
     let text = "#!/bin/bash\n#SBATCH -J sim -a 0-3 -t 10 --mem=64M\n#SBATCH --export=A=1\n./sim\n";
     assert!(is_script(text));
@@ -354,12 +314,12 @@ fn a_script_for_slurm_is_a_job_and_strict_unless_told_otherwise() {
     assert!(spec.slurm_names);
     assert_eq!(spec.environment["A"], "1");
     assert_eq!(spec.environment["SLURM_MEM_PER_NODE"], "64");
-    let text = text.replace("-t 10", "-t 10 --exclusive --bb=x");
+    let text = text.replace("-t 10", "-t 10 --reboot --bb=x");
     let error = read(path, &text, false, SUBMITTER).expect_err("two that cannot be done");
     assert_eq!(error.code, Code::Unsupported);
     let said = format!("{error} {}", error.facts.join(" "));
     assert!(
-        said.contains("--exclusive") && said.contains("--bb"),
+        said.contains("--reboot") && said.contains("--bb"),
         "{said}"
     );
     read(path, &text, true, SUBMITTER).expect("without them");

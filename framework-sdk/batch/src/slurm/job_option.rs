@@ -1,20 +1,21 @@
-//! The job options that `#SBATCH` lines translate to. Each can be set in [`JobFlags`], or written
+//! The job options that Slurm's options translate to. Each can be set in [`JobFlags`], or written
 //! as the flag of a `#BATCH` line.
 
 use std::mem::discriminant;
 
 use clap::Args;
+use mete_common::values::{self, DeviceCount, some_text};
 use mete_sdk::model::quantity::LARGEST;
 use mete_sdk::model::{Bytes, MilliCpu, Span};
 
 use crate::submit::flags::JobFlags;
 use crate::submit::rules::SignalAhead;
-use crate::submit::values::{self, DeviceCount, exact_size, some_text};
+use crate::submit::values::exact_size;
 
 /// One job option, named after its flag. A text is the script's own and is not yet validated,
 /// because a later line may replace it and `mete batch convert` copies it as it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum JobOption {
+pub(crate) enum JobOption {
     Name(String),
     Role(String),
     Array(String),
@@ -56,7 +57,7 @@ impl JobOption {
     }
 
     /// Whether this option overrides an earlier one.
-    pub(super) fn replaces(&self, earlier: &Self) -> bool {
+    pub(crate) fn replaces(&self, earlier: &Self) -> bool {
         !self.is_repeatable() && discriminant(self) == discriminant(earlier)
     }
 
@@ -101,7 +102,7 @@ impl JobOption {
 
     /// The words of its `#BATCH` line. A value from the script is joined to its flag, because it may
     /// begin with a `-`.
-    pub(super) fn words(&self) -> Vec<String> {
+    pub(crate) fn words(&self) -> Vec<String> {
         let is_derived = matches!(
             self,
             Self::Role(_)
@@ -164,18 +165,10 @@ impl JobOption {
 }
 
 /// Collects the options. An error has the wording that the same flags get in a `#BATCH` line.
-pub(super) fn collect(options: &[JobOption]) -> Result<JobFlags, String> {
+pub(crate) fn collect(options: &[JobOption]) -> Result<JobFlags, String> {
     let mut job = JobFlags::default();
-    let mut seen = Vec::new();
     for option in options {
         let (name, value) = option.flag();
-        if seen.contains(&name) && !option.is_repeatable() {
-            return Err(format!(
-                "the argument '{}' cannot be used multiple times",
-                usage(name)
-            ));
-        }
-        seen.push(name);
         let value = value.unwrap_or_default();
         if value.is_empty() && matches!(option, JobOption::Chdir(_)) {
             return Err(format!(

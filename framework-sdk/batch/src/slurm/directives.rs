@@ -1,0 +1,93 @@
+//! Finds the directives in the comments of a job script.
+
+use super::options::Options;
+
+/// One `#BATCH` or `#SBATCH` line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Directive {
+    /// Counted from 1.
+    pub line: usize,
+    /// Its words, without the marker; none if it is late.
+    pub words: Vec<String>,
+    /// It is indented or follows the first command, so it does not count.
+    pub late: bool,
+}
+
+/// Finds the lines that start with `mark`.
+///
+/// # Errors
+/// A quote that is not closed, with its line.
+pub fn directives(text: &str, mark: &str) -> Result<Vec<Directive>, String> {
+    let mut found = Vec::new();
+    let mut late = false;
+    let is_slurm = mark == "#SBATCH";
+    let is_separator = |letter: char| letter.is_whitespace() || (is_slurm && letter == '-');
+    for (at, line) in text.lines().enumerate() {
+        let line_number = at.saturating_add(1);
+        let behind = line.trim_start().strip_prefix(mark);
+        if let Some(rest) = behind.filter(|rest| rest.is_empty() || rest.starts_with(is_separator)) {
+            let late = late || !line.starts_with(mark);
+            let rest = if late { "" } else { rest };
+            let words = split(rest, is_slurm).map_err(|fault| format!("line {line_number}: {fault}"))?;
+            found.push(Directive {
+                line: line_number,
+                words,
+                late,
+            });
+        }
+        late |= !line.trim().is_empty() && !line.trim_start().starts_with('#');
+    }
+    Ok(found)
+}
+
+/// Splits words with shell quoting but no expansion. A `#` begins a comment at the start of a word
+/// or, for Slurm, anywhere outside quotes.
+fn split(text: &str, is_slurm: bool) -> Result<Vec<String>, String> {
+    let mut words = Vec::new();
+    let mut word: Option<String> = None;
+    let mut quote = None;
+    let mut letters = text.chars();
+    while let Some(letter) = letters.next() {
+        match (quote, letter) {
+            (Some(open), letter) if open == letter => quote = None,
+            (Some('"') | None, '\\') => {
+                word.get_or_insert_default().extend(letters.next());
+            }
+            (Some(_), letter) => word.get_or_insert_default().push(letter),
+            (None, '"' | '\'') => {
+                quote = Some(letter);
+                word.get_or_insert_default();
+            }
+            (None, '#') if is_slurm || word.is_none() => break,
+            (None, letter) if letter.is_whitespace() => words.extend(word.take()),
+            (None, letter) => word.get_or_insert_default().push(letter),
+        }
+    }
+    if let Some(open) = quote {
+        return Err(format!("the quote {open} is not closed"));
+    }
+    words.extend(word);
+    Ok(words)
+}
+
+/// Adds `#SBATCH` lines to `options`. Returns notes on those that do not count, and errors.
+pub fn apply(found: &[Directive], options: &mut Options) -> (Vec<String>, Vec<String>) {
+    let notes = found.iter().filter(|it| it.late).map(|it| {
+        format!(
+            "line {}: #SBATCH is ignored when it is indented or follows the first command, as in \
+             Slurm; move it to the top if it should apply",
+            it.line
+        )
+    });
+    let errors = found.iter().flat_map(|it| options.read_line(it.line, &it.words));
+    (notes.collect(), errors.collect())
+}
+
+/// The number and marker of the first line that Slurm would translate but mete does not.
+#[must_use]
+pub fn foreign(text: &str) -> Option<(usize, &'static str)> {
+    (1..).zip(text.lines()).find_map(|(number, line)| {
+        let has = |mark: &&str| line.strip_prefix(mark).is_some_and(|it| it.trim_start().starts_with('-'));
+        Some((number, ["#PBS", "#BSUB", "#SLURM"].into_iter().find(has)?))
+    })
+}

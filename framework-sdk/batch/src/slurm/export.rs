@@ -1,0 +1,84 @@
+//! Selects the variables that `--export` and `--export-file` pass on.
+
+use super::options::Environment;
+
+/// The variables that `--export` selects; by default all. Slurm's own are always included.
+///
+/// # Errors
+/// An assignment has no name.
+pub fn select(export: Option<&str>, all: &Environment) -> Result<Environment, String> {
+    let mut selected = all.clone();
+    selected.retain(|name, _| name.starts_with("SLURM_"));
+    selected.extend(listed(export, all)?);
+    Ok(selected)
+}
+
+/// Only the variables that `--export` names. Later items override earlier ones.
+pub(crate) fn listed(export: Option<&str>, all: &Environment) -> Result<Environment, String> {
+    let mut selected = Environment::new();
+    for item in items(export) {
+        if item.eq_ignore_ascii_case("ALL") {
+            let inherited = all.iter().filter(|it| is_inherited(it.0, it.1, all));
+            selected.extend(inherited.map(|it| (it.0.clone(), it.1.clone())));
+        } else if item.starts_with('=') {
+            return Err("--export has an empty variable name".to_owned());
+        } else if let Some((name, value)) = item.split_once('=') {
+            selected.insert(name.to_owned(), value.to_owned());
+        } else if let Some(value) = all.get(item) {
+            selected.insert(item.to_owned(), value.clone());
+        }
+    }
+    Ok(selected)
+}
+
+/// Splits at commas outside quotes. The quotes stay, as they do in Slurm.
+pub(crate) fn items(export: Option<&str>) -> impl Iterator<Item = &str> {
+    let mut quote = None;
+    export.unwrap_or("ALL").split(move |letter| {
+        match (quote, letter) {
+            (None, '"' | '\'') => quote = Some(letter),
+            (Some(open), _) if open == letter => quote = None,
+            _ => {}
+        }
+        quote.is_none() && letter == ','
+    })
+}
+
+/// Reads NUL-separated assignments from a path or a file descriptor's number.
+pub(super) fn from_file(name: &str) -> Result<Environment, String> {
+    let path = name.parse().map_or_else(|_| name.to_owned(), |fd: u32| format!("/dev/fd/{fd}"));
+    let text = mete_common::text_file::read(path.as_ref(), "file of variables")
+        .map_err(|error| format!("--export-file: {}", error.message))?;
+    let pairs = text.split('\0').filter_map(|it| it.split_once('='));
+    Ok(pairs.map(|it| (it.0.to_owned(), it.1.to_owned())).collect())
+}
+
+/// False for the variables that describe the submitter's own task.
+fn is_inherited(name: &str, value: &str, all: &Environment) -> bool {
+    let has_other_devices = all.contains_key("METE_TASK");
+    let mut launcher_files = ["METE_HOSTFILE", "METE_REMOTE"]
+        .iter()
+        .filter_map(|name| all.get(*name).filter(|path| !path.is_empty()));
+    !(name.is_empty()
+        || name.starts_with("METE_")
+        || (has_other_devices && name.ends_with("_VISIBLE_DEVICES"))
+        || launcher_files.any(|path| value.starts_with(path.as_str())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_does_not_inherit_the_devices_or_hosts_of_its_submitter() {
+        let inherited = |variables: &str| {
+            let all = listed(Some(variables), &Environment::new()).expect("assignments");
+            let kept = listed(None, &all).expect("variables");
+            kept.into_keys().collect::<Vec<_>>().join(" ")
+        };
+        let login = "A=1,CUDA_VISIBLE_DEVICES=1";
+        let task = format!("{login},METE_TASK=t,METE_HOSTFILE=/h,HYDRA_HOST_FILE=/h.hydra");
+        assert_eq!(inherited(&task), "A");
+        assert_eq!(inherited(login), "A CUDA_VISIBLE_DEVICES");
+    }
+}
