@@ -174,6 +174,12 @@ impl Redirect {
     ) -> io::Result<(Option<File>, Option<File>)> {
         let open = |name| {
             let path = variable(name).map_or("", String::as_str);
+            // Slurm creates missing directories since 23.02. `open` reports any failure.
+            if variable("SLURM_JOB_ID").is_some()
+                && let Some(directory) = std::path::Path::new(path).parent()
+            {
+                drop(std::fs::create_dir_all(directory));
+            }
             self.open_file(path)
                 .map_err(|error| io::Error::new(error.kind(), format!("'{path}': {error}")))
         };
