@@ -153,6 +153,7 @@ CommunicationParameters=NoInAddrAny,NoCtldInAddrAny
 AuthInfo=socket={home}/munge.socket,cred_expire=20
 StateSaveLocation={home}/state
 SlurmdSpoolDir={home}/spool-%n
+TmpFS={home}/tmp-%n
 SlurmctldPidFile={home}/slurmctld.pid
 SlurmdPidFile={home}/%n.pid
 SlurmdParameters=config_overrides
@@ -250,6 +251,7 @@ def start_slurm():
         site.run("sacctmgr -i modify user root set defaultaccount=batch", check=False)
         daemon("slurmctld", "slurmctld -D")
         for node in NODES:
+            (home / f"tmp-{node}").mkdir()
             daemon(node, f"slurmd -D -N {node}", as_node(node, home))
         wait_for('test "$(sinfo -h -o %t)" = idle')
         yield site

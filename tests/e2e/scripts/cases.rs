@@ -1,4 +1,5 @@
-//! Batch scripts and the files that they must produce, under mete and under Slurm alike.
+//! Batch scripts and the files that they must produce under `mete submit`. `tests/slurm` compares
+//! scripts of the same kinds with Slurm itself.
 
 use std::path::{Path, PathBuf};
 
@@ -36,16 +37,6 @@ impl Case {
         }
     }
 }
-
-pub(super) const ALL: [&Case; 7] = [
-    &SHARED_FILE,
-    &NESTED,
-    &FUNCTION,
-    &LONG_NAME,
-    &CHECKPOINT,
-    &SHELL_FILE,
-    &PYTHON_FILE,
-];
 
 pub(super) const SHARED_FILE: Case = Case {
     name: "shared-file",

@@ -1,7 +1,6 @@
 //! Batch scripts behave as under Slurm: alone, in a reused executor, and as a gang's launcher.
 
 mod cases;
-mod slurm;
 mod upgrade;
 
 use self::cases::{Case, ENVIRONMENT};

@@ -31,6 +31,8 @@ const LONG: &[Package] = &[
     ("dig", "bind9-dnsutils"),
     ("dnsmasq", "dnsmasq-base"),
     ("dpkg-shlibdeps", "dpkg-dev"),
+    ("mariadb", "mariadb-client-core"),
+    ("mariadbd", "mariadb-server-core"),
     ("mkfs.ext4", "e2fsprogs"),
     ("mvn", "maven"),
     ("mpicc.mpich", "libmpich-dev"),
@@ -45,6 +47,7 @@ const LONG: &[Package] = &[
     ("sbatch", "slurm-client"),
     ("slurmctld", "slurmctld"),
     ("slurmd", "slurmd"),
+    ("slurmdbd", "slurmdbd"),
     ("strace", "strace"),
     ("/lib/systemd/systemd", "systemd"),
 ];

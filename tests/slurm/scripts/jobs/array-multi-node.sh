@@ -1,0 +1,5 @@
+#!/bin/bash
+#SBATCH --array=1-2
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=1
+srun ./app

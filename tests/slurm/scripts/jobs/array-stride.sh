@@ -1,0 +1,4 @@
+#!/bin/bash
+#SBATCH -a 10-30:10
+#SBATCH -o chunk-%4a.txt
+seq "$SLURM_ARRAY_TASK_ID" $((SLURM_ARRAY_TASK_ID + SLURM_ARRAY_TASK_STEP - 1))

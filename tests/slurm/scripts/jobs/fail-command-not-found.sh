@@ -1,0 +1,3 @@
+#!/bin/bash
+#SBATCH --error=/dev/null
+no-such-solver input.dat

@@ -1,0 +1,3 @@
+#!/bin/bash
+srun false || echo "step failed with $?"
+srun ./app fallback

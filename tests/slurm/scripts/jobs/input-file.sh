@@ -1,0 +1,3 @@
+#!/bin/bash
+#SBATCH --input=samples.txt
+wc -l

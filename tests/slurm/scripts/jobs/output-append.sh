@@ -1,0 +1,4 @@
+#!/bin/bash
+#SBATCH --output=samples.txt
+#SBATCH --open-mode=append
+./app

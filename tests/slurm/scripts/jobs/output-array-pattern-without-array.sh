@@ -1,0 +1,3 @@
+#!/bin/bash
+#SBATCH --output=logs/%A_%a.out
+./app

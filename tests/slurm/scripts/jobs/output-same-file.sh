@@ -1,0 +1,3 @@
+#!/bin/bash
+#SBATCH --output=samples.txt --error=./samples.txt
+echo one; echo two >&2; echo three

@@ -1,0 +1,5 @@
+#!/bin/bash
+#SBATCH -A batch
+#SBATCH -p gpu
+#SBATCH --time=30:00
+./app

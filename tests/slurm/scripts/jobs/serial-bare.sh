@@ -1,0 +1,3 @@
+#!/bin/bash
+echo "running on $(hostname) in $PWD"
+./app

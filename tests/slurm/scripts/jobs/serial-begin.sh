@@ -1,0 +1,4 @@
+#!/bin/bash
+#SBATCH --begin=now+3
+#SBATCH --time=0
+./app

@@ -1,0 +1,5 @@
+#!/bin/bash
+#SBATCH --chdir=logs
+#SBATCH --output=run.log
+pwd
+../app

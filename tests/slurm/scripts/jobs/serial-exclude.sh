@@ -1,0 +1,3 @@
+#!/bin/bash
+#SBATCH --exclude=n[1-2]
+hostname | tr -d n

@@ -1,0 +1,3 @@
+#!/bin/bash
+#SBATCH --nodelist=n2
+hostname | tr -d n

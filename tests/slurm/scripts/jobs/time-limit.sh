@@ -1,0 +1,4 @@
+#!/bin/bash
+#SBATCH --time=1
+./app
+exec sleep 600

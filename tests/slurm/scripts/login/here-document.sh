@@ -1,0 +1,6 @@
+#!/bin/bash
+sbatch <<END
+#!/bin/bash
+#SBATCH --cpus-per-task=2
+./app $PROJECT \$SLURM_JOB_NAME
+END
