@@ -39,7 +39,7 @@ pub struct Needs {
     /// Huge pages per element, such as 2MiB=512; may be repeated
     #[arg(long, value_name = "SIZE=N", value_parser = values::pages)]
     pub pages: Vec<(Bytes, u64)>,
-    /// Memory per element, such as 512MiB
+    /// Memory per element, such as 512MiB or 4G
     #[arg(long, value_name = "SIZE", value_parser = values::bytes)]
     pub memory: Option<Bytes>,
     /// Disk space per element
@@ -80,6 +80,9 @@ pub struct Needs {
     /// Set an environment variable; may be repeated
     #[arg(long = "env", value_name = "NAME=VALUE", value_parser = values::key_value)]
     pub environment: Vec<(String, String)>,
+    /// Pass on your whole environment, not only PATH, HOME and a few others
+    #[arg(long)]
+    pub export_all: bool,
     /// Working directory on the node or in the container; defaults to the current directory, or to
     /// the image's in a container
     #[arg(long, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
@@ -132,7 +135,7 @@ pub struct JobFlags {
     /// Number of retries after the command fails
     #[arg(long, value_name = "N")]
     pub retries: Option<u32>,
-    /// Time limit of each element, such as 4h
+    /// Time limit of each element, such as 4h, 01:30:00 or 1-12:00:00
     #[arg(long, value_name = "SPAN", value_parser = values::some_time)]
     pub time: Option<Span>,
     /// Accept a time limit as short as this if the job can then start earlier; METE_TIME_LIMIT

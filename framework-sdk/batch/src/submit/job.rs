@@ -13,6 +13,7 @@ use mete_sdk::model::{Bytes, Code, MilliCpu};
 use super::flags::JobFlags;
 use super::values::{DeviceCount, once};
 use super::{Outcome, SubmitError, Submitter, absolute, gpus, image, job_file, rules};
+use crate::slurm::{export, options};
 
 const DEFAULT_CPUS: MilliCpu = MilliCpu(500);
 
@@ -49,6 +50,7 @@ pub fn spec(
             .next("mete submit job.toml", "or put it in a job file"));
     }
     apply(flags, &mut spec);
+    super::slurm::apply_overrides(&mut spec)?;
     spec.containers.iter().try_for_each(image::check_shm_size)?;
     fill_defaults(&mut spec);
     add_submitter_context(flags, &mut spec)?;
@@ -94,6 +96,9 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
         spec.array = format!("0-{}", gang.saturating_sub(1));
         spec.gang = true;
         spec.gang_min = flags.gang_min.unwrap_or(0);
+    }
+    if flags.needs.export_all {
+        export_all(spec);
     }
     spec.launcher |= flags.launcher;
     spec.slurm_names |= flags.slurm_names;
@@ -158,10 +163,21 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
     rules::apply(rules, spec);
 }
 
+/// Adds the submitter's variables that `spec` does not set, except those that select devices or
+/// describe the submitter's own job.
+pub(super) fn export_all(spec: &mut JobSpec) {
+    let all = options::environment();
+    let is_in_job = all.contains_key("SLURM_JOB_ID");
+    for (name, value) in export::listed(None, &all).unwrap_or_default() {
+        if !(name.ends_with("_VISIBLE_DEVICES") || (is_in_job && name.starts_with("SLURM"))) {
+            spec.environment.entry(name).or_insert(value);
+        }
+    }
+}
+
 /// Fills in the default CPU request and job name.
 fn fill_defaults(spec: &mut JobSpec) {
-    let shape = spec.shape.get_or_insert_default();
-    if shape.cpu_milli == 0 && shape.cores == 0 {
+    if let Some(shape) = &mut spec.shape && shape.cpu_milli == 0 && shape.cores == 0 {
         shape.cpu_milli = DEFAULT_CPUS.0;
     }
     if spec.name.is_empty() {
@@ -228,6 +244,9 @@ fn add_submitter_context(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
         // A container has its own directories and variables.
         None if spec.working_directory.is_empty() && spec.containers.is_none() => {
             std::env::current_dir().ok()
+        }
+        None if spec.containers.is_none() && !spec.working_directory.starts_with('/') => {
+            Some(absolute(spec.working_directory.as_ref())?)
         }
         None => None,
     };

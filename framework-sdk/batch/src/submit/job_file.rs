@@ -62,7 +62,10 @@ struct Run {
     script: Option<Spanned<String>>,
     /// Environment variables
     env: BTreeMap<String, String>,
-    /// Absolute working directory; by default the submitter's, or the image's in a container
+    /// Pass on the submitter's whole environment; `env` overrides it
+    export_all: bool,
+    /// Working directory, relative to the submitter's. In a container it must be absolute, and is
+    /// the image's by default
     chdir: Option<String>,
     /// Run in a container of this image
     image: String,
@@ -114,7 +117,7 @@ struct Task {
     spread_cores: Option<Spanned<String>>,
     /// Huge pages by size, such as `{ 2MiB = 512 }`
     pages: BTreeMap<String, Spanned<u64>>,
-    /// Memory, such as `2GiB`
+    /// Memory, such as `2GiB` or `2G`
     memory: Option<Spanned<Amount>>,
     /// Disk space
     disk: Option<Spanned<Amount>>,
@@ -139,7 +142,7 @@ struct Task {
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 struct Limits {
-    /// Time limit, such as `1h30m`
+    /// Time limit, such as `1h30m` or `01:30:00`
     time: Option<Spanned<String>>,
     /// Accept a time limit as short as this if the job can then start earlier
     time_min: Option<Spanned<String>>,
@@ -312,6 +315,9 @@ impl Reader<'_> {
             pids_limit: file.limits.pids.map_or(0, u32::from),
             ..JobSpec::default()
         };
+        if file.run.export_all {
+            job::export_all(&mut spec);
+        }
         if let Some(text) = &file.task.band {
             let band = values::band(text.get_ref())
                 .map_err(|fault| self.wrong(text, format!("task.band: {fault}")))?;
