@@ -37,6 +37,7 @@ const LONG: &[Package] = &[
     ("mvn", "maven"),
     ("mpicc.mpich", "libmpich-dev"),
     ("mpirun.mpich", "mpich"),
+    ("/usr/include/slurm/pmi2.h", "libpmi2-0-dev"),
     ("munged", "munge"),
     ("nc.openbsd", "netcat-openbsd"),
     ("nft", "nftables"),
