@@ -269,6 +269,7 @@ impl BatchService for Api {
         }
         describe(&caller, request.dry_run, || spec.name.clone());
         self.shared.roles.assign(&self.shared, &mut spec).await?;
+        crate::allocation::admit(&self.shared.inventory, &mut spec).await?;
         let spec = self.complete(spec, &input)?;
         self.shared
             .read(|queue| self.shared.access(&caller, queue).submit(&spec))?;
@@ -344,7 +345,7 @@ impl BatchService for Api {
             let (mut page, mut bytes, mut last) = (wire::ListResponse::default(), 0, None);
             let jobs = queue.jobs().rev().filter(|job| job.number < below);
             for job in jobs.filter(wanted) {
-                let row = redact::row(&caller, job.row());
+                let row = redact::row(&caller, wire::JobRow { nodes: job.nodes(), ..job.row() });
                 bytes += row.encoded_len();
                 if let Some(last) = last.replace(job.number)
                     && (page.jobs.len() >= most || bytes > PAGE_BYTES)
@@ -369,7 +370,8 @@ impl BatchService for Api {
         let from = read_token(&request.page_token, 0_usize)?;
         let most = page(request.page_size);
         let response = self.shared.read(|queue| {
-            let (name, index) = queue.table().split(&request.job);
+            let selector = queue.table().spell_out(&request.job);
+            let (name, index) = queue.table().split(&selector);
             let job = queue.find(name)?;
             let mut listed = (from..job.elements.len()).filter(|at| job.is_listed(*at));
             let positions: Vec<usize> = match index {
@@ -523,7 +525,7 @@ impl BatchService for Api {
         for job in &request.jobs {
             let found = self.shared.read(|queue| {
                 self.shared.access(&caller, queue).signal(job)?;
-                user_signals(queue.table(), job, number)
+                user_signals(queue.table(), job, number, &request.steps)
             });
             let sent = match found {
                 Ok(_) if request.dry_run => Ok(()),

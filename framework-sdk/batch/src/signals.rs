@@ -6,6 +6,7 @@ use mete_sdk::{Code, Error, Session};
 use tokio::task::JoinSet;
 
 use crate::queue::{Refused, Signal};
+use crate::slurm::step::{self, Link, Target};
 
 /// Maximum number of concurrent deliveries.
 const MAX_CONCURRENT: usize = 32;
@@ -85,6 +86,10 @@ async fn one(session: &Session, mut signal: Signal) -> Result<(), Refused> {
 async fn deliver(session: &Session, signal: Signal) -> Result<(), Error> {
     let framework = session.framework_id().ok_or(Error::Closed)?;
     let node = session.node(&signal.node_address);
+    if let Target::Steps(which) = signal.target {
+        let link = Link::remote(&node, &framework, &signal.run).await?;
+        return step::signal(link, which, signal.number).await;
+    }
     let mut open = node.attach(&framework, &signal.run, "").await?;
     open.input.signal(signal.number).await?;
     tokio::spawn(async move {

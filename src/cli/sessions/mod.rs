@@ -7,7 +7,7 @@ pub mod exec;
 pub mod forward;
 
 mod relay;
-mod terminal;
+pub(super) mod terminal;
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The agent of a task.
-fn agent(place: &Source) -> NodeClient {
+pub(super) fn agent(place: &Source) -> NodeClient {
     let dialer = mete_client::Dialer::default().keepalive_timeout(AGENT_TIMEOUT);
     NodeClient::new(dialer.shared(), &place.node_address)
 }
@@ -52,7 +52,7 @@ where
 }
 
 /// Converts an SDK error.
-fn refused(place: &Source, error: &Error) -> CliError {
+pub(super) fn refused(place: &Source, error: &Error) -> CliError {
     let code = error.code();
     let label = &place.label;
     let sentence = match (error, code) {

@@ -40,11 +40,11 @@ pub(super) fn is_typed() -> bool {
 }
 
 /// Keeps the terminal in raw mode until dropped.
-pub(super) struct Raw(Termios);
+pub(crate) struct Raw(Termios);
 
 impl Raw {
     /// `None` if stdin is not a terminal.
-    pub(super) fn begin() -> Option<Self> {
+    pub(crate) fn begin() -> Option<Self> {
         let before = tcgetattr(stdin()).ok()?;
         let mut raw = before.clone();
         raw.make_raw();

@@ -3,8 +3,12 @@
 //! They parse their own arguments by Slurm's rules, and report errors as Slurm does:
 //! `NAME: error: …` and exit code 1.
 
+mod allocation;
+mod job_nodes;
 mod link;
+mod salloc;
 mod sbatch;
+mod srun;
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -89,8 +93,8 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
     let (name, outcome) = match command {
         Command::Link(flags) => return link::run(&flags).map(|()| 0),
         Command::Sbatch(it) => ("sbatch", Box::pin(sbatch::run(globals, &it.words)).await),
-        Command::Srun(_) => ("srun", version()),
-        Command::Salloc(_) => ("salloc", version()),
+        Command::Srun(it) => ("srun", Box::pin(srun::run(globals, &it.words)).await),
+        Command::Salloc(it) => ("salloc", Box::pin(salloc::run(globals, &it.words)).await),
         Command::Squeue(_) => ("squeue", version()),
         Command::Scancel(_) => ("scancel", version()),
         Command::Sacct(_) => ("sacct", version()),

@@ -10,6 +10,8 @@ use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 use super::Refused;
 use super::dirty::DirtyRecords;
 use super::table::JobTable;
+use crate::argv::has_steps;
+use crate::slurm::step::Target;
 use crate::element::{Attempt, State};
 use crate::job::Job;
 use crate::launch::LAUNCHED_LABEL;
@@ -43,6 +45,7 @@ pub(crate) struct Signal {
     /// The node API of its agent.
     pub node_address: String,
     pub number: u8,
+    pub target: Target,
 }
 
 /// A run's launch time from its labels; 0 if unknown.
@@ -177,6 +180,7 @@ impl Warnings {
                     run,
                     node_address: present.node_address.clone(),
                     number: u8::try_from(warning.signal).unwrap_or(0),
+                    target: if warning.steps && has_steps(&job.spec) { Target::Steps(None) } else { Target::Main },
                 });
                 // Stored before it is sent; after a restart, exit code 0 would look like success.
                 let notice = self.evicted.get(&(number, at, attempt));
@@ -210,6 +214,7 @@ pub(crate) fn user_signals(
     jobs: &JobTable,
     selector: &str,
     number: u8,
+    steps: &str,
 ) -> Result<Vec<Signal>, Refused> {
     let (job, positions) = jobs.select(selector)?;
     let Some(job) = jobs.get(&job) else {
@@ -219,6 +224,13 @@ pub(crate) fn user_signals(
         let detail = format!("'{selector}' runs in executors, which do not forward signals");
         return Err(Refused::new(Code::Unsupported, detail));
     }
+    let target = match (steps, has_steps(&job.spec), steps.parse()) {
+        // The command of any other job counts as its only step.
+        ("", _, _) | ("all", false, _) => Target::Main,
+        ("all", true, _) => Target::Steps(None),
+        (_, true, Ok(step)) => Target::Steps(Some(step)),
+        _ => return Err(Refused::new(Code::NotFound, format!("'{selector}' has no step '{steps:.20}'"))),
+    };
     let elements = positions.into_iter().filter_map(|at| {
         let element = job.elements.get(at).filter(|_| takes_signals(job, at))?;
         let present = element.present.as_deref()?;
@@ -229,6 +241,7 @@ pub(crate) fn user_signals(
             run: job.run(at)?,
             node_address: present.node_address.clone(),
             number,
+            target,
         })
     });
     let signals: Vec<Signal> = signals.take(MAX_SIGNALLED.saturating_add(1)).collect();

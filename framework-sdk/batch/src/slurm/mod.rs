@@ -8,11 +8,13 @@ pub(crate) mod job_option;
 pub mod options;
 pub mod request;
 pub mod script;
+pub mod step;
 mod table;
 pub mod values;
 pub mod hostlist;
 pub mod time;
 pub mod mpi;
+pub mod pattern;
 
 /// The Slurm release that the commands report, and whose behaviour they follow.
 pub const VERSION: &str = "22.05.8";

@@ -1,0 +1,185 @@
+//! The messages between `srun` and its helpers. A frame has two parts, each after its length as a
+//! big-endian u32: a JSON message, and raw bytes of input or output.
+
+use std::io;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+
+use super::binding::Binding;
+use super::placement::{Demand, Share};
+use super::registry::StepInfo;
+use crate::slurm::mpi;
+use crate::slurm::options::Environment;
+
+const MAX_PART_BYTES: u32 = 1 << 30;
+
+/// Input and output have their own flow control, and a task causes only a few other messages.
+const MAX_QUEUED_FRAMES: usize = 1 << 20;
+
+/// How many chunks of input or output may be in flight per node.
+pub(super) const WINDOW: usize = 8;
+
+pub(super) const CHUNK_BYTES: usize = 16 << 10;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Asks for the job's variables.
+    Describe,
+    /// Keeps an interactive job alive while the helper runs.
+    Hold,
+    /// Ends an interactive job with this exit code.
+    Release(u8),
+    List,
+    SignalSteps { step: Option<u32>, signal: u8 },
+    Reserve { name: String, demand: Demand },
+    Launch(Box<Launch>),
+    /// Without bytes, the end of the input.
+    Input,
+    Resize(WindowSize),
+    Signal(i32),
+    Mpi(mpi::Message),
+    Close,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Reply {
+    Variables(Environment),
+    /// The steps that were listed or signalled.
+    Steps(Vec<StepInfo>),
+    /// Other steps hold the resources; `Reserved` follows later.
+    Busy,
+    Reserved { id: u32, shares: Vec<Share> },
+    Failed(String),
+    Stdout,
+    Stderr,
+    InputTaken,
+    Event(Event),
+}
+
+/// What a helper reports about a running step.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Event {
+    Exited { rank: u32, exit: Exit },
+    /// All tasks of the node have ended, and their output has been sent.
+    Finished,
+    /// `scancel` or `--signal` addressed the step.
+    Signalled(u8),
+    /// The agent has sent SIGTERM to all processes of the run.
+    Stopping,
+    Mpi(mpi::Message),
+}
+
+/// How a task ended. The greatest value is the result of the step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Exit {
+    Code(i32),
+    Signal(i32),
+}
+
+impl Exit {
+    pub(super) fn code(self) -> u8 {
+        let code = match self {
+            Self::Code(code) => code,
+            Self::Signal(signal) => 128 + signal,
+        };
+        u8::try_from(code).unwrap_or(u8::MAX)
+    }
+}
+
+/// Rows and columns.
+pub(super) type WindowSize = (u16, u16);
+
+/// One node's part of a step.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Launch {
+    /// The node's position in the step.
+    pub position: usize,
+    pub share: Share,
+    pub tasks: Vec<Task>,
+    pub environment: Environment,
+    pub directory: String,
+    pub binding: Binding,
+    pub append: bool,
+    pub unbuffered: bool,
+    /// Output must be passed on in whole lines.
+    pub whole_lines: bool,
+    pub umask: u32,
+    /// The soft values of [`super::tasks::LIMITS`].
+    pub limits: Vec<Option<u64>>,
+    pub mpi: mpi::Plan,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Task {
+    pub rank: u32,
+    pub command: Vec<String>,
+    /// The prefix of each output line.
+    pub label: String,
+    /// Stdin, stdout and stderr.
+    pub streams: [Endpoint; 3],
+    pub terminal: Option<WindowSize>,
+}
+
+/// What a standard stream of a task is connected to.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Endpoint {
+    Null,
+    Srun,
+    File(String),
+}
+
+/// Queues frames in order, without blocking.
+#[derive(Clone, Debug)]
+pub(super) struct Sender(mpsc::Sender<(Vec<u8>, Option<OwnedSemaphorePermit>)>);
+
+impl Sender {
+    /// The stream closes when the last clone is dropped.
+    pub(super) fn new(mut stream: impl AsyncWrite + Send + Unpin + 'static) -> Self {
+        let (sender, mut frames) = mpsc::channel::<(Vec<u8>, _)>(MAX_QUEUED_FRAMES);
+        tokio::spawn(async move {
+            while let Some((frame, _permit)) = frames.recv().await
+                && stream.write_all(&frame).await.is_ok()
+            {}
+        });
+        Self(sender)
+    }
+
+    pub(super) fn send(&self, message: &impl Serialize) {
+        self.send_bytes(message, &[], None);
+    }
+
+    /// Holds `permit` until the frame is written. The reading side notices a lost peer.
+    pub(super) fn send_bytes(
+        &self,
+        message: &impl Serialize,
+        bytes: &[u8],
+        permit: Option<OwnedSemaphorePermit>,
+    ) {
+        let json = serde_json::to_vec(message).unwrap_or_default();
+        let mut frame = Vec::with_capacity(8 + json.len() + bytes.len());
+        for part in [json.as_slice(), bytes] {
+            frame.extend(u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
+            frame.extend_from_slice(part);
+        }
+        drop(self.0.try_send((frame, permit)));
+    }
+}
+
+/// Reads one frame. Not cancel-safe.
+pub(super) async fn receive<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<(T, Vec<u8>)> {
+    let (mut json, mut bytes) = (Vec::new(), Vec::new());
+    for part in [&mut json, &mut bytes] {
+        let length = stream.read_u32().await?;
+        if length > MAX_PART_BYTES {
+            return Err(io::Error::other("oversized message"));
+        }
+        part.resize(length as usize, 0);
+        stream.read_exact(part).await?;
+    }
+    Ok((serde_json::from_slice(&json)?, bytes))
+}
