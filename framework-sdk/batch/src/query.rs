@@ -1,0 +1,177 @@
+//! Answers `Query`: many jobs with their elements in one call, for `squeue` and `sacct`.
+
+use std::collections::BTreeSet;
+
+use mete_client::Caller;
+use mete_proto::batch::v1 as wire;
+use mete_sdk::model::Timestamp;
+use prost::Message as _;
+
+use crate::element::{Element, State};
+use crate::job::Job;
+use crate::queue::{Queue, Refused};
+use crate::redact;
+
+/// A page ends after this size. That also bounds how long the queue stays locked.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// The maximum encoded size of an array index.
+const INDEX_BYTES: usize = 4;
+
+/// One page of the allocations that match `request`, as `caller` may see them.
+pub(crate) fn page(
+    queue: &Queue,
+    caller: &Caller,
+    request: &wire::QueryRequest,
+    framework: &str,
+    now: Timestamp,
+) -> Result<wire::QueryResponse, Refused> {
+    let from = read_token(&request.page_token);
+    let from = from.ok_or_else(|| Refused::field("page_token", "invalid token"))?;
+    let ids: BTreeSet<u64> = request.ids.iter().copied().collect();
+    let users: BTreeSet<&str> = request.users.iter().map(String::as_str).collect();
+    let names: BTreeSet<&str> = request.names.iter().map(String::as_str).collect();
+    let mut page = wire::QueryResponse {
+        now_ms: now.0,
+        ..wire::QueryResponse::default()
+    };
+    let mut bytes = 0;
+    for job in queue.jobs().skip_while(|job| job.number < from.0) {
+        let is_own = caller.acts_for(&job.spec.user);
+        // The filter must not reveal a name that the response hides.
+        let name = if is_own { job.full_name() } else { &job.spec.name };
+        let last_id = job.id(job.elements.len().saturating_sub(1)).max(job.number);
+        let matches = (users.is_empty() || users.contains(job.spec.user.as_str()))
+            && (names.is_empty() || names.contains(name))
+            && (ids.is_empty() || ids.range(job.number..=last_id).next().is_some())
+            && job.ended.is_none_or(|it| it.0 >= request.ended_after_ms);
+        if !matches {
+            continue;
+        }
+        let is_whole = ids.is_empty() || ids.contains(&job.number);
+        // One unused executor stands for a session, which may have no other.
+        let is_unused = |it: &Element| it.state == State::Pending && !has_started(it);
+        let unused = job.spec.session.and_then(|_| job.elements.iter().position(is_unused));
+        let first = if job.number == from.0 { from.1 } else { 0 };
+        let elements = job.elements.iter().enumerate().skip(first);
+        let elements = elements.filter(|(at, element)| {
+            (is_whole || ids.contains(&job.id(*at)))
+                && (job.is_listed(*at) || unused == Some(*at))
+                && latest_end(job, element, now) >= request.ended_after_ms
+        });
+        let mut allocations: Vec<wire::JobAllocation> = Vec::new();
+        let mut foldable = None;
+        for (at, element) in elements {
+            if bytes > PAGE_BYTES {
+                page.next_page_token = format!("{}/{at}", job.number);
+                break;
+            }
+            let is_unstarted = !has_started(element);
+            if let Some(last) = allocations.last_mut()
+                && is_unstarted
+                && foldable == Some((at, element.state))
+            {
+                last.more_indices.extend(job.indices.get(at));
+                bytes += INDEX_BYTES;
+            } else {
+                let mut next = allocation(job, at, element, framework);
+                if !is_own {
+                    next.first = next.first.map(redact::element);
+                }
+                bytes += next.encoded_len();
+                allocations.push(next);
+            }
+            foldable = is_unstarted.then_some((at + 1, element.state));
+        }
+        if !allocations.is_empty() {
+            let (row, spec) = (redact::row(caller, job.row()), summary(&job.spec));
+            bytes += row.encoded_len() + spec.encoded_len();
+            page.jobs.push(wire::QueriedJob {
+                number: job.number,
+                row: Some(row),
+                spec: Some(if is_own { spec } else { redact::spec(spec) }),
+                allocations,
+            });
+        }
+        if !page.next_page_token.is_empty() {
+            break;
+        }
+    }
+    Ok(page)
+}
+
+/// The job number and element position at which a page starts.
+fn read_token(token: &str) -> Option<(u64, usize)> {
+    if token.is_empty() {
+        return Some((0, 0));
+    }
+    let (number, at) = token.split_once('/')?;
+    Some((number.parse().ok()?, at.parse().ok()?))
+}
+
+fn has_started(element: &Element) -> bool {
+    element.attempts > 0 || element.present.as_ref().is_some_and(|it| it.attempt > 0)
+}
+
+/// When an element ended, or an upper bound if that is unknown.
+fn latest_end(job: &Job, element: &Element, now: Timestamp) -> u64 {
+    if !element.state.is_final() {
+        return u64::MAX;
+    }
+    let own = element.present.as_ref().map(|it| it.ended);
+    own.filter(|it| it.0 > 0).or(job.ended).unwrap_or(now).0
+}
+
+/// The small parts of a spec. Cloning all of it would copy the environment of every job.
+fn summary(spec: &wire::JobSpec) -> wire::JobSpec {
+    macro_rules! only {
+        ($($field:ident),+) => {
+            wire::JobSpec { $($field: Clone::clone(&spec.$field),)+ ..Default::default() }
+        };
+    }
+    only!(
+        name, full_name, role, user, working_directory, shape, time_limit_ms, time_min_ms, priority,
+        conditions, ends, files, constraints, slurm, element_ids
+    )
+}
+
+fn allocation(job: &Job, at: usize, element: &Element, framework: &str) -> wire::JobAllocation {
+    let mut first = job.element(at, framework).unwrap_or_default();
+    let mut own_limit = element.present.as_ref().map(|it| it.limit_ms);
+    if element.state == State::Pending {
+        // The rest describes an earlier attempt.
+        own_limit = None;
+        first = wire::Element {
+            index: first.index,
+            state: first.state,
+            attempt: u32::from(element.attempts),
+            ..wire::Element::default()
+        };
+    }
+    let requested = job.requested();
+    let mut allocation = wire::JobAllocation {
+        id: job.id(at),
+        completing: element.state == State::Cancelling || job.requeued.contains(&at),
+        node_count: requested.nodes,
+        tasks: requested.tasks,
+        cpu_milli: requested.cpu_milli,
+        memory_bytes: requested.memory_bytes,
+        gpu_milli: requested.gpu_milli,
+        usage: first.usage,
+        time_limit_ms: own_limit.filter(|ms| *ms > 0).unwrap_or(job.spec.time_limit_ms),
+        ..wire::JobAllocation::default()
+    };
+    if !first.nodes.is_empty() {
+        let nodes = || first.nodes.iter();
+        allocation.nodes = nodes().map(|it| it.node.clone()).collect();
+        allocation.node_count = u32::try_from(nodes().len()).unwrap_or(u32::MAX);
+        allocation.tasks = nodes().map(|it| it.tasks).sum();
+        allocation.cpu_milli = nodes().map(|it| u64::from(it.cpus) * 1_000).sum();
+        allocation.memory_bytes = nodes().map(|it| it.memory_bytes).sum();
+        allocation.gpu_milli = nodes().map(|it| u64::from(it.gpus) * 1_000).sum();
+    } else if !first.node.is_empty() {
+        allocation.nodes = vec![first.node.clone()];
+    }
+    allocation.first = Some(first);
+    allocation
+}

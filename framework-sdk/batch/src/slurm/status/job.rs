@@ -1,0 +1,309 @@
+//! A job as Slurm shows it: one row per job, array element, group of waiting elements or step.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mete_proto::batch::v1::{self as wire, JobState};
+use mete_proto::types::v1::exit::How;
+use mete_proto::exec::STEP_HELPER;
+
+/// A job state's full and short name.
+pub type State = (&'static str, &'static str);
+
+/// Waiting to start.
+pub const PENDING: State = ("PENDING", "PD");
+/// Started and not ended.
+pub const RUNNING: State = ("RUNNING", "R");
+pub(super) const COMPLETING: State = ("COMPLETING", "CG");
+const CANCELLED: State = ("CANCELLED", "CA");
+
+pub(super) const STATES: [(JobState, State); 10] = [
+    (JobState::Pending, PENDING),
+    (JobState::Running, RUNNING),
+    (JobState::Completed, ("COMPLETED", "CD")),
+    (JobState::Failed, ("FAILED", "F")),
+    (JobState::Timeout, ("TIMEOUT", "TO")),
+    (JobState::Cancelled, CANCELLED),
+    (JobState::NodeFail, ("NODE_FAIL", "NF")),
+    (JobState::OutOfMemory, ("OUT_OF_MEMORY", "OOM")),
+    (JobState::Evicted, ("PREEMPTED", "PR")),
+    (JobState::Deadline, ("DEADLINE", "DL")),
+];
+
+/// What the rows of one job share.
+#[derive(Debug)]
+pub struct Job {
+    /// The id of the job or of the whole array.
+    pub number: u64,
+    /// Its counts and its id in mete.
+    pub summary: wire::JobRow,
+    /// What was submitted, without the script and the environment.
+    pub spec: wire::JobSpec,
+    pub(super) request: wire::SlurmRequest,
+    pub(super) partition: String,
+    pub(super) account: String,
+    /// When it was read, by the framework's clock.
+    pub(super) now_ms: u64,
+}
+
+impl Job {
+    /// The name as the user gave it, as far as the caller may see it.
+    pub fn name(&self) -> &str {
+        match self.spec.full_name.as_str() {
+            "" => &self.spec.name,
+            full => full,
+        }
+    }
+
+    /// Whether `srun` or `salloc` created the job.
+    pub fn is_interactive(&self) -> bool {
+        self.summary.command.first().is_some_and(|it| it == STEP_HELPER)
+    }
+}
+
+/// One line of output.
+#[derive(Clone, Debug)]
+pub struct Row {
+    /// The job that it belongs to.
+    pub job: Arc<Job>,
+    /// The array index and numeric id of each element. Only unstarted elements share a row.
+    pub(super) members: Vec<(u32, u64)>,
+    pub(super) allocation: Arc<wire::JobAllocation>,
+    /// The state of its first element.
+    pub element: Arc<wire::Element>,
+    /// The step's id and name.
+    pub(super) step: Option<(String, String)>,
+    /// The masters' reason code for the job's waiting claim, if it was fetched.
+    pub claim_reason: String,
+    /// The unit for sizes, if the user chose one.
+    pub unit: Option<char>,
+}
+
+/// Converts the pages of a query.
+pub fn rows(pages: Vec<wire::QueryResponse>, names: &wire::PartitionsResponse) -> Vec<Row> {
+    let mut rows: Vec<Row> = Vec::new();
+    let mut unstarted = BTreeMap::new();
+    for page in pages {
+        for found in page.jobs {
+            let spec = found.spec.unwrap_or_default();
+            let request = spec.slurm.clone().unwrap_or_default();
+            let job = Arc::new(Job {
+                number: found.number,
+                summary: found.row.unwrap_or_default(),
+                partition: name_for(&request.partition, &spec.role, &names.partitions),
+                account: name_for(&request.account, &spec.role, &names.accounts),
+                now_ms: page.now_ms,
+                spec,
+                request,
+            });
+            for allocation in found.allocations {
+                let row = Row::new(Arc::clone(&job), allocation);
+                let at = match row.element.attempt {
+                    0 => *unstarted.entry((job.number, row.element.state)).or_insert(rows.len()),
+                    _ => rows.len(),
+                };
+                match rows.get_mut(at) {
+                    Some(earlier) => earlier.members.extend(row.members),
+                    None => rows.push(row),
+                }
+            }
+        }
+    }
+    rows
+}
+
+/// The partition or account that was given, or else the one that stands for the role.
+fn name_for(given: &str, role: &str, known: &[wire::Partition]) -> String {
+    let of_role = known.iter().find(|it| it.role == role).map_or(role, |it| &it.name);
+    if given.is_empty() { of_role } else { given }.to_owned()
+}
+
+/// `0-3,7` for ascending indices.
+pub(super) fn ranges(members: &[(u32, u64)]) -> String {
+    let ranges = members.chunk_by(|a, b| a.0 + 1 == b.0).map(|range| match range {
+        [first, .., last] => format!("{}-{}", first.0, last.0),
+        _ => range[0].0.to_string(),
+    });
+    ranges.collect::<Vec<_>>().join(",")
+}
+
+impl Row {
+    fn new(job: Arc<Job>, mut allocation: wire::JobAllocation) -> Self {
+        let element = allocation.first.take().unwrap_or_default();
+        let indices = std::iter::once(element.index).chain(std::mem::take(&mut allocation.more_indices));
+        let ids = (allocation.id..).map(|id| if job.spec.element_ids { id } else { allocation.id });
+        Self {
+            members: indices.zip(ids).collect(),
+            job,
+            allocation: Arc::new(allocation),
+            element: Arc::new(element),
+            step: None,
+            claim_reason: String::new(),
+            unit: None,
+        }
+    }
+
+    /// One row per array element.
+    pub fn unfold(mut self) -> impl Iterator<Item = Self> {
+        let members = std::mem::take(&mut self.members).into_iter();
+        members.map(move |member| Self { members: vec![member], ..self.clone() })
+    }
+
+    /// The step that stands for the script, if that has started.
+    pub fn batch_step(&self) -> Option<Self> {
+        if self.is_pending() || self.element.attempt == 0 || self.job.is_interactive() {
+            return None;
+        }
+        let node = self.allocation.nodes.iter().take(1).cloned().collect();
+        let mut row = self.step("batch", "batch", self.element.started_ms, 1, node);
+        if let Some(first) = self.element.nodes.first() {
+            let allocation = Arc::make_mut(&mut row.allocation);
+            allocation.cpu_milli = u64::from(first.cpus) * 1_000;
+            allocation.memory_bytes = first.memory_bytes;
+            allocation.gpu_milli = u64::from(first.gpus) * 1_000;
+        }
+        Some(row)
+    }
+
+    /// The row of one of this job's steps.
+    #[must_use]
+    pub fn step(&self, id: &str, name: &str, started_ms: u64, tasks: u32, nodes: Vec<String>) -> Self {
+        let mut row = self.clone();
+        row.step = Some((id.to_owned(), name.to_owned()));
+        Arc::make_mut(&mut row.element).started_ms = started_ms;
+        let allocation = Arc::make_mut(&mut row.allocation);
+        allocation.node_count = u32::try_from(nodes.len().max(1)).unwrap_or(u32::MAX);
+        (allocation.tasks, allocation.nodes) = (tasks, nodes);
+        row
+    }
+
+    /// `41`, `41_7`, `41_[3-9%4]` or `41.batch`.
+    pub fn id(&self) -> String {
+        let number = self.job.number;
+        self.with_step(match self.indices() {
+            None => number.to_string(),
+            Some(index) if self.members.len() == 1 => format!("{number}_{index}"),
+            Some(indices) => format!("{number}_[{indices}]"),
+        })
+    }
+
+    pub(super) fn with_step(&self, id: String) -> String {
+        match &self.step {
+            Some((step, _)) => format!("{id}.{step}"),
+            None => id,
+        }
+    }
+
+    pub(super) fn numeric_id(&self) -> u64 {
+        match self.members[..] {
+            [(_, id)] => id,
+            _ => self.job.number,
+        }
+    }
+
+    /// `7` or `3-9%4`; `None` unless the job is an array.
+    pub(super) fn indices(&self) -> Option<String> {
+        self.job.summary.array.then(|| match self.job.summary.throttle {
+            throttle @ 1.. if self.members.len() > 1 => format!("{}%{throttle}", ranges(&self.members)),
+            _ => ranges(&self.members),
+        })
+    }
+
+    /// Whether it waits to start.
+    pub fn is_pending(&self) -> bool {
+        self.element.state() == JobState::Pending
+    }
+
+    /// Whether it has not ended.
+    pub(super) fn is_active(&self) -> bool {
+        self.is_pending() || self.element.state() == JobState::Running
+    }
+
+    /// The state in `squeue` and `scontrol`.
+    pub fn state(&self) -> State {
+        if self.allocation.completing { COMPLETING } else { self.accounting_state() }
+    }
+
+    /// The state in `sacct`, where a step that was stopped from outside is cancelled.
+    pub(super) fn accounting_state(&self) -> State {
+        let state = self.element.state();
+        let was_stopped = matches!(state, JobState::Timeout | JobState::Evicted | JobState::Deadline | JobState::NodeFail)
+            || (state == JobState::Failed && self.exit().1 > 0);
+        if self.step.is_some() && was_stopped {
+            return CANCELLED;
+        }
+        STATES.iter().find(|it| it.0 == state).map_or(("UNKNOWN", "?"), |it| it.1)
+    }
+
+    /// The exit code and the signal.
+    pub(super) fn exit(&self) -> (u32, u32) {
+        match self.element.exit.and_then(|it| it.how) {
+            Some(How::Code(code)) => (code, 0),
+            Some(How::Signal(signal)) => (0, signal),
+            // A script that could not be started must not look successful.
+            None => (u32::from(self.element.state() == JobState::Failed), 0),
+        }
+    }
+
+    /// Why it waits or failed. A reason without a Slurm name keeps mete's code.
+    pub(super) fn reason(&self) -> &str {
+        match self.element.state() {
+            JobState::Pending => self.waiting_reason(),
+            JobState::Failed if self.element.exit.is_some() && self.exit().1 == 0 => "NonZeroExitCode",
+            JobState::Failed => "JobLaunchFailure",
+            JobState::Timeout => "TimeLimit",
+            JobState::OutOfMemory => "OutOfMemory",
+            JobState::Deadline => "DeadLine",
+            JobState::NodeFail => "NodeDown",
+            JobState::Running if self.element.reason == "NODE_UNREACHABLE" => "NodeDown",
+            JobState::Cancelled if self.element.reason == "DEPENDENCY" => "DependencyNeverSatisfied",
+            JobState::Unspecified | JobState::Running | JobState::Completed | JobState::Cancelled | JobState::Evicted => "None",
+        }
+    }
+
+    fn waiting_reason(&self) -> &str {
+        let job = &self.job.summary;
+        let code = match job.waits.as_str() {
+            "" if (1..=job.running).contains(&job.throttle) => "THROTTLED",
+            "" => &self.claim_reason,
+            code => code,
+        };
+        match code {
+            "HELD" => "JobHeldUser",
+            "BEGIN_TIME" => "BeginTime",
+            "DEPENDENCY" if job.waits_detail.ends_with("can never be met") => "DependencyNeverSatisfied",
+            "DEPENDENCY" => "Dependency",
+            "THROTTLED" => "JobArrayTaskLimit",
+            "" | "NOT_DECIDED" | "OFFERED" | "NOTHING_WAITS" => "None",
+            "ORDER" | "FAIR_WAIT" => "Priority",
+            "NO_CAPACITY" | "NO_SHAPE" | "DECLINED" | "EARMARKED" | "RECLAIMING" | "ENDING" | "LUMP_BLOCKED" => "Resources",
+            "QUOTA_LIMIT" | "QUOTA_BORROW_EXHAUSTED" => "AssociationResourceLimit",
+            "INFEASIBLE" => "BadConstraints",
+            "NO_AGENTS" => "ReqNodeNotAvail",
+            other => other,
+        }
+    }
+
+    /// 0 if it has not ended, or the time is no longer kept.
+    pub(super) fn ended_ms(&self) -> u64 {
+        match self.element.ended_ms {
+            _ if self.is_active() => 0,
+            0 if !self.job.summary.array => self.job.summary.ended_ms,
+            ms => ms,
+        }
+    }
+
+    /// Whole seconds, so that it is the difference of the printed times. `None` if no longer kept.
+    pub(super) fn elapsed_seconds(&self) -> Option<u64> {
+        let until = if self.is_active() { self.job.now_ms } else { self.ended_ms() };
+        (!self.element.details_dropped).then(|| match self.element.started_ms {
+            0 => 0,
+            started => (until / 1_000).saturating_sub(started / 1_000),
+        })
+    }
+
+    /// Fractions, which only mete's own jobs have, are rounded up.
+    pub(super) fn cpus(&self) -> u64 {
+        self.allocation.cpu_milli.div_ceil(1_000)
+    }
+}
