@@ -116,6 +116,7 @@ async fn forecast(client: &Client, mut spec: JobSpec) -> Outcome {
     let request = PreviewRequest {
         framework: answer.framework_id,
         claims: vec![claim],
+        ..PreviewRequest::default()
     };
     let call = |channel| async { explain(channel).preview(request.clone()).await };
     let preview = client.cluster.read(call).await?.claims.pop().unwrap_or_default();

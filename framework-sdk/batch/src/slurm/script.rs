@@ -7,8 +7,13 @@ use mete_proto::batch::v1::JobSpec;
 
 use super::directives;
 use super::options::{Environment, Options};
-use super::request;
+use super::{request, values};
 use crate::submit::job::name_after;
+
+mod propagate;
+
+/// The variable from which the agent takes the path of the script's stdin.
+pub(crate) const INPUT: &str = "METE_STDIN_FILE";
 
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 
@@ -57,6 +62,11 @@ impl Script {
             ));
         }
         let mut spec = request::job(options, own)?;
+        spec.environment.extend([propagate::variable(options.get("propagate"))?]);
+        if let Some(pattern) = options.get("input") {
+            let pattern = values::file(pattern).map_err(|why| format!("--input: {why}"))?;
+            spec.environment.insert(INPUT.to_owned(), pattern.to_owned());
+        }
         notes.truncate(1);
         notes.extend(options.notes());
         let asked = request::layout(options)?;

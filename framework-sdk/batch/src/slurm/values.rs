@@ -147,13 +147,6 @@ pub(super) fn file(text: &str) -> Result<&str, String> {
     }
 }
 
-pub(super) fn no_input(text: &str) -> Result<(), String> {
-    match file(text)? {
-        "/dev/null" => Ok(()),
-        _ => Err("an input file is not supported; use exec <FILE as the first command".to_owned()),
-    }
-}
-
 pub(super) fn exclusive(text: &str) -> Result<bool, String> {
     match text {
         "" | "exclusive" => Ok(true),

@@ -139,13 +139,13 @@ pub fn translate(text: &str, found: &[Directive], roles: &Roles) -> Translated {
     (done.notes, done.refused) = directives::apply(found, &mut options);
     done.notes.extend(options.notes());
     for given in &options.given {
-        let flag = match given.name {
-            "wait" => "--wait",
-            "test-only" => "--dry-run",
+        let (list, verdict) = match given.name {
+            "input" | "test-only" | "wait" => (&mut done.refused, "not supported"),
+            "propagate" => (&mut done.notes, "ignored"),
             _ => continue,
         };
         let (source, name) = (&given.source, given.name);
-        done.refused.push(format!("{source}--{name} is not supported: use mete submit {flag}"));
+        list.push(format!("{source}--{name} is {verdict}, unless you use mete slurm sbatch"));
     }
     let (mut request, errors) = Request::read(&options);
     done.refused.extend(errors);
