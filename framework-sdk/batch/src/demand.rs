@@ -24,10 +24,20 @@ pub(crate) fn claim(
     priority: i32,
     has_old_agents: bool,
 ) -> Result<Claim, Faults> {
-    let mut claim = types::Claim {
+    let claim = types::Claim {
         priority,
         ..wire_claim(job, count)
     };
+    checked(job, claim, has_old_agents)
+}
+
+/// The constraint that limits a claim to these nodes, if any are named.
+pub(crate) fn among(nodes: &[String]) -> Option<String> {
+    (!nodes.is_empty()).then(|| format!("node={}", nodes.join("|")))
+}
+
+/// Validates one of a job's claims, and keeps it away from agents that cannot run the job.
+pub(crate) fn checked(job: &Job, mut claim: types::Claim, has_old_agents: bool) -> Result<Claim, Faults> {
     if has_old_agents && needs_exec(&job.spec) {
         let terms = claim.terms.get_or_insert_default();
         let constraints = terms.constraints.get_or_insert_default();
@@ -61,7 +71,7 @@ pub(crate) fn reserves(job: &Job) -> bool {
         job.started.is_some()
     };
     let has_begun = is_under_way && job.min_size() < job.elements.len();
-    (job.spec.gang || job.spec.time_limit_ms > 0) && !has_begun
+    (job.spec.gang || job.is_planned() || job.spec.time_limit_ms > 0) && !has_begun
 }
 
 fn terms(job: &Job) -> Option<types::ClaimTerms> {
@@ -80,6 +90,10 @@ fn terms(job: &Job) -> Option<types::ClaimTerms> {
     let shortest = Some(job.spec.time_min_ms);
     terms.shortest_ms = shortest.filter(|it| (1..job.spec.time_limit_ms).contains(it));
     terms.constraints.clone_from(&job.spec.constraints);
+    let request = job.spec.slurm.as_ref().filter(|_| !job.is_planned());
+    if let Some(required) = request.and_then(|it| among(&it.required_nodes)) {
+        terms.constraints.get_or_insert_default().nodes.push(required);
+    }
     if job.spec.containers.is_some() {
         let constraints = terms.constraints.get_or_insert_default();
         constraints.nodes.push(RUNTIME.to_owned());

@@ -87,6 +87,7 @@ pub(crate) fn cost(present: &Attempt) -> usize {
         present.node_address.len(),
         present.reason.len(),
         present.message.len(),
+        present.nodes.iter().map(|it| FIXED + it.node.len()).sum(),
     ]
     .into_iter()
     .fold(FIXED, usize::saturating_add)

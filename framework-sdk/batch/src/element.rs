@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mete_proto::batch::v1::AllocatedNode;
 use mete_sdk::model::{Timestamp, Usage};
 use mete_sdk::{Code, Exit};
 
@@ -108,6 +109,8 @@ pub(crate) struct Attempt {
     pub running: bool,
     /// Its time limit in milliseconds, where that may differ from the job's; else 0.
     pub limit_ms: u64,
+    /// All its nodes, if its layout was planned.
+    pub nodes: Vec<AllocatedNode>,
 }
 
 /// An element that has never been launched.

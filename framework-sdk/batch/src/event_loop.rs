@@ -18,6 +18,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout_at;
 
 use crate::element::Attempt;
+use crate::job::Job;
 use crate::launch::{LaunchTemplate, limit_of};
 use crate::queue::{FAIR_SHARE_KEY, LostNodes, Queue};
 use crate::records::{self, Writes};
@@ -25,6 +26,7 @@ use crate::shared::{Command, Shared};
 use crate::signals;
 use crate::task_records;
 
+mod allocations;
 mod claims;
 mod gang;
 mod old_agents;
@@ -67,6 +69,7 @@ pub(crate) struct EventLoop {
     chosen: HashMap<TicketId, reclaim::CounterProposal>,
     leaving: (mpsc::Sender<Victims>, mpsc::Receiver<Victims>),
     plans: HashMap<String, Arc<LaunchTemplate>>,
+    allocations: allocations::Allocations,
     loaded: bool,
     /// Changes that the store has not accepted yet.
     unwritten: Writes,
@@ -139,6 +142,7 @@ impl EventLoop {
             chosen: HashMap::new(),
             leaving: mpsc::channel(1024),
             plans: HashMap::new(),
+            allocations: allocations::Allocations::default(),
             loaded: false,
             unwritten: Writes::default(),
             unacknowledged: Vec::new(),
@@ -180,6 +184,7 @@ impl EventLoop {
             let next = self.shared.change(|queue| queue.tick(now));
             let wait = self.longest_sleep(next);
             let together = tokio::time::Instant::now() + GROUP_COMMIT_WINDOW;
+            self.watch_nodes();
             tokio::select! {
                 event = events.next() => {
                     let Some(event) = event else { return Err(Error::Closed) };
@@ -187,6 +192,11 @@ impl EventLoop {
                 }
                 Some(verdicts) = self.verdicts.1.recv() => self.settle(&verdicts),
                 Some(leaving) = self.leaving.1.recv() => self.answered(leaving),
+                Some(listed) = self.allocations.listing.join_next() => {
+                    if let Ok(Some(nodes)) = listed {
+                        self.plan_layouts(&nodes);
+                    }
+                }
                 Some(command) = commands.recv(), if self.loaded => {
                     self.command(command, &mut turn);
                     while let Ok(command) = commands.try_recv() {
@@ -267,6 +277,11 @@ impl EventLoop {
         let useless = task_records::read(&mut jobs, input, answers).map_err(Error::handler)?;
         self.unwritten.deletes.extend(useless);
         let fair = self.stored(FAIR_SHARE_KEY).await?.pop();
+        if jobs.iter().any(|job| job.spec.slurm.is_some() && !job.is_over()) {
+            // Launches look up GPU numbers in it, but can do without.
+            drop(tokio::time::timeout(ANSWER_TIMEOUT, self.shared.inventory.refresh()).await);
+        }
+        self.recall_claims();
         let count = jobs.len();
         let runs = connected.snapshot.runs;
         let framework = self.session.framework_id().unwrap_or_default();
@@ -313,12 +328,20 @@ impl EventLoop {
     async fn offers(&mut self, offers: Vec<Offer>) -> Result<()> {
         let unusable = self.claims_on_old_agents(&offers);
         let mut offers = Offers::new(&self.session, offers);
-        for claim in offers.claims() {
-            if !unusable.contains(claim.as_str()) {
-                self.fill(&mut offers, claim.as_str());
+        let claims = offers.claims();
+        let jobs: BTreeSet<&str> = claims.iter().map(|it| allocations::job_of(it.as_str())).collect();
+        let mut is_outdated = false;
+        for job in jobs.into_iter().filter(|job| !unusable.contains(*job)) {
+            let Some(plan) = self.plan(job) else { continue };
+            if self.shared.read(|queue| queue.find(job).is_ok_and(Job::is_planned)) {
+                is_outdated |= self.fill_allocation(&mut offers, job, &plan).is_none();
+            } else {
+                self.fill(&mut offers, job, &plan);
             }
         }
-        if unusable.is_empty() {
+        if is_outdated {
+            offers.decline("the job's layout has changed", Refuse::For(RETRY_INTERVAL));
+        } else if unusable.is_empty() {
             offers.decline("the job has no pending element", refusal(&self.in_flight));
         } else {
             offers.decline("the job needs a newer agent", Refuse::For(RETRY_INTERVAL));
@@ -336,11 +359,10 @@ impl EventLoop {
         Ok(())
     }
 
-    fn fill(&mut self, offers: &mut Offers, name: &str) {
-        let Some(plan) = self.plan(name) else { return };
+    fn fill(&mut self, offers: &mut Offers, name: &str, plan: &Arc<LaunchTemplate>) {
         let is_gang = |queue: &Queue| queue.find(name).is_ok_and(|job| job.spec.gang);
         if self.shared.read(is_gang) {
-            self.fill_gang(offers, name, &plan);
+            self.fill_gang(offers, name, plan);
             return;
         }
         let mut launched: u32 = 0;
@@ -351,7 +373,8 @@ impl EventLoop {
                 break;
             };
             launched = launched.saturating_add(1);
-            let launch = plan.launch_in(&start, &slot, (self.now)());
+            let mut launch = plan.launch_in(&start, &slot, (self.now)());
+            plan.name_gpus(&mut launch, &slot, &self.shared.inventory);
             offers.launch_as(slot, launch);
         }
         let in_flight = self.in_flight.entry(name.to_owned()).or_default();
@@ -499,7 +522,9 @@ impl EventLoop {
         match failed {
             None => {
                 self.maybe_stored.clear();
-                let updates = std::mem::take(&mut self.unacknowledged);
+                let updates: Vec<_> = self.shared.read(|queue| {
+                    self.unacknowledged.extract_if(.., |(run, _)| !queue.awaits_companions(run)).collect()
+                });
                 self.session.acknowledge_all(updates);
                 self.dispatch();
                 self.shared.notify_watchers();

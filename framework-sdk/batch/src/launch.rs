@@ -4,27 +4,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_proto::batch::v1::OutputFiles;
-use mete_proto::exec::{ERROR, OUTPUT};
+use mete_proto::batch::v1::{AllocatedNode, OutputFiles, SlurmRequest};
+use mete_proto::exec::{ERROR, Exec, OUTPUT};
 use mete_sdk::model::{Span, TaskSpec, Timestamp};
 use mete_sdk::{Launch, RunId, Slot};
 
+use crate::allocation::inventory::Inventory;
+use crate::allocation::variables::{self, Variables};
+use crate::allocation::{self, COMPANION_MARGIN_MS};
 use crate::job::Job;
-use crate::launcher;
+use crate::slurm::pattern::Names;
+use crate::task_spec::{TIME_LIMIT, WAIT_FOR_NODE, task_spec};
+use crate::{argv, launcher};
 
-use crate::task_spec::{TIME_LIMIT, task_spec};
-
-/// Slurm's variables that describe the nodes of a job. A gang does not get them, and must not see
-/// those of the job that submitted it.
-const NODE_VARIABLES: [&str; 7] = [
-    "SLURM_JOB_NODELIST",
-    "SLURM_NODELIST",
-    "SLURM_JOB_NUM_NODES",
-    "SLURM_NNODES",
-    "SLURM_PROCID",
-    "SLURM_LOCALID",
-    "SLURM_NODEID",
-];
+/// The start of the line that the agent writes to a task's stderr when it stops the task.
+const STOP_NOTICE: &str = "METE_STOP_NOTICE";
 
 /// The run label that holds the launch time, in milliseconds since the Unix epoch.
 pub(crate) const LAUNCHED_LABEL: &str = "launched";
@@ -36,6 +30,8 @@ pub(crate) const TIME_LIMIT_LABEL: &str = "time-limit-ms";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Start {
     pub run: RunId,
+    /// The element's numeric id.
+    pub id: u64,
     pub index: u32,
     pub array: bool,
     /// Its job is a gang.
@@ -55,10 +51,11 @@ pub(crate) struct LaunchTemplate {
     name: String,
     user: String,
     files: OutputFiles,
-    /// The first and last index, the step between them, and how many there are.
-    array: (u32, u32, u32, usize),
-    /// Whether to set Slurm's variables.
-    slurm: bool,
+    /// The job's Slurm variables that are not in `spec`; `None` if it gets none.
+    slurm: Option<Variables>,
+    request: Option<SlurmRequest>,
+    /// The amounts of a node with the job's shape.
+    node: AllocatedNode,
     /// Whether to label runs with their launch time, which warning signals need after a restart.
     dated: bool,
 }
@@ -68,18 +65,39 @@ pub(crate) fn limit_of(slot: &Slot) -> Option<u64> {
     u64::try_from(slot.longest?.as_millis()).ok()
 }
 
+/// Sets the variables that have a value, and removes the others.
+fn assign(environment: &mut BTreeMap<String, String>, variables: Variables) {
+    for (name, value) in variables {
+        match value {
+            Some(value) => environment.insert(name.to_owned(), value),
+            None => environment.remove(name),
+        };
+    }
+}
+
+/// The command of a run that only holds its node.
+fn idle_command(has_steps: bool) -> Vec<String> {
+    let arguments = launcher::IDLE.map(str::to_owned).to_vec();
+    Exec { arguments, slurm: has_steps, ..Exec::default() }.encode()
+}
+
 impl LaunchTemplate {
     pub(crate) fn of(job: &Job) -> Self {
-        let (first, last) = (job.indices.first(), job.indices.last());
-        let first = first.copied().unwrap_or(0);
-        let second = job.indices.get(1).copied();
         let mut spec = task_spec(job);
-        if job.spec.slurm_names {
-            spec.environment
-                .retain(|name, _| !NODE_VARIABLES.contains(&name.as_str()));
+        let (request, node) = (job.spec.slurm.clone(), job.fixed_node());
+        let mut slurm = job.spec.slurm_names.then(|| variables::of_job(job));
+        if let Some(own) = &mut slurm {
+            spec.environment.retain(|name, _| !name.starts_with("SLURM_STEP"));
+            if request.is_some() {
+                // Launches then carry only the values that differ from these.
+                let sample = AllocatedNode { gpus: 0, ..node.clone() };
+                own.extend(variables::of_run(&Names::default(), Some(&sample)));
+                own.extend(variables::of_allocation(request.as_ref(), &[sample]));
+                assign(&mut spec.environment, std::mem::take(own));
+            }
         }
         let idle = job.spec.launcher.then(|| TaskSpec {
-            command: launcher::IDLE.map(str::to_owned).to_vec(),
+            command: idle_command(argv::has_steps(&job.spec)),
             ..spec.clone()
         });
         Self {
@@ -90,13 +108,9 @@ impl LaunchTemplate {
             name: job.full_name().to_owned(),
             user: job.spec.user.clone(),
             files: job.spec.files.clone().unwrap_or_default(),
-            array: (
-                first,
-                last.copied().unwrap_or(0),
-                second.map_or(1, |second| second.saturating_sub(first)),
-                job.indices.len(),
-            ),
-            slurm: job.spec.slurm_names,
+            slurm,
+            request,
+            node,
             dated: job.spec.warning.is_some(),
         }
     }
@@ -123,17 +137,96 @@ impl LaunchTemplate {
         if start.array {
             set("METE_INDEX", start.index.to_string());
         }
-        let output = self.path(&self.files.output, start, node);
-        let error = self.path(&self.files.error, start, node);
-        for (name, path) in [OUTPUT, ERROR].into_iter().zip([output, error]) {
-            if !path.is_empty() {
-                set(name, path);
+        let names = self.names(start, node);
+        if let Some((name, pattern)) = self.spec.environment.get_key_value(crate::slurm::script::INPUT) {
+            set(name, names.fill(pattern));
+        }
+        for (name, pattern) in [(OUTPUT, &self.files.output), (ERROR, &self.files.error)] {
+            match self.request {
+                _ if pattern.is_empty() => {}
+                Some(_) => set(name, names.fill(pattern)),
+                None => {
+                    let names = Names { node_id: start.rank, task: start.rank, ..names };
+                    set(name, names.fill_native(pattern, start.index));
+                }
             }
         }
-        if self.slurm {
-            launch.environment.extend(self.slurm_variables(start, node));
+        if let Some(mut all) = self.slurm.clone() {
+            if names.node_id == 0 && self.files != OutputFiles::default() {
+                set(STOP_NOTICE, format!("slurmstepd: error: *** JOB {} ON {node}", start.id));
+            }
+            let amounts = self.request.as_ref().map(|_| &self.node);
+            all.extend(variables::of_run(&names, amounts));
+            all.extend(self.node_variables([node]));
+            if self.request.is_some() {
+                all.retain(|(name, value)| self.spec.environment.get(*name) != value.as_ref());
+            }
+            assign(&mut launch.environment, all);
         }
         launch
+    }
+
+    fn names<'a>(&'a self, start: &Start, node: &'a str) -> Names<'a> {
+        let rank = if start.together { start.rank } else { 0 };
+        Names {
+            job: self.number,
+            id: start.id,
+            index: (start.array && !start.together).then_some(start.index),
+            step: None,
+            restarts: start.run.attempt.saturating_sub(1),
+            name: &self.name,
+            user: &self.user,
+            node,
+            node_id: rank,
+            task: rank,
+        }
+    }
+
+    /// Slurm's variables for nodes that all have the job's shape.
+    pub(crate) fn node_variables<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> Variables {
+        if self.slurm.is_none() {
+            return Vec::new();
+        }
+        let nodes = names.into_iter().map(|name| AllocatedNode { node: name.to_owned(), ..self.node.clone() });
+        variables::of_allocation(self.request.as_ref(), &nodes.collect::<Vec<_>>())
+    }
+
+    /// Sets `SLURM_JOB_GPUS`.
+    pub(crate) fn name_gpus(&self, launch: &mut Launch, slot: &Slot, inventory: &Inventory) {
+        let numbers = self.slurm.as_ref().map(|_| inventory.gpu_numbers(slot).join(","));
+        let numbers = numbers.filter(|it| !it.is_empty());
+        launch.environment.extend(numbers.map(|it| ("SLURM_JOB_GPUS".to_owned(), it)));
+    }
+
+    /// The launches of one element on `nodes`, the first of which is `slot`.
+    pub(crate) fn launch_allocation(&self, start: &Start, slot: &Slot, nodes: &[AllocatedNode], now: Timestamp) -> Vec<Launch> {
+        let mut first = self.launch_in(start, slot, now);
+        let shared = variables::of_allocation(self.request.as_ref(), nodes);
+        first.environment.retain(|name, _| shared.iter().all(|it| it.0 != name));
+        let spec = Arc::make_mut(&mut first.spec);
+        assign(&mut spec.environment, shared);
+        if nodes.len() > 1 {
+            spec.partition.replace_after.get_or_insert(Span(WAIT_FOR_NODE.as_secs() * 1000));
+        }
+        let idle = Arc::new(TaskSpec {
+            command: idle_command(true),
+            time_limit: spec.time_limit.map(|it| Span(it.0 + COMPANION_MARGIN_MS)),
+            stdin: false,
+            terminal: false,
+            ..spec.clone()
+        });
+        let launches = nodes.iter().enumerate().filter_map(|(rank, node)| {
+            let mut launch = first.clone();
+            if rank > 0 {
+                (launch.run, launch.spec) = (allocation::run_at(&start.run, rank)?, Arc::clone(&idle));
+                launch.environment.remove(STOP_NOTICE);
+            }
+            let names = Names { node_id: rank, ..self.names(start, &node.node) };
+            assign(&mut launch.environment, variables::of_run(&names, Some(node)));
+            launch.labels.insert(allocation::LABEL.to_owned(), allocation::write_label(nodes.len(), node));
+            Some(launch)
+        });
+        launches.collect()
     }
 
     /// The launch of one element in a slot, which may shorten its time limit.
@@ -149,81 +242,6 @@ impl LaunchTemplate {
                 .insert(TIME_LIMIT_LABEL.to_owned(), limit.to_string());
         }
         launch
-    }
-
-    /// Slurm's variables for one element. They override those inherited from the submitter. An
-    /// array element's id has the form `41_7`, which mete's commands also accept.
-    fn slurm_variables(&self, start: &Start, node: &str) -> BTreeMap<String, String> {
-        let number = self.number.to_string();
-        let mut all = vec![
-            ("SLURM_JOB_NAME", self.name.clone()),
-            ("SLURM_JOB_USER", self.user.clone()),
-            ("SLURMD_NODENAME", node.to_owned()),
-            (
-                "SLURM_RESTART_COUNT",
-                start.run.attempt.saturating_sub(1).to_string(),
-            ),
-        ];
-        let mut id = number.clone();
-        if start.array && !start.together {
-            let (first, last, step, count) = self.array;
-            id = format!("{number}_{}", start.index);
-            all.extend([
-                ("SLURM_ARRAY_JOB_ID", number),
-                ("SLURM_ARRAY_TASK_ID", start.index.to_string()),
-                ("SLURM_ARRAY_TASK_MIN", first.to_string()),
-                ("SLURM_ARRAY_TASK_MAX", last.to_string()),
-                ("SLURM_ARRAY_TASK_STEP", step.to_string()),
-                ("SLURM_ARRAY_TASK_COUNT", count.to_string()),
-            ]);
-        }
-        if !start.together {
-            let values = [node, node, "1", "1", "0", "0", "0"].map(str::to_owned);
-            all.extend(NODE_VARIABLES.into_iter().zip(values));
-            // Only the submitter knows the number of tasks.
-            if !self.spec.environment.contains_key("SLURM_NTASKS") {
-                all.push(("SLURM_NTASKS", "1".to_owned()));
-            }
-        }
-        all.extend([("SLURM_JOB_ID", id.clone()), ("SLURM_JOBID", id)]);
-        let owned = |(name, value): (&str, String)| (name.to_owned(), value);
-        all.into_iter().map(owned).collect()
-    }
-
-    /// Fills a pattern such as `%x-%j.out`; `%4a` has at least four digits.
-    fn path(&self, pattern: &str, start: &Start, node: &str) -> String {
-        let mut path = String::new();
-        let mut letters = pattern.chars().peekable();
-        while let Some(letter) = letters.next() {
-            if letter != '%' {
-                path.push(letter);
-                continue;
-            }
-            let mut width: usize = 0;
-            while let Some(digit) = letters.peek().and_then(|letter| letter.to_digit(10)) {
-                width = width
-                    .saturating_mul(10)
-                    .saturating_add(usize::try_from(digit).unwrap_or(0));
-                letters.next();
-            }
-            let width = width.min(10);
-            let number = |number: u64| format!("{number:0width$}");
-            match letters.next() {
-                Some('x') => path.push_str(&self.name),
-                Some('j') if start.array && !start.together && !pattern.contains("%a") => {
-                    path += &format!("{}_{}", number(self.number), start.index);
-                }
-                Some('j' | 'A') => path += &number(self.number),
-                Some('a') => path += &number(start.index.into()),
-                Some('N') => path.push_str(node),
-                Some('n' | 't') => path += &number(u64::try_from(start.rank).unwrap_or(0)),
-                Some('u') => path.push_str(&self.user),
-                Some('%') => path.push('%'),
-                Some(other) => path.extend(['%', other]),
-                None => path.push('%'),
-            }
-        }
-        path
     }
 }
 
@@ -266,6 +284,7 @@ mod tests {
             ("%x-%A_%4a.%N", "7", "sim-1_0007.n7"),
             ("%j.%u", "7", "1_7.ada"),
             ("/logs/%j/%a%%", "7", "/logs/1/7%"),
+            ("%J.%s.%b.%r", "17", "1.batch.7.0"),
             ("%q%", "", "%q%"),
         ] {
             let spec = JobSpec {
@@ -289,7 +308,7 @@ mod tests {
             ..JobSpec::default()
         });
         let own = inherited.map(|(name, _)| all[0][&name].clone());
-        assert_eq!(own, ["1_4", "sim #2", "4"]);
+        assert_eq!(own, ["2", "sim #2", "4"]);
     }
 
     #[test]
@@ -301,7 +320,7 @@ mod tests {
         });
         let last = &all[2];
         for (name, value) in [
-            ("SLURM_JOB_ID", "1_8"),
+            ("SLURM_JOB_ID", "4"),
             ("SLURM_ARRAY_JOB_ID", "1"),
             ("SLURM_ARRAY_TASK_ID", "8"),
             ("SLURM_ARRAY_TASK_MIN", "2"),

@@ -7,6 +7,7 @@
 //! of its runs. It answers offers immediately and never holds them.
 
 mod access;
+mod allocation;
 mod argv;
 mod array;
 mod demand;
@@ -21,6 +22,7 @@ mod job;
 mod launch;
 mod launcher;
 mod metrics;
+mod query;
 pub mod queue;
 mod records;
 mod redact;

@@ -7,11 +7,12 @@
 //!
 //! `Queue` is composed of parts that own their state and never call back into it. The transitions
 //! that span several parts are its methods: submission here, and the others in `attempts`,
-//! `gang_ends`, `blocking`, `tasks`, `alter`, `confirm` and `recover`.
+//! `gang_ends`, `companions`, `blocking`, `tasks`, `alter`, `confirm` and `recover`.
 
 mod alter;
 mod attempts;
 mod blocking;
+mod companions;
 mod conditions;
 mod confirm;
 mod detail_budget;
@@ -37,6 +38,7 @@ use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId};
 
+use crate::allocation::split_run;
 use crate::input::Input;
 use crate::job::{Job, Ownership};
 pub(crate) use crate::launch::Start;
@@ -59,6 +61,9 @@ const MAX_NAME_BYTES: usize = 64;
 const MAX_FULL_NAME_BYTES: usize = 1024;
 /// Retries and requeues together must fit in an element's one-byte attempt count.
 const MAX_RETRIES: u32 = 100;
+
+/// Running elements of a job whose layout is planned. Each has claims, and the broker limits those.
+const MAX_ALLOCATIONS: u32 = 1_000;
 
 /// A rejected request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,6 +93,14 @@ impl Refused {
     }
 }
 
+fn check_full_name(name: &str) -> Result<(), Refused> {
+    if name.len() > MAX_FULL_NAME_BYTES || name.contains(char::is_control) {
+        let detail = format!("a job name has at most {MAX_FULL_NAME_BYTES} bytes and no control characters");
+        return Err(Refused::field("spec.full_name", detail));
+    }
+    Ok(())
+}
+
 /// An accepted job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Submitted {
@@ -115,6 +128,7 @@ pub(crate) struct Queue {
     pending: pending::Pending,
     conditions: conditions::Conditions,
     gangs: gang::Gangs,
+    endings: companions::Endings,
     sessions: sessions::Sessions,
     fair: fair_share::FairShare,
     warnings: warnings::Warnings,
@@ -237,6 +251,7 @@ impl Queue {
         now: Timestamp,
     ) -> Result<Job, Refused> {
         spec.script_is_file = !spec.script.is_empty();
+        spec.element_ids = spec.slurm_names && !spec.array.is_empty() && !spec.gang && spec.session.is_none();
         let name = &spec.name;
         let word = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
         let fits = (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(word);
@@ -249,12 +264,7 @@ impl Queue {
             );
             return Err(Refused::field("spec.name", detail));
         }
-        if spec.full_name.len() > MAX_FULL_NAME_BYTES || spec.full_name.contains(char::is_control) {
-            let detail = format!(
-                "a job name has at most {MAX_FULL_NAME_BYTES} bytes and no control characters"
-            );
-            return Err(Refused::field("spec.full_name", detail));
-        }
+        check_full_name(&spec.full_name)?;
         if spec.retries > MAX_RETRIES {
             let detail = format!("{} retries exceed the limit of {MAX_RETRIES}", spec.retries);
             return Err(Refused::field("spec.retries", detail));
@@ -351,6 +361,13 @@ impl Queue {
         job.wanted().min(u32::try_from(ready).unwrap_or(u32::MAX))
     }
 
+    /// The run that a job with a planned layout launches next, if it may launch one now.
+    pub(crate) fn next_run(&self, name: &str) -> Option<RunId> {
+        let job = self.jobs.get(&self.jobs.number_of(name)?)?;
+        let may_start = self.wanted(job) > 0 && job.counts().running < MAX_ALLOCATIONS;
+        job.run(self.pending.first_ready(job.number).filter(|_| may_start)?)
+    }
+
     /// The jobs whose demand may have changed, each with the number of launches that it wants.
     pub(crate) fn take_demand(&mut self) -> Vec<(String, u32)> {
         let dirty = self.outbox.take_demand();
@@ -445,13 +462,19 @@ impl Queue {
 
     /// Answers a preemption notice that suggests these victims.
     pub(crate) fn answer(&self, victims: &[RunId], now: Timestamp) -> ReclaimAnswer {
+        // The broker knows the sizes of these runs and which of them belong together.
+        let mut attempts = victims.iter().filter_map(|run| self.live_attempt(&split_run(run).0));
+        if attempts.any(|it| !it.nodes.is_empty()) {
+            return ReclaimAnswer::Accept;
+        }
         reclaim::answer(&self.jobs, &self.sessions, victims, now)
     }
 
     /// Schedules warnings for the victims of a preemption, and drains the executors among them.
     pub(crate) fn evicted_at(&mut self, runs: &[RunId], deadline: Timestamp, because: &str) {
+        let firsts: Vec<RunId> = runs.iter().map(|run| split_run(run).0).collect();
         self.warnings
-            .evicted_at(&self.jobs, runs, deadline, because);
+            .evicted_at(&self.jobs, &firsts, deadline, because);
         self.sessions.drain_executors(&self.jobs, runs);
     }
 

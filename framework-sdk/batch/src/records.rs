@@ -22,6 +22,9 @@ const PIECE: usize = 4096;
 /// before the attempt ends.
 const MAX_REQUEUED: usize = 256;
 
+/// The node lists in one page of details. Further nodes are not stored.
+const MAX_NODE_BYTES: usize = 100 << 10;
+
 /// The largest job record; the store takes 256 KiB.
 pub(crate) const MAX_JOB_BYTES: usize = 240 << 10;
 
@@ -148,15 +151,16 @@ pub(crate) fn keys(number: u64, pieces: usize) -> Vec<Vec<u8>> {
 }
 
 fn record(job: &Job) -> wire::JobRecord {
+    let mut spec = job.spec.clone();
     wire::JobRecord {
         number: job.number,
-        spec: Some(job.spec.clone()),
+        slurm_shape: spec.shape.take_if(|_| job.spec.slurm.is_some()),
+        spec: Some(spec),
         submitted_ms: job.submitted.0,
         key: job.key.clone(),
         started_ms: job.started.map_or(0, |at| at.0),
         ended_ms: job.ended.map_or(0, |at| at.0),
         verified: job.ownership == Ownership::Verified,
-        slurm_shape: None,
         past: job.past.clone(),
         warned: job.warned.clone(),
         requeued: (job.requeued.iter().take(MAX_REQUEUED))
@@ -229,7 +233,8 @@ pub(crate) fn read(records: &[(Vec<u8>, Vec<u8>)]) -> Result<Vec<Job>, String> {
 }
 
 fn read_job(record: wire::JobRecord) -> Result<Job, String> {
-    let spec = record.spec.ok_or("it has no spec")?;
+    let mut spec = record.spec.ok_or("it has no spec")?;
+    spec.shape = spec.shape.or(record.slurm_shape);
     let submitted = Timestamp(record.submitted_ms);
     let mut job =
         Job::new(record.number, spec, record.key, submitted).map_err(|error| error.fault)?;
@@ -262,6 +267,7 @@ fn read_piece(job: &mut Job, piece: usize, bytes: &[u8]) -> Result<(), &'static 
 /// Encodes a page of details; `None` if the page has been evicted.
 pub(crate) fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
     let mut record = wire::EndedRecord::default();
+    let mut node_bytes = 0;
     for position in job.details.positions(page)? {
         let at = usize::try_from(*position).unwrap_or(usize::MAX);
         let present = job.elements.get(at).and_then(|it| it.present.as_deref());
@@ -276,6 +282,15 @@ pub(crate) fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
             record.places.push(place);
             record.places.len().saturating_sub(1)
         });
+        let nodes = present.nodes.iter().map(|node| wire::AllocatedNode {
+            agent_id: String::new(),
+            node_address: String::new(),
+            ..node.clone()
+        });
+        let nodes = nodes.take_while(|node| {
+            node_bytes += node.encoded_len();
+            node_bytes <= MAX_NODE_BYTES
+        });
         record.elements.push(wire::EndedElement {
             position: *position,
             attempt: present.attempt,
@@ -285,7 +300,7 @@ pub(crate) fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
             reason: present.reason.clone(),
             message: present.message.clone(),
             usage: present.usage.map(wire_usage),
-            nodes: Vec::new(),
+            nodes: nodes.collect(),
         });
     }
     Some((ended_key(job.number, page), record.encode_to_vec()))
@@ -366,6 +381,7 @@ fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -> bool {
         let place = place.unwrap_or_default();
         let present = Attempt {
             limit_ms: 0,
+            nodes: ended.nodes.clone(),
             attempt: ended.attempt,
             node: place.node,
             agent: place.agent_id,

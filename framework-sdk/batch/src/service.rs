@@ -412,9 +412,13 @@ impl BatchService for Api {
 
     async fn query(
         &self,
-        _request: Request<wire::QueryRequest>,
+        request: Request<wire::QueryRequest>,
     ) -> Result<Response<wire::QueryResponse>, Status> {
-        Err(Status::unimplemented("Query"))
+        self.loaded().await?;
+        let (caller, request) = (Caller::of(&request), request.get_ref());
+        let (framework, now) = (self.shared.framework(), (self.shared.clock)());
+        let page = |queue: &Queue| crate::query::page(queue, &caller, request, framework, now);
+        Ok(Response::new(self.shared.read(page)?))
     }
 
     async fn partitions(

@@ -13,6 +13,7 @@ use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::access::Access;
+use crate::allocation::inventory::Inventory;
 use crate::input::Input;
 use crate::queue::{Alteration, Queue, Refused};
 use crate::roles::Roles;
@@ -70,6 +71,7 @@ pub(crate) struct Shared {
     framework: OnceLock<String>,
     pub(crate) ready: watch::Sender<bool>,
     pub(crate) roles: Roles,
+    pub(crate) inventory: Inventory,
     pub(crate) session: Session,
     pub(crate) clock: fn() -> Timestamp,
     /// Held while a time limit is sent to agents, so that the last change wins everywhere.
@@ -95,6 +97,7 @@ impl Shared {
             framework: OnceLock::new(),
             ready: watch::Sender::new(false),
             roles,
+            inventory: Inventory::new(session.clone(), credentials.clone()),
             session,
             clock,
             changing_time_limit: tokio::sync::Mutex::default(),

@@ -12,7 +12,7 @@ use crate::job::{Job, Ownership};
 use crate::{argv, launcher};
 
 /// How long a gang waits for a node that is unreachable.
-const WAIT_FOR_NODE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_FOR_NODE: Duration = Duration::from_secs(60);
 
 /// The variable that tells an attempt its time limit, in seconds.
 pub(crate) const TIME_LIMIT: &str = "METE_TIME_LIMIT";

@@ -10,6 +10,7 @@ use mete_sdk::{Code, Error, Reason, RunId, Session, TaskPhase};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::allocation::COMPANION_MARGIN_MS;
 use crate::launch::TIME_LIMIT_LABEL;
 use crate::queue::Refused;
 use crate::shared::{Command, Shared};
@@ -48,6 +49,10 @@ pub(crate) async fn apply(shared: &Shared, session: &Session, job: &str) -> Resu
             .commands()
             .send(Command::TimeLimit(changed, limit_ms))
             .await;
+    }
+    let companion_limit = if limit_ms == 0 { 0 } else { limit_ms.saturating_add(COMPANION_MARGIN_MS) };
+    for runs in shared.read(|queue| queue.companions(&runs)).chunks(BATCH) {
+        change(session, runs, companion_limit, &mut missed).await;
     }
     let Some((run, reason)) = missed.first() else {
         return Ok(());

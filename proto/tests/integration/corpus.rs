@@ -535,6 +535,7 @@ fn ended_elements() -> Vec<Sample> {
             reason: "SIGNAL".to_owned(),
             message: "ended by signal 9".to_owned(),
             usage: Some(usage()),
+            nodes: Vec::new(),
         }],
     };
     let dropped = batch::v1::GetResponse {

@@ -7,6 +7,7 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::model::quota::Band;
 use mete_sdk::{Claim, Error, Result};
 
+use super::allocations::job_of;
 use super::{EventLoop, RETRY_INTERVAL};
 use crate::demand;
 use crate::job::Job;
@@ -49,6 +50,12 @@ impl EventLoop {
                 self.ask_again_in(RETRY_INTERVAL);
                 continue;
             }
+            let is_planned = self.shared.read(|queue| queue.find(&name).is_ok_and(Job::is_planned));
+            if is_planned {
+                let (claims, stale) = self.allocation_claims(&name);
+                upsert.extend(claims);
+                remove.extend(stale);
+            }
             let flying = self.in_flight.get(&name).copied().unwrap_or(0);
             let known = self.session.claim(&name);
             let launched = known.as_ref().map_or(0, |info| info.launched);
@@ -64,6 +71,9 @@ impl EventLoop {
                     self.suspects.forget(&name);
                     continue;
                 }
+            }
+            if is_planned {
+                continue;
             }
             let base = if remove.last() == Some(&name) {
                 0
@@ -108,7 +118,9 @@ impl EventLoop {
                 .session
                 .withdraw(remove.iter().map(String::as_str))
                 .await;
-            if !self.passed(withdrawn)? {
+            if self.passed(withdrawn)? {
+                self.forget_claims(&remove);
+            } else {
                 self.not_taken(&remove);
             }
         }
@@ -143,7 +155,7 @@ impl EventLoop {
     fn not_taken(&mut self, names: &[String]) {
         self.shared.change(|queue| {
             for name in names {
-                queue.touch_demand(name);
+                queue.touch_demand(job_of(name));
             }
         });
         self.ask_again_in(REJECTED_CLAIM_RETRY);

@@ -128,6 +128,8 @@ impl EventLoop {
         };
         let map = self.shared.read(|queue| RankMap::of(queue, name, granted));
         let launched = u32::try_from(starts.len()).unwrap_or(u32::MAX);
+        let slurm = plan.node_variables(map.nodes.split(','));
+        let slurm = slurm.iter().filter_map(|(name, value)| Some((*name, value.clone()?)));
         let mut starts = starts.iter();
         for slot in slots {
             let Some(start) = starts.next() else {
@@ -135,9 +137,10 @@ impl EventLoop {
                 continue;
             };
             let mut launch = plan.launch_in(start, &slot, (self.now)());
-            let variables = map.variables(start.rank).into_iter();
+            let variables = map.variables(start.rank).into_iter().chain(slurm.clone());
             let variables = variables.map(|(variable, value)| (variable.to_owned(), value));
             launch.environment.extend(variables);
+            plan.name_gpus(&mut launch, &slot, &self.shared.inventory);
             offers.launch_as(slot, launch);
         }
         let in_flight = self.in_flight.entry(name.to_owned()).or_default();

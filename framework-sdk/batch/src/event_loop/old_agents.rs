@@ -6,6 +6,7 @@ use mete_proto::exec::LABEL;
 use mete_sdk::Offer;
 
 use super::EventLoop;
+use super::allocations::job_of;
 use crate::argv::needs_exec;
 use crate::queue::Queue;
 
@@ -18,7 +19,7 @@ impl EventLoop {
         let claims = offers.iter().filter(is_old);
         let claims = claims.filter_map(|offer| offer.claim.as_ref());
         let unusable: BTreeSet<String> = self.shared.read(|queue| {
-            let jobs = claims.filter_map(|claim| queue.find(claim.as_str()).ok());
+            let jobs = claims.filter_map(|claim| queue.find(job_of(claim.as_str())).ok());
             let jobs = jobs.filter(|job| needs_exec(&job.spec));
             jobs.map(|job| job.name.clone()).collect()
         });

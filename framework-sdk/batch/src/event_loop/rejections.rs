@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, HashMap};
 use mete_sdk::model::{Span, Timestamp};
 use mete_sdk::{Code, LaunchVerdict, Offer};
 
+use super::allocations;
+
 /// A job fails if its launches are still rejected after this long.
 const GIVE_UP_AFTER: Span = Span(2_000);
 
@@ -15,8 +17,7 @@ const GIVE_UP_AFTER: Span = Span(2_000);
 pub(super) struct Suspects(HashMap<String, Timestamp>);
 
 pub(super) fn job_of(verdict: &LaunchVerdict) -> &str {
-    let task = verdict.run.task.as_str();
-    task.split_once('/').map_or(task, |(job, _)| job)
+    allocations::job_of(verdict.run.task.as_str())
 }
 
 fn rejection(verdict: &LaunchVerdict) -> Option<(Code, &str)> {
@@ -33,8 +34,8 @@ impl Suspects {
         }
         let mut batches: BTreeMap<_, Vec<Offer>> = BTreeMap::new();
         for offer in offers {
-            let claim = offer.claim.clone();
-            let suspect = claim.filter(|it| self.0.contains_key(it.as_str()));
+            let claim = offer.claim.as_ref().map(|it| allocations::job_of(it.as_str()));
+            let suspect = claim.filter(|it| self.0.contains_key(*it)).map(str::to_owned);
             batches.entry(suspect).or_default().push(offer);
         }
         batches.into_values().collect()

@@ -30,6 +30,12 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     spec.priority = changes.priority.unwrap_or(spec.priority);
     spec.retries = changes.retries.unwrap_or(spec.retries);
     spec.time_limit_ms = changes.time_limit_ms.unwrap_or(spec.time_limit_ms);
+    if let Some(name) = &changes.full_name {
+        spec.full_name.clone_from(name);
+    }
+    if let (Some(comment), Some(request)) = (&changes.comment, &mut spec.slurm) {
+        request.comment.clone_from(comment);
+    }
     if let Some(throttle) = changes.throttle {
         spec.throttle = throttle;
         // Drop the `%N` throttle of the array spec.
@@ -160,7 +166,7 @@ impl Queue {
         changes: &wire::Changes,
         dry_run: bool,
     ) -> Result<(), Refused> {
-        if selector.contains('/') {
+        if self.jobs.spell_out(selector).contains('/') {
             let detail = format!("cannot change '{selector}': only whole jobs can be changed");
             return Err(Refused::field("jobs", detail));
         }
@@ -178,7 +184,11 @@ impl Queue {
             let detail = format!("the time limit of '{selector}' is its session's --task-timeout");
             return Err(Refused::field("changes.time_limit_ms", detail));
         }
+        if changes.comment.is_some() && job.spec.slurm.is_none() {
+            return Err(Refused::field("changes.comment", "only a Slurm job has a comment"));
+        }
         let spec = changed(&job.spec, changes);
+        super::check_full_name(&spec.full_name)?;
         if spec.retries > MAX_RETRIES {
             let detail = format!("{} retries exceed the limit of {MAX_RETRIES}", spec.retries);
             return Err(Refused::field("changes.retries", detail));
@@ -207,6 +217,9 @@ impl Queue {
             self.conditions.remove(number, &old);
         }
         self.conditions.add(job);
+        if changes.full_name.is_some() {
+            self.conditions.owner_changed();
+        }
         self.outbox.spec_changed(job);
         if changes.time_limit_ms.is_some() {
             self.sessions.send_timeouts(&self.jobs, number);

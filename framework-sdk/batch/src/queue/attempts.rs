@@ -44,7 +44,7 @@ impl Queue {
         let at = self.pending.pop_ready(number)?;
         let job = self.jobs.get_mut(&number)?;
         job.set(at, State::Running);
-        let task = job.task(at);
+        let (task, id) = (job.task(at), job.id(at));
         let index = job.indices.get(at).copied().unwrap_or(0);
         let (array, together) = (job.is_array(), job.spec.gang);
         let element = job.elements.get_mut(at)?;
@@ -53,6 +53,7 @@ impl Queue {
         self.outbox.bump_revision();
         Some(Start {
             run: run_id(&task, attempt)?,
+            id,
             index,
             array,
             together,
@@ -101,6 +102,13 @@ impl Queue {
     /// Applies a task status. Statuses of older attempts or unknown jobs are ignored.
     pub(crate) fn update(&mut self, update: &TaskUpdate, now: Timestamp) {
         let update = &*unreachable::as_node_loss(update);
+        if !self.collect_end(update, now) {
+            self.apply(update, now);
+        }
+    }
+
+    /// Applies the status of an attempt.
+    pub(super) fn apply(&mut self, update: &TaskUpdate, now: Timestamp) {
         let Some((number, at)) = self.jobs.locate(&update.run()) else {
             return;
         };
@@ -159,7 +167,7 @@ impl Queue {
             retries: job.spec.retries,
         };
         if job.ownership != Ownership::Claimed {
-            self.fair.charge(&job.spec, ran, now);
+            self.fair.charge(&job.spec, &present.nodes, ran, now);
         }
         let next = end_rules::judge(&job.spec, end, cancelling, tries, now);
         let next = self.lost_nodes.judge(end, next);

@@ -253,6 +253,12 @@ pub(crate) fn resolve(jobs: &JobTable, job: &mut Job) -> Result<(), Refused> {
             continue;
         };
         let parent = jobs.named(name)?;
+        if let Some((_, index)) = jobs.element(name) {
+            if elements.is_some() || *after == After::Corresponding {
+                return Err(Refused::field(FIELD, format!("{name} is an element, not an array")));
+            }
+            *elements = Some((index, index));
+        }
         if parent.number == job.number || leads_to(jobs, parent, job.number) {
             let detail = format!(
                 "dependency cycle: {} would wait for itself, through {name}",

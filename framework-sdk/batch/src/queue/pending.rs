@@ -45,6 +45,11 @@ impl Pending {
         self.ready.get(&number).map_or(0, Ready::len)
     }
 
+    pub(super) fn first_ready(&self, number: u64) -> Option<usize> {
+        let ready = self.ready.get(&number)?;
+        ready.single.first().copied().or_else(|| ready.rest.clone().next())
+    }
+
     pub(super) fn pop_ready(&mut self, number: u64) -> Option<usize> {
         self.ready.get_mut(&number)?.pop_first()
     }

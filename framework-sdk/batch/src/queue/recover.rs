@@ -6,6 +6,7 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::{RunId, RunInfo};
 
 use super::{Queue, warnings};
+use crate::allocation::split_run;
 use crate::element::State;
 
 impl Queue {
@@ -14,7 +15,7 @@ impl Queue {
     pub(crate) fn recover(&mut self, runs: &[RunInfo], now: Timestamp) -> Vec<RunId> {
         let mut kills = Vec::new();
         let mut alive: BTreeSet<(u64, usize)> = BTreeSet::new();
-        for info in runs {
+        for info in runs.iter().filter(|it| split_run(&it.run).1 == 0) {
             let Some((number, at)) = self.jobs.locate(&info.run) else {
                 if !info.phase.is_terminal() {
                     kills.push(info.run.clone());
@@ -55,6 +56,7 @@ impl Queue {
             }
         }
         self.settle_absent(&alive, now);
+        self.recover_allocations(runs, now);
         self.sessions.expect_executors(&self.jobs, &alive, now);
         kills.extend(self.gangs.recover(&self.jobs, now));
         for job in self.jobs.values() {

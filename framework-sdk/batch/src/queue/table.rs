@@ -59,7 +59,7 @@ impl JobTable {
     }
 
     pub(super) fn insert(&mut self, job: Job) {
-        self.last_number = self.last_number.max(job.number);
+        self.last_number = self.last_number.max(job.id(job.elements.len().saturating_sub(1)));
         self.by_name.insert(job.name.clone(), job.number);
         if !job.key.is_empty() {
             self.by_key.insert(scoped_key(&job), job.number);
@@ -124,9 +124,23 @@ impl JobTable {
         }
     }
 
-    /// A job by its number alone, as Slurm names jobs.
+    /// A job by its number alone, as Slurm names jobs, or by the id of one of its elements.
     fn numbered(&self, name: &str) -> Option<u64> {
-        read_number(name).filter(|number| self.jobs.contains_key(number))
+        let own = read_number(name).filter(|number| self.jobs.contains_key(number));
+        own.or_else(|| Some(self.element(name)?.0.number))
+    }
+
+    /// The array and the index that an element's numeric id stands for.
+    pub(super) fn element(&self, id: &str) -> Option<(&Job, u32)> {
+        let id = read_number(id)?;
+        let (number, job) = self.jobs.range(..=id).next_back().filter(|it| it.1.spec.element_ids)?;
+        let at = usize::try_from((id - number).checked_sub(1)?).ok()?;
+        Some((job, *job.indices.get(at)?))
+    }
+
+    /// Rewrites an element's numeric id as `train-41/7`.
+    pub(crate) fn spell_out(&self, selector: &str) -> String {
+        self.element(selector).map_or_else(|| selector.to_owned(), |(job, index)| format!("{}/{index}", job.name))
     }
 
     /// Whether `name` could be the id or number of a job that the queue no longer holds.
@@ -199,7 +213,11 @@ impl JobTable {
 
     /// The job and the positions of the elements that a selector names.
     pub(super) fn select(&self, selector: &str) -> Result<(u64, Vec<usize>), Refused> {
+        let selector = &self.spell_out(selector);
         let (name, range) = self.split(selector);
+        if self.element(name).is_some() {
+            return Err(no_job(selector));
+        }
         let job = self.named(name)?;
         // `41_2-50` may also be the id of a later job named `41_2`, which has been forgotten.
         if let Some(range) = range.filter(|_| !selector.contains('/'))

@@ -1,0 +1,194 @@
+//! Slurm-style allocations: elements that hold one run on each of their nodes.
+//!
+//! The run on the first node executes the command and is the element's own. The others, its
+//! *companions*, only hold their nodes for job steps. A job with a *fixed* layout always takes one
+//! node with the same shape, and is scheduled like any other array. For the others, [`layout`] plans
+//! each attempt.
+
+pub(crate) mod inventory;
+pub(crate) mod layout;
+pub(crate) mod request;
+#[cfg(test)]
+mod tests;
+pub(crate) mod variables;
+
+use mete_proto::batch::v1::{AllocatedNode, JobSpec};
+use mete_proto::convert::{write_run, write_shape};
+use mete_proto::types::v1::Shape;
+use mete_sdk::RunId;
+
+use self::inventory::Inventory;
+use self::layout::{Basis, Layout};
+use self::request::Request;
+use crate::job::{Job, run_id};
+use crate::queue::Refused;
+
+const FIELD: &str = "spec.slurm";
+
+/// The run label from which a restart rebuilds an allocation: `NODES:TASKS:CPUS:MEMORY:GPUS`.
+pub(crate) const LABEL: &str = "allocation";
+
+/// A companion's time limit is this much longer than the command's, so that steps do not end first.
+pub(crate) const COMPANION_MARGIN_MS: u64 = 10_000;
+
+/// What one element takes on all its nodes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Totals {
+    pub nodes: u32,
+    pub tasks: u32,
+    pub cpu_milli: u64,
+    pub memory_bytes: u64,
+    pub gpu_milli: u64,
+}
+
+/// Checks a new job's request against the nodes, and fills in its shape.
+pub(crate) async fn admit(inventory: &Inventory, spec: &mut JobSpec) -> Result<(), Refused> {
+    let Some(request) = Request::of(spec)? else {
+        return Ok(());
+    };
+    let has_executors = spec.session.is_some() || !spec.in_session.is_empty() || spec.reuse > 0;
+    if spec.gang || has_executors || spec.containers.is_some() {
+        let detail = "a Slurm allocation cannot be combined with a gang, executors or containers";
+        return Err(Refused::field(FIELD, detail));
+    }
+    let mut layout = (inventory.recent()).and_then(|it| Layout::plan(&request, &it, Basis::All));
+    if layout.is_none() {
+        let nodes = inventory.refresh().await?;
+        layout = Layout::plan(&request, &nodes, Basis::All);
+        // A cluster without nodes is still starting.
+        if layout.is_none() && !request.given.wait_for_nodes && !nodes.is_empty() {
+            let is_known = |name: &String| nodes.iter().any(|node| node.name == *name);
+            let detail = if request.given.required_nodes.iter().all(is_known) {
+                "Requested node configuration is not available"
+            } else {
+                "Invalid node name specified"
+            };
+            return Err(Refused::field(FIELD, detail));
+        }
+    }
+    let first = layout.as_ref().and_then(|it| it.groups.first());
+    let shape = first.map_or_else(|| request.nominal_shape(), |group| group.shape.clone());
+    let fits_one_node = layout.is_some_and(|it| it.node_count() == 1) && !request.prefers_more_nodes();
+    if let Some(given) = &mut spec.slurm
+        && (fits_one_node || request.max_nodes == 1)
+    {
+        (given.min_nodes, given.max_nodes) = (1, 1);
+    }
+    spec.shape = Some(write_shape(&shape));
+    spec.slurm_names = true;
+    Ok(())
+}
+
+/// Splits a companion's run into its element's run and its rank. Other runs have rank 0.
+pub(crate) fn split_run(run: &RunId) -> (RunId, usize) {
+    let companion = run.task.as_str().split_once('+');
+    companion
+        .and_then(|(task, rank)| Some((run_id(task, run.attempt)?, rank.parse().ok()?)))
+        .unwrap_or_else(|| (run.clone(), 0))
+}
+
+/// The inverse of [`split_run`].
+pub(crate) fn run_at(first: &RunId, rank: usize) -> Option<RunId> {
+    match rank {
+        0 => Some(first.clone()),
+        _ => run_id(&format!("{}+{rank}", first.task), first.attempt),
+    }
+}
+
+pub(crate) fn write_label(count: usize, node: &AllocatedNode) -> String {
+    format!("{count}:{}:{}:{}:{}", node.tasks, node.cpus, node.memory_bytes, node.gpus)
+}
+
+pub(crate) fn read_label(text: &str) -> Option<(usize, AllocatedNode)> {
+    let mut words = text.split(':');
+    let count = words.next()?.parse().ok()?;
+    let node = AllocatedNode {
+        tasks: words.next()?.parse().ok()?,
+        cpus: words.next()?.parse().ok()?,
+        memory_bytes: words.next()?.parse().ok()?,
+        gpus: words.next()?.parse().ok()?,
+        ..AllocatedNode::default()
+    };
+    Some((count, node))
+}
+
+fn totals_of(shape: &Shape) -> Totals {
+    let gpus = shape.devices.iter().filter(|it| it.class.split('/').next() == Some("gpu"));
+    let milli = gpus.map(|it| u64::from(it.count) * if it.milli == 0 { 1000 } else { u64::from(it.milli) });
+    Totals {
+        nodes: 1,
+        tasks: 1,
+        cpu_milli: shape.cpu_milli.max(u64::from(shape.cores) * 1000),
+        memory_bytes: shape.memory_bytes,
+        gpu_milli: milli.sum(),
+    }
+}
+
+fn whole_units(milli: u64) -> u32 {
+    u32::try_from(milli / 1000).unwrap_or(u32::MAX)
+}
+
+/// The amounts of a node that has this shape. Without a task count, the tasks fill the CPUs.
+pub(crate) fn node_of(spec: &JobSpec, shape: &Shape, tasks: Option<u32>) -> AllocatedNode {
+    let totals = totals_of(shape);
+    let cpus = whole_units(totals.cpu_milli).max(1);
+    let per_task = spec.slurm.as_ref().map_or(1, |it| it.cpus_per_task.max(1));
+    AllocatedNode {
+        tasks: tasks.unwrap_or(cpus / per_task).max(1),
+        cpus,
+        memory_bytes: totals.memory_bytes,
+        gpus: whole_units(totals.gpu_milli),
+        ..AllocatedNode::default()
+    }
+}
+
+impl Job {
+    /// Whether each attempt needs a planned layout.
+    pub(crate) fn is_planned(&self) -> bool {
+        (self.spec.slurm.as_ref()).is_some_and(|it| it.max_nodes != 1 || request::depends_on_node(it))
+    }
+
+    /// The numeric id of an element.
+    pub(crate) fn id(&self, at: usize) -> u64 {
+        let offset = if self.spec.element_ids { at as u64 + 1 } else { 0 };
+        self.number.saturating_add(offset)
+    }
+
+    /// The amounts of a node that has the job's own shape.
+    pub(crate) fn fixed_node(&self) -> AllocatedNode {
+        let given = self.spec.slurm.as_ref();
+        let tasks = given.and_then(|it| request::tasks_per_node(it).or(request::tasks(it)));
+        node_of(&self.spec, &self.spec.shape.clone().unwrap_or_default(), tasks)
+    }
+
+    /// The nodes of a Slurm element's current or last attempt.
+    pub(crate) fn allocated_nodes(&self, at: usize) -> Vec<AllocatedNode> {
+        let present = self.elements.get(at).and_then(|it| it.present.as_deref());
+        let Some(present) = present.filter(|it| self.spec.slurm.is_some() && !it.node.is_empty()) else {
+            return Vec::new();
+        };
+        let mut nodes = present.nodes.clone();
+        if nodes.is_empty() {
+            nodes.push(AllocatedNode {
+                node: present.node.clone(),
+                agent_id: present.agent.clone(),
+                node_address: present.node_address.clone(),
+                ..self.fixed_node()
+            });
+        }
+        let first = run_id(&self.task(at), present.attempt);
+        for (rank, node) in nodes.iter_mut().enumerate() {
+            node.run = first.as_ref().and_then(|it| run_at(it, rank)).map(|it| write_run(&it));
+        }
+        nodes
+    }
+
+    /// What a pending element asks for. For a planned layout, this is an estimate.
+    pub(crate) fn requested(&self) -> Totals {
+        let first = self.spec.shape.as_ref().map(totals_of).unwrap_or_default();
+        match Request::of(&self.spec) {
+            Ok(Some(request)) => request.totals(first),
+            Ok(None) | Err(_) => Totals { nodes: 1, tasks: 1, ..first },
+        }
+    }
+}

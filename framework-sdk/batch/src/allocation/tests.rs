@@ -1,0 +1,97 @@
+use mete_proto::batch::v1::{JobState, SlurmRequest};
+use mete_sdk::model::{Bytes, MilliCpu, Resources, StatusSource, Timestamp};
+use mete_sdk::{Code, TaskPhase, TaskUpdate};
+
+use super::inventory::Node;
+use super::*;
+use crate::element::Attempt;
+use crate::queue::Queue;
+use crate::records;
+
+fn spec(given: SlurmRequest) -> JobSpec {
+    JobSpec {
+        name: "sim".to_owned(),
+        command: vec!["true".to_owned()],
+        slurm: Some(given),
+        slurm_names: true,
+        ..JobSpec::default()
+    }
+}
+
+proptest::proptest! {
+    #[test]
+    fn a_layout_exists_whenever_the_tasks_fit_and_uses_each_node_once(
+        cpus in proptest::collection::vec(1_u32..9, 1..8),
+        (tasks, cpus_per_task, min_nodes) in (5_u32..20, 1_u32..4, 0_u32..5),
+        exclusive: bool,
+    ) {
+        let nodes = cpus.iter().enumerate().map(|(at, cpus)| Node {
+            name: at.to_string(),
+            total: Resources { cpu: MilliCpu(u64::from(*cpus) * 1000), memory: Bytes(1 << 30), ..Resources::default() },
+            ..Node::default()
+        });
+        let spec = spec(SlurmRequest { tasks, cpus_per_task, min_nodes, exclusive, ..SlurmRequest::default() });
+        let request = Request::of(&spec).expect("valid").expect("a request");
+        let layout = Layout::plan(&request, &nodes.collect::<Vec<_>>(), Basis::All);
+        let mut rooms: Vec<u32> = cpus.iter().map(|it| it / cpus_per_task).filter(|it| *it > 0).collect();
+        rooms.sort_unstable();
+        let count = if min_nodes == 0 { rooms.len() } else { min_nodes as usize };
+        let fits = count <= rooms.len() && rooms.iter().rev().take(count).sum::<u32>() >= tasks;
+        assert_eq!(layout.is_some(), fits);
+        let (mut placed, mut seen) = (0, std::collections::BTreeSet::new());
+        for group in layout.iter().flat_map(|it| &it.groups) {
+            let taken = whole_units(group.shape.cpu.0);
+            for here in group.tasks.iter().flatten() {
+                assert!((1..=taken / cpus_per_task).contains(here));
+                placed += here;
+            }
+            for name in &group.nodes {
+                let has = cpus[name.parse::<usize>().expect("a number")];
+                assert!(seen.insert(name) && (has == taken || (has > taken && !exclusive)));
+            }
+        }
+        assert_eq!(placed, if fits { tasks } else { 0 });
+    }
+}
+
+#[test]
+fn an_attempt_ends_with_its_last_run_and_takes_the_state_of_the_cause() {
+    let done = (TaskPhase::Finished, None);
+    let failed = (TaskPhase::Failed, Some(Code::ExitCode));
+    let killed = (TaskPhase::Killed, Some(Code::KilledByFramework));
+    let lost = (TaskPhase::Lost, Some(Code::NodeUnreachable));
+    for (ends, state) in [
+        ([(0, done), (1, lost)], JobState::Completed),
+        ([(0, failed), (1, killed)], JobState::Failed),
+        ([(0, failed), (1, lost)], JobState::Pending),
+        ([(1, lost), (0, done)], JobState::Pending),
+        ([(1, failed), (0, killed)], JobState::Failed),
+    ] {
+        let mut queue = Queue::new();
+        queue.submit(spec(SlurmRequest::default()), String::new(), Timestamp(0)).expect("a job");
+        let place = Attempt { nodes: vec![AllocatedNode::default(); 2], ..Attempt::default() };
+        let first = queue.start_next("sim-1", place).expect("a start").run;
+        for (at, (rank, (phase, reason))) in (1..).zip(ends) {
+            assert_eq!(queue.find("1").expect("the job").state(), JobState::Running);
+            let run = run_at(&first, rank).expect("a run");
+            let update = TaskUpdate {
+                task: run.task.clone(), attempt: 1, sequence: 1, phase, reason, message: String::new(),
+                source: StatusSource::Agent, at: Timestamp(at), exit: None, usage: None, coalesced: false, agent: None, claim: None,
+            };
+            queue.update(&update, update.at);
+            assert_eq!(queue.awaits_companions(&run), at == 1);
+        }
+        assert_eq!(queue.take_kills(), Vec::from_iter(run_at(&first, ends[1].0)));
+        assert_eq!(queue.find("1").expect("the job").state(), state, "{ends:?}");
+    }
+}
+
+#[test]
+fn a_release_that_ignores_the_request_finds_no_shape_to_launch() {
+    let spec = JobSpec { shape: Some(Shape::default()), ..spec(SlurmRequest::default()) };
+    let job = Job::new(1, spec, String::new(), Timestamp(0)).expect("a job");
+    let stored = records::job(&job);
+    let record: mete_proto::batch::v1::JobRecord = prost::Message::decode(&stored.1[..]).expect("a record");
+    assert_eq!(record.spec.expect("a spec").shape, None);
+    assert_eq!(records::read(&[stored]).expect("readable")[0].spec, job.spec);
+}

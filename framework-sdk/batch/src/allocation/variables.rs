@@ -1,0 +1,119 @@
+//! Slurm's variables of a job, of an allocation, and of one run. A variable without a value is one
+//! that Slurm omits, so a job must not inherit it from its submitter either.
+
+use mete_proto::batch::v1::{AllocatedNode, SlurmRequest};
+
+use super::request;
+use crate::job::Job;
+use crate::slurm::hostlist::compress;
+use crate::slurm::pattern::Names;
+
+pub(crate) type Variables = Vec<(&'static str, Option<String>)>;
+
+fn text(value: impl ToString) -> Option<String> {
+    Some(value.to_string())
+}
+
+fn positive(value: impl Into<u64>) -> Option<String> {
+    Some(value.into()).filter(|it| *it > 0).and_then(text)
+}
+
+/// Run-length encodes counts: `4(x2),1`.
+fn counts(values: impl Iterator<Item = u32>) -> Option<String> {
+    let values: Vec<u32> = values.collect();
+    let runs = values.chunk_by(u32::eq).filter_map(|run| match run {
+        [only] => text(only),
+        _ => Some(format!("{}(x{})", run.first()?, run.len())),
+    });
+    Some(runs.collect::<Vec<_>>().join(","))
+}
+
+pub(crate) fn of_job(job: &Job) -> Variables {
+    let in_array = |value: Option<String>| value.filter(|_| job.is_array() && !job.spec.gang);
+    let step = job.spec.array.split(['%', ',']).find_map(|it| it.split_once(':'));
+    let mut all = vec![
+        ("SLURM_JOB_NAME", text(job.full_name())),
+        ("SLURM_JOB_USER", text(&job.spec.user)),
+        ("SLURM_LOCALID", text(0)),
+        ("SLURM_ARRAY_JOB_ID", in_array(text(job.number))),
+        ("SLURM_ARRAY_TASK_MIN", in_array(job.indices.first().and_then(text))),
+        ("SLURM_ARRAY_TASK_MAX", in_array(job.indices.last().and_then(text))),
+        ("SLURM_ARRAY_TASK_STEP", in_array(text(step.map_or("1", |it| it.1)))),
+        ("SLURM_ARRAY_TASK_COUNT", in_array(text(job.indices.len()))),
+    ];
+    if let Some(given) = &job.spec.slurm {
+        let or = |name: &str, default: &str| text(if name.is_empty() { default } else { name });
+        all.extend([
+            ("SLURM_JOB_PARTITION", or(&given.partition, &job.spec.role)),
+            ("SLURM_JOB_ACCOUNT", or(&given.account, &job.spec.role)),
+            ("SLURM_JOB_QOS", or(&given.qos, "normal")),
+            ("SLURM_NTASKS_PER_NODE", positive(given.tasks_per_node)),
+            ("SLURM_NTASKS_PER_GPU", positive(given.tasks_per_gpu)),
+            ("SLURM_CPUS_PER_TASK", positive(given.cpus_per_task)),
+            ("SLURM_CPUS_PER_GPU", positive(given.cpus_per_gpu)),
+            ("SLURM_MEM_PER_NODE", positive(given.memory_per_node_bytes() >> 20)),
+            ("SLURM_MEM_PER_CPU", positive(given.memory_per_cpu_bytes >> 20)),
+            ("SLURM_MEM_PER_GPU", positive(given.memory_per_gpu_bytes >> 20)),
+            ("SLURM_OVERCOMMIT", positive(given.overcommit)),
+            ("SLURM_GTIDS", text(0)),
+            ("SLURM_PRIO_PROCESS", text(0)),
+            ("SLURM_NODE_ALIASES", text("(null)")),
+            ("SLURM_TOPOLOGY_ADDR_PATTERN", text("node")),
+            ("SLURM_TASK_PID", None),
+            ("SLURM_JOB_GPUS", None),
+        ]);
+    }
+    all
+}
+
+/// Without a request, the submitter has set the variables that count tasks and CPUs.
+pub(crate) fn of_allocation(given: Option<&SlurmRequest>, nodes: &[AllocatedNode]) -> Variables {
+    let names = compress(&nodes.iter().map(|it| &it.node).collect::<Vec<_>>());
+    let amounts = nodes.iter().map(|it| format!("{}:{}:{}:{}", it.node, it.cpus, it.memory_bytes >> 20, it.gpus));
+    let mut all = vec![
+        ("SLURM_JOB_NODELIST", text(&names)),
+        ("SLURM_NODELIST", Some(names)),
+        ("SLURM_JOB_NUM_NODES", text(nodes.len())),
+        ("SLURM_NNODES", text(nodes.len())),
+        ("METE_ALLOCATION", Some(amounts.collect::<Vec<_>>().join(","))),
+    ];
+    if let Some(given) = given {
+        let each = nodes.iter().map(|it| it.tasks);
+        let sum = request::tasks_per_node(given).map(|_| each.clone().fold(0, u32::saturating_add));
+        let tasks = request::tasks(given).or(sum).and_then(text);
+        all.extend([
+            ("SLURM_NTASKS", tasks.clone()),
+            ("SLURM_NPROCS", tasks),
+            ("SLURM_TASKS_PER_NODE", counts(each)),
+            ("SLURM_JOB_CPUS_PER_NODE", counts(nodes.iter().map(|it| it.cpus))),
+        ]);
+    }
+    all
+}
+
+/// `node` is given for a job with a request.
+pub(crate) fn of_run(names: &Names<'_>, node: Option<&AllocatedNode>) -> Variables {
+    let restarts = names.restarts;
+    // An array that 0.1.0 stored has no ids for its elements.
+    let id = match names.index.filter(|_| names.id == names.job) {
+        Some(index) => format!("{}_{index}", names.job),
+        None => names.id.to_string(),
+    };
+    let mut all = vec![
+        ("SLURM_JOB_ID", text(&id)),
+        ("SLURM_JOBID", Some(id)),
+        ("SLURM_ARRAY_TASK_ID", names.index.and_then(text)),
+        ("SLURM_RESTART_COUNT", text(restarts).filter(|_| restarts > 0 || node.is_none())),
+        ("SLURM_NODEID", text(names.node_id)),
+        ("SLURM_PROCID", text(names.task)),
+        ("SLURMD_NODENAME", text(names.node)),
+    ];
+    if let Some(node) = node {
+        all.extend([
+            ("SLURM_CPUS_ON_NODE", text(node.cpus)),
+            ("SLURM_GPUS_ON_NODE", positive(node.gpus)),
+            ("SLURM_TOPOLOGY_ADDR", text(names.node)),
+        ]);
+    }
+    all
+}

@@ -1,0 +1,123 @@
+//! Makes the runs of a multi-node allocation end as one attempt.
+//!
+//! When one run ends, the others are killed. The attempt ends once all have, because a program
+//! notices a lost node and fails long before the broker does. Until then their statuses stay
+//! unacknowledged, so a restart receives them again and nothing needs storing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_proto::batch::v1::AllocatedNode;
+use mete_sdk::model::Timestamp;
+use mete_sdk::{Code, RunId, RunInfo, TaskPhase, TaskUpdate};
+
+use super::Queue;
+use super::sessions::framework_status;
+use crate::allocation::{LABEL, read_label, run_at, split_run};
+use crate::element::{Attempt, State};
+
+/// The terminal statuses of the allocations that are ending, by first run and rank.
+pub(super) type Endings = BTreeMap<RunId, BTreeMap<usize, TaskUpdate>>;
+
+/// The status of a whole attempt: the command's, unless a companion caused its end.
+fn combine(mut ends: BTreeMap<usize, TaskUpdate>, nodes: &[AllocatedNode]) -> Option<TaskUpdate> {
+    let mut first = ends.remove(&0)?;
+    if let Some(usage) = &mut first.usage {
+        for other in ends.values().filter_map(|it| it.usage) {
+            usage.cpu_ms = usage.cpu_ms.saturating_add(other.cpu_ms);
+            usage.memory_peak = usage.memory_peak.max(other.memory_peak);
+        }
+    }
+    let was_killed = |it: &TaskUpdate| it.reason == Some(Code::KilledByFramework);
+    let has_failed = first.phase == TaskPhase::Failed && first.reason != Some(Code::TimeLimit);
+    let causes = ends.into_iter().filter(|(_, it)| {
+        let is_loss = it.phase == TaskPhase::Lost || matches!(it.reason, Some(Code::SupervisorLost | Code::Evicted));
+        !was_killed(it) && (was_killed(&first) || it.at < first.at || (is_loss && has_failed))
+    });
+    if let Some((rank, cause)) = causes.min_by_key(|(_, it)| it.at) {
+        let node = nodes.get(rank).map_or("", |it| &it.node);
+        first.message = format!("on node {node}: {}", cause.message);
+        (first.phase, first.reason) = (cause.phase, cause.reason);
+    }
+    Some(first)
+}
+
+impl Queue {
+    /// The attempt of an element's run, unless it has ended.
+    pub(crate) fn live_attempt(&self, run: &RunId) -> Option<&Attempt> {
+        let (number, at) = self.jobs.locate(run)?;
+        let element = self.jobs.get(&number)?.elements.get(at)?;
+        let is_live = matches!(element.state, State::Running | State::Cancelling);
+        element.present.as_deref().filter(|_| is_live && element.attempt() == run.attempt)
+    }
+
+    /// The companions of these runs.
+    pub(crate) fn companions(&self, runs: &[RunId]) -> Vec<RunId> {
+        let ranks = |run| 1..self.live_attempt(run).map_or(0, |it| it.nodes.len());
+        runs.iter().flat_map(|run| ranks(run).filter_map(|rank| run_at(run, rank))).collect()
+    }
+
+    /// Whether a run's statuses must stay unacknowledged.
+    pub(crate) fn awaits_companions(&self, run: &RunId) -> bool {
+        let ends = || {
+            let (first, rank) = split_run(run);
+            self.endings.get(&first)?.get(&rank)
+        };
+        !self.endings.is_empty() && ends().is_some()
+    }
+
+    /// Collects the end of a run of a multi-node allocation. Returns false for other statuses.
+    pub(super) fn collect_end(&mut self, update: &TaskUpdate, now: Timestamp) -> bool {
+        if !update.is_terminal() {
+            return false;
+        }
+        let (first, rank) = split_run(&update.run());
+        let count = self.live_attempt(&first).map_or(0, |it| it.nodes.len());
+        if count < 2 {
+            return false;
+        }
+        let ends = self.endings.entry(first.clone()).or_default();
+        if ends.is_empty() {
+            self.outbox.kill((0..count).filter(|it| *it != rank).filter_map(|it| run_at(&first, it)));
+        }
+        ends.entry(rank).or_insert_with(|| update.clone());
+        if ends.len() == count
+            && let Some(ends) = self.endings.remove(&first)
+            && let Some(whole) = self.live_attempt(&first).and_then(|it| combine(ends, &it.nodes))
+        {
+            self.apply(&whole, now);
+        }
+        true
+    }
+
+    /// Rebuilds the nodes of live allocations from their runs, and kills companions that have none.
+    pub(super) fn recover_allocations(&mut self, runs: &[RunInfo], now: Timestamp) {
+        let mut firsts = Vec::new();
+        for info in runs {
+            let Some((count, node)) = info.labels.get(LABEL).and_then(|it| read_label(it)) else {
+                continue;
+            };
+            let (first, rank) = split_run(&info.run);
+            let place = self.live_attempt(&first).and(self.jobs.locate(&first));
+            let element = place.and_then(|(number, at)| self.jobs.get_mut(&number)?.elements.get_mut(at));
+            let Some(present) = element.and_then(|it| it.present.as_mut()) else {
+                self.outbox.kill((rank > 0 && !info.phase.is_terminal()).then(|| info.run.clone()));
+                continue;
+            };
+            present.nodes.resize_with(count, AllocatedNode::default);
+            if let Some(slot) = present.nodes.get_mut(rank) {
+                *slot = AllocatedNode {
+                    node: info.node.clone(),
+                    agent_id: info.agent.map(|it| it.to_string()).unwrap_or_default(),
+                    node_address: info.node_address.clone(),
+                    ..node
+                };
+            }
+            firsts.extend((rank == 0).then_some(first));
+        }
+        let known: BTreeSet<&RunId> = runs.iter().map(|it| &it.run).collect();
+        for run in self.companions(&firsts).iter().filter(|it| !known.contains(it)) {
+            let text = "the masters do not know its run".to_owned();
+            self.update(&framework_status(run, TaskPhase::Lost, Some(Code::NotFound), text, now), now);
+        }
+    }
+}
