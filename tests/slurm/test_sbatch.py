@@ -49,6 +49,8 @@ def test_input_append_umask_and_limits(site):
         ("", "true\n", 1, "does not look like a batch script"),
         ("--wrap true x", "", 1, "Script arguments not permitted"),
         ("-p nope", "#!/bin/sh\n", 1, "Batch job submission failed: Invalid partition name specified"),
+        ("-L nope", "#!/bin/sh\n", 1, "Batch job submission failed"),
+        ("--deadline=2020-01-01", "#!/bin/sh\n", 1, "Batch job submission failed"),
         ("--test-only -N2 -c2", "#!/bin/sh\n", 0, "using 4 processors on nodes n["),
     ],
 )

@@ -10,7 +10,7 @@ use std::time::Duration;
 use mete_client::Caller;
 use mete_proto::batch::v1 as wire;
 use mete_proto::batch::v1::batch_service_server::BatchService;
-use mete_proto::types::v1::Verdict;
+use mete_proto::types::v1::{Claim, Verdict};
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, Error};
 use prost::Message;
@@ -248,6 +248,28 @@ impl Api {
     }
 }
 
+/// The claim from which clients forecast a job's start. An allocation of several nodes counts as a
+/// gang whose members have the average number of CPUs.
+fn forecast_claim(job: &Job, grants: u32) -> Claim {
+    let (mut claim, totals) = (demand::wire_claim(job, grants), job.requested());
+    if totals.nodes > 1 {
+        let milli = totals.cpu_milli / u64::from(totals.nodes);
+        let shape = claim.shape.get_or_insert_default();
+        shape.cpu_milli = shape.cpu_milli.min(milli);
+        shape.cores = shape.cores.min(u32::try_from(milli / 1000).unwrap_or(u32::MAX));
+        let terms = claim.terms.get_or_insert_default();
+        (claim.count, terms.min) = (totals.nodes, totals.nodes);
+        "node:1".clone_into(&mut terms.constraints.get_or_insert_default().spread);
+    }
+    if let Some(slurm) = job.spec.slurm.as_ref().filter(|_| job.is_planned())
+        && slurm.required_nodes.len() as u64 == u64::from(totals.nodes)
+    {
+        let constraints = claim.terms.get_or_insert_default().constraints.get_or_insert_default();
+        constraints.nodes.extend(demand::among(&slurm.required_nodes));
+    }
+    claim
+}
+
 type Watching = Pin<Box<dyn Stream<Item = Result<wire::WatchResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
@@ -294,7 +316,7 @@ impl BatchService for Api {
                 waits_detail: blocked.map_or_else(String::new, |it| it.detail),
                 job: String::new(),
                 elements,
-                claim: (!job.is_in_session()).then(|| demand::wire_claim(&job, grants)),
+                claim: (!job.is_in_session()).then(|| forecast_claim(&job, grants)),
                 framework_id: self.shared.framework().to_owned(),
             }));
         }
@@ -312,7 +334,7 @@ impl BatchService for Api {
             let job = queue.find(&job).ok()?;
             let grants = if job.spec.gang { elements } else { 1 };
             let has_claim = job.spec.reuse > 0 || !job.is_in_session();
-            has_claim.then(|| demand::wire_claim(job, grants))
+            has_claim.then(|| forecast_claim(job, grants))
         });
         Ok(Response::new(wire::SubmitResponse {
             job,

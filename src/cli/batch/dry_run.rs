@@ -12,7 +12,7 @@ use crate::client::explain;
 use crate::error::{Outcome, exit};
 use crate::output::{View, note};
 
-async fn forecast(client: &Client, answer: &SubmitResponse, skip_preemption: bool) -> Outcome<PreviewResponse> {
+pub(crate) async fn forecast(client: &Client, answer: &SubmitResponse, skip_preemption: bool) -> Outcome<PreviewResponse> {
     let request = PreviewRequest {
         framework: answer.framework_id.clone(),
         claims: answer.claim.iter().cloned().collect(),

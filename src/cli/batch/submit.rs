@@ -177,6 +177,7 @@ async fn call(
     input: Vec<u8>,
     dry_run: bool,
 ) -> Outcome<SubmitResponse> {
+    let is_slurm = spec.slurm.is_some();
     let request = SubmitRequest {
         spec: Some(spec),
         key: uuid::Uuid::new_v4().to_string(),
@@ -197,6 +198,11 @@ async fn call(
                 CliError::new(Code::TimedOut, sentence)
             }
         };
+        // Older releases see a Slurm request as a job without a shape.
+        if is_slurm && error.is(Code::Invalid) && error.message == "must be given" {
+            let sentence = "the batch framework is too old for Slurm jobs; upgrade it";
+            return Err(CliError::new(Code::Unsupported, sentence));
+        }
         if !error.is_transient() && !error.is(Code::TimedOut) {
             return Err(error);
         }

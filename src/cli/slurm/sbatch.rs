@@ -5,14 +5,14 @@ use mete_batch::slurm::script::Script;
 use mete_batch::slurm::{hostlist, time};
 use mete_model::Code;
 use mete_proto::batch::v1::{JobSpec, JobState, PartitionsRequest, SubmitResponse};
-use mete_proto::explain::v1::PreviewRequest;
+use mete_proto::explain::v1::{ClaimPreview, Outlook};
 
 use super::{usage, version};
+use crate::cli::batch::dry_run;
 use crate::cli::batch::job_spec::add_umask;
 use crate::cli::batch::submit::send;
 use crate::cli::batch::watch::JobWatch;
 use crate::cli::support::client::Client;
-use crate::client::explain;
 use crate::error::{CliError, Outcome, exit};
 use crate::globals::Globals;
 use crate::output::{note, out};
@@ -77,49 +77,44 @@ fn bad_options(errors: &str) -> u8 {
 /// Submits a job that has a Slurm request.
 pub(super) async fn submit(client: &Client, mut spec: JobSpec) -> Outcome<SubmitResponse> {
     add_umask(&mut spec);
-    match Box::pin(send(client, spec, false)).await {
-        // An older framework finds the job invalid, because it has no shape.
-        Err(error) if error.is(Code::Invalid) => {
-            let probe = default_partition(client).await.err();
-            Err(probe.filter(|it| it.is(Code::Unsupported)).unwrap_or(error))
-        }
-        sent => sent,
+    let has_licences = spec.slurm.iter().flat_map(|it| &it.extra).any(|it| !it.counted.is_empty());
+    if has_licences || spec.conditions.as_ref().is_some_and(|it| it.deadline_ms > 0) {
+        Box::pin(trial(client, spec.clone())).await?;
     }
+    Box::pin(send(client, spec, false)).await
 }
 
-async fn default_partition(client: &Client) -> Outcome<String> {
-    let cluster = &client.cluster;
-    let call = cluster.ask_batch(|mut batch| async move { batch.partitions(PartitionsRequest {}).await });
-    match call.await {
-        Ok(all) => Ok(all.partitions.into_iter().next().unwrap_or_default().name),
-        Err(error) if error.is(Code::Unsupported) => Err(CliError::new(
-            Code::Unsupported,
-            "the batch framework is too old for Slurm's commands; upgrade it",
-        )),
-        Err(error) => Err(error),
+/// A dry run that fails if the job can never start. The framework itself checks only the nodes.
+async fn trial(client: &Client, spec: JobSpec) -> Outcome<(SubmitResponse, ClaimPreview)> {
+    let answer = Box::pin(send(client, spec, true)).await?;
+    let preview = dry_run::forecast(client, &answer, true).await?.claims.pop().unwrap_or_default();
+    if answer.waits == Code::Deadline.as_str() {
+        return Err(CliError::new(Code::Deadline, answer.waits_detail));
     }
+    if preview.outlook() == Outlook::Never {
+        return Err(CliError::new(Code::Infeasible, preview.reason.unwrap_or_default().detail));
+    }
+    Ok((answer, preview))
 }
 
 /// `--test-only`: reports where the job or its first element would start, or why it would wait.
 async fn forecast(client: &Client, mut spec: JobSpec) -> Outcome {
-    let default = default_partition(client).await?;
-    let named = spec.slurm.as_ref().and_then(|it| it.partition.split_terminator(',').next());
-    let partition = named.map_or(default, str::to_owned);
+    let asked = spec.slurm.clone().unwrap_or_default();
     if let Some((indices, _throttle)) = spec.array.split_once('%') {
         spec.array = indices.to_owned();
     }
     spec.throttle = u32::from(!spec.array.is_empty());
-    let answer = Box::pin(send(client, spec, true)).await?;
+    let (answer, preview) = Box::pin(trial(client, spec)).await?;
     let claim = answer.claim.unwrap_or_default();
     let shape = claim.shape.clone().unwrap_or_default();
     let cpus = (u64::from(shape.cores) + shape.cpu_milli / 1000) * u64::from(claim.count);
-    let request = PreviewRequest {
-        framework: answer.framework_id,
-        claims: vec![claim],
-        ..PreviewRequest::default()
-    };
-    let call = |channel| async { explain(channel).preview(request.clone()).await };
-    let preview = client.cluster.read(call).await?.claims.pop().unwrap_or_default();
+    // The claim of an uneven layout is rounded down.
+    let tasks = if asked.overcommit { 0 } else { u64::from(asked.tasks) };
+    let cpus = cpus.max(tasks * u64::from(asked.cpus_per_task.max(1)));
+    let cluster = &client.cluster;
+    let call = cluster.ask_batch(|mut batch| async move { batch.partitions(PartitionsRequest {}).await });
+    let default = call.await?.partitions.into_iter().next().unwrap_or_default();
+    let partition = asked.partition.split_terminator(',').next().unwrap_or(&default.name);
     let outlook = if !answer.waits.is_empty() {
         format!("would wait ({})", answer.waits_detail)
     } else if let Some(reason) = preview.reason.filter(|_| preview.starting == 0) {

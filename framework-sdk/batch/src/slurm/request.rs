@@ -137,6 +137,14 @@ impl Request {
     pub(crate) fn spec(mut self, options: &Options, own: &Environment) -> Result<JobSpec, String> {
         self.check_gpu_models()?;
         let has_gpus = self.has_gpus();
+        let per_gpu = options.names().find(|name| name.ends_with("-per-gpu"));
+        if let Some(name) = per_gpu.filter(|_| !has_gpus && !self.slurm.exclusive)
+            // The number of tasks implies the number of GPUs.
+            && (self.slurm.tasks == 0 || self.slurm.tasks_per_gpu == 0)
+        {
+            return Err(format!("--{name} needs GPUs; add --gpus or --gres"));
+        }
+        self.options.retain(|it| *it != JobOption::Name(String::new()));
         for option in &mut self.options {
             if let JobOption::Constraint(feature) = option
                 && has_gpus

@@ -37,6 +37,12 @@ fn a_stronger_source_overrides_related_options() {
 }
 
 #[test]
+fn amounts_per_gpu_need_gpus() {
+    assert!(sbatch("--mem-per-gpu=1G", "", "").is_err());
+    assert!(sbatch("--mem-per-gpu=1G", "", "-G1").is_ok());
+}
+
+#[test]
 fn gres_may_have_several_types() {
     let spec = sbatch("--gres=gpu:a100:2,gpu:t4,fpga:3", "", "").expect("a job");
     let slurm = spec.slurm.expect("a request");
