@@ -33,6 +33,9 @@ const PMIX_URIS: [&str; 5] = [
     "PMIX_SERVER_URI41",
 ];
 
+/// MPICH 5 refuses to choose when it is offered both PMI and PMIx. Earlier releases default to 1.
+const MPICH_PROTOCOL: &str = "MPIR_CVAR_PMI_VERSION";
+
 /// Variables that would make a task a rank of an enclosing step.
 const INHERITED: [&str; 8] = [
     "PMI_FD",
@@ -111,6 +114,9 @@ impl Server {
             .env("PMIX_HOSTNAME", name)
             .env("PMIX_SECURITY_MODE", "native")
             .env("PMIX_GDS_MODULE", Pmix::DATA_STORE);
+        if !command.get_envs().any(|(name, _)| name == MPICH_PROTOCOL) {
+            command.env(MPICH_PROTOCOL, "1");
+        }
         if plan.mode == Mode::Pmi2 {
             let (ours, theirs) = UnixStream::pair()?;
             command

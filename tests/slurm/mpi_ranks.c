@@ -1,0 +1,33 @@
+// Prints, for each rank, the lowest rank that shares its node. With the argument "abort" or
+// "crash", the last rank fails while the others wait for it.
+#include <mpi.h>
+#include <signal.h>
+#include <stdio.h>
+#include <string.h>
+
+int main(int argc, char **argv) {
+    int rank, size, leader;
+    MPI_Init(&argc, &argv);
+    MPI_Comm_rank(MPI_COMM_WORLD, &rank);
+    MPI_Comm_size(MPI_COMM_WORLD, &size);
+    if (argc > 1 && rank == size - 1) {
+        if (strcmp(argv[1], "abort") == 0) {
+            MPI_Abort(MPI_COMM_WORLD, 7);
+        }
+        raise(SIGTERM);
+    }
+    if (argc > 1) {
+        MPI_Recv(&leader, 1, MPI_INT, size - 1, 0, MPI_COMM_WORLD, MPI_STATUS_IGNORE);
+    }
+
+    MPI_Comm node;
+    int leaders[size];
+    MPI_Comm_split_type(MPI_COMM_WORLD, MPI_COMM_TYPE_SHARED, 0, MPI_INFO_NULL, &node);
+    MPI_Allreduce(&rank, &leader, 1, MPI_INT, MPI_MIN, node);
+    MPI_Gather(&leader, 1, MPI_INT, leaders, 1, MPI_INT, 0, MPI_COMM_WORLD);
+    for (int i = 0; rank == 0 && i < size; i++) {
+        printf("%d%c", leaders[i], i == size - 1 ? '\n' : ' ');
+    }
+    MPI_Comm_free(&node);
+    return MPI_Finalize();
+}
