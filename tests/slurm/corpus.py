@@ -18,7 +18,7 @@ from sites import ENDED, HERE, SYSTEM_PATH
 
 BIN = HERE / "scripts/bin"
 SCRIPTS = sorted([*HERE.glob("scripts/jobs/*"), *HERE.glob("scripts/login/*")])
-COLUMNS = "JobID,JobIDRaw,JobName,State,ExitCode,Partition,NNodes,ReqCPUS,WorkDir"
+COLUMNS = "JobID,JobIDRaw,JobName,State,ExitCode,Partition,NNodes,AllocCPUS,WorkDir"
 TIMEOUT = 400
 ENVIRONMENT = {
     "USER": pwd.getpwuid(os.getuid()).pw_name,
@@ -35,7 +35,6 @@ ENVIRONMENT = {
     "OMPI_MCA_oob_tcp_if_include": "lo",
     "OMPI_MCA_mpi_yield_when_idle": "1",
     "OMPI_MCA_hwloc_base_binding_policy": "none",
-    "UCX_TLS": "self,tcp",
     "UCX_NET_DEVICES": "lo",
 }
 

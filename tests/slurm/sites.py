@@ -222,11 +222,11 @@ def start_slurm():
         site = Site("slurm", os.environ, home / "work")
         env = {"PATH": SYSTEM_PATH, "MYSQL_UNIX_PORT": f"{home}/db.socket"}
 
-        def daemon(name, line, prefix=()):
+        def daemon(name, line):
             # The PID namespace ends a daemon's jobs with it, even if this process is killed.
             guard = shlex.split("setpriv --pdeathsig KILL unshare --pid --mount-proc --kill-child")
             with (home / f"{name}.log").open("w") as log:
-                child = site.spawn(*guard, *prefix, "sh", "-c", f"{line} & wait", env=env, stdout=log, stderr=log)
+                child = site.spawn(*guard, "sh", "-c", f"{line} & wait", env=env, stdout=log, stderr=log)
             cleanup.enter_context(child)
             cleanup.callback(child.kill)
 
@@ -252,7 +252,9 @@ def start_slurm():
         daemon("slurmctld", "slurmctld -D")
         for node in NODES:
             (home / f"tmp-{node}").mkdir()
-            daemon(node, f"slurmd -D -N {node}", as_node(node, home))
+        # One PID namespace for all nodes, which MPICH's shared memory needs.
+        nodes = (shlex.join(map(str, [*as_node(it, home), "slurmd", "-D", "-N", it])) for it in NODES)
+        daemon("slurmd", " & ".join(nodes))
         wait_for('test "$(sinfo -h -o %t)" = idle')
         yield site
 

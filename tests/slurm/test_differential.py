@@ -13,15 +13,16 @@ import corpus
 import pytest
 from sites import HERE
 
-# Variables that only one side sets. The manual must name each of them.
+# Variables that mete does not set. The manual must name each of them.
 OMITTED = [
     "SLURM_CONF",
     "SLURM_WORKING_CLUSTER",
     "SLURM_SRUN_COMM_*",
     "SLURM_STEP_LAUNCHER_PORT",
+    "SLURM_CPU_BIND*",
+    "SLURMD_TRES_BIND",
     "SLURM_*_PACK_GROUP_0",
 ]
-ADDED = []
 
 
 def normalizations(script, result):
@@ -43,7 +44,12 @@ def normalizations(script, result):
         # Notices that depend on timing, or on this Slurm's lack of a task plugin.
         (r"^srun: (Job .* step creation \w+ disabled|Step created for).*\n", ""),
         (r"^srun: cluster configuration lacks support for cpu binding\n", ""),
+        # mete's sacct omits the uid, as the manual says.
+        (r"\|CANCELLED by \d+", "|CANCELLED"),
     ]
+    if not re.search("--account|-A ", script.read_text()):
+        # The default account is the user's in Slurm and the partition's in mete, as the manual says.
+        rules.append((r"(?<=^SLURM_JOB_ACCOUNT=)\w+", "<default>"))
     if script.name.startswith("farm-"):
         # Concurrent steps are numbered in any order.
         rules.append((r"^(SLURM_STEP_?ID)=\d+", r"\1=<step>"))
@@ -63,7 +69,7 @@ def describe(script, result):
     def section(name, text):
         lines = normalize(text).splitlines(keepends=True)
         if name.startswith("variables/"):
-            lines = sorted(it for it in lines if not any(fnmatchcase(it, f"{key}=*") for key in OMITTED + ADDED))
+            lines = sorted(it for it in lines if not any(fnmatchcase(it, f"{key}=*") for key in OMITTED))
         elif is_parallel:
             lines.sort()  # tasks write in any order
         return [f"{normalize(name)}: {line!r}" for line in lines or [""]]
@@ -106,6 +112,6 @@ def test_scripts_behave_as_under_slurm(slurm, mete):
     assert len(refused) <= 0.05 * len(corpus.SCRIPTS)
 
 
-def test_the_manual_names_the_variables_that_differ():
+def test_the_manual_names_the_omitted_variables():
     manual = (HERE.parents[1] / "docs/slurm.md").read_text()
-    assert [name for name in OMITTED + ADDED if f"`{name}`" not in manual] == []
+    assert [name for name in OMITTED if f"`{name}`" not in manual] == []
