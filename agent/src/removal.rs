@@ -21,6 +21,9 @@ const MAX_PASSES: u32 = 100_000_000;
 /// # Errors
 /// It is not there, or something in it cannot be removed.
 pub fn remove_all(path: &Path) -> io::Result<()> {
+    if std::fs::remove_dir(path).is_ok() {
+        return Ok(());
+    }
     let top = match open(CWD, path) {
         // A file, or a link: that alone.
         Err(Errno::NOTDIR | Errno::LOOP) => return std::fs::remove_file(path),

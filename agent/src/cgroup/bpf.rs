@@ -7,6 +7,8 @@ use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;
 
+use parking_lot::Mutex;
+
 use super::devices::{Instruction, PROGRAM};
 
 const LOAD: libc::c_int = 5;
@@ -107,6 +109,16 @@ fn load(name: &str, program: &[Instruction]) -> io::Result<OwnedFd> {
     call(LOAD, &mut arguments).map(opened)
 }
 
+/// Most tasks have the same program, which the kernel then verifies and compiles only once.
+fn load_cached(name: &str, program: &[Instruction]) -> io::Result<OwnedFd> {
+    static LAST: Mutex<Option<(Vec<Instruction>, OwnedFd)>> = Mutex::new(None);
+    let mut last = LAST.lock();
+    match &*last {
+        Some((same, loaded)) if same == program => loaded.try_clone(),
+        Some(_) | None => last.insert((program.to_vec(), load(name, program)?)).1.try_clone(),
+    }
+}
+
 fn present(group: &File) -> io::Result<Option<(OwnedFd, String)>> {
     let mut ids = [0_u32; MAX_PROGRAMS];
     let mut asked = arguments(&[
@@ -150,7 +162,7 @@ pub(super) fn name_on(group: &Path) -> io::Result<Option<String>> {
 pub(super) fn set(group: &Path, name: &str, program: &[Instruction]) -> io::Result<()> {
     let group = File::open(group)?;
     let earlier = present(&group)?;
-    let program = load(name, program)?;
+    let program = load_cached(name, program)?;
     let (flags, replaced) = match &earlier {
         Some((earlier, _)) => (ALLOW_MULTI | REPLACE, descriptor(earlier)),
         None => (ALLOW_MULTI, 0),

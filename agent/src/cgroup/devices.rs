@@ -116,6 +116,11 @@ pub(super) fn rules(granted: &[DeviceRule]) -> Vec<DeviceRule> {
     rules
 }
 
+/// The name of the v1 cgroup for all tasks with exactly these rules.
+pub(super) fn shared_name(rules: &[DeviceRule]) -> String {
+    format!("shared-{}", name(&program(rules)))
+}
+
 /// Sets a v1 cgroup's rules, and returns the previous ones if they differed. Only differences are
 /// written, so an open device stays usable.
 pub(super) fn hold_v1(

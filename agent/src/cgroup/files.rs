@@ -1,6 +1,6 @@
 //! File operations on cgroupfs, behind a trait so that tests can record, fail or drop them.
 
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -57,7 +57,10 @@ pub struct KernelFiles;
 
 impl CgroupFiles for KernelFiles {
     fn read(&self, path: &Path) -> io::Result<String> {
-        std::fs::read_to_string(path)
+        // `take` hides the file, for which std would ask for a size that control files lack.
+        let mut text = String::with_capacity(1000);
+        std::fs::File::open(path)?.take(u64::MAX).read_to_string(&mut text)?;
+        Ok(text)
     }
 
     fn write(&self, path: &Path, value: &str) -> io::Result<()> {

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::pod::PodRoot;
 use super::registry::Registry;
 use super::{
-    CgroupFiles, CgroupName, CgroupStats, CgroupV1, Cgroups, Controller, Difference, Hierarchies,
+    CgroupFiles, CgroupName, CgroupStats, CgroupV1, Cgroups, Controller, DeviceRule, Difference, Hierarchies,
     Interrupts, IsolateError, KernelFiles, Limits, OwnThreads, PartLimits, TaskCgroup, V1, V2,
     check_name, delegation, numa, slices,
 };
@@ -113,6 +113,7 @@ impl Isolation {
             homes.remove(&Controller::Freezer);
         }
         let mut v1 = V1::new(files, homes, agent);
+        v1.v2_counts_cpu = isolation.v2.is_some();
         for controller in v1.controllers() {
             let prepared = while_missing(|| v1.prepare_controller(controller, &isolation.part));
             if let Err(error) = prepared {
@@ -441,11 +442,12 @@ impl Isolation {
             .map_or(Ok(()), |version| version.enter(cgroup))
     }
 
-    /// Moves the calling process into the v2 cgroup, for kernels without `CLONE_INTO_CGROUP`.
-    pub fn enter_v2(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
-        self.v2
-            .as_ref()
-            .map_or(Ok(()), |version| version.enter(cgroup))
+    /// Declares the devices that tasks get without a grant, so that on v1 all tasks with just these
+    /// use one devices cgroup. Only the first call has an effect.
+    pub(crate) fn share_devices(&self, common: &[DeviceRule]) {
+        if let Some(v1) = &self.v1 {
+            v1.share_devices(common);
+        }
     }
 
     /// The version that tracks the processes of `cgroup`: v2 wherever it is there.

@@ -15,6 +15,7 @@
 //!     shared/                     v1 cpuset: all tasks without exclusive cores
 //!                                 v1 devices: all tasks without granted devices
 //!                                 v2 with cpuset: the parent of tasks without exclusive cores
+//!     shared-<digest>/            v1 devices: the same, if the node has common devices such as FUSE
 //!     <group>/<run>/              one run: CPU weight on <group>, other limits on <run>
 //! ```
 //!
@@ -290,9 +291,6 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
 
     /// Adds the directories of all task cgroups below the agent's top, whoever made them, by name.
     fn find_cgroups(&self, found: &mut BTreeMap<String, TaskCgroup>);
-
-    /// Moves the calling, single-threaded process in.
-    fn enter(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError>;
 
     /// Sends SIGKILL to every process in the task cgroup. One pass: repeat until
     /// [`Cgroups::populated`] says no.

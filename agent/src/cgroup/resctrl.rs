@@ -50,11 +50,6 @@ pub(crate) fn make(group: &Path, parts: &[Slice]) -> io::Result<()> {
     hold(group, &own)
 }
 
-/// Takes the calling, single-threaded process in, and with it all that it starts.
-pub(crate) fn enter(group: &Path) -> io::Result<()> {
-    write(group.join("tasks"), "0")
-}
-
 /// Removes a group. Its remaining processes move to the default group.
 pub(crate) fn clear(group: &Path) {
     if let Err(error) = remove_dir(group)

@@ -6,13 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
 
 use super::files::{self, CgroupFiles, path_down};
 use super::limits::{self, Setting};
 use super::pages::PageSize;
 use super::{
-    CgroupName, CgroupStats, CgroupV1, Cgroups, CommonCpus, Controller, Difference, Home,
+    CgroupName, CgroupStats, CgroupV1, Cgroups, CommonCpus, Controller, DeviceRule, Difference, Home,
     IsolateError, Limits, PartLimits, TaskCgroup, check_name, cpuset, devices, group_above, pod,
 };
 use crate::cpu_list::{format_list, parse_list};
@@ -24,6 +26,9 @@ pub struct V1 {
     homes: BTreeMap<Controller, Home>,
     agent: String,
     page_sizes: Vec<PageSize>,
+    common_devices: OnceLock<Vec<DeviceRule>>,
+    /// Tasks also have a v2 cgroup, which always counts CPU time.
+    pub(super) v2_counts_cpu: bool,
 }
 
 impl V1 {
@@ -39,6 +44,8 @@ impl V1 {
             homes,
             agent: agent.to_owned(),
             page_sizes: Vec::new(),
+            common_devices: OnceLock::new(),
+            v2_counts_cpu: false,
         }
     }
 
@@ -46,6 +53,32 @@ impl V1 {
     #[must_use]
     pub fn detached(files: Arc<dyn CgroupFiles>) -> Self {
         Self::new(files, BTreeMap::new(), "")
+    }
+
+    /// Moves the calling, single-threaded process in.
+    pub(super) fn enter(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
+        // `tasks`, not `cgroup.procs`: a single thread moves without the wait for a grace period.
+        cgroup
+            .entered_v1()
+            .into_iter()
+            .try_for_each(|directory| files::write(&*self.files, &directory.join("tasks"), "0"))
+    }
+
+    pub(super) fn share_devices(&self, common: &[DeviceRule]) {
+        self.common_devices.get_or_init(|| common.to_vec());
+    }
+
+    /// Creates or repairs the devices cgroup of the tasks that have only the common devices. Its
+    /// name depends on the rules, so an agent with other rules leaves adopted tasks as they are.
+    fn common_devices_cgroup(&self, top: &Path, common: &[DeviceRule]) -> Result<PathBuf, IsolateError> {
+        // The first write denies everything, so no other launch may repeat it later.
+        static FILLING: Mutex<()> = Mutex::new(());
+        let rules = devices::rules(common);
+        let directory = top.join(devices::shared_name(&rules));
+        let _filling = FILLING.lock();
+        files::make(&*self.files, &directory)?;
+        devices::hold_v1(&*self.files, &directory, &rules)?;
+        Ok(directory)
     }
 
     /// Gives up a controller, after the kernel refused it.
@@ -244,6 +277,14 @@ impl V1 {
         cgroup: &mut TaskCgroup,
     ) -> Result<(), IsolateError> {
         let controllers = self.controllers_of(top);
+        if controllers == [Controller::Cpuacct] && self.v2_counts_cpu {
+            return Ok(());
+        }
+        if controllers == [Controller::Devices] && !limits.devices.is_empty() && self.common_devices.get() == Some(&limits.devices) {
+            let directory = self.common_devices_cgroup(top, &limits.devices)?;
+            cgroup.v1.insert(Controller::Devices, CgroupV1 { directory, owned: false });
+            return Ok(());
+        }
         let cpuset = controllers.contains(&Controller::Cpuset);
         if !controllers
             .iter()
@@ -254,7 +295,8 @@ impl V1 {
                 owned: false,
             };
             // Removed from outside, it is made again by the caller before anything is launched.
-            files::read(&*self.files, &shared.directory.join("tasks"))?;
+            let probe = if cpuset { "cpuset.cpus" } else { "devices.list" };
+            files::read(&*self.files, &shared.directory.join(probe))?;
             for controller in controllers {
                 cgroup.v1.insert(controller, shared.clone());
             }
@@ -424,6 +466,13 @@ impl Cgroups for V1 {
         if let Some(memory) = Self::owned(cgroup, Controller::Memory) {
             found.extend(limits::raise_swap_v1(&*self.files, memory, limits)?);
         }
+        if let Some(shared) = cgroup.v1.get(&Controller::Devices).filter(|it| !it.owned) {
+            let rules = devices::rules(&limits.devices);
+            // The rules of one task must never widen those of the others.
+            if shared.directory.ends_with(devices::shared_name(&rules)) {
+                found.extend(devices::hold_v1(&*self.files, &shared.directory, &rules)?);
+            }
+        }
         for directory in cgroup.owned_v1() {
             let here = cgroup.v1.iter().filter(|(_, at)| at.directory == directory);
             let controllers: Vec<Controller> = here.map(|(controller, _)| *controller).collect();
@@ -479,14 +528,6 @@ impl Cgroups for V1 {
                 cgroup.v1.insert(*controller, own);
             }
         }
-    }
-
-    fn enter(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
-        // `tasks`, not `cgroup.procs`: a single thread moves without the wait for a grace period.
-        cgroup
-            .entered_v1()
-            .into_iter()
-            .try_for_each(|directory| files::write(&*self.files, &directory.join("tasks"), "0"))
     }
 
     fn kill(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {

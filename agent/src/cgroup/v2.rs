@@ -426,14 +426,6 @@ impl Cgroups for V2 {
         }
     }
 
-    fn enter(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
-        // Only for kernels before 5.7, which lack `CLONE_INTO_CGROUP`.
-        let Some(directory) = &cgroup.v2 else {
-            return Ok(());
-        };
-        files::write(&*self.files, &directory.join("cgroup.procs"), "0")
-    }
-
     fn kill(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {
         let Some(directory) = &cgroup.v2 else {
             return Ok(());

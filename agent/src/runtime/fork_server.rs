@@ -1,13 +1,12 @@
 //! The agent's side of the fork server, from which shims are cloned.
 //!
-//! Executing the large `mete` binary is the slowest part of a launch, so it is executed once and
-//! forked for each shim. `CLONE_PARENT` makes each shim the agent's child. If the server does not
-//! answer, it is killed and the shim is executed directly.
+//! Executing the large `mete` binary is slow and dirties megabytes of relocated pages, so it is
+//! executed once and forked for each shim. `CLONE_PARENT` makes each shim the agent's child. If the
+//! server does not answer, it is killed and the shim is executed directly.
 
 use std::ffi::{CString, OsString};
 use std::fs::File;
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io::{self, IoSliceMut};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -16,13 +15,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, Shutdown, SocketFlags, SocketType, recvmsg, sendmsg, shutdown, socketpair,
+    AddressFamily, RecvAncillaryBuffer, RecvFlags, Shutdown, SocketFlags, SocketType, recvmsg, shutdown, socketpair,
 };
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
 };
 
+use super::frame;
 use super::spawn::{self, Detached};
 use crate::cgroup::own_threads;
 
@@ -30,9 +29,6 @@ use crate::cgroup::own_threads;
 pub(crate) const SERVER_FLAG: &str = "--fork-server";
 /// Padding in the server's argv, which a shim overwrites with its directory so that `ps` shows it.
 pub(crate) const ARGV_PADDING: usize = 512;
-pub(crate) const MAX_PATH_LEN: usize = 4096;
-/// A request's descriptors: error file, connection, lock and cgroup.
-pub(crate) const MAX_DESCRIPTORS: usize = 4;
 const FORK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to the fork server, which starts on first use.
@@ -56,33 +52,31 @@ impl ForkServer {
         &self.program
     }
 
-    /// Starts the shim of a run directory; returns the handle on it.
-    ///
-    /// # Errors
-    /// As for [`spawn::detached`].
-    pub(crate) fn start_shim(&self, shim: &Shim<'_>) -> io::Result<OwnedFd> {
+    /// Forks an idle shim, and returns its pidfd and its channel.
+    pub(crate) fn fork(&self, cgroup: Option<BorrowedFd<'_>>) -> Option<(OwnedFd, OwnedFd)> {
+        let (channel, theirs) = packet_pair().ok()?;
         // One that has failed is replaced by the next start.
         let mut running = self.running.lock();
         if running.is_none() {
             *running = Running::start(&self.program, &self.arguments).ok();
         }
-        if let Some(copied) = running.as_ref().and_then(|server| server.copy(shim).ok()) {
-            return Ok(copied);
+        let pidfd = running.as_ref()?.copy(theirs.as_fd(), cgroup).ok();
+        if pidfd.is_none() {
+            *running = None;
         }
-        *running = None;
-        drop(running);
-        self.start_program(shim)
+        Some((pidfd?, channel))
     }
 
-    fn start_program(&self, shim: &Shim<'_>) -> io::Result<OwnedFd> {
-        let last = shim.directory.as_os_str().as_bytes();
+    /// Executes a shim for one run, without the server, and returns its pidfd.
+    pub(crate) fn execute(&self, directory: &Path, errors: &File, [connection, lock]: [BorrowedFd<'_>; 2], cgroup: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
+        let last = directory.as_os_str().as_bytes();
         let start = Detached {
             program: &self.program,
             arguments: &arguments(&self.arguments, last)?,
-            errors: shim.errors,
-            connection: shim.connection,
-            lock: shim.lock,
-            cgroup: shim.cgroup,
+            errors,
+            connection,
+            lock,
+            cgroup,
         };
         spawn::detached(&start).map(|(_, handle)| handle)
     }
@@ -95,14 +89,8 @@ fn arguments(own: &[OsString], last: &[u8]) -> io::Result<Vec<CString>> {
     Ok(all?)
 }
 
-/// What a shim starts with: see [`Detached`].
-#[derive(Debug)]
-pub(crate) struct Shim<'a> {
-    pub(crate) directory: &'a Path,
-    pub(crate) errors: &'a File,
-    pub(crate) connection: BorrowedFd<'a>,
-    pub(crate) lock: BorrowedFd<'a>,
-    pub(crate) cgroup: Option<BorrowedFd<'a>>,
+fn packet_pair() -> io::Result<(OwnedFd, OwnedFd)> {
+    Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
 
 /// A server; ended when it is dropped.
@@ -114,8 +102,7 @@ struct Running {
 
 impl Running {
     fn start(program: &Path, own: &[OsString]) -> io::Result<Self> {
-        let (family, kind) = (AddressFamily::UNIX, SocketType::SEQPACKET);
-        let (connection, theirs) = socketpair(family, kind, SocketFlags::CLOEXEC, None)?;
+        let (connection, theirs) = packet_pair()?;
         set_socket_timeout(&connection, Timeout::Recv, Some(FORK_TIMEOUT))?;
         set_socket_timeout(&connection, Timeout::Send, Some(FORK_TIMEOUT))?;
         let nowhere = File::options().read(true).write(true).open("/dev/null")?;
@@ -138,23 +125,9 @@ impl Running {
     ///
     /// # Errors
     /// No shim exists or ever will: a late child cannot send its pid, and exits.
-    fn copy(&self, shim: &Shim<'_>) -> io::Result<OwnedFd> {
-        let fixed = [shim.errors.as_fd(), shim.connection, shim.lock];
-        let descriptors: Vec<BorrowedFd<'_>> = fixed.into_iter().chain(shim.cgroup).collect();
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&descriptors));
-        let directory = shim.directory.as_os_str().as_bytes();
-        if directory.len() > MAX_PATH_LEN {
-            return Err(io::ErrorKind::InvalidInput.into());
-        }
-        let request = [IoSlice::new(directory)];
-        sendmsg(
-            &self.connection,
-            &request,
-            &mut control,
-            SendFlags::NOSIGNAL,
-        )?;
+    fn copy(&self, channel: BorrowedFd<'_>, cgroup: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
+        let descriptors: Vec<_> = [channel].into_iter().chain(cgroup).collect();
+        frame::send_with(&self.connection, &[0], &descriptors)?;
         let number = self.answer(RecvFlags::empty()).or_else(|_late| {
             // After the shutdown no pid can be sent, but one that was sent earlier is still read.
             shutdown(&self.connection, Shutdown::Read)?;

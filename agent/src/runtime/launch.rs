@@ -2,9 +2,9 @@
 //! the shim.
 
 use std::collections::BTreeMap;
-use std::fs::{DirBuilder, File};
+use std::fs::DirBuilder;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use mete_proto::exec::{Exec, Redirect, is_encoded};
 use mete_proto::internal::v1::{ShimCgroupV1, ShimLimit, ShimSpec, ShimUser};
 
-use super::fork_server::{ForkServer, Shim};
 use super::leftovers::RUN_VARIABLE;
 use super::mailbox::Mailbox;
 use super::records::{MAX_BYTES, RunDirectory, cgroup_to_wire, limits_to_wire};
+use super::shim_pool::{Assignment, Shim, ShimPool};
 use super::{Gate, GrantFile, Launch, exec, view};
 use crate::cgroup::{
     CgroupName, Controller, DeviceRule, EnforcementLevel, Isolation, Limits, MIN_MEMORY,
@@ -36,14 +36,16 @@ const SPEC_OVERHEAD: u64 = 256 << 10;
 pub(crate) struct LaunchContext {
     pub(crate) run_directory: PathBuf,
     pub(crate) boot_id: String,
-    pub(crate) fork_server: ForkServer,
+    pub(crate) shims: ShimPool,
+    pub(crate) oom_score: i32,
     pub(crate) contact_file: PathBuf,
     pub(crate) own_view: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct StartedShim {
-    pub(crate) handle: OwnedFd,
+    pub(crate) shim: Shim,
+    pub(crate) cgroup: TaskCgroup,
     pub(crate) connection: UnixStream,
 }
 
@@ -160,6 +162,9 @@ fn in_directory(
             group: launch.run.as_str(),
             run: CgroupName::ALONE,
         };
+        if launch.limits.devices.is_empty() && launch.edits.nodes.is_empty() {
+            isolation.share_devices(&held.devices);
+        }
         *cgroup = isolation
             .create(name, &held)
             .map_err(at("create the cgroup"))?;
@@ -206,23 +211,18 @@ fn in_directory(
     connection
         .set_nonblocking(true)
         .map_err(at("create a socket"))?;
-    let birthplace = match isolation.shims() {
-        Some(path) => Some(File::open(path).map_err(at("open the shims' cgroup"))?),
-        None => None,
-    };
-    let shim = Shim {
+    let run = Assignment {
         directory: directory.path(),
         errors: &errors,
         connection: theirs.as_fd(),
         lock: lock.as_fd(),
-        cgroup: birthplace.as_ref().map(AsFd::as_fd),
     };
     if !mailbox.may_spawn() {
         return Err(LaunchError::Stopped);
     }
-    let handle = context.fork_server.start_shim(&shim);
-    let handle = handle.map_err(at("start the shim"))?;
-    Ok(StartedShim { handle, connection })
+    let shim = context.shims.assign(&run, isolation.shims().as_deref());
+    let shim = shim.map_err(at("start the shim"))?;
+    Ok(StartedShim { shim, cgroup: std::mem::take(cgroup), connection })
 }
 
 /// Removes an ended run's `/tmp` and resctrl group.
@@ -338,7 +338,7 @@ fn spec(
             .into_iter()
             .collect(),
         time_limit_ms: launch.time_limit_ms,
-        oom_score_adjust: own_oom_score(),
+        oom_score_adjust: context.oom_score,
         stop_if_silent_ms: launch.stop_if_silent_ms,
         contact_file: text(&context.contact_file),
         rest_grace_ms: launch.rest_grace_ms,
@@ -420,7 +420,7 @@ fn limits(launch: &Launch) -> Vec<ShimLimit> {
 }
 
 /// The shim lowers its own score; its task gets the agent's back.
-fn own_oom_score() -> i32 {
+pub(crate) fn own_oom_score() -> i32 {
     let text = std::fs::read_to_string("/proc/self/oom_score_adj");
     text.ok()
         .and_then(|text| text.trim().parse().ok())

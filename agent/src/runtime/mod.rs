@@ -49,6 +49,7 @@ mod exec;
 mod fork_server;
 mod found;
 mod reconcile;
+mod shim_pool;
 mod supervise;
 mod ulimit;
 

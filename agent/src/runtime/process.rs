@@ -15,9 +15,10 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::contact::ContactFile;
 use super::fork_server::ForkServer;
-use super::launch::LaunchContext;
+use super::launch::{LaunchContext, own_oom_score};
 use super::mailbox::Mailboxes;
 use super::records::RunDirectory;
+use super::shim_pool::ShimPool;
 use super::{
     Events, FoundRun, FoundState, Launch, RunName, Runtime, RuntimeError, RuntimeEvent, Stop,
 };
@@ -110,7 +111,8 @@ impl ProcessRuntime {
             context: LaunchContext {
                 run_directory: config.run_directory,
                 boot_id: config.boot_id,
-                fork_server: ForkServer::new(config.shim_program, config.shim_arguments),
+                shims: ShimPool::new(ForkServer::new(config.shim_program, config.shim_arguments), handle.clone()),
+                oom_score: own_oom_score(),
                 contact_file: contact.path(),
                 own_view: config.own_view,
             },

@@ -1,9 +1,10 @@
-//! The shim: a per-run supervisor process that outlives the agent, so no exit status is lost.
+//! The shim: a process that supervises one run at a time and outlives the agent, so no exit status
+//! is lost.
 //!
-//! The binary runs as a shim when it is started as `mete __shim <run directory>`. The shim is
-//! single-threaded and has no async runtime. It reads the spec, forks the child, waits for the
-//! gate, writes the log, enforces stops and time limits, and writes an exit record when no process
-//! is left. Agents connect to its control socket to follow the run and to open sessions.
+//! The shim has no async runtime. It reads the spec, starts the child, waits for the gate, writes
+//! the log, enforces stops and time limits, and writes an exit record when no process is left.
+//! Agents connect to its control socket to follow the run and to open sessions. A shim from the fork
+//! server then waits for another run; one started as `mete __shim <run directory>` exits.
 //!
 //! The child dies with the shim (parent-death signal). Orphans are reparented to the shim
 //! (subreaper), or to an init process if the run has its own namespaces. The shim signals no
@@ -11,12 +12,18 @@
 
 pub(super) use self::child::resource;
 
-use std::ffi::OsString;
+use std::collections::VecDeque;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
+use super::frame;
 use super::records::RunDirectory;
 
+mod batch_script;
 mod child;
 mod control;
 mod ending;
@@ -25,26 +32,21 @@ mod init;
 mod lease;
 mod log;
 mod mount_points;
+mod plan;
 mod processes;
 mod sessions;
+mod spawner;
 mod supervisor;
 pub(crate) mod system;
 
 /// Runs the shim of a run directory, or the fork server, and returns the process's exit code.
 pub(crate) fn main(directory: OsString) -> i32 {
-    let directory = if fork_server::is_requested(&directory) {
-        match fork_server::serve() {
-            Ok(Some(directory)) => directory,
-            Ok(None) => return 0,
-            Err(error) => {
-                log_error(&error.to_string());
-                return 1;
-            }
-        }
+    let outcome = if fork_server::is_requested(&directory) {
+        fork_server::serve().and_then(|channel| channel.as_ref().map_or(Ok(()), serve_runs))
     } else {
-        PathBuf::from(directory)
+        run(directory.into(), system::inherited_connection())
     };
-    match run(directory) {
+    match outcome {
         // Everything is written. Running destructors would only trigger copy-on-write faults.
         Ok(()) => super::spawn::leave(0),
         Err(error) => {
@@ -54,10 +56,38 @@ pub(crate) fn main(directory: OsString) -> i32 {
     }
 }
 
-fn run(path: PathBuf) -> io::Result<()> {
+/// Supervises the runs that arrive on the channel, until the agent closes it.
+fn serve_runs(channel: &OwnedFd) -> io::Result<()> {
+    let title = fork_server::ProcessTitle::find();
+    let set_title = |text: &[u8]| title.iter().for_each(|title| title.replace(text));
+    let mut signals = system::Signals::open()?;
+    let mut path = [0_u8; libc::PATH_MAX as usize];
+    loop {
+        let mut descriptors = VecDeque::new();
+        let Ok(length @ 1..) = frame::receive(channel, &mut path, &mut descriptors) else {
+            return Ok(());
+        };
+        let mut next = || descriptors.pop_front().ok_or(io::ErrorKind::InvalidData);
+        rustix::stdio::dup2_stderr(next()?)?;
+        let (connection, lock) = (next()?, next()?);
+        let _meant_for_an_earlier_run = signals.take();
+        let path = path.get(..length).unwrap_or_default();
+        set_title(path);
+        if let Err(error) = run(OsStr::from_bytes(path).into(), Some(connection.into())) {
+            // The agent reads the error as soon as the lock is free.
+            std::mem::forget(lock);
+            return Err(error);
+        }
+        set_title(b"--idle");
+        drop(lock);
+        let _agent_gone = frame::send_with(channel, &[0], &[]);
+    }
+}
+
+fn run(path: PathBuf, agent: Option<UnixStream>) -> io::Result<()> {
     let directory = RunDirectory::at(path);
     let spec = directory.spec()?;
-    supervisor::Supervisor::new(directory, spec)?.run()
+    supervisor::Supervisor::new(directory, spec, agent)?.run()
 }
 
 /// Writes to stderr, which is the run's `errors` file that the agent quotes.

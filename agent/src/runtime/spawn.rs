@@ -2,17 +2,18 @@
 //!
 //! `CLONE_INTO_CGROUP` costs a fraction of moving a process afterwards. The agent is large and
 //! multi-threaded, so its child shares its memory, as with vfork, and may only make system calls
-//! until it executes. The shim is small and single-threaded, so it forks normally.
+//! until it executes. A shim's children share its memory too, where they can.
 
 use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::path::Path;
+use std::sync::atomic::AtomicU32;
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
-use rustix::process::{PidfdFlags, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 
 /// Which side of the fork this is.
@@ -79,19 +80,8 @@ pub unsafe fn fork_sibling(cgroup: Option<BorrowedFd<'_>>) -> io::Result<Forked>
     }
 }
 
-/// Forks a child into new PID, mount and IPC namespaces.
-///
-/// # Errors
-/// This user may not, or the kernel refuses.
-///
-/// # Safety
-/// As for [`fork_into`].
-#[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
-pub unsafe fn fork_in_namespaces() -> io::Result<Forked> {
-    let apart = libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWIPC;
-    // SAFETY: the caller's promise is passed on.
-    unsafe { clone3(apart, None) }
-}
+/// The clone flags for a run's namespaces.
+pub(crate) const NAMESPACES: libc::c_int = libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWIPC;
 
 #[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
 unsafe fn clone3(flags: libc::c_int, cgroup: Option<BorrowedFd<'_>>) -> io::Result<Forked> {
@@ -153,7 +143,7 @@ pub struct Detached<'a> {
 /// connection.
 pub const EXEC_FAILED: u32 = u32::MAX;
 
-/// Asks the program for an allocator that touches few pages, because each of a run's three forks
+/// Asks the program for an allocator that touches few pages, because each forked shim
 /// pays for every page again.
 const SMALL_HEAP: &CStr = c"METE_SMALL_HEAP=1";
 
@@ -238,60 +228,90 @@ fn restore_signals(before: &libc::sigset_t) {
 ///
 /// # Safety
 /// As for [`fork_into`]; all signals are blocked.
-#[cfg(target_arch = "x86_64")]
 #[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
 unsafe fn born(cgroup: Option<BorrowedFd<'_>>, exec: &ExecArgs<'_>) -> io::Result<(u32, OwnedFd)> {
-    if let Some(directory) = cgroup {
-        // SAFETY: the caller's promise is passed on.
-        match unsafe { borrow_memory(Some(directory), exec) } {
-            // Kernels before 5.7 know the call but not the cgroup.
-            Err(error) if matches!(error.raw_os_error(), Some(libc::E2BIG | libc::EINVAL)) => {}
-            other => return other,
-        }
-    }
-    // SAFETY: the caller's promise is passed on.
-    unsafe { borrow_memory(None, exec) }
-}
-
-/// The fallback with an ordinary fork, for architectures without the assembly below.
-#[cfg(not(target_arch = "x86_64"))]
-#[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
-unsafe fn born(cgroup: Option<BorrowedFd<'_>>, exec: &ExecArgs<'_>) -> io::Result<(u32, OwnedFd)> {
-    // SAFETY: the caller's promise is passed on.
-    match unsafe { fork_into(cgroup)? } {
-        Forked::Parent { pid, handle, .. } => Ok((pid, handle)),
-        // SAFETY: raw system calls on descriptors and pointers that outlive them; never returns.
-        Forked::Child { .. } => unsafe { become_program(exec) },
-    }
-}
-
-/// `clone3` as vfork(2) does it, on a stack of its own: this thread waits until the child executes
-/// or ends.
-#[cfg(target_arch = "x86_64")]
-#[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
-unsafe fn borrow_memory(
-    cgroup: Option<BorrowedFd<'_>>,
-    exec: &ExecArgs<'_>,
-) -> io::Result<(u32, OwnedFd)> {
-    /// Far more than a few system calls need.
-    const STACK: usize = 64 << 10;
-
     extern "C" fn child(exec: &ExecArgs<'_>) -> ! {
         // SAFETY: this is the child; everything it is given outlives its execve.
         unsafe { become_program(exec) }
     }
 
-    // Of 16 bytes each: the alignment of a stack.
-    let mut stack: Vec<u128> = Vec::with_capacity(STACK / size_of::<u128>());
-    let mut handle: RawFd = -1;
+    // `u128` has the alignment of a stack.
+    let mut memory: Vec<u128> = Vec::with_capacity(Stack::SIZE / size_of::<u128>());
+    let (stack, pid) = (Stack(memory.as_mut_ptr() as u64), AtomicU32::new(0));
+    // SAFETY: the caller's promise is passed on, and this thread waits while the stack is in use.
+    let vfork = |cgroup| unsafe { clone_sharing_memory(libc::CLONE_VFORK, cgroup, stack, &pid, child, exec) };
+    match vfork(cgroup) {
+        // Kernels before 5.7 know the call but not the cgroup.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::E2BIG | libc::EINVAL)) => vfork(None)?,
+        other => other?,
+    }
+    let pid = pid.into_inner();
+    Ok((pid, open_child(pid)?))
+}
+
+/// Opens a pidfd for a child that has not been reaped. Kills the child if that fails.
+pub(crate) fn open_child(pid: u32) -> io::Result<OwnedFd> {
+    let pid = Pid::from_raw(pid.cast_signed()).ok_or(io::ErrorKind::InvalidInput)?;
+    pidfd_open(pid, PidfdFlags::empty()).map_err(|errno| {
+        let _gone = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
+        let _gone = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::empty());
+        errno.into()
+    })
+}
+
+/// The lowest address of a stack for [`clone_sharing_memory`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stack(u64);
+
+impl Stack {
+    const SIZE: usize = 256 << 10;
+
+    /// Maps a stack with a guard page, for the rest of this process's life.
+    #[expect(unsafe_code, reason = "mmap has no safe wrapper")]
+    pub(crate) fn new() -> io::Result<Self> {
+        let access = libc::PROT_READ | libc::PROT_WRITE;
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_STACK;
+        // SAFETY: only the new mapping is affected.
+        unsafe {
+            let at = libc::mmap(std::ptr::null_mut(), Self::SIZE, access, flags, -1, 0);
+            if at == libc::MAP_FAILED || libc::mprotect(at, 1, libc::PROT_NONE) != 0 {
+                return Err(io::Error::last_os_error());
+            }
+            Ok(Self(at as u64))
+        }
+    }
+}
+
+/// Whether [`clone_sharing_memory`] has its assembly for this architecture. Otherwise it forks.
+pub(crate) const SHARES_MEMORY: bool = cfg!(target_arch = "x86_64");
+
+#[cfg(not(target_arch = "x86_64"))]
+#[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
+pub(crate) unsafe fn clone_sharing_memory<T>(flags: libc::c_int, cgroup: Option<BorrowedFd<'_>>, Stack(_unused): Stack, pid: &AtomicU32, main: extern "C" fn(&T) -> !, argument: &T) -> io::Result<()> {
+    // SAFETY: the caller's promise is passed on.
+    match unsafe { clone3(flags, cgroup)? } {
+        Forked::Child { .. } => main(argument),
+        Forked::Parent { pid: child, .. } => pid.store(child, std::sync::atomic::Ordering::SeqCst),
+    }
+    Ok(())
+}
+
+/// Runs `main` in a child process that shares this one's memory. The child's id is stored in `pid`
+/// before the child runs.
+///
+/// # Safety
+/// The child has the calling thread's thread-local storage, so only one of them may use libc at a
+/// time. The stack and the argument must be reserved for as long as the child uses them.
+#[cfg(target_arch = "x86_64")]
+#[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
+pub(crate) unsafe fn clone_sharing_memory<T>(flags: libc::c_int, cgroup: Option<BorrowedFd<'_>>, stack: Stack, pid: &AtomicU32, main: extern "C" fn(&T) -> !, argument: &T) -> io::Result<()> {
     // SAFETY: all-zero is the neutral value of this plain C structure.
     let mut arguments: libc::clone_args = unsafe { std::mem::zeroed() };
-    let flags = libc::CLONE_PIDFD | libc::CLONE_VM | libc::CLONE_VFORK;
-    arguments.flags = u64::try_from(flags).unwrap_or(0);
-    arguments.pidfd = (&raw mut handle) as u64;
+    arguments.flags = u64::try_from(flags | libc::CLONE_VM | libc::CLONE_PARENT_SETTID).unwrap_or(0);
+    arguments.parent_tid = pid.as_ptr() as u64;
     arguments.exit_signal = u64::try_from(libc::SIGCHLD).unwrap_or(0);
-    arguments.stack = stack.as_mut_ptr() as u64;
-    arguments.stack_size = u64::try_from(STACK).unwrap_or(0);
+    arguments.stack = stack.0;
+    arguments.stack_size = Stack::SIZE as u64;
     let mut size = 64_usize;
     if let Some(directory) = cgroup {
         arguments.flags |= INTO_CGROUP;
@@ -315,20 +335,17 @@ unsafe fn borrow_memory(
             inlateout("rax") libc::SYS_clone3 => result,
             in("rdi") &raw mut arguments,
             in("rsi") size,
-            in("r12") exec,
-            in("r13") child as extern "C" fn(&ExecArgs<'_>) -> !,
+            in("r12") argument,
+            in("r13") main,
             out("rcx") _,
             out("r11") _,
         );
     }
-    drop(stack);
     if result < 0 {
         let errno = i32::try_from(-result).unwrap_or(libc::EIO);
         return Err(io::Error::from_raw_os_error(errno));
     }
-    // SAFETY: the kernel has just given us this descriptor.
-    let handle = unsafe { OwnedFd::from_raw_fd(handle) };
-    Ok((u32::try_from(result).map_err(io::Error::other)?, handle))
+    Ok(())
 }
 
 /// The child's part of [`detached`].
@@ -372,28 +389,9 @@ unsafe fn become_program(exec: &ExecArgs<'_>) -> ! {
     }
 }
 
-/// Makes these the descriptors 2 to 4 of a copy, as [`detached`] does for a program, and closes
-/// all others but 0 and 1.
-///
-/// # Errors
-/// One of them is not open.
-#[expect(unsafe_code, reason = "whoever owns a number is not asked here")]
-pub(crate) fn take_over(descriptors: [OwnedFd; 3]) -> io::Result<()> {
-    for (target, source) in (2..).zip(descriptors) {
-        // Closed with all others below.
-        let source = source.into_raw_fd();
-        // SAFETY: of what these numbers were before, nothing is used any more.
-        if unsafe { libc::dup2(source, target) } < 0 {
-            return Err(io::Error::last_os_error());
-        }
-    }
-    close_from(5);
-    Ok(())
-}
-
 /// Closes every descriptor from `first` on. Async-signal-safe.
 #[expect(unsafe_code, reason = "no safe wrapper of close_range exists")]
-fn close_from(first: libc::c_uint) {
+pub(crate) fn close_from(first: libc::c_uint) {
     // SAFETY: closing descriptors of this process, right before it executes something else.
     let closed = unsafe { libc::syscall(libc::SYS_close_range, first, libc::c_uint::MAX, 0_u32) };
     if closed != 0 {
@@ -431,7 +429,7 @@ pub(crate) fn can_clone_into(directory: &File) -> io::Result<bool> {
 #[expect(unsafe_code, reason = "tries the very calls that starts use")]
 pub(crate) fn can_create_namespaces() -> io::Result<()> {
     // SAFETY: the child makes system calls with constant strings and leaves.
-    match unsafe { fork_in_namespaces()? } {
+    match unsafe { clone3(NAMESPACES, None)? } {
         // Nothing is allocated for constant strings; the mounts are the child's own.
         Forked::Child { .. } => leave(try_view().err().map_or(0, rustix::io::Errno::raw_os_error)),
         Forked::Parent { handle, .. } => {
@@ -460,10 +458,6 @@ fn try_view() -> rustix::io::Result<()> {
     let own = pidfd_open(rustix::process::getpid(), PidfdFlags::empty())?;
     let ipc = ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION;
     move_into_thread_name_spaces(own.as_fd(), ipc)
-}
-
-pub(crate) fn close_all() {
-    close_from(0);
 }
 
 /// Marks every descriptor from `first` on as closed by the next execve.

@@ -9,7 +9,7 @@ use mete_common::Backoff;
 use mete_proto::internal::v1::{
     ShimEvent, ShimGo, ShimRequest, ShimSignal, ShimStop, shim_event, shim_request,
 };
-use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest, unix::AsyncFd};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -20,6 +20,7 @@ use super::leftovers::{Left, Search};
 use super::mailbox::Mailbox;
 use super::process::Shared;
 use super::records::{RunDirectory, cgroup_from_wire, ended_from_wire};
+use super::shim_pool::Shim;
 use super::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent, Stop, found, reconcile};
 use crate::cgroup::TaskCgroup;
 
@@ -35,8 +36,9 @@ struct Run {
     mailbox: Arc<Mailbox>,
     name: RunName,
     directory: RunDirectory,
-    /// Handle on a shim that is our child.
-    shim: Option<OwnedFd>,
+    shim: Option<Shim>,
+    /// `None` if it has to be read from the spec.
+    cgroup: Option<TaskCgroup>,
     /// When it must be ready.
     ready_by: Option<Instant>,
     /// When a shim that ignores a stop is killed.
@@ -63,7 +65,8 @@ pub(crate) async fn launched(shared: Arc<Shared>, mailbox: Arc<Mailbox>, launch:
     run.ready_by = Some(Instant::now() + timeout);
     let ended = match run.begin(launch).await {
         Ok(born) => {
-            run.shim = Some(born.handle);
+            run.shim = Some(born.shim);
+            run.cgroup = Some(born.cgroup);
             match UnixStream::from_std(born.connection) {
                 Ok(stream) => run.follow(Some(stream)).await,
                 Err(_) => run.follow(None).await,
@@ -94,7 +97,7 @@ pub(crate) async fn adopted(shared: Arc<Shared>, mailbox: Arc<Mailbox>, name: Ru
         .await;
     let ended = match state {
         Some(FoundState::Alive) => {
-            run.shim = run.open_shim().await;
+            run.shim = run.open_shim().await.map(|pidfd| Shim { pidfd, channel: None });
             run.follow(None).await
         }
         Some(FoundState::Ended(ended)) => ended,
@@ -127,6 +130,7 @@ impl Run {
             mailbox,
             name,
             shim: None,
+            cgroup: None,
             ready_by: None,
             kill_shim_at: None,
             timed_out: false,
@@ -316,7 +320,7 @@ impl Run {
                             }
                             Ok(None) => break,
                             Err(error) => {
-                                let program = self.shared.context.fork_server.program().display();
+                                let program = self.shared.context.shims.fork_server.program().display();
                                 self.broken = Some(format!("{program}: {error}"));
                                 return ConnectionEnd::Closed;
                             }
@@ -359,7 +363,7 @@ impl Run {
             self.kill_shim_at = None;
             if let Some(shim) = &self.shim {
                 // Its child dies with it, and what is left is found by the rules for lost runs.
-                let _gone = rustix::process::pidfd_send_signal(shim, rustix::process::Signal::KILL);
+                let _gone = rustix::process::pidfd_send_signal(&shim.pidfd, rustix::process::Signal::KILL);
             }
         }
     }
@@ -455,8 +459,8 @@ impl Run {
                 let text = match (self.broken.take(), errors) {
                     (Some(broken), errors) if errors.is_empty() => broken,
                     (Some(broken), errors) => format!("{broken}: {errors}"),
-                    // A queued fork request holds the run's lock too, and the resulting shim
-                    // exits when the agent that should receive its pid is gone.
+                    // An older agent's queued fork request holds the run's lock too, and the
+                    // resulting shim exits when that agent is gone.
                     (None, errors) if errors.is_empty() && self.adopted => {
                         return Ended::bare(Ending::Abandoned);
                     }
@@ -517,7 +521,7 @@ impl Run {
         }
     }
 
-    /// Removes the empty cgroup, reports the end and reaps the shim.
+    /// Removes the empty cgroup, reports the end and releases the shim.
     async fn end(mut self, mut ended: Ended) {
         if self.own {
             ended.cgroup_left = self.remove_cgroup().await;
@@ -526,7 +530,7 @@ impl Run {
         let run = self.name.clone();
         self.tell(RuntimeEvent::Ended { run, ended }).await;
         if let Some(shim) = self.shim.take() {
-            reap(shim).await;
+            self.shared.context.shims.release(shim).await;
         }
         if self.own && self.mailbox.is_forgotten() {
             self.tidy().await;
@@ -539,8 +543,9 @@ impl Run {
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(500));
         loop {
             let (directory, shared) = (self.directory.clone(), Arc::clone(&self.shared));
+            let known = self.cgroup.clone();
             let removed = self
-                .blocking(move || shared.isolation.remove(&cgroup(&directory)))
+                .blocking(move || shared.isolation.remove(&known.unwrap_or_else(|| cgroup(&directory))))
                 .await;
             match removed {
                 Some(Ok(())) | None => return None,
@@ -564,9 +569,12 @@ impl Run {
                 .blocking(move || {
                     let over = !directory.shim_lives().unwrap_or(true);
                     if over {
-                        // An empty one that was left earlier; a populated one refuses.
-                        let _left = shared.isolation.remove(&cgroup(&directory));
-                        launch::clear(directory.spec().ok().as_ref());
+                        let spec = directory.spec().ok();
+                        if let Some(wire) = spec.as_ref().and_then(|spec| spec.cgroups.as_ref()) {
+                            // An empty one that was left earlier; a populated one refuses.
+                            let _left = shared.isolation.remove(&cgroup_from_wire(wire));
+                        }
+                        launch::clear(spec.as_ref());
                         if let Err(error) = directory.remove() {
                             let path = directory.path().display();
                             tracing::warn!(%path, %error, "cannot remove a run's records");
@@ -582,20 +590,4 @@ impl Run {
             sleep(Duration::from_millis(25)).await;
         }
     }
-}
-
-#[expect(unsafe_code, reason = "tokio asks for a promise about the descriptor")]
-async fn reap(shim: OwnedFd) {
-    use rustix::process::{WaitId, WaitIdOptions, waitid};
-    use std::os::fd::AsFd;
-
-    // SAFETY: an `OwnedFd` names the same open descriptor for as long as it lives.
-    let registered = unsafe { AsyncFd::register_with_interest(shim, Interest::READABLE) };
-    let Ok(shim) = registered else { return };
-    let Ok(_ended) = shim.readable().await else {
-        return;
-    };
-    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
-    // Somebody else's child after a restart: then init waits for it.
-    let _not_ours = waitid(WaitId::PidFd(shim.get_ref().as_fd()), options);
 }

@@ -1,44 +1,45 @@
 //! Sets up a task's process between fork and exec: cgroups, limits, namespaces, user and streams.
-//! Runs in a fork of the single-threaded shim.
+//!
+//! Unless [`Child::allocates`], this code may run in the shim's own memory and be killed at any
+//! instruction. It must therefore not allocate, take a lock or panic.
 
-use std::collections::BTreeMap;
-use std::ffi::{CString, NulError};
+use std::ffi::CStr;
 use std::fs::File;
-use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
+use std::io::{self, IoSlice, Read};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::sync::Arc;
 
 use mete_proto::exec::Redirect;
 use mete_proto::internal::v1::{
     LaunchFailure, ShimGo, ShimSessionEvent, ShimSpec, ShimWindow, shim_session_event,
 };
 use prost::Message;
+use rustix::fs::{Mode, OFlags};
 use rustix::process::{Gid, Resource, Rlimit, Signal, Uid};
 use rustix::pty::OpenptFlags;
-use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
+use rustix::thread::{CapabilitySet, ThreadNameSpaceType, move_into_thread_name_spaces, remove_capability_from_bounding_set};
 
-use super::init::Namespaces;
+use super::plan::{Plan, Program};
 use super::system;
-use crate::cgroup::{Isolation, TaskCgroup, resctrl};
-use crate::runtime::launch::DISK;
 use crate::runtime::{frame, spawn};
 
 /// First byte of the child's report: ready, waits at the gate.
 pub(super) const READY: u8 = b'R';
-/// First byte of the child's report: errno (little-endian) and the stage follow.
+/// First byte of the child's report: errno (little-endian) follows, then the stage, the subject and
+/// a message, separated by NUL.
 pub(super) const FAILED: u8 = b'F';
 
-#[derive(Debug)]
-pub(super) enum Streams {
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Streams<Fd = OwnedFd> {
     /// Pipes; an input that is not there is empty.
     Pipes {
-        stdin: Option<OwnedFd>,
-        stdout: OwnedFd,
-        stderr: OwnedFd,
+        stdin: Option<Fd>,
+        stdout: Fd,
+        stderr: Fd,
     },
     /// A terminal that the child makes: where it sees the machine as the command does, and as the
     /// command's user. Its other end goes to `to`.
-    Terminal { size: ShimWindow, to: OwnedFd },
+    Terminal { size: ShimWindow, to: Fd },
 }
 
 /// The child's ends of its pipes and sockets.
@@ -48,124 +49,152 @@ pub(super) struct Ends {
     /// None: it begins at once.
     pub(super) gate: Option<OwnedFd>,
     pub(super) report: OwnedFd,
-    /// The run's namespaces, if it has its own.
-    pub(super) namespaces: Option<Namespaces>,
 }
 
-/// A stage and what went wrong in it.
-type Failed = (String, io::Error);
-
-fn at(stage: impl Into<String>) -> impl FnOnce(io::Error) -> Failed {
-    let stage = stage.into();
-    move |error| (stage, error)
+/// A process to start. It has its own copy of the descriptors, which it knows by number.
+#[derive(Clone, Debug)]
+pub(super) struct Child {
+    plan: Arc<Plan>,
+    streams: Streams<RawFd>,
+    /// The reading end, and the shim's end, which would keep the gate from closing.
+    gate: Option<(RawFd, RawFd)>,
+    report: RawFd,
+    /// The pidfd of the init process, if the run has its own namespaces.
+    pub(super) init: Option<RawFd>,
 }
 
-/// Executes the command, or reports why that failed. Never returns.
-pub(super) fn become_command(
-    spec: &ShimSpec,
-    cgroup: &TaskCgroup,
-    in_cgroup: bool,
-    shim_pid: u32,
-    ends: Ends,
-) -> ! {
-    let mut report = File::from(ends.report);
-    let outcome = prepare(
-        spec,
-        cgroup,
-        in_cgroup,
-        shim_pid,
-        &ends.streams,
-        ends.namespaces,
-    )
-    .and_then(|()| report.write_all(&[READY]).map_err(at("report")))
-    .and_then(|()| match ends.gate {
-        Some(gate) => wait_for_go(File::from(gate)).map_err(at("wait for the start signal")),
-        None => Ok(Some(ShimGo::default())),
-    })
-    .and_then(|go| match go {
-        Some(go) => execute(spec, &go.environment),
-        // The gate was closed: stopped before it started.
-        None => spawn::leave(0),
-    });
-    if let Err((stage, error)) = outcome {
-        let mut bytes = vec![FAILED];
-        bytes.extend(error.raw_os_error().unwrap_or(0).to_le_bytes());
-        bytes.extend(stage.as_bytes());
-        bytes.push(0);
-        bytes.extend(error.to_string().as_bytes());
-        // If the shim is gone, so is this process in a moment.
-        let _shim_gone = report.write_all(&bytes);
-    }
-    spawn::leave(127)
+/// One of the descriptors that a child inherits.
+#[expect(unsafe_code, reason = "an inherited descriptor is only a number")]
+pub(super) fn borrow(number: RawFd) -> BorrowedFd<'static> {
+    // SAFETY: the shim keeps these open until the child exists, and the child while it uses them.
+    unsafe { BorrowedFd::borrow_raw(number) }
 }
 
-fn prepare(
-    spec: &ShimSpec,
-    cgroup: &TaskCgroup,
-    in_cgroup: bool,
-    shim_pid: u32,
-    streams: &Streams,
-    namespaces: Option<Namespaces>,
-) -> Result<(), Failed> {
-    rustix::process::setsid()
-        .map_err(io::Error::from)
-        .map_err(at("call setsid"))?;
-    system::reset_signals().map_err(at("reset signals"))?;
-    if let Streams::Pipes {
-        stdin,
-        stdout,
-        stderr,
-    } = streams
-    {
-        connect(stdin.as_ref(), stdout, stderr).map_err(at("connect the output"))?;
+struct Failed<'a> {
+    stage: &'static str,
+    /// A path or name; may be empty.
+    subject: &'a [u8],
+    error: io::Error,
+}
+
+fn at<E: Into<io::Error>>(stage: &'static str) -> impl FnOnce(E) -> Failed<'static> {
+    move |error| Failed { stage, subject: &[], error: error.into() }
+}
+
+impl Child {
+    pub(super) fn new(plan: Plan, ends: &Ends, shims_gate: Option<&OwnedFd>, init: Option<&OwnedFd>) -> Self {
+        let raw = OwnedFd::as_raw_fd;
+        let streams = match &ends.streams {
+            Streams::Pipes { stdin, stdout, stderr } => Streams::Pipes { stdin: stdin.as_ref().map(raw), stdout: raw(stdout), stderr: raw(stderr) },
+            Streams::Terminal { size, to } => Streams::Terminal { size: *size, to: raw(to) },
+        };
+        Self {
+            plan: Arc::new(plan),
+            streams,
+            gate: ends.gate.as_ref().map(raw).zip(shims_gate.map(raw)),
+            report: raw(&ends.report),
+            init: init.map(raw),
+        }
     }
-    system::normal_scheduling().map_err(at("set the scheduling policy"))?;
-    enter(cgroup, in_cgroup)?;
-    if !spec.cache_group.is_empty() {
-        resctrl::enter(spec.cache_group.as_ref()).map_err(at("join the resctrl group"))?;
+
+    /// Whether it needs its own memory: for a terminal, output files or variables from the gate.
+    pub(super) fn allocates(&self) -> bool {
+        let spec = &self.plan.spec;
+        matches!(self.streams, Streams::Terminal { .. }) || spec.redirect_stdout || spec.redirect_stderr || !spec.go_at_once
     }
-    limits(spec)?;
-    // Only root may lower it; what could not be lowered is not worth a failed launch.
-    let _refused = std::fs::write(
-        "/proc/self/oom_score_adj",
-        spec.oom_score_adjust.to_string(),
-    );
-    affinity(&spec.cores)?;
-    let has_view = namespaces.is_some();
-    if let Some(namespaces) = namespaces {
-        namespaces.enter()?;
+
+    /// Executes the command, or reports why that failed.
+    pub(super) fn become_command(&self, in_cgroup: bool) -> ! {
+        let Failed { stage, subject, error } = match self.prepare(in_cgroup).and_then(|()| self.wait_for_go()) {
+            Ok(changed) => at("execve")(changed.as_ref().unwrap_or(&self.plan.program).execute()),
+            Err(failed) => failed,
+        };
+        let errno = error.raw_os_error().unwrap_or(0).to_le_bytes();
+        // Only a child that may allocate has errors with a message.
+        let message = error.get_ref().map(ToString::to_string).unwrap_or_default();
+        let parts: [&[u8]; 7] = [&[FAILED], &errno, stage.as_bytes(), &[0], subject, &[0], message.as_bytes()];
+        let _shim_gone = rustix::io::writev(borrow(self.report), &parts.map(IoSlice::new));
+        spawn::leave(127)
     }
-    let umask = spec.environment.get(mete_client::security::UMASK_VARIABLE);
-    let umask = umask.and_then(|it| u32::from_str_radix(it, 8).ok());
-    rustix::process::umask(rustix::fs::Mode::from_raw_mode(umask.unwrap_or(0o022)));
-    let _refused = rustix::process::setpriority_process(None, 0);
-    identity(spec)?;
-    if let Streams::Terminal { size, to } = streams {
-        terminal(*size, to).map_err(at("create a terminal"))?;
+
+    fn prepare(&self, in_cgroup: bool) -> Result<(), Failed<'_>> {
+        let (plan, spec) = (&*self.plan, &self.plan.spec);
+        rustix::process::setsid().map_err(at("call setsid"))?;
+        system::reset_signals().map_err(at("reset signals"))?;
+        if let Streams::Pipes { stdin, stdout, stderr } = self.streams {
+            connect(stdin.map(borrow), borrow(stdout), borrow(stderr)).map_err(at("connect the output"))?;
+        }
+        system::normal_scheduling().map_err(at("set the scheduling policy"))?;
+        for path in plan.v1_tasks.iter().chain(plan.v2_procs.iter().filter(|_| !in_cgroup)) {
+            write(path, "0").map_err(|error| Failed { stage: "enter cgroup", subject: path.as_bytes(), error })?;
+        }
+        if let Some(path) = &plan.resctrl_tasks {
+            write(path, "0").map_err(at("join the resctrl group"))?;
+        }
+        // Only root may lower it; what could not be lowered is not worth a failed launch.
+        let _refused = write(c"/proc/self/oom_score_adj", &plan.oom_score);
+        limits(spec)?;
+        if let Some(cpus) = &plan.affinity {
+            rustix::thread::sched_setaffinity(None, cpus).map_err(at("set the CPU affinity"))?;
+        }
+        if let Some(init) = self.init {
+            let parts = ThreadNameSpaceType::MOUNT | ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION;
+            move_into_thread_name_spaces(borrow(init), parts).map_err(at("enter the task's namespaces"))?;
+        }
+        rustix::process::umask(plan.umask);
+        let _refused = rustix::process::setpriority_process(None, 0);
+        identity(plan).map_err(at("switch to the task's user"))?;
+        if let Streams::Terminal { size, to } = self.streams {
+            terminal(size, borrow(to)).map_err(at("create a terminal"))?;
+        }
+        rustix::thread::set_no_new_privs(true).map_err(at("set no_new_privs"))?;
+        rustix::process::chdir(plan.working_directory.as_c_str()).map_err(at("change directory"))?;
+        // As the task's user, and before the gate: no member of a gang truncates what another wrote.
+        redirect(spec).map_err(at("open the output file"))?;
+        // After the change of user, which would clear it.
+        rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).map_err(at("set the parent-death signal"))?;
+        if self.init.is_none() && std::os::unix::process::parent_id() != plan.shim_pid {
+            // The shim died before the signal was set. Inside a PID namespace the shim has no pid,
+            // and its death closes the gate instead.
+            spawn::leave(127);
+        }
+        spawn::close_on_exec_from(3);
+        rustix::io::write(borrow(self.report), &[READY]).map(drop).map_err(at("report"))
     }
-    rustix::thread::set_no_new_privs(true)
-        .map_err(io::Error::from)
-        .map_err(at("set no_new_privs"))?;
-    std::env::set_current_dir(&spec.working_directory).map_err(at("change directory"))?;
-    // As the task's user, and before the gate: no member of a gang truncates what another wrote.
-    redirect(spec).map_err(at("open the output file"))?;
-    // After the change of user, which would clear it.
-    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(io::Error::from)
-        .map_err(at("set the parent-death signal"))?;
-    let parent = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get());
-    let parent = parent.and_then(|pid| u32::try_from(pid).ok());
-    if parent != Some(shim_pid) && !has_view {
-        // The shim died before the signal was set. Inside a PID namespace the shim has no pid, and
-        // its death closes the gate instead.
-        spawn::leave(127);
+
+    /// Blocks until the gate opens, and exits if it closes instead. Returns the program with the
+    /// variables that came through the gate, if any can.
+    #[expect(unsafe_code, reason = "an inherited descriptor is only a number")]
+    fn wait_for_go(&self) -> Result<Option<Program>, Failed<'static>> {
+        const STAGE: &str = "wait for the start signal";
+        let (Some((gate, shims_end)), spec) = (self.gate, &self.plan.spec) else {
+            return Ok(None);
+        };
+        // SAFETY: this process does not use its copy.
+        unsafe { rustix::io::close(shims_end) };
+        if rustix::io::read(borrow(gate), &mut [0]).map_err(at(STAGE))? == 0 {
+            spawn::leave(0);
+        }
+        if spec.go_at_once {
+            return Ok(None);
+        }
+        let mut bytes = Vec::new();
+        let gate = borrow(gate).try_clone_to_owned();
+        gate.and_then(|it| File::from(it).read_to_end(&mut bytes)).map_err(at(STAGE))?;
+        let mut environment = spec.environment.clone();
+        environment.extend(ShimGo::decode(bytes.as_slice()).map_err(at(STAGE))?.environment);
+        Program::new(&spec.command, &environment).map(Some).map_err(at("execve"))
     }
-    spawn::close_on_exec_from(3);
+}
+
+fn write(path: &CStr, value: &str) -> io::Result<()> {
+    let file = rustix::fs::open(path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
+    rustix::io::write(file, value.as_bytes())?;
     Ok(())
 }
 
 /// Makes these the command's input, output and error output.
-fn connect(stdin: Option<&OwnedFd>, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Result<()> {
+fn connect<Fd: AsFd>(stdin: Option<Fd>, stdout: Fd, stderr: Fd) -> io::Result<()> {
     if let Some(stdin) = stdin {
         rustix::stdio::dup2_stdin(stdin)?;
     }
@@ -180,6 +209,9 @@ fn redirect(spec: &ShimSpec) -> io::Result<()> {
         stderr: spec.redirect_stderr,
         append: spec.redirect_append,
     };
+    if redirect.stdout {
+        super::batch_script::prepare(&spec.environment)?;
+    }
     let (stdout, stderr) = redirect.open(|name| spec.environment.get(name))?;
     stdout.map(rustix::stdio::dup2_stdout).transpose()?;
     stderr.map(rustix::stdio::dup2_stderr).transpose()?;
@@ -187,7 +219,7 @@ fn redirect(spec: &ShimSpec) -> io::Result<()> {
 }
 
 /// Creates a controlling terminal and sends its master side over `to`.
-fn terminal(size: ShimWindow, to: &OwnedFd) -> io::Result<()> {
+fn terminal(size: ShimWindow, to: BorrowedFd<'_>) -> io::Result<()> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let other_end = rustix::pty::openpt(flags)?;
     rustix::pty::unlockpt(&other_end)?;
@@ -217,44 +249,29 @@ pub(super) fn failure(reported: &[u8], command: &[String]) -> Option<LaunchFailu
     let number = rest.get(..4).and_then(|bytes| bytes.try_into().ok());
     let text = rest.get(4..).unwrap_or_default();
     let mut parts = text
-        .splitn(2, |byte| *byte == 0)
+        .splitn(3, |byte| *byte == 0)
         .map(String::from_utf8_lossy);
     let stage = parts.next().unwrap_or_default().into_owned();
-    let text = parts.next().unwrap_or_default();
+    let subject = parts.next().unwrap_or_default();
+    let errno = number.map_or(0, i32::from_le_bytes);
+    let text = match errno {
+        0 => parts.next().unwrap_or_default().into_owned(),
+        errno => io::Error::from_raw_os_error(errno).to_string(),
+    };
     let text = match command.first() {
         Some(program) if stage == "execve" => format!("'{program}': {text}"),
-        Some(_) | None => text.into_owned(),
+        Some(_) | None if subject.is_empty() => text,
+        Some(_) | None => format!("{subject}: {text}"),
     };
-    let errno = number.map_or(0, i32::from_le_bytes);
     Some(LaunchFailure { stage, errno, text })
 }
 
-fn enter(cgroup: &TaskCgroup, in_cgroup: bool) -> Result<(), Failed> {
-    let isolation = Isolation::detached();
-    let failed = |error: crate::cgroup::IsolateError| {
-        (
-            "enter cgroup".to_owned(),
-            io::Error::other(error.to_string()),
-        )
-    };
-    isolation.enter_v1(cgroup).map_err(failed)?;
-    if in_cgroup {
-        Ok(())
-    } else {
-        isolation.enter_v2(cgroup).map_err(failed)
-    }
-}
-
-fn limits(spec: &ShimSpec) -> Result<(), Failed> {
+fn limits(spec: &ShimSpec) -> Result<(), Failed<'_>> {
     for limit in &spec.limits {
-        if limit.name == DISK {
+        let Some(resource) = resource(&limit.name) else {
+            // The plan accepts only one other name, that of the disk quota.
             heed_disk_limit().map_err(at("drop CAP_SYS_RESOURCE"))?;
             continue;
-        }
-        let stage = format!("set limit {}", limit.name);
-        let Some(resource) = resource(&limit.name) else {
-            let error = io::Error::new(io::ErrorKind::InvalidInput, "unknown resource limit");
-            return Err((stage, error));
         };
         let unlimited = |value: u64| (value != u64::MAX).then_some(value);
         let mut wanted = Rlimit {
@@ -272,7 +289,7 @@ fn limits(spec: &ShimSpec) -> Result<(), Failed> {
             wanted.current = least(wanted.current, wanted.maximum);
             rustix::process::setrlimit(resource, wanted)
                 .map_err(io::Error::from)
-                .map_err(at(stage))?;
+                .map_err(|error| Failed { stage: "set a resource limit", subject: limit.name.as_bytes(), error })?;
         }
     }
     Ok(())
@@ -309,118 +326,13 @@ pub(crate) fn resource(name: &str) -> Option<Resource> {
     })
 }
 
-fn affinity(cores: &[u32]) -> Result<(), Failed> {
-    if cores.is_empty() {
-        return Ok(());
-    }
-    let mut set = rustix::thread::CpuSet::new();
-    for core in cores {
-        let core = usize::try_from(*core).unwrap_or(usize::MAX);
-        if core >= rustix::thread::CpuSet::MAX_CPU {
-            let error = io::Error::new(io::ErrorKind::InvalidInput, "no such CPU");
-            return Err(("set the CPU affinity".to_owned(), error));
-        }
-        set.set(core);
-    }
-    rustix::thread::sched_setaffinity(None, &set)
-        .map_err(io::Error::from)
-        .map_err(at("set the CPU affinity"))
-}
-
-fn identity(spec: &ShimSpec) -> Result<(), Failed> {
-    let Some(user) = &spec.user else {
+fn identity(plan: &Plan) -> rustix::io::Result<()> {
+    let Some(user) = &plan.spec.user else {
         return Ok(());
     };
-    let groups: Vec<Gid> = user
-        .groups
-        .iter()
-        .map(|group| Gid::from_raw(*group))
-        .collect();
-    let gid = Gid::from_raw(user.gid);
-    let uid = Uid::from_raw(user.uid);
+    let (gid, uid) = (Gid::from_raw(user.gid), Uid::from_raw(user.uid));
     // One thread, so the thread's ids are the process's.
-    rustix::thread::set_thread_groups(&groups)
-        .and_then(|()| rustix::thread::set_thread_res_gid(gid, gid, gid))
-        .and_then(|()| rustix::thread::set_thread_res_uid(uid, uid, uid))
-        .map_err(io::Error::from)
-        .map_err(at("switch to the task's user"))
-}
-
-/// Blocks until the gate opens. `None`: it was closed instead.
-fn wait_for_go(mut gate: File) -> io::Result<Option<ShimGo>> {
-    let mut bytes = Vec::new();
-    gate.read_to_end(&mut bytes)?;
-    // The first byte tells "open with nothing to say" from "closed".
-    match bytes.split_first() {
-        Some((_, message)) => ShimGo::decode(message)
-            .map(Some)
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error)),
-        None => Ok(None),
-    }
-}
-
-#[expect(
-    unsafe_code,
-    reason = "std's exec would search with this process's own PATH"
-)]
-fn execute<'a>(spec: &'a ShimSpec, added: &'a BTreeMap<String, String>) -> Result<(), Failed> {
-    let mut environment: BTreeMap<&str, &str> = BTreeMap::new();
-    for (name, value) in spec.environment.iter().chain(added) {
-        environment.insert(name, value);
-    }
-    let invalid = |_: NulError| {
-        let error = io::Error::new(
-            io::ErrorKind::InvalidInput,
-            "an argument or variable contains a NUL byte",
-        );
-        ("execve".to_owned(), error)
-    };
-    let arguments: Vec<CString> = spec
-        .command
-        .iter()
-        .map(|argument| CString::new(argument.as_str()))
-        .collect::<Result<_, _>>()
-        .map_err(invalid)?;
-    let variables: Vec<CString> = environment
-        .iter()
-        .map(|(name, value)| CString::new(format!("{name}={value}")))
-        .collect::<Result<_, _>>()
-        .map_err(invalid)?;
-    let pointers = |strings: &[CString]| {
-        let mut pointers: Vec<*const libc::c_char> =
-            strings.iter().map(|string| string.as_ptr()).collect();
-        pointers.push(std::ptr::null());
-        pointers
-    };
-    let (argv, envp) = (pointers(&arguments), pointers(&variables));
-    let name = spec.command.first().map(String::as_str).unwrap_or_default();
-    let path = environment.get("PATH").copied().unwrap_or_default();
-    let mut told: Option<io::Error> = None;
-    for candidate in candidates(name, path) {
-        let program = CString::new(candidate.as_str()).map_err(invalid)?;
-        // SAFETY: NUL-terminated strings in NULL-terminated arrays that outlive the call.
-        unsafe { libc::execve(program.as_ptr(), argv.as_ptr(), envp.as_ptr()) };
-        let error = io::Error::last_os_error();
-        match error.raw_os_error() {
-            Some(libc::ENOENT | libc::ENOTDIR) if told.is_some() => {}
-            // A directory of the path that may not be read says nothing of the command.
-            Some(libc::EACCES) if !Path::new(&candidate).exists() => {}
-            // A file that is there and may not be executed says more than one that is not.
-            Some(libc::ENOENT | libc::ENOTDIR | libc::EACCES) => told = Some(error),
-            _ => return Err(("execve".to_owned(), error)),
-        }
-    }
-    let error = told.unwrap_or_else(|| io::Error::from_raw_os_error(libc::ENOENT));
-    Err(("execve".to_owned(), error))
-}
-
-/// Where a command may be: itself if it names a place, else in each directory of the path.
-fn candidates(name: &str, path: &str) -> Vec<String> {
-    if name.contains('/') {
-        return vec![name.to_owned()];
-    }
-    path.split(':')
-        .filter(|folder| !folder.is_empty() && !name.is_empty())
-        .map(|folder| Path::new(folder).join(name).to_string_lossy().into_owned())
-        .collect()
+    rustix::thread::set_thread_groups(&plan.groups)?;
+    rustix::thread::set_thread_res_gid(gid, gid, gid)?;
+    rustix::thread::set_thread_res_uid(uid, uid, uid)
 }

@@ -11,7 +11,6 @@ use mete_proto::internal::v1::{ShimEvent, ShimRequest, shim_request};
 use prost::Message;
 use rustix::event::{PollFd, PollFlags};
 
-use super::system;
 use crate::runtime::frame::{self, Incoming};
 use crate::runtime::records::RunDirectory;
 
@@ -143,12 +142,11 @@ pub(super) struct Control {
 
 impl Control {
     /// Listens in the run's directory; the agent that started this shim is connected already.
-    pub(super) fn open(directory: &RunDirectory) -> io::Result<Self> {
-        let inherited = system::inherited_connection();
+    pub(super) fn open(directory: &RunDirectory, agent: Option<UnixStream>) -> io::Result<Self> {
         let listener = directory.listen()?;
         listener.set_nonblocking(true)?;
         let mut connections = Vec::new();
-        if let Some(stream) = inherited {
+        if let Some(stream) = agent {
             connections.push(Connection::new(stream)?);
         }
         Ok(Self {

@@ -1,9 +1,11 @@
 //! Builds a run's exit record from what the shim observed.
 
-use mete_proto::internal::v1::{ExitRecord, LaunchFailure, ShimSpec, exit_record};
-use rustix::process::WaitStatus;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 
-use super::system;
+use mete_proto::internal::v1::{ExitRecord, LaunchFailure, ShimSpec, exit_record};
+
+use super::system::Usage;
 use crate::cgroup::CgroupStats;
 use crate::runtime::records::{now_ms, stats_to_wire};
 
@@ -15,11 +17,11 @@ pub(super) enum MainEnd {
 
 impl MainEnd {
     /// What the kernel says of a process that was waited for.
-    pub(super) fn of(status: WaitStatus) -> Option<Self> {
+    pub(super) fn of(status: ExitStatus) -> Option<Self> {
         let number = |number: Option<i32>| number.and_then(|number| u32::try_from(number).ok());
         match (
-            number(status.exit_status()),
-            number(status.terminating_signal()),
+            number(status.code()),
+            number(status.signal()),
         ) {
             (Some(code), _) => Some(Self::Code(code)),
             (None, Some(signal)) => Some(Self::Signal(signal)),
@@ -47,6 +49,7 @@ pub(super) struct Ending {
     pub(super) time_limit: bool,
     pub(super) out_of_contact: bool,
     pub(super) forced: bool,
+    pub(super) usage: Usage,
 }
 
 impl Ending {
@@ -58,7 +61,7 @@ impl Ending {
         dropped: u64,
     ) -> ExitRecord {
         // Without cgroup counters, fall back to the rusage of the reaped children.
-        let (cpu_ns, memory_bytes) = system::children_usage();
+        let Usage { cpu_ns, memory_bytes } = self.usage;
         if facts.cpu_ns == 0 {
             facts.cpu_ns = cpu_ns;
         }

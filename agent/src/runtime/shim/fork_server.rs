@@ -1,21 +1,16 @@
 //! The fork server process: forks one shim for each request from the agent.
 
+use std::collections::VecDeque;
 use std::ffi::OsStr;
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, IntoRawFd, OwnedFd};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
-
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendFlags, recvmsg,
-    sendmsg,
-};
 
 use super::system;
-use crate::runtime::fork_server::{ARGV_PADDING, MAX_DESCRIPTORS, MAX_PATH_LEN, SERVER_FLAG};
-use crate::runtime::spawn::{self, Forked, fork_sibling};
+use crate::runtime::fork_server::{ARGV_PADDING, SERVER_FLAG};
+use crate::runtime::frame;
+use crate::runtime::spawn::{Forked, fork_sibling};
 
 pub(super) fn is_requested(argument: &OsStr) -> bool {
     let bytes = argument.as_bytes();
@@ -24,37 +19,24 @@ pub(super) fn is_requested(argument: &OsStr) -> bool {
         .is_some_and(|room| room.len() == ARGV_PADDING)
 }
 
-struct ForkRequest {
-    directory: PathBuf,
-    descriptors: [OwnedFd; 3],
-    cgroup: Option<OwnedFd>,
-}
-
-/// Serves until the agent disconnects. Also returns in each child, with the run directory that the
-/// child is to supervise.
+/// Serves until the agent disconnects. Also returns in each child, with that shim's channel.
 ///
 /// # Errors
 /// A request is unreadable, or the agent has given up on this child.
-pub(super) fn serve() -> io::Result<Option<PathBuf>> {
+pub(super) fn serve() -> io::Result<Option<OwnedFd>> {
     let Some(agent) = system::inherited_connection() else {
         return Err(io::Error::other("this command is internal to the agent"));
     };
-    let title = ProcessTitle::find();
-    while let Some(request) = receive(&agent)? {
-        match fork(request.cgroup.as_ref()) {
+    let mut descriptors = VecDeque::new();
+    while frame::receive(&agent, &mut [0], &mut descriptors)? > 0 {
+        let channel = descriptors.pop_front().ok_or(io::ErrorKind::InvalidData)?;
+        match fork(descriptors.pop_front().as_ref()) {
             Ok(Forked::Child { .. }) => {
                 let number = rustix::process::getpid().as_raw_nonzero().get();
                 // If the agent cannot receive the pid, this child must exit.
                 send_pid(&agent, number)?;
                 rustix::process::setsid()?;
-                // Its number is taken over; everything else is closed.
-                let _taken = agent.into_raw_fd();
-                let _closed = request.cgroup.map(IntoRawFd::into_raw_fd);
-                spawn::take_over(request.descriptors)?;
-                if let Some(title) = title {
-                    title.replace(request.directory.as_os_str().as_bytes());
-                }
-                return Ok(Some(request.directory));
+                return Ok(Some(channel));
             }
             Ok(Forked::Parent { .. }) => {}
             // The agent falls back to executing the shim, which reports the error.
@@ -71,54 +53,19 @@ fn fork(cgroup: Option<&OwnedFd>) -> io::Result<Forked> {
 }
 
 fn send_pid(agent: &UnixStream, number: i32) -> io::Result<()> {
-    let bytes = number.to_ne_bytes();
-    let mut none = SendAncillaryBuffer::default();
-    sendmsg(
-        agent,
-        &[IoSlice::new(&bytes)],
-        &mut none,
-        SendFlags::NOSIGNAL,
-    )?;
-    Ok(())
-}
-
-/// The next order; `None`: there is no agent any more.
-fn receive(agent: &UnixStream) -> io::Result<Option<ForkRequest>> {
-    let mut directory = vec![0_u8; MAX_PATH_LEN];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let mut into = [IoSliceMut::new(&mut directory)];
-    let read = recvmsg(agent, &mut into, &mut control, RecvFlags::CMSG_CLOEXEC)?.bytes;
-    if read == 0 {
-        return Ok(None);
-    }
-    let mut descriptors = Vec::new();
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(received) = message {
-            descriptors.extend(received);
-        }
-    }
-    let mut descriptors = descriptors.into_iter();
-    let mut next = || descriptors.next().ok_or(io::ErrorKind::InvalidData);
-    let descriptors = [next()?, next()?, next()?];
-    directory.truncate(read);
-    Ok(Some(ForkRequest {
-        directory: OsStr::from_bytes(&directory).into(),
-        descriptors,
-        cgroup: next().ok(),
-    }))
+    frame::send_with(agent, &number.to_ne_bytes(), &[]).map(drop)
 }
 
 /// The memory of this process's last argument, which `ps` shows.
 #[derive(Clone, Copy)]
-struct ProcessTitle {
+pub(super) struct ProcessTitle {
     end: usize,
 }
 
 impl ProcessTitle {
     const LENGTH: usize = SERVER_FLAG.len() + ARGV_PADDING;
 
-    fn find() -> Option<Self> {
+    pub(super) fn find() -> Option<Self> {
         let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
         // Behind the name, which may have blanks, comes the third field; this is the 49th.
         let (_, behind) = stat.rsplit_once(')')?;
@@ -130,7 +77,7 @@ impl ProcessTitle {
         unsafe_code,
         reason = "the arguments of a process are known by address only"
     )]
-    fn replace(self, text: &[u8]) {
+    pub(super) fn replace(self, text: &[u8]) {
         let mut line = [0_u8; Self::LENGTH];
         line.iter_mut().zip(text).for_each(|(to, from)| *to = *from);
         // Before its last byte, which stays 0.

@@ -4,26 +4,31 @@
 //! It stays outside the run's cgroup, so its mounts are not charged to the task and the task's
 //! limits cannot kill it. The command is the shim's own child and joins the namespaces, so the shim
 //! gets its exit status straight from the kernel.
+//!
+//! It shares the shim's memory, which saves a fork. The shim sleeps while the init process mounts,
+//! and afterwards the init process touches only its own stack.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, symlink};
 use std::path::Path;
+use std::sync::LazyLock;
+use std::sync::atomic::AtomicU32;
 
 use mete_proto::internal::v1::{ShimMount, ShimView};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::{PollFd, PollFlags, pause, poll};
 use rustix::fs::{CWD, FileType, Mode};
 use rustix::mount::{
     MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, mount, mount_change,
     mount_remount, move_mount, open_tree,
 };
-use rustix::process::{PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal};
-use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
+use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal};
 
+use super::child::borrow;
 use super::mount_points::MountPoints;
 use super::system;
-use crate::runtime::spawn::{self, Forked, fork_in_namespaces};
+use crate::runtime::spawn::{self, NAMESPACES, Stack, clone_sharing_memory};
 
 /// The byte that reports success. Any other report is an error message.
 const MADE: u8 = b'V';
@@ -31,15 +36,7 @@ const MADE: u8 = b'V';
 #[derive(Debug)]
 pub(super) struct NamespaceInit {
     pub(super) pid: u32,
-    handle: OwnedFd,
-}
-
-/// What a process needs to join the run's namespaces.
-#[derive(Debug)]
-pub(super) struct Namespaces {
-    handle: OwnedFd,
-    /// `None` if the mounts are already set up.
-    report: Option<File>,
+    pub(super) handle: OwnedFd,
 }
 
 /// A stage and its error.
@@ -51,31 +48,34 @@ fn at<E: Into<io::Error>>(what: impl Into<String>) -> impl FnOnce(E) -> Failed {
 }
 
 impl NamespaceInit {
-    /// Starts the init process, and makes the shim's later children start in its PID namespace.
+    /// Starts the init process and waits for its mounts. The previous one must have ended.
     #[expect(unsafe_code, reason = "clone3 has no safe wrapper")]
-    pub(super) fn start(view: &ShimView) -> io::Result<(Self, Namespaces)> {
+    pub(super) fn start(view: &ShimView) -> io::Result<Self> {
+        static STACK: LazyLock<Option<Stack>> = LazyLock::new(|| Stack::new().ok());
+        let stack = STACK.ok_or(io::ErrorKind::OutOfMemory)?;
         let (report, theirs) = super::supervisor::pipe()?;
-        let shim = pidfd_open(rustix::process::getpid(), PidfdFlags::empty())?;
-        // SAFETY: this process has one thread, so its copy may do anything.
-        match unsafe { fork_in_namespaces()? } {
-            Forked::Child { .. } => keep(view, &shim, File::from(theirs)),
-            Forked::Parent { pid, handle, .. } => {
-                move_into_thread_name_spaces(handle.as_fd(), ThreadNameSpaceType::PROCESS_ID)?;
-                let namespaces = Namespaces {
-                    handle: handle.try_clone()?,
-                    report: Some(File::from(report)),
-                };
-                Ok((Self { pid, handle }, namespaces))
+        let (pid, arguments) = (AtomicU32::new(0), (view, theirs.as_raw_fd()));
+        // SAFETY: until the child closes the pipe, this thread uses neither the heap nor its
+        // thread-local storage, and the arguments live. A shim has one init process at a time.
+        unsafe { clone_sharing_memory(NAMESPACES, None, stack, &pid, main, &arguments)? };
+        drop(theirs);
+        let mut closed = [PollFd::new(&report, PollFlags::empty())];
+        while poll(&mut closed, None) != Ok(1) {}
+
+        let (pid, mut text) = (pid.into_inner(), [0_u8; libc::PIPE_BUF]);
+        let (Ok(length @ 1..), Ok(handle)) = (File::from(report).read(&mut text), spawn::open_child(pid)) else {
+            // It may have been killed in the middle of an allocation.
+            super::log_error("the init process exited without reporting an error");
+            spawn::leave(1);
+        };
+        let init = Self { pid, handle };
+        match text.get(..length).unwrap_or_default() {
+            [MADE] => Ok(init),
+            text => {
+                init.end();
+                Err(io::Error::other(String::from_utf8_lossy(text)))
             }
         }
-    }
-
-    /// A handle for one more process to join the namespaces.
-    pub(super) fn namespaces(&self) -> io::Result<Namespaces> {
-        Ok(Namespaces {
-            handle: self.handle.try_clone()?,
-            report: None,
-        })
     }
 
     /// Ends it, and with it whatever is left in the view; waits until it is gone.
@@ -95,60 +95,31 @@ fn waitid_of(handle: &OwnedFd) -> io::Result<()> {
     }
 }
 
-impl Namespaces {
-    /// Waits for the mounts, then moves the calling single-threaded process into the namespaces.
-    pub(super) fn enter(self) -> Result<(), Failed> {
-        if let Some(report) = self.report {
-            hear_of_view(report)?;
-        }
-        let parts = ThreadNameSpaceType::MOUNT | ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION;
-        move_into_thread_name_spaces(self.handle.as_fd(), parts)
-            .map_err(at("enter the task's namespaces"))
-    }
-}
-
-fn hear_of_view(mut report: File) -> Result<(), Failed> {
-    let mut said = Vec::new();
-    report
-        .read_to_end(&mut said)
-        .map_err(at("wait for the task's namespaces"))?;
-    if said == [MADE] {
-        return Ok(());
-    }
-    let text = String::from_utf8_lossy(&said).into_owned();
-    let text = if text.is_empty() {
-        "the init process exited without reporting an error".to_owned()
-    } else {
-        text
-    };
-    Err((
-        "set up the task's namespaces".to_owned(),
-        io::Error::other(text),
-    ))
-}
-
-/// The init process's main function. Never returns.
-fn keep(view: &ShimView, shim: &OwnedFd, mut report: File) -> ! {
+#[expect(unsafe_code, reason = "closes a descriptor that nothing owns")]
+extern "C" fn main(&(view, report): &(&ShimView, RawFd)) -> ! {
     let bound = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
-    let now = Timespec {
-        tv_sec: 0,
-        tv_nsec: 0,
-    };
-    let is_orphan = poll(&mut [PollFd::new(shim, PollFlags::IN)], Some(&now)) != Ok(0);
-    if bound.is_err() || is_orphan {
+    if bound.and_then(|()| rustix::stdio::dup2_stdin(borrow(report))).is_err() {
         spawn::leave(1);
     }
-    let said = match make(view) {
-        Ok(()) => report.write_all(&[MADE]),
-        Err((what, error)) => write!(report, "{what}: {error}"),
-    };
-    drop(report);
     // Holding the shim's pipes, sockets or lock would keep others waiting.
-    spawn::close_all();
-    if said.is_err() {
+    spawn::close_from(1);
+    system::ignore_children();
+    let mut text = [0_u8; libc::PIPE_BUF];
+    let mut rest = text.as_mut_slice();
+    let _truncated = match make(view) {
+        Ok(()) => rest.write_all(&[MADE]),
+        Err((what, error)) => write!(rest, "{what}: {error}"),
+    };
+    let length = libc::PIPE_BUF - rest.len();
+    // This fails if the shim died before the parent-death signal was set.
+    if rustix::io::write(borrow(0), text.get(..length).unwrap_or_default()).is_err() {
         spawn::leave(1);
     }
-    system::keep_waiting()
+    // SAFETY: it is not used again. The shim resumes now, so libc must not be called any more.
+    unsafe { rustix::io::close(0) };
+    loop {
+        pause();
+    }
 }
 
 /// Sets up all mounts. Sources are cloned before anything is mounted over them.

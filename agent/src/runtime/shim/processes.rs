@@ -3,6 +3,7 @@
 //! A process is signalled through a pidfd after its identity is checked, which guards against pid
 //! reuse.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -22,6 +23,8 @@ pub(super) struct Processes {
     peak: MemoryPeak,
     /// The namespace's init process, which does not count as part of the run.
     init: Option<u32>,
+    /// No process was left at an earlier check, so none can appear.
+    all_gone: Cell<bool>,
 }
 
 impl Processes {
@@ -31,6 +34,7 @@ impl Processes {
             cgroup,
             peak: MemoryPeak::default(),
             init: None,
+            all_gone: Cell::new(false),
         }
     }
 
@@ -52,12 +56,16 @@ impl Processes {
 
     /// Whether anything is left, once the main process has been waited for.
     pub(super) fn any_left(&self) -> bool {
+        if self.all_gone.get() {
+            return false;
+        }
         // What is orphaned in a view is its namespace init's child, which is this process's own.
         let has_children = match self.init {
             Some(init) => !is_alone(init) && !self.descendants().is_empty(),
             None => has_children(),
         };
-        has_children || self.populated()
+        self.all_gone.set(!has_children && !self.populated());
+        !self.all_gone.get()
     }
 
     fn descendants(&self) -> BTreeMap<u32, u32> {

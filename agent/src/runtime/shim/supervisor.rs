@@ -10,6 +10,8 @@
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use mete_model::partition::SILENT_GRACE;
@@ -19,7 +21,7 @@ use mete_proto::internal::v1::{
 };
 use prost::Message;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
+use rustix::process::{DumpableBehavior, Pid, Signal, kill_process, set_dumpable_behavior};
 
 use super::child;
 use super::control::{Connection, Control};
@@ -29,7 +31,7 @@ use super::lease::LeaseTimer;
 use super::log::LogWriter;
 use super::processes::Processes;
 use super::sessions::Sessions;
-use super::system::Signals;
+use super::system::{self, Signals};
 use crate::cgroup::Isolation;
 use crate::runtime::identity::{ProcessStat, describe};
 use crate::runtime::logs::Stream;
@@ -105,13 +107,8 @@ fn event(what: shim_event::What) -> ShimEvent {
     ShimEvent { what: Some(what) }
 }
 
-impl Supervisor {
-    /// Becomes a subreaper and opens the control socket.
-    pub(super) fn new(directory: RunDirectory, spec: ShimSpec) -> io::Result<Self> {
-        let control = Control::open(&directory)?;
-        let lease = LeaseTimer::of(&spec)?;
-        rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
-        let signals = Signals::open()?;
+/// Protects this process from the OOM killer and keeps it off exclusive cores.
+fn place_shim(spec: &ShimSpec) {
         // The shim should be the last to go. Refused without root, and then it shares the risk.
         let _refused = std::fs::write("/proc/self/oom_score_adj", "-999");
         let place = cgroup_from_wire(&ShimCgroups {
@@ -122,6 +119,17 @@ impl Supervisor {
             // It then runs where the agent does, maybe on a task's own core.
             super::log_error(&format!("cannot enter the shims' cpuset: {error}"));
         }
+}
+
+impl Supervisor {
+    /// Becomes a subreaper and opens the control socket.
+    pub(super) fn new(directory: RunDirectory, spec: ShimSpec, agent: Option<UnixStream>) -> io::Result<Self> {
+        static PLACED: Once = Once::new();
+        let control = Control::open(&directory, agent)?;
+        let lease = LeaseTimer::of(&spec)?;
+        rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
+        let signals = Signals::open()?;
+        PLACED.call_once(|| place_shim(&spec));
         let cgroup = spec
             .cgroups
             .as_ref()
@@ -304,6 +312,9 @@ impl Supervisor {
             return;
         }
         self.report = None;
+        // A child that changed its user cleared this flag on the memory that it shared until now.
+        // Without it, joining the init process's namespaces would take `CAP_SYS_PTRACE`.
+        let _unchanged = set_dumpable_behavior(DumpableBehavior::Dumpable);
         if let Some(failure) = child::failure(&self.reported, &self.spec.command) {
             self.ending.failure.get_or_insert(failure);
         } else if self.stage == Stage::Opening {
@@ -414,7 +425,7 @@ impl Supervisor {
     }
 
     fn reap(&mut self) {
-        while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
+        while let Some((pid, status)) = system::reap(&mut self.ending.usage) {
             let end = MainEnd::of(status);
             if Some(pid) != self.main {
                 self.sessions.ended(pid, end);

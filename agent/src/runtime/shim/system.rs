@@ -3,6 +3,10 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::FromRawFd;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+
+use rustix::process::Pid;
 
 /// Signals that the shim takes from a descriptor instead of a handler.
 const TAKEN: [libc::c_int; 4] = [libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP];
@@ -61,15 +65,11 @@ impl Signals {
     }
 }
 
-/// For the init process: lets the kernel reap all children, and sleeps until it is killed.
+/// For the init process: lets the kernel reap all children.
 #[expect(unsafe_code, reason = "no safe wrapper of signal dispositions exists")]
-pub(super) fn keep_waiting() -> ! {
+pub(super) fn ignore_children() {
     // SAFETY: no handler of ours is involved; an ignored SIGCHLD leaves no zombies.
     unsafe { libc::signal(libc::SIGCHLD, libc::SIG_IGN) };
-    loop {
-        // SAFETY: only waits.
-        unsafe { libc::pause() };
-    }
 }
 
 /// In the child: every signal as a fresh program expects it.
@@ -121,16 +121,22 @@ pub(super) fn normal_scheduling() -> io::Result<()> {
     }
 }
 
-/// CPU time and largest memory of all children that were waited for: nanoseconds, bytes.
-#[expect(unsafe_code, reason = "no safe wrapper of getrusage exists")]
-pub(super) fn children_usage() -> (u64, u64) {
+/// The total CPU time and the largest resident memory of a run's reaped processes.
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    pub(super) cpu_ns: u64,
+    pub(super) memory_bytes: u64,
+}
+
+/// Reaps a child that has exited, if there is one, and adds its usage to `total`.
+#[expect(unsafe_code, reason = "no safe wrapper of wait4 exists")]
+pub(super) fn reap(total: &mut Usage) -> Option<(Pid, ExitStatus)> {
+    let mut status = 0;
     // SAFETY: the structure is plain data and lives across the call.
-    let usage = unsafe {
+    let (pid, usage) = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
-        if libc::getrusage(libc::RUSAGE_CHILDREN, &raw mut usage) != 0 {
-            return (0, 0);
-        }
-        usage
+        let pid = libc::wait4(-1, &raw mut status, libc::WNOHANG, &raw mut usage);
+        (Pid::from_raw(pid.max(0))?, usage)
     };
     let nanos = |time: libc::timeval| {
         let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
@@ -140,12 +146,10 @@ pub(super) fn children_usage() -> (u64, u64) {
             .saturating_add(micros.saturating_mul(1000))
     };
     let cpu = nanos(usage.ru_utime).saturating_add(nanos(usage.ru_stime));
-    (
-        cpu,
-        u64::try_from(usage.ru_maxrss)
-            .unwrap_or(0)
-            .saturating_mul(1024),
-    )
+    let memory_kib = u64::try_from(usage.ru_maxrss).unwrap_or(0);
+    total.cpu_ns = total.cpu_ns.saturating_add(cpu);
+    total.memory_bytes = total.memory_bytes.max(memory_kib.saturating_mul(1024));
+    Some((pid, ExitStatus::from_raw(status)))
 }
 
 /// The descriptor that the agent gave this shim at its start, if it is open and a socket.

@@ -124,8 +124,7 @@ async fn story(home: &Path, cores: &[u32], kills: u32, mut rng: Pcg64) {
     remove_groups("/proc".as_ref(), &home.join("state"), "killed").await;
 }
 
-/// A queued fork request holds the lock of its run, so the next agent adopts the run as alive.
-/// The resulting shim then finds its own agent gone and exits.
+/// The shim that results from a queued fork request finds its agent gone and exits.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_run_whose_shim_was_ordered_by_an_agent_that_died_is_run_once_by_the_next() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -147,6 +146,11 @@ async fn a_run_whose_shim_was_ordered_by_an_agent_that_died_is_run_once_by_the_n
     let agent = Agent::whole(home, &address, None);
     start(1);
     until(&leader, "the first run ends", all_ended).await;
+    let parent = format!("PPid:\t{}", agent.0.id());
+    wait_for("only the fork server is left", || {
+        processes_with("mete-shim").into_iter().filter(|pid| has_status(*pid, &parent)).count() == 1
+    })
+    .await;
     let held_up = HeldUp::new(fork_server(&agent)).await;
     start(2);
     wait_for("a shim is ordered", || held_up.has_order()).await;

@@ -11,6 +11,7 @@ mod disk;
 mod killed;
 mod limits;
 mod node;
+mod reuse;
 mod sessions;
 mod stress;
 mod view;

@@ -13,7 +13,7 @@ use mete_proto::internal::v1::{
 use super::super::child::{Ends, Streams};
 use super::super::control::Connection;
 use super::super::sessions::{Command, event, refusal};
-use super::start::{fork_command, pipe};
+use super::start::pipe;
 use super::{Stage, Supervisor};
 use crate::runtime::frame;
 use crate::runtime::leftovers::RUN_VARIABLE;
@@ -137,23 +137,20 @@ impl Supervisor {
         rustix::io::ioctl_fionbio(&report, true)
             .map_err(io::Error::from)
             .map_err(failed("create a pipe"))?;
-        let namespaces = self.init.as_ref().map(|init| init.namespaces());
         let ends = Ends {
             streams,
             gate: None,
             report: theirs,
-            namespaces: namespaces
-                .transpose()
-                .map_err(failed("enter the task's namespaces"))?,
         };
-        let pid = fork_command(&spec, ends, &mut None::<()>)
+        let arguments = spec.command.clone();
+        let pid = self.start_command(spec, &ends, None)
             .map_err(|(stage, error)| failed(&stage)(error))?;
         Ok(Command {
             pid,
             line: None,
             report: Some(File::from(report)),
             reported: Vec::new(),
-            arguments: spec.command,
+            arguments,
             force_at: None,
             with_run: false,
         })

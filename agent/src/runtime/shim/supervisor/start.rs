@@ -3,15 +3,18 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use mete_proto::internal::v1::{ShimSpec, ShimWindow};
 use rustix::pipe::{PipeFlags, pipe_with};
-use rustix::process::Pid;
+use rustix::process::{Pid, PidfdFlags, getpid, pidfd_open};
+use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 
-use super::super::child::{self, Ends, Streams};
-use super::super::init::{NamespaceInit, Namespaces};
+use super::super::child::{Child, Ends, Streams};
+use super::super::init::NamespaceInit;
 use super::super::log::LogWriter;
+use super::super::plan::Plan;
+use super::super::spawner;
 use super::Supervisor;
 use crate::runtime::frame;
 use crate::runtime::records::cgroup_from_wire;
@@ -41,41 +44,37 @@ struct Own {
 
 impl Supervisor {
     pub(super) fn make_child(&mut self) -> Result<(), Failed> {
-        // Before the pipes, so that it holds none of them.
-        let namespaces = self.open_view()?;
+        self.open_view()?;
         let log = LogWriter::open(
             self.spec.log_directory.as_ref(),
             self.spec.log_file_bytes,
             self.spec.log_files,
         );
         self.log = Some(log.map_err(at("open the log"))?);
-        let (own, ends) = self.ends(namespaces).map_err(at("create a pipe"))?;
-        let mut own = Some(own);
-        self.main = Some(fork_command(&self.spec, ends, &mut own)?);
-        if let Some(own) = own {
+        let (own, ends) = self.ends().map_err(at("create a pipe"))?;
+        self.main = Some(self.start_command(self.spec.clone(), &ends, Some(&own.gate))?);
             self.stdin = own.stdin.map(File::from);
             self.stdout = own.stdout.map(File::from);
             self.stderr = own.stderr.map(File::from);
             self.hand = own.hand;
             self.gate = Some(File::from(own.gate));
             self.report = Some(File::from(own.report));
-        }
         Ok(())
     }
 
     /// Creates the run's namespaces, if its spec asks for them.
-    fn open_view(&mut self) -> Result<Option<Namespaces>, Failed> {
+    fn open_view(&mut self) -> Result<(), Failed> {
         let Some(view) = &self.spec.view else {
-            return Ok(None);
+            return Ok(());
         };
-        let (init, namespaces) =
+        let init =
             NamespaceInit::start(view).map_err(at("set up the task's namespaces"))?;
         self.processes.leave_out(init.pid);
         self.init = Some(init);
-        Ok(Some(namespaces))
+        Ok(())
     }
 
-    fn ends(&self, namespaces: Option<Namespaces>) -> io::Result<(Own, Ends)> {
+    fn ends(&self) -> io::Result<(Own, Ends)> {
         let (report, child_report) = pipe()?;
         let (child_gate, gate) = pipe()?;
         rustix::io::ioctl_fionbio(&report, true)?;
@@ -103,7 +102,6 @@ impl Supervisor {
             streams,
             gate: Some(child_gate),
             report: child_report,
-            namespaces,
         };
         Ok((own, ends))
     }
@@ -174,40 +172,37 @@ impl Supervisor {
             }
         }
     }
-}
 
-/// Forks a child in the run's cgroups that executes the command of `spec`. The child drops `own`,
-/// the parent's pipe ends, which would otherwise keep the pipes from closing.
-pub(super) fn fork_command<T>(
-    spec: &ShimSpec,
-    ends: Ends,
-    own: &mut Option<T>,
-) -> Result<Pid, Failed> {
-    let cgroup = spec.cgroups.as_ref().map(cgroup_from_wire);
-    let cgroup = cgroup.unwrap_or_default();
-    let birthplace = match &cgroup.v2 {
-        Some(path) => Some(File::open(path).map_err(at("open cgroup"))?),
-        None => None,
-    };
-    let shim_pid = std::process::id();
-    match fork(birthplace.as_ref()).map_err(at("create a process"))? {
-        Forked::Child { in_cgroup } => {
-            drop(own.take());
-            let inside = in_cgroup || cgroup.v2.is_none();
-            child::become_command(spec, &cgroup, inside, shim_pid, ends)
-        }
-        Forked::Parent { pid, .. } => {
-            let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-            let nobody = || io::Error::other("the kernel returned an invalid pid");
-            pid.ok_or_else(nobody).map_err(at("create a process"))
-        }
+    /// Starts a child in the run's cgroups and namespaces. Only the main process has a `gate`.
+    pub(super) fn start_command(&self, spec: ShimSpec, ends: &Ends, gate: Option<&OwnedFd>) -> Result<Pid, Failed> {
+        let cgroup = spec.cgroups.as_ref().map(cgroup_from_wire).unwrap_or_default();
+        let v2 = cgroup.v2.as_ref().map(File::open).transpose().map_err(at("open cgroup"))?;
+        let init = self.init.as_ref().map(|init| &init.handle);
+        let child = Child::new(Plan::new(spec, &cgroup)?, ends, gate, init);
+        // An exec command joins running processes. If they cause it to be killed for lack of
+        // memory, the kernel also kills every process that shares its memory.
+        let pid = match gate.and_then(|_| spawner::spawn(&child, v2.as_ref().map(File::as_raw_fd))) {
+            Some(pid) => Ok(pid),
+            None => fork(&child, v2.as_ref(), init),
+        };
+        let invalid = || io::Error::other("the kernel returned an invalid pid");
+        pid.and_then(|pid| Pid::from_raw(pid.cast_signed()).ok_or_else(invalid)).map_err(at("create a process"))
     }
 }
 
 #[expect(unsafe_code, reason = "clone3 has no safe wrapper")]
-fn fork(birthplace: Option<&File>) -> io::Result<Forked> {
-    // SAFETY: this process has one thread, so its copy may do anything.
-    unsafe { fork_into(birthplace.map(AsFd::as_fd)) }
+fn fork(child: &Child, cgroup: Option<&File>, init: Option<&OwnedFd>) -> io::Result<u32> {
+    let join = |pidfd: &OwnedFd| move_into_thread_name_spaces(pidfd.as_fd(), ThreadNameSpaceType::PROCESS_ID);
+    let own = init.map(|_| pidfd_open(getpid(), PidfdFlags::empty())).transpose()?;
+    init.map(join).transpose()?;
+    // SAFETY: the only other thread, the spawner's, holds no lock that the copy needs.
+    let pid = unsafe { fork_into(cgroup.map(AsFd::as_fd)) }.map(|side| match side {
+        Forked::Child { in_cgroup } => child.become_command(in_cgroup),
+        Forked::Parent { pid, .. } => pid,
+    });
+    // Otherwise the shim could not create the next run's PID namespace.
+    own.as_ref().map(join).transpose()?;
+    pid
 }
 
 /// A pipe that no command inherits: reading end, writing end.
