@@ -1,9 +1,10 @@
 //! `mete bench batch`: throughput of a job array of no-op tasks, from submission to the last exit.
 //!
 //! The master, the agent and the batch framework are separate processes, and each task is a real
-//! process. The baselines are Slurm, if it is installed, and xargs, which only starts processes.
+//! process. The baselines are xargs, which only starts processes, and Slurm and HyperQueue if installed.
 //! With simulated agents there is no baseline, and the array may have a million elements.
 
+mod hyperqueue;
 mod slurm;
 
 use std::path::Path;
@@ -40,6 +41,9 @@ const XARGS_TASKS: u32 = 10_000;
 /// Tasks for Slurm, likewise.
 const SLURM_TASKS: u32 = 2_000;
 
+/// Tasks for HyperQueue, likewise.
+const HYPERQUEUE_TASKS: u32 = 20_000;
+
 /// Grants of the array whose elements reuse them.
 const REUSE: u32 = 32;
 
@@ -69,6 +73,8 @@ pub async fn run(flags: &Batch) -> Outcome<Figures> {
     figures.put("tasks", flags.tasks);
     own(flags, &home.0, &mut figures).await?;
     if flags.agents == 0 {
+        let rate = hyperqueue::rate(&home.0, flags.tasks.min(HYPERQUEUE_TASKS)).await?;
+        figures.put("hyperqueue_tasks_per_s", rate.map(decimal));
         let rate = slurm::rate(&home.0, flags.tasks.min(SLURM_TASKS)).await?;
         figures.put("slurm_tasks_per_s", rate.map(decimal));
     }
@@ -81,7 +87,8 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
     let begun = Instant::now();
     // Where an agent keeps the records of its runs unless it is told otherwise.
     let runs = ScratchDir::below(Path::new("/dev/shm")).or_else(|_| ScratchDir::make())?;
-    let (_fakes, _agent);
+    let _fakes;
+    let mut real_agent = None;
     if flags.agents > 0 {
         _fakes = Fakes::start(&masters, flags.agents, FakeTask::default()).await?;
     } else {
@@ -91,7 +98,7 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
             .args(["--name", "bench"])
             .arg("--state-dir")
             .arg(state);
-        _agent = started(agent.arg("--run-dir").arg(&runs.0))?;
+        real_agent = Some(started(agent.arg("--run-dir").arg(&runs.0))?);
         until_ready(&client, begun).await?;
     }
     let framework = started(daemon("batch", &masters)?.args(["--role", "dev"]))?;
@@ -119,7 +126,12 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
     let memory = framework.id().map_or(0, super::peak_mib_of);
     figures.put("framework_mib", memory);
     figures.put("master_mib", masters.peak_mib());
-    if flags.agents > 0 {
+    if let Some(mut agent) = real_agent {
+        figures.put("agent_mib", agent.id().map_or(0, super::peak_mib_of));
+        // Leftover cgroups would slow down later runs.
+        let _has_exited = agent.kill().await;
+        mete_agent::host::remove_groups("/proc".as_ref(), &home.join("agent"), "bench").await;
+    } else {
         figures.put("simulated_agents", flags.agents);
     }
     Ok(())

@@ -19,7 +19,7 @@ pub enum Bench {
     Launches(launches::Launches),
     /// Time full and incremental allocation rounds
     Allocator(allocator::Allocator),
-    /// Measure the throughput of a no-op job array, compared with Slurm and xargs
+    /// Measure the throughput of a no-op job array, compared with Slurm, HyperQueue and xargs
     Batch(batch::Batch),
     /// Compare persistent executors with one process per task, for a slow-starting program
     Sessions(sessions::Sessions),
