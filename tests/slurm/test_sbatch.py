@@ -33,6 +33,11 @@ def test_export(site, option, expected):
     assert output(site, f"A=1 B=2 sbatch {option} --wrap 'echo $A/$B'") == expected
 
 
+def test_pid_and_hint(site):
+    line = "sbatch --hint=nomultithread --wrap 'srun echo $((SLURM_TASK_PID - $$)) $SLURM_THREADS_PER_CORE'"
+    assert output(site, line) == "0 1"
+
+
 def test_input_append_umask_and_limits(site):
     site.write("wrap.in", "input\n")
     site.write("out", "old\n")

@@ -105,7 +105,7 @@ impl Child {
 
     /// Executes the command, or reports why that failed.
     pub(super) fn become_command(&self, in_cgroup: bool) -> ! {
-        let Failed { stage, subject, error } = match self.prepare(in_cgroup).and_then(|()| self.wait_for_go()) {
+        let Failed { stage, subject, error } = match self.prepare(in_cgroup).and_then(|()| self.wait_for_go()).and_then(|go| self.program(go)) {
             Ok(changed) => at("execve")(changed.as_ref().unwrap_or(&self.plan.program).execute()),
             Err(failed) => failed,
         };
@@ -162,10 +162,10 @@ impl Child {
         rustix::io::write(borrow(self.report), &[READY]).map(drop).map_err(at("report"))
     }
 
-    /// Blocks until the gate opens, and exits if it closes instead. Returns the program with the
-    /// variables that came through the gate, if any can.
+    /// Blocks until the gate opens, and exits if it closes instead. Returns the variables that
+    /// came through the gate, if any can.
     #[expect(unsafe_code, reason = "an inherited descriptor is only a number")]
-    fn wait_for_go(&self) -> Result<Option<Program>, Failed<'static>> {
+    fn wait_for_go(&self) -> Result<Option<ShimGo>, Failed<'static>> {
         const STAGE: &str = "wait for the start signal";
         let (Some((gate, shims_end)), spec) = (self.gate, &self.plan.spec) else {
             return Ok(None);
@@ -181,8 +181,21 @@ impl Child {
         let mut bytes = Vec::new();
         let gate = borrow(gate).try_clone_to_owned();
         gate.and_then(|it| File::from(it).read_to_end(&mut bytes)).map_err(at(STAGE))?;
+        ShimGo::decode(bytes.as_slice()).map(Some).map_err(at(STAGE))
+    }
+
+    /// The program, if it has variables that the plan could not know.
+    fn program(&self, go: Option<ShimGo>) -> Result<Option<Program>, Failed<'static>> {
+        let spec = &self.plan.spec;
+        let is_script = spec.redirect_stdout && spec.environment.contains_key(super::batch_script::PROPAGATE);
+        if go.is_none() && !is_script {
+            return Ok(None);
+        }
         let mut environment = spec.environment.clone();
-        environment.extend(ShimGo::decode(bytes.as_slice()).map_err(at(STAGE))?.environment);
+        environment.extend(go.unwrap_or_default().environment);
+        if is_script {
+            environment.insert("SLURM_TASK_PID".to_owned(), std::process::id().to_string());
+        }
         Program::new(&spec.command, &environment).map(Some).map_err(at("execve"))
     }
 }

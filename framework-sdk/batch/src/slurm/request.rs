@@ -86,17 +86,20 @@ fn variables(options: &Options, own: &Environment) -> Result<Environment, String
     let gid = uzers::get_current_gid().to_string();
     let is_batch = options.command == Command::Sbatch;
     let export = export.filter(|_| is_batch && !is("ALL"));
+    let hint = options.get("hint").filter(|_| !options.has("ntasks-per-core") && !options.has("threads-per-core"));
     for (name, value) in [
         ("ENVIRONMENT", is_batch.then_some("BATCH")),
         ("SLURM_CLUSTER_NAME", Some("mete")),
         ("SLURM_EXPORT_ENV", export),
         ("SLURM_GET_USER_ENV", export.map(|_| "1")),
+        ("SLURM_HINT", hint),
         ("SLURM_JOB_DEPENDENCY", options.get("dependency")),
         ("SLURM_JOB_GID", Some(&gid)),
         ("SLURM_JOB_UID", Some(&uid)),
         ("SLURM_OPEN_MODE", options.get("open-mode").and_then(|it| it.get(..1))),
         ("SLURM_SUBMIT_DIR", directory.to_str()),
         ("SLURM_SUBMIT_HOST", Some(&host)),
+        ("SLURM_THREADS_PER_CORE", hint.filter(|it| *it == "nomultithread").map(|_| "1")),
     ] {
         all.extend(value.map(|value| (name.to_owned(), value.to_owned())));
     }
@@ -137,12 +140,9 @@ impl Request {
     pub(crate) fn spec(mut self, options: &Options, own: &Environment) -> Result<JobSpec, String> {
         self.check_gpu_models()?;
         let has_gpus = self.has_gpus();
-        let per_gpu = options.names().find(|name| name.ends_with("-per-gpu"));
-        if let Some(name) = per_gpu.filter(|_| !has_gpus && !self.slurm.exclusive)
-            // The number of tasks implies the number of GPUs.
-            && (self.slurm.tasks == 0 || self.slurm.tasks_per_gpu == 0)
-        {
-            return Err(format!("--{name} needs GPUs; add --gpus or --gres"));
+        let may_imply_gpus = self.slurm.exclusive || self.slurm.tasks_per_gpu > 0;
+        if self.slurm.memory_per_gpu_bytes > 0 && !has_gpus && !may_imply_gpus {
+            return Err("--mem-per-gpu needs GPUs; add --gpus or --gres".to_owned());
         }
         self.options.retain(|it| *it != JobOption::Name(String::new()));
         for option in &mut self.options {

@@ -37,7 +37,7 @@ fn a_stronger_source_overrides_related_options() {
 }
 
 #[test]
-fn amounts_per_gpu_need_gpus() {
+fn memory_per_gpu_needs_gpus() {
     assert!(sbatch("--mem-per-gpu=1G", "", "").is_err());
     assert!(sbatch("--mem-per-gpu=1G", "", "-G1").is_ok());
 }
