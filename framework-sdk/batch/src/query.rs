@@ -49,9 +49,9 @@ pub(crate) fn page(
             continue;
         }
         let is_whole = ids.is_empty() || ids.contains(&job.number);
-        // One unused executor stands for a session, which may have no other.
+        // One unused executor stands for a session in which none runs.
         let is_unused = |it: &Element| it.state == State::Pending && !has_started(it);
-        let unused = job.spec.session.and_then(|_| job.elements.iter().position(is_unused));
+        let unused = job.spec.session.filter(|_| job.counts().running == 0).and_then(|_| job.elements.iter().position(is_unused));
         let first = if job.number == from.0 { from.1 } else { 0 };
         let elements = job.elements.iter().enumerate().skip(first);
         let elements = elements.filter(|(at, element)| {

@@ -16,6 +16,7 @@ use mete_proto::admin::v1::{self as admin, Kind, Node};
 use mete_proto::batch::v1::{JobRow, JobState, PartitionsRequest, PartitionsResponse};
 use mete_sdk::node::NodeClient;
 use mete_sdk::{RunId, TaskId};
+use tonic::Status;
 
 use super::usage;
 use crate::cli::batch::list::{own_user, waits};
@@ -52,8 +53,15 @@ pub(super) async fn default_to_own_jobs(client: &Client, filter: &mut Filter) ->
     Ok(())
 }
 
+fn explain_old_release(status: Status) -> Status {
+    if status.code() != tonic::Code::Unimplemented {
+        return status;
+    }
+    Status::unimplemented("the batch framework is too old for this command; upgrade it")
+}
+
 pub(super) async fn partitions(client: &Client) -> Outcome<PartitionsResponse> {
-    let call = client.cluster.ask_batch(|mut batch| async move { batch.partitions(PartitionsRequest {}).await });
+    let call = client.cluster.ask_batch(|mut batch| async move { batch.partitions(PartitionsRequest {}).await.map_err(explain_old_release) });
     Box::pin(call).await
 }
 
@@ -63,7 +71,7 @@ pub(super) async fn jobs(client: &Client, filter: &Filter, ended_after_ms: u64) 
     let call = client.cluster.ask_batch(|mut batch| async move {
         let mut pages = Vec::new();
         while pages.is_empty() || !request.page_token.is_empty() {
-            let page = batch.query(request.clone()).await?.into_inner();
+            let page = batch.query(request.clone()).await.map_err(explain_old_release)?.into_inner();
             request.page_token.clone_from(&page.next_page_token);
             pages.push(page);
         }

@@ -69,7 +69,9 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if options.operands.is_empty() && !has_filter {
         return Err(usage("No job identification provided"));
     }
-    options.options.extend(options.operands.iter().map(|it| ("jobs", it.clone())));
+    if !options.operands.is_empty() {
+        options.options.push(("jobs", options.operands.join(",")));
+    }
     let signal = options.get("signal").unwrap_or("KILL");
     let signal = signal_number(signal).map_err(|_| usage(format!("Unknown job signal: {signal}")))?;
     let client = Client::new(globals)?;
@@ -93,7 +95,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     for id in missing.iter().filter(|_| !has_filter) {
         report(id, query::INVALID_ID, true);
     }
-    for (action, targets) in plan(&options, &targets, signal)? {
+    for (action, targets) in plan(&options, &targets, signal).await? {
         for targets in targets.chunks(JOBS_PER_CALL) {
             let verdicts = Box::pin(send(&client, &action, targets, signal)).await?;
             for (target, verdict) in targets.iter().zip(verdicts) {
@@ -111,11 +113,11 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
 }
 
 /// Groups the targets by what to do with them.
-fn plan<'a>(options: &Parsed, targets: &'a [Target], signal: u8) -> Outcome<BTreeMap<Action, Vec<&'a Target>>> {
+async fn plan<'a>(options: &Parsed, targets: &'a [Target], signal: u8) -> Outcome<BTreeMap<Action, Vec<&'a Target>>> {
     let mut plan: BTreeMap<_, Vec<_>> = BTreeMap::new();
     let verb = if signal == SIGKILL { "Cancel" } else { "Signal" };
     for target in targets {
-        if options.has("interactive") && !is_confirmed(verb, target)? {
+        if options.has("interactive") && !is_confirmed(verb, target).await? {
             continue;
         }
         if options.has("verbose") {
@@ -141,10 +143,11 @@ fn plan<'a>(options: &Parsed, targets: &'a [Target], signal: u8) -> Outcome<BTre
     Ok(plan)
 }
 
-fn is_confirmed(verb: &str, target: &Target) -> Outcome<bool> {
+async fn is_confirmed(verb: &str, target: &Target) -> Outcome<bool> {
     out(&format!("{verb} job_id={} name={} [y/n]? ", target.id.text, escape(target.job.name())))?;
-    let mut answer = String::new();
-    Ok(std::io::stdin().read_line(&mut answer).is_ok() && answer.starts_with(['y', 'Y']))
+    // The runtime must keep the connections alive meanwhile.
+    let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await;
+    Ok(matches!(answer, Ok(Some(Ok(line))) if line.starts_with(['y', 'Y'])))
 }
 
 async fn send(client: &Client, action: &Action, targets: &[&Target], signal: u8) -> Outcome<Vec<Verdict>> {

@@ -13,7 +13,7 @@ use super::format::{Field, field, number, optional, size, text};
 use super::job::Row;
 use crate::dependency::{Condition, Dependency};
 use crate::slurm::pattern::Names;
-use crate::slurm::{hostlist, time};
+use crate::slurm::{hostlist, time, values};
 
 /// The fields of a job.
 #[rustfmt::skip]
@@ -33,7 +33,7 @@ pub const JOB: &[Field<Row>] = &[
     field("%v Reservation", "RESERVATION", "Reservation%20", |_| Missing),
     field("Cluster", "CLUSTER", "Cluster%10", |_| text(CLUSTER)),
     field("%Q %p PriorityLong Priority", "PRIORITY", "Priority%10", |it| of_job(it, number(it.job.spec.priority))),
-    field("%y Nice", "NICE", "", |it| number(-100 * i64::from(it.job.spec.priority))),
+    field("%y Nice", "NICE", "", nice),
 
     field("%T State", "STATE", "", |it| text(it.state().0)),
     field("%t StateCompact", "ST", "", |it| text(it.state().1)),
@@ -50,7 +50,7 @@ pub const JOB: &[Field<Row>] = &[
     field("%V SubmitTime", "SUBMIT_TIME", "Submit%19", submitted),
     field("%S StartTime", "START_TIME", "", |it| Time(expected_start(it))),
     field("%e EndTime", "END_TIME", "", expected_end),
-    field("", "", "Start%19", |it| Time(it.element.started_ms)),
+    field("", "", "Start%19", |it| if it.is_active() || is_allocated(it) { Time(it.element.started_ms) } else { text("None") }),
     field("", "", "End%19", |it| Time(it.ended_ms())),
     field("Deadline", "DEADLINE", "", |it| non_zero(condition(it, |it| it.deadline_ms), Time)),
     field("%M TimeUsed", "TIME", "Elapsed%10", |it| elapsed(it, 1_000, Span)),
@@ -269,6 +269,13 @@ fn requeue(row: &Row) -> Value {
     private(row, number(row.job.spec.ends.as_ref().is_none_or(|it| !it.no_requeue)))
 }
 
+/// The value as given, unless the priority, which is coarser, has been changed since.
+fn nice(row: &Row) -> Value {
+    let priority = row.job.spec.priority;
+    let given = row.job.request.recorded.get("nice").filter(|it| values::nice(it) == Ok(priority));
+    number(given.and_then(|it| it.parse().ok()).unwrap_or(-100 * i64::from(priority)))
+}
+
 fn restarts(row: &Row) -> Value {
     number(row.element.attempt.saturating_sub((!row.is_pending()).into()))
 }
@@ -372,6 +379,9 @@ fn sorted_tres(row: &Row) -> Value {
 }
 
 fn command(row: &Row) -> Value {
+    if row.job.spec.slurm.is_some() && row.job.summary.command == ["wrap"] {
+        return Missing;
+    }
     // An interactive job's command follows the words that start its placeholder process.
     let skipped = if row.job.is_interactive() { 3 } else { 0 };
     optional(row.job.summary.command.get(skipped..).unwrap_or_default().join(" "))

@@ -279,7 +279,7 @@ fn unavailable_since(node: &Node) -> Value {
 
 /// A feature is the name of a label.
 fn features(node: &Node) -> Value {
-    let names = node.labels.keys().map(String::as_str).filter(|it| !it.contains('/'));
+    let names = node.labels.keys().map(String::as_str).filter(|it| !it.contains('/') && *it != mete_proto::exec::LABEL);
     optional(names.collect::<Vec<_>>().join(","))
 }
 
