@@ -5,6 +5,10 @@
 #include <stdio.h>
 #include <string.h>
 
+// Under any launcher, MPICH 4.0 over UCX's TCP transport can deadlock in MPI_Finalize: one rank waits
+// in this call for a peer that no longer polls. This definition replaces the library's.
+void *ucp_disconnect_nb(void *endpoint) { return NULL; }
+
 int main(int argc, char **argv) {
     int rank, size, leader;
     MPI_Init(&argc, &argv);

@@ -128,15 +128,15 @@ def test_libpmi2_exchanges_values(mete):
 def test_mpirun_in_a_script_from_mete_submit(mete, mpi, options, expected):
     build(mete, mpi)
     mete.write("job.sh", f"#!/bin/sh\n#SBATCH {options} -o out --export=ALL\nmpirun.{mpi} ./ranks\n")
-    job = mete.out(mete.cluster.binary, "submit", "job.sh")
+    job = mete.out(mete.cluster.binary, "submit", "--cpus=2", "job.sh")
     mete.run(mete.cluster.binary, "batch", "wait", job, check=False)
     assert mete.read("out").splitlines() == [expected]
 
 
 @pytest.mark.long
 @each_mpi
-def test_secure_cluster(mpi):
+def test_secure_cluster_whose_nodes_share_a_host_name_and_dev_shm(mpi):
     with sites.start_mete(secure=True) as secure:
         site = secure.in_new_directory()
         build(site, mpi)
-        assert output(site, "-N2", f"srun ./ranks\nmpirun.{mpi} ./ranks") == ["0 1"] * 2
+        assert output(site, "-N2 --ntasks-per-node=2", f"srun ./ranks\nmpirun.{mpi} ./ranks") == ["0 0 2 2"] * 2

@@ -58,6 +58,8 @@ pub struct Plan {
     nodes: Vec<(String, Vec<u32>)>,
     /// Names the step in all protocols. It is random, because it also admits PMIx clients.
     namespace: String,
+    /// Names the step where other users can see it.
+    public_name: String,
 }
 
 impl Plan {
@@ -68,6 +70,7 @@ impl Plan {
             mode,
             nodes,
             namespace: format!("mete.{}", Uuid::new_v4().simple()),
+            public_name: format!("mete-step-{}", Uuid::new_v4()),
         }
     }
 

@@ -1,19 +1,21 @@
 //! One node's PMI endpoint: the variables that lead tasks to it, and the listener that tells the
 //! protocols apart.
 //!
-//! A step without MPI costs one socket and one idle thread. libpmix is loaded only when the first
+//! A step without MPI costs two sockets and one idle thread. libpmix is loaded only when the first
 //! PMIx client connects, which is why those connections are relayed instead of made directly.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
-use std::os::unix::net::UnixStream;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self as unix, UnixDatagram, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, thread};
 
+use mete_proto::exec::STEPS;
 use rustix::io::{FdFlags, fcntl_setfd};
 
 use super::pmi::Pmi;
@@ -36,6 +38,15 @@ const PMIX_URIS: [&str; 5] = [
 /// MPICH 5 refuses to choose when it is offered both PMI and PMIx. Earlier releases default to 1.
 const MPICH_PROTOCOL: &str = "MPIR_CVAR_PMI_VERSION";
 
+/// Open MPI names its shared memory files by host name and local rank. Nodes on one machine, as in
+/// `mete dev`, would overwrite each other's, so all but the first use their run's directory.
+const SHARED_MEMORY_DIRECTORIES: [&str; 4] = [
+    "OMPI_MCA_btl_sm_backing_directory",
+    "OMPI_MCA_btl_vader_backing_directory",
+    "OMPI_MCA_osc_rdma_backing_directory",
+    "OMPI_MCA_osc_sm_backing_directory",
+];
+
 /// Variables that would make a task a rank of an enclosing step.
 const INHERITED: [&str; 8] = [
     "PMI_FD",
@@ -53,6 +64,8 @@ pub struct Server {
     shared: Arc<Shared>,
     /// Absent with `--mpi=none`.
     address: Option<SocketAddr>,
+    /// An abstract socket that only one server of the step can bind on each machine.
+    machine_lock: io::Result<UnixDatagram>,
 }
 
 struct Shared {
@@ -91,7 +104,12 @@ impl Server {
             let shared = Arc::clone(&shared);
             spawn(move || shared.listen(&listener))?;
         }
-        Ok(Self { shared, address })
+        let lock_name = unix::SocketAddr::from_abstract_name(&plan.public_name)?;
+        Ok(Self {
+            shared,
+            address,
+            machine_lock: UnixDatagram::bind_addr(&lock_name),
+        })
     }
 
     /// Makes `command` the given rank. Call this after setting the rest of its environment.
@@ -101,6 +119,11 @@ impl Server {
     pub fn prepare(&self, rank: u32, command: &mut Command) -> io::Result<()> {
         for name in INHERITED.iter().chain(&PMIX_URIS) {
             command.env_remove(name);
+        }
+        if matches!(&self.machine_lock, Err(error) if error.kind() == io::ErrorKind::AddrInUse)
+            && let Some(directory) = std::env::var_os(STEPS)
+        {
+            command.envs(SHARED_MEMORY_DIRECTORIES.map(|variable| (variable, &directory)));
         }
         let Some(address) = self.address else {
             return Ok(());
