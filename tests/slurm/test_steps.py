@@ -129,6 +129,13 @@ def test_time_limit_of_a_step_and_warning_of_its_job(mete):
 
 
 @pytest.mark.long
+def test_srun_explains_refusals_and_the_end_of_its_job(mete):
+    assert "':' is not supported" in mete.run("srun true : true", check=False).stderr
+    done = mete.run("srun sh -c 'scancel $SLURM_JOB_ID; sleep 600'", check=False)
+    assert (done.returncode, done.stderr.split()[-1]) == (143, "CANCELLED")
+
+
+@pytest.mark.long
 def test_mete_submit_has_the_commands(mete):
     mete.write("job.sh", "#!/bin/sh\n#SBATCH -N2 -o out\nsrun echo task; touch end\n")
     mete.run(mete.cluster.binary, "submit", "job.sh", env={"PATH": sites.SYSTEM_PATH})
@@ -148,3 +155,18 @@ def test_steps_reach_a_secure_cluster():
         wait_for_signals(site, "SIGUSR2")
         site.write("end", "")
         assert site.out("srun -N2 echo task") == "task\ntask"
+
+
+@pytest.mark.long
+def test_local_steps_and_allocations_survive_an_agent_restart():
+    with sites.start_mete() as shared:
+        site = shared.in_new_directory()
+        job = site.submit(AWAIT + "srun bash -c 'touch up; await down' && srun touch second", "-w", "n1")
+        salloc = site.spawn("salloc", "-w", "n1", "bash", "-c", AWAIT + "touch held; await second; srun true")
+        site.wait_for_file("up")
+        site.wait_for_file("held")
+        site.cluster.kill("n1")
+        site.write("down", "")
+        site.wait_for_file("second")
+        site.cluster.restart("n1")
+        assert (site.wait(job), salloc.wait(120)) == ("COMPLETED", 0)

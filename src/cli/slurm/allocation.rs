@@ -30,13 +30,14 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Allocation<'a> {
     pub nodes: JobNodes<'a>,
     client: &'a Client,
+    caller: &'a str,
     link: Link,
     watchdog: Watchdog,
 }
 
 impl<'a> Allocation<'a> {
     /// Submits the job for `caller`, which is `srun` or `salloc`, and waits until it runs.
-    pub(super) async fn new(client: &'a Client, caller: &str, options: &Options, environment: &Environment, command: &[String]) -> Outcome<Self> {
+    pub(super) async fn new(client: &'a Client, caller: &'a str, options: &Options, environment: &Environment, command: &[String]) -> Outcome<Self> {
         let mut spec = request::job(options, environment).map_err(usage)?;
         let immediate = Settings::immediate(options).map_err(usage)?;
         if spec.name.is_empty() {
@@ -76,7 +77,7 @@ impl<'a> Allocation<'a> {
         }
         let nodes = JobNodes::find(client, id).await?;
         let link = nodes.connect(0).await?;
-        Ok(Self { nodes, client, link, watchdog })
+        Ok(Self { nodes, client, caller, link, watchdog })
     }
 
     pub(super) async fn variables(&mut self) -> Outcome<Environment> {
@@ -101,10 +102,16 @@ impl<'a> Allocation<'a> {
 
     /// Ends the job with an exit code, and waits for that.
     pub(super) async fn release(mut self, code: u8) {
-        let job = self.nodes.id.clone();
+        let (job, caller) = (self.nodes.id.clone(), self.caller);
         let mut watch = JobWatch::new(self.client, &job, false);
         let ended = async {
-            while watch.next().await?.is_some() {}
+            let mut state = JobState::Completed;
+            while let Some(change) = watch.next().await? {
+                state = change.row.map_or(state, |row| row.state());
+            }
+            if !matches!(state, JobState::Completed | JobState::Failed) {
+                note(&format!("{caller}: job {job} ended as {}", state_name(state)));
+            }
             Outcome::Ok(())
         };
         let release = async {

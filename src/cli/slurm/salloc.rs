@@ -48,6 +48,8 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     // The command is not inside the new job's run, even if salloc is inside another's.
     environment.retain(|name, _| !name.starts_with("SLURM") && name != STEPS && name != "METE_CONTEXT");
     environment.extend(allocation.variables().await?);
+    // Slurm sets these only on the nodes.
+    environment.retain(|name, _| !matches!(name.as_str(), "SLURM_JOB_UID" | "SLURM_JOB_GID" | "SLURM_JOB_USER"));
     let (name, cluster) = cluster_variable(&client);
     environment.insert(name.to_owned(), cluster);
     let outcome = Box::pin(supervise(&mut allocation, &command, environment, on_revoke)).await;

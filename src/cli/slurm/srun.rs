@@ -70,6 +70,8 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let Some(id) = options.get("jobid").or(current.as_deref()).filter(|id| !id.is_empty()) else {
         let mut allocation = Box::pin(Allocation::new(&client, "srun", &options, &environment, &command)).await?;
         environment.extend(allocation.variables().await?);
+        // Slurm sets these only in the jobs of sbatch and salloc.
+        environment.retain(|name, _| !matches!(name.as_str(), "SLURM_MEM_PER_NODE" | "SLURM_NODE_ALIASES"));
         let id = allocation.nodes.id.clone();
         let job = Job { client: &client, id: &id, local: None, nodes: OnceCell::new() };
         let step = async {

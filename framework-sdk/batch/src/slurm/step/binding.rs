@@ -137,7 +137,8 @@ impl Binding {
         let own = self.gpus.select(&share.gpus, local)?;
         let lists = job.iter().filter(|(name, _)| own.len() < self.job_gpus && is_gpu_variable(name));
         let narrow = |list: &str| join(pick(&list.split(',').collect::<Vec<_>>(), &own));
-        Ok(lists.map(|(name, list)| (name.clone(), narrow(list))).collect())
+        let ids = (!own.is_empty()).then(|| ("SLURM_STEP_GPUS".to_owned(), join(&own)));
+        Ok(lists.map(|(name, list)| (name.clone(), narrow(list))).chain(ids).collect())
     }
 }
 

@@ -126,6 +126,7 @@ impl Step {
             id,
             index: self.variable("SLURM_ARRAY_TASK_ID").parse().ok(),
             step: Some(self.id),
+            restarts: self.variable("SLURM_RESTART_COUNT").parse().unwrap_or(0),
             name: self.settings.options.get("job-name").unwrap_or(self.variable("SLURM_JOB_NAME")),
             user: self.variable("SLURM_JOB_USER"),
             ..Names::default()
@@ -190,6 +191,7 @@ impl Step {
         }
         for (option, name) in [
             ("cpus-per-task", "CPUS_PER_TASK"),
+            ("ntasks-per-node", "NTASKS_PER_NODE"),
             ("job-name", "JOB_NAME"),
             ("distribution", "DISTRIBUTION"),
             ("gpus-per-task", "GPUS_PER_TASK"),
@@ -225,7 +227,6 @@ impl Step {
             ];
             if !share.gpus.is_empty() {
                 own.push(("SLURM_GPUS_ON_NODE", share.gpus.len().to_string()));
-                own.push(("SLURM_STEP_GPUS", join(&share.gpus)));
             }
             let mut environment = common.clone();
             environment.extend(own.into_iter().map(|(name, value)| (name.to_owned(), value)));

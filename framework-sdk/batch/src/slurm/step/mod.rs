@@ -44,6 +44,7 @@ pub const HOLD: [&str; 3] = [STEP_HELPER, ARGUMENT, "hold"];
 
 /// Runs a helper, or with the argument `hold` the main process of an interactive job.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    let _unnamed = rustix::thread::set_name(c"mete-step");
     let outcome = registry::Registry::of_run().and_then(|registry| {
         if arguments.next().is_some_and(|word| word == "hold") {
             return registry.wait_for_release();

@@ -47,6 +47,9 @@ impl Settings {
     /// A message that names the invalid option.
     pub fn new(mut options: Options, command: Vec<String>) -> Result<Self, String> {
         let program = command.first().ok_or("No command given to execute.")?;
+        if command.iter().any(|word| word == ":") {
+            return Err("':' is not supported: use --multi-prog instead of a heterogeneous step".to_owned());
+        }
         let mut name = program.rsplit('/').next().unwrap_or(program).to_owned();
         // The job's own amounts arrive as variables. A step shares them and reserves none.
         let inherited = ["mem", "mem-per-cpu", "mem-per-gpu", "gpus", "gpus-per-node", "cpus-per-gpu", "job-name"];
