@@ -12,7 +12,10 @@ def output(site, line, **options):
 
 
 def test_defaults_and_exit_code(site):
-    site.write("job.sh", '#!/bin/sh\n#BATCH --array=1-3\necho "$SLURM_JOB_NAME $A $2" >&2\nexit 3\n')
+    site.write(
+        "job.sh",
+        '#!/bin/sh\n#BATCH --array=1-3\necho "$SLURM_JOB_NAME $A $2" >&2\nexit 3\n',
+    )
     done = site.run("A=1 sbatch -W job.sh -o 'x y'", check=False)
     job = re.fullmatch(r"Submitted batch job (\d+)\n", done.stdout)[1]
     assert (done.returncode, site.read(f"slurm-{job}.out")) == (3, "job.sh 1 x y\n")
@@ -21,12 +24,20 @@ def test_defaults_and_exit_code(site):
 def test_precedence_with_a_script_on_stdin(site):
     script = "#!/bin/sh\n#SBATCH -J a -p batch --tasks-per-n 2#was 8\n"
     script += "echo $SLURM_JOB_NAME $SLURM_JOB_PARTITION $SLURM_NTASKS_PER_NODE"
-    assert output(site, "SBATCH_JOB_NAME=b SBATCH_PARTITION=gpu sbatch -QJc", input=script) == "c gpu 2"
+    assert (
+        output(site, "SBATCH_JOB_NAME=b SBATCH_PARTITION=gpu sbatch -QJc", input=script)
+        == "c gpu 2"
+    )
 
 
 @pytest.mark.parametrize(
     ("option", "expected"),
-    [("--export=all,B=3", "1/3"), ("--export=NONE", "/"), ("--export=B", "/2"), ("--export-file=vars", "4,5/")],
+    [
+        ("--export=all,B=3", "1/3"),
+        ("--export=NONE", "/"),
+        ("--export=B", "/2"),
+        ("--export-file=vars", "4,5/"),
+    ],
 )
 def test_export(site, option, expected):
     site.write("vars", "A=4,5\0")
@@ -34,7 +45,7 @@ def test_export(site, option, expected):
 
 
 def test_pid_and_hint(site):
-    line = "sbatch --hint=nomultithread --wrap 'srun echo $((SLURM_TASK_PID - $$)) $SLURM_THREADS_PER_CORE'"
+    line = "sbatch -e none --hint=nomultithread --wrap 'srun echo $((SLURM_TASK_PID - $$)) $SLURM_THREADS_PER_CORE'"
     assert output(site, line) == "0 1"
 
 
@@ -53,7 +64,12 @@ def test_input_append_umask_and_limits(site):
         ("", "#!/bin/sh\r\n", 1, "DOS line breaks"),
         ("", "true\n", 1, "does not look like a batch script"),
         ("--wrap true x", "", 1, "Script arguments not permitted"),
-        ("-p nope", "#!/bin/sh\n", 1, "Batch job submission failed: Invalid partition name specified"),
+        (
+            "-p nope",
+            "#!/bin/sh\n",
+            1,
+            "Batch job submission failed: Invalid partition name specified",
+        ),
         ("-L nope", "#!/bin/sh\n", 1, "Batch job submission failed"),
         ("--deadline=2020-01-01", "#!/bin/sh\n", 1, "Batch job submission failed"),
         ("--test-only -N2 -c2", "#!/bin/sh\n", 0, "using 4 processors on nodes n["),
@@ -68,8 +84,14 @@ def test_submits_nothing(site, arguments, script, code, message):
 def test_names_what_it_ignores_or_refuses(mete):
     script = "\ufeff#!/bin/sh\n#PBS -l ncpus=8\n#SBATCH --mail-type=END -G1 -C a100 -o new/%x/out\necho ran\n"
     assert "line 2: #PBS is not supported" in mete.run("! sbatch", input=script).stderr
-    assert "SBATCH_NETWORK: --network is not supported" in mete.run("! SBATCH_NETWORK=x sbatch").stderr
-    assert "line 3: --mail-type is ignored" in mete.run("sbatch -W --ignore-pbs", input=script).stderr
+    assert (
+        "SBATCH_NETWORK: --network is not supported"
+        in mete.run("! SBATCH_NETWORK=x sbatch").stderr
+    )
+    assert (
+        "line 3: --mail-type is ignored"
+        in mete.run("sbatch -W --ignore-pbs", input=script).stderr
+    )
     assert mete.read("new/sbatch/out") == "ran\n"
 
 
@@ -77,13 +99,21 @@ def test_link_keeps_foreign_files(mete):
     mete.write("bin/srun", "foreign")
     assert "bin/srun exists" in mete.run("! mete slurm link bin").stderr
     assert mete.out("ls bin; cat bin/srun") == "srun\nforeign"
-    assert mete.out("rm bin/srun; mete slurm link bin && mete slurm link bin && bin/sbatch -V") == "slurm 22.05.8"
+    assert (
+        mete.out(
+            "rm bin/srun; mete slurm link bin && mete slurm link bin && bin/sbatch -V"
+        )
+        == "slurm 22.05.8"
+    )
 
 
 @pytest.mark.parametrize("prefix", ["", "srun"])
 def test_flags_of_mete_update_the_variables(mete, prefix):
     names = "$SLURM_CPUS_PER_TASK $SLURM_CPUS_ON_NODE $SLURM_JOB_CPUS_PER_NODE $SLURM_MEM_PER_NODE"
-    mete.write("job", f"#!/bin/sh\n#SBATCH -c4 --mem=1G\n#BATCH --memory 200MiB\n#PBS -V\n{prefix} echo {names}\n")
+    mete.write(
+        "job",
+        f"#!/bin/sh\n#SBATCH -c4 --mem=1G\n#BATCH --memory 200MiB\n#PBS -V\n{prefix} echo {names}\n",
+    )
     done = mete.run("mete run -f job --cpus 2")
     assert done.stdout == "2 2 2 200\n"
     assert "line 3: #BATCH applies" in done.stderr
@@ -97,6 +127,11 @@ def test_mete_submit_takes_slurms_spellings(mete):
 
 
 def test_convert_keeps_the_environment(mete):
-    mete.write("job", "#!/bin/sh\n#SBATCH -n1 --export=ALL,B=2\necho $A $B $SLURM_NTASKS\n")
-    assert "does not set SLURM_SUBMIT_DIR" in mete.run("mete batch convert job >new").stderr
+    mete.write(
+        "job", "#!/bin/sh\n#SBATCH -n1 --export=ALL,B=2\necho $A $B $SLURM_NTASKS\n"
+    )
+    assert (
+        "does not set SLURM_SUBMIT_DIR"
+        in mete.run("mete batch convert job >new").stderr
+    )
     assert mete.out("A=3 mete run -f new") == "3 2 1"

@@ -156,7 +156,7 @@ async fn send_with(
     dry_run: bool,
 ) -> Outcome<SubmitResponse> {
     if dry_run || needs_trial(&spec) {
-        let trial = call(client, spec.clone(), input.clone(), true).await?;
+        let trial = Box::pin(call(client, spec.clone(), input.clone(), true)).await?;
         if let Some(claim) = &trial.claim {
             if claim.terms.as_ref().map_or(0, |terms| terms.band) != spec.band {
                 let sentence = "the batch framework is too old for --band; upgrade it";
@@ -168,7 +168,7 @@ async fn send_with(
             return Ok(trial);
         }
     }
-    call(client, spec, input, false).await
+    Box::pin(call(client, spec, input, false)).await
 }
 
 async fn call(
