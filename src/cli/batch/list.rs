@@ -142,7 +142,7 @@ pub(super) async fn fetch(client: &Client, user: &str, states: &[i32]) -> Outcom
 }
 
 /// The user whom the caller's jobs belong to.
-async fn own_user(client: &Client) -> Outcome<String> {
+pub(crate) async fn own_user(client: &Client) -> Outcome<String> {
     if Credentials::of_process().is_none() {
         return Ok(job::user());
     }
@@ -161,10 +161,10 @@ pub(super) fn command(row: &JobRow) -> String {
 }
 
 /// Why jobs wait, by name: `(code, detail)`.
-type Waits = BTreeMap<String, (String, String)>;
+pub(crate) type Waits = BTreeMap<String, (String, String)>;
 
 /// Fetches the leader's waiting reason for every pending job in one request.
-async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
+pub(crate) async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
     let mut waiting = jobs.iter().filter(|job| job.state() == JobState::Pending);
     let mut filter = Filter {
         states: vec!["waiting".to_owned()],

@@ -8,6 +8,14 @@ mod job_nodes;
 mod link;
 mod salloc;
 mod sbatch;
+mod accounts;
+mod query;
+mod sacct;
+mod scancel;
+mod scontrol;
+mod sinfo;
+mod squeue;
+mod syntax;
 mod srun;
 
 use std::ffi::{OsStr, OsString};
@@ -95,13 +103,13 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
         Command::Sbatch(it) => ("sbatch", Box::pin(sbatch::run(globals, &it.words)).await),
         Command::Srun(it) => ("srun", Box::pin(srun::run(globals, &it.words)).await),
         Command::Salloc(it) => ("salloc", Box::pin(salloc::run(globals, &it.words)).await),
-        Command::Squeue(_) => ("squeue", version()),
-        Command::Scancel(_) => ("scancel", version()),
-        Command::Sacct(_) => ("sacct", version()),
-        Command::Sinfo(_) => ("sinfo", version()),
-        Command::Scontrol(_) => ("scontrol", version()),
-        Command::Sacctmgr(_) => ("sacctmgr", version()),
-        Command::Sshare(_) => ("sshare", version()),
+        Command::Squeue(it) => ("squeue", Box::pin(squeue::run(globals, &it.words)).await),
+        Command::Scancel(it) => ("scancel", Box::pin(scancel::run(globals, &it.words)).await),
+        Command::Sacct(it) => ("sacct", Box::pin(sacct::run(globals, &it.words)).await),
+        Command::Sinfo(it) => ("sinfo", Box::pin(sinfo::run(globals, &it.words)).await),
+        Command::Scontrol(it) => ("scontrol", Box::pin(scontrol::run(globals, &it.words)).await),
+        Command::Sacctmgr(it) => ("sacctmgr", Box::pin(accounts::sacctmgr(globals, &it.words)).await),
+        Command::Sshare(it) => ("sshare", Box::pin(accounts::sshare(globals, &it.words)).await),
     };
     Ok(outcome.unwrap_or_else(|error| {
         report(name, &error);

@@ -12,6 +12,7 @@ pub mod step;
 mod table;
 pub mod values;
 pub mod hostlist;
+pub mod status;
 pub mod time;
 pub mod mpi;
 pub mod pattern;
