@@ -6,6 +6,7 @@ METE_SCRIPTS selects scripts by a regular expression.
 import difflib
 import os
 import re
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatchcase
 
@@ -23,6 +24,12 @@ OMITTED = [
     "SLURMD_TRES_BIND",
     "SLURM_*_PACK_GROUP_0",
 ]
+
+# Differences that the manual states, and the lines that they may affect. They count as unequal.
+DOCUMENTED = {
+    # A step without a GPU option is told about all the GPUs of its job, also under --exclusive.
+    "nodes-exclusive.sh": r"mete .*task.*'(CUDA_VISIBLE_DEVICES|SLURM_GPUS_ON_NODE|SLURM_STEP_GPUS)=",
+}
 
 
 def normalizations(script, result):
@@ -92,24 +99,31 @@ def is_refused_by_name(script, result):
     return result.command.returncode > 0 and not result.jobs and bool(is_named)
 
 
+def verdict(script, expected, actual):
+    lines = differences(script, expected, actual)
+    if not lines:
+        return "equal"
+    print(f"--- {script.name}", actual.command.stderr, sep="\n")
+    if is_refused_by_name(script, actual):
+        return "refused"
+    print(*lines, sep="\n")
+    allowed = DOCUMENTED.get(script.name)
+    return "documented" if allowed and all(re.match(allowed, it) for it in lines) else "different"
+
+
 @pytest.mark.long
 def test_scripts_behave_as_under_slurm(slurm, mete):
     scripts = [it for it in corpus.SCRIPTS if re.search(os.environ.get("METE_SCRIPTS", ""), it.name)]
     with ThreadPoolExecutor() as pool:
         expected, actual = pool.map(corpus.run, [slurm, mete], [scripts] * 2)
-    refused, different = [], []
     for script in scripts:
         # A script that is broken on both sides would prove nothing.
         if not re.search("fail|rejected|cancel|time-limit", script.name):
             assert {job["State"] for job in expected[script].jobs} == {"COMPLETED"}, expected[script]
-        if lines := differences(script, expected[script], actual[script]):
-            is_refused = is_refused_by_name(script, actual[script])
-            (refused if is_refused else different).append(script.name)
-            print(f"--- {script.name}", actual[script].command.stderr, *([] if is_refused else lines), sep="\n")
-    equal = len(scripts) - len(refused) - len(different)
-    print(f"{equal} of {len(scripts)} scripts equal, {len(refused)} refused, {len(different)} different")
-    assert not different
-    assert len(refused) <= 0.05 * len(corpus.SCRIPTS)
+    counts = Counter(verdict(it, expected[it], actual[it]) for it in scripts)
+    print(f"{len(scripts)} scripts: {dict(counts)}")
+    assert not counts["different"]
+    assert len(scripts) - counts["equal"] <= 0.05 * len(corpus.SCRIPTS)
 
 
 def test_the_manual_names_the_omitted_variables():

@@ -1,6 +1,9 @@
 #include <mpi.h>
 #include <stdio.h>
 
+// Avoids a deadlock in MPICH 4.0; see mpi_ranks.c.
+void *ucp_disconnect_nb(void *endpoint) { return NULL; }
+
 int main(int argc, char **argv) {
   int rank, size, sum;
   MPI_Init(&argc, &argv);
