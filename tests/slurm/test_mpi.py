@@ -71,7 +71,7 @@ def test_ranks_find_each_other_in_every_kind_of_step(mete, mpi):
 @pytest.mark.parametrize(
     ("command", "code", "reason"),
     [
-        ("./ranks abort", 7, "called MPI_Abort"),
+        ("./ranks abort", 7, "task 1 called MPI_Abort"),
         ("./ranks crash", 143, "before MPI_Finalize"),
         ("sh -c '[ $SLURM_PROCID = 0 ] || exit 5; ./ranks'", 5, "before MPI_Init"),
     ],
