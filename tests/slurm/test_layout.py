@@ -38,7 +38,7 @@ MORE_LAYOUTS = {
 
 @pytest.mark.parametrize("options", [*LAYOUTS, *(pytest.param(it, marks=pytest.mark.long) for it in MORE_LAYOUTS)])
 def test_layout(site, options):
-    names = "NNODES TASKS_PER_NODE JOB_CPUS_PER_NODE NTASKS GPUS_ON_NODE".split()
+    names = ("NNODES", "TASKS_PER_NODE", "JOB_CPUS_PER_NODE", "NTASKS", "GPUS_ON_NODE")
     job = site.submit("echo " + " ".join(f"${{SLURM_{it}--}}" for it in names), "-oout", *options.split())
     assert site.wait(job) == "COMPLETED"
     assert site.read("out").strip() == (LAYOUTS | MORE_LAYOUTS)[options]
@@ -82,7 +82,8 @@ def test_output_names_the_time_limit(mete):
 def test_whole_unequal_nodes_across_restarts_and_a_lost_node(secure):
     with sites.start_mete(secure=secure) as site:
         cluster = site.cluster
-        cluster.add_agent(cpus=2, memory="2GiB")
+        cpus = site.out("sinfo -h -n n3 -o %c")
+        cluster.add_agent(cpus=1, memory="2GiB")
         script = f"""
             echo $SLURM_NODELIST $SLURM_JOB_CPUS_PER_NODE >> log
             touch started.$SLURM_ARRAY_TASK_ID.$SLURM_RESTART_COUNT; {UNTIL_GO}
@@ -98,16 +99,16 @@ def test_whole_unequal_nodes_across_restarts_and_a_lost_node(secure):
         cluster.run("node", "rm", "n4", "--yes")
         cluster.restart("batch")
         site.wait(job, "COMPLETED,PENDING")
-        cluster.add_agent(cpus=3, memory="1GiB")
+        cluster.add_agent(cpus=1, memory="1GiB")
         site.write("go", "")
         site.wait(job, "COMPLETED")
         assert site.read("log").splitlines() == [
-            *["n[3-4] 4,2", f"{2 << 30} {8 << 30}", "n[3-4] 4,2"],
-            *["n[3,5] 4,3", f"{1 << 30} {8 << 30}"],
+            *[f"n[3-4] {cpus},1", f"{2 << 30} {8 << 30}", f"n[3-4] {cpus},1"],
+            *[f"n[3,5] {cpus},1", f"{1 << 30} {8 << 30}"],
         ]
         cluster.restart("batch")
         assert site.out(f"sacct -XnP -o nodelist -j {job}").split() == ["n[3-4]", "n[3,5]"]
-        wait_until(lambda: not cluster.json("claim", "list"), "no claims")
+        wait_until(lambda: not cluster.json("framework", "show", "batch")[0]["claims"], "no claims")
         assert int(site.submit("true")) == int(job) + 3
 
 
@@ -133,3 +134,18 @@ def test_scripts_of_mete_submit_get_node_variables_and_numeric_ids(mete):
         job = mete.out("mete submit -q job.sh")
         mete.run("mete", "batch", "wait", job)
         assert mete.read("out") == f"{int(job.split('-')[-1]) + offset} {expected}\n"
+
+
+@pytest.mark.long
+def test_preempting_one_node_requeues_the_whole_job():
+    with sites.start_mete() as site:
+        site.run("mete quota set gpu --guarantee cpu=6 --grace 1s --yes")
+        site.run("mete quota set / --count ansys=1 --yes")
+        job = site.submit(f"touch started.$SLURM_RESTART_COUNT; {UNTIL_GO}", "-n11", "--licenses=ansys:1")
+        site.wait_for_file("started.")
+        assert site.wait(site.submit("true", "-pgpu", "-wn3", "-c4")) == "COMPLETED"
+        site.wait_for_file("started.1")
+        assert site.wait(site.submit("true", "-pgpu", "-n6")) == "COMPLETED"
+        site.wait_for_file("started.2")
+        site.write("go", "")
+        assert site.wait(job) == "COMPLETED"

@@ -54,6 +54,7 @@ const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 
 mod requests;
 mod start;
+mod stop_notice;
 
 pub(super) use self::start::pipe;
 
@@ -202,7 +203,7 @@ impl Supervisor {
         self.so_far.push(event);
     }
 
-    /// Polls everything once. Only writing the log can block.
+    /// Polls everything once. Only writing the log or a stop notice can block.
     fn step(&mut self) {
         self.control.accept(&self.so_far);
         let requests = self.control.turn();
@@ -280,6 +281,9 @@ impl Supervisor {
             let signal = i32::try_from(stop.signal)
                 .ok()
                 .and_then(Signal::from_named_raw);
+            if let Err(error) = self.write_stop_notice(grace) {
+                super::log_error(&format!("cannot write the stop notice: {error}"));
+            }
             self.sessions.stop_commands();
             self.processes.signal(signal.unwrap_or(Signal::TERM));
         }
