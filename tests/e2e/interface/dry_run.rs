@@ -66,7 +66,7 @@ fn a_submit_that_is_only_tried_says_when_it_would_start_or_that_it_never_can() {
     let list = site.mete(&["ps"]).done();
     let line = list.lines().find(|line| line.starts_with(&next));
     assert!(
-        line.is_some_and(|line| line.ends_with("NO_CAPACITY")),
+        line.is_some_and(|line| line.split_whitespace().nth(8) == Some("NO_CAPACITY")),
         "{list}"
     );
 }
