@@ -456,6 +456,12 @@ impl Run {
                 if self.timed_out {
                     return self.timeout("start the shim");
                 }
+                // A shim that waits for a hanging mount reads no stop, and is killed instead.
+                if self.mailbox.is_stopped() && self.broken.is_none() && errors.is_empty() {
+                    let mut ended = Ended::bare(Ending::NeverStarted);
+                    ended.stop_asked = true;
+                    return ended;
+                }
                 let text = match (self.broken.take(), errors) {
                     (Some(broken), errors) if errors.is_empty() => broken,
                     (Some(broken), errors) => format!("{broken}: {errors}"),
