@@ -1,5 +1,5 @@
-//! The HyperQueue baseline: the server and one worker from its Python package, with one slot per
-//! processor and without a journal, output files or isolation.
+//! The HyperQueue baseline: the server and one worker from its Python package, without a
+//! journal, output files or isolation.
 
 use std::path::Path;
 
@@ -16,7 +16,16 @@ pub(super) async fn rate(home: &Path, tasks: u32) -> Outcome<Option<f64>> {
     if !probe.output().await.is_ok_and(|it| it.status.success()) {
         return Ok(None);
     }
-    let slots = std::thread::available_parallelism().map_or(1, usize::from);
+    // mete runs up to 50 of the benchmark's tasks per processor. HyperQueue's best rate counts.
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut best = 0.0_f64;
+    for per_processor in [1, 4, 50] {
+        best = best.max(rate_with(home, tasks, processors * per_processor).await?);
+    }
+    Ok(Some(best))
+}
+
+async fn rate_with(home: &Path, tasks: u32, slots: usize) -> Outcome<f64> {
     // The server listens on every interface, so it gets a network that has only loopback.
     let output = Command::new("unshare")
         .args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"))
@@ -32,5 +41,5 @@ pub(super) async fn rate(home: &Path, tasks: u32) -> Outcome<Option<f64>> {
         let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(BenchError::new(Code::Internal, format!("HyperQueue: {}", stderr.trim())));
     };
-    Ok(Some(float(tasks.into()) / seconds))
+    Ok(float(tasks.into()) / seconds)
 }

@@ -54,7 +54,7 @@ def main() -> None:
         fcntl.ioctl(control, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
     # Clients connect to the server's host name.
     socket.sethostname("localhost")
-    cluster = LocalCluster(os.path.abspath("hyperqueue-server"), WorkerConfig(cores=slots))
+    cluster = LocalCluster(os.path.abspath(f"hyperqueue-{slots}"), WorkerConfig(cores=slots))
     client = cluster.client()
     measure(client, slots)
     print(measure(client, tasks), flush=True)
