@@ -78,6 +78,10 @@ fn serve_runs(channel: &OwnedFd) -> io::Result<()> {
             std::mem::forget(lock);
             return Err(error);
         }
+        if *spawner::CHILD_IS_TRACEABLE {
+            // The next run's user could read this run's variables in the freed memory.
+            return Ok(());
+        }
         set_title(b"--idle");
         drop(lock);
         let _agent_gone = frame::send_with(channel, &[0], &[]);

@@ -26,10 +26,13 @@ static PID: AtomicU32 = AtomicU32::new(NONE);
 /// The child and its v2 cgroup. Locked until the child has executed or exited.
 static REQUEST: Mutex<Option<(Child, Option<RawFd>)>> = Mutex::new(None);
 
+/// In this debugging mode, a task's user can trace the child before it executes the command.
+pub(super) static CHILD_IS_TRACEABLE: LazyLock<bool> = LazyLock::new(|| {
+    !std::fs::read_to_string("/proc/sys/fs/suid_dumpable").is_ok_and(|mode| mode.trim() != "1")
+});
+
 static THREAD: LazyLock<Option<Thread>> = LazyLock::new(|| {
-    // In this debugging mode, the task's user could trace the child and so change the shim.
-    let mode = std::fs::read_to_string("/proc/sys/fs/suid_dumpable").ok()?;
-    if !SHARES_MEMORY || mode.trim() == "1" {
+    if !SHARES_MEMORY || *CHILD_IS_TRACEABLE {
         return None;
     }
     let stack = Stack::new().ok()?;
