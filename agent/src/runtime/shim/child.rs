@@ -6,7 +6,7 @@
 use std::ffi::CStr;
 use std::fs::File;
 use std::io::{self, IoSlice, Read};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
 use mete_proto::exec::Redirect;
@@ -179,8 +179,9 @@ impl Child {
             return Ok(None);
         }
         let mut bytes = Vec::new();
-        let gate = borrow(gate).try_clone_to_owned();
-        gate.and_then(|it| File::from(it).read_to_end(&mut bytes)).map_err(at(STAGE))?;
+        // SAFETY: nothing else in this process uses or closes it. A duplicate could exceed `nofile`.
+        let mut gate = unsafe { File::from_raw_fd(gate) };
+        gate.read_to_end(&mut bytes).map_err(at(STAGE))?;
         ShimGo::decode(bytes.as_slice()).map(Some).map_err(at(STAGE))
     }
 
