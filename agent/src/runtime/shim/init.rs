@@ -10,7 +10,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, symlink};
 use std::path::Path;
 use std::sync::LazyLock;
@@ -58,7 +58,8 @@ impl NamespaceInit {
         // SAFETY: until the child closes the pipe, this thread uses neither the heap nor its
         // thread-local storage, and the arguments live. A shim has one init process at a time.
         unsafe { clone_sharing_memory(NAMESPACES, None, stack, &pid, main, &arguments)? };
-        drop(theirs);
+        // SAFETY: it is owned here. Dropping it would call libc, which the child is using.
+        unsafe { rustix::io::close(theirs.into_raw_fd()) };
         let mut closed = [PollFd::new(&report, PollFlags::empty())];
         while poll(&mut closed, None) != Ok(1) {}
 
