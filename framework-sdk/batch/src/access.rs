@@ -108,6 +108,10 @@ impl Access<'_> {
             require_owner(self.caller, job, "confirm")?;
             self.run_as(spec, changes.owner.as_ref().unwrap_or(&spec.user), &action)?;
         }
+        // Through `%x`, the name selects a file that is written as the job's owner.
+        if changes.full_name.is_some() {
+            require_owner(self.caller, job, "rename")?;
+        }
         self.manage(job, "change")?;
         let raised = changes.priority.filter(|it| *it > spec.priority);
         self.priority(spec, raised.unwrap_or(0))
