@@ -297,6 +297,19 @@ mod tests {
     }
 
     #[test]
+    fn slurm_names_do_not_rename_output_files() {
+        for (pattern, path) in [("%j.out", "1_7.out"), ("%j/%a", "1/7")] {
+            let spec = JobSpec {
+                files: files(pattern),
+                array: "7".to_owned(),
+                slurm_names: true,
+                ..JobSpec::default()
+            };
+            assert_eq!(launched(spec)[0]["METE_OUTPUT"], path);
+        }
+    }
+
+    #[test]
     fn the_jobs_own_variables_override_inherited_ones() {
         let inherited = ["SLURM_JOB_ID", "SLURM_JOB_NAME", "SLURM_ARRAY_TASK_ID"];
         let inherited = inherited.map(|name| (name.to_owned(), "parent".to_owned()));

@@ -41,11 +41,13 @@ impl Names<'_> {
         expand(pattern, |letter, width| self.value(letter, width))
     }
 
-    /// Fills a pattern for a job that has no Slurm request, in which `%a` is always `index`.
+    /// Fills a pattern for a job that has no Slurm request, in which `%a` is always `index` and
+    /// `%j` never uses an element's own id.
     pub(crate) fn fill_native(&self, pattern: &str, index: u32) -> String {
-        let lacks_id = self.index.is_some() && self.id == self.job && !pattern.contains("%a");
+        let needs_index = self.index.is_some() && !pattern.contains("%a");
         expand(pattern, |letter, width| match letter {
-            'j' if lacks_id => Some(format!("{:0width$}_{index}", self.job)),
+            'j' if needs_index => Some(format!("{:0width$}_{index}", self.job)),
+            'j' => self.value('A', width),
             'a' => Some(format!("{index:0width$}")),
             _ => self.value(letter, width),
         })
