@@ -94,6 +94,8 @@ impl LaunchTemplate {
                 own.extend(variables::of_run(&Names::default(), Some(&sample)));
                 own.extend(variables::of_allocation(request.as_ref(), &[sample]));
                 assign(&mut spec.environment, std::mem::take(own));
+            } else if !job.spec.gang && !spec.environment.contains_key("SLURM_NTASKS") {
+                own.push(("SLURM_NTASKS", Some("1".to_owned())));
             }
         }
         let idle = job.spec.launcher.then(|| TaskSpec {
@@ -327,7 +329,7 @@ mod tests {
     #[test]
     fn an_element_of_an_array_knows_itself_by_slurms_names() {
         let all = launched(JobSpec {
-            array: "2-8:3".to_owned(),
+            array: "2,5,8".to_owned(),
             slurm_names: true,
             ..JobSpec::default()
         });
@@ -341,6 +343,7 @@ mod tests {
             ("SLURM_ARRAY_TASK_STEP", "3"),
             ("SLURM_ARRAY_TASK_COUNT", "3"),
             ("SLURM_JOB_NODELIST", "n7"),
+            ("SLURM_NTASKS", "1"),
             ("SLURM_RESTART_COUNT", "0"),
         ] {
             assert_eq!(last[name], value, "{name}");

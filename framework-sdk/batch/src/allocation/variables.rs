@@ -31,6 +31,11 @@ fn counts(values: impl Iterator<Item = u32>) -> Option<String> {
 pub(crate) fn of_job(job: &Job) -> Variables {
     let in_array = |value: Option<String>| value.filter(|_| job.is_array() && !job.spec.gang);
     let step = job.spec.array.split(['%', ',']).find_map(|it| it.split_once(':'));
+    // Without a request, a list such as `2,4,6` has a step too.
+    let step = match (&job.spec.slurm, job.indices.first(), job.indices.get(1)) {
+        (None, Some(first), Some(second)) => text(second.saturating_sub(*first)),
+        _ => text(step.map_or("1", |it| it.1)),
+    };
     let mut all = vec![
         ("SLURM_JOB_NAME", text(job.full_name())),
         ("SLURM_JOB_USER", text(&job.spec.user)),
@@ -38,7 +43,7 @@ pub(crate) fn of_job(job: &Job) -> Variables {
         ("SLURM_ARRAY_JOB_ID", in_array(text(job.number))),
         ("SLURM_ARRAY_TASK_MIN", in_array(job.indices.first().and_then(text))),
         ("SLURM_ARRAY_TASK_MAX", in_array(job.indices.last().and_then(text))),
-        ("SLURM_ARRAY_TASK_STEP", in_array(text(step.map_or("1", |it| it.1)))),
+        ("SLURM_ARRAY_TASK_STEP", in_array(step)),
         ("SLURM_ARRAY_TASK_COUNT", in_array(text(job.indices.len()))),
     ];
     if let Some(given) = &job.spec.slurm {

@@ -46,7 +46,6 @@ pub(super) fn uniform(request: &Request) -> Option<(Vec<JobOption>, Environment)
         options.push(JobOption::SpreadOverNodes);
     }
 
-    let named_tasks = if slurm.tasks > 0 || slurm.tasks_per_node > 0 { tasks } else { 0 };
     let numbers: [(&str, u64); 10] = [
         ("METE_SLOTS", if nodes > 1 { here.into() } else { 0 }),
         ("SLURM_CPUS_ON_NODE", cpus.into()),
@@ -55,8 +54,8 @@ pub(super) fn uniform(request: &Request) -> Option<(Vec<JobOption>, Environment)
         ("SLURM_GPUS_ON_NODE", gpus.into()),
         ("SLURM_MEM_PER_CPU", per_cpu >> 20),
         ("SLURM_MEM_PER_NODE", slurm.memory_per_node_bytes() >> 20),
-        ("SLURM_NPROCS", named_tasks.into()),
-        ("SLURM_NTASKS", named_tasks.into()),
+        ("SLURM_NPROCS", tasks.into()),
+        ("SLURM_NTASKS", tasks.into()),
         ("SLURM_NTASKS_PER_NODE", slurm.tasks_per_node.into()),
     ];
     let texts = [
