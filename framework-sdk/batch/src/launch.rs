@@ -323,7 +323,7 @@ mod tests {
             ..JobSpec::default()
         });
         let own = inherited.map(|(name, _)| all[0][&name].clone());
-        assert_eq!(own, ["2", "sim #2", "4"]);
+        assert_eq!(own, ["1_4", "sim #2", "4"]);
     }
 
     #[test]
@@ -335,7 +335,7 @@ mod tests {
         });
         let last = &all[2];
         for (name, value) in [
-            ("SLURM_JOB_ID", "4"),
+            ("SLURM_JOB_ID", "1_8"),
             ("SLURM_ARRAY_JOB_ID", "1"),
             ("SLURM_ARRAY_TASK_ID", "8"),
             ("SLURM_ARRAY_TASK_MIN", "2"),

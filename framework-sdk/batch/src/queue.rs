@@ -251,7 +251,7 @@ impl Queue {
         now: Timestamp,
     ) -> Result<Job, Refused> {
         spec.script_is_file = !spec.script.is_empty();
-        spec.element_ids = spec.slurm_names && !spec.array.is_empty() && !spec.gang && spec.session.is_none();
+        spec.element_ids = spec.slurm.is_some() && !spec.array.is_empty();
         let name = &spec.name;
         let word = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
         let fits = (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(word);

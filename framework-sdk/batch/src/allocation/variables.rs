@@ -99,7 +99,7 @@ pub(crate) fn of_allocation(given: Option<&SlurmRequest>, nodes: &[AllocatedNode
 /// `node` is given for a job with a request.
 pub(crate) fn of_run(names: &Names<'_>, node: Option<&AllocatedNode>) -> Variables {
     let restarts = names.restarts;
-    // An array that 0.1.0 stored has no ids for its elements.
+    // An array without a request has no ids for its elements.
     let id = match names.index.filter(|_| names.id == names.job) {
         Some(index) => format!("{}_{index}", names.job),
         None => names.id.to_string(),
