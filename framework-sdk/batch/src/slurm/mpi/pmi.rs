@@ -56,14 +56,26 @@ impl Pmi {
     }
 
     /// Serves one connection until it closes. `rank` is known for an inherited socket.
-    pub(super) fn serve(&self, stream: impl Read + Write, mut rank: Option<u32>) -> io::Result<()> {
+    /// `on_identified` is called once the client has a rank.
+    pub(super) fn serve(
+        &self,
+        stream: impl Read + Write,
+        mut rank: Option<u32>,
+        on_identified: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut on_identified = Some(on_identified);
         let mut stream = BufReader::new(stream);
         let mut version = Version::One;
         loop {
-            let request = version.read(&mut stream)?;
+            let limit = rank.map_or(super::wire::MAX_LINE_LEN, |_| u64::MAX);
+            let request = version.read(&mut (&mut stream).take(limit))?;
             let command = request.get("cmd");
             rank = rank.or_else(|| self.identify(&request));
-            let response = if command == "init" && request.get("pmi_version") == "2" {
+            if let Some(notify) = on_identified.take_if(|_| rank.is_some()) {
+                notify()?;
+            }
+            // Only one `init` needs no id, so that a connection cannot try one id after another.
+            let response = if version == Version::One && command == "init" && request.get("pmi_version") == "2" {
                 version = Version::Two;
                 Some("cmd=response_to_init pmi_version=2 pmi_subversion=0 rc=0\n".to_owned())
             } else {

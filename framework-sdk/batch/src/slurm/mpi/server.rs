@@ -26,6 +26,9 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_GREETING_LEN: usize = 4096;
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Each connection takes a thread within the job's limits, and any local user can connect.
+const MAX_CLIENTS_PER_RANK: usize = 32;
+
 /// Each generation of PMIx clients reads its own variable.
 const PMIX_URIS: [&str; 5] = [
     "PMIX_SERVER_URI2",
@@ -149,7 +152,7 @@ impl Server {
                 .env("PMI_SIZE", plan.size().to_string());
             inherit(command, theirs);
             let shared = Arc::clone(&self.shared);
-            return spawn(move || shared.pmi.serve(&ours, Some(rank)));
+            return spawn(move || shared.pmi.serve(&ours, Some(rank), || Ok(())));
         }
         command
             .env("PMI_PORT", address.to_string())
@@ -192,6 +195,10 @@ impl fmt::Debug for Server {
 impl Shared {
     fn listen(self: Arc<Self>, listener: &TcpListener) {
         for client in listener.incoming() {
+            // Each client's thread holds one reference.
+            while Arc::strong_count(&self) > MAX_CLIENTS_PER_RANK * (self.node.ranks.len() + 1) {
+                thread::sleep(ACCEPT_RETRY_INTERVAL);
+            }
             let shared = Arc::clone(&self);
             let started = client.and_then(|client| spawn(move || shared.serve(&client)));
             if started.is_err() {
@@ -209,8 +216,7 @@ impl Shared {
         client.peek(&mut byte)?;
         // PMI starts with `cmd=`, PMIx with a binary -1.
         if byte == *b"c" {
-            client.set_read_timeout(None)?;
-            return self.pmi.serve(client, None);
+            return self.pmi.serve(client, None, || client.set_read_timeout(None));
         }
         let mut greeting = Vec::new();
         while !greeting.ends_with(self.node.plan.namespace.as_bytes()) {

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::io::{self, BufRead, Read};
 
-const MAX_LINE_LEN: u64 = 4096;
+pub(super) const MAX_LINE_LEN: u64 = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Version {
@@ -49,9 +49,11 @@ impl Version {
 }
 
 fn read_text(reader: &mut impl Read, len: usize) -> io::Result<String> {
-    let mut bytes = vec![0; len];
-    reader.read_exact(&mut bytes)?;
-    String::from_utf8(bytes).map_err(io::Error::other)
+    let mut text = String::new();
+    if reader.take(len as u64).read_to_string(&mut text)? < len {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(text)
 }
 
 /// Frames the successful PMI-2 response to `request`.
