@@ -96,14 +96,16 @@ pub(crate) struct Given {
 #[derive(Clone, Debug)]
 pub struct Options {
     pub(super) command: Command,
-    /// In ascending precedence; each name at most once.
+    /// In ascending precedence; each name at most once, unless it is `repeatable`.
     pub(crate) given: Vec<Given>,
+    /// The options whose values add up. Slurm has none.
+    pub(crate) repeatable: &'static [&'static str],
 }
 
 impl Options {
     pub(crate) fn new(command: Command) -> Self {
         let given = Vec::new();
-        Self { command, given }
+        Self { command, given, repeatable: &[] }
     }
 
     /// Reads the input variables and the command line. Also returns the words from the first
@@ -182,9 +184,10 @@ impl Options {
         };
         let rank = source.precedence();
         let group = EXCLUSIVE.iter().find(|group| group.contains(&name));
+        let is_repeatable = self.repeatable.contains(&name);
         let competes = |other: &Given| {
             let is_rival = group.is_some_and(|group| group.contains(&other.name));
-            other.name == name || (is_rival && other.source.precedence() != rank)
+            (other.name == name && !is_repeatable) || (is_rival && other.source.precedence() != rank)
         };
         if self.given.iter().any(|it| competes(it) && it.source.precedence() > rank) {
             return Ok(());

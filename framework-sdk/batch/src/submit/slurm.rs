@@ -136,6 +136,7 @@ impl Translated {
 #[must_use]
 pub fn translate(text: &str, found: &[Directive], roles: &Roles) -> Translated {
     let (mut done, mut options) = (Translated::default(), Options::new(Command::Sbatch));
+    options.repeatable = &["constraint", "exclude", "licenses"];
     (done.notes, done.refused) = directives::apply(found, &mut options);
     done.notes.extend(options.notes());
     for given in &options.given {

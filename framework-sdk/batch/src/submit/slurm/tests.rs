@@ -304,6 +304,17 @@ fn options_and_their_converted_flags_give_the_same_job_or_error() {
 }
 
 #[test]
+fn repeated_constraints_and_licences_add_up() {
+    let text = "#SBATCH -C avx -x n1 -L ansys\n#SBATCH -C ib -x n2 -L matlab\n";
+    let found = directives(text, "#SBATCH").expect("directives");
+    let done = translate(text, &found, &super::Roles::new());
+    let words: String = done.lines().flatten().collect();
+    for value in ["avx", "n1", "ansys", "ib", "n2", "matlab"] {
+        assert!(words.contains(value), "{words}");
+    }
+}
+
+#[test]
 fn a_script_for_slurm_is_a_job_and_strict_unless_told_otherwise() {
     let text = "#!/bin/bash\n#SBATCH -J sim -a 0-3 -t 10 --mem=64M\n#SBATCH --export=A=1\n./sim\n";
     assert!(is_script(text));
