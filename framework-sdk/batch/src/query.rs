@@ -7,6 +7,7 @@ use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use prost::Message as _;
 
+use crate::allocation::Totals;
 use crate::element::{Element, State};
 use crate::job::Job;
 use crate::queue::{Queue, Refused};
@@ -61,6 +62,7 @@ pub(crate) fn page(
         });
         let mut allocations: Vec<wire::JobAllocation> = Vec::new();
         let mut foldable = None;
+        let requested = job.requested();
         for (at, element) in elements {
             if bytes > PAGE_BYTES {
                 page.next_page_token = format!("{}/{at}", job.number);
@@ -74,7 +76,7 @@ pub(crate) fn page(
                 last.more_indices.extend(job.indices.get(at));
                 bytes += INDEX_BYTES;
             } else {
-                let mut next = allocation(job, at, element, framework);
+                let mut next = allocation(job, at, element, requested, framework);
                 if !is_own {
                     next.first = next.first.map(redact::element);
                 }
@@ -135,7 +137,7 @@ fn summary(spec: &wire::JobSpec) -> wire::JobSpec {
     )
 }
 
-fn allocation(job: &Job, at: usize, element: &Element, framework: &str) -> wire::JobAllocation {
+fn allocation(job: &Job, at: usize, element: &Element, requested: Totals, framework: &str) -> wire::JobAllocation {
     let mut first = job.element(at, framework).unwrap_or_default();
     let mut own_limit = element.present.as_ref().map(|it| it.limit_ms);
     if element.state == State::Pending {
@@ -148,7 +150,6 @@ fn allocation(job: &Job, at: usize, element: &Element, framework: &str) -> wire:
             ..wire::Element::default()
         };
     }
-    let requested = job.requested();
     let mut allocation = wire::JobAllocation {
         id: job.id(at),
         completing: element.state == State::Cancelling || job.requeued.contains(&at),
@@ -165,7 +166,7 @@ fn allocation(job: &Job, at: usize, element: &Element, framework: &str) -> wire:
         let nodes = || first.nodes.iter();
         allocation.nodes = nodes().map(|it| it.node.clone()).collect();
         allocation.node_count = u32::try_from(nodes().len()).unwrap_or(u32::MAX);
-        allocation.tasks = nodes().map(|it| it.tasks).sum();
+        allocation.tasks = nodes().map(|it| it.tasks).fold(0, u32::saturating_add);
         allocation.cpu_milli = nodes().map(|it| u64::from(it.cpus) * 1_000).sum();
         allocation.memory_bytes = nodes().map(|it| it.memory_bytes).sum();
         allocation.gpu_milli = nodes().map(|it| u64::from(it.gpus) * 1_000).sum();

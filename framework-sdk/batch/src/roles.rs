@@ -22,6 +22,9 @@ use crate::{Config, standby};
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Each partition in a job's list may take a request to the masters.
+const MAX_PARTITIONS: usize = 64;
+
 /// How long a role stays subscribed after its last use.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -122,6 +125,10 @@ impl Roles {
         {
             if slurm.partition.is_empty() {
                 slurm.partition = self.default_partition().cloned().unwrap_or_default();
+            }
+            if slurm.partition.split(',').count() > MAX_PARTITIONS {
+                let detail = format!("a job may name at most {MAX_PARTITIONS} partitions");
+                return Err(Refused::field("spec.slurm.partition", detail));
             }
             for name in slurm.partition.clone().rsplit(',') {
                 let (table, what) = (&self.settings.partitions, "partition name");
